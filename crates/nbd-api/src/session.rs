@@ -17,6 +17,15 @@ pub struct Session {
     pub shard: u32,
     /// How many times the session was opened or resumed.
     pub epoch: u32,
+    /// Whether the client has attached `VOLUME@ro`. The replicas refuse its writes.
+    #[serde(default)]
+    pub read_only: bool,
+    /// Whether the client has attached `VOLUME@single`, as the volume's only writer.
+    #[serde(default)]
+    pub single_writer: bool,
+    /// The writer ID of a single writer that has one: 32 hexadecimal digits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writer_id: Option<String>,
     /// The current attachment. Absent while the session waits to be resumed or to expire.
     pub attachment: Option<Attachment>,
     /// Present if the session has had no attachment for about 10 s. A lost session does not prevent

@@ -55,7 +55,9 @@ pub use attachment::{
 pub use budget::{ByteBudget, BytePermit};
 pub use buffer_pool::{BufferPool, PooledBuffer, SharedBufferPool};
 pub use finder::{Finder, ShardFinder, ShardStatus};
-pub use local::{AttachRequest, BoxFuture, LocalAttachment, LocalReplica};
+pub use local::{
+    AttachRequest, BoxFuture, LocalAttachment, LocalReplica, WriterReport, WriterState,
+};
 pub use nbd::{
     ConnectionLimit, Front, HandOffController, Listener, MalformedSnapshot, Offer, OfferError,
     OfferKind, PreparedConnection, SESSION_SNAPSHOT_BYTES_MAX, SPLICED_SNAPSHOT_BYTES_MAX,

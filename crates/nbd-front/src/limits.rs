@@ -49,6 +49,25 @@ pub const HANDSHAKE_MAX: Duration = Duration::from_secs(60);
 /// reason, before [`HANDSHAKE_DEADLINE`] or its own timeout expires.
 pub const RESOLVE_MAX: Duration = Duration::from_secs(8);
 
+/// How long a resuming writer waits to hear whether a volume has its whole export name. Outlasts a
+/// failover after a crash.
+pub const EXACT_NAME_MAX: Duration = Duration::from_secs(1);
+
+/// How long a handshake asks again before it reports another writer or a low format level. The
+/// session of a client that has just left may still be open. A new shard may still raise its level.
+pub const REFUSAL_DELAY: Duration = Duration::from_secs(1);
+
+/// The pause between these questions. Each one can cost a log entry.
+pub const REFUSAL_RETRY: Duration = Duration::from_millis(100);
+
+/// Timeout for a single writer's report to the leader. A late report would extend the right of a
+/// client whose machine has fallen silent since.
+pub const WRITER_REPORT_MAX: Duration = Duration::from_secs(2);
+
+/// Minimum time between two look-ups of a volume's size by one connection. A client that keeps
+/// sending bad requests thus costs the leader at most 100 look-ups a second.
+pub const SIZE_LOOKUP_INTERVAL_MIN: Duration = Duration::from_millis(10);
+
 /// Timeout for a shard to list its volumes. Covers several failovers, and is well below
 /// [`HANDSHAKE_DEADLINE`].
 pub const LIST_MAX: Duration = Duration::from_secs(3);

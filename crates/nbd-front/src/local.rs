@@ -6,10 +6,10 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nbd_model::{Epoch, Outcome, SessionId, VolumeId, VolumeInfo};
+use nbd_model::{Epoch, FormatLevel, Outcome, SessionId, VolumeId, VolumeInfo};
 use nbd_relay::Caller;
 use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
@@ -32,6 +32,24 @@ pub struct AttachRequest {
     pub caller: Caller,
 }
 
+/// What a front end must know before it opens a reader or a single writer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WriterState {
+    /// The shard's format level.
+    pub level: FormatLevel,
+    /// The session of the volume's last single writer, or [`SessionId::NONE`].
+    pub last_session: SessionId,
+}
+
+/// A front end's report on the client of a session that may be a single writer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WriterReport {
+    pub volume: VolumeId,
+    pub session: SessionId,
+    /// The client has sent `NBD_CMD_DISC`. Otherwise, its machine still answers.
+    pub has_left: bool,
+}
+
 /// A shard's replica in this process. A load balancer has none.
 ///
 /// The front end calls the replica only while the [`Route`](crate::Route) shows it as the serving
@@ -46,6 +64,15 @@ pub trait LocalReplica: fmt::Debug + Send + Sync {
 
     /// Lists the shard's current volumes, oldest first.
     fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>>;
+
+    /// Looks up the format level, and the last single writer of `volume`.
+    fn writer(&self, volume: VolumeId) -> BoxFuture<'_, Result<WriterState, RunError>>;
+
+    /// Takes a report. Returns the time until the next one is due, or `None` if none is needed.
+    fn report_writer(
+        &self,
+        report: WriterReport,
+    ) -> BoxFuture<'_, Result<Option<Duration>, RunError>>;
 
     /// Attaches a session that the log has opened. Results go to `answers`. The channel has
     /// capacity for all in-flight requests and for [`AttachmentEvent::Ended`], so sending never

@@ -3,6 +3,7 @@
 //! - [`listener`]: accepts, bounds the number of connections, sets socket options.
 //! - [`attach`]: runs the handshake and opens the session.
 //! - [`exports`]: lists, finds and creates volumes.
+//! - [`export_name`]: the suffixes `@ro` and `@single`. [`open`]: opens their sessions.
 //! - [`connection`]: the transmission phase, one task per connection.
 //! - [`splice`]: the alternative, which forwards bytes to a replica's NBD server.
 //! - [`in_flight`]: a connection's in-flight requests.
@@ -13,10 +14,12 @@
 mod attach;
 mod connection;
 mod connection_limit;
+mod export_name;
 mod exports;
 mod handover;
 mod in_flight;
 mod listener;
+mod open;
 mod splice;
 mod takeover;
 mod trace;

@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
-use crate::local::LocalReplica;
+use crate::local::{LocalReplica, WriterReport, WriterState};
 use crate::metrics::ShardMetrics;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
 use crate::time::{Backoff, unix_time_ms};
@@ -122,6 +122,11 @@ impl ShardClient {
         &self.metrics
     }
 
+    /// This process, as the owner of its sessions.
+    pub(crate) fn owner(&self) -> Owner {
+        self.access.owner
+    }
+
     /// Runs a command at the leader and retries until there is an outcome. Use only for commands
     /// that are safe to apply twice. Waits indefinitely for a leader.
     ///
@@ -146,6 +151,31 @@ impl ShardClient {
             match self.replica_at(&leader) {
                 Some(replica) => replica.describe(name).await,
                 None => wire::describe(&self.access, self.shard, &leader, name).await,
+            }
+        })
+        .await
+    }
+
+    /// See [`LocalReplica::writer`]. Waits indefinitely for a leader.
+    pub(crate) async fn writer(&self, volume: VolumeId) -> Result<WriterState, GroupStopped> {
+        self.at_leader(|leader| async move {
+            match self.replica_at(&leader) {
+                Some(replica) => replica.writer(volume).await,
+                None => wire::writer(&self.access, self.shard, &leader, volume).await,
+            }
+        })
+        .await
+    }
+
+    /// See [`LocalReplica::report_writer`]. Waits indefinitely for a leader.
+    pub(crate) async fn report_writer(
+        &self,
+        report: WriterReport,
+    ) -> Result<Option<Duration>, GroupStopped> {
+        self.at_leader(|leader| async move {
+            match self.replica_at(&leader) {
+                Some(replica) => replica.report_writer(report).await,
+                None => wire::report_writer(&self.access, self.shard, &leader, report).await,
             }
         })
         .await

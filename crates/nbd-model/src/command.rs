@@ -41,6 +41,9 @@
 //! | 16 SetFormatLevel | 0 | 0 | length = level | see `level` |
 //! | 17 SetClusterId | 0 | 0 | length = 1 if all shards have the ID, or 0 | u128 ID |
 //! | 18 BarNode | 0 | 0 | length = 1, or 0 to admit the node again | name of the node |
+//! | 19 OpenReader | session | yes | owner: node, incarnation | |
+//! | 20 OpenWriter | session, seq = 1 to resume | yes | owner: node, incarnation | see `writer` |
+//! | 21 HoldRight | session | yes | length = 1, or 0 to admit other writers | |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
@@ -49,6 +52,7 @@ mod catalogue;
 mod identity;
 mod level;
 mod typed;
+mod writer;
 
 use std::ops::Range;
 
@@ -62,6 +66,7 @@ pub use self::catalogue::{
 pub use self::identity::{encode_bar_node, encode_set_cluster_id};
 pub use self::level::{encode_set_format_level, needs_own_entry};
 pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
+pub use self::writer::{WriterClaim, encode_hold_right, encode_open_reader, encode_open_writer};
 use crate::checksum::crc32c;
 use crate::ids::{Epoch, Owner, ReplicaId, SessionId, VolumeId};
 use crate::limits::{BLOCK_BYTES, FRAGMENTS_MAX, MUTATION_BYTES_MAX, to_usize};
@@ -120,6 +125,12 @@ pub enum CommandKind {
     SetClusterId = 17,
     /// Keeps a removed node from joining by itself, or admits it again. Needs format level 2.
     BarNode = 18,
+    /// Opens a read-only session. Needs format level 3.
+    OpenReader = 19,
+    /// Opens a session as the only writer of its volume. Needs format level 3.
+    OpenWriter = 20,
+    /// Lets other writers replace a single writer, or refuses them again. Needs format level 3.
+    HoldRight = 21,
 }
 
 impl CommandKind {
@@ -143,6 +154,9 @@ impl CommandKind {
             16 => Self::SetFormatLevel,
             17 => Self::SetClusterId,
             18 => Self::BarNode,
+            19 => Self::OpenReader,
+            20 => Self::OpenWriter,
+            21 => Self::HoldRight,
             _ => return None,
         })
     }
@@ -168,6 +182,7 @@ impl CommandKind {
                 | Self::SetFormatLevel
                 | Self::SetClusterId
                 | Self::BarNode
+                | Self::OpenWriter
         )
     }
 }

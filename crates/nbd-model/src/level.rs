@@ -18,8 +18,11 @@ impl FormatLevel {
     /// commands 16 to 18.
     pub const CLUSTER_ID: Self = Self(2);
 
+    /// Adds readers and single writers: `meta.redb` 5, shard snapshot 4, and the commands 19 to 21.
+    pub const WRITERS: Self = Self(3);
+
     /// The highest level that this release supports.
-    pub const LATEST: Self = Self::CLUSTER_ID;
+    pub const LATEST: Self = Self::WRITERS;
 
     /// A level for tests of upgrades. It changes only version numbers, and no release supports it.
     pub const TRIAL: Self = Self::LATEST.next();

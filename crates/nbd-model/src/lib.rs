@@ -6,6 +6,7 @@
 //! - [`ids`]: the ids of shards, replicas, volumes and sessions, and Raft's counters.
 //! - [`cluster_id`]: the ID that tells clusters of the same name apart.
 //! - [`command`]: the operations in a log entry; [`outcome`]: their results.
+//! - [`writer`]: who may write to a volume.
 //! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
 //! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
 //! - [`placement`][]: maps a volume name to its shard; [`shard_map`]: the nodes of each shard.
@@ -33,16 +34,18 @@ pub mod range;
 mod recovery;
 pub mod shard_map;
 pub mod tail;
+pub mod writer;
 
 pub use cluster_id::{ClusterId, InvalidClusterId};
 pub use command::{
     Command, CommandError, CommandHeader, CommandKind, DecodedCommand, EntryDefect, Mutation,
-    MutationKind, NewVolume, VolumeResize, VolumeUpdate, WriteBuilder, decode_all,
+    MutationKind, NewVolume, VolumeResize, VolumeUpdate, WriteBuilder, WriterClaim, decode_all,
     encode_add_counter, encode_bar_node, encode_close_session, encode_cordon_node,
-    encode_create_volume, encode_delete_volume, encode_end_sessions, encode_new_volume,
-    encode_open_session, encode_register_replica, encode_resize_volume, encode_set_cluster_id,
-    encode_set_format_level, encode_set_replacement, encode_trim, encode_update_volume,
-    encode_write, encode_write_zeroes, is_intact, verify_entry, write_command_prefix_len,
+    encode_create_volume, encode_delete_volume, encode_end_sessions, encode_hold_right,
+    encode_new_volume, encode_open_reader, encode_open_session, encode_open_writer,
+    encode_register_replica, encode_resize_volume, encode_set_cluster_id, encode_set_format_level,
+    encode_set_replacement, encode_trim, encode_update_volume, encode_write, encode_write_zeroes,
+    is_intact, verify_entry, write_command_prefix_len,
 };
 pub use extent::{BlockStatus, Extent};
 pub use ids::{
@@ -56,3 +59,4 @@ pub use outcome::{Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
 pub use placement::{DEFAULT_VOLUME_NAME, shard_of, volume_name};
 pub use range::ByteRange;
 pub use shard_map::{ShardMap, ShardMapError};
+pub use writer::{Access, InvalidWriterId, WriteRight, WriterId};

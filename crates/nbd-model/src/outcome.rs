@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use crate::ids::{Epoch, Owner, SessionId, VolumeId};
 use crate::members::ReplicaInfo;
+use crate::writer::{Access, WriteRight};
 
 /// Labels of a volume: names and values, see [`crate::labels`].
 pub type Labels = BTreeMap<String, String>;
@@ -31,6 +32,8 @@ pub struct VolumeInfo {
     pub key: u128,
     /// The [`crate::NewVolume::fingerprint`] of the create request, or 0 without a key.
     pub fingerprint: u64,
+    /// The last single writer.
+    pub right: WriteRight,
 }
 
 impl VolumeInfo {
@@ -47,6 +50,7 @@ impl VolumeInfo {
             modified_ms: 0,
             key: 0,
             fingerprint: 0,
+            right: WriteRight::NONE,
         }
     }
 }
@@ -73,6 +77,8 @@ pub struct SessionInfo {
     pub volume: VolumeId,
     /// The process that last opened or resumed the session.
     pub owner: Owner,
+    /// What the session may do.
+    pub access: Access,
 }
 
 /// The result of one command. It depends only on the log, so all replicas get the same result.
@@ -96,6 +102,8 @@ pub enum Outcome {
     },
     /// The session is open with the requested epoch.
     SessionOpened,
+    /// The session is open, and has ended the session of the volume's last single writer.
+    SessionReplaced,
     /// The session was closed.
     SessionClosed,
     /// The number of closed sessions that belonged to earlier processes of a node.
@@ -140,7 +148,7 @@ pub enum Rejection {
     /// The idempotency key was already used with another name or other properties.
     #[error("the idempotency key was used for a different request")]
     KeyReused = 7,
-    /// The volume has sessions.
+    /// The volume has sessions, or a single writer holds the right to write to it.
     #[error("the volume is attached")]
     Attached = 8,
     /// The resize would shrink the volume, and `force` is not set.
@@ -149,6 +157,18 @@ pub enum Rejection {
     /// The volume does not have the size that the resize expects.
     #[error("the volume does not have the expected size")]
     SizeMismatch = 10,
+    /// A read-only session has sent a mutation.
+    #[error("the session is read-only")]
+    ReadOnly = 11,
+    /// A single writer cannot attach beside shared writers.
+    #[error("the volume has shared writers")]
+    SharedWriters = 12,
+    /// The writer that wants to resume is not the volume's last writer.
+    #[error("the writer has lost its right to write")]
+    RightLost = 13,
+    /// The command names a session that is not the last one to get the right.
+    #[error("another session has got the right to write meanwhile")]
+    RightChanged = 14,
 }
 
 impl Rejection {
@@ -166,6 +186,10 @@ impl Rejection {
             8 => Self::Attached,
             9 => Self::Shrinks,
             10 => Self::SizeMismatch,
+            11 => Self::ReadOnly,
+            12 => Self::SharedWriters,
+            13 => Self::RightLost,
+            14 => Self::RightChanged,
             _ => return None,
         })
     }

@@ -73,6 +73,10 @@ faults! {
         InstallWaitsForIdleLog = "install-waits-for-idle-log",
         /// A replica with a hung disk keeps campaigning, and each attempt queues a log write.
         LogQueueUnbounded = "log-queue-unbounded",
+        /// The session of a replaced single writer stays open, so its writes take effect.
+        OldWriterAccepted = "old-writer-accepted",
+        /// The log admits every writer, and trusts what the front end has checked before.
+        FrontEndDecides = "front-end-decides",
     }
 
     /// The faults that the tests of `nbd-ca` find, with their names.

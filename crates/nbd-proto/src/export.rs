@@ -126,6 +126,12 @@ pub enum ExportRefusal {
     Unknown,
     /// Forbidden by the server's settings: `NBD_REP_ERR_POLICY`.
     Policy,
+    /// Forbidden for the given reason, such as another writer: `NBD_REP_ERR_POLICY`.
+    Forbidden(&'static str),
+    /// The name asks for a feature that the server cannot offer: `NBD_REP_ERR_UNSUP`.
+    Unsupported(&'static str),
+    /// The name breaks the given rule: `NBD_REP_ERR_INVALID`.
+    Invalid(&'static str),
     /// The server is shutting down: `NBD_REP_ERR_SHUTDOWN`.
     Shutdown,
     /// The export is temporarily unavailable for the given reason, such as a missing leader:

@@ -120,6 +120,11 @@ pub struct Tuning {
     #[arg(long, env = "NBD_SESSION_EXPIRY", default_value = "1h", value_name = "TIME")]
     pub session_expiry: HumanDuration,
 
+    /// Let other writers replace a volume's single writer after its machine was silent for this
+    /// long. At least 1s.
+    #[arg(long, env = "NBD_WRITER_TIMEOUT", default_value = "60s", value_name = "TIME")]
+    pub writer_timeout: HumanDuration,
+
     /// How long /health waits for its counter update to commit.
     #[arg(long, env = "NBD_HEALTH_DEADLINE", default_value = "1s", value_name = "TIME")]
     pub health_deadline: HumanDuration,
@@ -156,7 +161,7 @@ impl Tuning {
     }
 
     /// Returns the name and the command-line value of each flag.
-    fn settings(&self) -> [(&'static str, String); 15] {
+    fn settings(&self) -> [(&'static str, String); 16] {
         [
             ("connections-max", self.connections_max.to_string()),
             ("request-bytes-max", self.request_bytes_max.to_string()),
@@ -171,6 +176,7 @@ impl Tuning {
             ("scrub-bytes-per-second", self.scrub_bytes_per_second.to_string()),
             ("scrub-interval", self.scrub_interval.to_string()),
             ("session-expiry", self.session_expiry.to_string()),
+            ("writer-timeout", self.writer_timeout.to_string()),
             ("health-deadline", self.health_deadline.to_string()),
             ("shutdown-deadline", self.shutdown_deadline.to_string()),
         ]
@@ -279,9 +285,13 @@ impl Config {
         }
         check_default_size(cluster.volumes())?;
         check_sizes(&tuning)?;
-        let (name, value) = ("--session-expiry", tuning.session_expiry);
-        if value.get() < Duration::from_secs(1) {
-            return Err(InvalidConfig::TimeOutOfRange { name, value, allowed: "at least 1s" });
+        for (name, value) in [
+            ("--session-expiry", tuning.session_expiry),
+            ("--writer-timeout", tuning.writer_timeout),
+        ] {
+            if value.get() < Duration::from_secs(1) {
+                return Err(InvalidConfig::TimeOutOfRange { name, value, allowed: "at least 1s" });
+            }
         }
         Ok(Self {
             live: LiveCluster::fixed(cluster.clone()),

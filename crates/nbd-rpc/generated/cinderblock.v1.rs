@@ -1292,7 +1292,7 @@ pub struct NotLeader {
 pub struct RunRequest {
     #[prost(message, optional, tag = "1")]
     pub target: ::core::option::Option<ShardTarget>,
-    /// An AddCounter, CreateVolume, CloseSession or EndSessions command.
+    /// An AddCounter, CreateVolume, OpenReader, OpenWriter, CloseSession or EndSessions command.
     #[prost(bytes = "bytes", tag = "2")]
     pub command: ::prost::bytes::Bytes,
 }
@@ -1320,7 +1320,7 @@ pub mod run_reply {
 /// The outcome of an applied command.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommandOutcome {
-    #[prost(oneof = "command_outcome::Outcome", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "command_outcome::Outcome", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub outcome: ::core::option::Option<command_outcome::Outcome>,
 }
 /// Nested message and enum types in `CommandOutcome`.
@@ -1345,6 +1345,9 @@ pub mod command_outcome {
         /// Nothing changed.
         #[prost(enumeration = "super::CommandRejection", tag = "6")]
         Rejected(i32),
+        /// The session is open.
+        #[prost(message, tag = "7")]
+        SessionOpened(super::Empty),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1417,6 +1420,71 @@ pub struct VolumePage {
     /// Ordered by id. An empty page ends the list.
     #[prost(message, repeated, tag = "1")]
     pub volumes: ::prost::alloc::vec::Vec<VolumeDescription>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetWriterRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// Id of the volume; 0 to ask only for the format level.
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetWriterReply {
+    #[prost(oneof = "get_writer_reply::Result", tags = "1, 2")]
+    pub result: ::core::option::Option<get_writer_reply::Result>,
+}
+/// Nested message and enum types in `GetWriterReply`.
+pub mod get_writer_reply {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Result {
+        #[prost(message, tag = "1")]
+        State(super::WriterState),
+        #[prost(message, tag = "2")]
+        NotLeader(super::NotLeader),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WriterState {
+    /// The shard's format level.
+    #[prost(uint32, tag = "1")]
+    pub format_level: u32,
+    /// The session of the volume's last single writer: 16 bytes, big-endian. All 0 if there was none.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub last_session: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportWriterRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// Id of the volume.
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// 16 bytes, big-endian.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub session: ::prost::bytes::Bytes,
+    /// The client has sent NBD_CMD_DISC. Otherwise, its machine still answers.
+    #[prost(bool, tag = "4")]
+    pub has_left: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportWriterReply {
+    #[prost(oneof = "report_writer_reply::Result", tags = "1, 2, 3")]
+    pub result: ::core::option::Option<report_writer_reply::Result>,
+}
+/// Nested message and enum types in `ReportWriterReply`.
+pub mod report_writer_reply {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Result {
+        /// The time until the next report is due.
+        #[prost(uint64, tag = "1")]
+        NextInMs(u64),
+        /// The session needs no further reports.
+        #[prost(message, tag = "2")]
+        Done(super::Empty),
+        #[prost(message, tag = "3")]
+        NotLeader(super::NotLeader),
+    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRequest {
@@ -1494,6 +1562,14 @@ pub enum CommandRejection {
     Shrinks = 9,
     /// The volume's current size is not the size that the command expects.
     Changed = 10,
+    /// The session is read-only.
+    ReadOnly = 11,
+    /// Clients without a writer ID have the volume attached for writing.
+    SharedWriters = 12,
+    /// The writer that wants to resume is not the volume's last writer.
+    RightLost = 13,
+    /// Another session has got the right to write since the front end asked.
+    RightChanged = 14,
 }
 impl CommandRejection {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1513,6 +1589,10 @@ impl CommandRejection {
             Self::Attached => "COMMAND_REJECTION_ATTACHED",
             Self::Shrinks => "COMMAND_REJECTION_SHRINKS",
             Self::Changed => "COMMAND_REJECTION_CHANGED",
+            Self::ReadOnly => "COMMAND_REJECTION_READ_ONLY",
+            Self::SharedWriters => "COMMAND_REJECTION_SHARED_WRITERS",
+            Self::RightLost => "COMMAND_REJECTION_RIGHT_LOST",
+            Self::RightChanged => "COMMAND_REJECTION_RIGHT_CHANGED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1529,6 +1609,10 @@ impl CommandRejection {
             "COMMAND_REJECTION_ATTACHED" => Some(Self::Attached),
             "COMMAND_REJECTION_SHRINKS" => Some(Self::Shrinks),
             "COMMAND_REJECTION_CHANGED" => Some(Self::Changed),
+            "COMMAND_REJECTION_READ_ONLY" => Some(Self::ReadOnly),
+            "COMMAND_REJECTION_SHARED_WRITERS" => Some(Self::SharedWriters),
+            "COMMAND_REJECTION_RIGHT_LOST" => Some(Self::RightLost),
+            "COMMAND_REJECTION_RIGHT_CHANGED" => Some(Self::RightChanged),
             _ => None,
         }
     }
@@ -1568,8 +1652,9 @@ pub mod session_client {
             Self(self.0.max_encoding_message_size(limit))
         }
         /// Proposes one command that belongs to no attachment. The command changes the counter, creates a
-        /// volume, closes a session, or ends the sessions of a node. A volume whose name belongs to
-        /// another shard is rejected as a bad command, and is not proposed.
+        /// volume, opens the session of a reader or a single writer, closes a session, or ends the
+        /// sessions of a node. Two commands are rejected as bad, and are not proposed: a volume whose name
+        /// belongs to another shard, and a command above the shard's format level.
         pub fn run(
             &mut self,
             request: impl tonic::IntoRequest<super::RunRequest>,
@@ -1630,6 +1715,34 @@ pub mod session_client {
         > {
             self.0.server_streaming("/cinderblock.v1.Session/Watch", request)
         }
+        /// Returns what a front end must know before it opens a reader or a single writer. Releases below
+        /// format level 3 answer UNIMPLEMENTED.
+        pub fn get_writer(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetWriterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetWriterReply>, Status>> {
+            self.call_get_writer(request.into_request())
+        }
+        fn call_get_writer(
+            &mut self,
+            request: Request<super::GetWriterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetWriterReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Session/GetWriter", request)
+        }
+        /// Reports that the client of a single writer's session is still there, or has left. Has no effect
+        /// for other sessions. Releases below format level 3 answer UNIMPLEMENTED.
+        pub fn report_writer(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportWriterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ReportWriterReply>, Status>> {
+            self.call_report_writer(request.into_request())
+        }
+        fn call_report_writer(
+            &mut self,
+            request: Request<super::ReportWriterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ReportWriterReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Session/ReportWriter", request)
+        }
     }
 }
 pub mod session_server {
@@ -1654,8 +1767,9 @@ pub mod session_server {
     #[tonic::async_trait]
     pub trait Session: Send + Sync + 'static {
         /// Proposes one command that belongs to no attachment. The command changes the counter, creates a
-        /// volume, closes a session, or ends the sessions of a node. A volume whose name belongs to
-        /// another shard is rejected as a bad command, and is not proposed.
+        /// volume, opens the session of a reader or a single writer, closes a session, or ends the
+        /// sessions of a node. Two commands are rejected as bad, and are not proposed: a volume whose name
+        /// belongs to another shard, and a command above the shard's format level.
         async fn run(
             &self,
             request: Request<super::RunRequest>,
@@ -1678,6 +1792,18 @@ pub mod session_server {
             &self,
             request: Request<super::WatchRequest>,
         ) -> Result<Response<crate::Replies<super::ShardView>>, Status>;
+        /// Returns what a front end must know before it opens a reader or a single writer. Releases below
+        /// format level 3 answer UNIMPLEMENTED.
+        async fn get_writer(
+            &self,
+            request: Request<super::GetWriterRequest>,
+        ) -> Result<Response<super::GetWriterReply>, Status>;
+        /// Reports that the client of a single writer's session is still there, or has left. Has no effect
+        /// for other sessions. Releases below format level 3 answer UNIMPLEMENTED.
+        async fn report_writer(
+            &self,
+            request: Request<super::ReportWriterRequest>,
+        ) -> Result<Response<super::ReportWriterReply>, Status>;
     }
     #[derive(Debug, Clone)]
     pub struct SessionServer(Server<dyn Session>);
@@ -1722,6 +1848,16 @@ pub mod session_server {
                         .server_streaming(
                             request,
                             |service, request| service.watch(request),
+                        )
+                }
+                "/cinderblock.v1.Session/GetWriter" => {
+                    self.0.unary(request, |service, request| service.get_writer(request))
+                }
+                "/cinderblock.v1.Session/ReportWriter" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.report_writer(request),
                         )
                 }
                 _ => unimplemented(),
@@ -2136,6 +2272,15 @@ pub struct SessionView {
     /// and then no longer prevents deletion of its volume. Absent for other sessions.
     #[prost(uint64, optional, tag = "6")]
     pub lost_expires_in_ms: ::core::option::Option<u64>,
+    /// The replicas refuse the session's writes.
+    #[prost(bool, tag = "7")]
+    pub read_only: bool,
+    /// The session is the volume's only writer.
+    #[prost(bool, tag = "8")]
+    pub single_writer: bool,
+    /// The writer ID of a single writer, as 32 hexadecimal digits. Empty if it has none.
+    #[prost(string, tag = "9")]
+    pub writer_id: ::prost::alloc::string::String,
 }
 /// A session's attachment at the shard's leader. Counters restart with each attachment.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

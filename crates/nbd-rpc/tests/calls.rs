@@ -48,6 +48,20 @@ impl Session for Echo {
         Ok(Response::new(v1::ListReply::default()))
     }
 
+    async fn get_writer(
+        &self,
+        _: Request<v1::GetWriterRequest>,
+    ) -> Result<Response<v1::GetWriterReply>, Status> {
+        Ok(Response::new(v1::GetWriterReply::default()))
+    }
+
+    async fn report_writer(
+        &self,
+        _: Request<v1::ReportWriterRequest>,
+    ) -> Result<Response<v1::ReportWriterReply>, Status> {
+        Ok(Response::new(v1::ReportWriterReply::default()))
+    }
+
     async fn watch(
         &self,
         _: Request<v1::WatchRequest>,

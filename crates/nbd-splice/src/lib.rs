@@ -43,7 +43,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::pauses::{PAUSE_MIN, Pauses, has_just_paused, pauses};
 use self::pauses::{is_pause, now_ms};
 use self::peer_watch::set_keepalive;
-pub use self::peer_watch::{PeerWatch, SILENCE_MAX};
+pub use self::peer_watch::{PeerWatch, SILENCE_MAX, peer_answers};
 use self::pipe::PIPE_BYTES;
 pub use self::pipe::Pipes;
 use self::pump::{Direction, pump};

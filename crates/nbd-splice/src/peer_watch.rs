@@ -102,6 +102,17 @@ impl PeerWatch {
     }
 }
 
+/// Whether the peer's machine has sent a packet in the last 10 s, or owes no answer. `stream` must
+/// have a [`PeerWatch`]. Without socket diagnostics, every open connection counts as answering.
+#[must_use]
+pub fn peer_answers(stream: &TcpStream) -> bool {
+    peer_state(stream).ok().is_none_or(|state| answers(&state))
+}
+
+const fn answers(state: &PeerState) -> bool {
+    state.unanswered == 0 || state.silent_for.as_secs() < KEEPALIVE_IDLE.as_secs()
+}
+
 fn is_gone(state: &PeerState) -> bool {
     let unanswered_min = if state.is_full { FULL_UNANSWERED_MIN } else { UNANSWERED_MIN };
     state.silent_for >= SILENCE_MAX && state.unanswered >= unanswered_min
@@ -175,6 +186,8 @@ mod tests {
         assert!(!is_gone(&state(100, false, 1)), "this machine was paused and has just probed");
         assert!(!is_gone(&state(100, true, 1)), "zero-window probes are rare");
         assert!(is_gone(&state(100, true, 3)));
+        assert!(answers(&state(9, false, 3)) && answers(&state(100, true, 0)));
+        assert!(!answers(&state(10, false, 1)), "the first keepalive probe has no answer");
         assert_eq!(next_check_in(&state(7, false, 0)), Duration::from_secs(13));
         assert_eq!(next_check_in(&state(100, true, 1)), CHECK_INTERVAL_MIN);
     }

@@ -12,6 +12,7 @@
 //! ```
 //!
 //! - [`state`]: applies commands. Each outcome depends only on the log.
+//! - [`writers`]: decides who may write to a volume.
 //! - [`unknown`]: finds commands of later releases, which must not be applied.
 //! - [`reader`]: lookups and [`reader::ShardReader::resolve`].
 //! - [`plan`]: [`plan::ReadPlan`], which fetches and verifies without the lock.
@@ -32,6 +33,7 @@ mod source;
 pub(crate) mod state;
 pub(crate) mod status;
 pub(crate) mod unknown;
+mod writers;
 
 use std::sync::Arc;
 

@@ -8,6 +8,8 @@
 )]
 
 mod common;
+#[path = "catalogue/writers.rs"]
+mod writers;
 
 use std::collections::BTreeMap;
 

@@ -54,6 +54,7 @@ Examples:
   nbdctl session list --output json | jq -r '.[].attachment.client'
 
 READ and WRITTEN count the bytes since the session attached to the current LEADER.
+ACCESS is `shared`, `ro` (read-only), or `single` (the only writer) with the writer ID, if any.
 A lost client has had no contact with the cluster for 10 seconds. `nbdctl volume rm` ignores it.";
 
 const END_HELP: &str = "\
@@ -83,6 +84,7 @@ fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<()
         Column::right("READ"),
         Column::right("WRITTEN"),
         Column::right("PENDING"),
+        Column::left("ACCESS"),
     ];
     context.list(url, limit.into(), columns, |out, session: &Session| {
         let mut row = vec![human::visible(&session.id).into(), human::name(&session.volume).into()];
@@ -103,8 +105,19 @@ fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<()
                 Cell::number(attachment.pending.into()),
             ]),
         }
+        row.push(access(session).into());
         row
     })
+}
+
+/// The access of a session, as the suffix of an export name writes it.
+fn access(session: &Session) -> String {
+    match &session.writer_id {
+        Some(id) => format!("single:{}", human::visible(id)),
+        None if session.single_writer => "single".to_owned(),
+        None if session.read_only => "ro".to_owned(),
+        None => "shared".to_owned(),
+    }
 }
 
 /// Ends each session, and continues after a failure.

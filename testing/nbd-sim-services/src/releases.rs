@@ -41,7 +41,7 @@ pub(crate) struct Releases {
     forced: BTreeSet<usize>,
     /// Nodes that lost their disk. They learn the level when they join, ahead of their log.
     pub(crate) wiped: BTreeSet<usize>,
-    /// For each shard, the lowest applied index at which a replica had the new level.
+    /// For each shard, the lowest applied index at which a replica had left the old level.
     raised_at: BTreeMap<ShardId, LogIndex>,
 }
 
@@ -125,7 +125,7 @@ pub(crate) async fn watch_levels(
             if level == OLD && raised_at.is_some_and(|raised_at| raised_at <= applied) {
                 return anyhow::anyhow!("shard {shard} has diverged: level {level} at {applied}");
             }
-            if level == NEW && !releases.wiped.contains(&machine) {
+            if level > OLD && !releases.wiped.contains(&machine) {
                 releases.raised_at.insert(shard, raised_at.map_or(applied, |at| at.min(applied)));
             }
         }

@@ -68,6 +68,8 @@ pub enum FailureKind {
         expected: Vec<(VolumeId, (String, u64))>,
         found: Vec<(VolumeId, (String, u64))>,
     },
+    #[error("node {node} has another last writer of volume {volume} than the committed one")]
+    RightDiffers { node: usize, volume: VolumeId },
     #[error("node {node} keeps chunks of volume {volume}, which was deleted")]
     ChunksKept { node: usize, volume: VolumeId },
     /// A replica's volume cannot be read, or holds data that was never written.

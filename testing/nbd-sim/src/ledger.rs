@@ -10,8 +10,8 @@ use bytes::Bytes;
 use nbd_consensus::{EntryKind, HardState, Role};
 use nbd_model::command::CreateVolumeBody;
 use nbd_model::{
-    CommandHeader, CommandKind, Epoch, LogIndex, Owner, ReplicaId, SessionId, ShardId, Term,
-    VolumeId,
+    Command, CommandHeader, CommandKind, Epoch, LogIndex, Owner, ReplicaId, SessionId, ShardId,
+    Term, VolumeId, WriteRight, WriterClaim,
 };
 use nbd_shard::{LogWrite, ShardReplica};
 use nbd_store::RaftRecovered;
@@ -137,6 +137,7 @@ struct Session {
     epoch: Epoch,
     volume: VolumeId,
     owner: Owner,
+    is_single: bool,
     /// Sequence numbers of the session's mutations, and whether each was accepted.
     applied: BTreeMap<u64, bool>,
 }
@@ -166,6 +167,10 @@ pub enum VolumeChange {
 #[derive(Debug, Default)]
 struct Model {
     sessions: BTreeMap<SessionId, Session>,
+    /// The last single writer of each volume that had one.
+    rights: BTreeMap<VolumeId, WriteRight>,
+    /// The sessions that another writer has ended.
+    replaced: BTreeSet<SessionId>,
     /// Every mutation that took effect, including those of closed sessions.
     effects: BTreeSet<(SessionId, u64)>,
     sectors: BTreeMap<(VolumeId, u64), Value>,
@@ -247,6 +252,19 @@ impl Ledger {
         shard.is_some_and(|shard| shard.model.effects.contains(&(session, seq)))
     }
 
+    /// Whether another writer has ended the session.
+    #[must_use]
+    pub fn is_replaced(&self, shard: ShardId, session: SessionId) -> bool {
+        self.shards.get(&shard).is_some_and(|shard| shard.model.replaced.contains(&session))
+    }
+
+    /// The right of a volume once all committed entries are applied.
+    #[must_use]
+    pub fn right(&self, volume: VolumeId) -> WriteRight {
+        let shard = self.shards.get(&volume.shard());
+        shard.map_or(WriteRight::NONE, |shard| shard.model.right(volume))
+    }
+
     /// Whether the model accepted this mutation in this epoch.
     #[must_use]
     pub fn is_done(&self, shard: ShardId, session: SessionId, epoch: Epoch, seq: u64) -> bool {
@@ -325,6 +343,12 @@ impl Model {
                     self.mutate(index, &header, &data[command.payload.clone()]);
                 }
                 CommandKind::OpenSession => self.open(&header, owner),
+                CommandKind::OpenWriter => {
+                    if let Some(Command::OpenWriter(claim)) = command.parse(data) {
+                        self.open_writer(&claim);
+                    }
+                }
+                CommandKind::HoldRight => self.hold_right(&header),
                 CommandKind::CloseSession => {
                     let known = self.sessions.get(&header.session);
                     if known.is_some_and(|session| header.epoch >= session.epoch) {
@@ -347,6 +371,7 @@ impl Model {
                 | CommandKind::SetReplacement
                 | CommandKind::SetFormatLevel
                 | CommandKind::SetClusterId
+                | CommandKind::OpenReader
                 | CommandKind::BarNode => {}
             }
         }
@@ -358,11 +383,53 @@ impl Model {
             if header.epoch >= session.epoch && !taken && header.volume == session.volume {
                 (session.epoch, session.owner) = (header.epoch, owner);
             }
-        } else if header.epoch == Epoch::FIRST && self.volumes.contains_key(&header.volume) {
-            let (epoch, volume) = (header.epoch, header.volume);
-            let session = Session { epoch, volume, owner, applied: BTreeMap::new() };
-            self.sessions.insert(header.session, session);
+        } else if header.epoch == Epoch::FIRST && self.admits_others(header.volume) {
+            let right = WriteRight { writer: None, is_held: false, ..self.right(header.volume) };
+            self.rights.insert(header.volume, right);
+            self.admit(header.session, header.volume, owner, false);
         }
+    }
+
+    fn open_writer(&mut self, claim: &WriterClaim) {
+        let WriterClaim { session, volume, owner, writer, resumes, replaces } = *claim;
+        let right = self.right(volume);
+        let returns = writer.is_some() && writer == right.writer;
+        let is_shared = self.sessions.values().any(|of| of.volume == volume && !of.is_single);
+        if (returns || !resumes && self.admits_others(volume))
+            && !is_shared
+            && replaces == right.session
+        {
+            self.rights.insert(volume, WriteRight { session, writer, is_held: true });
+            self.admit(session, volume, owner, true);
+        }
+    }
+
+    fn hold_right(&mut self, header: &CommandHeader) {
+        let is_held = header.length != 0;
+        if let Some(right) = self.rights.get_mut(&header.volume)
+            && right.session == header.session
+            && (!is_held || self.sessions.contains_key(&header.session))
+        {
+            right.is_held = is_held;
+        }
+    }
+
+    fn right(&self, volume: VolumeId) -> WriteRight {
+        self.rights.get(&volume).copied().unwrap_or(WriteRight::NONE)
+    }
+
+    fn admits_others(&self, volume: VolumeId) -> bool {
+        let WriteRight { session, writer, is_held } = self.right(volume);
+        let is_gone = writer.is_none() && !self.sessions.contains_key(&session);
+        self.volumes.contains_key(&volume) && (!is_held || is_gone)
+    }
+
+    /// Opens a session. No earlier single writer of the volume may remain.
+    fn admit(&mut self, id: SessionId, volume: VolumeId, owner: Owner, is_single: bool) {
+        let ended = self.sessions.extract_if(.., |_, of| of.volume == volume && of.is_single);
+        self.replaced.extend(ended.map(|(id, _)| id));
+        let (epoch, applied) = (Epoch::FIRST, BTreeMap::new());
+        self.sessions.insert(id, Session { epoch, volume, owner, is_single, applied });
     }
 
     /// Ignores limits and idempotency keys, because no run reaches a limit or reuses a key.
@@ -392,6 +459,7 @@ impl Model {
     fn delete(&mut self, index: LogIndex, header: &CommandHeader) {
         if self.volumes.remove(&header.volume).is_some() {
             self.sessions.retain(|_, session| session.volume != header.volume);
+            self.rights.remove(&header.volume);
             self.changes.push((index, VolumeChange::Deleted(header.volume)));
         }
     }

@@ -207,6 +207,8 @@ pub struct Profile {
     pub clients: usize,
     /// Number of clients that only read.
     pub readers: usize,
+    /// Clients compete for their volume as single writers.
+    pub single_writers: bool,
     /// Probability that a client connects to a node instead of a load balancer, in parts per
     /// million.
     pub at_nodes_ppm: u32,
@@ -302,6 +304,7 @@ impl Profile {
             access: Access::Hot,
             clients: rng.random_range(2..=4),
             readers: 0,
+            single_writers: false,
             at_nodes_ppm: 300_000,
             operations: rng.random_range(80..=300),
             steady_load: false,
@@ -342,7 +345,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 26] = [
+    pub const NAMES: [&'static str; 27] = [
         "calm",
         "elections",
         "cut",
@@ -369,6 +372,7 @@ impl Profile {
         "returns",
         "queues",
         "losses",
+        "writers",
     ];
 
     /// Returns a profile that focuses on one scenario. The seed determines the other parameters.
@@ -401,6 +405,7 @@ impl Profile {
     /// | `returns` | a replica returns with a later term, and others were replaced meanwhile |
     /// | `queues` | disks hang while connections break |
     /// | `losses` | all copies of some blocks are damaged while a replica needs a resync |
+    /// | `writers` | single writers compete for one volume through different front ends |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {
         let mut rng = Streams::new(seed).of(Purpose::Profile);
@@ -508,6 +513,20 @@ impl Profile {
                 (profile.nodes, profile.shards, profile.operations) = (3, 1, 600);
                 profile.think_max = 30 * MILLISECOND;
                 &[(FaultKind::WipeAgain, 700 * MILLISECOND)]
+            }
+            "writers" => {
+                (profile.single_writers, profile.clients, profile.balancers) = (true, 4, 2);
+                (profile.shards, profile.volumes, profile.hot_sectors) = (1, 1, 4);
+                (profile.reads_ppm, profile.think_max) = (300_000, 40 * MILLISECOND);
+                &[
+                    (FaultKind::Disconnect, 200 * MILLISECOND),
+                    (FaultKind::Pause, 500 * MILLISECOND),
+                    (FaultKind::Reset, 400 * MILLISECOND),
+                    (FaultKind::Transfer, 700 * MILLISECOND),
+                    (FaultKind::FrontCrash, 900 * MILLISECOND),
+                    (FaultKind::Crash, 1_500 * MILLISECOND),
+                    (FaultKind::Strand, 1_500 * MILLISECOND),
+                ]
             }
             "payloads" => {
                 profile.network.damage_ppm = 100_000;

@@ -12,6 +12,7 @@
 //! - `node`: starts and stops nodes. `log`: the log thread and checkpoints.
 //! - `server`: handles requests from front ends. `resync`: brings a replica up to date.
 //! - `front`: sessions and leader discovery. `clients`: the workload.
+//! - `writers`: clients that compete for a volume.
 //! - `catalogue`: resizes and deletes volumes. `damage`: repairs damaged chunks.
 //! - `nemesis`, `disks`, `links`: fault injection. `operator`: removes and replaces replicas.
 //! - `phases`: healing, and the final checks. `catch_up`: the checks of replicas that lagged.
@@ -31,6 +32,7 @@ mod operator;
 mod phases;
 mod resync;
 mod server;
+mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
 

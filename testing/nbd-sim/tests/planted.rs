@@ -11,7 +11,7 @@ use nbd_sim::seeds;
 ///
 /// A change of the product or the simulation can make a seed pass. The test then searches the next
 /// seeds, and prints the one that fails. Enter that seed here, to keep the test quick.
-const CASES: [(&str, &str, u64); 34] = [
+const CASES: [(&str, &str, u64); 36] = [
     ("ack-before-persist", "elections", 7),
     ("change-reported-early", "successors", 514),
     ("checkpoint-while-installing", "transfers", 2),
@@ -22,6 +22,7 @@ const CASES: [(&str, &str, u64); 34] = [
     ("earlier-leader-unanswered", "returns", 5),
     ("epoch-at-admission-only", "sessions", 4),
     ("foreign-lease-ignored", "modes", 3),
+    ("front-end-decides", "writers", 1),
     ("hung-leader-stays", "hangs", 1),
     ("install-waits-for-idle-log", "busy", 1),
     ("lease-not-checked-after-read", "pauses", 10),
@@ -33,6 +34,7 @@ const CASES: [(&str, &str, u64); 34] = [
     ("misread-log-cut", "misreads", 4),
     ("no-result-window", "sessions", 3),
     ("no-wait-after-restart", "corner", 26),
+    ("old-writer-accepted", "writers", 1),
     ("overtaken-transfer-taken", "transfers", 8),
     ("partial-block-in-place", "checkpoints", 2),
     ("partial-read-restarted", "sessions", 6),

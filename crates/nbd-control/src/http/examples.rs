@@ -120,6 +120,9 @@ fn session() -> Session {
         volume: "vol1".to_owned(),
         shard: 0,
         epoch: 1,
+        read_only: false,
+        single_writer: true,
+        writer_id: Some("5f0c1a7e9b3d4c6281e0a4d7c2b9f813".to_owned()),
         attachment: Some(Attachment {
             client: "10.0.0.9:50312".to_owned(),
             via: "lb-1".to_owned(),

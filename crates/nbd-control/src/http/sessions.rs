@@ -62,6 +62,9 @@ fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
         volume: session.name,
         shard: shard.0,
         epoch: session.epoch,
+        read_only: session.read_only,
+        single_writer: session.single_writer,
+        writer_id: Some(session.writer_id).filter(|id| !id.is_empty()),
         attachment,
         lost: session.lost_expires_in_ms.map(|ms| LostSession { expires_in_seconds: ms / 1000 }),
     }

@@ -66,7 +66,7 @@ fn volumes_are_listed_with_their_use() {
         name: "b".to_owned(),
         epoch: 1,
         attachment,
-        lost_expires_in_ms: None,
+        ..nbd_rpc::v1::SessionView::default()
     };
     let sessions = [(1, Some(nbd_rpc::v1::SessionAttachment::default())), (2, None)];
     let sessions = sessions.map(|(id, attachment)| (id, session(id, attachment)));
@@ -112,6 +112,7 @@ fn sessions_are_listed_and_ended() {
             epoch: 1,
             attachment: (number == 1).then_some(attachment),
             lost_expires_in_ms: (number == 2).then_some(60_000),
+            ..nbd_rpc::v1::SessionView::default()
         };
         let shard = u32::try_from(number % 2).unwrap();
         fixture.world.lock().shards.get_mut(&shard).unwrap().sessions.insert(number, session);

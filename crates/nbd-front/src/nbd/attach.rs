@@ -4,31 +4,34 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use nbd_model::{Access, SessionId};
 use nbd_proto::{
-    ExportInfo, ExportName, ExportRefusal, HandshakeEvent, Negotiated, ReplyStyle, ResolvePurpose,
+    ExportInfo, ExportName, ExportRefusal, HandshakeEvent, Negotiated, ResolvePurpose,
     ServerHandshake,
 };
 use nbd_splice::Unsent;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
-use tracing::{Instrument, debug, info, info_span, warn};
+use tracing::{Instrument, debug, info, info_span};
 
 use super::Front;
 use super::connection::{self, Attached};
 use super::connection_limit::ConnectionOrigin;
-use super::exports::{check_shard_count, describe, export_info, find_or_create, list};
+use super::exports::{self, check_shard_count, export_info, list};
+use super::open::{self, OpenRequest};
 use super::splice::{self, Backend};
 use crate::limits::{HANDSHAKE_DEADLINE, HANDSHAKE_MAX, INPUT_READ_BYTES, RESOLVE_MAX};
-use crate::route::GroupStopped;
 use crate::sessions::{BackendAddress, ForwardingMode, Meter, SessionDetails};
-use crate::shard_client::{ClientInfo, SessionClient, SessionError};
+use crate::shard_client::{ClientInfo, SessionClient};
+use crate::socket_end;
 
 /// Serves one connection from its first byte to its last.
 pub(super) async fn serve(mut stream: TcpStream, origin: ConnectionOrigin, front: &Arc<Front>) {
     let mut input = BytesMut::with_capacity(INPUT_READ_BYTES);
     let client = ClientInfo::now(&origin.peer);
-    let mut opened = HandshakeState { origin, client, session: None, backend: None };
+    let mut opened =
+        HandshakeState { origin, client, session: None, backend: None, described: None };
     let negotiated = match negotiate(&mut stream, &mut input, front, &mut opened).await {
         Ok(negotiated) => negotiated,
         // Log at debug level only, because TCP health checks routinely reset their connections.
@@ -74,6 +77,8 @@ struct HandshakeState {
     session: Option<SessionClient>,
     /// In `splice` mode, the connection to a replica's NBD server.
     backend: Option<Backend>,
+    /// The volume that a single writer has asked about, and its last such session at that time.
+    described: Option<(String, SessionId)>,
 }
 
 impl HandshakeState {
@@ -177,8 +182,8 @@ async fn negotiate(
                 send(stream, deadline, &mut handshake).await?;
             }
             Some(HandshakeEvent::Resolve { name, purpose }) => {
-                let agreement = (purpose == ResolvePurpose::Attach).then(|| handshake.agreement());
-                let resolving = timeout(RESOLVE_MAX, resolve(front, &name, agreement, opened));
+                let resolving = resolve(front, (&name, purpose), stream, &mut handshake, opened);
+                let resolving = timeout(RESOLVE_MAX, resolving);
                 let answer = tokio::select! {
                     answer = resolving => answer.unwrap_or(Err(ExportRefusal::Platform(
                         "the volume's shard does not answer: too few of its replicas are up",
@@ -212,44 +217,45 @@ async fn send(
     Ok(())
 }
 
-/// Attaches the client if there is an `agreement`, otherwise only describes the export. `agreement`
-/// holds the reply style and the id of `base:allocation`, if selected.
+/// Attaches the client or only describes the export, as `purpose` demands.
 async fn resolve(
     front: &Front,
-    name: &ExportName,
-    agreement: Option<(ReplyStyle, Option<u32>)>,
+    (name, purpose): (&ExportName, ResolvePurpose),
+    socket: &TcpStream,
+    handshake: &mut ServerHandshake,
     opened: &mut HandshakeState,
 ) -> Result<ExportInfo, ExportRefusal> {
     check_shard_count(front)?;
-    let Some(agreement) = agreement else { return describe(front, name).await };
-    let Some(splicing) = &front.splicing else { return attach(front, name, opened).await };
-    let (info, backend) = splice::attach(front, splicing, name, agreement).await?;
-    opened.backend = Some(backend);
-    Ok(info)
-}
-
-/// Finds or creates the volume and opens a session. Stores the session in `opened` first, so that
-/// the caller closes it even if this future is cancelled.
-async fn attach(
-    front: &Front,
-    name: &ExportName,
-    opened: &mut HandshakeState,
-) -> Result<ExportInfo, ExportRefusal> {
-    let (shard, volume) = find_or_create(front, name).await?;
-    let info = export_info(&volume)?;
+    let target = exports::target(front, name).await?;
+    handshake.offer_multi_conn(!target.is_single());
+    let (shard, found) = exports::find(front, &target).await?;
+    let last_session = open::last_session(shard, &target, found.as_ref()).await?;
+    let described = opened.described.take().filter(|(volume, _)| volume == target.volume);
+    let replaces = described.map_or(last_session, |(_, session)| session);
+    if purpose == ResolvePurpose::Describe {
+        opened.described = target.is_single().then(|| (target.volume.to_owned(), replaces));
+        return export_info(front, &target, found.as_ref());
+    }
+    if target.is_single() && !socket_end::ask_kernel(socket).is_ok_and(|end| end.is_empty()) {
+        return Err(ExportRefusal::Platform("the client has closed the connection"));
+    }
+    let volume = match found {
+        Some(volume) => volume,
+        None => exports::create(front, shard, target.volume).await?,
+    };
+    let info = export_info(front, &target, Some(&volume))?;
     // Close a session left over from an earlier attempt on this connection.
     if let Some(before) = opened.session.take() {
         before.close();
     }
-    let client = SessionClient::new(shard.clone(), volume.id, opened.client.clone());
-    let client = opened.session.insert(client);
-    match client.open().await {
-        Ok(()) => Ok(info),
-        Err(SessionError::Stopped(GroupStopped)) => Err(ExportRefusal::Shutdown),
-        Err(SessionError::Ended(rejection)) => {
-            opened.session = None;
-            warn!(%rejection, "cannot open a session");
-            Err(ExportRefusal::Policy)
-        }
+    let volume = volume.id;
+    // Only this process sees the client's handshake and machine, on which a writer's right depends.
+    if let (Some(splicing), Access::Shared) = (&front.splicing, target.access) {
+        let agreement = handshake.agreement();
+        opened.backend = Some(splice::attach(splicing, shard, volume, &info, agreement).await?);
+    } else {
+        let request = OpenRequest { shard, volume, target, client: &opened.client, replaces };
+        open::open(&request, &mut opened.session).await?;
     }
+    Ok(info)
 }

@@ -37,6 +37,7 @@ mod slow_client;
 #[cfg(test)]
 mod tests;
 mod write;
+mod writer_reports;
 
 use std::future::Future;
 use std::io;
@@ -64,9 +65,10 @@ use tracing::{debug, error, info};
 
 use self::errors::{failure_error, message, outcome_error};
 use self::presence::Presence;
-use self::size::SizeLookup;
+use self::size::{SizeLookup, SizeLookups};
 use self::slow_client::ReplyProgress;
 use self::write::{DIRECT_READ_BYTES_MIN, PayloadStage};
+use self::writer_reports::WriterReports;
 use super::Front;
 use super::handover::hand_off::{HandOff, HandOffResult};
 use super::handover::{SessionSnapshot, UNREAD_BYTES_MAX};
@@ -205,6 +207,8 @@ struct Connection {
     scratch: ReadBuffer,
     traces: RequestTraces,
     reply_progress: ReplyProgress,
+    size_lookups: SizeLookups,
+    writer_reports: Option<WriterReports>,
 }
 
 impl Connection {
@@ -225,6 +229,8 @@ impl Connection {
             metered_changes: client.status().changes(),
             traces: RequestTraces::new(&front.tracer, &client),
             reply_progress: ReplyProgress::default(),
+            size_lookups: SizeLookups::default(),
+            writer_reports: WriterReports::new(&client),
             negotiated,
             client,
             meter,
@@ -309,6 +315,7 @@ impl Connection {
         let polls = self.may_be_slow() || self.may_miss_eof();
         self.note_reads();
         let watched = self.hand_off.watches_shutdown();
+        let reports = self.writer_reports.is_some();
         let mut unblocked = None;
         tokio::select! {
             signal = self.client.wait() => self.handle_signal(signal).await?,
@@ -323,6 +330,7 @@ impl Connection {
             () = shutdown.cancelled(), if !closing && !watched => self.close(),
             () = self.hand_off.advance(), if !closing => {}
             () = tokio::time::sleep(STALL_POLL), if polls => self.probe_client()?,
+            () = WriterReports::run(&mut self.writer_reports, self.stream.tcp()), if reports => {}
             () = self.peer_watch.until_gone(self.stream.tcp()) => {
                 return Err(ConnectionError::MachineGone);
             }
@@ -492,7 +500,7 @@ impl Connection {
 
     /// Decodes one request. Returns `false` if the request must wait or more input is needed.
     async fn decode(&mut self) -> Result<bool, ConnectionError> {
-        if self.decoder.is_past_end(&self.input) {
+        if self.decoder.is_past_end(&self.input) && !self.has_current_size() {
             self.stage = Stage::Size(self.look_up_size());
             return Ok(false);
         }
@@ -503,7 +511,10 @@ impl Connection {
     async fn decode_with_known_size(&mut self) -> Result<bool, ConnectionError> {
         match self.decoder.decode(&mut self.input)? {
             Decoded::NeedMore => return Ok(false),
-            Decoded::Disconnect => self.close(),
+            Decoded::Disconnect => {
+                self.client.note_disconnect();
+                self.close();
+            }
             Decoded::Refused(refused) => self.refuse(&refused),
             Decoded::Request(request) => {
                 self.traces.sample(&self.front.tracer, &request.command, &self.client);

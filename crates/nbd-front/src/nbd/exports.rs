@@ -1,13 +1,16 @@
 //! Lists, finds and creates the volumes that clients name in the handshake.
 
-use nbd_model::{Labels, NewVolume, Outcome, VolumeInfo, command, shard_of, volume_name};
+use nbd_model::{
+    Access, InvalidWriterId, Labels, NewVolume, Outcome, VolumeInfo, command, shard_of,
+};
 use nbd_proto::{ExportInfo, ExportName, ExportRefusal};
 use nbd_service::tasks::TaskSet;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::Front;
-use crate::limits::LIST_MAX;
+use super::export_name::Target;
+use crate::limits::{EXACT_NAME_MAX, LIST_MAX};
 use crate::route::GroupStopped;
 use crate::shard_client::ShardClient;
 use crate::time::unix_time_ms;
@@ -18,6 +21,11 @@ const CREATED_NAME_BYTES_MAX: usize = 256;
 
 const OTHER_SHARD_COUNT: ExportRefusal = ExportRefusal::Platform(
     "this load balancer is configured with another number of shards than the cluster has",
+);
+
+const BAD_WRITER_ID: ExportRefusal = ExportRefusal::Invalid(
+    "expected VOLUME@single:ID or VOLUME@single:ID,resume, where ID has 32 lower-case hexadecimal \
+     digits and is not 0",
 );
 
 /// Fails if this process would look for volumes in the wrong shards.
@@ -52,57 +60,72 @@ pub(super) async fn list(front: &Front) -> (Vec<(ExportName, String)>, Option<Ex
     (exports, refusal)
 }
 
-/// Describes the export that an attach would get, without creating the volume.
-pub(super) async fn describe(
+/// Finds what an export name means. A volume with exactly this name comes first, so that names
+/// from before the suffixes stay valid.
+pub(super) async fn target<'a>(
     front: &Front,
-    name: &ExportName,
-) -> Result<ExportInfo, ExportRefusal> {
-    let name = volume_name(name.as_str());
-    let shard = shard_client(front, name).ok_or(ExportRefusal::Unknown)?;
-    let found = shard.describe(name).await.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
-    if let Some(volume) = found {
-        return export_info(&volume);
+    name: &'a ExportName,
+) -> Result<Target<'a>, ExportRefusal> {
+    let (plain, parsed) = (Target::plain(name.as_str()), Target::parse(name.as_str()));
+    if parsed != Ok(plain)
+        && let Some(shard) = shard_client(front, plain.volume)
+    {
+        let exact = shard.describe(plain.volume);
+        let exact = if parsed.is_ok_and(|target| target.resumes) {
+            // The whole name may belong to another shard, whose outage must not stop a device. The
+            // log admits only the volume's last writer, so a wrong guess does no harm.
+            timeout(EXACT_NAME_MAX, exact).await.unwrap_or(Ok(None))
+        } else {
+            exact.await
+        };
+        if exact.map_err(|GroupStopped| ExportRefusal::Shutdown)?.is_some() {
+            return Ok(plain);
+        }
     }
-    if !may_create(front, name) {
-        return Err(ExportRefusal::Unknown);
-    }
-    let name = ExportName::from_bytes(name.as_bytes()).map_err(|_| ExportRefusal::Unknown)?;
-    let size = front.cluster.current().volumes().default_size.bytes();
-    Ok(ExportInfo { name, description: String::new(), size, read_only: false })
+    parsed.map_err(|InvalidWriterId| BAD_WRITER_ID)
 }
 
-/// Returns the volume and its shard's client. Creates a missing volume if the policy allows.
-pub(super) async fn find_or_create<'a>(
+/// Returns the client of the target's shard, and the volume. The volume is `None` if an attach
+/// would create it.
+pub(super) async fn find<'a>(
     front: &'a Front,
-    name: &ExportName,
-) -> Result<(&'a ShardClient, VolumeInfo), ExportRefusal> {
-    let name = volume_name(name.as_str());
-    let shard = shard_client(front, name).ok_or(ExportRefusal::Unknown)?;
-    match shard.describe(name).await.map_err(|GroupStopped| ExportRefusal::Shutdown)? {
-        Some(volume) => Ok((shard, volume)),
-        None if may_create(front, name) => Ok((shard, create(front, shard, name).await?)),
-        None => Err(ExportRefusal::Unknown),
+    target: &Target<'_>,
+) -> Result<(&'a ShardClient, Option<VolumeInfo>), ExportRefusal> {
+    let shard = shard_client(front, target.volume).ok_or(ExportRefusal::Unknown)?;
+    match shard.describe(target.volume).await.map_err(|GroupStopped| ExportRefusal::Shutdown)? {
+        None if !may_create(front, target) => Err(ExportRefusal::Unknown),
+        found => Ok((shard, found)),
     }
 }
 
-pub(super) fn export_info(volume: &VolumeInfo) -> Result<ExportInfo, ExportRefusal> {
+/// Describes the export of `volume`, or of the volume that an attach would create.
+pub(super) fn export_info(
+    front: &Front,
+    target: &Target<'_>,
+    volume: Option<&VolumeInfo>,
+) -> Result<ExportInfo, ExportRefusal> {
     let name =
-        ExportName::from_bytes(volume.name.as_bytes()).map_err(|_| ExportRefusal::Unknown)?;
-    let description = volume.description.to_string();
-    Ok(ExportInfo { name, description, size: volume.size, read_only: false })
+        ExportName::from_bytes(target.volume.as_bytes()).map_err(|_| ExportRefusal::Unknown)?;
+    let (description, size) = match volume {
+        Some(volume) => (volume.description.to_string(), volume.size),
+        None => (String::new(), front.cluster.current().volumes().default_size.bytes()),
+    };
+    Ok(ExportInfo { name, description, size, read_only: target.access == Access::ReadOnly })
 }
 
 fn shard_client<'a>(front: &'a Front, name: &str) -> Option<&'a ShardClient> {
     front.shards.get(&shard_of(name.as_bytes(), front.shard_count))
 }
 
-fn may_create(front: &Front, name: &str) -> bool {
+fn may_create(front: &Front, target: &Target<'_>) -> bool {
     front.cluster.current().volumes().auto_create
-        && name.len() <= CREATED_NAME_BYTES_MAX
-        && !name.chars().any(char::is_control)
+        && target.may_create()
+        && target.volume.len() <= CREATED_NAME_BYTES_MAX
+        && !target.volume.chars().any(char::is_control)
 }
 
-async fn create(
+/// Creates a volume of the default size, or returns the one that another client has just created.
+pub(super) async fn create(
     front: &Front,
     shard: &ShardClient,
     name: &str,

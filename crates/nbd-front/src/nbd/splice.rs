@@ -13,6 +13,8 @@
 //! that it could resend. If the replica is lost, the client is disconnected and must reconnect.
 //! Another process can take over both sockets (`handover`).
 //!
+//! Readers and single writers are never spliced.
+//!
 //! [`backend`] selects the replica. `nbd-splice` forwards the bytes.
 
 mod backend;
@@ -22,7 +24,7 @@ use std::net::Shutdown;
 use std::sync::Arc;
 
 use nbd_model::{ShardId, VolumeId};
-use nbd_proto::{ExportInfo, ExportName, ExportRefusal, ReplyStyle};
+use nbd_proto::{ExportInfo, ExportRefusal, ReplyStyle};
 use nbd_splice::{ByteCounters, Unsent, forward_until};
 use socket2::SockRef;
 use tokio::net::TcpStream;
@@ -32,7 +34,6 @@ use tracing::info;
 use self::backend::ExportParameters;
 use super::Front;
 use super::connection_limit::ConnectionOrigin;
-use super::exports;
 use super::handover::hand_off::{HandOff, HandOffResult};
 use super::handover::spliced::SplicedSnapshot;
 use crate::metrics::ShardMetrics;
@@ -63,26 +64,21 @@ impl Splicing {
     }
 }
 
-/// Finds or creates the volume, and connects to a replica that accepts `agreement`: the reply style
-/// and the id of `base:allocation`, if selected.
+/// Connects to a replica that accepts `agreement`: the reply style and the id of `base:allocation`,
+/// if selected.
 pub(super) async fn attach(
-    front: &Front,
     splicing: &Splicing,
-    name: &ExportName,
+    client: &ShardClient,
+    volume: VolumeId,
+    export: &ExportInfo,
     agreement: (ReplyStyle, Option<u32>),
-) -> Result<(ExportInfo, Backend), ExportRefusal> {
-    let (client, volume) = exports::find_or_create(front, name).await?;
-    let info = exports::export_info(&volume)?;
+) -> Result<Backend, ExportRefusal> {
     let shard = client.id();
     let servers = splicing.servers.get(&shard).ok_or(ExportRefusal::Unknown)?;
     let (replies, allocation_context) = agreement;
-    let wanted = ExportParameters { export: &info, replies, allocation_context };
-    let Some((stream, at)) = backend::find(servers.clone(), &wanted).await else {
-        let text = "no replica of the volume's shard can be attached to";
-        return Err(ExportRefusal::Platform(text));
-    };
-    let metrics = Arc::clone(client.metrics());
-    Ok((info, Backend { stream, at, shard, volume: volume.id, metrics }))
+    let wanted = ExportParameters { export, replies, allocation_context };
+    let (stream, at) = backend::find(servers.clone(), &wanted).await?;
+    Ok(Backend { stream, at, shard, volume, metrics: Arc::clone(client.metrics()) })
 }
 
 impl Backend {

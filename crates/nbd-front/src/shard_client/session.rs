@@ -32,7 +32,7 @@ use crate::attachment::{
     AttachError, AttachmentEvent, BudgetShare, QueryData, ReadBuffer, ReadData,
 };
 use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
-use crate::local::{AttachRequest, LocalAttachment, LocalReplica};
+use crate::local::{AttachRequest, LocalAttachment, LocalReplica, WriterReport};
 use crate::metrics::StalledSession;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
 use crate::time::Backoff;
@@ -165,6 +165,8 @@ pub struct SessionClient {
     partial_reads: HashMap<QueryId, ReadBuffer>,
     /// The session has been attached before, so requests may have taken effect.
     was_attached: bool,
+    /// An attachment may create the session, because it belongs to a shared writer.
+    may_create: bool,
     /// Whether the current attachment has delivered a reply. An attachment that is lost before its
     /// first reply counts as a failed attempt, because a stopping node accepts attachments and then
     /// drops them.
@@ -172,6 +174,11 @@ pub struct SessionClient {
     status: AttachmentStatus,
     /// Present during a stall.
     stalled: Option<StalledSession>,
+    /// The session may be a single writer. The state of a takeover does not say, so that it stays
+    /// compatible with earlier releases. The leader knows.
+    may_be_single: bool,
+    /// The client has sent `NBD_CMD_DISC`, so it will not come back.
+    has_left: bool,
 }
 
 impl SessionClient {
@@ -189,9 +196,12 @@ impl SessionClient {
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
             partial_reads: HashMap::new(),
             was_attached: false,
+            may_create: true,
             has_answered: false,
             status: AttachmentStatus::default(),
             stalled: None,
+            may_be_single: false,
+            has_left: false,
         }
     }
 
@@ -207,6 +217,7 @@ impl SessionClient {
             session: ClientSession::resumed(id, epoch, next_seq),
             state: State::Waiting { until: Some(Instant::now()) },
             was_attached: true,
+            may_be_single: true,
             ..Self::new(shard, volume, client)
         }
     }
@@ -223,6 +234,33 @@ impl SessionClient {
             self.handle(signal).await?;
         }
         Ok(())
+    }
+
+    /// Like [`Self::open`], but `command` creates the session of a reader or a single writer.
+    pub(crate) async fn open_with(
+        &mut self,
+        command: &Bytes,
+        is_single: bool,
+    ) -> Result<(), SessionError> {
+        // Attachments only resume this session. With the first epoch, or with a new id, an
+        // attachment would create the session of a shared writer.
+        self.session = ClientSession::resumed(self.id(), Epoch::FIRST, self.next_seq());
+        (self.may_create, self.may_be_single) = (false, is_single);
+        if let Outcome::Rejected(rejection) = self.shard.run(command).await? {
+            return Err(SessionError::Ended(rejection));
+        }
+        self.open().await
+    }
+
+    /// The report that keeps or frees the right of a single writer, if the session may be one.
+    pub(crate) fn writer_report(&self) -> Option<WriterReport> {
+        let (volume, session, has_left) = (self.volume, self.id(), self.has_left);
+        self.may_be_single.then_some(WriterReport { volume, session, has_left })
+    }
+
+    /// Records a clean disconnect. [`Self::close`] then frees the volume for other writers.
+    pub(crate) const fn note_disconnect(&mut self) {
+        self.has_left = true;
     }
 
     #[must_use]
@@ -418,6 +456,7 @@ impl SessionClient {
             return;
         }
         let command = encode_close_session(self.session.id(), epoch);
+        let report = self.writer_report().filter(|report| report.has_left);
         let Self { shard, state, .. } = self;
         drop(state);
         let shutdown = shard.access.shutdown.clone();
@@ -430,8 +469,16 @@ impl SessionClient {
                 stopping.await;
                 tokio::time::sleep(CLOSE_STOPPING_MAX).await;
             };
+            let close = async {
+                let outcome = shard.run(&command).await?;
+                // The close comes first, so that no delayed report can renew the right.
+                if let Some(report) = report {
+                    shard.report_writer(report).await?;
+                }
+                Ok::<_, GroupStopped>(outcome)
+            };
             tokio::select! {
-                outcome = shard.run(&command) => debug!(?outcome, "closed the session"),
+                outcome = close => debug!(?outcome, "closed the session"),
                 () = gave_up => info!("stopping before a leader has closed the session"),
             }
         });
@@ -486,7 +533,7 @@ impl SessionClient {
             }
             // Only the first attempt can create the session, and that attempt was lost. No request
             // was sent under this id, so start over with a new id.
-            Some(Rejection::UnknownSession) if !self.was_attached => {
+            Some(Rejection::UnknownSession) if self.may_create && !self.was_attached => {
                 self.session = ClientSession::new(SessionId(rand::random()));
                 self.attempt();
                 Ok(())
@@ -745,7 +792,7 @@ async fn attach_local(
     let AttachRequest { session, epoch, volume, .. } = attaching;
     let command = nbd_model::encode_open_session(session, epoch, volume, shard.access.owner);
     match replica.run(command).await {
-        Ok(Outcome::SessionOpened) => {
+        Ok(Outcome::SessionOpened | Outcome::SessionReplaced) => {
             let (sender, answers) = mpsc::channel(LOCAL_ANSWERS_MAX);
             Ok(NewAttachment::Local(replica.attach(attaching, sender), answers))
         }

@@ -1,11 +1,15 @@
 //! The gRPC calls that need no session, and the conversion of their replies.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use nbd_model::{Outcome, Rejection, ShardId, VolumeId, VolumeInfo};
+use nbd_model::{FormatLevel, Outcome, Rejection, SessionId, ShardId, VolumeId, VolumeInfo};
 use nbd_rpc::{forward_if, reason, v1};
+use tonic::Code;
 use tracing::debug;
 
 use super::ClusterAccess;
+use crate::local::{WriterReport, WriterState};
 use crate::route::{LeaderAddress, RunError};
 
 fn target(access: &ClusterAccess, shard: ShardId) -> v1::ShardTarget {
@@ -77,6 +81,62 @@ pub(super) async fn list(
     }
 }
 
+pub(super) async fn writer(
+    access: &ClusterAccess,
+    shard: ShardId,
+    leader: &LeaderAddress,
+    volume: VolumeId,
+) -> Result<WriterState, RunError> {
+    use v1::get_writer_reply::Result as Reply;
+    let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
+    let request = v1::GetWriterRequest { target: Some(target(access, shard)), volume: volume.0 };
+    let reply = match client.get_writer(forward_if(leader.forwarded, request)).await {
+        Ok(reply) => reply.into_inner(),
+        // A member of an earlier release keeps its shard below the level of single writers.
+        Err(status) if status.code() == Code::Unimplemented => {
+            return Ok(WriterState { level: FormatLevel::FIRST, last_session: SessionId::NONE });
+        }
+        Err(status) => return Err(failed_call(leader, &status)),
+    };
+    match reply.result {
+        Some(Reply::State(state)) => {
+            let session = state.last_session[..].try_into().map_err(|_| RunError::Lost)?;
+            let last_session = SessionId(u128::from_be_bytes(session));
+            Ok(WriterState { level: FormatLevel::reported(state.format_level), last_session })
+        }
+        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        None => Err(RunError::Lost),
+    }
+}
+
+pub(super) async fn report_writer(
+    access: &ClusterAccess,
+    shard: ShardId,
+    leader: &LeaderAddress,
+    report: WriterReport,
+) -> Result<Option<Duration>, RunError> {
+    use v1::report_writer_reply::Result as Reply;
+    let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
+    let request = v1::ReportWriterRequest {
+        target: Some(target(access, shard)),
+        volume: report.volume.0,
+        session: report.session.0.to_be_bytes().to_vec().into(),
+        has_left: report.has_left,
+    };
+    let reply = match client.report_writer(forward_if(leader.forwarded, request)).await {
+        Ok(reply) => reply.into_inner(),
+        // The shard of an earlier release has no single writers.
+        Err(status) if status.code() == Code::Unimplemented => return Ok(None),
+        Err(status) => return Err(failed_call(leader, &status)),
+    };
+    match reply.result {
+        Some(Reply::NextInMs(ms)) => Ok(Some(Duration::from_millis(ms))),
+        Some(Reply::Done(_)) => Ok(None),
+        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        None => Err(RunError::Lost),
+    }
+}
+
 fn volume_from(volume: v1::VolumeDescription) -> VolumeInfo {
     let v1::VolumeDescription { id, name, size, description } = volume;
     VolumeInfo::new(VolumeId(id), &name, size, &description)
@@ -95,6 +155,10 @@ fn rejection_from(rejection: i32) -> Option<Rejection> {
         v1::CommandRejection::Attached => Rejection::Attached,
         v1::CommandRejection::Shrinks => Rejection::Shrinks,
         v1::CommandRejection::Changed => Rejection::SizeMismatch,
+        v1::CommandRejection::ReadOnly => Rejection::ReadOnly,
+        v1::CommandRejection::SharedWriters => Rejection::SharedWriters,
+        v1::CommandRejection::RightLost => Rejection::RightLost,
+        v1::CommandRejection::RightChanged => Rejection::RightChanged,
     })
 }
 
@@ -103,6 +167,7 @@ fn outcome_from(outcome: v1::CommandOutcome) -> Option<Outcome> {
     Some(match outcome.outcome? {
         Wire::VolumeCreated(volume) => Outcome::VolumeCreated(volume_from(volume)),
         Wire::VolumeExists(volume) => Outcome::VolumeExists(volume_from(volume)),
+        Wire::SessionOpened(_) => Outcome::SessionOpened,
         Wire::SessionClosed(_) => Outcome::SessionClosed,
         Wire::SessionsEnded(count) => Outcome::SessionsEnded(count),
         Wire::Counter(value) => Outcome::Counter(value),

@@ -26,3 +26,4 @@ mod splicing;
 mod successor;
 mod support;
 mod takeover;
+mod writers;

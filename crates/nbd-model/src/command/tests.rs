@@ -342,3 +342,28 @@ fn the_commands_of_level_2_keep_their_bytes() {
         assert_eq!(decode_all(&bytes).next().unwrap().unwrap().parse(&bytes), Some(command));
     }
 }
+
+#[test]
+fn the_commands_of_writers_have_the_documented_layout() {
+    let (session, volume, owner) = (SESSION, VOLUME, OWNER);
+    let (writer, replaces) = (crate::WriterId::new(7), SessionId(9));
+    let claim = WriterClaim { session, volume, owner, writer, resumes: true, replaces };
+    let claimed = encode_open_writer(&claim);
+    assert_eq!((claimed[32], &claimed[64..]), (1, [7, 9].map(u128::to_le_bytes).as_flattened()));
+    for (kind, bytes, expected) in [
+        (
+            19,
+            encode_open_reader(session, volume, owner),
+            Command::OpenReader { session, volume, owner },
+        ),
+        (20, claimed, Command::OpenWriter(claim)),
+        (
+            21,
+            encode_hold_right(session, volume, true),
+            Command::HoldRight { session, volume, is_held: true },
+        ),
+    ] {
+        let decoded = decode_all(&bytes).next().unwrap().unwrap();
+        assert_eq!((bytes[4], decoded.parse(&bytes)), (kind, Some(expected)));
+    }
+}

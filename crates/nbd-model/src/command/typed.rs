@@ -1,6 +1,7 @@
 //! Commands with named fields, as the state machine applies them.
 
 use super::level::decode_prepared;
+use super::writer::{WriterClaim, decode_claim};
 use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody};
 use crate::cluster_id::ClusterId;
 use crate::ids::{Epoch, NodeName, Owner, ReplicaId, SessionId, VolumeId};
@@ -108,6 +109,26 @@ pub enum Command<'a> {
         node: NodeName,
         /// `false` admits the node again.
         barred: bool,
+    },
+    /// Opens a read-only session.
+    OpenReader {
+        /// The session to open.
+        session: SessionId,
+        /// The volume that the session reads.
+        volume: VolumeId,
+        /// The process that holds the session.
+        owner: Owner,
+    },
+    /// Opens a session as the only writer of its volume.
+    OpenWriter(WriterClaim),
+    /// Lets other writers replace a single writer, or refuses them again.
+    HoldRight {
+        /// The last session that got the right. Otherwise the command is rejected.
+        session: SessionId,
+        /// The volume of the session.
+        volume: VolumeId,
+        /// Whether other writers are refused.
+        is_held: bool,
     },
 }
 
@@ -232,6 +253,9 @@ impl DecodedCommand {
             CommandKind::BarNode => {
                 Command::BarNode { node: decode_node(body)?, barred: length != 0 }
             }
+            CommandKind::OpenReader => Command::OpenReader { session, volume, owner: owner() },
+            CommandKind::OpenWriter => Command::OpenWriter(decode_claim(&self.header, body)?),
+            CommandKind::HoldRight => Command::HoldRight { session, volume, is_held: length != 0 },
         })
     }
 }

@@ -20,8 +20,8 @@ use bytes::{Buf, BufMut, BytesMut};
 
 use crate::constants::{
     ALLOCATION_CONTEXT, ALLOCATION_CONTEXT_ID, BASE_WILDCARD, ClientFlags,
-    EXPORT_NAME_PADDING_BYTES, HandshakeFlags, INIT_MAGIC, OPTION_HEADER_BYTES, OPTION_MAGIC, info,
-    option, option_reply,
+    EXPORT_NAME_PADDING_BYTES, HandshakeFlags, INIT_MAGIC, OPTION_HEADER_BYTES, OPTION_MAGIC,
+    TransmissionFlags, info, option, option_reply,
 };
 use crate::error::HandshakeError;
 use crate::export::{ExportInfo, ExportName, ExportRefusal, Negotiated, ReplyStyle};
@@ -57,6 +57,8 @@ pub struct ServerHandshake {
     fixed: bool,
     /// The client wants no padding after `NBD_OPT_EXPORT_NAME`.
     no_zeroes: bool,
+    /// Whether answers offer `CAN_MULTI_CONN`.
+    multi_conn: bool,
     /// The negotiated style, which is never downgraded. With simple replies, `selection` is `None`.
     replies: ReplyStyle,
     /// Export for which `base:allocation` is selected, by the name the client used.
@@ -152,6 +154,7 @@ impl ServerHandshake {
             output,
             fixed: false,
             no_zeroes: false,
+            multi_conn: true,
             replies: ReplyStyle::Simple,
             selection: None,
             options: 0,
@@ -238,6 +241,12 @@ impl ServerHandshake {
                 None
             }
         }
+    }
+
+    /// Sets whether later answers offer `CAN_MULTI_CONN`, as they do at first. An export that admits
+    /// only one connection must not offer the flag.
+    pub const fn offer_multi_conn(&mut self, is_offered: bool) {
+        self.multi_conn = is_offered;
     }
 
     /// Answers [`HandshakeEvent::List`] with names and descriptions, which may be empty. A list
@@ -472,6 +481,11 @@ impl ServerHandshake {
         resolve(name, ResolvePurpose::Describe)
     }
 
+    fn transmission_flags(&self, export: &ExportInfo) -> TransmissionFlags {
+        let flags = export.transmission_flags(self.replies);
+        if self.multi_conn { flags } else { flags.without(TransmissionFlags::CAN_MULTI_CONN) }
+    }
+
     fn answer_export_name(
         &mut self,
         answer: Result<ExportInfo, ExportRefusal>,
@@ -481,7 +495,7 @@ impl ServerHandshake {
             return None;
         };
         self.output.put_u64(export.size);
-        self.output.put_u16(export.transmission_flags(self.replies).bits());
+        self.output.put_u16(self.transmission_flags(&export).bits());
         if !self.no_zeroes {
             self.output.put_bytes(0, EXPORT_NAME_PADDING_BYTES);
         }
@@ -502,7 +516,7 @@ impl ServerHandshake {
                 return None;
             }
         };
-        let flags = export.transmission_flags(self.replies).bits();
+        let flags = self.transmission_flags(&export).bits();
         self.info(option, info::EXPORT, &[&export.size.to_be_bytes(), &flags.to_be_bytes()]);
         if requests.name {
             self.info(option, info::NAME, &[export.name.as_bytes()]);
@@ -605,6 +619,9 @@ impl From<ExportRefusal> for FinalReply {
         match refusal {
             ExportRefusal::Unknown => Self(option_reply::ERR_UNKNOWN, "no such export"),
             ExportRefusal::Policy => Self(option_reply::ERR_POLICY, "not allowed here"),
+            ExportRefusal::Forbidden(text) => Self(option_reply::ERR_POLICY, text),
+            ExportRefusal::Unsupported(text) => Self(option_reply::ERR_UNSUP, text),
+            ExportRefusal::Invalid(text) => Self(option_reply::ERR_INVALID, text),
             ExportRefusal::Shutdown => {
                 Self(option_reply::ERR_SHUTDOWN, "the server is being shut down")
             }

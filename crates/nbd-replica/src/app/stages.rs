@@ -40,8 +40,8 @@ use crate::http::{Health, ShardProbe};
 use crate::members::cluster_id;
 use crate::metrics::ReplyMetrics;
 use crate::sessions::hosted::{
-    Attachments, CorruptReads, DetachedSessions, HostedShard, HostingContext, SpaceReservations,
-    end_attachments, expire_sessions,
+    Attachments, CorruptReads, DetachedSessions, HostedShard, HostingContext, SilentWriters,
+    SpaceReservations, end_attachments, expire_sessions, free_silent_writers,
 };
 use crate::sessions::node_port::NodePort;
 use crate::sessions::relay_service::RelayService;
@@ -297,7 +297,8 @@ impl<'a> NodeContext<'a> {
             let (group, hosting) = (group.clone(), Arc::clone(&hosting));
             let attached = Attachments::default();
             let detached = DetachedSessions::new(config.tuning.session_expiry.get());
-            (group.shard(), HostedShard { group, attached, detached, hosting })
+            let writers = SilentWriters::new(config.tuning.writer_timeout.get());
+            (group.shard(), HostedShard { group, attached, detached, writers, hosting })
         };
         let hosted: HashMap<_, _> = handles.iter().map(hosted).collect();
         let client = |shard: &HostedShard| shard.client(Arc::clone(&access));
@@ -306,6 +307,7 @@ impl<'a> NodeContext<'a> {
         for (id, shard) in &hosted {
             shutdown.spawn(end_earlier_sessions(clients[id].clone()));
             shutdown.spawn(expire_sessions(shard.clone()));
+            shutdown.spawn(free_silent_writers(shard.clone()));
             shutdown.spawn(end_attachments(shard.clone()));
         }
         HostedShards { hosted, clients, access }

@@ -1,7 +1,7 @@
 //! Executes calls about volumes, sessions and nodes at the shard's leader.
 
 use bytes::Bytes;
-use nbd_front::RunError;
+use nbd_front::{RunError, WriterReport};
 use nbd_model::command::{self, NewVolume, VolumeUpdate};
 use nbd_model::{
     CommandError, Epoch, FormatLevel, NodeName, Outcome, Rejection, SessionId, SessionInfo,
@@ -363,13 +363,18 @@ impl ControlLeader<'_> {
         wire::session(info, name, attachment, lost.map(|lost| lost.expires_in))
     }
 
-    /// Ends a session, whatever its current epoch.
+    /// Ends a session, whatever its current epoch. Other writers may then replace a single writer.
     pub(super) async fn end(&self, request: &v1::EndSessionRequest) -> Result<(), Status> {
         let session = check::session("session", &request.session)?;
+        let volume = self.reader().session(session).map(|open| open.volume);
         let command = command::encode_close_session(session, Epoch(u32::MAX));
         match self.run(command).await? {
             Outcome::SessionClosed => {
                 info!(%session, "ended a session");
+                if let Some(volume) = volume {
+                    let report = WriterReport { volume, session, has_left: true };
+                    self.shard.report_writer(report).await.map_err(|error| run_error(&error))?;
+                }
                 Ok(())
             }
             Outcome::Rejected(Rejection::UnknownSession) => {

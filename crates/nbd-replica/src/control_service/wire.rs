@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_model::{SessionInfo, VolumeInfo};
+use nbd_model::{Access, SessionInfo, VolumeInfo};
 use nbd_rpc::v1;
 use nbd_store::{ListPosition, VolumeOrder};
 
@@ -83,5 +83,11 @@ pub(super) fn session(
         attachment,
         lost_expires_in_ms: lost_expires_in
             .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+        read_only: info.access == Access::ReadOnly,
+        single_writer: matches!(info.access, Access::Single(_)),
+        writer_id: match info.access {
+            Access::Single(Some(id)) => id.to_string(),
+            _ => String::new(),
+        },
     }
 }

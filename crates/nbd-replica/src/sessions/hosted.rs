@@ -7,24 +7,29 @@
 //! - [`read`]: reads under the leader's lease or after a barrier.
 //! - [`space`]: reserves disk space for mutations.
 //! - [`expiry`]: closes sessions whose front end never returns.
+//! - [`writers`]: frees the rights of single writers that have fallen silent.
 
 mod attachments;
 mod expiry;
 mod local_attachment;
 pub(crate) mod read;
 mod space;
+mod writers;
 
 use std::fmt;
 use std::num::NonZeroU32;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use metrics::{Counter, counter};
 use nbd_front::{
     AttachRequest, AttachmentEvent, BoxFuture, ClusterAccess, LocalAttachment, LocalReplica,
-    RunError, ShardClient,
+    RunError, ShardClient, WriterReport, WriterState,
 };
-use nbd_model::{Outcome, ShardId, VolumeInfo, shard_of};
+use nbd_model::{
+    Command, FormatLevel, Outcome, Rejection, ShardId, VolumeId, VolumeInfo, decode_all, shard_of,
+};
 use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
 use tokio::sync::mpsc;
@@ -38,6 +43,7 @@ pub(crate) use expiry::{DetachedSessions, expire_sessions};
 pub(crate) use local_attachment::{HostedAttachment, query_span_name};
 pub(crate) use read::{BlockFetch, BlockFetchError, BlockRepair};
 pub(crate) use space::SpaceReservations;
+pub(crate) use writers::{SilentWriters, free_silent_writers};
 
 /// The services that all hosted shards of a node share.
 #[derive(Debug)]
@@ -80,6 +86,7 @@ pub(crate) struct HostedShard {
     pub(crate) attached: Attachments,
     /// The open sessions without an attachment.
     pub(crate) detached: DetachedSessions,
+    pub(crate) writers: SilentWriters,
     pub(crate) hosting: Arc<HostingContext>,
 }
 
@@ -107,6 +114,25 @@ impl HostedShard {
         let error = WrongShard { home, asked, shard_count };
         warn!(name, %error, "refused to create a volume");
         Err(error)
+    }
+
+    /// Proposes a command of a front end. A refusal is an outcome, because front ends retry after
+    /// an error.
+    pub(crate) async fn run(&self, command: Bytes) -> Result<Outcome, RunError> {
+        let parsed = decode_all(&command).next().and_then(|decoded| decoded.ok()?.parse(&command));
+        let has_writers = || self.group.reader().format_level() >= FormatLevel::WRITERS;
+        let refused = Ok(Outcome::Rejected(Rejection::BadCommand));
+        match parsed {
+            Some(Command::CreateVolume { body, .. }) if self.admit_volume(body.name).is_err() => {
+                return refused;
+            }
+            Some(Command::OpenReader { .. } | Command::OpenWriter(_)) if !has_writers() => {
+                return refused;
+            }
+            Some(Command::OpenWriter(claim)) => self.close_silent_writers(claim.volume).await?,
+            _ => {}
+        }
+        self.group.run(command).await
     }
 
     /// The gRPC address of a leader on another node, if the local replica follows one.
@@ -146,7 +172,7 @@ impl HostedShard {
 
 impl LocalReplica for HostedShard {
     fn run(&self, command: Bytes) -> BoxFuture<'_, Result<Outcome, RunError>> {
-        Box::pin(self.group.run(command))
+        Box::pin(self.run(command))
     }
 
     fn describe<'a>(
@@ -158,6 +184,17 @@ impl LocalReplica for HostedShard {
 
     fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {
         Box::pin(self.volumes())
+    }
+
+    fn writer(&self, volume: VolumeId) -> BoxFuture<'_, Result<WriterState, RunError>> {
+        Box::pin(self.writer(volume))
+    }
+
+    fn report_writer(
+        &self,
+        report: WriterReport,
+    ) -> BoxFuture<'_, Result<Option<Duration>, RunError>> {
+        Box::pin(self.report_writer(report))
     }
 
     fn attach(

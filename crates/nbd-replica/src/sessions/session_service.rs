@@ -12,11 +12,8 @@ mod wire;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use nbd_front::{NodeChannels, RunError};
-use nbd_model::{
-    Command, CommandKind, Outcome, Rejection, ShardId, VolumeId, VolumeInfo, decode_all,
-};
+use nbd_front::{NodeChannels, RunError, WriterReport};
+use nbd_model::{CommandKind, SessionId, ShardId, VolumeId, VolumeInfo, decode_all};
 use nbd_rpc::v1::session_client::SessionClient;
 use nbd_rpc::v1::session_server::{Session, SessionServer};
 use nbd_rpc::{CallRefusal, KnownCluster, MESSAGE_BYTES_MAX, asks_to_forward, v1};
@@ -139,6 +136,8 @@ fn check_run(command: &[u8]) -> Result<(), CallRefusal> {
         decoded.header.kind,
         CommandKind::CreateVolume
             | CommandKind::NewVolume
+            | CommandKind::OpenReader
+            | CommandKind::OpenWriter
             | CommandKind::CloseSession
             | CommandKind::EndSessions
             | CommandKind::AddCounter
@@ -147,18 +146,6 @@ fn check_run(command: &[u8]) -> Result<(), CallRefusal> {
         return Err(CallRefusal::Malformed("expected one command that needs no attachment"));
     }
     Ok(())
-}
-
-/// Proposes a command, unless it would create a volume that belongs to another shard. The refusal
-/// is an outcome, because front ends retry after an error status.
-async fn propose(shard: &HostedShard, command: Bytes) -> Result<Outcome, RunError> {
-    let parsed = decode_all(&command).next().and_then(|decoded| decoded.ok()?.parse(&command));
-    if let Some(Command::CreateVolume { body, .. }) = parsed
-        && shard.admit_volume(body.name).is_err()
-    {
-        return Ok(Outcome::Rejected(Rejection::BadCommand));
-    }
-    shard.group.run(command).await
 }
 
 /// Builds a page from as many volumes as fit.
@@ -186,7 +173,7 @@ impl Session for SessionService {
         }
         check_run(&request.command)?;
         let result = if shard.group.route().borrow().serving {
-            match propose(shard, request.command).await {
+            match shard.run(request.command).await {
                 Ok(outcome) => wire::outcome_to_wire(&outcome).map_or_else(
                     || Err(Status::internal("the outcome has no gRPC encoding")),
                     |outcome| Ok(Reply::Outcome(outcome)),
@@ -238,6 +225,49 @@ impl Session for SessionService {
             Err(error) => Reply::NotLeader(redirect(shard, &error)?),
         };
         Ok(Response::new(v1::ListReply { result: Some(result) }))
+    }
+
+    async fn get_writer(
+        &self,
+        request: Request<v1::GetWriterRequest>,
+    ) -> Result<Response<v1::GetWriterReply>, Status> {
+        use v1::get_writer_reply::Result as Reply;
+        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
+        let request = request.into_inner();
+        if let Some(mut leader) = leader {
+            return leader.get_writer(request).await.map_err(|status| forward_failed(&status));
+        }
+        let result = match shard.writer(VolumeId(request.volume)).await {
+            Ok(state) => Reply::State(v1::WriterState {
+                format_level: state.level.get(),
+                last_session: state.last_session.0.to_be_bytes().to_vec().into(),
+            }),
+            Err(error) => Reply::NotLeader(redirect(shard, &error)?),
+        };
+        Ok(Response::new(v1::GetWriterReply { result: Some(result) }))
+    }
+
+    async fn report_writer(
+        &self,
+        request: Request<v1::ReportWriterRequest>,
+    ) -> Result<Response<v1::ReportWriterReply>, Status> {
+        use v1::report_writer_reply::Result as Reply;
+        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
+        let request = request.into_inner();
+        if let Some(mut leader) = leader {
+            return leader.report_writer(request).await.map_err(|status| forward_failed(&status));
+        }
+        let session = request.session[..].try_into().map(u128::from_be_bytes).map(SessionId);
+        let session = session.map_err(|_| CallRefusal::Malformed("a session id has 16 bytes"))?;
+        let (volume, has_left) = (VolumeId(request.volume), request.has_left);
+        let result = match shard.report_writer(WriterReport { volume, session, has_left }).await {
+            Ok(Some(time)) => Reply::NextInMs(time.as_millis().try_into().unwrap_or(u64::MAX)),
+            Ok(None) => Reply::Done(v1::Empty {}),
+            Err(error) => Reply::NotLeader(redirect(shard, &error)?),
+        };
+        Ok(Response::new(v1::ReportWriterReply { result: Some(result) }))
     }
 
     async fn watch(

@@ -1,7 +1,7 @@
 //! Makes a replica the only voter of its shard. [`crate::forced`] describes the steps.
 
 use nbd_log::log::HardState;
-use nbd_model::{Membership, ShardId};
+use nbd_model::{Membership, ShardId, WriteRight};
 
 use super::{CheckpointError, Checkpointer};
 use crate::chunk::database::{self, MetadataError};
@@ -67,6 +67,7 @@ impl Checkpointer {
         contents.shards = vec![(shard, record)];
         // A client must not continue on data that may lack its acknowledged writes.
         contents.sessions.clear();
+        contents.volumes.iter_mut().for_each(|volume| volume.right = WriteRight::NONE);
         // The lost replicas are not removed one by one, because their nodes must be able to join
         // again without an operator.
         for (_, members) in &mut contents.members {

@@ -15,6 +15,10 @@
 //! +-------------+--------------+----------+-----------------+--------+
 //! | created u64 | modified u64 | key u128 | fingerprint u64 | labels |   labels: see `labels`
 //! +-------------+--------------+----------+-----------------+--------+
+//! then a tagged tail; tag 1 is the right of the last single writer:
+//! +--------------+----------------------+---------+
+//! | session u128 | writer ID u128, or 0 | held u8 |
+//! +--------------+----------------------+---------+
 //!
 //! shard (key: shard u32)
 //! 0             8              16       24       32         40            48               52
@@ -34,12 +38,15 @@ use nbd_model::input::Input;
 use nbd_model::labels::{put_labels, take_labels};
 use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_model::outcome::shared_labels;
-use nbd_model::{LogIndex, ReplicaId, Term, VolumeId, VolumeInfo};
+use nbd_model::tail::{put_field, take_field};
+use nbd_model::{LogIndex, ReplicaId, SessionId, Term, VolumeId, VolumeInfo, WriteRight, WriterId};
 
 /// Bytes of a sealed value's checksum.
 pub(crate) const SEAL_BYTES: usize = 4;
 
 const SHARD_BYTES: usize = 72;
+
+const TAG_RIGHT: u8 = 1;
 
 fn seal_of(key: &[u8], body: &[u8]) -> [u8; SEAL_BYTES] {
     let mut crc = Crc32c::new();
@@ -141,14 +148,33 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     out.extend(info.name.as_bytes());
     out.extend(info.description.as_bytes());
     let VolumeInfo { created_ms, modified_ms, key, fingerprint, labels, .. } = info;
-    if (*created_ms, *modified_ms, *key, *fingerprint) != (0, 0, 0, 0) || !labels.is_empty() {
+    let has_numbers = (*created_ms, *modified_ms, *key, *fingerprint) != (0, 0, 0, 0);
+    let has_right = info.right != WriteRight::NONE;
+    if has_numbers || !labels.is_empty() || has_right {
         out.extend(created_ms.to_le_bytes());
         out.extend(modified_ms.to_le_bytes());
         out.extend(key.to_le_bytes());
         out.extend(fingerprint.to_le_bytes());
         put_labels(&mut out, labels);
     }
+    if has_right {
+        put_field(&mut out, TAG_RIGHT, &encode_right(info.right));
+    }
     out
+}
+
+fn encode_right(right: WriteRight) -> Vec<u8> {
+    let mut out = right.session.0.to_le_bytes().to_vec();
+    out.extend(WriterId::bits(right.writer).to_le_bytes());
+    out.push(right.is_held.into());
+    out
+}
+
+fn decode_right(value: &[u8]) -> Option<WriteRight> {
+    let mut rest = Input(value);
+    let (session, writer) = (SessionId(rest.u128()?), WriterId::new(rest.u128()?));
+    let &[is_held @ (0 | 1)] = rest.0 else { return None };
+    Some(WriteRight { session, writer, is_held: is_held == 1 })
 }
 
 /// Returns `None` if `body` is malformed.
@@ -166,6 +192,9 @@ pub(crate) fn decode_volume(id: VolumeId, body: &[u8]) -> Option<VolumeInfo> {
         (info.created_ms, info.modified_ms) = (rest.u64()?, rest.u64()?);
         (info.key, info.fingerprint) = (rest.u128()?, rest.u64()?);
         info.labels = shared_labels(take_labels(&mut rest)?);
+    }
+    if let Some(right) = take_field(&mut rest, TAG_RIGHT) {
+        info.right = decode_right(right)?;
     }
     rest.0.is_empty().then_some(info)
 }
@@ -211,6 +240,18 @@ mod tests {
         let sealed = seal(&key, record.encode());
         assert_eq!(sealed, golden::bytes(GOLDEN, "shard"));
         assert_eq!(ShardRecord::decode(unseal(&key, &sealed).unwrap()), Some(record));
+    }
+
+    #[test]
+    fn the_right_is_a_tagged_tail() {
+        let plain = VolumeInfo { created_ms: 1, ..VolumeInfo::new(VolumeId(1), "n", 4096, "d") };
+        let right = WriteRight { session: SessionId(5), writer: WriterId::new(7), is_held: true };
+        let info = VolumeInfo { right, ..plain.clone() };
+        let tail = [&[1, 33, 0, 5][..], &[0; 15], &[7], &[0; 15], &[1]].concat();
+        assert_eq!(encode_volume(&info), [encode_volume(&plain), tail].concat());
+        for info in [VolumeInfo { created_ms: 0, ..info.clone() }, info] {
+            assert_eq!(decode_volume(info.id, &encode_volume(&info)), Some(info));
+        }
     }
 
     #[test]

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use nbd_log::log::LogPosition;
 use nbd_model::command::{CreateVolumeBody, UpdateVolumeBody};
 use nbd_model::limits::{
-    LABELS_MAX, SESSIONS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE, VOLUMES_MAX,
+    LABELS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE, VOLUMES_MAX,
 };
 use nbd_model::outcome::shared_labels;
 use nbd_model::{
-    ByteRange, Command, Epoch, FormatLevel, Labels, LogIndex, Mutation, MutationKind, Outcome,
-    Owner, Rejection, ReplicaId, SessionId, ShardId, Term, VolumeId, VolumeInfo, VolumeResize,
-    decode_all,
+    Access, ByteRange, Command, Epoch, FormatLevel, Labels, LogIndex, Mutation, MutationKind,
+    Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term, VolumeId, VolumeInfo,
+    VolumeResize, WriteRight, decode_all,
 };
 
 use super::EntryContent;
@@ -130,6 +130,13 @@ impl ShardState {
             Command::OpenSession { session, epoch, volume, owner } => {
                 metadata.open_session(session, epoch, volume, owner)
             }
+            Command::OpenReader { session, volume, owner } => {
+                metadata.open_reader(session, volume, owner)
+            }
+            Command::OpenWriter(claim) => metadata.open_writer(&claim),
+            Command::HoldRight { session, volume, is_held } => {
+                metadata.hold_right(session, volume, is_held)
+            }
             Command::CloseSession { session, epoch } => metadata.close_session(session, epoch),
             Command::EndSessions { owner } => metadata.end_sessions(owner),
             Command::CreateVolume { size, body } => metadata.create_volume(self.shard, size, body),
@@ -194,6 +201,7 @@ impl ShardState {
         let volume = self.metadata.volumes.get(mutation.volume);
         let volume_size = match volume {
             _ if session.volume != mutation.volume => Err(Rejection::BadCommand),
+            _ if session.access == Access::ReadOnly => Err(Rejection::ReadOnly),
             None => Err(Rejection::UnknownVolume),
             Some(volume) if mutation.range.end() > volume.size => Err(Rejection::PastEnd),
             Some(volume) => Ok(volume.size),
@@ -371,15 +379,7 @@ impl Metadata {
             // mutations twice.
             return Outcome::Rejected(Rejection::UnknownSession);
         }
-        if self.volumes.get(volume).is_none() {
-            return Outcome::Rejected(Rejection::UnknownVolume);
-        }
-        if self.sessions.len() >= SESSIONS_MAX {
-            return Outcome::Rejected(Rejection::LimitReached);
-        }
-        let session = Session::new(epoch, volume, owner);
-        self.sessions.insert(id, session);
-        Outcome::SessionOpened
+        self.open_shared(id, Session::new(epoch, volume, owner))
     }
 
     fn close_session(&mut self, id: SessionId, epoch: Epoch) -> Outcome {
@@ -431,6 +431,7 @@ impl Metadata {
             modified_ms: now_ms,
             key,
             fingerprint,
+            right: WriteRight::NONE,
         };
         self.volumes.insert(info.clone());
         Outcome::VolumeCreated(info)

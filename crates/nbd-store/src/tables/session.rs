@@ -7,19 +7,29 @@
 //! +----------+--------------+------------+----------+-------------+-----------------+
 //! | epoch u32| rejected u32 | volume u64 | low u64  | owner 2xu64 | applied: 256 b. | ...
 //! +----------+--------------+------------+----------+-------------+-----------------+
-//! 72: rejected x 16 bytes
+//! 72: rejected x 16 bytes, then a tagged tail
 //! ```
 //!
 //! Bit `seq % 256` of `applied` (byte `n / 8`, bit `n % 8`) stands for `seq` in `[low, low + 256)`.
 //! A rejected mutation counts as applied and is listed as `seq u64 | code u8 | 7 x 0`.
+//!
+//! The [tail](nbd_model::tail) of a shared writer is empty. A reader has tag 1 without a value. A
+//! single writer has tag 2 with its writer ID as a u128, or 0 if it has none.
 
+use nbd_model::input::Input;
 use nbd_model::limits::{SESSION_WINDOW, to_usize};
-use nbd_model::{Epoch, Outcome, Owner, Rejection, SessionId, SessionInfo, VolumeId};
+use nbd_model::tail::{put_field, take_field};
+use nbd_model::{
+    Access, Epoch, Outcome, Owner, Rejection, SessionId, SessionInfo, VolumeId, WriterId,
+};
 
 const WORDS: usize = to_usize(SESSION_WINDOW / 64);
 const APPLIED_AT: usize = 40;
 const FIXED_BYTES: usize = APPLIED_AT + 8 * WORDS;
 const REJECTED_BYTES: usize = 16;
+
+const TAG_READ_ONLY: u8 = 1;
+const TAG_SINGLE: u8 = 2;
 
 /// One open session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +39,7 @@ pub(crate) struct Session {
     pub(crate) volume: VolumeId,
     /// The process that last opened or resumed the session.
     pub(crate) owner: Owner,
+    pub(crate) access: Access,
     /// First sequence number of the window.
     low: u64,
     applied: [u64; WORDS],
@@ -50,11 +61,18 @@ pub(crate) enum SeqStatus {
 impl Session {
     /// A session that has applied nothing.
     pub(crate) const fn new(epoch: Epoch, volume: VolumeId, owner: Owner) -> Self {
-        Self { epoch, volume, owner, low: 0, applied: [0; WORDS], rejected: Vec::new() }
+        let access = Access::Shared;
+        Self { epoch, volume, owner, access, low: 0, applied: [0; WORDS], rejected: Vec::new() }
+    }
+
+    pub(crate) const fn with_access(mut self, access: Access) -> Self {
+        self.access = access;
+        self
     }
 
     pub(crate) const fn info(&self, id: SessionId) -> SessionInfo {
-        SessionInfo { id, epoch: self.epoch, volume: self.volume, owner: self.owner }
+        let Self { epoch, volume, owner, access, .. } = *self;
+        SessionInfo { id, epoch, volume, owner, access }
     }
 
     const fn bit_of(seq: u64) -> (usize, u64) {
@@ -121,18 +139,26 @@ impl Session {
             out.extend(seq.to_le_bytes());
             out.extend([*rejection as u8, 0, 0, 0, 0, 0, 0, 0]);
         }
+        match self.access {
+            Access::Shared => {}
+            Access::ReadOnly => put_field(&mut out, TAG_READ_ONLY, &[]),
+            Access::Single(id) => {
+                put_field(&mut out, TAG_SINGLE, &WriterId::bits(id).to_le_bytes());
+            }
+        }
         out
     }
 
     /// Returns `None` if `body` is malformed.
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
-        let (fixed, rejected) = body.split_at_checked(FIXED_BYTES)?;
+        let (fixed, rest) = body.split_at_checked(FIXED_BYTES)?;
         let u32_at = |at: usize| u32::from_le_bytes(fixed[at..at + 4].try_into().expect("4 bytes"));
         let u64_at = |at: usize| u64::from_le_bytes(fixed[at..at + 8].try_into().expect("8 bytes"));
         let count = u32_at(4) as usize;
-        if count as u64 > SESSION_WINDOW || rejected.len() != count * REJECTED_BYTES {
+        if count as u64 > SESSION_WINDOW {
             return None;
         }
+        let (rejected, tail) = rest.split_at_checked(count * REJECTED_BYTES)?;
         let owner = Owner { node: u64_at(24), incarnation: u64_at(32) };
         let mut session = Self::new(Epoch(u32_at(0)), VolumeId(u64_at(8)), owner);
         session.low = u64_at(16);
@@ -143,8 +169,19 @@ impl Session {
             let seq = u64::from_le_bytes(entry[..8].try_into().expect("8 bytes"));
             session.rejected.push((seq, Rejection::from_u8(entry[8])?));
         }
-        Some(session)
+        Some(session.with_access(decode_access(tail)?))
     }
+}
+
+fn decode_access(tail: &[u8]) -> Option<Access> {
+    let mut rest = Input(tail);
+    let access = match (take_field(&mut rest, TAG_READ_ONLY), take_field(&mut rest, TAG_SINGLE)) {
+        (None, None) => Access::Shared,
+        (Some([]), None) => Access::ReadOnly,
+        (None, Some(id)) => Access::Single(WriterId::new(u128::from_le_bytes(id.try_into().ok()?))),
+        _ => return None,
+    };
+    rest.0.is_empty().then_some(access)
 }
 
 #[cfg(test)]
@@ -203,6 +240,20 @@ mod tests {
         let sealed = crate::chunk::record::seal(&key, session.encode());
         let golden = include_str!("../../tests/golden/records.txt");
         assert_eq!(sealed, crate::golden::bytes(golden, "session"));
+    }
+
+    #[test]
+    fn the_access_is_a_tagged_tail() {
+        let shared = Session::new(Epoch(1), VolumeId(1), OWNER);
+        let single = [&[2, 16, 0, 7][..], &[0; 15]].concat();
+        let accesses = [Access::ReadOnly, Access::Single(WriterId::new(7))];
+        for (access, tail) in accesses.into_iter().zip([vec![1, 0, 0], single]) {
+            let session = shared.clone().with_access(access);
+            let record = session.encode();
+            assert_eq!(record, [shared.encode(), tail].concat());
+            assert_eq!(Session::decode(&record), Some(session));
+            assert_eq!(Session::decode(&[&record[..], &[3, 0, 0]].concat()), None);
+        }
     }
 
     #[test]

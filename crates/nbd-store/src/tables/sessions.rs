@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nbd_model::limits::SESSIONS_MAX;
 use nbd_model::{SessionId, VolumeId};
 
 use super::session::Session;
@@ -42,6 +43,10 @@ impl Sessions {
 
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.len() >= SESSIONS_MAX
     }
 
     /// All sessions, by id.

@@ -18,6 +18,8 @@ pub(crate) struct Volumes {
     by_name: BTreeMap<Arc<str>, VolumeId>,
     /// Only the volumes that were created with an idempotency key.
     by_key: HashMap<u128, VolumeId>,
+    /// The volumes whose right to write is held.
+    held: BTreeSet<VolumeId>,
     /// The total size of all volumes.
     provisioned_bytes: u64,
     /// The volumes that changed since the last freeze.
@@ -52,6 +54,11 @@ impl Volumes {
         self.by_id.values()
     }
 
+    /// The volumes whose right to write is held.
+    pub(crate) fn held(&self) -> impl Iterator<Item = &VolumeInfo> {
+        self.held.iter().filter_map(|id| self.get(*id))
+    }
+
     /// The volumes created after `after`, oldest first.
     pub(crate) fn created_after(&self, after: VolumeId) -> impl Iterator<Item = &VolumeInfo> {
         self.by_id.range(after.next()..).map(|(_, info)| info)
@@ -79,6 +86,9 @@ impl Volumes {
         if info.key != 0 {
             self.by_key.insert(info.key, info.id);
         }
+        if info.right.is_held {
+            self.held.insert(info.id);
+        }
         self.by_id.insert(info.id, info);
         true
     }
@@ -99,6 +109,11 @@ impl Volumes {
         self.provisioned_bytes -= info.size;
         change(info);
         self.provisioned_bytes += info.size;
+        if info.right.is_held {
+            self.held.insert(id);
+        } else {
+            self.held.remove(&id);
+        }
         self.changed.insert(id);
         Some(info.clone())
     }
@@ -107,6 +122,7 @@ impl Volumes {
         let info = self.by_id.remove(&id)?;
         self.by_name.remove(&info.name);
         self.by_key.remove(&info.key);
+        self.held.remove(&id);
         self.provisioned_bytes -= info.size;
         self.changed.insert(id);
         Some(info)

@@ -5,8 +5,9 @@ use nbd_log::io::{Disk as _, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, HardState, Record};
 use nbd_model::{
     ChunkIndex, Epoch, FormatLevel, Formation, LogIndex, Membership, MembershipChange, Outcome,
-    Rejection, ReplicaAddresses, ReplicaRegistration, Term, VolumeId, encode_cordon_node,
-    encode_create_volume, encode_open_session, encode_register_replica, encode_set_format_level,
+    Rejection, ReplicaAddresses, ReplicaRegistration, SessionId, Term, VolumeId, WriteRight,
+    WriterClaim, WriterId, encode_close_session, encode_cordon_node, encode_create_volume,
+    encode_open_session, encode_open_writer, encode_register_replica, encode_set_format_level,
     encode_set_replacement,
 };
 use nbd_store::forced::{ConfirmedShard, Fitness, RecoverError, recover};
@@ -143,6 +144,23 @@ fn a_recovered_shard_continues_with_new_sessions_and_ids() {
     assert_eq!(survivor.model.check(&node, *volume), Ok(()));
     let other = NodeStore::open(disk.dyn_disk(), two_shards()).unwrap().shards.remove(1);
     assert_eq!((other.formation, other.raft.hard_state.term), (Some(formation(3)), Term::ZERO));
+}
+
+// Goal: a device does not continue on data that may lack its acknowledged writes.
+#[test]
+fn a_recovery_ends_the_right_of_a_single_writer() {
+    let disk = MemoryDisk::new(1);
+    let mut node = open(&disk);
+    SHARDS.iter().for_each(|shard| node.checkpointer.form(*shard, &formation(3)).unwrap());
+    let volume = node.prepare("v", SIZE as u64).unwrap();
+    node.propose(encode_close_session(SESSION, Epoch(1))).unwrap();
+    let (session, writer, replaces) = (SessionId(9), WriterId::new(1), SessionId::NONE);
+    let claim = WriterClaim { session, volume, owner: OWNER, writer, resumes: false, replaces };
+    assert_eq!(node.propose(encode_open_writer(&claim)).unwrap(), [Outcome::SessionOpened]);
+    let last = (node.term, node.index);
+    drop(node);
+    run(&disk, last).unwrap();
+    assert_eq!(open(&disk).reader.volume(volume).unwrap().right, WriteRight::NONE);
 }
 
 #[test]

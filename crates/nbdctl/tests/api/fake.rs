@@ -259,6 +259,7 @@ impl FakeState {
             }
             ["GET", "", "sessions"] => page(json!([
                 {"id": "00000000000000000000000000000abc", "volume": "db/main", "shard": 0,
+                 "single_writer": true, "writer_id": "5f0c1a7e9b3d4c6281e0a4d7c2b9f813",
                  "epoch": 2, "attachment": {"client": "10.0.0.9:50312", "via": "nbd-lb",
                  "leader": "nbd-1-1", "since": ago(5 * 60 + 5), "attached": ago(100), "counts":
                  counts(5), "pending": 3}},

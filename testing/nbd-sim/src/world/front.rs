@@ -11,6 +11,7 @@ use nbd_session::{AttachmentState, ClientSession, MutationResult, PieceResult, Q
 use rand::RngExt;
 
 use super::server::rejection;
+use super::writers::PendingClaim;
 use super::{Message, RefusalReason, ScheduledEvent, World};
 use crate::failure::FailureKind;
 use crate::history::{OperationId, SECTOR_BYTES};
@@ -60,6 +61,8 @@ pub(super) enum TaskKind {
     /// The volume is recreated afterwards.
     DeleteVolume(usize),
     EndSessions,
+    Claim(PendingClaim),
+    HoldRight,
     /// Closing the session fences these operations.
     CloseSession(Vec<OperationId>),
 }
@@ -99,14 +102,21 @@ impl World {
         }
     }
 
-    fn owner(&self, front: usize) -> Owner {
+    pub(super) fn owner(&self, front: usize) -> Owner {
         Owner { node: 1_000 + front as u64, incarnation: u64::from(self.fronts[front].incarnation) }
     }
 
     /// Begins a session for a client, at its front end.
     pub(super) fn begin_session(&mut self, client: usize) {
+        if self.profile.single_writers && self.compete(client) {
+            return;
+        }
         let id = SessionId(self.workload.rng.random());
-        let session = ClientSession::new(id).with_fault(self.plant.session());
+        self.attach_session(client, ClientSession::new(id));
+    }
+
+    pub(super) fn attach_session(&mut self, client: usize, session: ClientSession<OperationId>) {
+        let session = session.with_fault(self.plant.session());
         let last_received = self.schedule.now();
         let link = FrontSession {
             session,
@@ -293,10 +303,16 @@ impl World {
     }
 
     /// Handles a session that the log does not know. If the session never opened, it sent nothing
-    /// and a new one replaces it. Otherwise the session was wrongly ended, and the run fails.
+    /// and a new one replaces it. Otherwise the run fails, unless another writer
+    /// has ended the session.
     fn on_unknown_session(&mut self, client: usize) {
         if self.is_on_deleted(client) {
             self.leave_deleted(client);
+            return;
+        }
+        if self.is_replaced(client) {
+            self.drop_client(client, true);
+            self.schedule_reconnect(client);
             return;
         }
         self.close_attachment(client);
@@ -528,6 +544,8 @@ impl World {
                     self.history.fence(operation);
                 }
             }
+            (TaskKind::Claim(claim), outcome) => self.on_claim_done(front, claim, &outcome),
+            (TaskKind::HoldRight, _) => {}
             (kind, outcome) => {
                 let message = format!("{kind:?} had the unexpected outcome {outcome:?}");
                 self.fail(FailureKind::Panicked(message));

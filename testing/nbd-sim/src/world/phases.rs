@@ -212,6 +212,10 @@ impl World {
                 Self::check_catalogue(n, &reader, &expected)?;
                 for (volume, (_, sectors)) in expected {
                     self.check_volume(n, &reader, volume, sectors)?;
+                    if reader.volume(volume).is_some_and(|of| of.right != self.ledger.right(volume))
+                    {
+                        return Err(FailureKind::RightDiffers { node: n, volume });
+                    }
                 }
             }
         }
@@ -273,7 +277,7 @@ impl World {
         }
     }
 
-    fn reader(&self, n: usize, shard: ShardId) -> Option<ShardReader> {
+    pub(super) fn reader(&self, n: usize, shard: ShardId) -> Option<ShardReader> {
         let running = self.nodes[n].running.as_ref()?;
         running.groups.get(&shard).map(|group| group.reader.clone())
     }

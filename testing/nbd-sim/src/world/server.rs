@@ -86,7 +86,7 @@ impl World {
 
     pub(super) fn on_opened(&mut self, n: usize, connection: ConnectionId, answer: ReplicaReply) {
         match answer {
-            ReplicaReply::Outcome(Outcome::SessionOpened) => {
+            ReplicaReply::Outcome(Outcome::SessionOpened | Outcome::SessionReplaced) => {
                 let running = self.nodes[n].running.as_mut();
                 let Some(attachment) = running.and_then(|r| r.attachments.get_mut(&connection))
                 else {

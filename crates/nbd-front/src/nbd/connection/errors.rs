@@ -21,6 +21,7 @@ pub(super) fn outcome_error(outcome: &Outcome, past_end: NbdError) -> Option<Nbd
     match outcome {
         Outcome::Done => None,
         Outcome::Rejected(Rejection::PastEnd) => Some(past_end),
+        Outcome::Rejected(Rejection::ReadOnly) => Some(NbdError::Perm),
         // The volume was deleted or the session ended by an operator.
         Outcome::Rejected(Rejection::UnknownVolume | Rejection::UnknownSession) => {
             Some(NbdError::Shutdown)

@@ -24,7 +24,9 @@ use super::super::attach::session_meter;
 use super::super::connection_limit::ConnectionOrigin;
 use super::*;
 use crate::attachment::{AttachmentEvent, BudgetShare, ReservedMutation};
-use crate::local::{AttachRequest, BoxFuture, LocalAttachment, LocalReplica};
+use crate::local::{
+    AttachRequest, BoxFuture, LocalAttachment, LocalReplica, WriterReport, WriterState,
+};
 use crate::route::{LeaderAddress, Route, RunError};
 use crate::shard_client::{ClientInfo, ClusterAccess, NodeChannels, ShardClient};
 
@@ -56,6 +58,7 @@ struct Leader {
     attachments: Arc<AtomicUsize>,
     /// The size that lookups return. With 0, lookups find no volume.
     size: Arc<AtomicU64>,
+    lookups: Arc<AtomicUsize>,
     /// While a test holds this lock, proposals wait as for a full mailbox.
     mailbox: Arc<tokio::sync::Mutex<()>>,
 }
@@ -92,6 +95,7 @@ impl LocalReplica for Leader {
         &'a self,
         name: &'a str,
     ) -> BoxFuture<'a, Result<Option<VolumeInfo>, RunError>> {
+        self.lookups.fetch_add(1, Ordering::Relaxed);
         let size = self.size.load(Ordering::Relaxed);
         let volume = VolumeInfo::new(VOLUME, name, size, "");
         Box::pin(async move { Ok((size > 0).then_some(volume)) })
@@ -99,6 +103,14 @@ impl LocalReplica for Leader {
 
     fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {
         Box::pin(async { Ok(Vec::new()) })
+    }
+
+    fn writer(&self, _: VolumeId) -> BoxFuture<'_, Result<WriterState, RunError>> {
+        Box::pin(async { Err(RunError::NotLeader) })
+    }
+
+    fn report_writer(&self, _: WriterReport) -> BoxFuture<'_, Result<Option<Duration>, RunError>> {
+        Box::pin(async { Ok(None) })
     }
 
     fn attach(
@@ -529,6 +541,19 @@ async fn requests_are_checked_against_the_present_size() {
     fixture.send(Command::Trim { offset: SIZE, len: 8192 }).await;
     fixture.client.read_exact(&mut answer).await.unwrap();
     assert_eq!(answer[4..8], 22_u32.to_be_bytes(), "a part is past the end");
+}
+
+#[tokio::test]
+async fn bad_requests_that_arrive_together_cost_one_lookup() {
+    let mut fixture = Fixture::new(ReplyStyle::Simple).await;
+    fixture.leader.size.store(SIZE, Ordering::Relaxed);
+    let (mut out, past_end) = (BytesMut::new(), Command::Trim { offset: SIZE, len: 4096 });
+    for cookie in 0..20 {
+        encode_request(&mut out, ReplyStyle::Simple, cookie, &past_end, false).unwrap();
+    }
+    fixture.client.write_all(&out).await.unwrap();
+    fixture.client.read_exact(&mut [0; 20 * 16]).await.unwrap();
+    assert_eq!(fixture.leader.lookups.load(Ordering::Relaxed), 1);
 }
 
 // A size lookup needs a leader, but must not keep the session from reattaching.

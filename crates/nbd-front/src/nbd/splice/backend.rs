@@ -9,7 +9,7 @@ use nbd_proto::limits::{BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, REQUEST_PAYLOAD_
 use nbd_proto::option::InfoRequests;
 use nbd_proto::{
     Attached, BlockSize, ClientEvent, ClientGoal, ClientHandshake, ClientHandshakeError,
-    ClientOptions, ExportInfo, ReplyStyle,
+    ClientOptions, ExportInfo, ExportRefusal, ReplyStyle,
 };
 use nbd_splice::set_options;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use crate::limits::RESOLVE_MAX;
+use crate::nbd::open::{SINGLE_WRITER, SINGLE_WRITER_TEXT};
 use crate::route::NbdAddress;
 
 /// Timeout for finding a replica, after which the client gets an error.
@@ -35,6 +36,9 @@ const AGREE_MAX: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(100);
 
 const _: () = assert!(FIND_MAX.as_secs() < RESOLVE_MAX.as_secs(), "the search must end first");
+
+const NO_REPLICA: ExportRefusal =
+    ExportRefusal::Platform("no replica of the volume's shard can be attached to");
 
 /// The parameters that the client will get, and that the replica must match.
 #[derive(Debug)]
@@ -58,6 +62,8 @@ enum BackendError {
     Protocol(#[from] ClientHandshakeError),
     #[error("the replica refused option {option} with error {error:#x}")]
     Refused { option: u32, error: u32 },
+    #[error("the volume has a single writer")]
+    SingleWriter,
     #[error("the replica sent an unexpected reply")]
     UnexpectedReply,
     /// The replica's parameters differ from those that the client would get.
@@ -66,11 +72,11 @@ enum BackendError {
 }
 
 /// Attaches to the first of `servers` that agrees, and returns the unused connection. Retries the
-/// servers in order, and returns `None` after [`FIND_MAX`].
+/// servers in order, for at most [`FIND_MAX`].
 pub(super) async fn find(
     mut servers: watch::Receiver<Vec<NbdAddress>>,
     wanted: &ExportParameters<'_>,
-) -> Option<(TcpStream, NbdAddress)> {
+) -> Result<(TcpStream, NbdAddress), ExportRefusal> {
     // NBD does not identify the peer, and a stale address may belong to another cluster's node.
     let connector = Connector::fresh_only();
     let search = async {
@@ -78,7 +84,9 @@ pub(super) async fn find(
             let known = servers.borrow_and_update().clone();
             for at in known {
                 match attach(&connector, &at, wanted).await {
-                    Ok(stream) => return Some((stream, at)),
+                    Ok(stream) => return Ok((stream, at)),
+                    // The log has decided, so every other replica would refuse too.
+                    Err(BackendError::SingleWriter) => return Err(SINGLE_WRITER),
                     Err(error @ BackendError::Differs(_)) => {
                         warn!(node = %at.node, at = at.nbd, %error, "replica skipped");
                     }
@@ -88,12 +96,12 @@ pub(super) async fn find(
                 }
             }
             tokio::select! {
-                changed = servers.changed() => changed.ok()?,
+                changed = servers.changed() => changed.map_err(|_| NO_REPLICA)?,
                 () = tokio::time::sleep(RETRY) => {}
             }
         }
     };
-    timeout(FIND_MAX, search).await.ok().flatten()
+    timeout(FIND_MAX, search).await.unwrap_or(Err(NO_REPLICA))
 }
 
 async fn attach(
@@ -131,6 +139,9 @@ async fn negotiate(
         match event {
             // A server must send nothing more before the first request.
             Some(ClientEvent::Attached(attached)) if input.is_empty() => return Ok(attached),
+            Some(ClientEvent::Refused { message, .. }) if message == SINGLE_WRITER_TEXT => {
+                return Err(BackendError::SingleWriter);
+            }
             Some(ClientEvent::Refused { option, error, .. }) => {
                 return Err(BackendError::Refused { option, error });
             }
@@ -202,7 +213,7 @@ mod tests {
                     let event = handshake.receive(&mut input).unwrap();
                     let mut attached = false;
                     if let Some(HandshakeEvent::Resolve { .. }) = event {
-                        let found = export.clone().ok_or(nbd_proto::ExportRefusal::Unknown);
+                        let found = export.clone().ok_or(ExportRefusal::Unknown);
                         attached = handshake.answer_export(found).is_some();
                     }
                     stream.write_all(&handshake.take_output()).await.unwrap();

@@ -84,6 +84,12 @@ impl DetachedSessions {
         Self { expiry, absent: Arc::default() }
     }
 
+    /// The epoch of a session that has had no attachment for `time`.
+    pub(super) fn for_at_least(&self, session: SessionId, time: Duration) -> Option<Epoch> {
+        let &(epoch, detached) = self.absent.lock().sessions.get(&session)?;
+        (detached >= time).then_some(epoch)
+    }
+
     /// Returns `None` unless the session is known to be lost.
     pub(crate) fn lost(&self, session: SessionId) -> Option<LostSession> {
         let absent = self.absent.lock();
@@ -151,7 +157,7 @@ pub(crate) async fn expire_sessions(shard: HostedShard) {
 
 #[cfg(test)]
 mod tests {
-    use nbd_model::{Owner, VolumeId};
+    use nbd_model::{Access, Owner, VolumeId};
 
     use super::*;
 
@@ -159,7 +165,8 @@ mod tests {
 
     fn session(id: u128, epoch: u32) -> SessionInfo {
         let owner = Owner { node: 1, incarnation: 1 };
-        SessionInfo { id: SessionId(id), epoch: Epoch(epoch), volume: VolumeId(1), owner }
+        let access = Access::Shared;
+        SessionInfo { id: SessionId(id), epoch: Epoch(epoch), volume: VolumeId(1), owner, access }
     }
 
     #[test]

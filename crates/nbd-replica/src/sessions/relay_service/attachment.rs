@@ -151,7 +151,7 @@ async fn open(shard: &HostedShard, hello: &Hello) -> Result<AttachReply, RelayEn
     }
     let Hello { session, epoch, volume, owner, .. } = *hello;
     match shard.group.run(encode_open_session(session, epoch, volume, owner)).await {
-        Ok(Outcome::SessionOpened) => Ok(AttachReply::Attached),
+        Ok(Outcome::SessionOpened | Outcome::SessionReplaced) => Ok(AttachReply::Attached),
         Ok(Outcome::Rejected(rejection)) => Ok(AttachReply::Rejected(rejection)),
         Ok(other) => unreachable!("{other:?} is not an outcome of opening a session"),
         Err(RunError::NotLeader) => Ok(AttachReply::NotLeader),

@@ -24,6 +24,10 @@ const fn rejection_to_wire(rejection: Rejection) -> v1::CommandRejection {
         Rejection::Attached => v1::CommandRejection::Attached,
         Rejection::Shrinks => v1::CommandRejection::Shrinks,
         Rejection::SizeMismatch => v1::CommandRejection::Changed,
+        Rejection::ReadOnly => v1::CommandRejection::ReadOnly,
+        Rejection::SharedWriters => v1::CommandRejection::SharedWriters,
+        Rejection::RightLost => v1::CommandRejection::RightLost,
+        Rejection::RightChanged => v1::CommandRejection::RightChanged,
     }
 }
 
@@ -33,6 +37,7 @@ pub(super) fn outcome_to_wire(outcome: &Outcome) -> Option<v1::CommandOutcome> {
     let outcome = match outcome {
         Outcome::VolumeCreated(volume) => Wire::VolumeCreated(volume_to_wire(volume)),
         Outcome::VolumeExists(volume) => Wire::VolumeExists(volume_to_wire(volume)),
+        Outcome::SessionOpened | Outcome::SessionReplaced => Wire::SessionOpened(v1::Empty {}),
         Outcome::SessionClosed => Wire::SessionClosed(v1::Empty {}),
         Outcome::SessionsEnded(count) => Wire::SessionsEnded(*count),
         Outcome::Counter(value) => Wire::Counter(*value),

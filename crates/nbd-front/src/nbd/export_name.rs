@@ -1,0 +1,96 @@
+//! Splits an export name into a volume and the access that the client asks for.
+//!
+//! | export | access |
+//! | --- | --- |
+//! | `vol@ro` | read-only |
+//! | `vol@single` | the only writer, until its connection ends |
+//! | `vol@single:ID` | the only writer, over all connections with this writer ID |
+//! | `vol@single:ID,resume` | the same, if no other writer has attached since |
+//!
+//! The last `@` begins the suffix. With any other suffix, the whole name is a volume's name.
+
+use nbd_model::{Access, InvalidWriterId, volume_name};
+
+/// A volume, and what a client wants to do with it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Target<'a> {
+    pub(super) volume: &'a str,
+    pub(super) access: Access,
+    /// The client has cached data from an earlier connection, so it must still be the last writer.
+    pub(super) resumes: bool,
+}
+
+impl<'a> Target<'a> {
+    /// The volume with exactly this name, for a shared writer.
+    pub(super) const fn plain(export: &'a str) -> Self {
+        Self { volume: volume_name(export), access: Access::Shared, resumes: false }
+    }
+
+    /// The meaning of `export`, unless a volume has exactly this name.
+    pub(super) fn parse(export: &'a str) -> Result<Self, InvalidWriterId> {
+        let Some((volume, suffix)) = export.rsplit_once('@') else {
+            return Ok(Self::plain(export));
+        };
+        let (access, resumes) = match (suffix, suffix.strip_prefix("single:")) {
+            ("ro", _) => (Access::ReadOnly, false),
+            ("single", _) => (Access::Single(None), false),
+            ("single,resume", _) => return Err(InvalidWriterId),
+            (_, Some(rest)) => {
+                let resumed = rest.strip_suffix(",resume");
+                (Access::Single(Some(resumed.unwrap_or(rest).parse()?)), resumed.is_some())
+            }
+            (_, None) => return Ok(Self::plain(export)),
+        };
+        Ok(Self { volume: volume_name(volume), access, resumes })
+    }
+
+    /// Whether an attach may create the volume. A reader and a resuming writer expect data. A new
+    /// volume must not hide the suffix of another one.
+    pub(super) fn may_create(&self) -> bool {
+        let has_suffix = Self::parse(self.volume) != Ok(Self::plain(self.volume));
+        self.access != Access::ReadOnly && !self.resumes && !has_suffix
+    }
+
+    pub(super) const fn is_single(&self) -> bool {
+        matches!(self.access, Access::Single(_))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nbd_model::WriterId;
+
+    use super::*;
+
+    const ID: &str = "000000000000000000000000000000ab";
+
+    #[test]
+    fn the_last_suffix_selects_the_access() {
+        let device = Access::Single(WriterId::new(0xab));
+        for (export, volume, access, resumes, may_create) in [
+            ("vol", "vol", Access::Shared, false, true),
+            ("", "default", Access::Shared, false, true),
+            ("me@host", "me@host", Access::Shared, false, true),
+            ("vol@RO", "vol@RO", Access::Shared, false, true),
+            ("vol@ro", "vol", Access::ReadOnly, false, false),
+            ("@ro", "default", Access::ReadOnly, false, false),
+            ("me@host@single", "me@host", Access::Single(None), false, true),
+            ("vol@ro@single", "vol@ro", Access::Single(None), false, false),
+            (&format!("vol@single:{ID}"), "vol", device, false, true),
+            (&format!("vol@single:{ID},resume"), "vol", device, true, false),
+        ] {
+            let target = Target::parse(export).unwrap();
+            assert_eq!(target, Target { volume, access, resumes }, "{export}");
+            assert_eq!(target.may_create(), may_create, "{export}");
+        }
+    }
+
+    #[test]
+    fn a_mistyped_writer_id_is_an_error() {
+        let (zero, upper) = ("0".repeat(32), ID.to_uppercase());
+        for id in ["", "ab", ",resume", &zero, &upper, &format!("{ID},"), &format!("{ID},ro")] {
+            assert_eq!(Target::parse(&format!("vol@single:{id}")), Err(InvalidWriterId), "{id}");
+        }
+        assert_eq!(Target::parse("vol@single,resume"), Err(InvalidWriterId));
+    }
+}

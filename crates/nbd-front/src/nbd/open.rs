@@ -1,0 +1,141 @@
+//! Opens the session of a shared writer, a reader or a single writer. The log decides who may
+//! write; this file only asks, and explains a refusal.
+//!
+//! # Delayed handshakes
+//!
+//! A device may give up on a frozen front end, and attach through another one. The old handshake
+//! must not replace the new session later. A single writer's command therefore names the session
+//! that it replaces, and the front end must learn that session *before* the device gives up:
+//!
+//! - If the client has sent `NBD_OPT_INFO`, the front end uses the session that it saw then. The
+//!   client has received the answer, and has sent `NBD_OPT_GO` afterwards.
+//! - In any case, the front end checks after the look-up that the client has not closed the socket.
+
+use nbd_model::{
+    Access, FormatLevel, Rejection, SessionId, VolumeId, VolumeInfo, WriterClaim,
+    encode_open_reader, encode_open_writer,
+};
+use nbd_proto::ExportRefusal;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use super::export_name::Target;
+use crate::limits::{REFUSAL_DELAY, REFUSAL_RETRY};
+use crate::route::GroupStopped;
+use crate::shard_client::{ClientInfo, SessionClient, SessionError, ShardClient};
+
+/// Load balancers in `splice` mode recognise the refusal of a replica by this text.
+pub(super) const SINGLE_WRITER_TEXT: &str =
+    "another client is the only writer of this volume: detach that client, or attach VOLUME@ro";
+
+pub(super) const SINGLE_WRITER: ExportRefusal = ExportRefusal::Forbidden(SINGLE_WRITER_TEXT);
+
+const SHARED_WRITERS: ExportRefusal = ExportRefusal::Forbidden(
+    "other clients have this volume attached for writing: `nbdctl session list` shows them",
+);
+
+const RIGHT_LOST: ExportRefusal = ExportRefusal::Forbidden(
+    "this writer has lost its right to write, and its cached data may be stale: detach the device, \
+     and attach it again",
+);
+
+const RIGHT_CHANGED: ExportRefusal =
+    ExportRefusal::Platform("the volume's writer has changed during the handshake: try again");
+
+const LEVEL_TOO_LOW: ExportRefusal = ExportRefusal::Unsupported(
+    "@ro and @single need format level 3: upgrade all nodes, and run `nbdctl cluster upgrade`",
+);
+
+/// What a client wants to open.
+#[derive(Debug)]
+pub(super) struct OpenRequest<'a> {
+    pub(super) shard: &'a ShardClient,
+    pub(super) volume: VolumeId,
+    pub(super) target: Target<'a>,
+    pub(super) client: &'a ClientInfo,
+    /// The result of [`last_session`].
+    pub(super) replaces: SessionId,
+}
+
+/// Checks that the shard supports the target's access. Returns the last session of a single writer
+/// of `volume`. A shared writer needs neither, and asks nothing.
+pub(super) async fn last_session(
+    shard: &ShardClient,
+    target: &Target<'_>,
+    volume: Option<&VolumeInfo>,
+) -> Result<SessionId, ExportRefusal> {
+    if target.access == Access::Shared {
+        return Ok(SessionId::NONE);
+    }
+    let volume = volume.map_or(VolumeId(0), |volume| volume.id);
+    let refuse_at = Instant::now() + REFUSAL_DELAY;
+    loop {
+        let state = shard.writer(volume).await.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
+        if state.level >= FormatLevel::WRITERS {
+            return Ok(state.last_session);
+        }
+        if Instant::now() >= refuse_at {
+            return Err(LEVEL_TOO_LOW);
+        }
+        sleep(REFUSAL_RETRY).await;
+    }
+}
+
+/// Opens a session. Stores the session in `slot` first, so that the caller closes it even if this
+/// future is cancelled.
+pub(super) async fn open(
+    request: &OpenRequest<'_>,
+    slot: &mut Option<SessionClient>,
+) -> Result<(), ExportRefusal> {
+    let refuse_at = Instant::now() + REFUSAL_DELAY;
+    loop {
+        let rejection = match try_open(request, slot).await {
+            Ok(()) => return Ok(()),
+            Err(SessionError::Stopped(GroupStopped)) => return Err(ExportRefusal::Shutdown),
+            Err(SessionError::Ended(rejection)) => rejection,
+        };
+        *slot = None;
+        let may_be_leaving = matches!(rejection, Rejection::Attached | Rejection::SharedWriters);
+        if !may_be_leaving || Instant::now() >= refuse_at {
+            return Err(refusal(&request.target, rejection));
+        }
+        sleep(REFUSAL_RETRY).await;
+    }
+}
+
+async fn try_open(
+    request: &OpenRequest<'_>,
+    slot: &mut Option<SessionClient>,
+) -> Result<(), SessionError> {
+    let OpenRequest { shard, volume, target, client, replaces } = *request;
+    let client = slot.insert(SessionClient::new(shard.clone(), volume, client.clone()));
+    let (session, owner, resumes) = (client.id(), shard.owner(), target.resumes);
+    let command = match target.access {
+        Access::Shared => return client.open().await,
+        Access::ReadOnly => encode_open_reader(session, volume, owner),
+        Access::Single(writer) => {
+            encode_open_writer(&WriterClaim { session, volume, owner, writer, resumes, replaces })
+        }
+    };
+    client.open_with(&command, target.is_single()).await
+}
+
+fn refusal(target: &Target<'_>, rejection: Rejection) -> ExportRefusal {
+    let refusal = match rejection {
+        Rejection::Attached => SINGLE_WRITER,
+        Rejection::SharedWriters => SHARED_WRITERS,
+        Rejection::RightLost => RIGHT_LOST,
+        Rejection::RightChanged | Rejection::UnknownSession => RIGHT_CHANGED,
+        Rejection::UnknownVolume => ExportRefusal::Unknown,
+        _ => {
+            warn!(%rejection, "cannot open a session");
+            // A device gives up after `ERR_POLICY`, but the limit of sessions is temporary.
+            return match target.access {
+                Access::Shared => ExportRefusal::Policy,
+                _ => ExportRefusal::Platform("the volume's shard cannot open another session now"),
+            };
+        }
+    };
+    info!(volume = target.volume, %rejection, "attach refused");
+    refusal
+}

@@ -1,0 +1,78 @@
+//! The commands of format level 3, which decide who may write to a volume.
+//!
+//! `OpenReader` and `OpenWriter` create a session with the first epoch. Front ends then resume the
+//! session with `OpenSession`, like any other. The body of `OpenWriter`:
+//!
+//! ```text
+//! 0                      16                       32
+//! +----------------------+------------------------+
+//! | writer ID u128, or 0 | replaced session u128  |
+//! +----------------------+------------------------+
+//! ```
+
+use bytes::Bytes;
+
+use super::{CommandHeader, CommandKind, encode_header_only, encode_with_body, metadata_header};
+use crate::ids::{Owner, SessionId, VolumeId};
+use crate::input::Input;
+use crate::writer::WriterId;
+
+/// The fields of [`super::Command::OpenWriter`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WriterClaim {
+    /// The session to open.
+    pub session: SessionId,
+    /// The volume that the session uses.
+    pub volume: VolumeId,
+    /// The process that holds the session.
+    pub owner: Owner,
+    /// The device, if the client has named one.
+    pub writer: Option<WriterId>,
+    /// Whether `writer` must still be the volume's last writer.
+    pub resumes: bool,
+    /// The last session that got the right, as the front end has seen it. The command ends this
+    /// session. A delayed command names an older session, and is rejected.
+    pub replaces: SessionId,
+}
+
+/// Opens `session` on `volume`, for reading only.
+#[must_use]
+pub fn encode_open_reader(session: SessionId, volume: VolumeId, owner: Owner) -> Bytes {
+    encode_header_only(&open_header(CommandKind::OpenReader, session, volume, owner))
+}
+
+/// Opens a session as the only writer of its volume.
+#[must_use]
+pub fn encode_open_writer(claim: &WriterClaim) -> Bytes {
+    let WriterClaim { session, volume, owner, writer, resumes, replaces } = *claim;
+    let header = open_header(CommandKind::OpenWriter, session, volume, owner);
+    let body = [WriterId::bits(writer), replaces.0].map(u128::to_le_bytes);
+    encode_with_body(&CommandHeader { seq: resumes.into(), ..header }, body.as_flattened())
+}
+
+/// Lets other writers replace `session`, or refuses them again if `is_held`.
+#[must_use]
+pub fn encode_hold_right(session: SessionId, volume: VolumeId, is_held: bool) -> Bytes {
+    let header = metadata_header(CommandKind::HoldRight, is_held.into());
+    encode_header_only(&CommandHeader { session, volume, ..header })
+}
+
+const fn open_header(
+    kind: CommandKind,
+    session: SessionId,
+    volume: VolumeId,
+    owner: Owner,
+) -> CommandHeader {
+    let header = metadata_header(kind, owner.incarnation);
+    CommandHeader { session, volume, offset: owner.node, ..header }
+}
+
+/// Returns `None` if the body is malformed.
+pub(super) fn decode_claim(header: &CommandHeader, body: &[u8]) -> Option<WriterClaim> {
+    let CommandHeader { session, volume, seq, offset, length, .. } = *header;
+    let mut rest = Input(body);
+    let (writer, replaces) = (WriterId::new(rest.u128()?), SessionId(rest.u128()?));
+    let owner = Owner { node: offset, incarnation: length };
+    let claim = WriterClaim { session, volume, owner, writer, resumes: seq != 0, replaces };
+    rest.0.is_empty().then_some(claim)
+}

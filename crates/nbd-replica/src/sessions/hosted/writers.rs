@@ -1,0 +1,181 @@
+//! Decides when other writers may replace a single writer. The log decides which writer wins.
+//!
+//! The front end of a single writer reports regularly that the client's machine answers. After
+//! `--writer-timeout` without a report, the leader commits that the right is no longer held. The
+//! session stays open until another writer attaches, and the next report renews the right.
+//!
+//! A new leader knows nothing of earlier reports, so it waits for the whole timeout.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nbd_front::{RunError, WriterReport, WriterState};
+use nbd_model::{
+    Access, FormatLevel, Outcome, SessionId, VolumeId, WriteRight, encode_close_session,
+    encode_hold_right,
+};
+use parking_lot::Mutex;
+use tokio::time::{Instant, MissedTickBehavior};
+use tracing::info;
+
+use super::HostedShard;
+
+/// Reports of a front end within the timeout. At 60 s, a report is due every 5 s.
+const REPORTS_PER_TIMEOUT: u32 = 12;
+
+/// Maximum interval between scans. A right is freed at most two intervals late.
+const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// The leader's record of how long each single writer has been silent. Clones share state.
+#[derive(Debug, Clone)]
+pub(crate) struct SilentWriters {
+    timeout: Duration,
+    /// Only the sessions that hold a right, and had no report since the last scan.
+    silent: Arc<Mutex<HashMap<SessionId, Duration>>>,
+}
+
+impl SilentWriters {
+    pub(crate) fn new(timeout: Duration) -> Self {
+        Self { timeout, silent: Arc::default() }
+    }
+
+    fn report_interval(&self) -> Duration {
+        self.timeout / REPORTS_PER_TIMEOUT
+    }
+
+    fn note_report(&self, session: SessionId) {
+        self.silent.lock().remove(&session);
+    }
+
+    /// Adds the time since the last scan, and returns the rights whose timeout has passed.
+    fn scan(
+        &self,
+        passed: Duration,
+        mut held: Vec<(VolumeId, SessionId)>,
+    ) -> Vec<(VolumeId, SessionId)> {
+        let mut silent = self.silent.lock();
+        let before = std::mem::take(&mut *silent);
+        held.retain(|(_, session)| {
+            let time = before.get(session).map_or(Duration::ZERO, |time| *time + passed);
+            silent.insert(*session, time);
+            time >= self.timeout
+        });
+        held
+    }
+}
+
+impl HostedShard {
+    /// Looks up the format level, and the last single writer of `volume`. Neither is stale.
+    pub(crate) async fn writer(&self, volume: VolumeId) -> Result<WriterState, RunError> {
+        let level = || self.group.reader().format_level();
+        let read = || WriterState { level: level(), last_session: self.right(volume).session };
+        self.read_as_leader(read).await
+    }
+
+    /// Takes a report. Returns the time until the next one is due, or `None` if none is needed.
+    pub(crate) async fn report_writer(
+        &self,
+        report: WriterReport,
+    ) -> Result<Option<Duration>, RunError> {
+        let WriterReport { volume, session, has_left } = report;
+        let right = self.read_as_leader(|| self.right(volume)).await?;
+        // This check also keeps the command out of a shard below its format level.
+        if right == WriteRight::NONE || right.session != session {
+            return Ok(None);
+        }
+        if has_left {
+            self.group.run(encode_hold_right(session, volume, false)).await?;
+            return Ok(None);
+        }
+        self.writers.note_report(session);
+        if !right.is_held {
+            if self.group.run(encode_hold_right(session, volume, true)).await? != Outcome::Done {
+                return Ok(None);
+            }
+            info!(volume = volume.0, %session, "silent writer has returned");
+        }
+        Ok(Some(self.writers.report_interval()))
+    }
+
+    /// Closes the shared writers of `volume` that have had no attachment for the timeout. They
+    /// would otherwise keep a single writer out until they expire.
+    pub(super) async fn close_silent_writers(&self, volume: VolumeId) -> Result<(), RunError> {
+        let reader = self.group.reader();
+        for open in reader.sessions_after(Some(volume), SessionId::NONE, usize::MAX).0 {
+            if open.access == Access::Shared
+                && let Some(epoch) = self.detached.for_at_least(open.id, self.writers.timeout)
+            {
+                // Close only the observed epoch, so that a session resumed just now survives.
+                let outcome = self.group.run(encode_close_session(open.id, epoch)).await?;
+                info!(volume = volume.0, session = %open.id, ?outcome, "closed a lost session");
+            }
+        }
+        Ok(())
+    }
+
+    fn right(&self, volume: VolumeId) -> WriteRight {
+        self.group.reader().volume(volume).map_or(WriteRight::NONE, |volume| volume.right)
+    }
+
+    /// Whether a load balancer of an earlier release has taken over the session. Such a load
+    /// balancer sends no reports, so its attachment must count instead.
+    fn cannot_report(&self, session: SessionId) -> bool {
+        self.attached.of(session).is_some_and(|at| at.caller.level_max < FormatLevel::WRITERS)
+    }
+}
+
+/// Frees the rights of silent writers while this node leads. Runs until the node stops.
+pub(crate) async fn free_silent_writers(shard: HostedShard) {
+    let (stopping, route) = (shard.hosting.shutdown.token(), shard.group.route());
+    let pause = shard.writers.report_interval().min(SCAN_INTERVAL_MAX);
+    let mut ticks = tokio::time::interval(pause);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut last, mut led_term) = (Instant::now(), None);
+    loop {
+        let now = tokio::select! {
+            () = stopping.cancelled() => return,
+            now = ticks.tick() => now,
+        };
+        // Do not count a pause of this process, because no report could arrive during it.
+        let passed = (now - std::mem::replace(&mut last, now)).min(2 * pause);
+        let term = Some(route.borrow()).filter(|route| route.serving).map(|route| route.term);
+        // Another leader may have received the reports since the last scan.
+        let has_led = std::mem::replace(&mut led_term, term) == term && term.is_some();
+        let mut held = if has_led { shard.group.reader().held_rights() } else { Vec::new() };
+        held.retain(|(_, session)| !shard.cannot_report(*session));
+        for (volume, session) in shard.writers.scan(passed, held) {
+            match shard.group.run(encode_hold_right(session, volume, false)).await {
+                Ok(Outcome::Done) => {
+                    info!(volume = volume.0, %session, "writer is silent: others may replace it");
+                }
+                // The writer has attached again, or the volume was deleted.
+                Ok(_) => {}
+                Err(_) => break,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn only_continuous_silence_frees_a_right() {
+        let writers = SilentWriters::new(60 * SECOND);
+        let [first, second] = [1, 2].map(|n| (VolumeId(n), SessionId(n.into())));
+        let scan = |seconds| writers.scan(seconds * SECOND, vec![first, second]);
+        assert_eq!(scan(100), [], "nothing is known of the time before");
+        assert_eq!(scan(59), []);
+        writers.note_report(second.1);
+        assert_eq!(scan(1), [first]);
+        assert_eq!(scan(59), [first], "the time starts at the scan after the report");
+        assert_eq!(scan(1), [first, second]);
+        // This node did not lead for a while.
+        writers.scan(SECOND, Vec::new());
+        assert_eq!(scan(60), []);
+    }
+}
