@@ -41,6 +41,7 @@ const TOOLS: [Tool; 18] = [
     tool("tmux", "tmux"),
     // Unpacks earlier releases for the upgrade tests.
     tool("zstd", "zstd"),
+    tool("curl", "curl"),
     tool("promtool", "prometheus"),
     tool("systemd-analyze", "systemd"),
 ];

@@ -4,6 +4,7 @@
 //! (`nbdctl`) parses responses into them. Service, document and CLI therefore cannot drift apart.
 //!
 //! - [`volume`], [`session`], [`shard`], [`node`], [`cluster`]: resources and requests.
+//! - [`certificate`]: the renewal of certificates.
 //! - [`operation`]: long-running operations.
 //! - [`upgrade`]: format levels.
 //! - [`page`]: paginated lists.
@@ -13,6 +14,7 @@
 //! Sizes are JSON numbers, in bytes. Clients must ignore unknown fields in responses. The service
 //! rejects unknown fields in requests.
 
+pub mod certificate;
 pub mod cluster;
 pub mod node;
 pub mod operation;
@@ -24,6 +26,7 @@ pub mod time;
 pub mod upgrade;
 pub mod volume;
 
+pub use certificate::{RenewCertificate, RenewedCertificate};
 pub use cluster::{
     Cluster, ClusterHealth, HealthStatus, HealthWarning, ShardHealth, StopBlocker, StopCheck,
 };

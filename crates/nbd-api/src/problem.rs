@@ -18,6 +18,9 @@ pub enum ProblemType {
     /// 403: the token, origin or host name does not permit the request.
     #[serde(rename = "/problems/forbidden")]
     Forbidden,
+    /// 403: the request needs HTTPS, or a certificate with other rights.
+    #[serde(rename = "/problems/tls-required")]
+    TlsRequired,
     /// 404: the resource does not exist.
     #[serde(rename = "/problems/not-found")]
     NotFound,

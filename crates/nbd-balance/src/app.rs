@@ -91,9 +91,9 @@ impl Balancer {
         });
         let router =
             health::probes(readiness.clone(), metrics).merge(crate::http::router(backends));
-        let stop = shutdown.token();
+        let served = serve_http(http, router, config.tls.clone(), shutdown.token());
         shutdown.spawn(async move {
-            if let Err(error) = serve_http(http, router, stop).await {
+            if let Err(error) = served.await {
                 warn!(%error, "HTTP server failed");
             }
         });

@@ -25,7 +25,7 @@ use tracing::{error, info, warn};
 
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::http::{Api, router};
+use crate::http::{Api, needs_certificate, router};
 use crate::tokens::{TokenFileError, Tokens};
 
 /// A running control API.
@@ -67,6 +67,9 @@ impl ControlApi {
         let BoundListener { socket: listener, address: http } = bind("HTTP", &config.http).await?;
         match &tokens {
             Some(_) => info!(%http, "token authentication enabled"),
+            None if needs_certificate(config.tls.as_ref()) => {
+                info!(%http, "certificate authentication enabled");
+            }
             None if http.ip().is_loopback() => {
                 info!(%http, "authentication disabled: all local users have full access");
             }
@@ -97,13 +100,14 @@ impl ControlApi {
         shutdown.spawn(async move { _ = stop.run_until_cancelled(id_search).await });
         let name = cluster.config().name().clone();
         let (hosts, ui) = (config.allowed_hosts, config.jaeger_ui);
-        let api = Arc::new(Api::new(cluster, tokens, hosts, ui, shutdown.clone()));
+        let api = Api::new(cluster, tokens, hosts, ui, shutdown.clone());
+        let api = Arc::new(api.with_tls(config.tls.clone(), config.ca));
         let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: true };
         let router = router(api, readiness.clone(), metrics)
             .layer(axum::middleware::from_fn_with_state(traces, traced));
-        let stop = shutdown.token();
+        let served = serve_http(listener, router, config.tls, shutdown.token());
         shutdown.spawn(async move {
-            if let Err(error) = serve_http(listener, router, stop).await {
+            if let Err(error) = served.await {
                 warn!(%error, "HTTP server failed");
             }
         });

@@ -1,11 +1,12 @@
 //! The control API's settings, which are parsed and validated before any socket opens.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Parser;
+use nbd_ca::Authority;
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE};
 use nbd_service::tls::{self, LoadError, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
@@ -40,7 +41,8 @@ pub struct Args {
     pub http: Option<HostPort>,
 
     /// File of access tokens, one per line: `reader:NAME:TOKEN` or `admin:NAME:TOKEN`. The file is
-    /// reloaded when it changes. If omitted, anyone who can reach the API has full access.
+    /// reloaded when it changes. If omitted, anyone who can reach the API has full access, unless
+    /// the TLS policy requires HTTPS. Callers then need the certificate of an admin.
     #[arg(long, env = "NBD_CONTROL_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 
@@ -70,6 +72,11 @@ pub struct Args {
 
     #[command(flatten)]
     pub tls: TlsFlag,
+
+    /// The directory of the cluster CA, with its key. The API then renews the certificates of
+    /// processes. Needs --tls.
+    #[arg(long, env = "NBD_CONTROL_CA", value_name = "DIR")]
+    pub ca: Option<PathBuf>,
 
     /// Log lines as text or as JSON.
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
@@ -132,6 +139,7 @@ pub struct Config {
     pub(crate) jaeger_ui: Option<String>,
     pub(crate) trace: trace::Settings,
     pub(crate) tls: Option<Tls>,
+    pub(crate) ca: Option<Authority>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -149,6 +157,10 @@ pub enum InvalidConfig {
     Trace(#[from] InvalidTrace),
     #[error(transparent)]
     Tls(#[from] LoadError),
+    #[error("--ca needs --tls, because processes ask for their certificates over HTTPS")]
+    CaWithoutTls,
+    #[error("--ca is unusable: {0}")]
+    Ca(String),
     #[error(
         "the cluster's default_size is {0}: expected a multiple of 512 bytes from 4KiB to 64TiB"
     )]
@@ -183,6 +195,8 @@ impl Config {
         });
         let (deadline, shutdown_deadline) = (deadline.get(), shutdown_deadline.get());
         let trace = trace::Settings::from_env();
+        let tls = args.tls.open()?;
+        let ca = args.ca.map(|dir| open_ca(&dir, tls.as_ref())).transpose()?;
         Ok(Self {
             live: LiveCluster::fixed(cluster.clone()),
             cluster,
@@ -193,7 +207,8 @@ impl Config {
             shutdown_deadline,
             jaeger_ui,
             trace,
-            tls: args.tls.open()?,
+            tls,
+            ca,
         })
     }
 
@@ -224,6 +239,13 @@ impl Config {
     pub fn check_tokens(&self) -> Result<(), TokenFileError> {
         self.token_file.as_deref().map(Tokens::load).transpose().map(|_| ())
     }
+}
+
+/// Opens the CA and reads its record, so that a mistake shows now and not at the first renewal.
+fn open_ca(dir: &Path, tls: Option<&Tls>) -> Result<Authority, InvalidConfig> {
+    tls.ok_or(InvalidConfig::CaWithoutTls)?;
+    let checked = Authority::open(dir).and_then(|ca| ca.issuers().map(|_| ca));
+    checked.map_err(|error| InvalidConfig::Ca(error.to_string()))
 }
 
 /// Validates the URL of the Jaeger UI and removes trailing slashes.
@@ -263,6 +285,8 @@ impl fmt::Display for Config {
         writeln!(f, "token-file           {tokens}")?;
         writeln!(f, "allowed-hosts        {hosts}")?;
         writeln!(f, "tls                  {}", tls::describe(self.tls.as_ref()))?;
+        let ca = self.ca.as_ref().map_or_else(|| "none".into(), |ca| ca.path().to_string_lossy());
+        writeln!(f, "ca                   {ca}")?;
         writeln!(f, "traces               {trace}")?;
         writeln!(f, "jaeger-ui            {jaeger_ui}")?;
         writeln!(f, "deadline             {}", HumanDuration::new(*deadline))?;
@@ -272,8 +296,6 @@ impl fmt::Display for Config {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use clap::CommandFactory as _;
 
     use super::*;
@@ -334,6 +356,7 @@ mod tests {
         let ui = config(&["--jaeger-ui=https://traces/jaeger/"]).unwrap().jaeger_ui;
         assert_eq!(ui.as_deref(), Some("https://traces/jaeger"));
         assert_eq!(config(&["--jaeger-ui="]).unwrap().jaeger_ui, None);
+        assert!(error(&["--ca=tls"]).starts_with("--ca needs --tls"));
         assert_eq!(error(&["--deadline=1ms"]), "--deadline is 1ms: expected 100ms to 20s");
         for bad in ["--allowed-host=", "--allowed-host=a:1", "--allowed-host=http://a"] {
             assert!(Args::try_parse_from(["nbd-control", bad]).is_err(), "{bad}");

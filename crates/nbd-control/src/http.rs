@@ -4,6 +4,7 @@
 //! [`nbd_api`]. Handlers fail with [`ErrorResponse`]. The [`guard`] middleware adds authorization,
 //! audit logging and metrics to all routes.
 
+mod certificates;
 mod document;
 mod examples;
 mod guard;
@@ -27,15 +28,18 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use nbd_api::ProblemType;
+use nbd_ca::Authority;
 use nbd_service::health::probes;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::{Readiness, Shutdown};
+use nbd_tls::Tls;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+pub(crate) use self::guard::needs_certificate;
 use self::problem::ErrorResponse;
 use crate::cluster::Cluster;
 use crate::config::HostName;
@@ -46,8 +50,12 @@ use crate::tokens::Tokens;
 #[derive(Debug)]
 pub(crate) struct Api {
     cluster: Cluster,
-    /// `None` if authentication is disabled.
+    /// `None` without a token file.
     tokens: Option<Tokens>,
+    /// Its policy decides whether callers need a certificate when there is no token file.
+    tls: Option<Tls>,
+    /// Renews the certificates of processes.
+    ca: Option<Authority>,
     /// One permit for each allowed event stream.
     streams: Arc<Semaphore>,
     /// Host names that clients may use when authentication is disabled.
@@ -67,7 +75,11 @@ impl Api {
         shutdown: Shutdown,
     ) -> Self {
         let streams = Arc::new(Semaphore::new(STREAMS_MAX));
-        Self { cluster, tokens, streams, allowed_hosts, jaeger_ui, shutdown }
+        Self { cluster, tokens, tls: None, ca: None, streams, allowed_hosts, jaeger_ui, shutdown }
+    }
+
+    pub(crate) fn with_tls(self, tls: Option<Tls>, ca: Option<Authority>) -> Self {
+        Self { tls, ca, ..self }
     }
 
     /// The deadline for a request that starts now.
@@ -134,6 +146,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(operations::list))
         .routes(routes!(operations::get, operations::cancel))
         .routes(routes!(operations::events))
+        .routes(routes!(certificates::renew))
 }
 
 /// All routes: resources, probes and the API reference.

@@ -52,6 +52,12 @@ pub const TOKENS_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of tokens. Each request's token is compared with all of them.
 pub const TOKENS_MAX: usize = 1000;
 
+/// Largest certificate signing request. One for a P-256 key has about 400 bytes.
+pub const SIGNING_REQUEST_BYTES_MAX: usize = 16 << 10;
+
+/// Health warns this long before a certificate expires: 30 days.
+pub const CERTIFICATE_WARNING_MS: u64 = 30 * 86_400_000;
+
 /// Longest `Idempotency-Key`.
 pub const KEY_MAX: usize = 255;
 

@@ -140,6 +140,7 @@ impl LoadBalancer {
             connections: connections.clone(),
             adopter,
             router,
+            tls: config.tls.clone(),
             identity,
             cluster: known,
             path: config.takeover,

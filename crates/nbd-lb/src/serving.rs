@@ -26,6 +26,7 @@ use nbd_front::{ConnectionLimit, Front, Listener, Takeover};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::known_cluster::KnownCluster;
 use nbd_service::http::serve_http;
+use nbd_service::tls::Tls;
 use nbd_service::{Readiness, Shutdown};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
@@ -57,6 +58,8 @@ pub(crate) struct Serving {
     pub(crate) connections: ConnectionLimit,
     pub(crate) adopter: Takeover,
     pub(crate) router: Router,
+    /// For the HTTP port.
+    pub(crate) tls: Option<Tls>,
     pub(crate) identity: ClusterIdentity,
     pub(crate) cluster: KnownCluster,
     /// The path of the takeover socket.
@@ -111,7 +114,7 @@ impl Serving {
         let answering = self.shutdown.token().child_token();
         let listener = Listener::with_limit(self.connections.clone(), nbd, Arc::clone(&self.front));
         self.shutdown.spawn(listener.run_until(accepting.clone().cancelled_owned()));
-        let served = serve_http(http, self.router.clone(), answering.clone());
+        let served = serve_http(http, self.router.clone(), self.tls.clone(), answering.clone());
         self.shutdown.spawn(async move {
             if let Err(error) = served.await {
                 warn!(%error, "HTTP server failed");

@@ -1,11 +1,22 @@
-//! An HTTP server with a connection limit and an idle timeout.
+//! An HTTP server with a connection limit and an idle timeout. With a TLS directory, the same port
+//! also serves HTTPS.
+//!
+//! - `transport`: selects plain or TLS by the first byte, and performs the handshake.
+//! - `admission`: applies the TLS policy to each request, and adds the extension [`Encrypted`].
+//! - `log_limit`: bounds the log lines that clients can cause.
+//! - [`client`]: a blocking client for HTTP and HTTPS.
+
+mod admission;
+pub mod client;
+mod log_limit;
+mod transport;
 
 use std::fmt;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -13,14 +24,18 @@ use axum::Router;
 use axum::extract::connect_info::Connected;
 use axum::serve::{IncomingStream, Listener};
 use nbd_net::canonical;
+use nbd_tls::{Stream, Tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use self::admission::{Admission, Connection, admit};
+pub use self::transport::Encrypted;
+use self::transport::{Acceptor, Transport};
 use crate::tasks::BoxFuture;
 
 /// Maximum concurrent connections of one HTTP server. Further connections wait in the kernel's
@@ -37,6 +52,7 @@ pub const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 pub const HTTP_FIRST_BYTE_MAX: Duration = Duration::from_millis(500);
 
 /// Serves requests on `listener` until `stop` is cancelled, then finishes the in-flight requests.
+/// The key `http` in the policy of `tls` decides whether requests may or must use TLS.
 ///
 /// An accepted connection that has sent nothing yet gets [`HTTP_FIRST_BYTE_MAX`] to start a
 /// request. A request in transit therefore gets a response instead of a reset.
@@ -48,14 +64,16 @@ pub const HTTP_FIRST_BYTE_MAX: Duration = Duration::from_millis(500);
 pub fn serve_http(
     listener: TcpListener,
     router: Router,
+    tls: Option<Tls>,
     stop: CancellationToken,
 ) -> BoxFuture<'static, io::Result<()>> {
-    Box::pin(serve_bounded(listener, router, stop, HTTP_CONNECTIONS_MAX, HTTP_IDLE_TIMEOUT))
+    Box::pin(serve_bounded(listener, router, tls, stop, HTTP_CONNECTIONS_MAX, HTTP_IDLE_TIMEOUT))
 }
 
 async fn serve_bounded(
     listener: TcpListener,
     router: Router,
+    tls: Option<Tls>,
     stop: CancellationToken,
     connections_max: usize,
     idle_timeout: Duration,
@@ -64,12 +82,15 @@ async fn serve_bounded(
     let awaiting_first_byte = TaskTracker::new();
     let listener = BoundedListener {
         listener,
+        acceptor: Acceptor::new(tls.clone()),
         permits,
         idle_timeout,
         stop: stop.clone(),
         awaiting_first_byte: awaiting_first_byte.clone(),
     };
-    let service = router.into_make_service_with_connect_info::<ClientAddress>();
+    let service = router
+        .layer(axum::middleware::from_fn_with_state(Admission::new(tls), admit))
+        .into_make_service_with_connect_info::<Connection>();
     // Delay hyper's graceful shutdown, which drops connections whose protocol is still unknown.
     let end = async move {
         stop.cancelled().await;
@@ -89,15 +110,16 @@ impl fmt::Display for ClientAddress {
     }
 }
 
-impl Connected<IncomingStream<'_, BoundedListener>> for ClientAddress {
+impl Connected<IncomingStream<'_, BoundedListener>> for Connection {
     fn connect_info(stream: IncomingStream<'_, BoundedListener>) -> Self {
-        Self(canonical(*stream.remote_addr()))
+        stream.io().connection.clone()
     }
 }
 
 #[derive(Debug)]
 struct BoundedListener {
     listener: TcpListener,
+    acceptor: Acceptor,
     permits: Arc<Semaphore>,
     idle_timeout: Duration,
     stop: CancellationToken,
@@ -122,12 +144,17 @@ impl Listener for BoundedListener {
         };
         let _ = stream.set_nodelay(true);
         let deadline = Box::pin(tokio::time::sleep(self.idle_timeout));
-        let idle_timeout = self.idle_timeout;
-        let awaiting_first_byte = Some(self.awaiting_first_byte.token());
-        (
-            BoundedStream { stream, deadline, idle_timeout, awaiting_first_byte, _permit: permit },
-            address,
-        )
+        let (client, encrypted) = (canonical(address), Arc::new(OnceLock::new()));
+        let local = stream.local_addr().ok().map(|local| canonical(local).ip());
+        let stream = BoundedStream {
+            transport: self.acceptor.start(stream, client, Arc::clone(&encrypted)),
+            connection: Connection { client, local, encrypted },
+            deadline,
+            idle_timeout: self.idle_timeout,
+            awaiting_first_byte: Some(self.awaiting_first_byte.token()),
+            _permit: permit,
+        };
+        (stream, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -136,9 +163,9 @@ impl Listener for BoundedListener {
 }
 
 /// A connection that fails with `TimedOut` once nothing was written to it for `idle_timeout`.
-#[derive(Debug)]
 struct BoundedStream {
-    stream: TcpStream,
+    transport: Transport,
+    connection: Connection,
     deadline: Pin<Box<Sleep>>,
     idle_timeout: Duration,
     awaiting_first_byte: Option<TaskTrackerToken>,
@@ -151,6 +178,12 @@ impl BoundedStream {
             Poll::Ready(()) => Err(io::ErrorKind::TimedOut.into()),
             Poll::Pending => Ok(()),
         }
+    }
+
+    /// Waits until the connection carries HTTP.
+    fn poll_stream(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut Stream>>> {
+        self.check_deadline(context)?;
+        self.transport.poll_open(context).map_ok(Pin::new)
     }
 
     fn note_written(&mut self, written: usize) {
@@ -166,8 +199,8 @@ impl AsyncRead for BoundedStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check_deadline(context)?;
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        let stream = ready!(self.poll_stream(context))?;
+        ready!(stream.poll_read(context, buffer))?;
         self.awaiting_first_byte = None;
         Poll::Ready(Ok(()))
     }
@@ -179,8 +212,8 @@ impl AsyncWrite for BoundedStream {
         context: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check_deadline(context)?;
-        let written = ready!(Pin::new(&mut self.stream).poll_write(context, buffer))?;
+        let stream = ready!(self.poll_stream(context))?;
+        let written = ready!(stream.poll_write(context, buffer))?;
         self.note_written(written);
         Poll::Ready(Ok(written))
     }
@@ -190,28 +223,34 @@ impl AsyncWrite for BoundedStream {
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_deadline(context)?;
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, buffers))?;
+        let stream = ready!(self.poll_stream(context))?;
+        let written = ready!(stream.poll_write_vectored(context, buffers))?;
         self.note_written(written);
         Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        // A TLS stream holds bytes, so a client that does not read can block this call too.
+        self.check_deadline(context)?;
+        let Some(stream) = self.transport.stream() else { return Poll::Ready(Ok(())) };
+        Pin::new(stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        self.check_deadline(context)?;
+        let Some(stream) = self.transport.stream() else { return Poll::Ready(Ok(())) };
+        Pin::new(stream).poll_shutdown(context)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
 
     use super::*;
     use crate::health::{Readiness, probes};
@@ -231,6 +270,7 @@ mod tests {
         let task = tokio::spawn(serve_bounded(
             listener,
             router,
+            None,
             stop.clone(),
             connections_max,
             idle_timeout,

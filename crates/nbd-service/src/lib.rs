@@ -14,8 +14,8 @@
 //! - [`trace`]: spans of sampled requests, sent to a collector.
 //! - [`health`]: the readiness latch and the `/livez`, `/readyz`, `/metrics` routes.
 //! - [`listen`]: binds listening sockets.
-//! - [`tls`]: the flag `--tls`, and the task that reloads its directory.
-//! - [`http`]: an HTTP server with a connection limit and an idle timeout.
+//! - [`tls`]: the flag `--tls`, and the tasks that reload and renew its certificate.
+//! - [`http`]: an HTTP and HTTPS server with limits, and a blocking client.
 //! - `process_metrics`: memory and descriptor usage, sampled at each scrape.
 //! - [`open_files`]: raises the limit on open files.
 //! - [`io_flusher`]: prevents writeback deadlocks with locally mounted volumes.

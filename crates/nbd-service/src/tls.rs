@@ -1,10 +1,13 @@
 //! The flag `--tls`, which all services share.
 
+mod renewal;
+
 use std::ffi::OsString;
 use std::path::Path;
 
 pub use nbd_tls::{LoadError, Tls};
 
+pub use self::renewal::RENEWAL_PATH;
 use crate::Shutdown;
 
 /// The flag `--tls`.
@@ -29,10 +32,11 @@ impl TlsFlag {
     }
 }
 
-/// Reloads the files of `tls` until shutdown begins.
+/// Reloads the files of `tls` and renews its certificate, until shutdown begins.
 pub fn follow(tls: Option<&Tls>, shutdown: &Shutdown) {
     if let Some(tls) = tls {
         shutdown.spawn(shutdown.token().run_until_cancelled_owned(tls.follow()));
+        shutdown.spawn(shutdown.token().run_until_cancelled_owned(renewal::run(tls.clone())));
     }
 }
 

@@ -17,6 +17,7 @@
 //! - `handshake`, `verify`: the settings of each [`Port`] and [`Protocol`], and the checks of a
 //!   peer.
 //! - `refusal`: why a handshake failed.
+//! - `renewed`: checks a renewed certificate before it is stored.
 //! - `stream`, `records`: [`Stream`], and its encryption.
 //! - `blocking`: [`BlockingStream`], for clients without a runtime.
 
@@ -30,6 +31,7 @@ mod loaded;
 mod policy;
 mod records;
 mod refusal;
+mod renewed;
 mod stream;
 mod verify;
 

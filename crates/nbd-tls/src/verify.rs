@@ -80,7 +80,7 @@ pub(crate) fn own_chain(
     checked.map_err(|error| Refusal::from_rustls(&error).reason)
 }
 
-fn server_chain(
+pub(crate) fn server_chain(
     roots: &RootCertStore,
     leaf: &CertificateDer<'_>,
     rest: &[CertificateDer<'_>],

@@ -230,7 +230,9 @@ fn main() -> ExitCode {
             let api_flags = api_flags.with_tls(None);
             return without_api(&api_flags, || exit_code(nbd_balance::program::run(*args)));
         }
-        Command::Probe(args) => return without_api(&api_flags, || exit_code(probe::run(&args))),
+        Command::Probe(args) => {
+            return without_api(&api_flags.with_tls(None), || exit_code(probe::run(&args)));
+        }
         Command::RunChild(args) => return exit_code(child::run(args)),
         Command::Completions(args) => {
             return without_api(&api_flags, || exit_code(completions::run(&args)));

@@ -44,7 +44,9 @@ pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> Value {
     document["components"]["securitySchemes"] = json!({"token": {
         "type": "http", "scheme": "bearer",
         "description": "A token from the --token-file. Readers may only GET, and admins have full \
-                        access. Without a token file, no token is needed.",
+                        access. Over HTTPS, a client certificate with the role admin replaces the \
+                        token. Without a token file, only a policy that requires TLS restricts \
+                        access: to such certificates.",
     }});
     document["security"] = json!([{"token": []}, {}]);
     add_label_constraints(&mut document);

@@ -241,6 +241,13 @@ fn cancelled() -> Operation {
     }
 }
 
+fn renewal() -> Example {
+    let pem = |label| format!("-----BEGIN {label}-----\nMIIB...\n-----END {label}-----\n");
+    example("renewCertificate")
+        .sends(&RenewCertificate { request: pem("CERTIFICATE REQUEST") })
+        .gets(&RenewedCertificate { certificate: pem("CERTIFICATE") })
+}
+
 /// Returns one example for each operation.
 pub(super) fn examples() -> Vec<Example> {
     let details = VolumeDetails {
@@ -313,6 +320,7 @@ pub(super) fn examples() -> Vec<Example> {
         example("checkStop").with("node", ["nbd-1-1"]).gets(&refused_stop()),
         example("getUpgrade").gets(&blocked_upgrade()),
         example("raiseFormatLevel").gets(&upgrade(2, Vec::new())),
+        renewal(),
         example("listVolumes").with("sort", "-size").with("limit", 100).gets(&page(listed)),
         example("createVolume").with("Idempotency-Key", "7f2c1f0e").sends(&create).gets(&volume()),
         volumes("getVolume").gets(&details),

@@ -10,10 +10,12 @@ use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use nbd_api::{FieldProblem, ProblemType};
-use nbd_service::http::ClientAddress;
+use nbd_service::http::{ClientAddress, Encrypted};
 use nbd_service::panics::contained;
 use nbd_service::tasks;
+use nbd_service::tls::RENEWAL_PATH;
 use nbd_service::trace::in_current_trace;
+use nbd_tls::{Identity, Mode, Tls};
 use serde_json::Value;
 use tokio::task::JoinError;
 
@@ -59,6 +61,8 @@ enum PathClass {
     Probe,
     /// The API reference, which needs no token.
     Reference,
+    /// The renewal of a certificate. Its handler demands that certificate instead of a token.
+    Renewal,
     Guarded,
 }
 
@@ -68,6 +72,8 @@ impl PathClass {
             Self::Probe
         } else if matches!(path, "/" | "/openapi.json" | "/docs") || path.starts_with("/docs/") {
             Self::Reference
+        } else if path == RENEWAL_PATH {
+            Self::Renewal
         } else {
             Self::Guarded
         }
@@ -96,7 +102,7 @@ impl RequestRecord {
         metrics::answered(method, &self.route, status, took);
         let code = status.as_u16();
         tracing::debug!(%client, who, %method, path = target, status = code, ?took, "answered");
-        if self.class == PathClass::Guarded && is_mutating(method) {
+        if matches!(self.class, PathClass::Guarded | PathClass::Renewal) && is_mutating(method) {
             let outcome = response.extensions().get::<AuditOutcome>();
             let outcome = outcome.map_or("done", |outcome| outcome.0.as_str());
             let request = self.audit_body.0.get().map_or("", String::as_str);
@@ -135,10 +141,16 @@ pub(crate) async fn guard(
     let client = request.extensions().get::<ConnectInfo<ClientAddress>>();
     let client = client.map_or_else(|| "unknown".to_owned(), |client| client.0.to_string());
     let audit_body = AuditBody::default();
-    request.extensions_mut().insert(audit_body.clone());
+    // A caller could send its key instead of a signing request, and no key may reach the log.
+    if class != PathClass::Renewal {
+        request.extensions_mut().insert(audit_body.clone());
+    }
 
-    let who =
-        if class == PathClass::Guarded { api.authenticate(request.headers()) } else { Ok(None) };
+    let who = match class {
+        PathClass::Guarded => api.authenticate(&request),
+        PathClass::Renewal => Ok(certificate(&request).map(holder)),
+        PathClass::Probe | PathClass::Reference => Ok(None),
+    };
     let admitted = match &who {
         Ok(who) => api
             .check_host(class, &request)
@@ -187,6 +199,27 @@ async fn run_detached(api: &Api, record: RequestRecord, request: Request, next: 
         response
     });
     task.await.unwrap_or_else(internal_error)
+}
+
+/// Whether callers without a token need a certificate. An operator who requires TLS expects that
+/// strangers are kept out, and encryption alone would not do that.
+pub(crate) fn needs_certificate(tls: Option<&Tls>) -> bool {
+    tls.is_some_and(|tls| tls.policy().http == Mode::Require)
+}
+
+/// The verified owner of the caller's certificate.
+fn certificate(request: &Request) -> Option<&Identity> {
+    request.extensions().get::<Encrypted>()?.peer.as_ref()
+}
+
+/// Whether the role may use the API. These roles can make the same calls at the node port.
+fn may_manage(identity: &Identity) -> bool {
+    matches!(identity.role, nbd_tls::Role::Admin | nbd_tls::Role::Control)
+}
+
+/// Names the owner of a certificate for the audit log. No token has a colon in its name.
+fn holder(identity: &Identity) -> TokenOwner {
+    TokenOwner { name: format!("{}:{}", identity.role, identity.name), role: Role::Admin }
 }
 
 fn is_mutating(method: &Method) -> bool {
@@ -265,9 +298,10 @@ fn is_trusted_host(host: &str, allowed: &[HostName]) -> bool {
 
 impl Api {
     /// Rejects unknown host names to prevent DNS rebinding. With authentication the check is
-    /// unnecessary, because a malicious page has no token.
+    /// unnecessary, because a malicious page has no token. Over TLS, the browser checks the name.
     fn check_host(&self, class: PathClass, request: &Request) -> Result<(), ErrorResponse> {
-        if self.tokens.is_some() || class == PathClass::Probe {
+        let is_encrypted = request.extensions().get::<Encrypted>().is_some();
+        if self.tokens.is_some() || is_encrypted || class == PathClass::Probe {
             return Ok(());
         }
         let foreign = |host: &Option<&str>| {
@@ -282,9 +316,21 @@ impl Api {
         Err(ErrorResponse::new(ProblemType::Forbidden, detail))
     }
 
-    /// Identifies the caller by its token. Returns `None` if authentication is disabled.
-    fn authenticate(&self, headers: &HeaderMap) -> Result<Option<TokenOwner>, ErrorResponse> {
-        let Some(tokens) = &self.tokens else { return Ok(None) };
+    /// Identifies the caller by its token, or else by its certificate. Returns `None` if the API is
+    /// open to everybody.
+    fn authenticate(&self, request: &Request) -> Result<Option<TokenOwner>, ErrorResponse> {
+        let headers = request.headers();
+        let has_token = self.tokens.is_some() && headers.contains_key(header::AUTHORIZATION);
+        if let Some(manager) = certificate(request).filter(|it| !has_token && may_manage(it)) {
+            return Ok(Some(holder(manager)));
+        }
+        let Some(tokens) = &self.tokens else {
+            if !needs_certificate(self.tls.as_ref()) {
+                return Ok(None);
+            }
+            let detail = "this control API has no tokens, so it needs the certificate of an admin";
+            return Err(ErrorResponse::new(ProblemType::TlsRequired, detail));
+        };
         let refuse = |detail: &str| ErrorResponse::new(ProblemType::Unauthorized, detail);
         let Some(value) = headers.get(header::AUTHORIZATION) else {
             let (field, detail) = (header::AUTHORIZATION.to_string(), "Bearer TOKEN".to_owned());

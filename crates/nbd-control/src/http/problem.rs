@@ -10,10 +10,11 @@ use crate::cluster::{CallError, Conflict};
 use crate::limits::RETRY_AFTER_S;
 
 /// All problem types that the API sends.
-pub(crate) const ALL: [ProblemType; 16] = [
+pub(crate) const ALL: [ProblemType; 17] = [
     ProblemType::Malformed,
     ProblemType::Unauthorized,
     ProblemType::Forbidden,
+    ProblemType::TlsRequired,
     ProblemType::NotFound,
     ProblemType::MethodNotAllowed,
     ProblemType::VolumeExists,
@@ -35,6 +36,7 @@ pub(crate) const fn status_and_title(kind: ProblemType) -> (StatusCode, &'static
         ProblemType::Malformed => (StatusCode::BAD_REQUEST, "The request is malformed"),
         ProblemType::Unauthorized => (StatusCode::UNAUTHORIZED, "A token is needed"),
         ProblemType::Forbidden => (StatusCode::FORBIDDEN, "This is not allowed"),
+        ProblemType::TlsRequired => (StatusCode::FORBIDDEN, "TLS is needed"),
         ProblemType::NotFound => (StatusCode::NOT_FOUND, "Not found"),
         ProblemType::MethodNotAllowed => (StatusCode::METHOD_NOT_ALLOWED, "Method not allowed"),
         ProblemType::VolumeExists => (StatusCode::CONFLICT, "The volume exists already"),

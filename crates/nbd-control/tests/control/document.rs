@@ -7,8 +7,9 @@ use serde_json::Value;
 use crate::fake::Fixture;
 
 /// The complete list of operations in the API's contract.
-const OPERATIONS: [&str; 32] = [
+const OPERATIONS: [&str; 33] = [
     "GET /api/v1/activity",
+    "POST /api/v1/certificates/renew",
     "GET /api/v1/cluster",
     "GET /api/v1/cluster/health",
     "GET /api/v1/cluster/ok-to-stop",

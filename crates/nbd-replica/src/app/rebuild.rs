@@ -264,7 +264,7 @@ mod tests {
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let metrics = PrometheusBuilder::new().build_recorder().handle();
-        let starting = StartupServer::serve(&listener, config.node.clone(), vec![], metrics);
+        let starting = StartupServer::serve(&listener, config.node.clone(), vec![], metrics, None);
         let store = recover(&config, disk(), source, &starting.unwrap()).await.unwrap();
         assert_eq!(store.identity, old);
     }

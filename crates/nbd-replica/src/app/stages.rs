@@ -12,6 +12,7 @@ use nbd_rpc::KnownCluster;
 use nbd_service::http::serve_http;
 use nbd_service::listen::bind;
 use nbd_service::telemetry::PrometheusHandle;
+use nbd_service::tls::Tls;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::workers::{Worker, run_blocking};
 use nbd_service::{Readiness, Shutdown, health, trace};
@@ -58,8 +59,8 @@ pub(super) async fn start(
     let mut grpc = bind("gRPC", &config.listen.grpc).await?;
     let http = bind("HTTP", &config.listen.http).await?;
 
-    let (name, hosted) = (config.node.clone(), config.shards.clone());
-    let starting = StartupServer::serve(&http.socket, name, hosted, metrics.clone())
+    let (name, hosted, tls) = (config.node.clone(), config.shards.clone(), config.tls.clone());
+    let starting = StartupServer::serve(&http.socket, name, hosted, metrics.clone(), tls)
         .map_err(StartError::StartupServer)?;
     let store = match open_store(&config, disk.clone()).await {
         Err(StartError::Open { source, .. }) if source.damage().is_some() => {
@@ -88,7 +89,7 @@ pub(super) async fn start(
 
     let NodeContext { failure, shutdown, abandon, checkpoints, tracer, .. } = node;
     drop(starting);
-    serve_router(http.socket, router, &shutdown);
+    serve_router(http.socket, router, config.tls.clone(), &shutdown);
     let connections_max = config.tuning.connections_max as usize;
     shutdown.spawn(Listener::new(nbd.socket, Arc::new(front), connections_max).run());
     info!(node = %config.node, nbd = %nbd.address, grpc = %grpc.address, http = %http.address,
@@ -436,10 +437,15 @@ fn open_blocking(
     Ok(store)
 }
 
-fn serve_router(listener: TcpListener, router: axum::Router, shutdown: &Shutdown) {
+fn serve_router(
+    listener: TcpListener,
+    router: axum::Router,
+    tls: Option<Tls>,
+    shutdown: &Shutdown,
+) {
     let stop = shutdown.token();
     shutdown.spawn(async move {
-        if let Err(error) = serve_http(listener, router, stop).await {
+        if let Err(error) = serve_http(listener, router, tls, stop).await {
             warn!(%error, "HTTP server failed");
         }
     });

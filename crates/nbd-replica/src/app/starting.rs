@@ -12,6 +12,7 @@ use nbd_model::{NodeName, ShardId};
 use nbd_service::http::serve_http;
 use nbd_service::tasks;
 use nbd_service::telemetry::PrometheusHandle;
+use nbd_service::tls::Tls;
 use nbd_service::{Readiness, health};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -39,6 +40,7 @@ impl StartupServer {
         node: NodeName,
         shards: Vec<ShardId>,
         metrics: PrometheusHandle,
+        tls: Option<Tls>,
     ) -> io::Result<Self> {
         let socket = std::net::TcpListener::from(listener.as_fd().try_clone_to_owned()?);
         let listener = TcpListener::from_std(socket)?;
@@ -64,7 +66,7 @@ impl StartupServer {
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         tasks::spawn(async move {
-            if let Err(error) = serve_http(listener, router, stopped).await {
+            if let Err(error) = serve_http(listener, router, tls, stopped).await {
                 warn!(%error, "HTTP server failed");
             }
         });
@@ -102,7 +104,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (node, shards) = ("n1".parse().unwrap(), vec![ShardId(3)]);
         let metrics = PrometheusBuilder::new().build_recorder().handle();
-        let starting = StartupServer::serve(&listener, node, shards, metrics).unwrap();
+        let starting = StartupServer::serve(&listener, node, shards, metrics, None).unwrap();
         assert!(get(address, "/livez").await.starts_with("HTTP/1.0 200"));
         let ready = get(address, "/readyz").await;
         assert!(ready.starts_with("HTTP/1.0 503") && ready.contains("data directory"), "{ready}");
@@ -115,7 +117,7 @@ mod tests {
         drop(starting);
         let stop = CancellationToken::new();
         let router = Router::new().route("/readyz", axum::routing::get(async || "ready"));
-        tokio::spawn(serve_http(listener, router, stop.clone()));
+        tokio::spawn(serve_http(listener, router, None, stop.clone()));
         while !get(address, "/readyz").await.ends_with("ready") {}
         stop.cancel();
     }

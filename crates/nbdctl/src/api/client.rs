@@ -1,9 +1,11 @@
 //! Sends requests to the control API.
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::time::Duration;
 
 use nbd_api::{Page, Volume};
+use nbd_service::http::client;
+use nbd_service::tls::{LoadError, Tls};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderName, LOCATION, RETRY_AFTER};
@@ -33,7 +35,8 @@ const PAGE_ITEMS_MAX: u64 = 1000;
 /// A blocking client of the control API.
 #[derive(Debug)]
 pub(crate) struct Client {
-    agent: Agent,
+    /// An unusable TLS directory fails only the commands that send a request.
+    agent: Result<Agent, LoadError>,
     settings: Settings,
     /// Timeout for a complete response.
     response_timeout: Duration,
@@ -103,7 +106,9 @@ impl Client {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_resolve(Some(CONNECT_TIMEOUT))
             .build();
-        Self { agent: config.into(), settings, response_timeout }
+        let dir = settings.tls.as_deref().filter(|_| settings.server.is_https());
+        let tls = dir.map_or_else(|| Ok(Tls::system()), Tls::open_client);
+        Self { agent: tls.map(|tls| client::agent(config, tls)), settings, response_timeout }
     }
 
     pub(crate) const fn settings(&self) -> &Settings {
@@ -205,13 +210,13 @@ impl Client {
     pub(super) fn events(&self, url: &Url) -> Result<impl Read + use<>, Failure> {
         let request = self.request(Method::GET, url, "text/event-stream", None);
         let request = request.body(()).map_err(|error| self.failed(&error.into()))?;
-        let request = self
-            .agent
+        let agent = self.agent().map_err(|error| self.failed(&error))?;
+        let request = agent
             .configure_request(request)
             .timeout_recv_response(Some(RESPONSE_TIMEOUT))
             .timeout_per_read(Some(EVENTS_IDLE_TIMEOUT))
             .build();
-        let response = self.agent.run(request).map_err(|error| self.failed(&error))?;
+        let response = agent.run(request).map_err(|error| self.failed(&error))?;
         if response.status().as_u16() != 200 {
             return Err(self
                 .read_response(false, response)
@@ -269,8 +274,13 @@ impl Client {
     }
 
     fn run(&self, request: Request<impl ureq::AsSendBody>) -> Result<Response<Body>, ureq::Error> {
-        let request = self.agent.configure_request(request);
-        self.agent.run(request.timeout_global(Some(self.response_timeout)).build())
+        let agent = self.agent()?;
+        let request = agent.configure_request(request);
+        agent.run(request.timeout_global(Some(self.response_timeout)).build())
+    }
+
+    fn agent(&self) -> Result<&Agent, ureq::Error> {
+        self.agent.as_ref().map_err(|error| io::Error::other(error.clone()).into())
     }
 
     /// Reads the body, and turns an error status into a failure. `changes` marks a request that

@@ -4,6 +4,8 @@ use std::io;
 
 use nbd_api::{FieldProblem, IDEMPOTENCY_KEY, Problem, ProblemType};
 use nbd_service::exit::USAGE;
+use nbd_service::http::client;
+use nbd_tls::{LoadError, Reason};
 use ureq::http::StatusCode;
 
 use super::settings::Settings;
@@ -69,6 +71,11 @@ fn explain_problem(
     match (problem.kind, retry_after) {
         (ProblemType::Unauthorized, _) => failure.hint(token_hint(settings)),
         (ProblemType::Forbidden, _) => failure.hint("use a token with the admin role"),
+        (ProblemType::TlsRequired, _) if settings.server.is_https() => failure
+            .hint("`nbdctl ca issue admin NAME` creates a TLS directory; name it with --tls DIR"),
+        (ProblemType::TlsRequired, _) => {
+            failure.hint("use --server https://HOST:PORT, and name a TLS directory with --tls DIR")
+        }
         (ProblemType::VolumeAttached, _) => failure.hint(
             "`nbdctl session list --volume NAME` shows the clients; --force disconnects them",
         ),
@@ -143,6 +150,9 @@ fn unexpected_response(
 
 /// Explains a request that got no response.
 pub(super) fn transport_error(settings: &Settings, changes: bool, error: &ureq::Error) -> Failure {
+    if let Some(failure) = tls_error(settings, error) {
+        return failure;
+    }
     let server = &settings.server;
     let reason = reason(error);
     let never_sent = match error {
@@ -167,6 +177,27 @@ pub(super) fn transport_error(settings: &Settings, changes: bool, error: &ureq::
         }
         _ => failure,
     }
+}
+
+/// Explains an unusable TLS directory, or a handshake that failed.
+fn tls_error(settings: &Settings, error: &ureq::Error) -> Option<Failure> {
+    if let ureq::Error::Io(error) = error
+        && let Some(unusable) = error.get_ref().and_then(|it| it.downcast_ref::<LoadError>())
+    {
+        return Some(Failure::usage(unusable.to_string()));
+    }
+    let refusal = client::refusal(error)?;
+    let message = format!("no TLS connection to {}: {refusal}", settings.server);
+    Some(match refusal.reason {
+        // Such an error can also occur after the request was sent.
+        Reason::Closed | Reason::Protocol => return None,
+        Reason::NotTls => Failure::new(FAILED, message).hint(
+            "start the control API with --tls DIR, or choose plain HTTP with --server http://",
+        ),
+        Reason::ForeignCa if settings.tls.is_none() => Failure::new(NOT_ALLOWED, message)
+            .hint("name a directory that has the cluster's ca-cert.pem with --tls DIR"),
+        _ => Failure::new(NOT_ALLOWED, message),
+    })
 }
 
 fn server_hint(settings: &Settings, question: &str) -> String {

@@ -3,21 +3,37 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// The base URL of a control API: `http://host:port`, with a path prefix if a proxy needs one.
-/// Users may omit `http://`.
+const EXPECTED: &str = "expected http://HOST:PORT or https://HOST:PORT";
+
+/// The base URL of a control API, with a path prefix if a proxy needs one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Server(String);
+pub(crate) struct Server {
+    /// `None` if the user has omitted the scheme.
+    is_https: Option<bool>,
+    /// Host, port and prefix.
+    rest: String,
+}
 
 impl Server {
-    /// The address that `nbdctl up` uses by default.
+    /// The address that `nbdctl up` uses by default. Its control API has no TLS.
     pub(crate) fn default_address() -> Self {
-        Self("http://127.0.0.1:8090".to_owned())
+        Self { is_https: Some(false), rest: "127.0.0.1:8090".to_owned() }
+    }
+
+    /// Supplies an omitted scheme. With a TLS directory, only an explicit `http://` is plain.
+    pub(crate) fn with_default_scheme(self, has_tls: bool) -> Self {
+        Self { is_https: self.is_https.or(Some(has_tls)), ..self }
+    }
+
+    pub(crate) fn is_https(&self) -> bool {
+        self.is_https == Some(true)
     }
 }
 
 impl fmt::Display for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
+        let scheme = if self.is_https() { "https" } else { "http" };
+        f.pad(&format!("{scheme}://{}", self.rest))
     }
 }
 
@@ -27,16 +43,11 @@ impl FromStr for Server {
     fn from_str(text: &str) -> Result<Self, String> {
         let refuse =
             |reason: &str| Err(format!("{text:?} is not a valid server address: {reason}"));
-        let rest = match text.split_once("://") {
-            None => text,
-            Some(("http", rest)) => rest,
-            Some(("https", _)) => {
-                return refuse(
-                    "https is not supported; use http through a tunnel (ssh -L) or a local TLS \
-                     proxy",
-                );
-            }
-            Some(_) => return refuse("expected http://HOST:PORT"),
+        let (is_https, rest) = match text.split_once("://") {
+            None => (None, text),
+            Some(("http", rest)) => (Some(false), rest),
+            Some(("https", rest)) => (Some(true), rest),
+            Some(_) => return refuse(EXPECTED),
         };
         if rest.contains('@') {
             return refuse("user names and passwords are not supported; use a token");
@@ -44,10 +55,9 @@ impl FromStr for Server {
         let rest = rest.trim_end_matches('/');
         let plain = |c: char| c.is_ascii_graphic() && !"?#\\\"<>^`{|}".contains(c);
         if rest.is_empty() || rest.starts_with(['/', ':']) || !rest.chars().all(plain) {
-            return refuse("expected http://HOST:PORT");
+            return refuse(EXPECTED);
         }
-        let url = format!("http://{rest}");
-        let parsed = match url.parse::<ureq::http::Uri>() {
+        let parsed = match format!("http://{rest}").parse::<ureq::http::Uri>() {
             Ok(parsed) => parsed,
             Err(error) => return refuse(&error.to_string()),
         };
@@ -59,7 +69,7 @@ impl FromStr for Server {
         if parsed.authority().is_none_or(|authority| !has_port(authority)) {
             return refuse("the port must be between 1 and 65535");
         }
-        Ok(Self(url))
+        Ok(Self { is_https, rest: rest.to_owned() })
     }
 }
 
@@ -83,9 +93,19 @@ mod tests {
     }
 
     #[test]
+    fn a_tls_directory_makes_https_the_default() {
+        let with = |has_tls| {
+            let url = |text: &str| text.parse::<Server>().unwrap().with_default_scheme(has_tls);
+            ["a:1", "http://a:1", "https://a:1"].map(|text| url(text).to_string())
+        };
+        assert_eq!(with(false), ["http://a:1", "http://a:1", "https://a:1"]);
+        assert_eq!(with(true), ["https://a:1", "http://a:1", "https://a:1"]);
+    }
+
+    #[test]
     fn invalid_addresses_are_rejected_with_a_reason() {
         for (text, reason) in [
-            ("https://x", "https is not supported"),
+            ("https://", "https://HOST:PORT"),
             ("ftp://x", "http://HOST:PORT"),
             ("", "http://HOST:PORT"),
             ("http://", "http://HOST:PORT"),

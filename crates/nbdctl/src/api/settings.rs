@@ -40,8 +40,8 @@ pub(crate) enum Format {
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Control API options")]
 pub(crate) struct ApiFlags {
-    /// The address of the control API, as http://HOST:PORT. Default: NBDCTL_SERVER, else `server`
-    /// of the configuration file, else http://127.0.0.1:8090.
+    /// The address of the control API, as http://HOST:PORT or https://HOST:PORT. Default:
+    /// NBDCTL_SERVER, else `server` of the configuration file, else http://127.0.0.1:8090.
     #[arg(long, global = true, value_name = "URL")]
     server: Option<Server>,
 
@@ -50,8 +50,8 @@ pub(crate) struct ApiFlags {
     #[arg(long, global = true, value_name = "FILE")]
     token_file: Option<PathBuf>,
 
-    /// A TLS directory from `nbdctl ca issue`. NBD connections then always use TLS. Default:
-    /// NBDCTL_TLS, else `tls` of the configuration file.
+    /// A TLS directory from `nbdctl ca issue`. NBD connections then always use TLS, and a server
+    /// without a scheme means https://. Default: NBDCTL_TLS, else `tls` of the configuration file.
     #[arg(long, global = true, value_name = "DIR")]
     // `nbdctl balance` has its own flag of this name, and clap needs the same type for both.
     tls: Option<OsString>,
@@ -192,13 +192,22 @@ impl Settings {
         let from_env = env(SERVER_ENV).map(|text| text.parse()).transpose();
         let from_env: Option<Server> =
             from_env.map_err(|error| Failure::usage(format!("{SERVER_ENV}: {error}")))?;
-        let server = flags.server.clone().or(from_env);
+        let config = config.unwrap_or_else(|| PathBuf::from("~/.config/cinderblock/nbdctl.toml"));
+        let beside_config = |path| config.parent().unwrap_or_else(|| Path::new(".")).join(path);
+        let tls = flags.tls.clone().or_else(|| env(TLS_ENV).map(OsString::from));
+        let tls = tls.map(PathBuf::from).or_else(|| file.tls.clone().map(beside_config));
+        // An unset variable in a script must not turn TLS off.
+        if tls.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
+            return Err(Failure::usage("--tls is empty: give a TLS directory"));
+        }
+        let complete = |server: Server| server.with_default_scheme(tls.is_some());
+        let server = flags.server.clone().or(from_env).map(complete);
+        let file_server = file.server.clone().map(complete);
         // If the file names a server, only that server gets the file's token.
-        let uses_file_token = match (&server, &file.server) {
+        let uses_file_token = match (&server, &file_server) {
             (Some(asked), Some(from_file)) => asked == from_file,
             _ => true,
         };
-        let config = config.unwrap_or_else(|| PathBuf::from("~/.config/cinderblock/nbdctl.toml"));
         let mut token_withheld = false;
         let token = if let Some(path) = &flags.token_file {
             Some(read_token(path)?)
@@ -210,14 +219,7 @@ impl Settings {
             token_withheld = file.token.is_some() || file.token_file.is_some();
             None
         };
-        let beside_config = |path| config.parent().unwrap_or_else(|| Path::new(".")).join(path);
-        let tls = flags.tls.clone().or_else(|| env(TLS_ENV).map(OsString::from));
-        let tls = tls.map(PathBuf::from).or_else(|| file.tls.map(beside_config));
-        // An unset variable in a script must not turn TLS off.
-        if tls.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
-            return Err(Failure::usage("--tls is empty: give a TLS directory"));
-        }
-        let server = server.or(file.server);
+        let server = server.or(file_server);
         let is_explicit = server.is_some();
         let server = server.unwrap_or_else(Server::default_address);
         let from_flags = if flags.json { Some(Format::Json) } else { flags.output };

@@ -5,6 +5,7 @@
 mod backup;
 mod cluster_id;
 mod data_dir;
+mod https;
 mod lost_output;
 mod managed;
 mod one_process;
@@ -12,6 +13,7 @@ mod operations;
 mod printed_commands;
 mod processes;
 mod recover;
+mod renewal;
 mod shape;
 mod start_errors;
 mod support;

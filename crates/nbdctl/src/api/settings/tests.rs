@@ -143,3 +143,13 @@ fn the_tls_directory_comes_from_flag_variable_or_file() {
     world.flags.tls = Some("carol".into());
     assert_eq!(world.settings().tls, Some("carol".into()));
 }
+
+#[test]
+fn the_token_for_an_https_server_is_not_sent_over_http() {
+    let mut world = World::new("server = 'mine:1'\ntls = 'alice'\ntoken = 'secret'\n");
+    assert_eq!(world.settings().server.to_string(), "https://mine:1");
+    for (server, has_token) in [("https://mine:1", true), ("http://mine:1", false)] {
+        world.flags.server = Some(server.parse().unwrap());
+        assert_eq!(world.settings().token.is_some(), has_token, "{server}");
+    }
+}

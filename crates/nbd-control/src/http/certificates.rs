@@ -1,0 +1,65 @@
+//! The handler for `/certificates/renew`.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::{Extension, Json};
+use nbd_api::{ProblemType, RenewCertificate, RenewedCertificate};
+use nbd_service::http::Encrypted;
+use nbd_service::workers;
+use tracing::error;
+
+use super::Api;
+use super::input::{Body, Params};
+use super::problem::ErrorResponse;
+use crate::limits::SIGNING_REQUEST_BYTES_MAX;
+
+/// Renew a certificate
+///
+/// Certifies a new key for the process that calls. The process proves its identity over HTTPS with
+/// its current certificate, and needs no token. The new certificate has the same role, name and
+/// hosts. Returns 409 if the control API runs without `--ca`.
+#[utoipa::path(
+    post, path = "/certificates/renew", tag = "cluster", operation_id = "renewCertificate",
+    request_body = RenewCertificate,
+    responses((status = 200, description = "The new certificate.", body = RenewedCertificate))
+)]
+pub(super) async fn renew(
+    State(api): State<Arc<Api>>,
+    encrypted: Option<Extension<Encrypted>>,
+    params: Params,
+    Body(mut fields): Body,
+) -> Result<Json<RenewedCertificate>, ErrorResponse> {
+    params.none()?;
+    let request = fields.text("request", 1..=SIGNING_REQUEST_BYTES_MAX);
+    let request = fields.required("request", request);
+    fields.finish()?;
+    let Some(caller) = encrypted.and_then(|Extension(encrypted)| encrypted.peer) else {
+        let detail = "a renewal needs HTTPS and the current certificate of the process";
+        return Err(ErrorResponse::new(ProblemType::TlsRequired, detail));
+    };
+    let Some(ca) = api.ca.clone() else {
+        let detail = "this control API renews no certificates: start it with --ca DIR";
+        return Err(ErrorResponse::conflict(detail));
+    };
+    // R6: the verified certificate alone says whose certificate is renewed.
+    let signed = workers::run_blocking(move || ca.sign_renewal(&caller.serial, &request)).await;
+    signed.map(|certificate| Json(RenewedCertificate { certificate })).map_err(explain)
+}
+
+fn explain(error: nbd_ca::Error) -> ErrorResponse {
+    use nbd_ca::Error::{InvalidRequest, NotRenewable, Revoked, Unknown};
+    match error {
+        // The parser's own message could quote the request, which may be a key sent by mistake.
+        InvalidRequest(_) => {
+            ErrorResponse::invalid("/request", "is no certificate signing request in PEM format")
+        }
+        Unknown(_) | Revoked(_) | NotRenewable { .. } => {
+            ErrorResponse::new(ProblemType::Forbidden, error.to_string())
+        }
+        _ => {
+            error!(%error, "the CA cannot sign");
+            ErrorResponse::unavailable("the CA cannot sign: see the log of the control API")
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Renews the certificate of this process at the control API that `policy.toml` names.
+//!
+//! ```text
+//!  new key ──▶ request over HTTPS ──▶ check the answer ──▶ write the files ──▶ reload
+//!              the current certificate   same owner, and a
+//!              proves who asks           CA that this process trusts
+//! ```
+//!
+//! Processes that share a directory need no coordination. The others load the new files within a
+//! second, and their renewal is then no longer due. If two renew at once, one whole pair remains.
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use nbd_ca::RenewalRequest;
+use nbd_tls::{Certificate, Tls};
+use rustix::fs::Access;
+use serde_json::{Value, json};
+use tracing::{info, warn};
+use ureq::Agent;
+
+use crate::http::client;
+use crate::{HumanDuration, workers};
+
+/// The route of the control API that renews a certificate.
+pub const RENEWAL_PATH: &str = "/api/v1/certificates/renew";
+
+/// The share of a certificate's lifetime after which it is renewed. The rest covers long outages of
+/// the control API.
+const DUE_SHARE: f64 = 2.0 / 3.0;
+
+/// Each process waits a random share of the lifetime longer, up to this one. All certificates of a
+/// cluster begin together, and their renewals would otherwise arrive together.
+const SPREAD_SHARE: f64 = 0.01;
+
+/// The delay after a first failure. It doubles with each further one.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+
+/// The last third of a lifetime has room for at least this many attempts.
+const ATTEMPTS_MIN: u32 = 20;
+
+/// The longest sleep. The clock of certificates can jump, and also runs while a machine sleeps.
+const SLEEP_MAX: Duration = Duration::from_secs(3600);
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The largest answer. A certificate with a hundred host names has less than 40 KiB.
+const ANSWER_BYTES_MAX: u64 = 256 << 10;
+
+/// The most characters of a refusal that are logged.
+const DETAIL_CHARS_MAX: usize = 300;
+
+/// Why a renewal failed. The current certificate then stays in effect.
+#[derive(Debug, thiserror::Error)]
+enum RenewalError {
+    #[error("cannot write to {}: {cause}; make it writable, or remove the key renew", dir.display())]
+    ReadOnly { dir: PathBuf, cause: rustix::io::Errno },
+    #[error("no answer from the control API: {0}")]
+    Unanswered(String),
+    #[error("the control API answered with status {status}: {detail:?}")]
+    Refused { status: u16, detail: String },
+    #[error("the new certificate is unusable: {0}")]
+    Unusable(nbd_tls::Reason),
+    #[error(transparent)]
+    Files(#[from] nbd_ca::Error),
+}
+
+/// Renews the certificate whenever it is due and the policy names a control API.
+pub(super) async fn run(tls: Tls) -> Infallible {
+    let share = DUE_SHARE + SPREAD_SHARE * rand::random::<f64>();
+    let (mut changes, mut retry) = (tls.changes(), RETRY_MIN);
+    loop {
+        let (Some(url), Some(own)) = (tls.policy().renew, tls.certificate()) else {
+            changes.changed().await;
+            continue;
+        };
+        let due = own.not_before + lifetime(&own).mul_f64(share);
+        if let Ok(early) = due.duration_since(SystemTime::now()) {
+            retry = RETRY_MIN;
+            let _ = tokio::time::timeout(early.min(SLEEP_MAX), changes.changed()).await;
+            continue;
+        }
+        let (renewing, control) = (tls.clone(), url.clone());
+        match workers::run_blocking(move || renew(&renewing, &control)).await {
+            Ok(new) => info!(certificate = %new.identity, "certificate renewed"),
+            Err(error) => {
+                let retry_in = HumanDuration::new(retry);
+                warn!(url, %error, %retry_in, "cannot renew the certificate");
+            }
+        }
+        // A success pauses too. With a wrong clock, the new certificate is due at once.
+        tokio::time::sleep(RETRY_MIN).await;
+        let _ = tokio::time::timeout(retry - RETRY_MIN, changes.changed()).await;
+        retry = next_retry(retry, lifetime(&own));
+    }
+}
+
+fn lifetime(certificate: &Certificate) -> Duration {
+    certificate.not_after.duration_since(certificate.not_before).unwrap_or_default()
+}
+
+fn next_retry(retry: Duration, lifetime: Duration) -> Duration {
+    (retry * 2).min(lifetime / 3 / ATTEMPTS_MIN).clamp(RETRY_MIN, SLEEP_MAX)
+}
+
+/// Replaces the key and the certificate in the directory of `tls`. This blocks.
+fn renew(tls: &Tls, control: &str) -> Result<Certificate, RenewalError> {
+    // The CA records each certificate for ever, so ask only for one that can be stored.
+    rustix::fs::access(tls.dir(), Access::WRITE_OK)
+        .map_err(|cause| RenewalError::ReadOnly { dir: tls.dir().to_owned(), cause })?;
+    let request = RenewalRequest::new()?;
+    let pem = ask(tls, control, &request)?;
+    // A running process would ignore an unusable certificate, but it could not start with it.
+    let new = tls.check_renewed(&pem).map_err(RenewalError::Unusable)?;
+    request.install(tls.dir(), &pem)?;
+    tls.reload();
+    Ok(new)
+}
+
+/// Returns the new certificate in PEM format.
+fn ask(tls: &Tls, control: &str, request: &RenewalRequest) -> Result<String, RenewalError> {
+    let config = Agent::config_builder()
+        .http_status_as_error(false)
+        .max_redirects(0)
+        .max_redirects_will_error(false)
+        .proxy(None)
+        .timeout_global(Some(REQUEST_TIMEOUT))
+        .build();
+    let unanswered = |error: ureq::Error| {
+        let refusal = client::refusal(&error);
+        RenewalError::Unanswered(refusal.map_or_else(|| error.to_string(), |it| it.to_string()))
+    };
+    let mut response = client::agent(config, tls.clone())
+        .post(format!("{}{RENEWAL_PATH}", control.trim_end_matches('/')))
+        .content_type("application/json")
+        .send(json!({"request": request.pem()}).to_string())
+        .map_err(unanswered)?;
+    let body = response.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec();
+    let answer: Value = serde_json::from_slice(&body.map_err(unanswered)?).unwrap_or_default();
+    match answer["certificate"].as_str() {
+        Some(pem) if response.status().is_success() => Ok(pem.to_owned()),
+        _ => {
+            let detail = answer["detail"].as_str().unwrap_or("this is no control API");
+            let detail = detail.chars().take(DETAIL_CHARS_MAX).collect();
+            Err(RenewalError::Refused { status: response.status().as_u16(), detail })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retries_slow_down_but_fit_into_the_lifetime() {
+        let slowest = |lifetime_s| {
+            let lifetime = Duration::from_secs(lifetime_s);
+            (0..40).fold(RETRY_MIN, |retry, _| next_retry(retry, lifetime)).as_secs()
+        };
+        assert_eq!([0, 600, 24 * 3600, 400 * 24 * 3600].map(slowest), [1, 10, 1440, 3600]);
+    }
+}
