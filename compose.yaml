@@ -16,6 +16,8 @@
 # again; it restarts within about two seconds. To avoid this risk and the extra hop, attach directly
 # to the published port of a load balancer.
 #
+# All connections are plain. deploy/compose.tls.yaml turns on TLS.
+#
 # This file supports compose v2 and docker-compose 1.29, so it avoids `name`, `include` and
 # `start_interval`. Limits are set on the service: 1.29 has no process limit under `deploy`, and v2
 # needs all limits in one place. See docs/DEPLOYMENT.md.
@@ -246,7 +248,7 @@ services:
     mem_limit: 512m
 
 # One network is for clients and monitoring. The other isolates the traffic of replicas, which has
-# no authentication. `internal: true` is not set, because it would block their published HTTP ports.
+# no authentication without TLS. `internal: true` would block their published HTTP ports.
 networks:
   front:
   back:

@@ -7,8 +7,8 @@ metadata:
     app.kubernetes.io/name: nbd-lb
     app.kubernetes.io/part-of: cinderblock
 spec:
-  # NBD has no authentication, so the Service is internal to the Kubernetes cluster. For external
-  # clients, use `type: LoadBalancer` with `loadBalancerSourceRanges`.
+  # Plain NBD has no authentication, so the Service is internal to the Kubernetes cluster. For
+  # external clients, use `type: LoadBalancer` with `loadBalancerSourceRanges`.
   type: ClusterIP
   selector: *labels
   ports:

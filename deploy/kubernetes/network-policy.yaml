@@ -1,5 +1,5 @@
-# The gRPC port of replicas has no authentication, so only Cinderblock's pods may reach it. The HTTP
-# port stays open for probes and scrapers. NBD clients must use the load balancers.
+# Without TLS, the gRPC port of replicas has no authentication, so only Cinderblock's pods may reach
+# it. The HTTP port stays open for probes and scrapers. NBD clients must use the load balancers.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -170,6 +170,16 @@ groups:
           summary: "The clock of {{ $labels.node }} differs from that of Prometheus by {{ $value | humanizeDuration }}"
           description: Synchronize the clocks with NTP, so that the times in logs agree.
 
+      - alert: CinderblockCertificateExpires
+        expr: tls_certificate_seconds_left < 30 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.node }} has {{ $value | humanizeDuration }} left"
+          description: >-
+            Run `nbdctl ca renew` and copy the TLS directories. If the process renews by itself, its
+            log says why it cannot.
+
       - alert: CinderblockReloadFailed
         expr: config_last_reload_successful == 0
         for: 5m

@@ -394,3 +394,15 @@ tests:
         exp_samples:
           - {labels: '{node="a"}', value: 1}
           - {labels: '{node="b"}', value: 1}
+
+  - name: certificates with 31 days, with 29 days, and one that is renewed
+    interval: 1m
+    input_series:
+      - {series: 'tls_certificate_seconds_left{node="a"}', values: '2678400-60x10'}
+      - {series: 'tls_certificate_seconds_left{node="b"}', values: '2505600-60x10'}
+      - {series: 'tls_certificate_seconds_left{node="c"}', values: '-60x7 34560000x2'}
+    promql_expr_test:
+      - expr: count by (node) (ALERTS{alertname="CinderblockCertificateExpires", alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{node="b"}', value: 1}

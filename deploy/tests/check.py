@@ -13,6 +13,7 @@ missing, the script skips the check and prints what to install.
 | monitoring | promtool (Debian: prometheus) | the scrape configuration, the alert rules and their tests; each expression of the dashboard parses; rules and dashboard name only metrics that exist |
 | compose | docker-compose 1.29 or compose v2 | each compose file is accepted, with and without its profiles |
 | kubernetes | Python packages kubernetes-validate and PyYAML | each manifest fits the schema of each Kubernetes version named here, strictly; labels, ports, names and shards are consistent |
+| kubernetes-tls | kubectl, and the same Python packages | the overlay builds and fits the schemas; each pod uses the Secret with its own name |
 | nbdctl | Python package PyYAML | in each container, the variables of nbdctl name the control API and an NBD server |
 | systemd | systemd-analyze (Debian: systemd) | the units are valid |
 | keepalived | keepalived | the example configuration is valid |
@@ -121,6 +122,9 @@ def check_monitoring(arguments):
     promtool = tool("promtool", "prometheus")
     prometheus = DEPLOY / "prometheus"
     run(promtool, "check", "config", "prometheus.yml", cwd=prometheus)
+    run(promtool, "check", "config", "--syntax-only", "prometheus-tls.yml", cwd=prometheus)
+    targets = lambda name: re.findall(r"(?:job_name|targets): .*", (prometheus / name).read_text())
+    assert targets("prometheus-tls.yml") == targets("prometheus.yml"), "the targets differ with TLS"
     run(promtool, "check", "rules", "alerts.yml", cwd=prometheus)
     run(promtool, "test", "rules", "alerts_test.yml", cwd=prometheus)
     rules = (prometheus / "alerts.yml").read_text()
@@ -176,6 +180,7 @@ def check_compose(_arguments):
         run(*command, "config", "--quiet")
         run(*command, "--profile", "dashboard", "config", "--quiet")
         run(*command, *offline, "config", "--quiet")
+        run(*command, "-f", "compose.yaml", "-f", "deploy/compose.tls.yaml", "config", "--quiet")
     print(f"accepted by {' and by '.join(' '.join(command) for command in commands)}")
 
 
@@ -261,6 +266,45 @@ def check_kubernetes(_arguments):
         assert node == f"$(POD_NAME).{governing}", f"{name_of(workload)}: NBD_NODE is {node}"
     assert shards == pods, f"NBD_SHARDS is {shards}, the pods are {pods}"
     print(f"{len(objects)} objects fit Kubernetes {', '.join(KUBERNETES_VERSIONS)}")
+
+
+def check_kubernetes_tls(_arguments):
+    try:
+        import kubernetes_validate
+        import yaml
+    except ImportError as missing:
+        raise Skip(f"needs the Python package {missing.name}") from missing
+    built = run(tool("kubectl", "kubectl"), "kustomize", DEPLOY / "kubernetes-tls")
+    objects = list(yaml.safe_load_all(built))
+    for document in objects:
+        for version in KUBERNETES_VERSIONS:
+            kubernetes_validate.validate(document, version, strict=True)
+    used = []
+    for workload in (o for o in objects if o["kind"] in ("StatefulSet", "Deployment")):
+        name, spec = workload["metadata"]["name"], workload["spec"]
+        if workload["kind"] == "StatefulSet":
+            first = spec["ordinals"]["start"]
+            pods = [f"{name}-{n}" for n in range(first, first + spec["replicas"])]
+            holders = {pod: f"{pod}.{spec['serviceName']}" for pod in pods}
+        else:
+            holders = {name: {"nbd-lb": "balancer", "nbd-control": "control"}[name]}
+        for pod, holder in holders.items():
+            secret = tls_secret(pod, spec["template"]["spec"])
+            assert secret == f"cinderblock-tls-{holder}", f"{pod} uses {secret}"
+            used.append(secret)
+    print(f"{len(objects)} objects fit, and use {len(used)} Secrets")
+
+
+def tls_secret(pod_name, pod):
+    """The Secret that a pod sees at NBD_TLS. Variables expand in order, as in Kubernetes."""
+    container, variables = pod["containers"][0], {}
+    for entry in container["env"]:
+        value = entry.get("value", pod_name)
+        variables[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], value)
+    assert variables["NBDCTL_TLS"] == variables["NBD_TLS"], pod_name
+    assert "fsGroup" in pod["securityContext"], f"{pod_name} cannot read its key"
+    mount = next(m for m in container["volumeMounts"] if m["mountPath"] == variables["NBD_TLS"])
+    return next(v["secret"]["secretName"] for v in pod["volumes"] if v["name"] == mount["name"])
 
 
 # --- nbdctl ---------------------------------------------------------------------------------------
@@ -352,6 +396,7 @@ CHECKS = {
     "monitoring": check_monitoring,
     "compose": check_compose,
     "kubernetes": check_kubernetes,
+    "kubernetes-tls": check_kubernetes_tls,
     "nbdctl": check_nbdctl,
     "systemd": check_systemd,
     "keepalived": check_keepalived,

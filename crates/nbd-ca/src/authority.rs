@@ -119,6 +119,7 @@ impl Authority {
         let staging = dir.join(STAGING_DIRECTORY);
         let _ = fs::remove_dir_all(&staging);
         files::create_directory(&staging, 0o700)?;
+        files::copy_owner(dir, &staging)?;
         signer.save_key(&staging)?;
         record.save(&staging)?;
         fs::rename(&staging, authority.ca_dir()).map_err(Error::io("rename", &staging))?;

@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown, lchown};
 use std::path::Path;
 
 use nbd_tls::files::{CLIENT_CERT, CLIENT_KEY, SERVER_CERT, SERVER_KEY};
@@ -42,6 +42,13 @@ pub(crate) fn lock(dir: &Path) -> Result<File, Error> {
 
 pub(crate) fn create_directory(dir: &Path, mode: u32) -> Result<(), Error> {
     DirBuilder::new().recursive(true).mode(mode).create(dir).map_err(Error::io("create", dir))
+}
+
+/// Gives `path` the owner of `dir`. Only root may do that, so for other users nothing changes.
+pub(crate) fn copy_owner(dir: &Path, path: &Path) -> Result<(), Error> {
+    let owner = fs::metadata(dir).map_err(Error::io("read", dir))?;
+    let _ = lchown(path, Some(owner.uid()), Some(owner.gid()));
+    Ok(())
 }
 
 /// Reads a text file, without the byte order mark that some editors add.

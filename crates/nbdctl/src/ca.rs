@@ -3,11 +3,13 @@
 //! - `flags`: the subcommands and their flags.
 //! - `report`: tables, JSON, and the hints for errors.
 //! - `install`: the directory in which libnbd looks for a client's certificate.
+//! - `owner`: gives new directories to the user of the services.
 //! - `kubernetes`: TLS directories as Secrets.
 
 mod flags;
 pub(crate) mod install;
 mod kubernetes;
+mod owner;
 mod report;
 
 use std::path::{Path, PathBuf};
@@ -83,6 +85,9 @@ fn init(dir: &Path, flags: &Init) -> Result<(Authority, Report), Failure> {
         policy: Policy { renew: flags.control.clone(), ..policy },
         validity: flags.days.map(Validity::days).unwrap_or_default(),
     };
+    if let Some(owner) = flags.owner {
+        owner.prepare(dir, &setup)?;
+    }
     let (ca, advice) = match Authority::init(dir, &setup) {
         Err(Error::Exists(_)) if flags.if_missing => {
             (Authority::open(dir)?, "The CA exists already, and nothing has changed.".to_owned())

@@ -19,6 +19,12 @@ use crate::subprocess;
 /// registry.
 const FILES: [&str; 2] = ["compose.yaml", "deploy/compose.offline.yaml"];
 
+/// The file that turns on TLS.
+const TLS_FILE: &str = "deploy/compose.tls.yaml";
+
+/// The service of [`TLS_FILE`] that runs once and creates the certificates.
+pub(crate) const TLS: &str = "tls";
+
 /// How long an isolated replica waits before it exits. This is the minimum setting.
 pub(crate) const ISOLATION_EXIT: Duration = Duration::from_secs(5);
 
@@ -68,11 +74,12 @@ fn nbd_variable(service: &str) -> String {
 }
 
 /// A compose project.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Cluster {
     engine: Engine,
     root: PathBuf,
     project: String,
+    files: Vec<&'static str>,
     /// Variables of compose.yaml.
     environment: Vec<(String, String)>,
     /// The published HTTP port of each service, on 127.0.0.1.
@@ -107,11 +114,24 @@ impl Cluster {
             (service, Target::external(service, port), port)
         });
         let nbd = nbd.collect();
-        Self { engine, root, project: project.to_owned(), environment, http, nbd }
+        Self {
+            engine,
+            root,
+            project: project.to_owned(),
+            files: FILES.into(),
+            environment,
+            http,
+            nbd,
+        }
+    }
+
+    /// The same project with TLS. Only one of the two can run at a time.
+    pub(crate) fn with_tls(&self) -> Self {
+        Self { files: [&self.files[..], &[TLS_FILE]].concat(), ..self.clone() }
     }
 
     /// Runs a compose command for this project.
-    fn compose(&self, args: &[&str]) -> anyhow::Result<String> {
+    pub(crate) fn compose(&self, args: &[&str]) -> anyhow::Result<String> {
         let mut command: Command = self.engine.compose();
         for (name, _) in std::env::vars_os() {
             let name = name.to_string_lossy();
@@ -121,7 +141,7 @@ impl Cluster {
         }
         command.current_dir(&self.root).envs(self.environment.clone());
         command.args(["--project-name", &self.project]);
-        for file in FILES {
+        for file in &self.files {
             command.args(["--file", file]);
         }
         subprocess::output(command.args(args), COMPOSE_TIMEOUT)
@@ -163,7 +183,8 @@ impl Cluster {
     /// Waits, with a timeout, until all Docker health checks pass.
     pub(crate) fn wait_healthy(&self) -> anyhow::Result<()> {
         wait_for("all containers to be healthy", || {
-            let containers = self.containers()?;
+            let mut containers = self.containers()?;
+            containers.retain(|container| container.service != TLS);
             let unhealthy = containers.iter().filter(|container| container.health != "healthy");
             let unhealthy: Vec<_> =
                 unhealthy.map(|it| (&it.service, &it.status, &it.health)).collect();

@@ -25,7 +25,7 @@ pub(crate) const PROJECT_LABEL: &str = "com.docker.compose.project";
 const SERVICE_LABEL: &str = "com.docker.compose.service";
 
 /// A working Docker engine, and its compose command.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Engine {
     compose: &'static [&'static str],
     /// The versions of Docker and compose, for display.

@@ -12,6 +12,7 @@
 //! - [`trial`]: the sequence of faults under load. [`fault`]: the faults of one container.
 //! - [`churn`]: short-lived clients during a fault.
 //! - [`clients`], [`metrics`], [`traces`]: the other checks.
+//! - [`tls`]: the same cluster with TLS.
 //! - [`engine`]: Docker and compose. [`subprocess`], [`poll`]: timeouts.
 //! - [`sweeper`]: removes all resources.
 
@@ -27,6 +28,7 @@ mod scenario;
 mod steps;
 mod subprocess;
 mod sweeper;
+mod tls;
 mod traces;
 mod trial;
 
@@ -66,6 +68,9 @@ struct TestArgs {
     /// Check the release requirements: a static binary, and an image below the size limit.
     #[arg(long)]
     shipped: bool,
+    /// Run only the case with TLS.
+    #[arg(long)]
+    only_tls: bool,
 }
 
 fn main() -> ExitCode {

@@ -16,6 +16,7 @@ use crate::image;
 use crate::metrics::Scrapes;
 use crate::steps::Steps;
 use crate::sweeper::{Sweeper, image_of};
+use crate::tls;
 use crate::traces;
 use crate::trial::Trial;
 
@@ -77,6 +78,18 @@ fn test(
     seed: u64,
 ) -> anyhow::Result<()> {
     build_image(args, steps, image)?;
+    if !args.only_tls {
+        test_plain(cluster, collector, steps, seed)?;
+    }
+    tls::test(&cluster.with_tls(), steps)
+}
+
+fn test_plain(
+    cluster: &Cluster,
+    collector: &SpanCollector,
+    steps: &Steps,
+    seed: u64,
+) -> anyhow::Result<()> {
     let begin = Instant::now();
     cluster.up()?;
     let healthy = begin.elapsed().as_secs_f64();

@@ -6,6 +6,8 @@ use clap::{Subcommand, ValueEnum};
 use nbd_ca::{DAYS_MAX, Mode, Role};
 use nbd_service::HostPort;
 
+use super::owner::Owner;
+
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl ca init --cluster cluster.toml --host lb.example --host 10.0.0.5
@@ -82,6 +84,10 @@ pub(super) struct Init {
     /// The control API that renews the certificates of processes, as https://HOST:PORT.
     #[arg(long, value_name = "URL", value_parser = control_url)]
     pub(super) control: Option<String>,
+
+    /// Give the new directories and files to this user and group. Needs root.
+    #[arg(long, value_name = "UID:GID", conflicts_with = "next")]
+    pub(super) owner: Option<Owner>,
 
     /// Succeed without a change if the CA exists.
     #[arg(long)]
