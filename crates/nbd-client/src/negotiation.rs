@@ -5,28 +5,32 @@ use nbd_proto::option::InfoRequests;
 use nbd_proto::{
     ClientEvent, ClientGoal, ClientHandshake, ClientOptions, ExportName, RemoteExport, ReplyStyle,
 };
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use nbd_tls::{Stream, Tls};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
 use crate::error::ConnectError;
+use crate::start_tls::{begin_handshake, send};
 
 /// A connection in its handshake. It asks for no structured replies, because the kernel does not
 /// know them. No call has a deadline of its own.
 ///
 /// After [`ConnectError::Refused`], the caller may try another name. Other errors are final.
 #[derive(Debug)]
-pub struct Negotiation {
-    stream: TcpStream,
-    input: BytesMut,
-    /// The handshake, if it waits for the next option.
-    idle: Option<ClientHandshake>,
-    has_started: bool,
+pub struct Negotiation(Option<State>);
+
+#[derive(Debug)]
+enum State {
+    /// The server's greeting is unread.
+    New { tcp: TcpStream, address: String, tls: Option<Tls> },
+    /// The server waits for the next option.
+    Idle(Box<(Stream, ClientHandshake)>),
 }
 
 impl Negotiation {
-    /// Takes a new connection, on which the server's greeting is still unread.
-    pub fn new(stream: TcpStream) -> Self {
-        Self { stream, input: BytesMut::new(), idle: None, has_started: false }
+    /// Takes a new connection to `address` (`host:port`). With `tls`, no name is sent unencrypted.
+    pub fn new(tcp: TcpStream, address: &str, tls: Option<Tls>) -> Self {
+        Self(Some(State::New { tcp, address: address.to_owned(), tls }))
     }
 
     /// Sends `NBD_OPT_INFO`, and asks for the canonical name. Attaches and creates nothing.
@@ -40,20 +44,28 @@ impl Negotiation {
         }
     }
 
-    /// Sends `NBD_OPT_GO`. The next byte on the returned socket belongs to a request or its reply.
+    /// Sends `NBD_OPT_GO`. The next byte on the returned stream belongs to a request or its reply.
     ///
     /// # Errors
     /// The connection fails, or the server refuses or violates the protocol.
     pub async fn attach(
         mut self,
         export: &ExportName,
-    ) -> Result<(TcpStream, RemoteExport), ConnectError> {
-        match self.ask(ClientGoal::Go, export).await? {
-            // A server sends nothing before the first request, so no byte stays behind here.
-            ClientEvent::Attached(attached) if self.input.is_empty() => {
-                Ok((self.stream, attached.export))
+    ) -> Result<(Stream, RemoteExport), ConnectError> {
+        match (self.ask(ClientGoal::Go, export).await?, self.0) {
+            (ClientEvent::Attached(attached), Some(State::Idle(idle))) => {
+                Ok((idle.0, attached.export))
             }
             _ => Err(ConnectError::UnexpectedReply),
+        }
+    }
+
+    /// Ends the handshake, so that the server does not log a lost client.
+    pub async fn abort(self) {
+        if let Some(State::Idle(mut idle)) = self.0 {
+            idle.1.abort();
+            // The abort is a courtesy, so errors do not matter.
+            let _ = send(&mut idle.0, &mut idle.1).await;
         }
     }
 
@@ -62,36 +74,44 @@ impl Negotiation {
         goal: ClientGoal,
         export: &ExportName,
     ) -> Result<ClientEvent, ConnectError> {
-        let mut handshake = match self.idle.take() {
-            Some(mut handshake) => {
-                handshake.ask(goal, export.clone());
-                handshake
-            }
-            None if self.has_started => return Err(ConnectError::Closed),
-            None => ClientHandshake::new(ClientOptions {
-                export: export.clone(),
-                goal,
-                replies: ReplyStyle::Simple,
-                allocation_context: false,
-                info: InfoRequests { name: true, description: false, block_size: false },
-            }),
-        };
-        self.has_started = true;
-        loop {
-            let event = handshake.receive(&mut self.input)?;
-            self.stream.write_all(&handshake.take_output()).await?;
-            if let Some(event) = event {
-                self.idle = Some(handshake);
-                return match event {
-                    ClientEvent::Refused { error, message, .. } => {
-                        Err(ConnectError::Refused { error, message })
-                    }
-                    event => Ok(event),
+        let (mut stream, mut handshake) = match self.0.take().ok_or(ConnectError::Closed)? {
+            State::New { tcp, address, tls } => {
+                let options = ClientOptions {
+                    export: export.clone(),
+                    goal,
+                    replies: ReplyStyle::Simple,
+                    allocation_context: false,
+                    info: InfoRequests { name: true, description: false, block_size: false },
                 };
+                begin_handshake(tcp, &address, tls.as_ref(), options).await?
             }
-            if self.stream.read_buf(&mut self.input).await? == 0 {
-                return Err(ConnectError::Closed);
+            State::Idle(mut idle) => {
+                idle.1.ask(goal, export.clone());
+                *idle
             }
+        };
+        let mut input = BytesMut::new();
+        let event = loop {
+            let event = handshake.receive(&mut input)?;
+            send(&mut stream, &mut handshake).await?;
+            match event {
+                Some(event) => break event,
+                None if stream.read_buf(&mut input).await? == 0 => {
+                    return Err(ConnectError::Closed);
+                }
+                None => {}
+            }
+        };
+        // A server sends nothing unasked, so no byte for the kernel can stay behind here.
+        if !input.is_empty() {
+            return Err(ConnectError::UnexpectedReply);
+        }
+        self.0 = Some(State::Idle(Box::new((stream, handshake))));
+        match event {
+            ClientEvent::Refused { error, message, .. } => {
+                Err(ConnectError::Refused { error, message })
+            }
+            event => Ok(event),
         }
     }
 }
