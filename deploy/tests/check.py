@@ -362,7 +362,7 @@ def check_systemd(_arguments):
                 assert "PrivateUsers=yes" not in text, f"{unit.name}: its capabilities have no effect"
             name = unit.name.replace("@.", "@nbd-1-1.")
             (pathlib.Path(temporary) / name).write_text(text)
-        for program in ("nbd-replica", "nbd-lb", "nbd-control", "nbdctl"):
+        for program in ("nbd-replica", "nbd-lb", "nbd-control", "nbd-attach", "nbdctl"):
             path = pathlib.Path(temporary) / program
             path.write_text("#!/bin/sh\n")
             path.chmod(0o755)

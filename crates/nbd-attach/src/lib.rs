@@ -1,1 +1,46 @@
-//! Kernel block devices that survive lost connections.
+//! Volumes as block devices of the Linux kernel, which survive lost connections.
+//!
+//! This crate performs the NBD handshake and passes the socket to the kernel by netlink. The kernel
+//! then needs no process, until the connection breaks. The device manager then passes a new socket.
+//!
+//! ```text
+//!  nbdctl attach ──▶ state directory ◀── device manager: one task for each device
+//!       │            (nbdN.toml)           │ new socket   ▲ LINK_DEAD
+//!       ▼ first socket                     ▼              │
+//!  ┌──────────────────────── the kernel's nbd driver ────────────────────────┐
+//!  └──────┬──────────────────────────────────────┬───────────────────────────┘
+//!         ▼ TCP                                  ▼ Unix socket ─▶ device manager ─▶ TLS
+//! ```
+//!
+//! Every connection of a device names the device's [`WriterId`]. The shard's log ends the earlier
+//! session when it opens the next, so a delayed write never overwrites a newer one.
+//!
+//! - `machine`: attach, detach, grow and list; the calls of `nbdctl`.
+//! - `manager`: the device manager. [`program`] is its entry point.
+//! - `dial`, `tcp`: find a server and open a session; socket options and the kernel's TCP table.
+//! - `driver`, `device`: the kernel's driver, and how its timeouts are used.
+//! - `record`, `writer_id`: the state directory; the ID and its file.
+//! - [`risks`]: setups that can hang the machine.
+
+mod device;
+mod dial;
+mod driver;
+mod error;
+pub mod limits;
+mod machine;
+mod manager;
+pub mod program;
+mod record;
+pub mod risks;
+mod tcp;
+#[cfg(test)]
+mod tests;
+mod writer_id;
+
+pub use device::{Device, SYS_BLOCK};
+pub use dial::{DialError, Target};
+pub use error::Error;
+pub use machine::{AttachOptions, Growth, Listed, Machine, State};
+pub use program::Args;
+pub use record::STATE_DIRECTORY;
+pub use writer_id::WriterId;

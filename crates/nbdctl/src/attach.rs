@@ -1,58 +1,68 @@
-//! `nbdctl attach` and `nbdctl detach`: use volumes as block devices through the kernel's NBD
-//! client.
+//! `nbdctl attach`, `detach` and `devices`: volumes as block devices of the kernel.
 //!
-//! - `device`: finds a free device.
+//! The crate `nbd-attach` makes the devices that survive lost connections. `nbd-client` makes the
+//! others: with several connections, or where the cluster or the kernel is too old.
+//!
+//! - `command`: builds and runs the commands of `nbd-client`.
 //! - `nbd_client`: detects which form of device name the installed `nbd-client` accepts.
+//! - `detach`, `list`: the commands `detach` and `devices`.
 
-mod device;
+mod command;
+mod detach;
+mod list;
 mod nbd_client;
 
-use std::path::Path;
-use std::process::Command;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::Context as _;
 use nbd_api::{CreateVolume, Labels};
+use nbd_attach::{
+    AttachOptions, Device, DialError, Error, Growth, Machine, STATE_DIRECTORY, SYS_BLOCK, Target,
+    WriterId, risks,
+};
 use nbd_proto::ExportName;
-use nbd_service::{ByteSize, HostPort};
+use nbd_service::{ByteSize, HostPort, HumanDuration};
 
-use self::device::{Device, SYS_BLOCK};
-use self::nbd_client::NameForm;
-use crate::api::ApiFlags;
-use crate::failure::Failure;
+use self::command::ClientCommand;
+pub(crate) use self::command::example_device;
+pub(crate) use self::detach::{DetachArgs, detach};
+pub(crate) use self::list::{ListArgs, list};
+use crate::api::{ApiFlags, Settings};
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::human;
-use crate::shell::{self, find_program};
-use crate::volume_ref::{self, Existence, VolumeRef};
-
-/// The program that attaches and detaches devices.
-const NBD_CLIENT: &str = "nbd-client";
+use crate::nbd_address::NbdServer;
+use crate::volume_ref::{self, Existence, NBD_HINT, VolumeRef};
 
 /// Block sizes that every kernel supports: powers of two up to the smallest page size.
 const BLOCK_SIZES: [u64; 4] = [512, 1024, 2048, 4096];
 
-/// The kernel's request timeout in seconds. With several connections, the default is 30 s. A
-/// cluster without a majority can pause for longer and then recover.
-const TIMEOUT_S: u32 = 600;
-
 /// How long to wait for the volume's shard to elect a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+
+const NO_MANAGER: &str = "no device manager runs, so I/O waits forever after a lost connection; \
+                          run `systemctl enable --now nbd-attach` or `nbdctl service nbd-attach`";
 
 /// Flags of `nbdctl attach`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Needs nbd-client, the kernel's nbd module, and root. --print only shows the command.
-nbdctl checks with the control API that the volume exists. If it does not, the exit code is 2.
+Needs the kernel's nbd module, and root. The device is the only writer of its volume. The service
+nbd-attach reconnects it after a lost connection.
+nbdctl checks with the control API that the volume exists. If it does not, the exit code is 2. If
+the volume has another writer, the exit code is 3.
 
 With --block-size 4096, new file systems write whole blocks of 4 KiB, which is faster. Images with a
 partition table usually need 512.
 
 Examples:
-  sudo nbdctl attach vol1
+  sudo nbdctl attach vol1 --nbd lb1:10809,lb2:10809
   sudo nbdctl attach vol2 --create --size 10GiB --block-size 4096
+  sudo nbdctl attach --grow /dev/nbd0
   nbdctl attach vol1 --device /dev/nbd3 --print")]
 pub(crate) struct AttachArgs {
     /// The name of the volume.
-    volume: ExportName,
+    #[arg(required_unless_present = "grow")]
+    volume: Option<ExportName>,
 
     /// Create the volume if it does not exist.
     #[arg(long)]
@@ -71,38 +81,55 @@ pub(crate) struct AttachArgs {
     #[arg(long, default_value = "512", value_name = "SIZE", value_parser = block_size)]
     block_size: u64,
 
-    /// The NBD address of the load balancer or of any replica.
+    /// The NBD addresses of load balancers or replicas, separated by commas. The device uses one at
+    /// a time.
     #[arg(long, env = "NBDCTL_NBD", default_value = "127.0.0.1:10809", value_name = "ADDR")]
-    #[arg(value_parser = crate::nbd_address::parse)]
-    nbd: HostPort,
+    #[arg(value_parser = NbdServer::parse, value_delimiter = ',')]
+    nbd: Vec<NbdServer>,
 
-    /// The number of connections. With several, requests from different CPUs run in parallel.
-    #[arg(long, default_value_t = 4, value_name = "N")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=64))]
-    connections: u32,
+    /// The number of connections. With several, nbd-client attaches the device: it has no writer
+    /// ID and ends with its load balancer. Default: 1, and 4 wherever nbd-client is used.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
+    connections: Option<u32>,
 
-    /// Print the command without running it.
+    /// Make a read-only device. Any number of them can exist beside the writer.
+    #[arg(long)]
+    read_only: bool,
+
+    /// Keep the writer ID in this file, which is created if it is missing. After a crash of this
+    /// machine, the volume can then be attached again at once.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["connections", "print"])]
+    writer_file: Option<PathBuf>,
+
+    /// How long to wait for a server, or for another writer to lose the volume.
+    #[arg(long, default_value = "0s", value_name = "TIME")]
+    retry_for: HumanDuration,
+
+    /// Attach nothing, but give this device the present size of its volume.
+    #[arg(long, value_name = "/dev/nbdN")]
+    #[arg(conflicts_with_all = ["volume", "create", "device", "block_size", "connections"])]
+    #[arg(conflicts_with_all = ["read_only", "writer_file", "retry_for", "print"])]
+    grow: Option<Device>,
+
+    /// Only print a command with which nbd-client attaches the volume.
     #[arg(long)]
     print: bool,
+
+    #[command(flatten)]
+    state: StateFlag,
 }
 
-/// Flags of `nbdctl detach`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct DetachArgs {
-    /// The device, as /dev/nbdN.
-    device: Device,
-
-    /// Print the command without running it.
-    #[arg(long)]
-    print: bool,
+struct StateFlag {
+    /// The directory in which devices are recorded for the device manager.
+    #[arg(long, env = "NBD_ATTACH_STATE_DIR", default_value = STATE_DIRECTORY, value_name = "DIR")]
+    state_dir: PathBuf,
 }
 
-/// An `nbd-client` command, and the reason why it cannot run here, if any.
-#[derive(Debug)]
-struct ClientCommand {
-    /// One command for each form of device name to try, the most likely first.
-    commands: Vec<Vec<String>>,
-    blocker: Option<String>,
+impl StateFlag {
+    fn machine(&self) -> Machine {
+        Machine::new(self.state_dir.clone())
+    }
 }
 
 /// Parses the value of `--block-size`.
@@ -115,30 +142,121 @@ fn block_size(text: &str) -> Result<u64, String> {
 }
 
 pub(crate) fn attach(args: &AttachArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
-    check_size(args, args.size.map(ByteSize::bytes))?;
-    let sys_block = Path::new(SYS_BLOCK);
-    let device = args.device.unwrap_or_else(|| Device::free(sys_block));
-    let busy = device.is_busy(sys_block).then(|| format!("{device} is in use"));
-    let plan = ClientCommand::new(busy.or_else(blocker), |form| {
-        attach_arguments(args, &form.name(device))
-    });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("start the async runtime")?;
-    let size = runtime.block_on(find(args, api_flags, !args.print && plan.blocker.is_none()))?;
-    check_size(args, size)?;
-    if plan.run(args.print)? {
-        let volume = &args.volume;
-        println!("{volume} is {device}");
+    let done = match (&args.volume, args.grow) {
+        (Some(volume), _) => runtime.block_on(attach_volume(args, volume, api_flags)),
+        (None, Some(device)) => runtime.block_on(grow(&args.state.machine(), device)),
+        (None, None) => unreachable!("clap requires one of them"),
+    };
+    // The lookup of a server that lost the race may still hang.
+    runtime.shutdown_background();
+    done
+}
+
+async fn attach_volume(
+    args: &AttachArgs,
+    volume: &ExportName,
+    api_flags: &ApiFlags,
+) -> Result<(), Failure> {
+    check_size(args, volume, args.size.map(ByteSize::bytes))?;
+    // One `nbds://` address makes all connections use TLS.
+    let api_flags =
+        args.nbd.iter().try_fold(api_flags.clone(), |flags, nbd| nbd.complete(&flags))?;
+    let tls = Settings::load(&api_flags)?.tls.map(std::path::absolute).transpose();
+    let tls = tls.context("find the TLS directory")?;
+    let nbd = first_server(args).await;
+    let command = || ClientCommand::attach(args, volume, nbd, tls.as_deref());
+    let is_direct = !args.print && args.connections.unwrap_or(1) == 1 && kernel_blocker().is_none();
+    let attaches = is_direct || (!args.print && command().can_run());
+    check_size(args, volume, find(args, volume, nbd, &api_flags, attaches).await?)?;
+    let direct = if is_direct { attach_directly(args, volume, tls.clone()).await? } else { None };
+    let device = match direct {
+        Some(device) => device,
+        None => {
+            let command = command();
+            if !command.run(args.print)? {
+                return Ok(());
+            }
+            command.device
+        }
+    };
+    risks::warnings(Path::new(risks::PROC)).iter().for_each(|warning| warn(warning));
+    println!("{volume} is {device}");
+    if !args.read_only {
         println!("for a new file system: mkfs.ext4 {device} && mount {device} /mnt");
-        println!("to detach it: umount /mnt && nbdctl detach {device}");
     }
+    println!("to detach it: umount /mnt && nbdctl detach {device}");
+    Ok(())
+}
+
+/// The server for the steps that use only one: the first that answers, else the first of all.
+async fn first_server(args: &AttachArgs) -> &HostPort {
+    if args.nbd.len() > 1 && !args.print {
+        for nbd in &args.nbd {
+            if volume_ref::require_server(nbd, Duration::ZERO).await.is_ok() {
+                return nbd;
+            }
+        }
+    }
+    &args.nbd[0]
+}
+
+/// Makes a device that can be reconnected. Returns `None` if the cluster or the kernel is too old.
+async fn attach_directly(
+    args: &AttachArgs,
+    volume: &ExportName,
+    tls: Option<PathBuf>,
+) -> Result<Option<Device>, Failure> {
+    let stored_id = args.writer_file.as_deref().map(WriterId::from_file).transpose()?;
+    let target = Target {
+        volume: volume_ref::volume_name(volume).to_owned(),
+        writer_id: stored_id.unwrap_or_else(WriterId::random),
+        read_only: args.read_only,
+        servers: args.nbd.iter().map(ToString::to_string).collect(),
+        tls,
+    };
+    let (device, block_size, retry_for) = (args.device, args.block_size, args.retry_for.get());
+    let machine = args.state.machine();
+    match machine.attach(target, AttachOptions { device, block_size, retry_for }).await {
+        Ok(device) => {
+            if machine.has_manager() == Some(false) {
+                warn(NO_MANAGER);
+            }
+            Ok(Some(device))
+        }
+        Err(why @ (Error::OldKernel | Error::Dial(DialError::Unsupported(_))))
+            if stored_id.is_none() =>
+        {
+            warn(&format!("{why}; using nbd-client, whose device ends with its load balancer"));
+            Ok(None)
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn grow(machine: &Machine, device: Device) -> Result<(), Failure> {
+    if let Some(blocker) = kernel_blocker() {
+        return Err(Failure::new(FAILED, format!("cannot grow {device}: {blocker}")));
+    }
+    let Growth { from, to } = machine.grow(device).await?;
+    if to == from {
+        println!("{device} already has the size of its volume, {}", human::exact_size(to));
+    } else {
+        println!(
+            "{device} has grown from {} to {}",
+            human::exact_size(from),
+            human::exact_size(to)
+        );
+    }
+    println!("to grow its file system: resize2fs {device}, or xfs_growfs /mnt");
     Ok(())
 }
 
 /// Rejects a volume whose size is known and is not a multiple of the block size. The kernel would
 /// cut off the last block.
-fn check_size(args: &AttachArgs, size: Option<u64>) -> Result<(), Failure> {
-    let AttachArgs { volume, block_size, .. } = args;
+fn check_size(args: &AttachArgs, volume: &ExportName, size: Option<u64>) -> Result<(), Failure> {
+    let block_size = args.block_size;
     match size {
         Some(size) if size % block_size != 0 => Err(Failure::usage(format!(
             "volume {volume} has {}, which is not a multiple of --block-size {block_size}",
@@ -152,10 +270,11 @@ fn check_size(args: &AttachArgs, size: Option<u64>) -> Result<(), Failure> {
 /// the size, if known. Creates nothing unless `attaches` is set.
 async fn find(
     args: &AttachArgs,
+    volume: &ExportName,
+    nbd: &HostPort,
     api_flags: &ApiFlags,
     attaches: bool,
 ) -> Result<Option<u64>, Failure> {
-    let AttachArgs { volume, nbd, .. } = args;
     let why = match volume_ref::find(api_flags, nbd, volume, LEADER_TIMEOUT).await? {
         Existence::Exists(known) => return Ok(Some(known.size())),
         Existence::Missing(_) if args.create && !attaches => return Ok(None),
@@ -180,94 +299,40 @@ async fn find(
     Ok(None)
 }
 
-pub(crate) fn detach(args: &DetachArgs) -> Result<(), nbd_service::Failure> {
-    let device = args.device;
-    let free = !device.is_busy(Path::new(SYS_BLOCK));
-    let not_attached = || format!("{device} is not attached");
-    let plan = ClientCommand::new(blocker().or_else(|| free.then(not_attached)), |form| {
-        vec![NBD_CLIENT.to_owned(), "-d".to_owned(), form.name(device)]
-    });
-    if plan.run(args.print)? {
-        println!("{device} is detached");
-    }
-    Ok(())
-}
-
-impl ClientCommand {
-    fn new(blocker: Option<String>, command: impl Fn(NameForm) -> Vec<String>) -> Self {
-        let commands = forms().iter().map(|form| command(*form)).collect();
-        Self { commands, blocker }
-    }
-
-    /// Runs the command, or only prints it if `print` is set. Returns whether the command ran.
-    fn run(&self, print: bool) -> Result<bool> {
-        let line = shell::line(&self.commands[0]);
-        if print {
-            println!("{line}");
-            if let Some(blocker) = &self.blocker {
-                eprintln!("the command cannot run here: {blocker}");
-            }
-            return Ok(false);
-        }
-        if let Some(blocker) = &self.blocker {
-            println!("{line}");
-            bail!("the command above cannot run here: {blocker}");
-        }
-        let program = find_program(NBD_CLIENT).context("cannot find nbd-client")?;
-        let mut failed = None;
-        for command in &self.commands {
-            let status = Command::new(&program).args(&command[1..]).status();
-            let status = status.context("start nbd-client")?;
-            if status.success() {
-                return Ok(true);
-            }
-            failed = Some((command, status));
-        }
-        let (command, status) = failed.context("no nbd-client command to run")?;
-        println!("{}", shell::line(command));
-        bail!("the command above failed with {status}")
-    }
-}
-
-/// The forms of device name that the installed `nbd-client` may accept.
-fn forms() -> &'static [NameForm] {
-    find_program(NBD_CLIENT).map_or(&[NameForm::Path][..], |program| NameForm::of(&program))
-}
-
-/// The first device in the form that the installed `nbd-client` accepts, for examples.
-pub(crate) fn example_device() -> String {
-    forms()[0].name(Device::FIRST)
-}
-
-/// Builds the command line of `nbd-client`.
-///
-/// - `-block-size`: 512 by default, because partition tables of images use this sector size.
-/// - `-connections`: safe, because the cluster keeps all connections consistent.
-/// - `-timeout`: see [`TIMEOUT_S`].
-/// - `-persist`: reconnects when a load balancer is replaced.
-fn attach_arguments(args: &AttachArgs, device: &str) -> Vec<String> {
-    let AttachArgs { volume, nbd, connections, block_size, .. } = args;
-    let (host, port) = (nbd.host(), nbd.port().to_string());
-    let (connections, timeout) = (connections.to_string(), TIMEOUT_S.to_string());
-    let block_size = block_size.to_string();
-    let mut arguments = vec![NBD_CLIENT, host.trim_matches(['[', ']']), &port];
-    arguments.extend([device, "-name", volume.as_str(), "-block-size", &block_size]);
-    arguments.extend(["-connections", &connections, "-timeout", &timeout, "-persist"]);
-    arguments.into_iter().map(str::to_owned).collect()
-}
-
-/// The reason why `nbd-client` cannot run on this machine, if any.
-fn blocker() -> Option<String> {
-    if find_program(NBD_CLIENT).is_none() {
-        let text = "nbd-client is not installed (`apt install nbd-client` on Debian and Ubuntu, \
-                    `dnf install nbd` on Fedora)";
-        return Some(text.to_owned());
-    }
-    if !Path::new(SYS_BLOCK).join("nbd0").exists() {
+/// The reason why this process cannot change devices, if any.
+fn kernel_blocker() -> Option<String> {
+    if !Path::new("/sys/module/nbd").exists() && !Path::new(SYS_BLOCK).join("nbd0").exists() {
         let text = "the kernel's nbd module is not loaded (`modprobe nbd` as root)";
         return Some(text.to_owned());
     }
     (!rustix::process::geteuid().is_root()).then(|| "root privileges are required".to_owned())
+}
+
+fn warn(text: &str) {
+    nbd_service::stderr::print_line(&format!("warning: {}", human::visible(text)));
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let with_code = |code| Self::new(code, error.to_string());
+        match &error {
+            Error::Dial(DialError::Refused(_)) => with_code(CONFLICT)
+                .hint("`nbdctl session list` shows the clients")
+                .hint("--retry-for 75s waits until a dead writer has lost the volume"),
+            Error::Dial(DialError::Unavailable(_)) => with_code(UNAVAILABLE).hint(NBD_HINT),
+            Error::Dial(DialError::Unsupported(_)) => {
+                with_code(CONFLICT).hint("upgrade all services, and run `nbdctl cluster upgrade`")
+            }
+            Error::Dial(DialError::NoVolume) => with_code(NOT_FOUND),
+            Error::Dial(DialError::Invalid(_)) | Error::BlockSize { .. } => {
+                Self::usage(error.to_string())
+            }
+            Error::Mounted(_) | Error::WriterInUse(_) | Error::Disconnected(_) => {
+                with_code(CONFLICT)
+            }
+            _ => with_code(FAILED),
+        }
+    }
 }
 
 #[cfg(test)]

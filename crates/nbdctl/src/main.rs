@@ -83,7 +83,7 @@ struct Args {
 enum Command {
     /// Start a whole cluster on this machine.
     Up(Box<up::Args>),
-    /// Run one service: nbd-replica, nbd-lb or nbd-control.
+    /// Run one service: nbd-replica, nbd-lb, nbd-control or nbd-attach.
     #[command(after_help = program::HELP)]
     Service(program::Args),
     /// Create, show, grow and delete volumes.
@@ -115,10 +115,13 @@ enum Command {
     SupportBundle(support_bundle::Args),
     /// Attach a volume as a block device of this machine.
     #[command(alias = "map")]
-    Attach(attach::AttachArgs),
+    Attach(Box<attach::AttachArgs>),
     /// Detach a block device.
     #[command(alias = "unmap")]
     Detach(attach::DetachArgs),
+    /// Show the NBD block devices of this machine.
+    #[command(aliases = ["device", "showmapped"])]
+    Devices(attach::ListArgs),
     /// Copy an image into a volume.
     Import(Box<copy::ImportArgs>),
     /// Copy a volume into an image.
@@ -179,10 +182,11 @@ fn command() -> clap::Command {
     for name in WITHOUT_API {
         command = command.mut_subcommand(name, |command| override_flags(command, &hidden));
     }
-    // Of these flags, `ca` uses only those for the output.
+    // Of these flags, `ca` and `devices` use only those for the output.
     let unused =
         |arg: &&clap::Arg| matches!(arg.get_id().as_str(), "server" | "token_file" | "tls");
     let unused: Vec<clap::Arg> = hidden.iter().filter(unused).cloned().collect();
+    command = command.mut_subcommand("devices", |command| override_flags(command, &unused));
     command.mut_subcommand("ca", |command| override_flags(command, &unused))
 }
 
@@ -220,6 +224,7 @@ fn main() -> ExitCode {
         Command::Detach(args) => {
             return without_api(&api_flags, || exit_code(attach::detach(&args)));
         }
+        Command::Devices(args) => attach::list(&args, &api_flags),
         Command::Import(args) => return exit_code(copy::import(*args, &api_flags)),
         Command::Export(args) => return exit_code(copy::export(*args, &api_flags)),
         Command::Backup(args) => copy::backup(*args, &api_flags),

@@ -48,6 +48,9 @@ pub(crate) enum Service {
     /// The control API.
     #[value(name = Self::Control.name())]
     Control,
+    /// The device manager, which reconnects the block devices of this machine.
+    #[value(name = Self::Attach.name())]
+    Attach,
 }
 
 impl Service {
@@ -65,6 +68,7 @@ impl Service {
             Self::Replica => "nbd-replica",
             Self::LoadBalancer => "nbd-lb",
             Self::Control => "nbd-control",
+            Self::Attach => "nbd-attach",
         }
     }
 
@@ -74,6 +78,7 @@ impl Service {
             Self::Replica => nbd_replica::Args::command(),
             Self::LoadBalancer => nbd_lb::Args::command(),
             Self::Control => nbd_control::Args::command(),
+            Self::Attach => nbd_attach::Args::command(),
         };
         command.long_version(crate::LONG_VERSION)
     }
@@ -84,6 +89,7 @@ impl Service {
             Self::Replica => self.parse_and_run(words, nbd_replica::program::run),
             Self::LoadBalancer => self.parse_and_run(words, nbd_lb::program::run),
             Self::Control => self.parse_and_run(words, nbd_control::program::run),
+            Self::Attach => self.parse_and_run(words, nbd_attach::program::run),
         }
     }
 

@@ -46,6 +46,10 @@ fn the_archive_and_the_deb_have_all_files() {
             has(&format!("share/bash-completion/completions/{service}"), &["--check-config"]);
         }
         has("lib/systemd/system/nbd-balance.service", &[&format!("={prefix}/bin/nbdctl balance")]);
+        assert_eq!(fs::read_link(top.join("bin/nbd-attach")).unwrap(), Path::new("nbdctl"));
+        has("lib/systemd/system/nbd-attach.service", &[&format!("={prefix}/bin/nbd-attach\n")]);
+        has("lib/systemd/system/nbd-volume@.service", &[&format!("={prefix}/bin/nbdctl attach")]);
+        has("share/man/man8/nbd-attach.8", &["NBD_ATTACH_STATE_DIR"]);
         has("share/cinderblock/keepalived.conf", &[&format!("\"{prefix}/bin/nbdctl probe")]);
         has("share/man/man1/nbdctl-balance.1", &["NBD_BALANCE_BACKENDS"]);
         let page = has("share/man/man1/nbdctl.1", &[r"nbdctl\-service(1)", "EXIT CODES"]);

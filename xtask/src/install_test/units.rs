@@ -32,9 +32,9 @@ pub(super) fn check_none_is_enabled(shell: &Shell<'_>) -> anyhow::Result<()> {
 
 /// Starts a cluster as docs/DEPLOYMENT.md says, stores an image, and tries the other units.
 pub(super) fn start(shell: &Shell<'_>, prefix: &str) -> anyhow::Result<()> {
-    let findings = shell.run(&format!(
-        "systemd-analyze verify {{{REPLICAS},nbd-{{lb,lb-takeover,control,balance}}}}.service 2>&1"
-    ))?;
+    let others = "nbd-{lb,lb-takeover,control,balance,attach,volume@vol1}";
+    let findings =
+        shell.run(&format!("systemd-analyze verify {{{REPLICAS},{others}}}.service 2>&1"))?;
     ensure!(findings.is_empty(), "the units have mistakes:\n{findings}");
     shell.run(&format!("cp {prefix}/share/cinderblock/cluster.toml /etc/cinderblock/"))?;
     enable(shell)?;

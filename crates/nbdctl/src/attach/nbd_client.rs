@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::device::Device;
+use nbd_attach::Device;
 
 /// How a command line names a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

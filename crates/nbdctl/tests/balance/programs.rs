@@ -30,7 +30,7 @@ fn probe_reports_the_status_by_exit_code() {
 #[test]
 fn links_run_the_named_service() {
     let directory = tempfile::tempdir().unwrap();
-    for name in ["nbd-replica", "nbd-lb", "nbd-control"] {
+    for name in ["nbd-replica", "nbd-lb", "nbd-control", "nbd-attach"] {
         let link = directory.path().join(name);
         symlink(env!("CARGO_BIN_EXE_nbdctl"), &link).unwrap();
         let output = Command::new(&link).arg("--version").output().unwrap();

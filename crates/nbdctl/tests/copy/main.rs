@@ -370,9 +370,8 @@ fn attach_prints_its_command() {
              -connections 4 -timeout 600 -persist\n"
         )
     );
-    let mut bare = fixture.nbdctl(&["attach", "vol1"]);
-    let output = bare.env("PATH", "").output().unwrap();
-    if tools::tool("nbd-client").is_none() || !std::path::Path::new("/sys/block/nbd0").exists() {
+    if !std::path::Path::new("/sys/module/nbd").exists() {
+        let output = fixture.nbdctl(&["attach", "vol1"]).output().unwrap();
         assert_eq!(output.status.code(), Some(1));
         assert!(String::from_utf8(output.stdout).unwrap().starts_with("nbd-client 127.0.0.1"));
         assert!(String::from_utf8(output.stderr).unwrap().contains("cannot run here"));

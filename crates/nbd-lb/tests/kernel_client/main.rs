@@ -5,6 +5,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
+mod devices;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
@@ -28,7 +30,52 @@ static RIG: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
     Some(program)
 });
 
-/// Runs a scenario, and calls `on_mark` whenever the guest waits at one of [`MARKS`].
+/// The rig's program, or `None` if the test is skipped.
+fn rig() -> Option<&'static Path> {
+    if RIG.is_none() {
+        tools::skip(file!(), "needs the kernel-nbd rig");
+    }
+    RIG.as_deref()
+}
+
+/// Runs a scenario, and returns the guest's output. Calls `on_mark` with the name of each mark, at
+/// which the guest waits for an action of the host.
+fn run_guest(
+    rig: &Path,
+    scenario: &str,
+    flags: &[String],
+    mut on_mark: impl FnMut(&str),
+) -> String {
+    let directory = tempfile::tempdir().unwrap();
+    let (mark, log) = (directory.path().join("mark"), directory.path().join("guest.log"));
+    let output = fs::File::create(&log).unwrap();
+    let wait_for_test = r#"printf %s "$KNBD_MARK" > "$MARK_FILE.new"
+        mv "$MARK_FILE.new" "$MARK_FILE"
+        while [ -e "$MARK_FILE" ]; do sleep 0.05; done"#;
+    let mut guest = Command::new("python3")
+        .arg(rig)
+        .args(["run", scenario, "--export", VOLUME, "--timeout=600"])
+        .args(flags)
+        .arg(format!("--on-mark=*={wait_for_test}"))
+        .env("MARK_FILE", &mark)
+        .stdout(output.try_clone().unwrap())
+        .stderr(output)
+        .spawn()
+        .unwrap();
+    while guest.try_wait().unwrap().is_none() {
+        if let Ok(name) = fs::read_to_string(&mark) {
+            on_mark(&name);
+            fs::remove_file(&mark).unwrap();
+        }
+        thread::sleep(Duration::from_millis(20));
+    }
+    let status = guest.wait().unwrap();
+    let output = String::from_utf8_lossy(&fs::read(log).unwrap()).into_owned();
+    assert!(status.success(), "{status}:\n{output}");
+    output
+}
+
+/// Runs a scenario of the rig, and calls `on_mark` whenever the guest waits at one of [`MARKS`].
 ///
 /// Returns the guest's output, or `None` if the test is skipped.
 fn run_with(
@@ -36,37 +83,16 @@ fn run_with(
     settings: &[&str],
     on_mark: fn(&mut Cluster, &mut ServerProcess),
 ) -> Option<String> {
-    let Some(rig) = &*RIG else {
-        tools::skip(file!(), "needs the kernel-nbd rig");
-        return None;
-    };
+    let rig = rig()?;
     let mut cluster = Cluster::builder().replicas(3).default_size("512MiB").start();
     let mut balancer = cluster.balancer();
-    let (mark, log) = (cluster.directory().join("mark"), cluster.directory().join("guest.log"));
-    let output = fs::File::create(&log).unwrap();
-    let wait_for_test = r#"touch "$MARK_FILE"; while [ -e "$MARK_FILE" ]; do sleep 0.1; done"#;
-    let mut guest = Command::new("python3")
-        .arg(rig)
-        .args(["run", scenario, "--export", VOLUME, "--timeout=600"])
-        .arg(format!("--port={}", balancer.nbd_address().1))
-        .args(settings.iter().map(|setting| format!("--set={setting}")))
-        .args(MARKS.map(|name| format!("--on-mark={name}={wait_for_test}")))
-        .env("MARK_FILE", &mark)
-        .stdout(output.try_clone().unwrap())
-        .stderr(output)
-        .spawn()
-        .unwrap();
-    while guest.try_wait().unwrap().is_none() {
-        if mark.exists() {
+    let mut flags = vec![format!("--port={}", balancer.nbd_address().1)];
+    flags.extend(settings.iter().map(|setting| format!("--set={setting}")));
+    Some(run_guest(rig, scenario, &flags, |mark| {
+        if MARKS.contains(&mark) {
             on_mark(&mut cluster, &mut balancer);
-            fs::remove_file(&mark).unwrap();
         }
-        thread::sleep(Duration::from_millis(50));
-    }
-    let status = guest.wait().unwrap();
-    let output = String::from_utf8_lossy(&fs::read(log).unwrap()).into_owned();
-    assert!(status.success(), "{status}:\n{output}");
-    Some(output)
+    }))
 }
 
 fn run(scenario: &str, settings: &[&str]) -> Option<String> {

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::str::FromStr;
 
 /// Where the kernel shows its block devices.
-pub(super) const SYS_BLOCK: &str = "/sys/block";
+pub const SYS_BLOCK: &str = "/sys/block";
 
 /// An NBD device, by its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Device(u32);
+pub struct Device(pub(crate) u32);
 
 impl FromStr for Device {
     type Err = String;
@@ -36,15 +36,16 @@ impl fmt::Display for Device {
 }
 
 impl Device {
-    pub(super) const FIRST: Self = Self(0);
+    /// `/dev/nbd0`.
+    pub const FIRST: Self = Self(0);
 
     /// The name without its directory.
-    pub(super) fn name(self) -> String {
+    pub fn name(self) -> String {
         format!("nbd{}", self.0)
     }
 
     /// Whether the device is attached. An attached device has a pid or a nonzero size in sysfs.
-    pub(super) fn is_busy(self, sys_block: &Path) -> bool {
+    pub fn is_busy(self, sys_block: &Path) -> bool {
         let shown = sys_block.join(self.name());
         let size = std::fs::read_to_string(shown.join("size")).unwrap_or_default();
         shown.join("pid").exists() || !matches!(size.trim(), "" | "0")
@@ -52,13 +53,17 @@ impl Device {
 
     /// The first free device. If all are in use, returns the first unused number, for which the
     /// kernel creates a device.
-    pub(super) fn free(sys_block: &Path) -> Self {
-        let shown = std::fs::read_dir(sys_block).into_iter().flatten().flatten();
-        let shown = shown.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        let shown: BTreeSet<Self> = shown.collect();
+    pub fn free(sys_block: &Path) -> Self {
+        let shown = Self::all(sys_block);
         let free = shown.iter().find(|device| !device.is_busy(sys_block)).copied();
         free.or_else(|| (0..).map(Self).find(|device| !shown.contains(device)))
             .unwrap_or(Self::FIRST)
+    }
+
+    /// All devices that exist, attached or not.
+    pub(crate) fn all(sys_block: &Path) -> BTreeSet<Self> {
+        let shown = std::fs::read_dir(sys_block).into_iter().flatten().flatten();
+        shown.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 }
 

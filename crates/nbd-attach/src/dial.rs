@@ -1,0 +1,267 @@
+//! Finds a server that can serve the volume, and opens the device's session there.
+//!
+//! The servers race to answer `NBD_OPT_INFO`, which changes nothing. Only the winner gets
+//! `NBD_OPT_GO`, because each new session of a writer ends the one before.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, BorrowedFd};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nbd_client::{ConnectError, Negotiation};
+use nbd_net::Connector;
+use nbd_net::connect::ATTEMPT_DELAY;
+use nbd_proto::constants::option_reply::{ERR_POLICY, ERR_UNKNOWN, ERR_UNSUP};
+use nbd_proto::{ExportName, RemoteExport, ReplyStyle, encode_disconnect};
+use nbd_tls::{Stream, Tls};
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::limits::{ATTACH_TIMEOUT, DESCRIBE_TIMEOUT, STALL_TIMEOUT};
+use crate::record::Link;
+use crate::tcp::{self, SocketId};
+use crate::writer_id::WriterId;
+
+/// A volume, and how a device reaches it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    pub volume: String,
+    /// A read-only device names this ID only to the kernel.
+    pub writer_id: WriterId,
+    pub read_only: bool,
+    /// Each server as `host:port`. Names are resolved for every connection.
+    pub servers: Vec<String>,
+    /// The TLS directory, as an absolute path. It is read for every connection.
+    pub tls: Option<PathBuf>,
+}
+
+/// Why a device got no connection.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    /// Another writer has the volume, or had it since this device last wrote.
+    #[error("the volume is refused: {0}")]
+    Refused(String),
+    #[error("the volume does not exist")]
+    NoVolume,
+    /// The server or the shard's format level is too old for writer IDs.
+    #[error("{0}")]
+    Unsupported(String),
+    /// The volume name or the TLS directory is not usable.
+    #[error("{0}")]
+    Invalid(String),
+    /// Another attempt may succeed.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// The right that a new session claims.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Claim {
+    /// The device is new, so it has cached nothing.
+    First,
+    /// The device may have cached data. No other writer may have had the volume in between.
+    Resume,
+}
+
+/// A connection that has attached the volume.
+#[derive(Debug)]
+pub(crate) struct Session {
+    pub(crate) stream: Stream,
+    pub(crate) export: RemoteExport,
+    pub(crate) link: Link,
+}
+
+/// A connection on which the server has described the volume.
+#[derive(Debug)]
+struct Offer {
+    negotiation: Negotiation,
+    size: u64,
+    link: Link,
+}
+
+/// What all attempts of one race share.
+#[derive(Debug)]
+struct Race {
+    target: Target,
+    claim: Claim,
+    tls: Option<Tls>,
+    socket_timeout: Duration,
+}
+
+impl Target {
+    /// Opens a session. The server `avoid` is the last to be tried.
+    pub(crate) async fn dial(
+        &self,
+        claim: Claim,
+        avoid: Option<&str>,
+        socket_timeout: Duration,
+    ) -> Result<Session, DialError> {
+        let Offer { negotiation, link, .. } = self.race(claim, avoid, socket_timeout).await?;
+        let attached = timeout(ATTACH_TIMEOUT, negotiation.attach(&self.export(claim)?)).await;
+        let attached = attached.unwrap_or(Err(ConnectError::TimedOut(ATTACH_TIMEOUT)));
+        let (stream, export) = attached.map_err(|error| classify(error).at(&link.server))?;
+        Ok(Session { stream, export, link })
+    }
+
+    /// Asks for the volume's size, without a session.
+    pub(crate) async fn size(&self) -> Result<u64, DialError> {
+        let offer = self.race(Claim::Resume, None, STALL_TIMEOUT).await?;
+        offer.negotiation.abort().await;
+        Ok(offer.size)
+    }
+
+    async fn race(
+        &self,
+        claim: Claim,
+        avoid: Option<&str>,
+        socket_timeout: Duration,
+    ) -> Result<Offer, DialError> {
+        let tls = self.tls.as_deref().map(Tls::open_client).transpose();
+        let tls = tls.map_err(|error| DialError::Invalid(error.to_string()))?;
+        let race = Arc::new(Race { target: self.clone(), claim, tls, socket_timeout });
+        let mut servers = self.servers.clone();
+        servers.sort_by_key(|server| Some(server.as_str()) == avoid);
+        let mut servers = servers.into_iter();
+        let mut attempts = JoinSet::new();
+        let mut failure = DialError::Invalid("no server is given".to_owned());
+        loop {
+            if let Some(server) = servers.next() {
+                attempts.spawn(Arc::clone(&race).ask_server(server));
+            }
+            let ended = tokio::select! {
+                ended = attempts.join_next() => ended,
+                () = sleep(ATTEMPT_DELAY), if servers.len() > 0 => continue,
+            };
+            match ended.map(|ended| ended.expect("attempts do not panic")) {
+                None => return Err(failure),
+                Some(Ok(offer)) => return Ok(offer),
+                Some(Err(error @ (DialError::Refused(_) | DialError::NoVolume))) => {
+                    return Err(error);
+                }
+                // A server that answered says more than one that is down.
+                Some(Err(_)) if matches!(failure, DialError::Unsupported(_)) => {}
+                Some(Err(error)) => failure = error,
+            }
+        }
+    }
+
+    fn export(&self, claim: Claim) -> Result<ExportName, DialError> {
+        let Self { volume, writer_id, .. } = self;
+        export_name(&match claim {
+            _ if self.read_only => format!("{volume}@ro"),
+            Claim::First => format!("{volume}@single:{writer_id}"),
+            Claim::Resume => format!("{volume}@single:{writer_id},resume"),
+        })
+    }
+}
+
+impl Race {
+    async fn ask_server(self: Arc<Self>, server: String) -> Result<Offer, DialError> {
+        // A stale address may belong to another cluster, and NBD cannot detect that.
+        let connector = Connector::fresh_only();
+        let ask = |address| Arc::clone(&self).ask_address(server.clone(), address);
+        let answer = timeout(DESCRIBE_TIMEOUT, connector.reach(&server, ask)).await;
+        let timed_out = |_| Err(classify(ConnectError::TimedOut(DESCRIBE_TIMEOUT)));
+        answer.unwrap_or_else(timed_out).map_err(|error| error.at(&server))
+    }
+
+    async fn ask_address(
+        self: Arc<Self>,
+        server: String,
+        address: SocketAddr,
+    ) -> Result<Offer, DialError> {
+        let stream = TcpStream::connect(address).await?;
+        tcp::set_options(&stream, self.socket_timeout)?;
+        let socket = SocketId::of(&stream)?;
+        let mut negotiation = Negotiation::new(stream, &server, self.tls.clone());
+        match self.describe(&mut negotiation, &self.target.export(self.claim)?).await {
+            Ok(size) => Ok(Offer { negotiation, size, link: Link { server, socket } }),
+            Err(DialError::NoVolume) => Err(self.why_unknown(&mut negotiation).await),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the size. An older server takes the whole export name for the name of a new volume.
+    async fn describe(&self, at: &mut Negotiation, export: &ExportName) -> Result<u64, DialError> {
+        let RemoteExport { name, size, .. } = at.describe(export).await.map_err(classify)?;
+        let is_canonical = name.is_some_and(|name| name.as_str() == self.target.volume);
+        is_canonical.then_some(size).ok_or_else(too_old)
+    }
+
+    /// Tells a missing volume from an older server, which knows the volume but no suffix.
+    async fn why_unknown(&self, at: &mut Negotiation) -> DialError {
+        let Target { volume, writer_id, .. } = &self.target;
+        let compare = async {
+            // A server that creates volumes describes a missing one under both of these names.
+            match self.describe(at, &export_name(&format!("{volume}@single:{writer_id}"))?).await {
+                Ok(_) => Ok(DialError::NoVolume),
+                Err(DialError::NoVolume) => {
+                    self.describe(at, &export_name(volume)?).await.map(|_| too_old())
+                }
+                Err(error) => Err(error),
+            }
+        };
+        compare.await.unwrap_or_else(|error| error)
+    }
+}
+
+impl Session {
+    /// The socket, if the kernel can use it directly.
+    pub(crate) fn plain_socket(&self) -> Option<BorrowedFd<'_>> {
+        (!self.stream.is_tls()).then(|| self.stream.tcp().as_fd())
+    }
+
+    /// Ends a session that no device will use, so that the volume is free at once.
+    pub(crate) async fn close(mut self) {
+        let mut request = bytes::BytesMut::new();
+        encode_disconnect(&mut request, ReplyStyle::Simple);
+        // After an error, the cluster frees the volume a minute later.
+        let _ = self.stream.write_all(&request).await;
+        let _ = self.stream.shutdown().await;
+    }
+}
+
+impl DialError {
+    /// Names the server in errors that concern only this server.
+    fn at(self, server: &str) -> Self {
+        match self {
+            Self::Unsupported(reason) => Self::Unsupported(format!("{server}: {reason}")),
+            Self::Unavailable(reason) => Self::Unavailable(format!("{server}: {reason}")),
+            other => other,
+        }
+    }
+}
+
+impl From<io::Error> for DialError {
+    fn from(error: io::Error) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}
+
+fn classify(error: ConnectError) -> DialError {
+    match error {
+        ConnectError::Refused { error: ERR_POLICY, message } if message.is_empty() => {
+            DialError::Refused("it has another writer".to_owned())
+        }
+        ConnectError::Refused { error: ERR_POLICY, message } => DialError::Refused(message),
+        ConnectError::Refused { error: ERR_UNKNOWN, .. } => DialError::NoVolume,
+        ConnectError::Refused { error: ERR_UNSUP, .. } => {
+            DialError::Unsupported("the format level is too low for writer IDs".to_owned())
+        }
+        other => DialError::Unavailable(other.to_string()),
+    }
+}
+
+fn too_old() -> DialError {
+    DialError::Unsupported("the server is too old for writer IDs".to_owned())
+}
+
+fn export_name(name: &str) -> Result<ExportName, DialError> {
+    let name = ExportName::from_bytes(name.as_bytes());
+    name.map_err(|error| DialError::Invalid(format!("the volume name is not usable: {error}")))
+}

@@ -1,0 +1,329 @@
+//! The devices of this machine: attach, detach, grow and list them.
+//!
+//! These calls block their thread while the kernel works. They are meant for a command line.
+
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nbd_proto::constants::TransmissionFlags;
+use tokio::time::sleep;
+
+use crate::device::Device;
+use crate::dial::{Claim, DialError, Session, Target};
+use crate::driver::{Driver, Kernel, Setup, Timeouts};
+use crate::error::Error;
+use crate::limits::{
+    BUSY_TIMEOUT, HANDOVER_TIMEOUT, LONG_RETRY_DELAY, MANAGER_TIMEOUT, RETRY_DELAY, STALL_TIMEOUT,
+    UNMANAGED_TIMEOUT,
+};
+use crate::record::{Record, StateDirectory};
+use crate::writer_id::WriterId;
+
+/// The kernel's NBD devices, and a state directory with their records.
+#[derive(Debug, Clone)]
+pub struct Machine {
+    pub(crate) driver: Arc<dyn Driver>,
+    pub(crate) directory: StateDirectory,
+}
+
+/// How to attach a volume.
+#[derive(Debug, Clone, Copy)]
+pub struct AttachOptions {
+    /// `None` takes the first free device.
+    pub device: Option<Device>,
+    pub block_size: u64,
+    /// How long to wait for a server, or for another writer to leave.
+    pub retry_for: Duration,
+}
+
+/// A device in the list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listed {
+    pub device: Device,
+    pub state: State,
+    /// In bytes. `None` once a failed device is closed.
+    pub size: Option<u64>,
+    /// `None` if the device has no record.
+    pub target: Option<Target>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum State {
+    Connected {
+        server: String,
+    },
+    /// Requests wait for a new connection.
+    Reconnecting {
+        last_error: Option<String>,
+    },
+    /// Requests fail, until the volume is attached again.
+    Failed {
+        reason: String,
+    },
+    /// Another program has attached the device, and nothing reconnects it.
+    Unmanaged,
+}
+
+/// The size of a device in bytes, before and after [`Machine::grow`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Growth {
+    pub from: u64,
+    pub to: u64,
+}
+
+impl Machine {
+    pub fn new(state_directory: PathBuf) -> Self {
+        Self { driver: Arc::new(Kernel), directory: StateDirectory::new(state_directory) }
+    }
+
+    /// Whether a device manager runs. `None` if only root may know.
+    pub fn has_manager(&self) -> Option<bool> {
+        self.directory.has_manager()
+    }
+
+    /// Attaches a volume. If a device already has this volume and writer ID, returns that device.
+    ///
+    /// # Errors
+    /// No server grants the volume, or the kernel refuses. No device remains.
+    pub async fn attach(&self, target: Target, options: AttachOptions) -> Result<Device, Error> {
+        if !self.driver.has_ids().map_err(Error::driver("be used"))? {
+            return Err(Error::OldKernel);
+        }
+        if let Some(device) = self.device_with(target.writer_id) {
+            let record = self.directory.read(device)?.filter(|record| record.failure.is_none());
+            let is_same = record.is_some_and(|record| record.target == target)
+                && options.device.is_none_or(|wanted| wanted == device);
+            return if is_same { Ok(device) } else { Err(Error::WriterInUse(device)) };
+        }
+        let is_managed = self.wait_for_manager(options.retry_for.min(MANAGER_TIMEOUT)).await;
+        let has_tls = target.tls.is_some();
+        if has_tls && !is_managed {
+            return Err(Error::NoManager);
+        }
+        let socket_timeout = if is_managed { STALL_TIMEOUT } else { UNMANAGED_TIMEOUT };
+        let session = first_session(&target, socket_timeout, options.retry_for).await?;
+        let id = target.writer_id;
+        let device = match self.start(target, options, &session).await {
+            Ok(device) => device,
+            Err(error) => {
+                session.close().await;
+                return Err(error);
+            }
+        };
+        drop(session);
+        self.directory.notify_manager();
+        let ready = async {
+            if has_tls {
+                self.wait_for_handover(device).await?;
+            }
+            let set = self.driver.set_timeouts(device, id, Timeouts::Patient);
+            set.map_err(Error::driver("set the timeouts"))
+        };
+        // The first error explains more than a second one.
+        ready.await.inspect_err(|_| drop(self.detach(device, true)))?;
+        Ok(device)
+    }
+
+    async fn wait_for_manager(&self, timeout: Duration) -> bool {
+        let started_at = Instant::now();
+        while self.has_manager() != Some(true) {
+            if started_at.elapsed() >= timeout {
+                return false;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        true
+    }
+
+    /// Gives the session to the kernel, and writes the record.
+    async fn start(
+        &self,
+        target: Target,
+        options: AttachOptions,
+        session: &Session,
+    ) -> Result<Device, Error> {
+        let (size, block_size) = (session.export.size, options.block_size);
+        if size.checked_rem(block_size) != Some(0) {
+            return Err(Error::BlockSize { size, block_size });
+        }
+        // Every reply means stable storage, so flushes would only cost round trips. The kernel's
+        // counters would also hide a stalled flush from the device manager.
+        let unneeded = TransmissionFlags::SEND_FLUSH | TransmissionFlags::SEND_FUA;
+        let flags = session.export.flags.without(unneeded);
+        let setup = Setup { id: target.writer_id, size, block_size, flags };
+        let socket = first_socket(session).map_err(Error::driver("get a socket"))?;
+        let link = target.tls.is_none().then(|| session.link.clone());
+        let serial = rand::random();
+        let record = Record { serial, block_size, last_error: None, failure: None, target, link };
+        let started_at = Instant::now();
+        loop {
+            match self.connect(options.device, &setup, &socket, &record) {
+                Err(Error::Busy(_)) if started_at.elapsed() < BUSY_TIMEOUT => {
+                    sleep(RETRY_DELAY).await;
+                }
+                connected => return connected,
+            }
+        }
+    }
+
+    fn connect(
+        &self,
+        wanted: Option<Device>,
+        setup: &Setup,
+        socket: &OwnedFd,
+        record: &Record,
+    ) -> Result<Device, Error> {
+        let locked = self.directory.lock()?;
+        // Two devices with one ID would both write, and would replace each other's sessions.
+        if let Some(device) = self.device_with(setup.id) {
+            return Err(Error::WriterInUse(device));
+        }
+        let connected = self.driver.connect(wanted, setup, socket.as_fd());
+        let device = connected.map_err(|cause| match wanted {
+            Some(device) if cause.kind() == io::ErrorKind::ResourceBusy => Error::Busy(device),
+            _ => Error::Driver { action: "start the device", cause },
+        })?;
+        locked.write(device, record).inspect_err(|_| drop(self.driver.disconnect(device)))?;
+        Ok(device)
+    }
+
+    async fn wait_for_handover(&self, device: Device) -> Result<(), Error> {
+        let started_at = Instant::now();
+        loop {
+            let record = self.directory.read(device)?.ok_or(Error::Unmanaged(device))?;
+            match record.failure {
+                Some(reason) => return Err(Error::Handover(reason)),
+                None if record.is_connected() => return Ok(()),
+                None if started_at.elapsed() < HANDOVER_TIMEOUT => sleep(RETRY_DELAY).await,
+                None => {
+                    let reason = record.last_error.unwrap_or_else(|| "it hangs".to_owned());
+                    return Err(Error::Handover(reason));
+                }
+            }
+        }
+    }
+
+    /// Ends a device, and frees its volume. With `force`, the users of the device get errors.
+    ///
+    /// # Errors
+    /// The device has no record or is in use, or the kernel refuses.
+    pub fn detach(&self, device: Device, force: bool) -> Result<(), Error> {
+        // Opening a device can wait for its connection, which the lock would prevent.
+        if !force && self.driver.status(device).is_some() && self.driver.is_claimed(device) {
+            return Err(Error::Mounted(device));
+        }
+        let locked = self.directory.lock()?;
+        let record = self.directory.read(device)?.ok_or(Error::Unmanaged(device))?;
+        match self.driver.status(device) {
+            Some(status) if status.id != Some(record.target.writer_id) => {
+                locked.remove(device)?;
+                return Err(Error::Unmanaged(device));
+            }
+            Some(_) => self.driver.disconnect(device).map_err(Error::driver("end the device"))?,
+            None => {}
+        }
+        self.driver.restore_defaults(device);
+        locked.remove(device)?;
+        self.directory.notify_manager();
+        Ok(())
+    }
+
+    /// Gives a device the present size of its volume.
+    ///
+    /// # Errors
+    /// The device has no record or no connection, no server answers, or the kernel refuses.
+    pub async fn grow(&self, device: Device) -> Result<Growth, Error> {
+        let record = || self.directory.read(device)?.ok_or(Error::Unmanaged(device));
+        let size = record()?.target.size().await?;
+        // The device may have got another connection meanwhile.
+        self.resize(device, &record()?, size)
+    }
+
+    /// Never shrinks the device, and omits an incomplete last block.
+    pub(crate) fn resize(
+        &self,
+        device: Device,
+        record: &Record,
+        volume_size: u64,
+    ) -> Result<Growth, Error> {
+        let id = record.target.writer_id;
+        let from = self.driver.status_of(device, id).ok_or(Error::Unmanaged(device))?.size;
+        let to = from.max(volume_size - volume_size.checked_rem(record.block_size).unwrap_or(0));
+        if to > from {
+            if !record.is_connected() {
+                return Err(Error::Disconnected(device));
+            }
+            self.driver.resize(device, id, to).map_err(Error::driver("grow the device"))?;
+        }
+        Ok(Growth { from, to })
+    }
+
+    /// All attached devices, and those that have failed.
+    ///
+    /// # Errors
+    /// The state directory cannot be read.
+    pub fn list(&self) -> Result<Vec<Listed>, Error> {
+        let mut devices = self.directory.devices()?;
+        devices.extend(self.driver.devices());
+        let mut list = Vec::new();
+        for device in devices {
+            let status = self.driver.status(device);
+            let record = self.directory.read(device)?.filter(|record| match status {
+                Some(status) => status.id == Some(record.target.writer_id),
+                None => record.failure.is_some(),
+            });
+            if status.is_some() || record.is_some() {
+                let state = record.as_ref().map_or(State::Unmanaged, state_of);
+                let target = record.map(|record| record.target);
+                list.push(Listed { device, state, size: status.map(|status| status.size), target });
+            }
+        }
+        Ok(list)
+    }
+
+    fn device_with(&self, id: WriterId) -> Option<Device> {
+        let mut devices = self.driver.devices().into_iter();
+        devices.find(|device| self.driver.status_of(*device, id).is_some())
+    }
+}
+
+fn state_of(record: &Record) -> State {
+    match (&record.failure, &record.link) {
+        (Some(reason), _) => State::Failed { reason: reason.clone() },
+        (None, Some(link)) if record.is_connected() => {
+            State::Connected { server: link.server.clone() }
+        }
+        _ => State::Reconnecting { last_error: record.last_error.clone() },
+    }
+}
+
+async fn first_session(
+    target: &Target,
+    socket_timeout: Duration,
+    retry_for: Duration,
+) -> Result<Session, DialError> {
+    let started_at = Instant::now();
+    loop {
+        match target.dial(Claim::First, None, socket_timeout).await {
+            Err(DialError::Unavailable(_) | DialError::Refused(_))
+                if started_at.elapsed() < retry_for =>
+            {
+                sleep(LONG_RETRY_DELAY).await;
+            }
+            dialled => return dialled,
+        }
+    }
+}
+
+/// The socket with which a device starts. The kernel cannot use TLS, so such a device gets a dead
+/// socket, and the device manager resumes its session.
+fn first_socket(session: &Session) -> io::Result<OwnedFd> {
+    match session.plain_socket() {
+        Some(socket) => socket.try_clone_to_owned(),
+        None => Ok(UnixStream::pair()?.0.into()),
+    }
+}

@@ -1,0 +1,56 @@
+//! The TCP socket of a device, which only the kernel may hold.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader};
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use rustix::net::sockopt::{self, Timeout};
+use serde::{Deserialize, Serialize};
+
+/// The kernel's tables of TCP sockets in this network namespace.
+const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+
+/// The state `ESTABLISHED` in these tables.
+const ESTABLISHED: &str = "01";
+
+/// The inode of a socket. It lets any process find the socket in the kernel's tables.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SocketId(u64);
+
+impl SocketId {
+    pub(crate) fn of(socket: impl AsFd) -> io::Result<Self> {
+        Ok(Self(rustix::fs::fstat(socket)?.st_ino))
+    }
+
+    /// Whether both sides still have the connection open.
+    pub(crate) fn is_established(self) -> bool {
+        // A read can skip a line while the table changes, so only two misses count.
+        (0..2).any(|_| TABLES.iter().any(|table| self.is_established_in(table)))
+    }
+
+    fn is_established_in(self, table: &str) -> bool {
+        let Ok(table) = File::open(table) else { return false };
+        let inode = self.0.to_string();
+        BufReader::new(table).lines().map_while(Result::ok).any(|line| {
+            let mut columns = line.split_whitespace();
+            columns.nth(3) == Some(ESTABLISHED) && columns.nth(5) == Some(&inode)
+        })
+    }
+}
+
+/// Makes a connection fail if a send blocks for `timeout`, or if its peer vanishes.
+///
+/// A blocked send holds the driver's lock of the socket. Without the send timeout, nothing could
+/// take such a connection from the kernel.
+pub(crate) fn set_options(socket: impl AsFd, timeout: Duration) -> io::Result<()> {
+    let socket = socket.as_fd();
+    sockopt::set_tcp_nodelay(socket, true)?;
+    sockopt::set_socket_timeout(socket, Timeout::Send, Some(timeout))?;
+    sockopt::set_socket_keepalive(socket, true)?;
+    // The kernel counts these times in whole seconds.
+    let probe_after = timeout.max(Duration::from_secs(1));
+    sockopt::set_tcp_keepidle(socket, probe_after)?;
+    sockopt::set_tcp_keepintvl(socket, probe_after)?;
+    Ok(sockopt::set_tcp_keepcnt(socket, 3)?)
+}

@@ -1,0 +1,243 @@
+//! `Machine` and the device manager, with a fake driver and scripted servers on real sockets.
+
+mod driver;
+mod server;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nbd_proto::constants::option_reply::{ERR_PLATFORM, ERR_POLICY, ERR_UNKNOWN, ERR_UNSUP};
+use tempfile::TempDir;
+use tokio::task::JoinHandle;
+
+use self::driver::FakeDriver;
+use self::server::{Answer, Server};
+use crate::driver::{Driver as _, Timeouts};
+use crate::manager::{self, Settings};
+use crate::record::StateDirectory;
+use crate::{AttachOptions, Device, DialError, Error, Growth, Machine, State, Target, WriterId};
+
+const SIZE: u64 = 1 << 20;
+const DEVICE: Device = Device::FIRST;
+const OPTIONS: AttachOptions =
+    AttachOptions { device: None, block_size: 4096, retry_for: Duration::ZERO };
+const SETTINGS: Settings =
+    Settings { stall_timeout: Duration::from_secs(600), grow_interval: None };
+
+struct Fixture {
+    machine: Machine,
+    driver: Arc<FakeDriver>,
+    servers: [Server; 2],
+    target: Target,
+    _directory: TempDir,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let (directory, driver) = (TempDir::new().unwrap(), Arc::new(FakeDriver::default()));
+        let state = StateDirectory::new(directory.path().join("devices"));
+        let machine = Machine { driver: Arc::clone(&driver) as _, directory: state };
+        let servers = [Server::start(), Server::start()];
+        let target = Target {
+            volume: "vol".to_owned(),
+            writer_id: WriterId::random(),
+            read_only: false,
+            servers: servers.iter().map(|server| server.address.clone()).collect(),
+            tls: None,
+        };
+        Self { machine, driver, servers, target, _directory: directory }
+    }
+
+    async fn attached() -> Self {
+        let fixture = Self::new();
+        assert_eq!(fixture.attach().await.unwrap(), DEVICE);
+        fixture
+    }
+
+    async fn attach(&self) -> Result<Device, Error> {
+        self.machine.attach(self.target.clone(), OPTIONS).await
+    }
+
+    async fn manage(&self, settings: Settings) -> JoinHandle<()> {
+        let running = manager::run(self.machine.clone(), settings);
+        let manager = tokio::spawn(async { panic!("{:?}", running.await) });
+        wait_until("the manager", || self.machine.has_manager() == Some(true)).await;
+        manager
+    }
+
+    fn answer(&self, answer: Answer) {
+        self.servers.iter().for_each(|server| server.answer(answer));
+    }
+
+    /// The export names of all sessions so far, with `ID` for the writer ID.
+    fn sessions(&self) -> Vec<String> {
+        let names = self.servers.iter().flat_map(Server::sessions);
+        let mut names: Vec<_> =
+            names.map(|name| name.replace(&self.target.writer_id.to_string(), "ID")).collect();
+        names.sort();
+        names
+    }
+
+    fn state(&self) -> Option<State> {
+        self.machine.list().unwrap().pop().map(|listed| listed.state)
+    }
+
+    /// Closes the device's connection at its server, and sends the kernel's event.
+    fn cut(&self) {
+        self.servers.iter().for_each(Server::close_sessions);
+        self.driver.send_event();
+    }
+
+    async fn wait_for_sockets(&self, count: usize) {
+        wait_until("a new socket", || self.driver.with(DEVICE, |it| it.sockets) == count).await;
+    }
+}
+
+async fn wait_until(what: &str, is_done: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !is_done() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_device_is_attached_once_and_detached_when_unused() {
+    let fixture = Fixture::attached().await;
+    assert_eq!(fixture.attach().await.unwrap(), DEVICE, "a repeated attach changes nothing");
+    assert_eq!(fixture.sessions(), ["vol@single:ID"]);
+    assert!(matches!(fixture.state(), Some(State::Connected { .. })));
+    assert_eq!(fixture.driver.timeouts(DEVICE), Timeouts::Patient);
+    let other = Target { volume: "other".to_owned(), ..fixture.target.clone() };
+    assert!(matches!(fixture.machine.attach(other, OPTIONS).await, Err(Error::WriterInUse(_))));
+
+    fixture.driver.with(DEVICE, |device| device.is_claimed = true);
+    assert!(matches!(fixture.machine.detach(DEVICE, false), Err(Error::Mounted(_))));
+    fixture.driver.with(DEVICE, |device| device.is_claimed = false);
+    fixture.machine.detach(DEVICE, false).unwrap();
+    assert_eq!(fixture.state(), None);
+    assert!(matches!(fixture.machine.detach(DEVICE, false), Err(Error::Unmanaged(_))));
+}
+
+// Goal: an older server never gets a name with a suffix in `NBD_OPT_GO`, which would create a
+// volume.
+#[tokio::test]
+async fn older_servers_are_told_from_missing_volumes() {
+    let mut fixture = Fixture::new();
+    for read_only in [false, true] {
+        fixture.target.read_only = read_only;
+        for answer in [Answer::Old { creates: true }, Answer::Old { creates: false }] {
+            fixture.answer(answer);
+            assert!(matches!(fixture.attach().await, Err(Error::Dial(DialError::Unsupported(_)))));
+        }
+        fixture.answer(Answer::Refuse(ERR_UNKNOWN));
+        assert!(matches!(fixture.attach().await, Err(Error::Dial(DialError::NoVolume))));
+    }
+    fixture.answer(Answer::RefuseSession(ERR_UNSUP));
+    assert!(matches!(fixture.attach().await, Err(Error::Dial(DialError::Unsupported(_)))));
+    assert!(fixture.sessions().is_empty());
+}
+
+#[tokio::test]
+async fn a_failed_attach_frees_the_volume() {
+    let fixture = Fixture::new();
+    fixture.answer(Answer::Serve(SIZE + 512));
+    assert!(matches!(fixture.attach().await, Err(Error::BlockSize { .. })));
+    assert!(fixture.servers.iter().any(Server::got_disconnect));
+    assert_eq!(fixture.state(), None);
+}
+
+#[tokio::test]
+async fn a_lost_connection_is_resumed_after_temporary_refusals() {
+    let fixture = Fixture::attached().await;
+    let _manager = fixture.manage(SETTINGS).await;
+    fixture.answer(Answer::Refuse(ERR_PLATFORM));
+    fixture.cut();
+    let has_error = || matches!(fixture.state(), Some(State::Reconnecting { last_error: Some(_) }));
+    wait_until("the reason", has_error).await;
+    fixture.servers[0].answer(Answer::Serve(SIZE));
+    fixture.servers[1].answer(Answer::Silent);
+    fixture.wait_for_sockets(2).await;
+    assert_eq!(fixture.sessions(), ["vol@single:ID", "vol@single:ID,resume"]);
+    let server = fixture.servers[0].address.clone();
+    assert_eq!(fixture.state(), Some(State::Connected { server }));
+}
+
+// Goal: neither a restart of the manager nor a stray event replaces a working connection.
+// Method: the growth proves that the task has checked the connection and gone on.
+#[tokio::test]
+async fn a_new_manager_replaces_only_dead_connections() {
+    let fixture = Fixture::attached().await;
+    let manager =
+        fixture.manage(Settings { grow_interval: Some(Duration::ZERO), ..SETTINGS }).await;
+    let second = manager::run(fixture.machine.clone(), SETTINGS).await;
+    assert!(matches!(second, Err(Error::ManagerRuns(_))));
+    fixture.driver.send_event();
+    fixture.answer(Answer::Serve(2 * SIZE + 512));
+    wait_until("growth", || fixture.driver.with(DEVICE, |it| it.status.size) == 2 * SIZE).await;
+    assert_eq!(fixture.sessions(), ["vol@single:ID"]);
+
+    manager.abort();
+    manager.await.unwrap_err();
+    assert_eq!(fixture.machine.has_manager(), Some(false));
+    fixture.cut();
+    let _manager = fixture.manage(SETTINGS).await;
+    fixture.wait_for_sockets(2).await;
+}
+
+#[tokio::test]
+async fn a_lost_right_or_volume_ends_the_device() {
+    for (answer, expected) in [
+        (Answer::RefuseSession(ERR_POLICY), "another writer"),
+        (Answer::Refuse(ERR_UNKNOWN), "does not exist"),
+        (Answer::Serve(SIZE / 2), "smaller"),
+    ] {
+        let fixture = Fixture::attached().await;
+        let _manager = fixture.manage(SETTINGS).await;
+        fixture.answer(answer);
+        fixture.cut();
+        wait_until("the end", || matches!(fixture.state(), Some(State::Failed { .. }))).await;
+        assert!(format!("{:?}", fixture.state()).contains(expected), "{:?}", fixture.state());
+        assert_eq!(fixture.driver.status(DEVICE), None);
+        fixture.machine.detach(DEVICE, false).unwrap();
+        assert_eq!(fixture.state(), None);
+    }
+}
+
+#[tokio::test]
+async fn a_stalled_connection_is_replaced() {
+    let fixture = Fixture::attached().await;
+    let _manager =
+        fixture.manage(Settings { stall_timeout: Duration::from_millis(1), ..SETTINGS }).await;
+    fixture.driver.with(DEVICE, |device| device.status.activity.in_flight = 1);
+    wait_until("strict timeouts", || fixture.driver.timeouts(DEVICE) == Timeouts::Strict).await;
+    fixture.driver.with(DEVICE, |device| {
+        device.status.activity.in_flight = 0;
+        device.socket.shutdown(std::net::Shutdown::Both).unwrap();
+    });
+    fixture.driver.send_event();
+    fixture.wait_for_sockets(2).await;
+    wait_until("patient timeouts", || fixture.driver.timeouts(DEVICE) == Timeouts::Patient).await;
+}
+
+#[tokio::test]
+async fn the_record_of_a_vanished_device_is_removed() {
+    let fixture = Fixture::attached().await;
+    fixture.driver.disconnect(DEVICE).unwrap();
+    let _manager = fixture.manage(SETTINGS).await;
+    wait_until("the removal", || fixture.machine.directory.devices().unwrap().is_empty()).await;
+    assert_eq!(fixture.sessions(), ["vol@single:ID"]);
+}
+
+#[tokio::test]
+async fn a_device_grows_only_while_connected_and_never_shrinks() {
+    let fixture = Fixture::attached().await;
+    fixture.answer(Answer::Serve(SIZE / 2));
+    assert_eq!(fixture.machine.grow(DEVICE).await.unwrap(), Growth { from: SIZE, to: SIZE });
+    fixture.answer(Answer::Serve(2 * SIZE));
+    assert_eq!(fixture.machine.grow(DEVICE).await.unwrap(), Growth { from: SIZE, to: 2 * SIZE });
+    fixture.answer(Answer::Serve(3 * SIZE));
+    fixture.cut();
+    wait_until("the loss", || matches!(fixture.state(), Some(State::Reconnecting { .. }))).await;
+    assert!(matches!(fixture.machine.grow(DEVICE).await, Err(Error::Disconnected(_))));
+}
