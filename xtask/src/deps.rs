@@ -44,7 +44,10 @@ const IMPURE: [&str; 4] = ["tokio", "tonic", "axum", "clap"];
 const UNTYPED_ERRORS: &str = "anyhow";
 
 /// Crates that only one member may depend on: (crate, member, reason).
-const RESTRICTED: [(&str, &str, &str); 3] = [
+const RESTRICTED: [(&str, &str, &str); 6] = [
+    ("rustls", "nbd-tls", "one crate decides how peers are verified"),
+    ("tokio-rustls", "nbd-tls", "its streams ignore revocations; use nbd_tls::Stream"),
+    ("rcgen", "nbd-ca", "one crate signs certificates, and records them for revocation"),
     ("raft", "nbd-consensus", "one crate handles the pitfalls of raft-rs"),
     ("slog", "nbd-consensus", "only raft logs through it; everything else uses tracing"),
     ("protobuf", "nbd-consensus", "version 2 has RUSTSEC-2024-0437 and stays behind raft"),

@@ -47,6 +47,12 @@ pub struct Attachment {
     /// The client's address, as seen by the node or load balancer in `via`.
     #[schema(example = "10.0.0.9:50312")]
     pub client: String,
+    /// Whether the client uses TLS.
+    #[serde(default)]
+    pub tls: bool,
+    /// The name in the client's certificate. Absent without TLS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<String>,
     /// The node or load balancer that the client is connected to.
     pub via: String,
     /// The node that receives the client's requests.

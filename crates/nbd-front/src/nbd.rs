@@ -2,6 +2,7 @@
 //!
 //! - [`listener`]: accepts, bounds the number of connections, sets socket options.
 //! - [`attach`]: runs the handshake and opens the session.
+//! - [`start_tls`]: the TLS handshake within it.
 //! - [`exports`]: lists, finds and creates volumes.
 //! - [`export_name`]: the suffixes `@ro` and `@single`. [`open`]: opens their sessions.
 //! - [`connection`]: the transmission phase, one task per connection.
@@ -21,6 +22,7 @@ mod in_flight;
 mod listener;
 mod open;
 mod splice;
+mod start_tls;
 mod takeover;
 mod trace;
 
@@ -32,6 +34,7 @@ use nbd_rpc::ShardCountCheck;
 use nbd_service::trace::Tracer;
 use nbd_service::{LiveCluster, Shutdown};
 use nbd_splice::Pipes;
+use nbd_tls::Tls;
 use tokio::sync::watch;
 
 use self::splice::Splicing;
@@ -66,6 +69,8 @@ pub struct Front {
     pub(crate) metrics: NbdMetrics,
     pub(crate) sessions: Sessions,
     pub(crate) tracer: Tracer,
+    /// Without it, all clients are plain.
+    pub(crate) tls: Option<Tls>,
     /// Pipes for spliced connections, including those taken over from another process.
     pub(crate) pipes: Pipes,
     /// Set in `splice` mode, which forwards bytes to a replica without decoding requests.
@@ -97,6 +102,7 @@ impl Front {
             metrics: NbdMetrics::new(),
             sessions: Sessions::default(),
             tracer: Tracer::off(),
+            tls: None,
             pipes: Pipes::default(),
             splicing: None,
         }
@@ -114,6 +120,12 @@ impl Front {
     #[must_use]
     pub fn checked_by(self, check: ShardCountCheck) -> Self {
         Self { shard_count_check: Some(check), ..self }
+    }
+
+    /// Offers TLS to clients as the policy of `tls` says. `splice` mode cannot serve TLS clients.
+    #[must_use]
+    pub fn secured_by(self, tls: Option<Tls>) -> Self {
+        Self { tls, ..self }
     }
 
     /// Traces the requests that `tracer` samples.

@@ -40,6 +40,8 @@ pub(crate) struct SessionDetails {
     /// The connection's number in this process, as shown in log lines.
     pub(crate) connection: u64,
     pub(crate) client: SocketAddr,
+    /// The name in the client's certificate, if the client uses TLS.
+    pub(crate) certificate: Option<String>,
     /// The volume's name, even if the client asked for the empty name.
     pub(crate) export: String,
     pub(crate) shard: ShardId,
@@ -180,6 +182,7 @@ mod tests {
         SessionDetails {
             connection,
             client: "10.0.0.9:4711".parse().unwrap(),
+            certificate: None,
             export: "vol1".to_owned(),
             shard: ShardId(2),
             volume: VolumeId(3),

@@ -78,6 +78,8 @@ pub struct ClusterAccess {
 pub struct ClientInfo {
     /// The client's `host:port`, as seen by this process.
     pub address: String,
+    /// The name in the client's certificate, if the client uses TLS.
+    pub certificate: Option<String>,
     /// When the client connected, in milliseconds since 1970.
     pub since_ms: u64,
 }
@@ -86,7 +88,7 @@ impl ClientInfo {
     /// A client that has connected just now.
     #[must_use]
     pub fn now(address: &impl ToString) -> Self {
-        Self { address: address.to_string(), since_ms: unix_time_ms() }
+        Self { address: address.to_string(), certificate: None, since_ms: unix_time_ms() }
     }
 }
 
@@ -211,9 +213,9 @@ impl ShardClient {
 
     /// The description of `client` that is sent to the leader.
     fn caller(&self, client: &ClientInfo) -> Caller {
-        let ClientInfo { address, since_ms } = client;
-        let (client, via) = (address.clone(), self.access.name.to_string());
-        Caller { client, via, since_ms: *since_ms, level_max: self.access.level_max }.bounded()
+        let ClientInfo { address, certificate, since_ms } = client.clone();
+        let (via, level_max) = (self.access.name.to_string(), self.access.level_max);
+        Caller { client: address, certificate, via, since_ms, level_max }.bounded()
     }
 
     /// The replica in this process, if it is the leader.

@@ -116,7 +116,7 @@ impl LoadBalancer {
             Service { name: "nbd-lb", instance: &config.name, version: env!("CARGO_PKG_VERSION") };
         let tracer = Tracer::start(&config.trace, service);
         let front = front(&config, &finder, &shutdown).checked_by(shard_count.clone());
-        let front = Arc::new(front.traced(tracer.clone()));
+        let front = Arc::new(front.traced(tracer.clone()).secured_by(config.tls.clone()));
         let connections = ConnectionLimit::new(config.connections_max);
         let adopter = Takeover::new(Arc::clone(&front), connections.clone());
         let state = Arc::new(watch::Sender::new(ServingState::Serving));

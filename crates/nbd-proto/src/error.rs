@@ -109,6 +109,12 @@ pub enum HandshakeError {
     /// `NBD_OPT_EXPORT_NAME` was refused. This option has no error reply.
     #[error("the export requested with NBD_OPT_EXPORT_NAME was refused")]
     ExportRefused,
+    /// A plain client sent `NBD_OPT_EXPORT_NAME`, which has no error reply, but TLS is required.
+    #[error("the client used NBD_OPT_EXPORT_NAME without TLS")]
+    TlsRequired,
+    /// Bytes followed `NBD_OPT_STARTTLS` before its reply. Anybody on the path can add such bytes.
+    #[error("the client sent unencrypted data behind NBD_OPT_STARTTLS")]
+    PlainAfterStartTls,
     /// The handshake is over: it was aborted, or an export was attached.
     #[error("the handshake is over")]
     Ended,

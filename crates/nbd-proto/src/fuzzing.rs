@@ -17,7 +17,7 @@ use crate::request::RequestHeader;
 use crate::{
     ClientEvent, ClientGoal, ClientHandshake, ClientOptions, Command, Decoded, ExportInfo,
     ExportName, ExportRefusal, Extent, HandshakeEvent, Negotiated, PendingRead, ReplyDecoder,
-    ReplyEncoder, ReplyEvent, ReplyStyle, Request, RequestDecoder, ServerHandshake,
+    ReplyEncoder, ReplyEvent, ReplyStyle, Request, RequestDecoder, ServerHandshake, TlsOffer,
 };
 
 /// Upper bound on the output for one option, given the exports that [`answer`] returns.
@@ -26,15 +26,44 @@ const OPTION_OUTPUT_BYTES_MAX: usize = 512;
 /// Feeds client bytes to [`ServerHandshake`], and to the request decoder if the handshake succeeds.
 ///
 /// If bit `i % 8` of `data[0]` is set, the server refuses event `i`. The remaining bytes are the
-/// client's stream.
+/// client's stream. Behind an accepted `NBD_OPT_STARTTLS`, they count as decrypted. Each input runs
+/// against each [`TlsOffer`].
 pub fn handshake(data: &[u8]) {
     let Some((&refusals, stream)) = data.split_first() else { return };
-    let at_once = drive_server(refusals, stream, stream.len().max(1));
-    for piece in [1, 7] {
-        assert_eq!(drive_server(refusals, stream, piece), at_once, "in pieces of {piece}");
+    for tls in [TlsOffer::Off, TlsOffer::Optional, TlsOffer::Required] {
+        let server = Server { refusals, tls };
+        // Single bytes never arrive behind STARTTLS, so this run finds where a client must wait.
+        let trace = drive_server(server, stream, 1, stream.len());
+        let plain = trace.secured_at.unwrap_or(stream.len());
+        for piece in [7, stream.len().max(1)] {
+            assert_eq!(drive_server(server, stream, piece, plain), trace, "in pieces of {piece}");
+        }
+        if plain < stream.len() {
+            check_start_tls(tls, stream, plain);
+        }
+        // Without STARTTLS, the run with `Off` has checked the same requests.
+        if let ServerEnd::Attached(negotiated) = &trace.end
+            && (tls == TlsOffer::Off || trace.secured_at.is_some())
+        {
+            check_transmission(negotiated, &stream[trace.consumed..]);
+        }
     }
-    if let ServerEnd::Attached(negotiated) = &at_once.end {
-        check_transmission(negotiated, &stream[at_once.consumed..]);
+}
+
+/// Checks that nothing in the first `plain` bytes, which end with STARTTLS, affects what follows.
+fn check_start_tls(tls: TlsOffer, stream: &[u8], plain: usize) {
+    let server = Server { refusals: 0, tls };
+    let trace = drive_server(server, stream, stream.len(), plain);
+    if trace.secured_at.is_none() {
+        // Without refusals, the client has attached before it came to STARTTLS.
+        return;
+    }
+    let hasty = drive_server(server, stream, stream.len(), stream.len());
+    assert_eq!(hasty.end, ServerEnd::Failed(HandshakeError::PlainAfterStartTls));
+    let direct = [&stream[..4], &stream[plain - OPTION_HEADER_BYTES..]].concat();
+    let direct = drive_server(server, &direct, direct.len(), 4 + OPTION_HEADER_BYTES);
+    if let (ServerEnd::Attached(one), ServerEnd::Attached(other)) = (&trace.end, &direct.end) {
+        assert_eq!(one, other, "plain options have changed the result");
     }
 }
 
@@ -110,8 +139,16 @@ impl<'a> Feed<'a> {
     }
 }
 
+#[derive(Clone, Copy)]
+struct Server {
+    refusals: u8,
+    tls: TlsOffer,
+}
+
 #[derive(Debug, PartialEq)]
 struct ServerTrace {
+    /// How many bytes came before TLS.
+    secured_at: Option<usize>,
     events: Vec<HandshakeEvent>,
     output: BytesMut,
     consumed: usize,
@@ -127,9 +164,11 @@ enum ServerEnd {
     Failed(HandshakeError),
 }
 
-fn drive_server(refusals: u8, stream: &[u8], piece: usize) -> ServerTrace {
-    let mut feed = Feed::new(stream, piece);
-    let mut handshake = ServerHandshake::new();
+/// The client sends the bytes behind the first `plain` ones only after the server has agreed to TLS.
+fn drive_server(server: Server, stream: &[u8], piece: usize, plain: usize) -> ServerTrace {
+    let Server { refusals, tls } = server;
+    let (mut feed, mut fed, mut secured_at) = (Feed::new(&stream[..plain], piece), plain, None);
+    let mut handshake = ServerHandshake::with_tls(tls);
     let mut events = Vec::new();
     let mut output = BytesMut::new();
     let end = loop {
@@ -151,8 +190,18 @@ fn drive_server(refusals: u8, stream: &[u8], piece: usize) -> ServerTrace {
                 assert!(events.len() < options_max as usize, "more events than options");
                 let refuse = refusals >> (events.len() % 8) & 1 == 1;
                 events.push(event.clone());
+                let is_locked = tls == TlsOffer::Required && secured_at.is_none();
                 match event {
                     HandshakeEvent::Aborted => break ServerEnd::Aborted,
+                    HandshakeEvent::StartTls => {
+                        assert!(tls != TlsOffer::Off && secured_at.is_none(), "TLS starts once");
+                        assert!(feed.input.is_empty(), "plain bytes wait behind STARTTLS");
+                        let at = fed - feed.left();
+                        feed = Feed::new(&stream[at..], piece);
+                        (fed, secured_at) = (stream.len(), Some(at));
+                        handshake.secured();
+                    }
+                    _ if is_locked => panic!("a plain client got an answer, but TLS is required"),
                     HandshakeEvent::List if refuse => handshake.refuse_list(ExportRefusal::Policy),
                     HandshakeEvent::List => handshake.answer_list(listing()),
                     HandshakeEvent::Resolve { name, .. } => {
@@ -167,11 +216,11 @@ fn drive_server(refusals: u8, stream: &[u8], piece: usize) -> ServerTrace {
         output.put(handshake.take_output());
     };
     output.put(handshake.take_output());
-    let consumed = stream.len() - feed.left();
+    let consumed = fed - feed.left();
     let options = consumed / OPTION_HEADER_BYTES + 1;
     let output_max = 18 + options * OPTION_OUTPUT_BYTES_MAX;
     assert!(output.len() <= output_max, "{} bytes for {consumed}", output.len());
-    ServerTrace { events, output, consumed, end }
+    ServerTrace { secured_at, events, output, consumed, end }
 }
 
 /// How many exports [`listing`] has.

@@ -59,7 +59,7 @@ pub use export::{ExportInfo, ExportName, ExportNameError, ExportRefusal, Negotia
 pub use handshake::client::{
     Attached, BlockSize, ClientEvent, ClientGoal, ClientHandshake, ClientOptions, RemoteExport,
 };
-pub use handshake::server::{HandshakeEvent, ResolvePurpose, ServerHandshake};
+pub use handshake::server::{HandshakeEvent, ResolvePurpose, ServerHandshake, TlsOffer};
 pub use reply::{Extent, ReplyEncoder};
 pub use reply_decoder::{PendingRead, ReplyDecoder, ReplyEvent};
 pub use request::{

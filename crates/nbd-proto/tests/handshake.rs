@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use bytes::{BufMut, BytesMut};
+use nbd_planted::{Fault, plant};
 use nbd_proto::constants::{ALLOCATION_CONTEXT_ID, TransmissionFlags, option, option_reply};
 use nbd_proto::limits::{
     DESCRIPTION_BYTES_MAX, EXPORT_NAME_BYTES_MAX, LIST_DESCRIPTION_BYTES_MAX, LIST_REPLY_BYTES_MAX,
@@ -13,7 +14,7 @@ use nbd_proto::option::{InfoOption, InfoRequests, MetaContextOption, encode_opti
 use nbd_proto::{
     Attached, ClientEvent, ClientGoal, ClientHandshake, ClientHandshakeError, ClientOptions,
     ExportInfo, ExportName, ExportNameError, ExportRefusal, HandshakeError, HandshakeEvent,
-    Negotiated, ReplyStyle, ResolvePurpose, ServerHandshake,
+    Negotiated, ReplyStyle, ResolvePurpose, ServerHandshake, TlsOffer,
 };
 use proptest::prelude::*;
 
@@ -51,13 +52,22 @@ fn answer_event(server: &mut ServerHandshake, event: HandshakeEvent) -> Option<N
             server.answer_list([(name("disk"), "a volume".to_owned())].into_iter());
             None
         }
+        HandshakeEvent::StartTls => {
+            server.secured();
+            None
+        }
         HandshakeEvent::Aborted => None,
     }
 }
 
 /// A server past the client's flags (fixed newstyle, no zeroes), with an empty output.
 fn after_client_flags() -> ServerHandshake {
-    let mut server = ServerHandshake::new();
+    offering(TlsOffer::Off)
+}
+
+/// Like [`after_client_flags`], for a server that may offer TLS.
+fn offering(tls: TlsOffer) -> ServerHandshake {
+    let mut server = ServerHandshake::with_tls(tls);
     assert_eq!(server.receive(&mut BytesMut::from(&[0, 0, 0, 3][..])), Ok(None));
     server.take_output();
     server
@@ -110,6 +120,74 @@ fn exchange(
     assert!(input.is_empty());
     let found = replies(&server.take_output());
     (found.into_iter().map(|(reply, _)| reply).collect(), negotiated)
+}
+
+/// Runs `check`, which must pass, and must fail with `fault`.
+fn holds_unless_planted<T: PartialEq + std::fmt::Debug>(fault: Fault, check: fn() -> T, good: T) {
+    assert_eq!(check(), good);
+    plant(Some(fault));
+    assert_ne!(check(), good, "the test misses {fault:?}");
+    plant(None);
+}
+
+// R1
+#[test]
+fn starttls_discards_what_was_negotiated_before() {
+    let negotiate = || {
+        let mut server = offering(TlsOffer::Optional);
+        exchange(&mut server, option::EXTENDED_HEADERS, &[]);
+        let contexts = meta_data(&name("disk"), &["base:allocation"]);
+        exchange(&mut server, option::SET_META_CONTEXT, &contexts);
+        assert_eq!(exchange(&mut server, option::STARTTLS, &[]).0, [option_reply::ACK]);
+        let negotiated = exchange(&mut server, option::GO, &go_data(&name("disk"))).1.unwrap();
+        (negotiated.replies, negotiated.allocation_context)
+    };
+    holds_unless_planted(Fault::PlaintextStateKept, negotiate, (ReplyStyle::Simple, None));
+}
+
+// R1
+#[test]
+fn plain_bytes_behind_starttls_end_the_handshake_unanswered() {
+    let inject = || {
+        let mut server = offering(TlsOffer::Required);
+        let mut input = option_bytes(option::STARTTLS, &[]);
+        input.put(option_bytes(option::STRUCTURED_REPLY, &[]));
+        (server.receive(&mut input), server.take_output().len())
+    };
+    let refused = (Err(HandshakeError::PlainAfterStartTls), 0);
+    holds_unless_planted(Fault::PlaintextStateKept, inject, refused);
+}
+
+// R2
+#[test]
+fn a_server_that_requires_tls_answers_no_plain_option() {
+    let answered = || {
+        let others = (2..=12).chain([0x4242]);
+        let others = others.filter(|other| ![option::STARTTLS, option::ABORT].contains(other));
+        let is_answered = |other: &u32| {
+            let mut server = offering(TlsOffer::Required);
+            let (replies, _) = exchange(&mut server, *other, &go_data(&name("disk")));
+            replies != [option_reply::ERR_TLS_REQD] || !server.has_refused_plain()
+        };
+        others.filter(is_answered).collect::<Vec<_>>()
+    };
+    holds_unless_planted(Fault::FallbackUnderRequire, answered, Vec::new());
+    let by_name =
+        || offering(TlsOffer::Required).receive(&mut option_bytes(option::EXPORT_NAME, b"disk"));
+    holds_unless_planted(Fault::FallbackUnderRequire, by_name, Err(HandshakeError::TlsRequired));
+    let aborted = offering(TlsOffer::Required).receive(&mut option_bytes(option::ABORT, &[]));
+    assert_eq!(aborted, Ok(Some(HandshakeEvent::Aborted)));
+}
+
+#[test]
+fn a_refused_client_can_start_tls_exactly_once() {
+    let (mut server, go) = (offering(TlsOffer::Required), go_data(&name("disk")));
+    assert_eq!(exchange(&mut server, option::GO, &go).0, [option_reply::ERR_TLS_REQD]);
+    assert_eq!(exchange(&mut server, option::STARTTLS, b"x").0, [option_reply::ERR_INVALID]);
+    assert_eq!(exchange(&mut server, option::STARTTLS, &[]).0, [option_reply::ACK]);
+    assert!(!server.has_refused_plain());
+    assert_eq!(exchange(&mut server, option::STARTTLS, &[]).0, [option_reply::ERR_INVALID]);
+    assert!(exchange(&mut server, option::GO, &go).1.is_some());
 }
 
 /// Exchanges `piece` bytes at a time between client and server until the client has an event.

@@ -25,7 +25,7 @@
 //!
 //! | kind | code | id | body |
 //! | --- | --- | --- | --- |
-//! | 1 Hello | 1: forward to the leader | highest format level of the caller; 0 means 1 | shard u32, epoch u32, session u128, volume u64, owner: node u64, incarnation u64, client connected since (ms) u64, lengths of three texts u16 each: name of the cluster, name of the calling process, address of the client |
+//! | 1 Hello | 1: forward to the leader | highest format level of the caller; 0 means 1 | shard u32, epoch u32, session u128, volume u64, owner: node u64, incarnation u64, client connected since (ms) u64, lengths of three texts u16 each: name of the cluster, name of the calling process, address of the client, then ` tls=` and the name in its certificate if it uses TLS |
 //! | 2 Mutation | | seq | the command, as it is logged |
 //! | 3 Read | 1: holes allowed | query | offset u64, length u64 |
 //! | 4 Status | | query | offset u64, length u64, maximum extents u32 |

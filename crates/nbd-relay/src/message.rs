@@ -27,6 +27,13 @@ pub const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum length of each string in a [`Hello`]. The node validates the cluster name further.
 pub const HELLO_TEXT_BYTES_MAX: usize = 255;
 
+/// Separates a client's address from the name in its certificate. Earlier releases refuse a fourth
+/// text in a [`Hello`], but accept this one as a long address.
+const CERTIFICATE_MARK: &str = " tls=";
+
+/// Maximum length of the address of a client with a certificate. An IPv6 address needs 58 bytes.
+const ADDRESS_BYTES_MAX: usize = 64;
+
 /// Bytes of a [`Hello`] before its texts.
 const HELLO_FIXED_BYTES: usize = 62;
 
@@ -79,6 +86,8 @@ pub struct Caller {
     /// The client's `host:port`, as seen by the front end. At most [`HELLO_TEXT_BYTES_MAX`] bytes,
     /// without control characters.
     pub client: String,
+    /// The name in the client's certificate, if the client uses TLS. Shares the limits of `client`.
+    pub certificate: Option<String>,
     /// Name of the node or load balancer that serves the client. Has the same limits as `client`.
     pub via: String,
     /// When the client connected, in milliseconds since 1970 on the front end's clock.
@@ -425,19 +434,24 @@ impl Caller {
     /// Removes control characters and truncates the strings, so that they are valid in a hello.
     #[must_use]
     pub fn bounded(self) -> Self {
-        let bounded = |mut text: String| {
+        let bounded = |mut text: String, max| {
             text.retain(|letter| !letter.is_control());
-            text.truncate(text.floor_char_boundary(HELLO_TEXT_BYTES_MAX));
+            text.truncate(text.floor_char_boundary(max));
             text
         };
-        Self { client: bounded(self.client), via: bounded(self.via), ..self }
+        let name_max = HELLO_TEXT_BYTES_MAX - ADDRESS_BYTES_MAX - CERTIFICATE_MARK.len();
+        let certificate = self.certificate.map(|name| bounded(name, name_max));
+        let max = if certificate.is_some() { ADDRESS_BYTES_MAX } else { HELLO_TEXT_BYTES_MAX };
+        let (client, via) = (bounded(self.client, max), bounded(self.via, HELLO_TEXT_BYTES_MAX));
+        Self { client, certificate, via, ..self }
     }
 }
 
 impl Hello {
     fn body(&self) -> Vec<u8> {
-        let Caller { client, via, since_ms, .. } = &self.caller;
-        let texts = [&self.cluster, via, client];
+        let Caller { client, certificate, via, since_ms, .. } = &self.caller;
+        let secured = certificate.as_ref().map(|name| format!("{client}{CERTIFICATE_MARK}{name}"));
+        let texts = [&self.cluster, via, secured.as_ref().unwrap_or(client)];
         let mut body = Vec::with_capacity(HELLO_FIXED_BYTES + 64);
         body.put_u32_le(self.shard);
         body.put_u32_le(self.epoch.0);
@@ -481,7 +495,11 @@ fn hello(code: u8, level_max: u64, mut body: Bytes) -> Decoded<FromCaller> {
     if epoch == Epoch(0) {
         return broken("a session's epoch must be at least 1");
     }
-    let caller = Caller { client, via, since_ms, level_max };
+    let (client, certificate) = match client.split_once(CERTIFICATE_MARK) {
+        Some((address, name)) => (address.to_owned(), Some(name.to_owned())),
+        None => (client, None),
+    };
+    let caller = Caller { client, certificate, via, since_ms, level_max };
     let forward = code & FORWARD != 0;
     Ok(FromCaller::Hello(Hello { cluster, shard, session, epoch, volume, owner, caller, forward }))
 }

@@ -8,6 +8,8 @@
 
 #[path = "hostile/fixture.rs"]
 mod fixture;
+#[path = "hostile/over_tls.rs"]
+mod over_tls;
 #[path = "hostile/sessions.rs"]
 mod sessions;
 #[path = "hostile/slow.rs"]
@@ -27,13 +29,14 @@ use nbd_proto::{
     encode_request,
 };
 use nbd_testkit::{
-    ClientError, Cluster, ConnectOptions, NbdClient, NodeProcess, Reply, process, read_some, seed,
+    ClientError, ClientStream, Cluster, ConnectOptions, NbdClient, NodeProcess, Reply, process,
+    read_some, seed,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use socket2::SockRef;
 
-use self::fixture::{Fixture, assert_new_client_is_served};
+use self::fixture::{Fixture, USES_TLS, assert_new_client_is_served};
 use self::sessions::{CloseMode, REPLAY_TIMEOUT, Recording, VICTIM, mutated, play, recordings};
 use self::slow::{ExpectedState, SlowClients};
 
@@ -46,8 +49,7 @@ const RSS_MAX: u64 = 256 * MIB;
 const STYLES: [ReplyStyle; 3] = [ReplyStyle::Simple, ReplyStyle::Structured, ReplyStyle::Extended];
 
 fn attach(node: &NodeProcess, export: &str, replies: ReplyStyle) -> NbdClient {
-    let export = export.to_owned();
-    let options = ConnectOptions { export, replies, ..ConnectOptions::default() };
+    let options = ConnectOptions { replies, ..node.target().options(export) };
     NbdClient::connect_with(node.nbd_address(), &options).unwrap()
 }
 
@@ -71,7 +73,7 @@ fn await_connections(node: &NodeProcess, count: f64) {
 }
 
 /// Discards input until the server closes the connection.
-fn await_close(stream: &mut TcpStream, timeout: Duration) {
+fn await_close(stream: &mut ClientStream, timeout: Duration) {
     let started = Instant::now();
     let mut buffer = [0; 4096];
     loop {
@@ -92,13 +94,13 @@ fn random_and_mutated_input_does_not_affect_other_clients() {
     let seed = seed();
     // With a small log cache, memory use levels off during the first half.
     let fixture = Fixture::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
-    let address = fixture.node().nbd_address();
+    let target = &fixture.node().target();
     let recordings = recordings();
 
     // Each unmodified recording must be served completely, even on a busy machine.
     for recording in &recordings {
         let timeout = Duration::from_secs(20);
-        let answer = play(address, &recording.bytes, [0, 0], CloseMode::HalfClose, timeout);
+        let answer = play(target, &recording.bytes, [0, 0], CloseMode::HalfClose, timeout);
         assert!(answer.len() > 250, "only {} bytes were answered", answer.len());
     }
     let storm = |sessions: std::ops::Range<usize>| {
@@ -113,7 +115,7 @@ fn random_and_mutated_input_does_not_affect_other_clients() {
                 let bytes = mutated(&mut random, &recordings);
                 let cuts = [0, 1].map(|_| random.random_range(0..=bytes.len()));
                 play(
-                    address,
+                    target,
                     &bytes,
                     cuts,
                     CloseMode::ALL[random.random_range(0..4)],
@@ -146,7 +148,7 @@ fn random_and_mutated_input_does_not_affect_other_clients() {
 #[test]
 fn connections_cut_at_any_byte_do_not_affect_other_clients() {
     let fixture = Fixture::start(Cluster::builder());
-    let address = fixture.node().nbd_address();
+    let target = &fixture.node().target();
     let recordings = recordings();
     thread::scope(|scope| {
         for (number, Recording { bytes, .. }) in recordings.iter().enumerate() {
@@ -155,7 +157,7 @@ fn connections_cut_at_any_byte_do_not_affect_other_clients() {
                 let cuts = (0..300).chain((300..bytes.len()).step_by(97));
                 for cut in cuts.filter(|cut| *cut < bytes.len()) {
                     let close_mode = CloseMode::ALL[(cut + number) % 3];
-                    play(address, &bytes[..cut], [cut / 2, cut], close_mode, REPLAY_TIMEOUT);
+                    play(target, &bytes[..cut], [cut / 2, cut], close_mode, REPLAY_TIMEOUT);
                 }
             });
         }
@@ -281,6 +283,10 @@ fn slow_handshakes_are_dropped_in_time_and_paused_clients_stay() {
     slow_clients.join(10, &finite[..finite.len() - 1], ExpectedState::Dropped);
     slow_clients.join(5, &finite, ExpectedState::Attached);
     slow_clients.half_close(20);
+    if USES_TLS.get() {
+        // These clients never begin the TLS handshake.
+        slow_clients.join(10, b"\0\0\0\x03IHAVEOPT\0\0\0\x05\0\0\0\0", ExpectedState::Dropped);
+    }
     slow_clients.run(Duration::from_millis(100), Duration::from_secs(10));
 
     for client in &mut idle {
@@ -374,9 +380,9 @@ fn trickled_payloads_do_not_block_small_requests() {
     let mut clients: Vec<NbdClient> = (0..TRICKLERS).map(trickler).collect();
     // A normal large write makes progress, because the server disconnects slow clients that hold
     // memory while others wait.
-    let address = fixture.node().nbd_address();
+    let target = fixture.node().target();
     let large = thread::spawn(move || {
-        let mut client = NbdClient::connect(address, "large").unwrap();
+        let mut client = target.connect("large").unwrap();
         let started = Instant::now();
         client.write(0, &vec![7; 32 << 20]).unwrap();
         started.elapsed()
@@ -464,18 +470,21 @@ fn surplus_connections_are_closed_before_the_greeting() {
 
 /// A connection in the middle of its handshake.
 struct Negotiation {
-    stream: TcpStream,
+    stream: ClientStream,
 }
 
 impl Negotiation {
     fn begin(node: &NodeProcess) -> Self {
         let mut stream = TcpStream::connect(node.nbd_address()).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        if let Some(tls) = node.target().options("").tls {
+            return Self { stream: ClientStream::start_tls(stream, &tls).unwrap().0 };
+        }
         let mut greeting = [0; 18];
         stream.read_exact(&mut greeting).unwrap();
         assert_eq!(greeting[..8], *b"NBDMAGIC");
         stream.write_all(&[0, 0, 0, 3]).unwrap();
-        Self { stream }
+        Self { stream: ClientStream::Plain(stream) }
     }
 
     /// Sends an option and returns the type of the last reply to it.
@@ -520,7 +529,7 @@ fn refused_options_keep_the_connection() {
         (0x4242, &[1; 1 << 20], unsup),
         (u32::MAX, b"x", unsup),
         (option::PEEK_EXPORT, &[], unsup),
-        (option::STARTTLS, &[], option_reply::ERR_POLICY),
+        (option::STARTTLS, &[], if USES_TLS.get() { invalid } else { option_reply::ERR_POLICY }),
         (option::STARTTLS, b"data", invalid),
         (option::LIST, b"data", invalid),
         (option::STRUCTURED_REPLY, b"data", invalid),
@@ -551,7 +560,8 @@ fn refused_options_keep_the_connection() {
     client.stream.write_all(b"IHAVEOPT\0\0\x42\x42\xff\xff\xff\xff").unwrap();
     client.await_close();
     let mut client = Negotiation::begin(fixture.node());
-    for _ in 0..256 {
+    // STARTTLS counts as an option.
+    for _ in u32::from(USES_TLS.get())..256 {
         assert_eq!(client.option(0x4242, &[]), unsup);
     }
     client.stream.write_all(b"IHAVEOPT\0\0\0\x03\0\0\0\0").unwrap();
@@ -656,10 +666,9 @@ fn block_status_without_a_context_is_refused() {
     let fixture = Fixture::start(Cluster::builder());
     let node = fixture.node();
     for goal in [ClientGoal::Go, ClientGoal::ExportName] {
-        let (export, replies) = (VICTIM.to_owned(), ReplyStyle::Structured);
-        let allocation_context = false;
+        let (replies, allocation_context) = (ReplyStyle::Structured, false);
         let options =
-            ConnectOptions { export, replies, goal, allocation_context, ..Default::default() };
+            ConnectOptions { replies, goal, allocation_context, ..node.target().options(VICTIM) };
         let mut client = NbdClient::connect_with(node.nbd_address(), &options).unwrap();
         let refused = client.block_status(0, 4096).unwrap_err();
         assert_eq!(refused.nbd_error(), Some(NbdError::Inval));

@@ -2303,6 +2303,12 @@ pub struct SessionAttachment {
     /// Number of in-flight requests.
     #[prost(uint32, tag = "6")]
     pub pending: u32,
+    /// The client uses TLS.
+    #[prost(bool, tag = "7")]
+    pub tls: bool,
+    /// The name in the client's certificate. Empty without TLS.
+    #[prost(string, tag = "8")]
+    pub certificate: ::prost::alloc::string::String,
 }
 /// Counters of reads and writes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

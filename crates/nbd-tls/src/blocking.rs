@@ -48,6 +48,17 @@ impl<T> BlockingStream<T> {
     }
 }
 
+impl<T: Write> BlockingStream<T> {
+    /// Tells the peer that no more bytes follow. The transport stays open.
+    ///
+    /// # Errors
+    /// The connection is broken.
+    pub fn finish(&mut self) -> io::Result<()> {
+        self.connection.send_close_notify();
+        self.flush()
+    }
+}
+
 impl<T: Read> Read for BlockingStream<T> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
@@ -74,8 +85,10 @@ impl<T: Write> Write for BlockingStream<T> {
 
     fn flush(&mut self) -> io::Result<()> {
         while self.connection.wants_write() {
-            if self.connection.write_tls(&mut self.transport)? == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
+            match self.connection.write_tls(&mut self.transport) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+                _ => {}
             }
         }
         self.transport.flush()

@@ -55,6 +55,7 @@ Examples:
 
 READ and WRITTEN count the bytes since the session attached to the current LEADER.
 ACCESS is `shared`, `ro` (read-only), or `single` (the only writer) with the writer ID, if any.
+CERTIFICATE is the name in the certificate of a client that uses TLS.
 A lost client has had no contact with the cluster for 10 seconds. `nbdctl volume rm` ignores it.";
 
 const END_HELP: &str = "\
@@ -85,6 +86,7 @@ fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<()
         Column::right("WRITTEN"),
         Column::right("PENDING"),
         Column::left("ACCESS"),
+        Column::left("CERTIFICATE"),
     ];
     context.list(url, limit.into(), columns, |out, session: &Session| {
         let mut row = vec![human::visible(&session.id).into(), human::name(&session.volume).into()];
@@ -106,6 +108,8 @@ fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<()
             ]),
         }
         row.push(access(session).into());
+        let certificate = session.attachment.as_ref().and_then(|it| it.certificate.as_deref());
+        row.push(certificate.map_or_else(Cell::none, |name| human::visible(name).into()));
         row
     })
 }

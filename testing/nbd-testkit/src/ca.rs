@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use nbd_ca::{Authority, BALANCER, CONTROL, Node, Policy, Role, Setup, Validity};
+use nbd_tls::Tls;
 use tempfile::TempDir;
 
 /// A CA and its TLS directories, which are deleted when this value is dropped.
@@ -51,6 +52,11 @@ impl TestCa {
     /// Issues a certificate to a new NBD client, and returns its directory.
     pub fn client(&self, name: &str) -> PathBuf {
         self.issue(Role::Client, name, Validity::default())
+    }
+
+    /// Like [`client`](Self::client), and reads the directory.
+    pub fn client_tls(&self, name: &str) -> Tls {
+        Tls::open_client(&self.client(name)).expect("read a client's directory")
     }
 
     /// Issues a certificate to a new name, and returns its directory.

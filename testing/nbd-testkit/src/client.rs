@@ -2,22 +2,25 @@
 
 mod error;
 mod pending;
+mod stream;
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Buf as _, BytesMut};
 use nbd_proto::option::InfoRequests;
 use nbd_proto::{
     Attached, ClientEvent, ClientGoal, ClientHandshake, ClientOptions, Command, ExportName, Extent,
     PendingRead, ReplyDecoder, ReplyEvent, ReplyStyle, RequestHeader, encode_disconnect,
     encode_request,
 };
+use nbd_tls::Tls;
 
 pub use self::error::{ClientError, ErrorReply};
 use self::pending::PendingRequest;
+pub use self::stream::ClientStream;
 use crate::read_some;
 
 /// How long a connection may stall before an operation fails. Well above any stall that a test
@@ -36,7 +39,7 @@ const READ_BYTES: usize = 64 * 1024;
 /// [`stream`](Self::stream).
 #[derive(Debug)]
 pub struct NbdClient {
-    stream: TcpStream,
+    stream: ClientStream,
     attached: Attached,
     input: BytesMut,
     decoder: ReplyDecoder,
@@ -60,6 +63,8 @@ pub struct ConnectOptions {
     pub allocation_context: bool,
     /// How long the connection may stall before an operation fails. Default 60 s.
     pub timeout: Duration,
+    /// The client's TLS directory. With it, the client requires TLS. Default none.
+    pub tls: Option<Tls>,
 }
 
 /// The server's reply to a request, successful or not.
@@ -84,6 +89,7 @@ impl Default for ConnectOptions {
             goal: ClientGoal::Go,
             allocation_context: true,
             timeout: TIMEOUT,
+            tls: None,
         }
     }
 }
@@ -122,7 +128,7 @@ pub fn list_known_exports(
 fn begin(
     address: impl ToSocketAddrs,
     options: &ConnectOptions,
-) -> Result<(TcpStream, ClientHandshake), ClientError> {
+) -> Result<(ClientStream, ClientHandshake), ClientError> {
     let stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(options.timeout))?;
@@ -134,11 +140,20 @@ fn begin(
         allocation_context: options.allocation_context,
         info: InfoRequests { name: true, description: true, block_size: true },
     };
-    Ok((stream, ClientHandshake::new(requested)))
+    let mut handshake = ClientHandshake::new(requested);
+    let Some(tls) = &options.tls else { return Ok((ClientStream::Plain(stream), handshake)) };
+    // This does not use the product's client for STARTTLS, so that the two check each other.
+    let (mut stream, greeting) = ClientStream::start_tls(stream, tls)?;
+    handshake.receive(&mut BytesMut::from(&greeting[..]))?;
+    let mut output = handshake.take_output();
+    // The client's flags are already sent.
+    output.advance(4);
+    stream.write_all(&output)?;
+    Ok((stream, handshake))
 }
 
 fn next_event(
-    stream: &mut TcpStream,
+    stream: &mut ClientStream,
     handshake: &mut ClientHandshake,
     input: &mut BytesMut,
 ) -> Result<ClientEvent, ClientError> {
@@ -162,7 +177,7 @@ fn refusal(event: ClientEvent) -> ClientError {
 }
 
 /// Reads the available bytes into `input`. Blocks until there is at least one.
-fn fill(stream: &mut TcpStream, input: &mut BytesMut) -> Result<(), ClientError> {
+fn fill(stream: &mut ClientStream, input: &mut BytesMut) -> Result<(), ClientError> {
     let start = input.len();
     input.resize(start + READ_BYTES, 0);
     let read = read_some(stream, &mut input[start..]);
@@ -329,7 +344,7 @@ impl NbdClient {
     }
 
     /// The socket, for sending raw bytes or closing one direction.
-    pub fn stream(&mut self) -> &mut TcpStream {
+    pub fn stream(&mut self) -> &mut ClientStream {
         &mut self.stream
     }
 

@@ -13,7 +13,8 @@
 //! - [`chaos`]: a cluster under load, with a seeded schedule of faults.
 //! - [`upgrade`]: a cluster under load, whose processes change between two versions.
 //! - [`operations`]: machines with systemd, on which the procedures of the manual run under load.
-//! - [`NbdClient`]: an NBD client built on `nbd-proto`, with pipelining and raw socket access.
+//! - [`NbdClient`]: an NBD client built on `nbd-proto`, with pipelining, TLS and raw socket
+//!   access.
 //! - [`read_some()`]: a socket read that retries after signals.
 //! - [`http`]: a client for probes, metrics and the control API.
 //! - [`schemathesis`]: requests generated from a server's OpenAPI document.
@@ -52,13 +53,13 @@ mod silent;
 mod spans;
 mod started;
 
-pub use nbd_ca;
+pub use {nbd_ca, nbd_tls};
 
 pub use self::binary::binary;
 pub use self::ca::TestCa;
 pub use self::client::{
-    ClientError, ConnectOptions, ErrorReply, NbdClient, Reply, RequestResult, list_exports,
-    list_known_exports,
+    ClientError, ClientStream, ConnectOptions, ErrorReply, NbdClient, Reply, RequestResult,
+    list_exports, list_known_exports,
 };
 pub use self::cluster::{Cluster, ClusterBuilder, DAMAGE_LOGGED};
 pub use self::ext4::Ext4Image;

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::client::{ClientError, NbdClient};
+use crate::client::ClientError;
 use crate::history;
 use crate::server::Target;
 
@@ -281,8 +281,7 @@ impl FinishedLoad {
     /// If a read fails or returns illegal content.
     pub fn verify(&mut self, target: &Target) -> Result<(), String> {
         let explain = |error: ClientError| format!("verify through {}: {error}", target.name());
-        let mut client =
-            NbdClient::connect(target.address(), &self.options.volume).map_err(explain)?;
+        let mut client = target.connect(&self.options.volume).map_err(explain)?;
         for region in &mut self.regions {
             let mut at = region.offset();
             while at < region.end() {

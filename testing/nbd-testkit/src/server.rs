@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::client::{ClientError, NbdClient};
+use nbd_tls::Tls;
+
+use crate::client::{ClientError, ConnectOptions, NbdClient};
 use crate::http::{self, Response};
 use crate::process::{self, Signal};
 
@@ -42,6 +44,7 @@ pub struct ServerProcess {
     /// True between SIGSTOP and SIGCONT.
     paused: bool,
     stop_count: Arc<AtomicU64>,
+    client_tls: Option<Tls>,
 }
 
 #[derive(Debug)]
@@ -66,6 +69,7 @@ pub struct Target {
     host: &'static str,
     port: u16,
     stop_count: Arc<AtomicU64>,
+    tls: Option<Tls>,
 }
 
 impl Target {
@@ -77,7 +81,26 @@ impl Target {
 
     /// Like [`external`](Self::external), for a server in another network namespace.
     pub(crate) fn remote(name: &str, host: &'static str, port: u16) -> Self {
-        Self { name: name.to_owned(), host, port, stop_count: Arc::default() }
+        Self { name: name.to_owned(), host, port, stop_count: Arc::default(), tls: None }
+    }
+
+    /// Makes clients of this target use TLS, with the client directory `tls`.
+    #[must_use]
+    pub fn with_tls(self, tls: Tls) -> Self {
+        Self { tls: Some(tls), ..self }
+    }
+
+    /// The default options for a client of `export` at this target.
+    pub fn options(&self, export: &str) -> ConnectOptions {
+        ConnectOptions { export: export.to_owned(), tls: self.tls.clone(), ..Default::default() }
+    }
+
+    /// Attaches a client to a volume at this target.
+    ///
+    /// # Errors
+    /// As [`NbdClient::connect`].
+    pub fn connect(&self, export: &str) -> Result<NbdClient, ClientError> {
+        NbdClient::connect_with(self.address(), &self.options(export))
     }
 
     pub fn name(&self) -> &str {
@@ -107,7 +130,25 @@ impl ServerProcess {
         fs::create_dir_all(&directory).expect("create a directory for a process's output");
         let stderr = directory.join("stderr");
         let (child, paused, stop_count) = (None, false, Arc::default());
-        Self { name, nbd, http, program, arguments, environment, stderr, child, paused, stop_count }
+        Self {
+            name,
+            nbd,
+            http,
+            program,
+            arguments,
+            environment,
+            stderr,
+            child,
+            paused,
+            stop_count,
+            client_tls: None,
+        }
+    }
+
+    /// Makes [`connect`](Self::connect) and [`target`](Self::target) use TLS, with the client
+    /// directory `tls`.
+    pub fn set_client_tls(&mut self, tls: Tls) {
+        self.client_tls = Some(tls);
     }
 
     /// Changes the ports for the next start. The caller must change the arguments to match.
@@ -308,7 +349,7 @@ impl ServerProcess {
     /// # Errors
     /// As [`NbdClient::connect`].
     pub fn connect(&self, export: &str) -> Result<NbdClient, ClientError> {
-        NbdClient::connect(self.nbd_address(), export)
+        self.target().connect(export)
     }
 
     /// Gets a page from the process.
@@ -335,8 +376,8 @@ impl ServerProcess {
 
     /// This server as a target for a load.
     pub fn target(&self) -> Target {
-        let stop_count = Arc::clone(&self.stop_count);
-        Target { name: self.name.clone(), host: "127.0.0.1", port: self.nbd, stop_count }
+        let (stop_count, tls) = (Arc::clone(&self.stop_count), self.client_tls.clone());
+        Target { name: self.name.clone(), host: "127.0.0.1", port: self.nbd, stop_count, tls }
     }
 
     /// The value of one series in `/metrics`, given as `name` or `name{label="value"}`. `None` if

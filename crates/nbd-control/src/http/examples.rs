@@ -125,6 +125,8 @@ fn session() -> Session {
         writer_id: Some("5f0c1a7e9b3d4c6281e0a4d7c2b9f813".to_owned()),
         attachment: Some(Attachment {
             client: "10.0.0.9:50312".to_owned(),
+            tls: true,
+            certificate: Some("alice".to_owned()),
             via: "lb-1".to_owned(),
             leader: "nbd-1-1".to_owned(),
             since: timestamp,

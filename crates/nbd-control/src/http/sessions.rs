@@ -50,6 +50,8 @@ fn timestamp(millis: u64) -> Timestamp {
 fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
     let attachment = session.attachment.map(|at| Attachment {
         client: at.client,
+        tls: at.tls,
+        certificate: at.tls.then_some(at.certificate),
         via: at.via,
         leader: leader.to_owned(),
         since: timestamp(at.since_ms),

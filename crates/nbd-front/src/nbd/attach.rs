@@ -10,6 +10,7 @@ use nbd_proto::{
     ServerHandshake,
 };
 use nbd_splice::Unsent;
+use nbd_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -21,18 +22,19 @@ use super::connection_limit::ConnectionOrigin;
 use super::exports::{self, check_shard_count, export_info, list};
 use super::open::{self, OpenRequest};
 use super::splice::{self, Backend};
+use super::start_tls;
 use crate::limits::{HANDSHAKE_DEADLINE, HANDSHAKE_MAX, INPUT_READ_BYTES, RESOLVE_MAX};
 use crate::sessions::{BackendAddress, ForwardingMode, Meter, SessionDetails};
 use crate::shard_client::{ClientInfo, SessionClient};
 use crate::socket_end;
 
 /// Serves one connection from its first byte to its last.
-pub(super) async fn serve(mut stream: TcpStream, origin: ConnectionOrigin, front: &Arc<Front>) {
+pub(super) async fn serve(stream: TcpStream, origin: ConnectionOrigin, front: &Arc<Front>) {
     let mut input = BytesMut::with_capacity(INPUT_READ_BYTES);
-    let client = ClientInfo::now(&origin.peer);
-    let mut opened =
-        HandshakeState { origin, client, session: None, backend: None, described: None };
-    let negotiated = match negotiate(&mut stream, &mut input, front, &mut opened).await {
+    let mut opened = HandshakeState::new(origin, ClientInfo::now(&origin.peer));
+    let mut handshake = ServerHandshake::with_tls(start_tls::offer(front));
+    let negotiating = negotiate_all(stream.into(), &mut input, front, &mut handshake, &mut opened);
+    let negotiated = match negotiating.await {
         Ok(negotiated) => negotiated,
         // Log at debug level only, because TCP health checks routinely reset their connections.
         Err(NegotiationError::Io(error)) => {
@@ -44,8 +46,13 @@ pub(super) async fn serve(mut stream: TcpStream, origin: ConnectionOrigin, front
             None
         }
     };
+    if handshake.has_refused_plain() {
+        info!("plain client refused: the policy requires TLS");
+    }
     if let Some(backend) = opened.backend {
-        if let Some((negotiated, meter)) = negotiated {
+        if let Some((stream, negotiated, meter)) = negotiated
+            && let Ok(stream) = stream.into_plain()
+        {
             let export = negotiated.export.name.as_str();
             let unsent = Unsent { up: input, ..Unsent::default() };
             let span = info_span!("session", export);
@@ -54,11 +61,11 @@ pub(super) async fn serve(mut stream: TcpStream, origin: ConnectionOrigin, front
         return;
     }
     let Some(mut client) = opened.session else { return };
-    if let Some((negotiated, meter)) = negotiated {
+    if let Some((stream, negotiated, meter)) = negotiated {
         let export = negotiated.export.name.to_string();
         let front = Arc::clone(front);
-        let attached = Attached { stream: stream.into(), input, negotiated, client, meter, front };
-        let span = info_span!("session", %export);
+        let attached = Attached { stream, input, negotiated, client, meter, front };
+        let span = info_span!("session", %export, certificate = opened.client.certificate);
         match connection::run(attached).instrument(span).await {
             Some(ended) => client = ended,
             None => return,
@@ -82,6 +89,19 @@ struct HandshakeState {
 }
 
 impl HandshakeState {
+    const fn new(origin: ConnectionOrigin, client: ClientInfo) -> Self {
+        Self { origin, client, session: None, backend: None, described: None }
+    }
+
+    /// Forgets what plain options have opened, and records the name in the client's certificate.
+    fn secured(&mut self, stream: &Stream) {
+        if let Some(session) = self.session.take() {
+            session.close();
+        }
+        let certificate = stream.peer().map(|peer| peer.name.clone());
+        *self = Self::new(self.origin, ClientInfo { certificate, ..self.client.clone() });
+    }
+
     /// Registers the client in the session list. `None` if nothing was opened.
     fn meter(&self, negotiated: &Negotiated, front: &Front) -> Option<Meter> {
         let export = negotiated.export.name.as_str();
@@ -103,6 +123,7 @@ pub(super) fn session_meter(
     let details = SessionDetails {
         connection: origin.number,
         client: origin.peer,
+        certificate: client.info().certificate.clone(),
         export: export.to_owned(),
         shard: shard.id(),
         volume: client.volume(),
@@ -132,23 +153,59 @@ enum NegotiationError {
     Timeout(#[from] tokio::time::error::Elapsed),
 }
 
-/// Runs the handshake. Returns `None` if the client aborts or the process shuts down.
-async fn negotiate(
-    stream: &mut TcpStream,
+/// How the options on one stream have ended.
+enum OptionsEnd {
+    Attached(Negotiated, Meter),
+    /// The client must complete the TLS handshake by this time.
+    StartTls(Instant),
+    /// The client has aborted or left, or the process shuts down.
+    Closed,
+}
+
+/// Runs the handshake, in plain text and then perhaps through TLS. Returns `None` if the client
+/// aborts or is refused, or if the process shuts down.
+async fn negotiate_all(
+    mut stream: Stream,
     input: &mut BytesMut,
     front: &Front,
+    handshake: &mut ServerHandshake,
     opened: &mut HandshakeState,
-) -> Result<Option<(Negotiated, Meter)>, NegotiationError> {
-    let mut handshake = ServerHandshake::new();
+) -> Result<Option<(Stream, Negotiated, Meter)>, NegotiationError> {
     let end = Instant::now() + HANDSHAKE_MAX;
-    let mut deadline = Instant::now() + HANDSHAKE_DEADLINE;
-    send(stream, deadline, &mut handshake).await?;
+    loop {
+        let deadline = match negotiate(&mut stream, input, front, handshake, opened, end).await? {
+            OptionsEnd::Attached(negotiated, meter) => {
+                return Ok(Some((stream, negotiated, meter)));
+            }
+            OptionsEnd::Closed => return Ok(None),
+            OptionsEnd::StartTls(deadline) => deadline,
+        };
+        let Some(secured) = start_tls::accept(stream, front, deadline).await else {
+            return Ok(None);
+        };
+        stream = secured;
+        handshake.secured();
+        opened.secured(&stream);
+    }
+}
+
+/// Answers options until one of them ends the use of `stream`, at the latest until `end`.
+async fn negotiate(
+    stream: &mut Stream,
+    input: &mut BytesMut,
+    front: &Front,
+    handshake: &mut ServerHandshake,
+    opened: &mut HandshakeState,
+    end: Instant,
+) -> Result<OptionsEnd, NegotiationError> {
+    let mut deadline = end.min(Instant::now() + HANDSHAKE_DEADLINE);
+    send(stream, deadline, handshake).await?;
     loop {
         let options = handshake.options();
         let event = match handshake.receive(input) {
             Ok(event) => event,
             Err(error) => {
-                send(stream, deadline, &mut handshake).await?;
+                send(stream, deadline, handshake).await?;
                 return Err(error.into());
             }
         };
@@ -157,20 +214,24 @@ async fn negotiate(
         }
         match event {
             None => {
-                send(stream, deadline, &mut handshake).await?;
+                send(stream, deadline, handshake).await?;
                 input.reserve(INPUT_READ_BYTES);
                 let received = tokio::select! {
                     received = timeout_at(deadline, stream.read_buf(input)) => received??,
-                    () = front.shutdown.started() => return Ok(None),
+                    () = front.shutdown.started() => return Ok(OptionsEnd::Closed),
                 };
                 if received == 0 {
                     debug!("the client left during the handshake");
-                    return Ok(None);
+                    return Ok(OptionsEnd::Closed);
                 }
             }
             Some(HandshakeEvent::Aborted) => {
-                send(stream, deadline, &mut handshake).await?;
-                return Ok(None);
+                send(stream, deadline, handshake).await?;
+                return Ok(OptionsEnd::Closed);
+            }
+            Some(HandshakeEvent::StartTls) => {
+                send(stream, deadline, handshake).await?;
+                return Ok(OptionsEnd::StartTls(deadline));
             }
             Some(HandshakeEvent::List) => {
                 let (exports, refusal) = list(front).await;
@@ -179,10 +240,10 @@ async fn negotiate(
                     Some(reason) => handshake.answer_incomplete_list(exports.into_iter(), reason),
                 }
                 // Send each list before building the next, so that replies never pile up.
-                send(stream, deadline, &mut handshake).await?;
+                send(stream, deadline, handshake).await?;
             }
             Some(HandshakeEvent::Resolve { name, purpose }) => {
-                let resolving = resolve(front, (&name, purpose), stream, &mut handshake, opened);
+                let resolving = resolve(front, (&name, purpose), stream.tcp(), handshake, opened);
                 let resolving = timeout(RESOLVE_MAX, resolving);
                 let answer = tokio::select! {
                     answer = resolving => answer.unwrap_or(Err(ExportRefusal::Platform(
@@ -195,9 +256,10 @@ async fn negotiate(
                 let meter = negotiated.as_ref().map(|it| opened.meter(it, front));
                 // Time spent waiting for the shard does not count against the client.
                 deadline = end.min(Instant::now() + HANDSHAKE_DEADLINE);
-                send(stream, deadline, &mut handshake).await?;
+                send(stream, deadline, handshake).await?;
                 if let Some(negotiated) = negotiated {
-                    return Ok(meter.flatten().map(|meter| (negotiated, meter)));
+                    let attached = |meter| OptionsEnd::Attached(negotiated, meter);
+                    return Ok(meter.flatten().map_or(OptionsEnd::Closed, attached));
                 }
             }
         }
@@ -206,13 +268,14 @@ async fn negotiate(
 
 /// Sends the handshake's pending output.
 async fn send(
-    stream: &mut TcpStream,
+    stream: &mut Stream,
     deadline: Instant,
     handshake: &mut ServerHandshake,
 ) -> Result<(), NegotiationError> {
     let output = handshake.take_output();
     if !output.is_empty() {
         timeout_at(deadline, stream.write_all(&output)).await??;
+        timeout_at(deadline, stream.flush()).await??;
     }
     Ok(())
 }

@@ -15,7 +15,8 @@
 //!                              └──────────────────────────┘
 //! ```
 //!
-//! A [hand-off](super::handover) to another process happens between two requests.
+//! A [hand-off](super::handover) to another process happens between two requests. A
+//! connection with TLS is never handed off.
 //!
 //! The task stops reading at [`REQUESTS_IN_FLIGHT_MAX`] in-flight requests, when its shard's byte
 //! budget is exhausted, or when the client leaves replies unread. All its other work continues.
@@ -216,6 +217,8 @@ impl Connection {
         let Attached { stream, input, negotiated, client, meter, front } = attached;
         let budget = front.budgets.get(&client.shard().id()).expect("every shard has a budget");
         let budget = budget.clone();
+        // The keys of a TLS connection cannot leave this process.
+        let hand_off = if stream.is_tls() { HandOff::never(&front) } else { HandOff::new(&front) };
         loopback::disable_pacing(stream.tcp());
         Self {
             peer_watch: PeerWatch::new(stream.tcp()),
@@ -234,7 +237,7 @@ impl Connection {
             negotiated,
             client,
             meter,
-            hand_off: HandOff::new(&front),
+            hand_off,
             budget,
             front,
             stage: Stage::Header,
@@ -396,8 +399,8 @@ impl Connection {
 
     /// Lets the last replies arrive: closing a socket that has unread input would discard them.
     async fn linger(&mut self) -> io::Result<()> {
-        self.stream.shutdown().await?;
         let discard = async {
+            self.stream.shutdown().await?;
             loop {
                 self.input.clear();
                 if self.stream.read_buf(&mut self.input).await? == 0 {

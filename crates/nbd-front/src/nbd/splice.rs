@@ -87,6 +87,7 @@ impl Backend {
         let details = SessionDetails {
             connection: origin.number,
             client: origin.peer,
+            certificate: None,
             export: export.to_owned(),
             shard: self.shard,
             volume: self.volume,

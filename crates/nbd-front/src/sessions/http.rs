@@ -7,7 +7,7 @@
 //! {"total": 2000,
 //!  "sessions": [{"connection": 7, "client": "10.0.0.9:50312", "export": "vol1", "shard": 0,
 //!                "volume": 3, "session": "00000000000000000000000000000abc", "mode": "replay",
-//!                "age_seconds": 81.2,
+//!                "tls": true, "certificate": "alice", "age_seconds": 81.2,
 //!                "backend": {"node": "nbd-1-2", "address": "10.0.0.2:7400"},
 //!                "backend_seconds": 79.9,
 //!                "received_bytes": 4096, "sent_bytes": 160, "requests_pending": 0}],
@@ -51,6 +51,9 @@ struct Report {
 struct Entry {
     connection: u64,
     client: String,
+    tls: bool,
+    /// The name in the client's certificate.
+    certificate: Option<String>,
     export: String,
     shard: u32,
     volume: u64,
@@ -134,6 +137,8 @@ impl Entry {
         Self {
             connection: details.connection,
             client: details.client.to_string(),
+            tls: details.certificate.is_some(),
+            certificate: details.certificate.clone(),
             export: details.export.clone(),
             shard: details.shard.0,
             volume: details.volume.0,
@@ -178,6 +183,7 @@ mod tests {
         let expected = json!({"total": 1, "next": null, "sessions": [{
             "connection": 7, "client": "10.0.0.9:4711", "export": "vol1", "shard": 2, "volume": 3,
             "session": "00000000000000000000000000000abc", "mode": "replay", "backend": null,
+            "tls": false, "certificate": null,
             "received_bytes": 4096, "sent_bytes": 160, "requests_pending": 5}]});
         assert_eq!(body, expected);
         meter.attached(Some(BackendAddress {

@@ -205,6 +205,10 @@ impl SessionClient {
         }
     }
 
+    pub(crate) const fn info(&self) -> &ClientInfo {
+        &self.client
+    }
+
     /// Continues a session taken over from another process ([`ClientSession::resumed`]). Attaching
     /// starts with the first [`Self::wait`]. Requests submitted before then are queued.
     pub(crate) fn resumed(

@@ -26,4 +26,5 @@ mod splicing;
 mod successor;
 mod support;
 mod takeover;
+mod tls;
 mod writers;

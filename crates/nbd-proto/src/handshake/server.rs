@@ -4,7 +4,7 @@
 //! receive: client flags ─▶ option header ─┬▶ data (parsed) ─────▶ reply ───────────────┐
 //!              ▲                          ├▶ skip (too long, unwanted, unknown) ─▶ reply ┤
 //!              │                          └▶ close                                       │
-//!              └──────────────◀── answered ◀── Resolve | List ◀───────────────────────◀──┘
+//!              └──────────────◀── answered ◀── Resolve | List | StartTls ◀────────────◀──┘
 //! ```
 //!
 //! Choices that the specification leaves open:
@@ -17,6 +17,7 @@
 //! - A client without fixed newstyle is disconnected unless it sends `NBD_OPT_EXPORT_NAME`.
 
 use bytes::{Buf, BufMut, BytesMut};
+use nbd_planted::{Fault, is_planted};
 
 use crate::constants::{
     ALLOCATION_CONTEXT, ALLOCATION_CONTEXT_ID, BASE_WILDCARD, ClientFlags,
@@ -41,7 +42,8 @@ use crate::wire::Reader;
 ///
 /// 1. Read from the client and call [`receive`](Self::receive).
 /// 2. Answer any event with [`answer_export`](Self::answer_export),
-///    [`answer_list`](Self::answer_list) or [`refuse_list`](Self::refuse_list).
+///    [`answer_list`](Self::answer_list), [`refuse_list`](Self::refuse_list) or
+///    [`secured`](Self::secured).
 /// 3. Send the output. After an event, call `receive` again before reading more.
 ///
 /// The handshake ends when `answer_export` returns [`Negotiated`], or when `receive` returns
@@ -67,6 +69,22 @@ pub struct ServerHandshake {
     options: u32,
     /// [`OPTIONS_MAX`] plus [`OPTIONS_PER_EXPORT`] for each export of the longest list sent.
     options_max: u32,
+    tls: TlsOffer,
+    /// The TLS handshake is complete.
+    is_secured: bool,
+    /// An option was refused because TLS is required.
+    has_refused_plain: bool,
+}
+
+/// Whether a server offers `NBD_OPT_STARTTLS`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TlsOffer {
+    /// The option is refused.
+    Off,
+    /// The client decides.
+    Optional,
+    /// Before TLS, all options but `NBD_OPT_STARTTLS` and `NBD_OPT_ABORT` are refused.
+    Required,
 }
 
 /// An event that the caller of [`ServerHandshake::receive`] must handle.
@@ -81,6 +99,9 @@ pub enum HandshakeEvent {
     },
     /// Call [`ServerHandshake::answer_list`] or [`ServerHandshake::refuse_list`].
     List,
+    /// Send the output, which is the last plain data. Perform the TLS handshake, then call
+    /// [`ServerHandshake::secured`].
+    StartTls,
     /// The client aborted the handshake. Send the acknowledgement in the output, then close.
     Aborted,
 }
@@ -117,6 +138,7 @@ enum State {
 /// The option that waits for the caller's answer, with the state needed to reply.
 #[derive(Debug)]
 enum PendingOption {
+    StartTls,
     List,
     ExportName,
     Info { option: u32, name: ExportName, requests: InfoRequests },
@@ -143,8 +165,13 @@ impl Default for ServerHandshake {
 }
 
 impl ServerHandshake {
-    /// Creates a handshake with the greeting in its output.
+    /// Creates a handshake with the greeting in its output. It does not offer TLS.
     pub fn new() -> Self {
+        Self::with_tls(TlsOffer::Off)
+    }
+
+    /// Like [`new`](Self::new), for a server that may offer TLS.
+    pub fn with_tls(tls: TlsOffer) -> Self {
         let mut output = BytesMut::new();
         output.put_u64(INIT_MAGIC);
         output.put_u64(OPTION_MAGIC);
@@ -159,6 +186,9 @@ impl ServerHandshake {
             selection: None,
             options: 0,
             options_max: OPTIONS_MAX,
+            tls,
+            is_secured: false,
+            has_refused_plain: false,
         }
     }
 
@@ -194,6 +224,39 @@ impl ServerHandshake {
     #[must_use]
     pub const fn options(&self) -> u32 {
         self.options
+    }
+
+    /// Whether the client was told that TLS is required, and has not started TLS since.
+    #[must_use]
+    pub const fn has_refused_plain(&self) -> bool {
+        self.has_refused_plain
+    }
+
+    /// Answers [`HandshakeEvent::StartTls`]. All further input and output passes through TLS.
+    ///
+    /// Everything that options have negotiated is discarded, because anybody on the path could have
+    /// sent them (CVE-2021-3716). Only the client's flags stay, which it cannot send again.
+    ///
+    /// # Panics
+    ///
+    /// If no [`HandshakeEvent::StartTls`] is pending.
+    pub fn secured(&mut self) {
+        let is_pending = matches!(self.state, State::AwaitingAnswer(PendingOption::StartTls));
+        assert!(is_pending, "secured called without STARTTLS");
+        let plain = std::mem::take(self);
+        *self = Self {
+            state: State::OptionHeader,
+            output: plain.output,
+            fixed: plain.fixed,
+            no_zeroes: plain.no_zeroes,
+            options: plain.options,
+            options_max: plain.options_max,
+            is_secured: true,
+            ..Self::with_tls(plain.tls)
+        };
+        if is_planted(Fault::PlaintextStateKept) {
+            (self.replies, self.selection) = (plain.replies, plain.selection);
+        }
     }
 
     /// Returns the reply style and the `base:allocation` id that will apply if the pending attach
@@ -232,6 +295,7 @@ impl ServerHandshake {
         };
         match pending {
             PendingOption::List => panic!("answer_export called for a list"),
+            PendingOption::StartTls => panic!("answer_export called for STARTTLS"),
             PendingOption::ExportName => self.answer_export_name(answer),
             PendingOption::Info { option, name, requests } => {
                 self.answer_info(option, name, requests, answer)
@@ -361,8 +425,33 @@ impl ServerHandshake {
             return Err(HandshakeError::TooManyOptions);
         }
         self.options += 1;
+        if (option, length) == (option::STARTTLS, 0) && self.can_start_tls() {
+            return self.start_tls(input);
+        }
         self.state = self.plan_option(option, length)?;
         Ok(Step::Again)
+    }
+
+    fn can_start_tls(&self) -> bool {
+        self.fixed && self.tls != TlsOffer::Off && !self.is_secured
+    }
+
+    /// Agrees to TLS. `rest` is the input behind the option.
+    fn start_tls(&mut self, rest: &[u8]) -> Result<Step, HandshakeError> {
+        // These bytes would later count as if they had arrived through TLS.
+        if !rest.is_empty() && !is_planted(Fault::PlaintextStateKept) {
+            return Err(HandshakeError::PlainAfterStartTls);
+        }
+        self.reply(option::STARTTLS, ACK);
+        self.state = State::AwaitingAnswer(PendingOption::StartTls);
+        Ok(Step::Event(HandshakeEvent::StartTls))
+    }
+
+    fn needs_tls_for(&self, option: u32) -> bool {
+        self.tls == TlsOffer::Required
+            && !self.is_secured
+            && !matches!(option, option::STARTTLS | option::ABORT)
+            && !is_planted(Fault::FallbackUnderRequire)
     }
 
     /// Decides from an option's header whether to buffer or skip its data.
@@ -383,6 +472,14 @@ impl ServerHandshake {
             self.selection = None;
         }
         let final_reply = match option {
+            _ if self.needs_tls_for(option) => {
+                self.has_refused_plain = true;
+                if option == option::EXPORT_NAME {
+                    return Err(HandshakeError::TlsRequired);
+                }
+                let text = "TLS is required: use nbds:// and a client certificate";
+                FinalReply(option_reply::ERR_TLS_REQD, text)
+            }
             option::EXPORT_NAME => {
                 if self.replies == ReplyStyle::Extended {
                     return Err(HandshakeError::ExportNameWithExtendedHeaders);
@@ -400,6 +497,9 @@ impl ServerHandshake {
             option::ABORT => ACK,
             option::LIST | option::STRUCTURED_REPLY | option::EXTENDED_HEADERS if length == 0 => {
                 return Ok(State::OptionData { option, length });
+            }
+            option::STARTTLS if self.is_secured => {
+                FinalReply(option_reply::ERR_INVALID, "TLS is already in use")
             }
             option::STARTTLS if length == 0 => {
                 FinalReply(option_reply::ERR_POLICY, "TLS is not offered here")

@@ -102,6 +102,10 @@ fn handshakes() -> Vec<(&'static str, BytesMut)> {
         ("list_with_data", options(0, 3, &[(option::LIST, b"data"), (option::LIST, b"")])),
         ("abort", options(0, 3, &[(option::ABORT, b"")])),
         ("starttls", options(0, 3, &[(option::STARTTLS, b""), (option::GO, &go)])),
+        ("structured_then_starttls", {
+            let (structured, tls) = (option::STRUCTURED_REPLY, option::STARTTLS);
+            options(0, 3, &[(structured, b""), (tls, b""), (tls, b""), (option::GO, &go)])
+        }),
         ("peek_export", options(0, 3, &[(option::PEEK_EXPORT, b"disk")])),
         ("unknown_option", options(0, 3, &[(0xdead_beef, b"data"), (option::GO, &go)])),
         ("unknown_option_huge", huge),

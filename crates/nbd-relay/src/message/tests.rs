@@ -31,6 +31,7 @@ fn front_end_messages_round_trip() {
         caller: Caller {
             level_max: FormatLevel::TRIAL,
             client: "10.0.0.9:4711".to_owned(),
+            certificate: Some("alice tls=x".to_owned()),
             via: "lb-1".to_owned(),
             since_ms: 1_700_000_000_123,
         },
@@ -88,6 +89,10 @@ fn a_hello_with_texts_out_of_bounds_is_refused() {
         let bounded = Hello { caller: hello.caller.bounded(), ..hello };
         assert_eq!(decoded(bounded).is_ok(), cluster.is_empty());
     }
+    // The name of a certificate shares the text of the address.
+    let mut secured = hello("", "", &long);
+    secured.caller = Caller { certificate: Some("é".repeat(200)), ..secured.caller }.bounded();
+    assert_eq!(decoded(secured.clone()), Ok(FromCaller::Hello(secured)));
     // The body is truncated or has trailing bytes.
     let whole = hello("demo", "n1", "c").body();
     for body in [&whole[..whole.len() - 1], &[&whole[..], b"x"].concat(), &whole[..60]] {

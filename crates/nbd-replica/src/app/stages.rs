@@ -376,7 +376,8 @@ impl<'a> NodeContext<'a> {
             config.tuning.request_bytes_max.bytes(),
             shutdown.clone(),
         )
-        .traced(tracer.clone());
+        .traced(tracer.clone())
+        .secured_by(config.tls.clone());
         let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: false };
         let traced = axum::middleware::from_fn_with_state(traces, trace::traced);
         let router = health::probes(readiness.clone(), metrics)

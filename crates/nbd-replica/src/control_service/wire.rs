@@ -74,6 +74,8 @@ pub(super) fn session(
         attached_ms: attachment.attached_ms,
         counts: Some(counts(&attachment.totals())),
         pending: attachment.pending(),
+        tls: attachment.caller.certificate.is_some(),
+        certificate: attachment.caller.certificate.clone().unwrap_or_default(),
     });
     v1::SessionView {
         id: info.id.0.to_be_bytes().to_vec().into(),

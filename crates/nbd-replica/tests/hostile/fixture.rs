@@ -1,11 +1,13 @@
 //! The test fixture: one node, and a good client that must be served throughout.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use nbd_testkit::{Cluster, ClusterBuilder, ConnectOptions, NbdClient, NodeProcess};
+use nbd_testkit::nbd_ca::{Mode, Policy};
+use nbd_testkit::{Cluster, ClusterBuilder, ConnectOptions, NbdClient, NodeProcess, TestCa};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
@@ -20,19 +22,33 @@ const BLOCK_BYTES: usize = 4096;
 /// Minimum number of operations by the good client, even in a short test.
 const OPERATIONS_MIN: u64 = 50;
 
+thread_local! {
+    /// Whether the clients of this thread's test use TLS.
+    pub(crate) static USES_TLS: Cell<bool> = const { Cell::new(false) };
+}
+
 /// A cluster of one node and a good client on a volume of its own. [`finish`](Self::finish) checks
 /// what must hold after every scenario.
 pub(crate) struct Fixture {
     bystander: Option<Bystander>,
     cluster: Cluster,
+    _ca: Option<TestCa>,
 }
 
 impl Fixture {
     /// Starts the node and the good client.
-    pub(crate) fn start(builder: ClusterBuilder) -> Self {
-        let cluster = builder.start();
+    pub(crate) fn start(mut builder: ClusterBuilder) -> Self {
+        let policy = Policy::all(Mode::Allow);
+        let ca = USES_TLS.get().then(|| TestCa::new("test", &["nbd-1-1"], policy));
+        if let Some(ca) = &ca {
+            builder = builder.argument(&format!("--tls={}", ca.directory("nbd-1-1").display()));
+        }
+        let mut cluster = builder.start();
+        if let Some(ca) = &ca {
+            cluster.node_mut().set_client_tls(ca.client_tls("alice"));
+        }
         let bystander = Some(Bystander::start(cluster.node()));
-        Self { bystander, cluster }
+        Self { bystander, cluster, _ca: ca }
     }
 
     pub(crate) fn node(&self) -> &NodeProcess {
@@ -49,6 +65,7 @@ impl Fixture {
         println!("good client: {operations} operations, the slowest took {worst:?}");
         assert!(worst < LATENCY_MAX, "an operation of the good client took {worst:?}");
         let log = self.node().stderr();
+        assert_eq!(log.contains("alice"), USES_TLS.get(), "clients use TLS only on request");
         let bad = log.lines().find(|line| line.contains(" ERROR ") || line.contains("panicked"));
         assert_eq!(bad, None, "the node logged an error");
     }
@@ -67,8 +84,7 @@ pub(crate) fn assert_new_client_is_served(node: &NodeProcess) {
 }
 
 fn connect(node: &NodeProcess, export: &str) -> NbdClient {
-    let export = export.to_owned();
-    let options = ConnectOptions { export, timeout: 4 * LATENCY_MAX, ..ConnectOptions::default() };
+    let options = ConnectOptions { timeout: 4 * LATENCY_MAX, ..node.target().options(export) };
     NbdClient::connect_with(node.nbd_address(), &options).expect("attach as a good client")
 }
 

@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use nbd_proto::constants::{CommandFlags, command, option};
 use nbd_proto::option::{InfoOption, InfoRequests, MetaContextOption, encode_option};
 use nbd_proto::{ExportName, ReplyStyle, RequestHeader};
-use nbd_testkit::read_some;
+use nbd_testkit::{ClientStream, Target, read_some};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _};
 use socket2::SockRef;
@@ -220,17 +220,25 @@ fn garble(random: &mut StdRng, bytes: &mut Vec<u8>) {
 }
 
 /// Connects, sends `bytes` in up to three pieces, and disconnects. The server may close the
-/// connection at any point.
+/// connection at any point. If `target` uses TLS, everything behind the flags passes through it.
 pub(crate) fn play(
-    address: (&'static str, u16),
+    target: &Target,
     bytes: &[u8],
     cuts: [usize; 2],
     close_mode: CloseMode,
     deadline: Duration,
 ) -> Vec<u8> {
+    let tcp = TcpStream::connect(target.address()).expect("the server accepts connections");
+    tcp.set_nodelay(true).expect("set TCP_NODELAY");
+    let (mut stream, bytes) = match target.options("").tls {
+        None => (ClientStream::Plain(tcp), bytes),
+        Some(tls) => {
+            tcp.set_read_timeout(Some(Duration::from_secs(20))).expect("set a timeout");
+            let (stream, _) = ClientStream::start_tls(tcp, &tls).expect("the server starts TLS");
+            (stream, bytes.get(4..).unwrap_or_default())
+        }
+    };
     let started = Instant::now();
-    let mut stream = TcpStream::connect(address).expect("the server accepts connections");
-    stream.set_nodelay(true).expect("set TCP_NODELAY");
     stream.set_write_timeout(Some(deadline)).expect("set a timeout");
     let (first, second) = (cuts[0].min(cuts[1]), cuts[0].max(cuts[1]));
     let (first, second) = (first.min(bytes.len()), second.min(bytes.len()));
@@ -258,7 +266,7 @@ pub(crate) fn play(
 }
 
 /// Reads until EOF, an error or the deadline.
-fn read_until(stream: &mut TcpStream, deadline: Instant) -> Vec<u8> {
+fn read_until(stream: &mut ClientStream, deadline: Instant) -> Vec<u8> {
     let mut received = Vec::new();
     let mut buffer = vec![0; 64 << 10];
     loop {

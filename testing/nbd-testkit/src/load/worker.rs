@@ -432,8 +432,7 @@ impl From<String> for StepError {
 fn attach(target: &Target, volume: &str) -> Result<Connection, ClientError> {
     // Read the count before connecting, so that every later stop is detected.
     let stop_count = target.stop_count();
-    let (export, timeout) = (volume.to_owned(), ATTACH_MAX);
-    let options = ConnectOptions { export, timeout, ..ConnectOptions::default() };
+    let options = ConnectOptions { timeout: ATTACH_MAX, ..target.options(volume) };
     let mut client = NbdClient::connect_with(target.address(), &options)?;
     client.stream().set_read_timeout(Some(ANSWER_MAX))?;
     client.stream().set_write_timeout(Some(ANSWER_MAX))?;

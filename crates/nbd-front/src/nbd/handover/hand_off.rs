@@ -65,6 +65,11 @@ impl HandOff {
         Self { handover, state }
     }
 
+    /// For a connection that must stay in this process.
+    pub(in super::super) fn never(front: &Front) -> Self {
+        Self { handover: front.handover.clone(), state: State::Cancelled }
+    }
+
     /// Whether [`advance`](Self::advance) also returns on shutdown. If so, the caller need not poll
     /// the shutdown token as well. Most connections are never handed off, so they poll only one
     /// token.

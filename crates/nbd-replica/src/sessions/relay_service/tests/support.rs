@@ -182,7 +182,7 @@ pub(super) fn without_replica(leader: &Leader) -> (ShardClient, watch::Sender<Ro
 }
 
 fn client() -> ClientInfo {
-    ClientInfo { address: "10.0.0.9:4711".to_owned(), since_ms: 1_700_000_000_000 }
+    ClientInfo { since_ms: 1_700_000_000_000, ..ClientInfo::now(&"10.0.0.9:4711") }
 }
 
 /// A session and the requests made over it.

@@ -1,0 +1,8 @@
+//! Real handshakes over loopback sockets, with certificates of `nbd-ca`.
+
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
+
+mod handshakes;
+mod reloads;
+mod streams;
+mod support;
