@@ -1,9 +1,11 @@
 //! Raises the format level with `nbdctl cluster upgrade`.
 
+use nbd_proto::constants::option_reply::ERR_UNSUP;
 use serde_json::{Value, json};
 
 use super::Version::{New, Old};
 use super::cluster::{End, MixedCluster};
+use crate::ClientError;
 
 /// The format level of the release's data.
 const LEVEL: u64 = 1;
@@ -40,6 +42,11 @@ pub(super) fn check_refused(cluster: &MixedCluster, process: &str) {
 pub(super) fn raise(cluster: &MixedCluster) {
     let output = cluster.try_nbdctl(New, &["cluster", "id"]);
     assert_eq!(output.status.code(), Some(CONFLICT), "level 1 has no ID: {output:?}");
+    match cluster.balancer(0).connect("new@single") {
+        Err(ClientError::Refused { error: ERR_UNSUP, message, .. })
+            if message.contains("nbdctl cluster upgrade") => {}
+        other => panic!("level 1 has no single writers: {other:?}"),
+    }
     for (arguments, level) in [(&CHECK[..], LEVEL), (&CHECK, LEVEL), (&RAISE, TARGET_LEVEL)] {
         let report = cluster.nbdctl(New, arguments);
         check_level(&report, level);

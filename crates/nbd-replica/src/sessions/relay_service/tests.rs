@@ -2,6 +2,7 @@
 
 mod cached_reads;
 mod support;
+mod writers;
 
 use std::time::Duration;
 

@@ -80,6 +80,11 @@ pub(super) struct Leader {
 
 impl Leader {
     pub(super) async fn start() -> Self {
+        Self::start_at(nbd_model::FormatLevel::LATEST).await
+    }
+
+    /// Starts a node whose shard never rises above `level_max`.
+    pub(super) async fn start_at(level_max: nbd_model::FormatLevel) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let cluster = ClusterConfig::from_toml(CLUSTER, Path::new("cluster.toml")).unwrap();
         let mut tuning = Tuning::defaults();
@@ -93,6 +98,7 @@ impl Leader {
         config.listen.nbd = free.clone();
         config.listen.grpc = free.clone();
         config.listen.http = free;
+        config.level_max = level_max;
         let replica = Replica::start(config, recorder()).await.unwrap();
         let hosted = replica.shards.values().next().unwrap().clone();
         let shard = hosted.client(access());
