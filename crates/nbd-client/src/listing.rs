@@ -1,4 +1,4 @@
-//! Checks whether a server has an export, without attaching.
+//! Checks whether a server has an export, and under which name, without attaching.
 
 use std::time::Duration;
 
@@ -31,6 +31,52 @@ pub async fn lacks_export(
     timeout(max, query(address, tls, export)).await.map_err(timed_out)?
 }
 
+/// The name that the server at `address` reports for `export`, if it reports one. Attaches nothing.
+///
+/// # Errors
+/// The server does not answer within `max`, or violates the protocol.
+pub async fn canonical_name(
+    address: &str,
+    tls: Option<&Tls>,
+    export: &ExportName,
+    max: Duration,
+) -> Result<Option<ExportName>, ConnectError> {
+    let describe = async {
+        let tcp = Connector::fresh_only().connect(address).await?;
+        let mut input = BytesMut::with_capacity(INPUT_BYTES);
+        let options = info_options(export);
+        let (mut stream, mut handshake) = begin_handshake(tcp, address, tls, options).await?;
+        loop {
+            let event = handshake.receive(&mut input)?;
+            send(&mut stream, &mut handshake).await?;
+            let name = match event {
+                Some(ClientEvent::Described(export)) => export.name,
+                Some(ClientEvent::Refused { .. }) => None,
+                Some(_) => return Err(ConnectError::UnexpectedReply),
+                None if stream.read_buf(&mut input).await? == 0 => {
+                    return Err(ConnectError::Closed);
+                }
+                None => continue,
+            };
+            // The abort is a courtesy, so errors do not matter.
+            handshake.abort();
+            let _ = send(&mut stream, &mut handshake).await;
+            return Ok(name);
+        }
+    };
+    timeout(max, describe).await.map_err(|_| ConnectError::TimedOut(max))?
+}
+
+fn info_options(export: &ExportName) -> ClientOptions {
+    ClientOptions {
+        export: export.clone(),
+        goal: ClientGoal::Info,
+        replies: ReplyStyle::Simple,
+        allocation_context: false,
+        info: InfoRequests { name: true, description: false, block_size: false },
+    }
+}
+
 async fn query(
     address: &str,
     tls: Option<&Tls>,
@@ -38,15 +84,9 @@ async fn query(
 ) -> Result<bool, ConnectError> {
     let tcp = Connector::fresh_only().connect(address).await?;
     let mut input = BytesMut::with_capacity(INPUT_BYTES);
-    let options = ClientOptions {
-        export: export.clone(),
-        // The list omits shards without a leader. Send `NBD_OPT_INFO` first, because a cluster
-        // answers it only once the export's shard has a leader.
-        goal: ClientGoal::Info,
-        replies: ReplyStyle::Simple,
-        allocation_context: false,
-        info: InfoRequests { name: false, description: false, block_size: false },
-    };
+    // The list omits shards without a leader. Send `NBD_OPT_INFO` first, because a cluster answers
+    // it only once the export's shard has a leader.
+    let options = info_options(export);
     let (mut stream, mut handshake) = begin_handshake(tcp, address, tls, options).await?;
     let (mut described, mut may_have) = (false, false);
     loop {

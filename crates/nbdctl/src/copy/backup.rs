@@ -114,7 +114,7 @@ async fn save(
              data"
         ));
     }
-    let endpoint = cluster.attach(&volume).await?;
+    let endpoint = cluster.attach_to_read(&volume).await?;
     let (size, file) = (endpoint.size(), manifest::file_name(&volume));
     let path = args.dir.join(IMAGES_DIR).join(&file);
     // Resuming compares only samples, so it could miss writes since the interruption.

@@ -260,7 +260,8 @@ async fn attach(args: &Args, api_flags: &ApiFlags, progress: &Arc<Progress>) -> 
         }
     };
     let id = known.as_ref().map(|known| known.id().to_owned());
-    let remote = Remote::open(common.remote_config(volume, known), Arc::clone(progress)).await?;
+    let config = common.remote_config(volume, known).prefer_read_only().await;
+    let remote = Remote::open(config, Arc::clone(progress)).await?;
     let remote = Arc::new(remote);
     let source = Endpoint::Remote(Arc::clone(&remote));
     if id.is_none() {

@@ -11,7 +11,7 @@ use nbd_proto::ExportName;
 use super::CopyFlags;
 use super::endpoint::Endpoint;
 use super::progress::Progress;
-use super::remote::Remote;
+use super::remote::{Remote, RemoteConfig};
 use crate::api::{ApiFlags, ApiResponse, Client, ListScope, Settings, Url};
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::human;
@@ -61,8 +61,19 @@ impl<'a> ManagedCluster<'a> {
     /// Attaches `volume`. Fails unless the control API then sees a new session, because a copy of
     /// the cluster has the same volume names.
     pub(super) async fn attach(&self, volume: &Volume) -> Result<Endpoint, Failure> {
-        let known = Some(self.reference(volume));
-        let config = self.flags.remote_config(&export_name(&volume.name)?, known);
+        self.attach_as(volume, self.config(volume)?).await
+    }
+
+    /// Like [`Self::attach`], but also works beside a single writer.
+    pub(super) async fn attach_to_read(&self, volume: &Volume) -> Result<Endpoint, Failure> {
+        self.attach_as(volume, self.config(volume)?.prefer_read_only().await).await
+    }
+
+    fn config(&self, volume: &Volume) -> Result<RemoteConfig, Failure> {
+        Ok(self.flags.remote_config(&export_name(&volume.name)?, Some(self.reference(volume))))
+    }
+
+    async fn attach_as(&self, volume: &Volume, config: RemoteConfig) -> Result<Endpoint, Failure> {
         config.check_cluster().await.map_err(|_| self.mismatch())?;
         let before = self.session_ids(&volume.name).await?;
         let remote = Remote::open(config, Arc::clone(self.progress)).await?;

@@ -51,6 +51,21 @@ pub(super) struct RemoteConfig {
 }
 
 impl RemoteConfig {
+    /// Selects `VOLUME@ro`, if the server knows the suffix. The plain name counts as a writer, so it
+    /// is refused beside a single writer, and keeps one out.
+    pub(super) async fn prefer_read_only(mut self) -> Self {
+        let read_only = format!("{}@ro", self.name).parse::<ExportName>();
+        if let (Address::Tcp(address), Ok(read_only)) = (&self.address, read_only) {
+            let timeout = options(&self).connect_timeout;
+            let name = nbd_client::canonical_name(address, self.tls.as_ref(), &read_only, timeout);
+            // An earlier release reports the whole name, and would create such a volume.
+            if name.await.ok().flatten().is_some_and(|name| name.as_str() == self.name) {
+                self.export = read_only;
+            }
+        }
+        self
+    }
+
     /// Fails if the volume was deleted or replaced. Attaching could silently recreate a deleted
     /// volume.
     async fn confirm(&self) -> Result<(), ConfirmError> {

@@ -240,7 +240,7 @@ impl Restore<'_> {
             return Ok(Step::Keep("exists"));
         }
         if is_alike && volume.description == saved.description {
-            let content = self.cluster.attach(&volume).await?;
+            let content = self.cluster.attach_to_read(&volume).await?;
             if manifest::checksum(&content, self.progress).await? == saved.checksum {
                 return Ok(Step::Keep("equals the backup"));
             }

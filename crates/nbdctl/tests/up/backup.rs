@@ -264,3 +264,20 @@ fn a_continued_restore_keeps_foreign_data() {
     site.copy("restore b --overwrite", 0, &["restored 1 volume"]);
     assert_eq!(site.volumes(), original);
 }
+
+#[test]
+fn a_volume_is_copied_beside_its_single_writer() {
+    let site = Site::start("--shards=1");
+    exits(&mut site.up.nbdctl(&["volume", "create", "v", "--size=1MiB"]), 0);
+    let mut writer = None;
+    wait_until("format level 3", || {
+        writer = nbd_testkit::NbdClient::connect(("127.0.0.1", site.up.nbd), "v@single").ok();
+        writer.is_some()
+    });
+    let mut writer = writer.unwrap();
+    writer.write(0, &[7; 512]).unwrap();
+    site.copy("backup saved", 0, &["has attached clients"]);
+    site.copy("export v v.raw", 0, &[]);
+    assert_eq!(fs::read(site.path("v.raw")).unwrap()[..512], [7; 512]);
+    writer.write(0, &[8; 512]).unwrap();
+}
