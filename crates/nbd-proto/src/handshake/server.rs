@@ -307,8 +307,8 @@ impl ServerHandshake {
         }
     }
 
-    /// Sets whether later answers offer `CAN_MULTI_CONN`, as they do at first. An export that admits
-    /// only one connection must not offer the flag.
+    /// Sets whether later answers offer `CAN_MULTI_CONN`, as they do at first. An export that
+    /// admits only one connection must not offer the flag.
     pub const fn offer_multi_conn(&mut self, is_offered: bool) {
         self.multi_conn = is_offered;
     }

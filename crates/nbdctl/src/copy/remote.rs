@@ -51,8 +51,8 @@ pub(super) struct RemoteConfig {
 }
 
 impl RemoteConfig {
-    /// Selects `VOLUME@ro`, if the server knows the suffix. The plain name counts as a writer, so it
-    /// is refused beside a single writer, and keeps one out.
+    /// Selects `VOLUME@ro`, if the server knows the suffix. The plain name counts as a writer, so
+    /// it is refused beside a single writer, and keeps one out.
     pub(super) async fn prefer_read_only(mut self) -> Self {
         let read_only = format!("{}@ro", self.name).parse::<ExportName>();
         if let (Address::Tcp(address), Ok(read_only)) = (&self.address, read_only) {
