@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use crate::error::ConnectError;
 use crate::limits::INPUT_BYTES;
+use crate::negotiation::Negotiation;
 use crate::start_tls::{begin_handshake, send};
 
 /// Whether the server at `address` certainly lacks `export`: it lists neither this name nor an
@@ -34,7 +35,7 @@ pub async fn lacks_export(
 /// The name that the server at `address` reports for `export`, if it reports one. Attaches nothing.
 ///
 /// # Errors
-/// The server does not answer within `max`, or violates the protocol.
+/// The server does not answer within `max`, or refuses the export.
 pub async fn canonical_name(
     address: &str,
     tls: Option<&Tls>,
@@ -43,38 +44,12 @@ pub async fn canonical_name(
 ) -> Result<Option<ExportName>, ConnectError> {
     let describe = async {
         let tcp = Connector::fresh_only().connect(address).await?;
-        let mut input = BytesMut::with_capacity(INPUT_BYTES);
-        let options = info_options(export);
-        let (mut stream, mut handshake) = begin_handshake(tcp, address, tls, options).await?;
-        loop {
-            let event = handshake.receive(&mut input)?;
-            send(&mut stream, &mut handshake).await?;
-            let name = match event {
-                Some(ClientEvent::Described(export)) => export.name,
-                Some(ClientEvent::Refused { .. }) => None,
-                Some(_) => return Err(ConnectError::UnexpectedReply),
-                None if stream.read_buf(&mut input).await? == 0 => {
-                    return Err(ConnectError::Closed);
-                }
-                None => continue,
-            };
-            // The abort is a courtesy, so errors do not matter.
-            handshake.abort();
-            let _ = send(&mut stream, &mut handshake).await;
-            return Ok(name);
-        }
+        let mut negotiation = Negotiation::new(tcp, address, tls.cloned());
+        let described = negotiation.describe(export).await;
+        negotiation.abort().await;
+        Ok(described?.name)
     };
     timeout(max, describe).await.map_err(|_| ConnectError::TimedOut(max))?
-}
-
-fn info_options(export: &ExportName) -> ClientOptions {
-    ClientOptions {
-        export: export.clone(),
-        goal: ClientGoal::Info,
-        replies: ReplyStyle::Simple,
-        allocation_context: false,
-        info: InfoRequests { name: true, description: false, block_size: false },
-    }
 }
 
 async fn query(
@@ -84,9 +59,15 @@ async fn query(
 ) -> Result<bool, ConnectError> {
     let tcp = Connector::fresh_only().connect(address).await?;
     let mut input = BytesMut::with_capacity(INPUT_BYTES);
-    // The list omits shards without a leader. Send `NBD_OPT_INFO` first, because a cluster answers
-    // it only once the export's shard has a leader.
-    let options = info_options(export);
+    let options = ClientOptions {
+        export: export.clone(),
+        // The list omits shards without a leader. Send `NBD_OPT_INFO` first, because a cluster
+        // answers it only once the export's shard has a leader.
+        goal: ClientGoal::Info,
+        replies: ReplyStyle::Simple,
+        allocation_context: false,
+        info: InfoRequests { name: false, description: false, block_size: false },
+    };
     let (mut stream, mut handshake) = begin_handshake(tcp, address, tls, options).await?;
     let (mut described, mut may_have) = (false, false);
     loop {
