@@ -5,6 +5,8 @@
 //! result to [`SessionClient::handle`]. With a local leader, a mutation's only task switch is thus
 //! to the group task.
 
+mod access;
+
 use std::collections::HashMap;
 use std::future::Future;
 use std::pin::Pin;
@@ -32,7 +34,7 @@ use crate::attachment::{
     AttachError, AttachmentEvent, BudgetShare, QueryData, ReadBuffer, ReadData,
 };
 use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
-use crate::local::{AttachRequest, LocalAttachment, LocalReplica, WriterReport};
+use crate::local::{AttachRequest, LocalAttachment, LocalReplica};
 use crate::metrics::StalledSession;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
 use crate::time::Backoff;
@@ -238,33 +240,6 @@ impl SessionClient {
             self.handle(signal).await?;
         }
         Ok(())
-    }
-
-    /// Like [`Self::open`], but `command` creates the session of a reader or a single writer.
-    pub(crate) async fn open_with(
-        &mut self,
-        command: &Bytes,
-        is_single: bool,
-    ) -> Result<(), SessionError> {
-        // Attachments only resume this session. With the first epoch, or with a new id, an
-        // attachment would create the session of a shared writer.
-        self.session = ClientSession::resumed(self.id(), Epoch::FIRST, self.next_seq());
-        (self.may_create, self.may_be_single) = (false, is_single);
-        if let Outcome::Rejected(rejection) = self.shard.run(command).await? {
-            return Err(SessionError::Ended(rejection));
-        }
-        self.open().await
-    }
-
-    /// The report that keeps or frees the right of a single writer, if the session may be one.
-    pub(crate) fn writer_report(&self) -> Option<WriterReport> {
-        let (volume, session, has_left) = (self.volume, self.id(), self.has_left);
-        self.may_be_single.then_some(WriterReport { volume, session, has_left })
-    }
-
-    /// Records a clean disconnect. [`Self::close`] then frees the volume for other writers.
-    pub(crate) const fn note_disconnect(&mut self) {
-        self.has_left = true;
     }
 
     #[must_use]
