@@ -164,7 +164,7 @@ enum ServerEnd {
     Failed(HandshakeError),
 }
 
-/// The client sends the bytes behind the first `plain` ones only after the server has agreed to TLS.
+/// The client sends the bytes behind the first `plain` ones only once TLS has started.
 fn drive_server(server: Server, stream: &[u8], piece: usize, plain: usize) -> ServerTrace {
     let Server { refusals, tls } = server;
     let (mut feed, mut fed, mut secured_at) = (Feed::new(&stream[..plain], piece), plain, None);
