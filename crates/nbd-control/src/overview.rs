@@ -36,6 +36,8 @@ pub(crate) struct Overview {
     /// The configured nodes of each queried shard.
     pub(crate) configured: BTreeMap<ShardId, Vec<String>>,
     pub(crate) own_configuration: OwnConfiguration,
+    /// In milliseconds since the Unix epoch.
+    pub(crate) own_certificate_end_ms: Option<u64>,
 }
 
 /// The result of querying one node.
@@ -99,7 +101,7 @@ impl Overview {
         let names = |shard| config.replicas(shard).iter().map(ToString::to_string);
         let configured = shards.keys().map(|shard| (*shard, names(*shard).collect())).collect();
         let own_configuration = OwnConfiguration::of(cluster);
-        Self { shards, nodes: BTreeMap::new(), configured, own_configuration }
+        Self { shards, nodes: BTreeMap::new(), configured, own_configuration, ..Self::default() }
     }
 
     /// Queries the shards and then their nodes.

@@ -3,6 +3,7 @@
 //! Each cause is a pure function of an [`Overview`]. Warnings never change the status, because
 //! scripts depend on it. A missing measurement, as from an earlier release, causes no warning.
 
+mod certificates;
 pub(super) mod clocks;
 pub(super) mod configuration;
 mod disks;
@@ -10,6 +11,7 @@ mod links;
 
 use nbd_api::HealthWarning;
 use nbd_rpc::v1;
+use nbd_tls::Tls;
 
 use super::Overview;
 
@@ -19,9 +21,15 @@ impl Overview {
         let mut warnings = Vec::new();
         warnings.extend(links::warnings(self));
         warnings.extend(disks::warnings(self));
+        warnings.extend(certificates::warnings(self));
         warnings.extend(configuration::warnings(self));
         warnings.extend(clocks::warnings(self));
         warnings
+    }
+
+    /// Lets the warnings also cover the certificate of this control API.
+    pub(crate) fn with_own_certificate(self, tls: Option<&Tls>) -> Self {
+        Self { own_certificate_end_ms: certificates::end_ms(tls), ..self }
     }
 
     /// The nodes that answer, with their replies.

@@ -72,6 +72,10 @@ fn processes_renew_their_certificates_and_show_no_secret() {
         command.env("NBDCTL_TOKEN", token).args(words);
         command
     };
+    wait_until("the warning", || {
+        let health = String::from_utf8(run(TOKEN, &["health"]).output().unwrap().stdout).unwrap();
+        health.contains("the certificate of the control API expires in 20 days")
+    });
 
     let renew_at = |control: &ServerProcess| {
         let policy = Policy { renew: Some(url(control, "")), ..Policy::all(Mode::Require) };
