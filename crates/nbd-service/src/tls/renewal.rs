@@ -54,7 +54,7 @@ const DETAIL_CHARS_MAX: usize = 300;
 /// Why a renewal failed. The current certificate then stays in effect.
 #[derive(Debug, thiserror::Error)]
 enum RenewalError {
-    #[error("cannot write to {}: {cause}; make it writable, or remove the key renew", dir.display())]
+    #[error("cannot write to {}: {cause}; make it writable, or turn renewal off", dir.display())]
     ReadOnly { dir: PathBuf, cause: rustix::io::Errno },
     #[error("no answer from the control API: {0}")]
     Unanswered(String),
