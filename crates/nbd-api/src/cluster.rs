@@ -68,6 +68,26 @@ pub struct ClusterHealth {
     pub warnings: Vec<HealthWarning>,
 }
 
+impl ClusterHealth {
+    /// One line for each advice, with the shards to which it applies: `shards 0, 1: start nbd-2`.
+    #[must_use]
+    pub fn advice(&self) -> Vec<String> {
+        let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
+        for of_shard in &self.shards {
+            let Some(advice) = of_shard.advice.as_deref() else { continue };
+            match groups.iter_mut().find(|(other, _)| *other == advice) {
+                Some((_, shards)) => shards.push(of_shard.shard.to_string()),
+                None => groups.push((advice, vec![of_shard.shard.to_string()])),
+            }
+        }
+        let line = |(advice, shards): (&str, Vec<String>)| {
+            let s = if shards.len() == 1 { "" } else { "s" };
+            format!("shard{s} {}: {advice}", shards.join(", "))
+        };
+        groups.into_iter().map(line).collect()
+    }
+}
+
 /// A problem that the operator should fix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HealthWarning {
@@ -101,6 +121,9 @@ pub struct ShardHealth {
     /// What the operator should know or do. Absent if there is nothing.
     #[serde(default)]
     pub advice: Option<String>,
+    /// The configured nodes of the shard that do not answer the control API.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub down_nodes: Vec<String>,
 }
 
 /// Whether some nodes can be stopped together without stopping a shard.

@@ -10,6 +10,7 @@
 //! - [`page`]: paginated lists.
 //! - [`problem`]: errors as problem details (RFC 9457).
 //! - [`time`]: timestamps (RFC 3339).
+//! - [`text`]: escaping and quoting of untrusted text.
 //!
 //! Sizes are JSON numbers, in bytes. Clients must ignore unknown fields in responses. The service
 //! rejects unknown fields in requests.
@@ -22,6 +23,7 @@ pub mod page;
 pub mod problem;
 pub mod session;
 pub mod shard;
+pub mod text;
 pub mod time;
 pub mod upgrade;
 pub mod volume;
@@ -38,8 +40,8 @@ pub use page::Page;
 pub use problem::{FieldProblem, Problem, ProblemType};
 pub use session::{Attachment, IoCounts, LostSession, Session};
 pub use shard::{
-    Activity, AddMember, Member, MemberRole, ReplaceMember, Resync, Shard, TransferLeadership,
-    VolumeActivity,
+    Activity, AddMember, ClusterActivity, Member, MemberRole, RecentIo, RecentRequests,
+    ReplaceMember, Resync, Shard, TransferLeadership, VolumeActivity,
 };
 pub use time::Timestamp;
 pub use upgrade::{ShardLevel, Upgrade, UpgradeBlocker};

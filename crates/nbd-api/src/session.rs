@@ -83,3 +83,15 @@ pub struct IoCounts {
     /// Total time that writes, trims and write-zeroes took at the leader, in microseconds.
     pub write_us: u64,
 }
+
+impl IoCounts {
+    /// Adds other counters to these.
+    pub const fn add(&mut self, other: &Self) {
+        self.reads = self.reads.saturating_add(other.reads);
+        self.read_bytes = self.read_bytes.saturating_add(other.read_bytes);
+        self.writes = self.writes.saturating_add(other.writes);
+        self.write_bytes = self.write_bytes.saturating_add(other.write_bytes);
+        self.read_us = self.read_us.saturating_add(other.read_us);
+        self.write_us = self.write_us.saturating_add(other.write_us);
+    }
+}

@@ -117,7 +117,7 @@ pub struct ReplaceMember {
 
 /// The I/O activity of a shard. Counters only increase while `origin` stays the same. When another
 /// replica or process leads, `origin` changes and the counters restart.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Activity {
     /// The shard's number.
     pub shard: u32,
@@ -127,12 +127,15 @@ pub struct Activity {
     pub lag: u64,
     /// Counters summed over all volumes.
     pub total: IoCounts,
+    /// The recent I/O of all volumes. Null if the leader runs an earlier release.
+    #[serde(default)]
+    pub recent: Option<RecentIo>,
     /// Counters of each volume that is attached or was attached recently.
     pub volumes: Vec<VolumeActivity>,
 }
 
 /// The I/O activity of a volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeActivity {
     /// The volume's name.
     pub name: String,
@@ -140,4 +143,45 @@ pub struct VolumeActivity {
     pub counts: IoCounts,
     /// Number of attached sessions.
     pub sessions: u32,
+    /// The volume's recent I/O. Null if the leader runs an earlier release.
+    #[serde(default)]
+    pub recent: Option<RecentIo>,
+}
+
+/// The I/O activity of all reachable shards together.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterActivity {
+    /// Identifies the sources of the counters. Compare only counters with the same origin.
+    pub origin: String,
+    /// Counters summed over the shards.
+    pub total: IoCounts,
+    /// The recent I/O of the shards. Null if a leader runs an earlier release.
+    pub recent: Option<RecentIo>,
+    /// Unreachable shards, which are not counted.
+    #[serde(default)]
+    pub missing_shards: Vec<u32>,
+}
+
+/// The requests that were answered in the last 10 to 20 seconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RecentIo {
+    /// Reads.
+    pub reads: RecentRequests,
+    /// Writes, trims and write-zeroes.
+    pub writes: RecentRequests,
+}
+
+/// Rates and latency percentiles. The leader measures a latency from arrival to reply. Percentiles
+/// are estimates, which are off by less than a factor of 2. They end at 8.4 seconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RecentRequests {
+    /// Requests per second.
+    pub per_second: f64,
+    /// Bytes per second.
+    pub bytes_per_second: f64,
+    /// The median latency, in microseconds. Null if there was no request.
+    pub p50_us: Option<u64>,
+    /// The latency that 99 % of the requests did not exceed, in microseconds. Null if there was no
+    /// request.
+    pub p99_us: Option<u64>,
 }

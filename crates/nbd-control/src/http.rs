@@ -4,6 +4,7 @@
 //! [`nbd_api`]. Handlers fail with [`ErrorResponse`]. The [`guard`] middleware adds authorization,
 //! audit logging and metrics to all routes.
 
+mod activity;
 mod certificates;
 mod document;
 mod examples;
@@ -135,8 +136,9 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(shards::add_member))
         .routes(routes!(shards::remove_member))
         .routes(routes!(shards::replace_member))
-        .routes(routes!(shards::activity))
-        .routes(routes!(shards::all_activity))
+        .routes(routes!(activity::get))
+        .routes(routes!(activity::list))
+        .routes(routes!(activity::cluster))
         .routes(routes!(nodes::list))
         .routes(routes!(nodes::get))
         .routes(routes!(nodes::diagnostics))

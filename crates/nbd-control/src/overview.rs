@@ -239,12 +239,20 @@ impl Overview {
 
     /// The health of each queried shard.
     pub(crate) fn health(&self) -> ClusterHealth {
+        let down_nodes = |shard| self.down_nodes(shard).into_iter().map(str::to_owned).collect();
         let shards = self.shards.iter().map(|(shard, reply)| match reply {
             Ok(reply) => {
                 let Shard { shard, health, reason, members, .. } = self.view(*shard, reply);
                 let spare = majority::spare_voters(&members);
                 let advice = self.advice(ShardId(shard), &members);
-                ShardHealth { shard, status: health, reason, spare_voters: Some(spare), advice }
+                ShardHealth {
+                    shard,
+                    status: health,
+                    reason,
+                    spare_voters: Some(spare),
+                    advice,
+                    down_nodes: down_nodes(ShardId(shard)),
+                }
             }
             Err(error) => {
                 let reason = Some(error.to_string());
@@ -255,6 +263,7 @@ impl Overview {
                     reason,
                     spare_voters: None,
                     advice: Some(advice),
+                    down_nodes: down_nodes(*shard),
                 }
             }
         });
@@ -272,7 +281,14 @@ impl Overview {
                 let reason = reply.as_ref().err().map(ToString::to_string);
                 let down = reason.is_some();
                 let status = if down { HealthStatus::Down } else { HealthStatus::Ok };
-                ShardHealth { shard: shard.0, status, reason, spare_voters: None, advice: None }
+                ShardHealth {
+                    shard: shard.0,
+                    status,
+                    reason,
+                    spare_voters: None,
+                    advice: None,
+                    down_nodes: Vec::new(),
+                }
             })
             .collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);

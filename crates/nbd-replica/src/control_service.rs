@@ -280,7 +280,9 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ActivityRequest>,
     ) -> Result<Response<v1::ActivityReply>, Status> {
-        at_leader!(self, request, activity, |leader, message, _shard| leader.activity().await?)
+        at_leader!(self, request, activity, |leader, message, _shard| leader
+            .activity(message)
+            .await?)
     }
 
     async fn get_shard(

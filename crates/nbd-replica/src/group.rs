@@ -8,6 +8,7 @@ pub(crate) mod gauges;
 pub(crate) mod handle;
 pub(crate) mod newcomers;
 pub(crate) mod peers;
+pub(crate) mod recent;
 pub(crate) mod reply;
 pub(crate) mod task;
 pub(crate) mod trace;

@@ -2362,6 +2362,12 @@ pub struct TraceVolumeReply {
 pub struct ActivityRequest {
     #[prost(message, optional, tag = "1")]
     pub target: ::core::option::Option<ShardTarget>,
+    /// Lists no volumes. Earlier releases ignore this field.
+    #[prost(bool, tag = "2")]
+    pub without_volumes: bool,
+    /// If not empty, lists only the volume with this name. Earlier releases ignore this field.
+    #[prost(string, tag = "3")]
+    pub only_volume: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ActivityReply {
@@ -2374,6 +2380,36 @@ pub struct ActivityReply {
     /// The volumes that transferred the most bytes, at most 10,000.
     #[prost(message, repeated, tag = "3")]
     pub volumes: ::prost::alloc::vec::Vec<VolumeActivity>,
+    /// The recent requests of all volumes.
+    #[prost(message, optional, tag = "4")]
+    pub recent: ::core::option::Option<RecentIo>,
+    /// The time that each `recent` covers: 10 to 20 s, in milliseconds. Earlier releases send 0.
+    #[prost(uint64, tag = "5")]
+    pub recent_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecentIo {
+    #[prost(message, optional, tag = "1")]
+    pub reads: ::core::option::Option<RecentRequests>,
+    /// Writes, trims and write-zeroes.
+    #[prost(message, optional, tag = "2")]
+    pub writes: ::core::option::Option<RecentRequests>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecentRequests {
+    #[prost(uint64, tag = "1")]
+    pub count: u64,
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// Estimated percentiles of the latency at the leader, in microseconds. 0 without requests.
+    #[prost(uint64, tag = "3")]
+    pub p50_us: u64,
+    #[prost(uint64, tag = "4")]
+    pub p99_us: u64,
+    /// The latency histogram, only for a whole shard. Element i counts the requests that took less
+    /// than 2^i microseconds and fit no earlier element. Element 23 also counts all slower requests.
+    #[prost(uint64, repeated, tag = "5")]
+    pub buckets: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeActivity {
@@ -2386,6 +2422,9 @@ pub struct VolumeActivity {
     /// Number of attached sessions.
     #[prost(uint32, tag = "4")]
     pub sessions: u32,
+    /// Absent if the volume had no recent request.
+    #[prost(message, optional, tag = "5")]
+    pub recent: ::core::option::Option<RecentIo>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetShardRequest {

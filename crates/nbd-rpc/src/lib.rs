@@ -15,6 +15,7 @@
 //! - [`mod@conflict`]: `Control` calls that conflict with the current state.
 //! - [`mod@not_begun`]: calls that a replica did not begin, which are safe to retry.
 //! - [`forward`]: calls that a node passes on to the leader.
+//! - [`latency`]: the histogram from which latency percentiles are estimated.
 //! - [`outage`]: which failed attempts to log.
 //! - [`shard_count`]: checks that a process has the same number of shards as the nodes.
 //! - [`limits`]: size limits and timeouts.
@@ -31,6 +32,7 @@ pub mod id_search;
 pub mod identity;
 mod inline;
 pub mod known_cluster;
+pub mod latency;
 pub mod limits;
 pub mod not_begun;
 pub mod outage;

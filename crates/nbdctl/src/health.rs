@@ -74,18 +74,9 @@ fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
 
 /// One line for each advice, with the shards to which it applies. The warnings follow.
 fn advice(health: &ClusterHealth) -> String {
-    let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
-    for of_shard in &health.shards {
-        let Some(advice) = of_shard.advice.as_deref() else { continue };
-        match groups.iter_mut().find(|(other, _)| *other == advice) {
-            Some((_, shards)) => shards.push(of_shard.shard.to_string()),
-            None => groups.push((advice, vec![of_shard.shard.to_string()])),
-        }
-    }
     let mut text = String::new();
-    for (advice, shards) in groups {
-        let s = if shards.len() == 1 { "" } else { "s" };
-        text += &format!("shard{s} {}: {}\n", shards.join(", "), human::visible(advice));
+    for line in health.advice() {
+        text += &format!("{}\n", human::visible(&line));
     }
     for warning in &health.warnings {
         let (message, advice) = (human::visible(&warning.message), human::visible(&warning.advice));
@@ -136,7 +127,15 @@ mod tests {
         };
         let shard = |shard| {
             let status = if shard < down { HealthStatus::Down } else { HealthStatus::Ok };
-            ShardHealth { shard, status, reason: None, spare_voters: None, advice: None }
+            let down_nodes = Vec::new();
+            ShardHealth {
+                shard,
+                status,
+                reason: None,
+                spare_voters: None,
+                advice: None,
+                down_nodes,
+            }
         };
         let health = ClusterHealth {
             status: HealthStatus::Down,

@@ -1,6 +1,7 @@
 //! Human-readable sizes, ages, rates and names.
 
 use nbd_api::Timestamp;
+pub(crate) use nbd_api::text::visible;
 use nbd_service::ByteSize;
 
 /// Maximum number of digits with which an exact size is still easy to read.
@@ -100,22 +101,6 @@ pub(crate) fn moment(now: Timestamp, then: Option<Timestamp>) -> String {
         }
         None => "not known".to_owned(),
     }
-}
-
-/// Escapes control characters and invisible characters in untrusted text.
-pub(crate) fn visible(text: &str) -> String {
-    let mut visible = String::with_capacity(text.len());
-    for c in text.chars() {
-        // These characters change the text direction, break the line or have no width.
-        let hidden = matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
-            | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{ad}');
-        if c.is_control() || hidden {
-            visible.extend(c.escape_default());
-        } else {
-            visible.push(c);
-        }
-    }
-    visible
 }
 
 /// Escapes a name, and quotes it if it is empty or contains whitespace or escapes.

@@ -3,21 +3,11 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-/// Punctuation that needs no quoting in any shell.
-pub(crate) const PLAIN: &str = "-_./:@%+=,";
+pub(crate) use nbd_api::text::{SHELL_PLAIN as PLAIN, shell_word as word};
 
 /// Joins words into a command line, with quotes where needed.
 pub(crate) fn line(words: &[String]) -> String {
     words.iter().map(|text| word(text)).collect::<Vec<_>>().join(" ")
-}
-
-/// Quotes a word if it is empty or contains special characters.
-pub(crate) fn word(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || PLAIN.contains(c);
-    match !text.is_empty() && text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
 }
 
 /// Finds the program `name` in `PATH`, then in the `sbin` directories, which the `PATH` of ordinary

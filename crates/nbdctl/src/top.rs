@@ -13,7 +13,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nbd_api::{Activity, Shard};
+use nbd_api::{Activity, ClusterActivity, Shard};
 use nbd_service::HumanDuration;
 
 use self::sample::{Rates, Sample, VolumeSort};
@@ -55,8 +55,9 @@ Keys: i, b, l, s, n  sort by IOPS, bandwidth, latency, sessions, name
       p              pause
       q, Ctrl-C      quit
 
-IOPS are reads and writes per second. Latency is the mean time of a request at the leader, including
-waits within the shard. LAG is the number of log entries that the slowest live replica is behind.";
+IOPS are reads and writes per second. LAT is the mean time of a request at the leader, including
+waits within the shard. P50 and P99 are percentiles of this time over the last 10 to 20 seconds. LAG
+is the number of log entries that the slowest live replica is behind.";
 
 fn interval(text: &str) -> Result<HumanDuration, String> {
     let interval: HumanDuration = text.parse().map_err(|error| format!("{error}"))?;
@@ -93,7 +94,8 @@ fn once(args: &Args, mut context: CommandContext) -> Result<(), Failure> {
     let (shards, volumes) = view::tables(&rates);
     let [shards, volumes] =
         [shards, volumes].map(|(columns, rows)| context.out.table(columns, rows));
-    context.out.print(&format!("{shards}\n{volumes}"))?;
+    let cluster = view::cluster_line(&rates).map(|line| format!("\n{line}\n")).unwrap_or_default();
+    context.out.print(&format!("{shards}\n{volumes}{cluster}"))?;
     check_complete(&missing)
 }
 
@@ -111,7 +113,14 @@ fn fetch_sample(client: &Client) -> Result<(Sample, Vec<u32>), Failure> {
     })?);
     missing.sort_unstable();
     missing.dedup();
-    Ok((Sample { at, activities, shards }, missing))
+    // An earlier control API reports no percentiles, and lacks the route. A missing shard would
+    // delay the answer.
+    let has_sum = activities.len() > 1
+        && missing.is_empty()
+        && activities.iter().all(|activity| activity.recent.is_some());
+    let sum = has_sum.then(|| client.fetch::<ClusterActivity>(&Url::new("/cluster/activity")));
+    let cluster = sum.and_then(|sum| sum.ok()?.recent);
+    Ok((Sample { at, activities, shards, cluster }, missing))
 }
 
 fn live(args: &Args, context: CommandContext) -> Result<(), Failure> {

@@ -184,6 +184,21 @@ fn node() -> Node {
     }
 }
 
+fn recent() -> Option<RecentIo> {
+    let requests = |per_second: f64, p50_us, p99_us| RecentRequests {
+        per_second,
+        bytes_per_second: per_second * 4096.0,
+        p50_us: Some(p50_us),
+        p99_us: Some(p99_us),
+    };
+    Some(RecentIo { reads: requests(120.5, 45, 210), writes: requests(80.5, 900, 3800) })
+}
+
+fn cluster_activity() -> ClusterActivity {
+    let Activity { origin, total, recent, .. } = activity();
+    ClusterActivity { origin, total, recent, missing_shards: Vec::new() }
+}
+
 fn activity() -> Activity {
     let name = "vol1".to_owned();
     Activity {
@@ -191,7 +206,8 @@ fn activity() -> Activity {
         origin: "00000192f3a1b2c3".to_owned(),
         lag: 2,
         total: counts(),
-        volumes: vec![VolumeActivity { name, counts: counts(), sessions: 1 }],
+        recent: recent(),
+        volumes: vec![VolumeActivity { name, counts: counts(), sessions: 1, recent: recent() }],
     }
 }
 
@@ -304,6 +320,7 @@ pub(super) fn examples() -> Vec<Example> {
         reason: None,
         spare_voters: Some(1),
         advice: None,
+        down_nodes: Vec::new(),
     };
     let health = ClusterHealth {
         status: HealthStatus::Ok,
@@ -340,6 +357,7 @@ pub(super) fn examples() -> Vec<Example> {
         shards("replaceMember").with("replica", 2).sends(&replace).gets(&replacing),
         shards("getActivity").gets(&activity()),
         example("listActivity").gets(&page(activity())),
+        example("getClusterActivity").gets(&cluster_activity()),
         example("listNodes").gets(&page(node())),
         nodes("getNode").gets(&node()),
         nodes("cordonNode").gets(&Node { cordoned: true, ..node() }),

@@ -1,4 +1,4 @@
-//! Handlers for `/shards` and `/activity`.
+//! Handlers for `/shards`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,10 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use nbd_api::{
-    Activity, AddMember, Operation, PREFIX, Page, ReplaceMember, Shard, TransferLeadership,
-    VolumeActivity,
-};
+use nbd_api::{AddMember, Operation, PREFIX, Page, ReplaceMember, Shard, TransferLeadership};
 use nbd_model::{NodeName, ShardId};
 use nbd_rpc::v1;
 use nbd_service::HostPort;
@@ -18,11 +15,10 @@ use nbd_service::cluster::GRPC_PORT;
 
 use super::input::{self, Body, Fields, OptionalBody, Params, Segments};
 use super::problem::ErrorResponse;
-use super::sessions::counts;
 use super::{Api, Deadline, require_any_shard, with_location};
 use crate::cluster::{CallError, Cluster};
 use crate::operations::OperationId;
-use crate::overview::{Overview, fan_out, leader, members, node_of};
+use crate::overview::{Overview, leader, members, node_of};
 
 /// Poll interval while waiting for a leadership transfer.
 const TRANSFER_POLL: Duration = Duration::from_millis(50);
@@ -335,73 +331,4 @@ pub(super) async fn replace_member(
         v1::ReplaceReplicaRequest { to: None, replica: old, node: node.to_string(), grpc };
     let reply = api.cluster.replace_replica(shard, deadline.left(), request).await?;
     accepted(&api, OperationId::Replace { shard, old, new: reply.replica }, deadline).await
-}
-
-async fn activity_of(
-    cluster: &Cluster,
-    shard: ShardId,
-    time: Duration,
-) -> Result<Activity, CallError> {
-    let request = v1::ActivityRequest { target: None };
-    let reply = cluster.activity(shard, time, request).await?;
-    let status = cluster.shard(shard, time).await?;
-    let live = members(&status).filter(|member| member.active);
-    let volumes = reply.volumes.into_iter().map(|volume| VolumeActivity {
-        name: volume.name,
-        counts: counts(volume.counts.unwrap_or_default()),
-        sessions: volume.sessions,
-    });
-    Ok(Activity {
-        shard: shard.0,
-        origin: format!("{:016x}", reply.incarnation),
-        lag: live.map(|member| member.lag).max().unwrap_or(0),
-        total: counts(reply.total.unwrap_or_default()),
-        volumes: volumes.collect(),
-    })
-}
-
-/// Show a shard's I/O activity
-///
-/// The counters start with the leader's process. To get rates, compare two responses with the same
-/// `origin`.
-#[utoipa::path(
-    get, path = "/shards/{shard}/activity", tag = "shards", operation_id = "getActivity",
-    params(("shard" = u32, Path, description = "The shard's number.")),
-    responses((status = 200, description = "The shard's activity.", body = Activity))
-)]
-pub(super) async fn activity(
-    State(api): State<Arc<Api>>,
-    Segments(shard): Segments<String>,
-    params: Params,
-) -> Result<Json<Activity>, ErrorResponse> {
-    params.none()?;
-    let shard = input::shard(&shard, api.shard_count())?;
-    Ok(Json(activity_of(&api.cluster, shard, api.cluster.deadline()).await?))
-}
-
-/// List the I/O activity of all shards
-#[utoipa::path(
-    get, path = "/activity", tag = "shards", operation_id = "listActivity",
-    responses((status = 200, description = "The activity of each shard.", body = Page<Activity>))
-)]
-pub(super) async fn all_activity(
-    State(api): State<Arc<Api>>,
-    params: Params,
-) -> Result<Json<Page<Activity>>, ErrorResponse> {
-    params.none()?;
-    let time = api.list_deadline();
-    let replies = fan_out(api.cluster.shards(), |shard| {
-        let cluster = api.cluster.clone();
-        async move { (shard, activity_of(&cluster, shard, time).await) }
-    });
-    let (mut items, mut missing_shards) = (Vec::new(), Vec::new());
-    for (shard, answer) in replies.await {
-        match answer {
-            Ok(activity) => items.push(activity),
-            Err(CallError::Unavailable { .. }) => missing_shards.push(shard.0),
-            Err(error) => return Err(error.into()),
-        }
-    }
-    require_any_shard(api.cluster.shards().count(), &missing_shards)?;
-    Ok(Json(Page { items, next: None, missing_shards }))
 }

@@ -26,6 +26,13 @@ impl Overview {
         if spare_voters(members) == 0 {
             advice.push("the loss of one more voter stops I/O".to_owned());
         }
+        let down = self.down_nodes(shard);
+        if !down.is_empty() {
+            advice.push(format!(
+                "start {}, or replace a lost replica with `nbdctl shard replace`",
+                down.join(", ")
+            ));
+        }
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();
         let wanted = self.configured.get(&shard).map_or(0, Vec::len);
         // During a replacement, the old and the new replica both vote for a moment.

@@ -45,7 +45,7 @@ impl Overview {
     }
 
     /// The configured nodes of `shard` that do not answer.
-    fn down_nodes(&self, shard: ShardId) -> Vec<&str> {
+    pub(super) fn down_nodes(&self, shard: ShardId) -> Vec<&str> {
         let configured = self.configured.get(&shard).into_iter().flatten().map(String::as_str);
         let is_down = |name: &&str| self.nodes.get(*name).is_some_and(|node| node.answer.is_err());
         configured.filter(is_down).collect()

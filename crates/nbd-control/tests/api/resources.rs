@@ -23,6 +23,12 @@ fn volume_lifecycle_and_sessions() {
     assert!(session["attachment"]["client"].as_str().unwrap().starts_with("127.0.0.1:"));
     let activity = get(&control, "shards/0/activity");
     assert_eq!(activity["total"]["writes"], 1, "{activity}");
+    // One write is recent for at least 10 s, and the request after it takes far less.
+    let writes = &activity["recent"]["writes"];
+    assert!(writes["p50_us"].as_u64() > Some(0) && writes["per_second"].as_f64() > Some(0.0));
+    assert_eq!(activity["recent"]["reads"]["p99_us"], json!(null), "{activity}");
+    assert_eq!(activity["volumes"][0]["recent"], activity["recent"]);
+    assert_eq!(get(&control, "cluster/activity")["recent"]["writes"]["p99_us"], writes["p99_us"]);
     assert_eq!(get(&control, "activity")["items"].as_array().map(Vec::len), Some(2));
 
     let attached = control.send("DELETE", &format!("/api/v1/volumes/{first}"), &[], "");

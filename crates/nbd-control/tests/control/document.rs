@@ -11,6 +11,7 @@ const OPERATIONS: [&str; 33] = [
     "GET /api/v1/activity",
     "POST /api/v1/certificates/renew",
     "GET /api/v1/cluster",
+    "GET /api/v1/cluster/activity",
     "GET /api/v1/cluster/health",
     "GET /api/v1/cluster/ok-to-stop",
     "GET /api/v1/cluster/upgrade",

@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::check::{self, InvalidArgument};
 use super::wire;
+use crate::group::{clock, recent};
 use crate::members::admin_service::{AdminService, not_leader};
 use crate::sessions::hosted::{HostedShard, ShardIoTotals};
 
@@ -28,6 +29,9 @@ const ACTIVE_MAX: usize = 10_000;
 
 /// Size of one volume in an activity report, excluding its name.
 const ACTIVITY_BYTES: usize = 80;
+
+/// Size of the recent requests of one volume in an activity report.
+const RECENT_BYTES: usize = 60;
 
 /// Executes control calls on a shard that this node leads.
 #[derive(Debug)]
@@ -400,7 +404,10 @@ impl ControlLeader<'_> {
         Ok(v1::TraceVolumeReply { volume: volume.0, sessions: count(sessions) })
     }
 
-    pub(super) async fn activity(&self) -> Result<v1::ActivityReply, Status> {
+    pub(super) async fn activity(
+        &self,
+        request: v1::ActivityRequest,
+    ) -> Result<v1::ActivityReply, Status> {
         // The counters are local to this process, so confirm that this replica still leads.
         let totals = self
             .read_as_leader(|reader| {
@@ -408,22 +415,29 @@ impl ControlLeader<'_> {
             })
             .await?;
         let ShardIoTotals { total, volumes } = totals;
-        let mut volumes: Vec<_> = volumes.into_iter().collect();
+        let only = Some(&request.only_volume).filter(|name| !name.is_empty());
+        let only = only.map(|name| self.reader().volume_by_name(name).map(|info| info.id));
+        let wanted = |id| !request.without_volumes && only.is_none_or(|only| only == Some(id));
+        let now = clock::now();
+        let recent = self.shard.attached.recent(now, wanted);
+        let mut volumes: Vec<_> = volumes.into_iter().filter(|(id, _)| wanted(*id)).collect();
         volumes.sort_unstable_by_key(|(id, (totals, _))| (std::cmp::Reverse(totals.bytes()), *id));
         let mut bytes = 0;
         let mut activity = Vec::new();
         for (id, (totals, sessions)) in volumes {
             // Skip deleted volumes.
             let Some(info) = self.reader().volume(id) else { continue };
-            bytes += info.name.len() + ACTIVITY_BYTES;
+            let recent = recent.volumes.get(&id).map(|totals| wire::recent(totals, false));
+            bytes += info.name.len() + ACTIVITY_BYTES + recent.as_ref().map_or(0, |_| RECENT_BYTES);
             if activity.len() >= ACTIVE_MAX || bytes > 2 * PAGE_BYTES_MAX {
                 break;
             }
             let (name, counts) = (info.name.to_string(), Some(wire::counts(&totals)));
-            activity.push(v1::VolumeActivity { volume: id.0, name, counts, sessions });
+            activity.push(v1::VolumeActivity { volume: id.0, name, counts, sessions, recent });
         }
         let (incarnation, total) = (self.incarnation, Some(wire::counts(&total)));
-        Ok(v1::ActivityReply { incarnation, total, volumes: activity })
+        let (recent, recent_ms) = (Some(wire::recent(&recent.total, true)), recent::span_ms(now));
+        Ok(v1::ActivityReply { incarnation, total, volumes: activity, recent, recent_ms })
     }
 
     /// `level_max` is the highest format level of this node.

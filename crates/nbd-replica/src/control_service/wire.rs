@@ -9,6 +9,7 @@ use nbd_store::{ListPosition, VolumeOrder};
 
 use super::check::InvalidArgument;
 use crate::group::attachment::{Attachment, IoTotals};
+use crate::group::recent::{RecentTotals, Requests};
 
 /// Upper bound for the encoded size of a volume and its usage, excluding strings.
 const VOLUME_BYTES: usize = 80;
@@ -59,6 +60,15 @@ pub(super) const fn counts(totals: &IoTotals) -> v1::IoCounts {
         read_us: totals.read_ns / 1000,
         write_us: totals.write_ns / 1000,
     }
+}
+
+/// Converts recent requests. Only a shard needs its histograms, for the sum over all shards.
+pub(super) fn recent(totals: &RecentTotals, with_buckets: bool) -> v1::RecentIo {
+    let convert = |Requests { latencies, bytes }: &Requests| {
+        let buckets = if with_buckets { latencies.0.to_vec() } else { Vec::new() };
+        Some(v1::RecentRequests { buckets, ..latencies.summary(*bytes) })
+    };
+    v1::RecentIo { reads: convert(&totals.reads), writes: convert(&totals.writes) }
 }
 
 pub(super) fn session(

@@ -12,6 +12,8 @@ use nbd_model::{Epoch, SessionId, VolumeId};
 use nbd_relay::Caller;
 use tokio::sync::mpsc;
 
+use super::recent::RecentCounters;
+
 /// Cumulative I/O statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct IoTotals {
@@ -90,6 +92,7 @@ pub(crate) struct Attachment {
     /// Milliseconds since 1970.
     pub(crate) attached_ms: u64,
     counts: IoCounters,
+    pub(crate) recent: RecentCounters,
     /// Number of in-flight requests.
     pending: AtomicU32,
     /// Whether the front end was notified that the session has ended.
@@ -111,6 +114,7 @@ impl Attachment {
             caller,
             attached_ms,
             counts: IoCounters::default(),
+            recent: RecentCounters::default(),
             pending: AtomicU32::new(0),
             is_ended: AtomicBool::new(false),
             wanted: Arc::default(),
@@ -129,7 +133,9 @@ impl Attachment {
 
     /// Counts a completed read.
     pub(crate) fn read(&self, bytes: u64, arrived: Timestamp, now: Timestamp) {
-        self.counts.read(bytes, now.0.saturating_sub(arrived.0));
+        let elapsed_ns = now.0.saturating_sub(arrived.0);
+        self.counts.read(bytes, elapsed_ns);
+        self.recent.reads.record(bytes, elapsed_ns, now);
     }
 
     /// Asks the front end to trace its next `requests` requests.
@@ -176,7 +182,9 @@ impl InFlightRequest {
 
     /// Counts the request as an applied mutation with `bytes` of payload.
     pub(crate) fn written(&self, bytes: u64, now: Timestamp) {
-        self.attachment.counts.written(bytes, now.0.saturating_sub(self.arrived.0));
+        let elapsed_ns = now.0.saturating_sub(self.arrived.0);
+        self.attachment.counts.written(bytes, elapsed_ns);
+        self.attachment.recent.writes.record(bytes, elapsed_ns, now);
     }
 }
 

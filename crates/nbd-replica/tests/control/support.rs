@@ -209,7 +209,7 @@ impl Caller {
     }
 
     pub(crate) fn activity(&self) -> v1::ActivityReply {
-        let request = v1::ActivityRequest { target: target() };
+        let request = v1::ActivityRequest { target: target(), ..Default::default() };
         let reply = self.call(|mut client| {
             let request = request.clone();
             async move { client.activity(request).await }

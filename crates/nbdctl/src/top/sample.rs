@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use clap::ValueEnum;
-use nbd_api::{Activity, HealthStatus, IoCounts, Shard};
+use nbd_api::{Activity, HealthStatus, IoCounts, RecentIo, Shard};
 
 /// The counters and shard states at one instant.
 #[derive(Debug)]
@@ -13,6 +13,8 @@ pub(super) struct Sample {
     pub(super) at: Instant,
     pub(super) activities: Vec<Activity>,
     pub(super) shards: Vec<Shard>,
+    /// The recent I/O of the whole cluster. `None` if it is unknown, or if there is only one shard.
+    pub(super) cluster: Option<RecentIo>,
 }
 
 /// The sort key for volumes.
@@ -60,6 +62,7 @@ pub(super) struct VolumeRate {
     pub(super) shard: u32,
     pub(super) sessions: u32,
     pub(super) rate: Option<Rate>,
+    pub(super) recent: Option<RecentIo>,
 }
 
 /// A row of the shard table.
@@ -71,6 +74,7 @@ pub(super) struct ShardRate {
     pub(super) sessions: u32,
     pub(super) lag: Option<u64>,
     pub(super) rate: Option<Rate>,
+    pub(super) recent: Option<RecentIo>,
 }
 
 /// The rows of both tables.
@@ -78,6 +82,8 @@ pub(super) struct ShardRate {
 pub(super) struct Rates {
     pub(super) shards: Vec<ShardRate>,
     pub(super) volumes: Vec<VolumeRate>,
+    /// See [`Sample::cluster`].
+    pub(super) cluster: Option<RecentIo>,
 }
 
 impl Rate {
@@ -143,6 +149,7 @@ impl Rates {
                 sessions: shard.sessions,
                 lag: activity.map(|activity| activity.lag),
                 rate,
+                recent: activity.and_then(|activity| activity.recent),
             }
         };
         let mut volumes = Vec::new();
@@ -162,10 +169,11 @@ impl Rates {
                     shard: activity.shard,
                     sessions: volume.sessions,
                     rate: before.map(|_| Rate::between(old, &volume.counts, seconds)),
+                    recent: volume.recent,
                 }
             }));
         }
-        Self { shards: new.shards.iter().map(shard).collect(), volumes }
+        Self { shards: new.shards.iter().map(shard).collect(), volumes, cluster: new.cluster }
     }
 
     /// Sorts the volumes, and breaks ties by name.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use nbd_api::RecentIo;
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
 use super::sample::{DirectionRate, Rate, Rates, Sample, VolumeSort};
@@ -141,7 +142,7 @@ impl View {
 
     /// Renders exactly `height` lines of at most `width` columns.
     pub(super) fn lines(&mut self, width: usize, height: usize, colours: bool) -> Vec<String> {
-        let mut lines = vec![self.title(colours), String::new()];
+        let mut lines = vec![self.title(colours), cluster_line(&self.rates).unwrap_or_default()];
         let ((shard_columns, shard_rows), (columns, rows)) = tables(&self.rates);
         let rows_max = (height / SHARDS_HEIGHT_DIVISOR).max(2);
         lines.extend(table_lines(shard_columns, shard_rows, 0, rows_max, colours));
@@ -189,6 +190,10 @@ pub(super) fn tables(rates: &Rates) -> (Content, Content) {
         Column::right("WRITE"),
         Column::right("R-LAT"),
         Column::right("W-LAT"),
+        Column::right("R-P50"),
+        Column::right("R-P99"),
+        Column::right("W-P50"),
+        Column::right("W-P99"),
     ];
     let shards = [
         Column::right("SHARD"),
@@ -206,6 +211,7 @@ pub(super) fn tables(rates: &Rates) -> (Content, Content) {
             Cell::number(shard.sessions.into()),
         ];
         row.extend(cells(shard.rate));
+        row.extend(percentiles(shard.recent).map(|text| text.map_or_else(Cell::none, Cell::from)));
         row
     });
     let volumes = [Column::left("VOLUME"), Column::right("SHARD"), Column::right("SESSIONS")];
@@ -216,12 +222,28 @@ pub(super) fn tables(rates: &Rates) -> (Content, Content) {
             Cell::number(volume.sessions.into()),
         ];
         row.extend(cells(volume.rate));
+        row.extend(percentiles(volume.recent).map(|text| text.map_or_else(Cell::none, Cell::from)));
         row
     });
     (
         (shards.into_iter().chain(flows.clone()).collect(), shard_rows.collect()),
         (volumes.into_iter().chain(flows).collect(), volume_rows.collect()),
     )
+}
+
+/// The percentiles of the whole cluster, if it has several shards.
+pub(super) fn cluster_line(rates: &Rates) -> Option<String> {
+    let [r50, r99, w50, w99] =
+        percentiles(Some(rates.cluster?)).map(|text| text.unwrap_or_else(|| "-".to_owned()));
+    Some(format!("all shards: read p50 {r50}, p99 {r99}; write p50 {w50}, p99 {w99}"))
+}
+
+/// p50 and p99 of reads, and then of writes.
+fn percentiles(recent: Option<RecentIo>) -> [Option<String>; 4] {
+    let RecentIo { reads, writes } = recent.unwrap_or_default();
+    #[expect(clippy::cast_precision_loss, reason = "three digits are shown")]
+    let shown = |us: Option<u64>| us.map(|us| human::latency(us as f64));
+    [reads.p50_us, reads.p99_us, writes.p50_us, writes.p99_us].map(shown)
 }
 
 fn cells(rate: Option<Rate>) -> [Cell; 6] {

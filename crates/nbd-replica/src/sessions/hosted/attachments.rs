@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_consensus::Timestamp;
 use nbd_front::{AttachRequest, AttachmentEvent};
 use nbd_model::{FormatLevel, SessionId, VolumeId};
 use parking_lot::Mutex;
@@ -15,6 +16,7 @@ use tracing::info;
 
 use super::HostedShard;
 use crate::group::attachment::{Attachment, IoTotals};
+use crate::group::recent::{self, RecentCounters, RecentTotals};
 
 /// Maximum number of volumes with totals from past attachments, at about 100 bytes each. Beyond
 /// that, the volumes with the least I/O are dropped.
@@ -38,6 +40,39 @@ struct Registry {
     /// The totals of past attachments.
     past: HashMap<VolumeId, IoTotals>,
     past_total: IoTotals,
+    past_recent: PastRequests,
+}
+
+/// The recent requests of past attachments, so that short connections count in the percentiles.
+#[derive(Debug, Default)]
+struct PastRequests {
+    volumes: HashMap<VolumeId, RecentCounters>,
+    /// The latest known period. `volumes` has only volumes that are recent in this period.
+    period: u64,
+}
+
+impl PastRequests {
+    fn add(&mut self, volume: VolumeId, counters: &RecentCounters) {
+        self.advance(counters.latest_period());
+        if counters.is_recent(self.period) {
+            self.volumes.entry(volume).or_default().absorb(counters);
+        }
+    }
+
+    fn advance(&mut self, period: u64) {
+        if period > self.period {
+            self.period = period;
+            self.volumes.retain(|_, counters| counters.is_recent(period));
+        }
+    }
+}
+
+/// The requests of a shard in the last 10 to 20 seconds.
+#[derive(Debug, Default)]
+pub(crate) struct ShardRecentTotals {
+    pub(crate) total: RecentTotals,
+    /// The wanted volumes that had requests.
+    pub(crate) volumes: HashMap<VolumeId, RecentTotals>,
 }
 
 /// The I/O of a shard's volumes since the process started.
@@ -57,7 +92,7 @@ impl Registry {
 
     /// Adds dropped attachments to the totals once they have no in-flight requests.
     fn collect_drained(&mut self) {
-        let Self { draining, past, past_total, .. } = self;
+        let Self { draining, past, past_total, past_recent, .. } = self;
         draining.retain(|attachment| {
             // Once this is the only reference, no new one can appear.
             if Arc::strong_count(attachment) > 1 {
@@ -66,6 +101,7 @@ impl Registry {
             let totals = attachment.totals();
             past_total.add(&totals);
             past.entry(attachment.volume).or_default().add(&totals);
+            past_recent.add(attachment.volume, &attachment.recent);
             false
         });
         while past.len() > VOLUMES_KEPT_MAX {
@@ -162,6 +198,28 @@ impl Attachments {
         }
         found
     }
+
+    /// Sums the recent requests of the shard, and of each volume that is `wanted`.
+    pub(crate) fn recent(
+        &self,
+        now: Timestamp,
+        wanted: impl Fn(VolumeId) -> bool,
+    ) -> ShardRecentTotals {
+        let mut found = ShardRecentTotals::default();
+        let period = recent::period(now);
+        let mut registry = self.registry.lock();
+        registry.past_recent.advance(period);
+        let present = registry.live.values().flatten().chain(&registry.draining);
+        let present = present.map(|attachment| (&attachment.volume, &attachment.recent));
+        let all = present.chain(&registry.past_recent.volumes);
+        for (volume, counters) in all.filter(|(_, counters)| counters.is_recent(period)) {
+            found.total.add(counters, now);
+            if wanted(*volume) {
+                found.volumes.entry(*volume).or_default().add(counters, now);
+            }
+        }
+        found
+    }
 }
 
 /// Keeps an attachment registered until dropped.
@@ -220,7 +278,6 @@ pub(crate) async fn end_attachments(shard: HostedShard) {
 
 #[cfg(test)]
 mod tests {
-    use nbd_consensus::Timestamp;
     use nbd_model::Epoch;
     use nbd_relay::Caller;
 
@@ -277,6 +334,25 @@ mod tests {
         assert_eq!(now(1), both);
         again.attachment.read(1, Timestamp(0), Timestamp(0));
         assert_eq!(now(1).reads, 2);
+    }
+
+    #[test]
+    fn recent_requests_outlive_their_attachments_for_a_while() {
+        let attachments = Attachments::default();
+        let second = |second: u64| Timestamp(second * 1_000_000_000);
+        let guards =
+            [(1, 7), (2, 7), (3, 8)].map(|(id, volume)| register(&attachments, id, volume));
+        for guard in &guards {
+            guard.attachment.read(512, second(100), second(101));
+        }
+        let [ended, _attached, _other] = guards;
+        drop(ended);
+        let recent = attachments.recent(second(119), |volume| volume == VolumeId(7));
+        assert_eq!((recent.total.reads.latencies.count(), recent.volumes.len()), (3, 1));
+        assert_eq!(recent.volumes[&VolumeId(7)].reads.bytes, 1024);
+        let later = attachments.recent(second(120), |_| true);
+        assert_eq!((later.total, later.volumes.len()), (RecentTotals::default(), 0));
+        assert!(attachments.registry.lock().past_recent.volumes.is_empty());
     }
 
     #[test]

@@ -20,14 +20,16 @@ fn sample(at: Instant, origin: &str, volumes: &[(&str, IoCounts)]) -> Sample {
         name: (*name).to_owned(),
         counts: *counts,
         sessions: 1,
+        recent: None,
     });
     let volumes: Vec<VolumeActivity> = volumes.collect();
     let total = volumes.iter().fold(IoCounts::default(), |sum, volume| IoCounts {
         reads: sum.reads + volume.counts.reads,
         ..sum
     });
-    let activity = Activity { shard: 0, origin: origin.to_owned(), lag: 3, total, volumes };
-    Sample { at, activities: vec![activity], shards: Vec::new() }
+    let activity =
+        Activity { shard: 0, origin: origin.to_owned(), lag: 3, total, recent: None, volumes };
+    Sample { at, activities: vec![activity], shards: Vec::new(), cluster: None }
 }
 
 #[test]

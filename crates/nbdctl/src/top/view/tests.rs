@@ -1,4 +1,4 @@
-use nbd_api::HealthStatus;
+use nbd_api::{HealthStatus, RecentRequests};
 
 use super::super::sample::{ShardRate, VolumeRate};
 use super::*;
@@ -6,6 +6,8 @@ use super::*;
 fn view(volumes: usize) -> View {
     let flow = DirectionRate { iops: 100.0, bandwidth: 409_600.0, latency_us: Some(250.0) };
     let rate = Some(Rate { read: flow, write: DirectionRate::default() });
+    let reads = RecentRequests { p50_us: Some(190), p99_us: Some(3400), ..Default::default() };
+    let recent = Some(RecentIo { reads, ..RecentIo::default() });
     let shard = ShardRate {
         shard: 0,
         health: HealthStatus::Ok,
@@ -13,10 +15,12 @@ fn view(volumes: usize) -> View {
         sessions: 1,
         lag: Some(0),
         rate,
+        recent,
     };
-    let volume = |n| VolumeRate { name: format!("v{n:02}"), shard: 0, sessions: 1, rate };
+    let volume = |n| VolumeRate { name: format!("v{n:02}"), shard: 0, sessions: 1, rate, recent };
     let mut view = View::new("http://x".to_owned(), VolumeSort::Iops);
-    let rates = Rates { shards: vec![shard], volumes: (0..volumes).map(volume).collect() };
+    let rates =
+        Rates { shards: vec![shard], volumes: (0..volumes).map(volume).collect(), cluster: recent };
     view.update(rates, &[]);
     view
 }
@@ -43,6 +47,18 @@ fn the_view_fits_any_screen_size() {
     for line in view.lines(10, 24, true) {
         assert!(!line.contains('\x1b') || line.ends_with("\x1b[0m"), "{line:?}");
     }
+}
+
+#[test]
+fn percentiles_are_shown_for_the_cluster_for_shards_and_for_volumes() {
+    let text = screen(&mut view(1), 140, 24);
+    assert!(text.contains("all shards: read p50 190us, p99 3.40ms; write p50 -, p99 -"), "{text}");
+    let ending = |end: [&str; 4]| {
+        let words = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        words.filter(|words| words.ends_with(&end)).count()
+    };
+    assert_eq!(ending(["R-P50", "R-P99", "W-P50", "W-P99"]), 2, "{text}");
+    assert_eq!(ending(["190us", "3.40ms", "-", "-"]), 2, "{text}");
 }
 
 #[test]
