@@ -183,6 +183,7 @@ services:
       # The host name that other containers use. Clients on the host use localhost.
       NBD_CONTROL_ALLOWED_HOSTS: "${NBD_CONTROL_ALLOWED_HOSTS:-nbd-control}"
       NBD_JAEGER_UI: "${NBD_JAEGER_UI-http://localhost:16686}"
+      NBD_GRAFANA_UI: "${NBD_GRAFANA_UI:-}"
     networks: [front, back]
     ports: ["127.0.0.1:${NBD_CONTROL_PORT:-8090}:8080"]
     healthcheck: *healthcheck

@@ -20,7 +20,7 @@ pub(crate) const fn tool(binary: &'static str, package: &'static str) -> Tool {
     Tool { binary, package }
 }
 
-const TOOLS: [Tool; 19] = [
+const TOOLS: [Tool; 21] = [
     tool("nbdinfo", "libnbd-bin"),
     tool("nbdcopy", "libnbd-bin"),
     // Part of libnbd-bin on bookworm and later; it mounts through fusermount3.
@@ -42,6 +42,9 @@ const TOOLS: [Tool; 19] = [
     // Unpacks earlier releases for the upgrade tests.
     tool("zstd", "zstd"),
     tool("curl", "curl"),
+    // For the web console.
+    tool("chromium", "chromium"),
+    tool("chromedriver", "chromium-driver"),
     tool("promtool", "prometheus"),
     tool("systemd-analyze", "systemd"),
 ];

@@ -1,1 +1,34 @@
 //! The pages of the web console, without I/O.
+//!
+//! A page is a struct of [`nbd_api`] values whose `Display` writes HTML. The templates are in
+//! `templates/`. askama checks them at compile time and escapes all text. `nbd-control` fetches the
+//! values, checks the visitor and serves the result.
+//!
+//! - [`pages`]: the pages that show the cluster; [`Frame`]: what all pages have in common.
+//! - [`Action`] and [`FormPage`]: the changes, their forms and their `nbdctl` commands.
+//! - [`link`]: the addresses of the pages.
+//! - [`assets`]: the style sheet, the script and the icon.
+//! - `verdict`: the sentence about health; `figures`: rates and latencies; `format`: numbers.
+//!
+//! **Invariant:** no template marks text as safe, and no page has an inline script or style.
+
+#![warn(missing_docs)]
+
+pub mod assets;
+pub mod link;
+pub mod pages;
+
+mod action;
+mod command;
+mod figures;
+mod form;
+mod format;
+mod frame;
+mod verdict;
+
+pub use action::Action;
+pub use form::{FormPage, FormValues};
+pub use frame::Frame;
+
+/// The number of rows on a page of a list. A page of volumes then has about 25 KB.
+pub const PAGE_ROWS: usize = 50;

@@ -29,7 +29,8 @@ const HTTP_GUARDED: &str = "0.0.0.0:8080";
     about = "The control API: volumes and the cluster, as JSON over HTTP",
     long_about = "The control API: volumes, sessions, shards and nodes of a cluster, as JSON over \
                   HTTP. The service is stateless, so any number of processes can run. The API \
-                  reference is at /docs, and the OpenAPI document at /openapi.json."
+                  reference is at /docs, the OpenAPI document at /openapi.json, and the web \
+                  console at /console."
 )]
 pub struct Args {
     /// The cluster file. If omitted, the cluster is read from NBD_SHARDS.
@@ -65,6 +66,10 @@ pub struct Args {
     /// request links to the volume's traces.
     #[arg(long, env = "NBD_JAEGER_UI", value_name = "URL")]
     pub jaeger_ui: Option<String>,
+
+    /// Address of Grafana, such as http://localhost:3000. If set, the web console links to it.
+    #[arg(long, env = "NBD_GRAFANA_UI", value_name = "URL")]
+    pub grafana_ui: Option<String>,
 
     /// How long shutdown waits for in-flight requests. From 0s to 1h.
     #[arg(long, env = "NBD_SHUTDOWN_DEADLINE", default_value = "10s", value_name = "TIME")]
@@ -137,6 +142,7 @@ pub struct Config {
     pub(crate) shutdown_deadline: Duration,
     /// Has no trailing slash.
     pub(crate) jaeger_ui: Option<String>,
+    pub(crate) grafana_ui: Option<String>,
     pub(crate) trace: trace::Settings,
     pub(crate) tls: Option<Tls>,
     pub(crate) ca: Option<Authority>,
@@ -153,6 +159,8 @@ pub enum InvalidConfig {
     },
     #[error("--jaeger-ui is {0:?}: expected http://HOST or https://HOST, with a port or a path")]
     JaegerUi(String),
+    #[error("--grafana-ui is {0:?}: expected http://HOST or https://HOST, with a port or a path")]
+    GrafanaUi(String),
     #[error(transparent)]
     Trace(#[from] InvalidTrace),
     #[error(transparent)]
@@ -175,8 +183,8 @@ impl Config {
     /// The first invalid setting.
     pub fn new(cluster: ClusterConfig, args: Args) -> Result<Self, InvalidConfig> {
         let Args { http, token_file, allowed_hosts, deadline, shutdown_deadline, .. } = args;
-        let jaeger_ui =
-            args.jaeger_ui.filter(|url| !url.is_empty()).map(parse_jaeger_url).transpose()?;
+        let jaeger_ui = parse_ui_url(args.jaeger_ui).map_err(InvalidConfig::JaegerUi)?;
+        let grafana_ui = parse_ui_url(args.grafana_ui).map_err(InvalidConfig::GrafanaUi)?;
         if !DEADLINE.contains(&deadline.get()) {
             let (name, allowed) = ("--deadline", "100ms to 20s");
             return Err(InvalidConfig::TimeOutOfRange { name, value: deadline, allowed });
@@ -206,6 +214,7 @@ impl Config {
             deadline,
             shutdown_deadline,
             jaeger_ui,
+            grafana_ui,
             trace,
             tls,
             ca,
@@ -248,8 +257,9 @@ fn open_ca(dir: &Path, tls: Option<&Tls>) -> Result<Authority, InvalidConfig> {
     checked.map_err(|error| InvalidConfig::Ca(error.to_string()))
 }
 
-/// Validates the URL of the Jaeger UI and removes trailing slashes.
-fn parse_jaeger_url(url: String) -> Result<String, InvalidConfig> {
+/// Validates the URL of another program's UI and removes trailing slashes. The error is the URL.
+fn parse_ui_url(url: Option<String>) -> Result<Option<String>, String> {
+    let Some(url) = url.filter(|url| !url.is_empty()) else { return Ok(None) };
     let rest = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
     let is_plain = |rest: &str| {
         !rest.starts_with('/')
@@ -257,9 +267,9 @@ fn parse_jaeger_url(url: String) -> Result<String, InvalidConfig> {
     };
     match rest {
         Some(rest) if !rest.is_empty() && is_plain(rest) => {
-            Ok(url.trim_end_matches('/').to_owned())
+            Ok(Some(url.trim_end_matches('/').to_owned()))
         }
-        _ => Err(InvalidConfig::JaegerUi(url)),
+        _ => Err(url),
     }
 }
 
@@ -289,6 +299,7 @@ impl fmt::Display for Config {
         writeln!(f, "ca                   {ca}")?;
         writeln!(f, "traces               {trace}")?;
         writeln!(f, "jaeger-ui            {jaeger_ui}")?;
+        writeln!(f, "grafana-ui           {}", self.grafana_ui.as_deref().unwrap_or("none"))?;
         writeln!(f, "deadline             {}", HumanDuration::new(*deadline))?;
         writeln!(f, "shutdown-deadline    {}", HumanDuration::new(*shutdown_deadline))
     }

@@ -6,6 +6,7 @@
 
 mod activity;
 mod certificates;
+mod console;
 mod document;
 mod examples;
 mod guard;
@@ -63,6 +64,8 @@ pub(crate) struct Api {
     allowed_hosts: Vec<HostName>,
     /// Base URL of the Jaeger UI.
     jaeger_ui: Option<String>,
+    /// The address to which the console links for history.
+    grafana_ui: Option<String>,
     /// Closes the event streams and waits for in-flight changes.
     shutdown: Shutdown,
 }
@@ -76,11 +79,25 @@ impl Api {
         shutdown: Shutdown,
     ) -> Self {
         let streams = Arc::new(Semaphore::new(STREAMS_MAX));
-        Self { cluster, tokens, tls: None, ca: None, streams, allowed_hosts, jaeger_ui, shutdown }
+        Self {
+            cluster,
+            tokens,
+            tls: None,
+            ca: None,
+            streams,
+            allowed_hosts,
+            jaeger_ui,
+            grafana_ui: None,
+            shutdown,
+        }
     }
 
     pub(crate) fn with_tls(self, tls: Option<Tls>, ca: Option<Authority>) -> Self {
         Self { tls, ca, ..self }
+    }
+
+    pub(crate) fn with_grafana(self, grafana_ui: Option<String>) -> Self {
+        Self { grafana_ui, ..self }
     }
 
     /// The deadline for a request that starts now.
@@ -151,7 +168,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(certificates::renew))
 }
 
-/// All routes: resources, probes and the API reference.
+/// All routes: resources, the console, probes and the API reference.
 pub(crate) fn router(api: Arc<Api>, readiness: Readiness, metrics: PrometheusHandle) -> Router {
     // The title and licence come from the outer router's document.
     let (resources, document) = OpenApiRouter::with_openapi(document::base())
@@ -162,12 +179,14 @@ pub(crate) fn router(api: Arc<Api>, readiness: Readiness, metrics: PrometheusHan
         .route("/", get(async || Redirect::temporary("/docs/")))
         .route("/health", get(summary::health))
         .route("/openapi.json", get(async move || Json(document)))
+        .merge(console::router())
         .with_state(Arc::clone(&api))
         .merge(reference::router())
         .merge(probes(readiness, metrics))
         .fallback(unknown_path)
         .method_not_allowed_fallback(other_method)
-        .layer(axum::middleware::from_fn_with_state(api, guard::guard))
+        .layer(axum::middleware::from_fn_with_state(Arc::clone(&api), guard::guard))
+        .layer(axum::middleware::from_fn_with_state(api, console::adapt))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
 

@@ -18,7 +18,7 @@
 //! - `operations`: long-running operations, derived from an overview.
 //! - `paging`: pagination across shards.
 //! - `tokens`: bearer tokens and roles.
-//! - `http`: routes, input validation, error responses and the OpenAPI document.
+//! - `http`: routes, input validation, error responses, the OpenAPI document and the web console.
 //! - [`app`]: startup and shutdown.
 //! - [`program`]: the entry point and signal handling.
 //! - `metrics`: Prometheus metrics.

@@ -6,14 +6,24 @@ use std::process::Command;
 
 use crate::process;
 
-/// Versions are pinned, so that generated test cases and checks do not change unexpectedly.
-const TOOLS: [(&str, &str); 2] = [("schemathesis", "4.32.5"), ("kubernetes-validate", "1.37.0")];
+/// A package and its version.
+type Package = (&'static str, &'static str);
+
+/// The packages of each environment, which has the name of its first package. Versions are pinned,
+/// so that generated test cases and checks do not change unexpectedly.
+const TOOLS: [&[Package]; 3] = [
+    &[("schemathesis", "4.32.5")],
+    &[("kubernetes-validate", "1.37.0")],
+    // The second package contains axe, which checks the accessibility of web pages.
+    &[("selenium", "4.50.0"), ("selenium-axe-python", "2.2.0")],
+];
 
 /// Installs missing tools, or prints why it cannot.
 pub(super) fn ensure(target: &Path, may_install: bool) {
-    for (name, version) in TOOLS {
+    for packages in TOOLS {
+        let (name, version) = packages[0];
         let directory = directory(target, name);
-        if is_installed(&directory, name, version) {
+        if is_installed(&directory, packages) {
             continue;
         }
         if !may_install {
@@ -21,7 +31,7 @@ pub(super) fn ensure(target: &Path, may_install: bool) {
             continue;
         }
         println!("installing {name} {version} into {}", directory.display());
-        if let Err(error) = install(&directory, name, version) {
+        if let Err(error) = install(&directory, packages) {
             println!("could not install {name}, so tests that need it are skipped: {error:#}");
             // A partly installed tool would fail its tests instead of skipping them.
             let _ = std::fs::remove_dir_all(&directory);
@@ -34,16 +44,32 @@ fn directory(target: &Path, name: &str) -> PathBuf {
     target.join("tools").join(name)
 }
 
-fn is_installed(directory: &Path, name: &str, version: &str) -> bool {
-    let output = process::output(Command::new(directory.join("bin").join(name)).arg("--version"));
-    output.is_ok_and(|output| String::from_utf8_lossy(&output).trim_end().ends_with(version))
+/// pip is a script with the path of its interpreter, so it also fails if the directory was moved.
+fn pip(directory: &Path) -> Command {
+    let mut pip = Command::new(directory.join("bin").join("pip"));
+    pip.arg("--disable-pip-version-check");
+    pip
 }
 
-fn install(directory: &Path, name: &str, version: &str) -> anyhow::Result<()> {
+fn is_installed(directory: &Path, packages: &[Package]) -> bool {
+    let output = process::output(pip(directory).arg("freeze"));
+    output.is_ok_and(|output| lists_all(&String::from_utf8_lossy(&output), packages))
+}
+
+/// Whether the output of `pip freeze` has all the packages. In names, `_` equals `-`.
+fn lists_all(frozen: &str, packages: &[Package]) -> bool {
+    let frozen = frozen.replace('_', "-");
+    packages.iter().map(requirement).all(|wanted| frozen.lines().any(|line| line == wanted))
+}
+
+fn requirement((name, version): &Package) -> String {
+    format!("{name}=={version}")
+}
+
+fn install(directory: &Path, packages: &[Package]) -> anyhow::Result<()> {
     process::output(Command::new("python3").args(["-m", "venv", "--clear"]).arg(directory))?;
-    let mut pip = Command::new(directory.join("bin").join("pip"));
-    pip.args(["install", "--quiet", "--disable-pip-version-check"]);
-    process::output(pip.arg(format!("{name}=={version}")))?;
+    let requirements = packages.iter().map(requirement);
+    process::output(pip(directory).args(["install", "--quiet"]).args(requirements))?;
     Ok(())
 }
 
@@ -54,15 +80,10 @@ mod tests {
     #[test]
     fn a_tool_of_another_version_counts_as_missing() {
         let target = tempfile::tempdir().unwrap();
-        let directory = directory(target.path(), "tool");
-        assert!(!is_installed(&directory, "tool", "1.2"));
-        std::fs::create_dir_all(directory.join("bin")).unwrap();
-        // Any program with `--version` works. The last word of its output counts as the version.
-        std::os::unix::fs::symlink("/bin/echo", directory.join("bin").join("tool")).unwrap();
-        let output = process::output(Command::new("/bin/echo").arg("--version")).unwrap();
-        let output = String::from_utf8(output).unwrap();
-        let last = output.split_whitespace().last().unwrap();
-        assert!(is_installed(&directory, "tool", last), "{output}");
-        assert!(!is_installed(&directory, "tool", "1.2"));
+        assert!(!is_installed(&directory(target.path(), "tool"), &[("tool", "1.2")]));
+        let frozen = "a_library==3.0\ntool==1.2.1\n";
+        assert!(lists_all(frozen, &[("tool", "1.2.1"), ("a-library", "3.0")]));
+        assert!(!lists_all(frozen, &[("tool", "1.2")]));
+        assert!(!lists_all(frozen, &[("tool", "1.2.1"), ("other", "3.0")]));
     }
 }

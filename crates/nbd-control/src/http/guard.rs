@@ -19,8 +19,8 @@ use nbd_tls::{Identity, Mode, Tls};
 use serde_json::Value;
 use tokio::task::JoinError;
 
-use super::Api;
 use super::problem::{AuditOutcome, ErrorResponse};
+use super::{Api, console};
 use crate::config::HostName;
 use crate::metrics;
 use crate::tokens::{Role, TokenOwner};
@@ -59,7 +59,7 @@ const PROBES: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PathClass {
     Probe,
-    /// The API reference, which needs no token.
+    /// The API reference and the login of the console, which need no token.
     Reference,
     /// The renewal of a certificate. Its handler demands that certificate instead of a token.
     Renewal,
@@ -70,7 +70,10 @@ impl PathClass {
     fn of(path: &str) -> Self {
         if PROBES.contains(&path) {
             Self::Probe
-        } else if matches!(path, "/" | "/openapi.json" | "/docs") || path.starts_with("/docs/") {
+        } else if matches!(path, "/" | "/openapi.json" | "/docs")
+            || path.starts_with("/docs/")
+            || console::is_open(path)
+        {
             Self::Reference
         } else if path == RENEWAL_PATH {
             Self::Renewal
@@ -297,6 +300,12 @@ fn is_trusted_host(host: &str, allowed: &[HostName]) -> bool {
 }
 
 impl Api {
+    /// The caller, if it may read guarded paths. `None` if authentication is disabled.
+    pub(super) fn identify(&self, request: &Request) -> Result<Option<TokenOwner>, ErrorResponse> {
+        self.check_host(PathClass::Guarded, request)?;
+        self.authenticate(request)
+    }
+
     /// Rejects unknown host names to prevent DNS rebinding. With authentication the check is
     /// unnecessary, because a malicious page has no token. Over TLS, the browser checks the name.
     fn check_host(&self, class: PathClass, request: &Request) -> Result<(), ErrorResponse> {

@@ -66,6 +66,10 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
 }
 
 impl Params {
+    pub(crate) const fn new(pairs: Vec<(String, String)>) -> Self {
+        Self(pairs)
+    }
+
     /// Rejects unknown parameters and duplicates. Only the names in `repeatable` may occur more
     /// than once.
     pub(crate) fn only(&self, names: &[&str], repeatable: &[&str]) -> Result<(), ErrorResponse> {

@@ -172,6 +172,8 @@ impl IntoResponse for ErrorResponse {
             _ => {}
         }
         response.extensions_mut().insert(outcome);
+        // The console turns the problem into a page.
+        response.extensions_mut().insert(self);
         response
     }
 }

@@ -31,6 +31,12 @@ pub(super) async fn cluster(
     let search = api.cluster.id_search();
     let (overview, ()) =
         tokio::join!(Overview::of_all(&api.cluster, api.list_deadline()), search.ask());
+    Ok(Json(view(&api, &overview)))
+}
+
+/// Summarises an overview of all shards.
+pub(super) fn view(api: &Api, overview: &Overview) -> Cluster {
+    let search = api.cluster.id_search();
     // A reload can add a key that would stop the processes at their next start.
     let (id, pinned) = (search.cluster().id(), api.cluster.config().pinned_id());
     let wrong_key = id.zip(pinned).filter(|(id, pinned)| id != pinned).map(|(id, pinned)| {
@@ -66,7 +72,7 @@ pub(super) async fn cluster(
         cluster.allocated = cluster.allocated.saturating_add(shard.allocated);
         cluster.sessions += u64::from(shard.sessions);
     }
-    Ok(Json(cluster))
+    cluster
 }
 
 /// Show the cluster's health

@@ -32,7 +32,7 @@ pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
     let v1::Volume { id, name, size, description, labels, created_ms, modified_ms } = volume;
     Volume {
         name,
-        id: format!("{id:016x}"),
+        id: id_text(id),
         shard: shard.0,
         size,
         description,
@@ -40,6 +40,11 @@ pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
         created: from_millis(created_ms),
         modified: from_millis(modified_ms),
     }
+}
+
+/// A volume's id as the API shows it.
+pub(super) fn id_text(id: u64) -> String {
+    format!("{id:016x}")
 }
 
 /// A listed volume, with its usage if the shard reports it.
@@ -498,10 +503,21 @@ pub(super) async fn delete(
     let force = params.flag("force")?;
     let deadline = api.deadline();
     let (shard, volume) = id_of(&api, &name, deadline).await?;
+    delete_by_id(&api, shard, volume, force, deadline).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) async fn delete_by_id(
+    api: &Api,
+    shard: ShardId,
+    volume: u64,
+    force: bool,
+    deadline: Deadline,
+) -> Result<(), ErrorResponse> {
     let request = v1::DeleteVolumeRequest { target: None, volume, force };
     match api.cluster.delete_volume(shard, deadline.left(), request).await {
         // Ids are never reused, so "not found" after a retry means that the volume was deleted.
-        Ok(_) | Err(CallError::NotFound { repeated: true, .. }) => Ok(StatusCode::NO_CONTENT),
+        Ok(_) | Err(CallError::NotFound { repeated: true, .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::fake::Fixture;
 
 /// The complete list of operations in the API's contract.
-const OPERATIONS: [&str; 33] = [
+const OPERATIONS: [&str; 34] = [
     "GET /api/v1/activity",
     "POST /api/v1/certificates/renew",
     "GET /api/v1/cluster",

@@ -5,6 +5,7 @@
 
 mod access;
 mod addresses;
+mod console;
 mod document;
 mod fake;
 mod lists;

@@ -93,7 +93,8 @@ server.host={host},server.port={port},reconnect-delay=600,open-timeout=60 \
 Manage volumes:
   {nbdctl} {server}volume list
   {nbdctl} {server}top
-  http://{api}/docs
+  http://{api}/console   (web console)
+  http://{api}/docs      (API reference)
 Show leaders and metrics (each replica also serves its own /metrics):
   curl {health}
   {nbdctl} replica{of_cluster} --grpc {grpc} list

@@ -1,0 +1,174 @@
+//! The changes that the console offers.
+//!
+//! Each action has one address. GET shows its form, and POST makes the change.
+
+use crate::command::Command;
+use crate::form::FormValues;
+use crate::link;
+
+const CREATE: &str = "/console/volumes/create";
+const GROW: &str = "/console/volumes/grow";
+const DELETE: &str = "/console/volumes/delete";
+const END: &str = "/console/clients/end";
+const REPLACE: &str = "/console/shards/replace";
+const DRAIN: &str = "/console/nodes/drain";
+const UNCORDON: &str = "/console/nodes/uncordon";
+const CANCEL: &str = "/console/operations/cancel";
+
+/// A change, with the resource to which it applies. The control API validates the fields.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the fields are the parameters of the control API")]
+pub enum Action {
+    CreateVolume,
+    GrowVolume { name: String },
+    // The id keeps an old form from deleting a newer volume with the same name.
+    DeleteVolume { name: String, id: String },
+    EndSession { id: String, shard: String },
+    ReplaceReplica { shard: String, replica: String },
+    DrainNode { node: String },
+    UncordonNode { node: String },
+    CancelOperation { id: String },
+}
+
+impl Action {
+    /// The paths of all actions.
+    pub const PATHS: [&str; 8] = [CREATE, GROW, DELETE, END, REPLACE, DRAIN, UNCORDON, CANCEL];
+
+    /// The action at `path`. Returns `None` if the path is unknown or a parameter is missing.
+    pub fn parse<'a>(path: &str, parameter: impl Fn(&str) -> Option<&'a str>) -> Option<Self> {
+        let get = |name| parameter(name).filter(|value| !value.is_empty()).map(str::to_owned);
+        Some(match path {
+            CREATE => Self::CreateVolume,
+            GROW => Self::GrowVolume { name: get("name")? },
+            DELETE => Self::DeleteVolume { name: get("name")?, id: get("id")? },
+            END => Self::EndSession { id: get("id")?, shard: get("shard")? },
+            REPLACE => Self::ReplaceReplica { shard: get("shard")?, replica: get("replica")? },
+            DRAIN => Self::DrainNode { node: get("node")? },
+            UNCORDON => Self::UncordonNode { node: get("node")? },
+            CANCEL => Self::CancelOperation { id: get("id")? },
+            _ => return None,
+        })
+    }
+
+    /// The address of the action.
+    #[must_use]
+    pub fn link(&self) -> String {
+        match self {
+            Self::CreateVolume => create_link(),
+            Self::GrowVolume { name } => grow_link(name),
+            Self::DeleteVolume { name, id } => delete_link(name, id),
+            Self::EndSession { id, shard } => end_link(id, shard),
+            Self::ReplaceReplica { shard, replica } => replace_link(shard, replica),
+            Self::DrainNode { node } => drain_link(node),
+            Self::UncordonNode { node } => uncordon_link(node),
+            Self::CancelOperation { id } => cancel_link(id),
+        }
+    }
+
+    /// The page that shows the result of the change, with a notice.
+    #[must_use]
+    pub fn result_link(&self, values: &FormValues) -> String {
+        let (page, done) = match self {
+            Self::CreateVolume => (link::volume(&values.name), "created"),
+            Self::GrowVolume { name } => (link::volume(name), "grown"),
+            Self::DeleteVolume { .. } => (link::VOLUMES.to_owned(), "deleted"),
+            Self::EndSession { .. } => (link::CLIENTS.to_owned(), "ended"),
+            Self::ReplaceReplica { .. } => (link::OPERATIONS.to_owned(), "replacing"),
+            Self::DrainNode { .. } => (link::NODES.to_owned(), "draining"),
+            Self::UncordonNode { .. } => (link::NODES.to_owned(), "uncordoned"),
+            Self::CancelOperation { .. } => (link::OPERATIONS.to_owned(), "cancelled"),
+        };
+        link::with(&page, &[("done", done)])
+    }
+
+    /// The notice for the parameter `done` of a [result link](Self::result_link). The texts are
+    /// fixed, so that a link cannot put its own words on the page.
+    #[must_use]
+    pub fn notice(done: &str) -> Option<&'static str> {
+        Some(match done {
+            "created" => "The volume was created.",
+            "grown" => "The volume has its new size.",
+            "deleted" => "The volume was deleted.",
+            "ended" => "The session was ended.",
+            "replacing" => "The replacement has started. It leaves this list when it is complete.",
+            "draining" => "The node is cordoned, and its shards are moving to other leaders.",
+            "uncordoned" => "The node may lead shards again.",
+            "cancelled" => "The operation was cancelled.",
+            _ => return None,
+        })
+    }
+
+    /// The page to which a user returns without making the change.
+    pub(crate) fn back_link(&self) -> String {
+        match self {
+            Self::GrowVolume { name } | Self::DeleteVolume { name, .. } => link::volume(name),
+            Self::CreateVolume => link::VOLUMES.to_owned(),
+            Self::EndSession { .. } => link::CLIENTS.to_owned(),
+            Self::ReplaceReplica { .. } => link::SHARDS.to_owned(),
+            Self::DrainNode { .. } | Self::UncordonNode { .. } => link::NODES.to_owned(),
+            Self::CancelOperation { .. } => link::OPERATIONS.to_owned(),
+        }
+    }
+
+    /// The command that makes the same change. Required values that are empty become placeholders.
+    pub(crate) fn command(&self, values: &FormValues) -> Command {
+        fn or<'a>(value: &'a str, placeholder: &'a str) -> &'a str {
+            if value.is_empty() { placeholder } else { value }
+        }
+        match self {
+            Self::CreateVolume => {
+                let command = Command::new("volume create", &[or(&values.name, "NAME")])
+                    .option("--size", &values.size)
+                    .option("--description", &values.description);
+                values.label_lines().fold(command, |command, line| command.option("--label", line))
+            }
+            Self::GrowVolume { name } => {
+                Command::new("volume grow", &[name, or(&values.size, "SIZE")])
+            }
+            Self::DeleteVolume { name, .. } => {
+                Command::new("volume rm", &[name]).flag("--force", values.force)
+            }
+            Self::EndSession { id, shard } => {
+                Command::new("session end", &[id]).option("--shard", shard)
+            }
+            Self::ReplaceReplica { shard, replica } => {
+                Command::new("shard replace", &[shard, replica, or(&values.node, "NODE")])
+            }
+            Self::DrainNode { node } => Command::new("node drain", &[node]),
+            Self::UncordonNode { node } => Command::new("node uncordon", &[node]),
+            Self::CancelOperation { id } => Command::new("operation cancel", &[id]),
+        }
+    }
+}
+
+pub(crate) fn create_link() -> String {
+    CREATE.to_owned()
+}
+
+pub(crate) fn grow_link(name: &str) -> String {
+    link::with(GROW, &[("name", name)])
+}
+
+pub(crate) fn delete_link(name: &str, id: &str) -> String {
+    link::with(DELETE, &[("name", name), ("id", id)])
+}
+
+pub(crate) fn end_link(id: &str, shard: impl ToString) -> String {
+    link::with(END, &[("id", id), ("shard", &shard.to_string())])
+}
+
+pub(crate) fn replace_link(shard: impl ToString, replica: impl ToString) -> String {
+    link::with(REPLACE, &[("shard", &shard.to_string()), ("replica", &replica.to_string())])
+}
+
+pub(crate) fn drain_link(node: &str) -> String {
+    link::with(DRAIN, &[("node", node)])
+}
+
+pub(crate) fn uncordon_link(node: &str) -> String {
+    link::with(UNCORDON, &[("node", node)])
+}
+
+pub(crate) fn cancel_link(id: &str) -> String {
+    link::with(CANCEL, &[("id", id)])
+}

@@ -1,0 +1,131 @@
+//! The form of an action.
+
+use askama::Template;
+use nbd_api::{Problem, ProblemType, VolumeDetails};
+
+use crate::format::{Number as _, Text as _};
+use crate::{Action, Frame};
+
+/// What a user has entered. Each action uses some of the fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FormValues {
+    /// The name of a new volume.
+    pub name: String,
+    /// A size with its unit.
+    pub size: String,
+    /// The description of a new volume.
+    pub description: String,
+    /// One `KEY=VALUE` on each line.
+    pub labels: String,
+    /// The node of a new replica.
+    pub node: String,
+    /// Whether to delete a volume that has clients.
+    pub force: bool,
+    /// The idempotency key of the form, so that a double click creates one volume and no error.
+    pub key: String,
+}
+
+impl FormValues {
+    /// Takes the values from the fields of a request, without spaces at their ends.
+    pub fn parse<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let get = |name| field(name).unwrap_or_default().trim().to_owned();
+        Self {
+            name: get("name"),
+            size: get("size"),
+            description: get("description"),
+            labels: get("labels"),
+            node: get("node"),
+            force: field("force") == Some("true"),
+            key: get("key"),
+        }
+    }
+
+    /// The lines of `labels` that are not empty.
+    pub fn label_lines(&self) -> impl Iterator<Item = &str> {
+        self.labels.lines().map(str::trim).filter(|line| !line.is_empty())
+    }
+}
+
+/// Explains an action, asks for its values, and shows the command that does the same.
+#[derive(Debug, Template)]
+#[template(path = "form.html", whitespace = "minimize")]
+pub struct FormPage {
+    /// The visitor and the request.
+    pub frame: Frame,
+    /// The change.
+    pub action: Action,
+    /// The content of the fields.
+    pub values: FormValues,
+    /// The volume to which the action applies, if it is known.
+    pub volume: Option<VolumeDetails>,
+    /// The size of a new volume for which the user enters none.
+    pub default_size: u64,
+    /// The nodes that could take a new replica.
+    pub nodes: Vec<String>,
+    /// Reasons to think twice.
+    pub cautions: Vec<String>,
+    /// Why the last attempt failed.
+    pub problem: Option<Problem>,
+}
+
+impl FormPage {
+    /// The text of the button.
+    const fn verb(&self) -> &'static str {
+        match self.action {
+            Action::CreateVolume => "Create volume",
+            Action::GrowVolume { .. } => "Grow volume",
+            Action::DeleteVolume { .. } => "Delete volume",
+            Action::EndSession { .. } => "End session",
+            Action::ReplaceReplica { .. } => "Replace replica",
+            Action::DrainNode { .. } => "Drain node",
+            Action::UncordonNode { .. } => "Uncordon node",
+            Action::CancelOperation { .. } => "Cancel operation",
+        }
+    }
+
+    fn title(&self) -> String {
+        let object = match &self.action {
+            Action::CreateVolume => return "Create a volume".to_owned(),
+            Action::GrowVolume { name } | Action::DeleteVolume { name, .. } => name.short(),
+            Action::EndSession { id, .. } | Action::CancelOperation { id } => id.short(),
+            Action::DrainNode { node } | Action::UncordonNode { node } => node.short(),
+            Action::ReplaceReplica { shard, replica } => {
+                format!("{replica} of shard {shard}").short()
+            }
+        };
+        format!("{} {object}", self.verb())
+    }
+
+    const fn is_destructive(&self) -> bool {
+        matches!(self.action, Action::DeleteVolume { .. } | Action::EndSession { .. })
+    }
+
+    fn command(&self) -> String {
+        self.action.command(&self.values).line(self.frame.server.as_deref())
+    }
+
+    /// The errors of one field, as sentences.
+    fn error(&self, field: &str) -> Option<String> {
+        let problem = self.problem.as_ref().filter(|it| it.kind == ProblemType::Invalid)?;
+        let errors = problem.errors.iter().filter(|it| it.field.split('/').nth(1) == Some(field));
+        let sentences: Vec<String> = errors.map(|error| error.detail.sentence()).collect();
+        (!sentences.is_empty()).then(|| sentences.join(" "))
+    }
+
+    /// Why the change failed, and what to do.
+    fn failure(&self) -> Option<String> {
+        let problem = self.problem.as_ref()?;
+        let fields = ["name", "size", "description", "labels", "node"];
+        if fields.iter().any(|field| self.error(field).is_some()) {
+            return Some("Nothing was changed. Correct the marked fields.".to_owned());
+        }
+        let remedy = match problem.kind {
+            ProblemType::VolumeExists | ProblemType::KeyReused => " Choose another name.",
+            ProblemType::VolumeAttached => " Detach the clients, or choose to disconnect them.",
+            ProblemType::VolumeShrinks => " Enter a larger size.",
+            ProblemType::Unavailable => " The change may still take effect. Check, then try again.",
+            _ => "",
+        };
+        Some(problem.detail.sentence() + remedy)
+    }
+}

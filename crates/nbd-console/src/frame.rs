@@ -1,0 +1,57 @@
+//! What all pages have in common: the header, the notice and the footer.
+
+use nbd_api::Timestamp;
+
+use crate::link;
+
+/// The visitor and the request for which a page is rendered.
+#[derive(Debug, Clone, Default)]
+pub struct Frame {
+    /// The cluster's name. Empty for a visitor who may not see it.
+    pub cluster: String,
+    /// The owner of the visitor's token. `None` before the login, and if there are no tokens.
+    pub user: Option<String>,
+    /// Whether the visitor may see the cluster.
+    pub may_read: bool,
+    /// Whether the visitor may make changes. Other visitors see no buttons.
+    pub may_change: bool,
+    /// The path of the request.
+    pub path: String,
+    /// The address of the control API as the visitor knows it, such as `http://10.0.0.5:8090`.
+    pub server: Option<String>,
+    /// The address of Grafana, if it is configured.
+    pub grafana: Option<String>,
+    /// Confirms the change that led to this page.
+    pub notice: Option<&'static str>,
+    /// The time of the request.
+    pub now: Timestamp,
+}
+
+/// An entry of the navigation.
+pub(crate) struct Section {
+    pub(crate) title: &'static str,
+    pub(crate) path: &'static str,
+    pub(crate) is_current: bool,
+}
+
+impl Frame {
+    pub(crate) fn sections(&self) -> [Section; 6] {
+        let sections = [
+            ("Overview", link::START),
+            ("Volumes", link::VOLUMES),
+            ("Clients", link::CLIENTS),
+            ("Shards", link::SHARDS),
+            ("Nodes", link::NODES),
+            ("Operations", link::OPERATIONS),
+        ];
+        sections.map(|(title, path)| {
+            let is_below = path != link::START && link::is_within(&self.path, path);
+            Section { title, path, is_current: is_below || self.path == path }
+        })
+    }
+
+    /// The time of day, so that a reader without JavaScript sees how old the page is.
+    pub(crate) fn clock(&self) -> String {
+        self.now.strftime("%H:%M:%S UTC").to_string()
+    }
+}

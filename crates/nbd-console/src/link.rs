@@ -1,0 +1,67 @@
+//! The addresses of the pages.
+//!
+//! Names travel in the query and not in the path. Browsers resolve the path segments `.` and `..`
+//! even if they are encoded, and both are valid volume names.
+
+use std::fmt::Write as _;
+
+/// The start page. The paths of all other pages begin with it.
+pub const START: &str = "/console";
+/// The list of volumes.
+pub const VOLUMES: &str = "/console/volumes";
+/// One volume.
+pub const VOLUME: &str = "/console/volumes/show";
+/// The list of sessions.
+pub const CLIENTS: &str = "/console/clients";
+/// The list of shards with their replicas.
+pub const SHARDS: &str = "/console/shards";
+/// The list of nodes.
+pub const NODES: &str = "/console/nodes";
+/// The list of running operations.
+pub const OPERATIONS: &str = "/console/operations";
+/// The login form.
+pub const LOGIN: &str = "/console/login";
+/// The target of the logout button.
+pub const LOGOUT: &str = "/console/logout";
+
+/// Appends parameters to an address. Omits parameters with an empty value.
+#[must_use]
+pub fn with(address: &str, parameters: &[(&str, &str)]) -> String {
+    let mut link = address.to_owned();
+    for (name, value) in parameters.iter().filter(|(_, value)| !value.is_empty()) {
+        link.push(if link.contains('?') { '&' } else { '?' });
+        link += name;
+        link.push('=');
+        for byte in value.bytes() {
+            if byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte) {
+                link.push(char::from(byte));
+            } else {
+                let infallible = write!(link, "%{byte:02X}");
+                debug_assert!(infallible.is_ok(), "writing to a String cannot fail");
+            }
+        }
+    }
+    link
+}
+
+/// The page of a volume.
+#[must_use]
+pub fn volume(name: &str) -> String {
+    with(VOLUME, &[("name", name)])
+}
+
+/// The volumes that have a label.
+pub(crate) fn labelled(name: &str, value: &str) -> String {
+    with(VOLUMES, &[("label", &format!("{name}={value}"))])
+}
+
+/// The sessions of a volume.
+pub(crate) fn clients_of(volume: &str) -> String {
+    with(CLIENTS, &[("volume", volume)])
+}
+
+/// Whether `path` is `section` or lies below it.
+#[must_use]
+pub fn is_within(path: &str, section: &str) -> bool {
+    path.strip_prefix(section).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?']))
+}

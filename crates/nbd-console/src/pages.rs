@@ -1,0 +1,247 @@
+//! The pages that show the cluster. The template of each page has the same name.
+
+#![expect(missing_docs, reason = "most fields hold a resource of the control API, by its name")]
+
+use std::cmp::Reverse;
+
+use askama::Template;
+use nbd_api::{
+    Cluster, ClusterActivity, ClusterHealth, ListedVolume, Node, Operation, Page, Problem, Session,
+    Shard, ShardHealth, VolumeDetails,
+};
+
+use crate::figures::{self, Direction};
+use crate::format::{HasStatus as _, Number as _, Text as _, Time as _, Words as _};
+use crate::verdict::Verdict;
+use crate::{Frame, PAGE_ROWS, action, link};
+
+/// The start page shows at most this many shards and operations, so that it stays small.
+const START_ROWS_MAX: usize = 12;
+
+/// A row of the volume list shows at most this many labels.
+const ROW_LABELS_MAX: usize = 3;
+
+/// The orders of the volume list: the API's parameter `sort`, and its description.
+const ORDERS: [(&str, &str); 8] = [
+    ("name", "Name, A to Z"),
+    ("-name", "Name, Z to A"),
+    ("-size", "Largest first"),
+    ("size", "Smallest first"),
+    ("-created", "Newest first"),
+    ("created", "Oldest first"),
+    ("-modified", "Last changed first"),
+    ("modified", "Last changed last"),
+];
+
+/// The health of the cluster, and its main figures.
+#[derive(Debug, Template)]
+#[template(path = "start.html", whitespace = "minimize")]
+pub struct StartPage {
+    pub frame: Frame,
+    pub cluster: Cluster,
+    pub health: ClusterHealth,
+    /// The shards that answer, sorted by number.
+    pub shards: Vec<Shard>,
+    pub nodes: Vec<Node>,
+    pub operations: Vec<Operation>,
+    /// `None` if no shard answers.
+    pub activity: Option<ClusterActivity>,
+}
+
+/// A shard in a table. A shard that is down has no details.
+struct ShardRow<'a> {
+    health: &'a ShardHealth,
+    details: Option<&'a Shard>,
+}
+
+impl<'a> ShardRow<'a> {
+    fn new(health: &'a ShardHealth, shards: &'a [Shard]) -> Self {
+        let index = shards.binary_search_by_key(&health.shard, |shard| shard.shard);
+        Self { health, details: index.ok().map(|index| &shards[index]) }
+    }
+
+    /// The shard's place in the list of shards.
+    fn link(&self) -> String {
+        let shard = self.health.shard;
+        format!("{}#shard-{shard}", ShardsPage::link(shard as usize / PAGE_ROWS))
+    }
+}
+
+impl StartPage {
+    fn verdict(&self) -> Verdict {
+        Verdict::of(&self.cluster, &self.health)
+    }
+
+    fn directions(&self) -> [Direction; 2] {
+        figures::of(self.activity.as_ref())
+    }
+
+    /// The shards in the worst state.
+    fn rows(&self) -> Vec<ShardRow<'_>> {
+        let mut all: Vec<_> = self.health.shards.iter().collect();
+        all.sort_by_key(|shard| Reverse(shard.status));
+        all.into_iter().take(START_ROWS_MAX).map(|it| ShardRow::new(it, &self.shards)).collect()
+    }
+
+    fn first_operations(&self) -> &[Operation] {
+        &self.operations[..self.operations.len().min(START_ROWS_MAX)]
+    }
+
+    /// The node with the least space for new data.
+    fn fullest(&self) -> Option<&Node> {
+        self.nodes.iter().filter(|node| node.writable.is_some()).min_by_key(|node| node.writable)
+    }
+
+    /// Marks a count that lacks the shards that do not answer.
+    fn total(&self, count: String) -> String {
+        match (self.shards.is_empty(), self.cluster.missing_shards.is_empty()) {
+            (true, _) => crate::format::UNKNOWN.to_owned(),
+            (false, true) => count,
+            (false, false) => format!("≥\u{a0}{count}"),
+        }
+    }
+}
+
+/// The filters and the position of the volume list, as the API's parameters. Empty means absent.
+#[derive(Debug, Clone, Default)]
+pub struct VolumeQuery {
+    pub prefix: String,
+    pub label: String,
+    pub sort: String,
+    pub cursor: String,
+}
+
+impl VolumeQuery {
+    fn link(&self, cursor: &str) -> String {
+        let Self { prefix, label, sort, .. } = self;
+        let parameters = [("prefix", &**prefix), ("label", label), ("sort", sort)];
+        link::with(&link::with(link::VOLUMES, &parameters), &[("cursor", cursor)])
+    }
+
+    fn is_sorted_by(&self, order: &str) -> bool {
+        self.sort == order
+    }
+
+    const fn is_filtered(&self) -> bool {
+        !self.prefix.is_empty() || !self.label.is_empty()
+    }
+}
+
+/// One page of volumes.
+#[derive(Debug, Template)]
+#[template(path = "volumes.html", whitespace = "minimize")]
+pub struct VolumesPage {
+    pub frame: Frame,
+    pub query: VolumeQuery,
+    /// The volumes, or why the query is invalid.
+    pub volumes: Result<Page<ListedVolume>, Problem>,
+}
+
+/// One volume with its clients.
+#[derive(Debug, Template)]
+#[template(path = "volume.html", whitespace = "minimize")]
+pub struct VolumePage {
+    pub frame: Frame,
+    pub details: VolumeDetails,
+    /// The first page of the volume's sessions.
+    pub sessions: Page<Session>,
+    /// The activity of this volume alone.
+    pub activity: Option<ClusterActivity>,
+}
+
+impl VolumePage {
+    fn directions(&self) -> [Direction; 2] {
+        figures::of(self.activity.as_ref())
+    }
+}
+
+/// One page of sessions.
+#[derive(Debug, Template)]
+#[template(path = "clients.html", whitespace = "minimize")]
+pub struct ClientsPage {
+    pub frame: Frame,
+    /// If not empty, the list has only the sessions of this volume.
+    pub volume: String,
+    /// Empty on the first page.
+    pub cursor: String,
+    pub sessions: Page<Session>,
+}
+
+impl ClientsPage {
+    fn link(&self, cursor: &str) -> String {
+        link::with(&link::clients_of(&self.volume), &[("cursor", cursor)])
+    }
+}
+
+/// One page of shards with their replicas.
+#[derive(Debug, Template)]
+#[template(path = "shards.html", whitespace = "minimize")]
+pub struct ShardsPage {
+    pub frame: Frame,
+    /// The number of this page, starting at 0.
+    pub page: usize,
+    /// Whether another page follows.
+    pub has_more: bool,
+    /// The health of the shards on this page.
+    pub health: Vec<ShardHealth>,
+    /// Those of them that answer, sorted by number.
+    pub shards: Vec<Shard>,
+}
+
+impl ShardsPage {
+    fn link(page: usize) -> String {
+        let page = if page == 0 { String::new() } else { page.to_string() };
+        link::with(link::SHARDS, &[("page", &page)])
+    }
+
+    fn next_link(&self) -> String {
+        Self::link(self.page + 1)
+    }
+
+    fn rows(&self) -> Vec<ShardRow<'_>> {
+        self.health.iter().map(|health| ShardRow::new(health, &self.shards)).collect()
+    }
+}
+
+/// All nodes.
+#[derive(Debug, Template)]
+#[template(path = "nodes.html", whitespace = "minimize")]
+pub struct NodesPage {
+    pub frame: Frame,
+    pub nodes: Page<Node>,
+}
+
+/// The running operations.
+#[derive(Debug, Template)]
+#[template(path = "operations.html", whitespace = "minimize")]
+pub struct OperationsPage {
+    pub frame: Frame,
+    pub operations: Page<Operation>,
+}
+
+/// Asks for a token. The page never contains one.
+#[derive(Debug, Template)]
+#[template(path = "login.html", whitespace = "minimize")]
+pub struct LoginPage {
+    pub frame: Frame,
+    /// The page to show after the login.
+    pub next: String,
+    /// Whether the visitor has just sent an unknown token.
+    pub is_refused: bool,
+}
+
+/// A request that failed.
+#[derive(Debug, Template)]
+#[template(path = "problem.html", whitespace = "minimize")]
+pub struct ProblemPage {
+    pub frame: Frame,
+    pub problem: Problem,
+    /// Whether the script may ask again until the page is available. Only true for GET.
+    pub may_retry: bool,
+}
+
+/// The share of a node's disk that is available for new data, in percent.
+fn free_percent(node: &Node) -> Option<u128> {
+    let (disk, writable) = (u128::from(node.disk?), u128::from(node.writable?));
+    (writable * 100).checked_div(disk)
+}

@@ -1,0 +1,160 @@
+//! Serves the web console at `/console`. The crate [`nbd_console`] renders its pages.
+//!
+//! ```text
+//!  browser ──▶ adapt ───────────────▶ guard ──▶ pages, actions ──▶ the handlers of the API
+//!              cookie ▶ bearer token
+//!              problem ▶ page
+//! ```
+//!
+//! The console has no checks of its own. [`adapt`] presents the cookie as a bearer token, so the
+//! guard treats a page like any request of the API. Forms call the API's handlers, which validate
+//! the values.
+//!
+//! **Invariant:** GET changes nothing. The guard checks the role and the origin of every POST.
+
+mod actions;
+mod login;
+mod pages;
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::rejection::FormRejection;
+use axum::extract::{Form, Query, Request, State};
+use axum::http::uri::PathAndQuery;
+use axum::http::{HeaderName, HeaderValue, Method, header};
+use axum::middleware::Next;
+use axum::response::{Html, IntoResponse as _, Redirect, Response};
+use axum::routing::{get, post};
+use nbd_api::ProblemType;
+use nbd_console::pages::ProblemPage;
+use nbd_console::{Action, Frame, assets, link};
+
+use super::Api;
+use super::input::Params;
+use super::problem::ErrorResponse;
+use crate::tokens::Role;
+
+/// The headers of all responses of the console.
+const HEADERS: [(HeaderName, &str); 3] = [
+    // `default-src` does not cover the other three. Without `frame-ancestors`, another site could
+    // put a form into a frame and lead the user to click its button.
+    (
+        header::CONTENT_SECURITY_POLICY,
+        "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
+    ),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    // With `no-referrer`, browsers would send forms with `Origin: null`, which the guard refuses.
+    (header::REFERRER_POLICY, "same-origin"),
+];
+
+/// The URL of an asset changes with its content. The hour only limits the effect of a wrong file
+/// from another process during an upgrade.
+const ASSET_CACHING: &str = "max-age=3600";
+
+pub(super) fn router() -> Router<Arc<Api>> {
+    let mut router = Router::new()
+        .route(link::START, get(pages::start))
+        .route("/console/", get(async || Redirect::to(link::START)))
+        .route(link::VOLUMES, get(pages::volumes))
+        .route(link::VOLUME, get(pages::volume))
+        .route(link::CLIENTS, get(pages::clients))
+        .route(link::SHARDS, get(pages::shards))
+        .route(link::NODES, get(pages::nodes))
+        .route(link::OPERATIONS, get(pages::operations))
+        .route(link::LOGIN, get(login::form).post(login::log_in))
+        .route(link::LOGOUT, post(login::log_out));
+    for path in Action::PATHS {
+        router = router.route(path, get(actions::form).post(actions::submit));
+    }
+    for asset in assets::ALL {
+        let headers =
+            [(header::CONTENT_TYPE, asset.media_type), (header::CACHE_CONTROL, ASSET_CACHING)];
+        router = router.route(asset.path, get(async move || (headers, asset.text)));
+    }
+    router
+}
+
+/// Whether a path of the console needs no token. These paths show nothing of the cluster.
+pub(super) fn is_open(path: &str) -> bool {
+    matches!(path, link::LOGIN | link::LOGOUT) || assets::ALL.iter().any(|it| it.path == path)
+}
+
+/// Translates between a browser and the guard. Leaves requests outside the console unchanged, so
+/// the cookie is worthless there.
+pub(super) async fn adapt(
+    State(api): State<Arc<Api>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    if !link::is_within(request.uri().path(), link::START) {
+        return next.run(request).await;
+    }
+    login::present_cookie(request.headers_mut());
+    let frame = frame(&api, &request);
+    request.extensions_mut().insert(frame.clone());
+    let (uri, is_get) = (request.uri().clone(), request.method() == Method::GET);
+    let mut response = next.run(request).await;
+    if let Some(failure) = response.extensions_mut().remove::<ErrorResponse>() {
+        let problem = failure.problem().clone();
+        if problem.kind == ProblemType::Unauthorized {
+            let next = uri.path_and_query().map_or("", PathAndQuery::as_str);
+            response = Redirect::to(&link::with(link::LOGIN, &[("next", next)])).into_response();
+        } else {
+            let may_retry = is_get && problem.kind == ProblemType::Unavailable;
+            let frame = Frame { notice: None, ..frame };
+            // The other headers, such as `Retry-After`, still apply.
+            let (mut parts, _) = response.into_parts();
+            parts.headers.remove(header::CONTENT_TYPE);
+            parts.headers.remove(header::CONTENT_LENGTH);
+            response = (parts, html(&ProblemPage { frame, problem, may_retry })).into_response();
+        }
+    }
+    let headers = response.headers_mut();
+    for (name, value) in HEADERS {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    // The history of a browser must not show pages after the logout.
+    headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Describes the visitor. This decides only what a page shows. The guard decides what is allowed.
+fn frame(api: &Api, request: &Request) -> Frame {
+    let (path, now) = (request.uri().path().to_owned(), jiff::Timestamp::now());
+    let Ok(owner) = api.identify(request) else { return Frame { path, now, ..Frame::default() } };
+    let query = Query::try_from_uri(request.uri()).map(|Query(pairs)| Params::new(pairs));
+    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    Frame {
+        cluster: api.cluster.config().name().to_string(),
+        may_read: true,
+        may_change: owner.as_ref().is_none_or(|owner| owner.role == Role::Admin),
+        user: owner.map(|owner| owner.name),
+        path,
+        server: host.map(|host| format!("http://{host}")),
+        grafana: api.grafana_ui.clone(),
+        notice: query.ok().and_then(|query| Action::notice(query.one("done")?)),
+        now,
+    }
+}
+
+fn html(page: &dyn Display) -> Response {
+    Html(page.to_string()).into_response()
+}
+
+/// The body of a submitted form.
+type Submitted = Result<Form<Vec<(String, String)>>, FormRejection>;
+
+fn fields(submitted: Submitted) -> Result<Params, ErrorResponse> {
+    match submitted {
+        Ok(Form(pairs)) => Ok(Params::new(pairs)),
+        Err(rejection) => Err(ErrorResponse::new(ProblemType::Malformed, rejection.body_text())),
+    }
+}
+
+/// The parameters for a handler of the API. Browsers also send empty fields, which mean "absent".
+fn params(pairs: &[(&str, &str)]) -> Params {
+    let given = pairs.iter().filter(|(_, value)| !value.is_empty());
+    Params::new(given.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect())
+}

@@ -1,0 +1,210 @@
+//! Shows the forms, and passes submitted forms to the handlers of the API.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::response::{IntoResponse as _, Redirect, Response};
+use axum::{Extension, Json};
+use nbd_api::{IDEMPOTENCY_KEY, ProblemType, VolumeDetails};
+use nbd_console::{Action, FormPage, FormValues, Frame};
+use nbd_service::ByteSize;
+use serde_json::{Map, Value};
+
+use super::{Submitted, fields, html, params};
+use crate::http::guard::AuditBody;
+use crate::http::input::{self, Body, Fields, Params, Segments};
+use crate::http::problem::{AuditOutcome, ErrorResponse, status_and_title};
+use crate::http::{Api, nodes, operations, sessions, shards, volumes};
+use crate::overview::{members, node_of};
+
+/// Shows a form. The query can fill its fields, which the script uses to update the command.
+pub(super) async fn form(
+    State(api): State<Arc<Api>>,
+    Extension(frame): Extension<Frame>,
+    query: Params,
+) -> Result<Response, ErrorResponse> {
+    if !frame.may_change {
+        let detail = "this token is for reading only: log in with an admin token to make changes";
+        return Err(ErrorResponse::new(ProblemType::Forbidden, detail));
+    }
+    let action = action(&frame, &query)?;
+    let key = format!("{:032x}", rand::random::<u128>());
+    let values = FormValues { key, ..FormValues::parse(|name| query.one(name)) };
+    let mut page = blank_page(&api, frame, action, values);
+    add_facts(&api, &mut page).await?;
+    Ok(html(&page))
+}
+
+/// Makes the change. After a failure, shows the form again with the user's values.
+pub(super) async fn submit(
+    State(api): State<Arc<Api>>,
+    Extension(frame): Extension<Frame>,
+    Extension(audit_body): Extension<AuditBody>,
+    query: Params,
+    submitted: Submitted,
+) -> Result<Response, ErrorResponse> {
+    let (action, fields) = (action(&frame, &query)?, fields(submitted)?);
+    let values = FormValues::parse(|name| fields.one(name));
+    audit_body.set(&audited(&values));
+    let problem = match run(&api, action.clone(), &values).await {
+        Ok(()) => return Ok(Redirect::to(&action.result_link(&values)).into_response()),
+        // No other values would help.
+        Err(failure) if failure.problem().kind == ProblemType::NotFound => return Err(failure),
+        Err(failure) => failure.problem().clone(),
+    };
+    let mut page = blank_page(&api, frame, action, values);
+    // A second wait for the same shard could outlast the connection.
+    if problem.kind != ProblemType::Unavailable {
+        // The first problem matters more than a failure to describe its background.
+        let _ = add_facts(&api, &mut page).await;
+    }
+    let (status, _) = status_and_title(problem.kind);
+    let outcome = Extension(AuditOutcome(problem.detail.clone()));
+    page.problem = Some(problem);
+    Ok((status, outcome, html(&page)).into_response())
+}
+
+fn action(frame: &Frame, query: &Params) -> Result<Action, ErrorResponse> {
+    let detail = "the address is incomplete: use the buttons of the console";
+    Action::parse(&frame.path, |name| query.one(name))
+        .ok_or_else(|| ErrorResponse::new(ProblemType::Malformed, detail))
+}
+
+fn blank_page(api: &Api, frame: Frame, action: Action, values: FormValues) -> FormPage {
+    FormPage {
+        frame,
+        action,
+        values,
+        volume: None,
+        default_size: api.cluster.config().volumes().default_size.bytes(),
+        nodes: Vec::new(),
+        cautions: Vec::new(),
+        problem: None,
+    }
+}
+
+/// Adds what the user should know before the change.
+async fn add_facts(api: &Arc<Api>, page: &mut FormPage) -> Result<(), ErrorResponse> {
+    match &page.action {
+        Action::GrowVolume { name } => page.volume = Some(volume(api, name, None).await?),
+        Action::DeleteVolume { name, id } => page.volume = Some(volume(api, name, Some(id)).await?),
+        Action::ReplaceReplica { shard, .. } => {
+            let shard = input::shard(shard, api.shard_count())?;
+            let status = api.cluster.shard(shard, api.list_deadline()).await?;
+            let config = api.cluster.config();
+            let configured = config.replicas(shard).iter().map(ToString::to_string);
+            let is_free = |node: &String| members(&status).all(|member| node_of(member) != node);
+            page.nodes = configured.filter(is_free).collect();
+        }
+        Action::DrainNode { node } => {
+            let asked = params(&[("node", node)]);
+            let Json(check) = nodes::check_stop(State(Arc::clone(api)), asked).await?;
+            let blockers = check.blockers.iter().filter(|blocker| blocker.hosted);
+            page.cautions = blockers.map(|it| format!("without {node}, {}", it.reason)).collect();
+        }
+        Action::CreateVolume
+        | Action::EndSession { .. }
+        | Action::UncordonNode { .. }
+        | Action::CancelOperation { .. } => {}
+    }
+    Ok(())
+}
+
+/// Finds a volume. If `id` is given, a newer volume with the same name does not count.
+async fn volume(
+    api: &Arc<Api>,
+    name: &str,
+    id: Option<&str>,
+) -> Result<VolumeDetails, ErrorResponse> {
+    let name = Segments(name.to_owned());
+    let Json(details) = volumes::get(State(Arc::clone(api)), name, params(&[])).await?;
+    match id {
+        Some(id) if id != details.volume.id => Err(replaced()),
+        _ => Ok(details),
+    }
+}
+
+fn replaced() -> ErrorResponse {
+    ErrorResponse::not_found("the volume was deleted, and another volume has its name now")
+}
+
+async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), ErrorResponse> {
+    let (state, none) = (State(Arc::clone(api)), params(&[]));
+    match action {
+        Action::CreateVolume => {
+            let mut headers = HeaderMap::new();
+            if let Some(key) = values.key.parse().ok().filter(|_| !values.key.is_empty()) {
+                headers.insert(IDEMPOTENCY_KEY, key);
+            }
+            volumes::create(state, none, headers, new_volume(values)).await.map(drop)
+        }
+        Action::GrowVolume { name } => {
+            let body = Body(with_size(Map::new(), &values.size));
+            volumes::resize(state, Segments(name), none, body).await.map(drop)
+        }
+        Action::DeleteVolume { name, id } => {
+            let deadline = api.deadline();
+            let (shard, volume) = volumes::id_of(api, &name, deadline).await?;
+            if volumes::id_text(volume) != id {
+                return Err(replaced());
+            }
+            volumes::delete_by_id(api, shard, volume, values.force, deadline).await
+        }
+        Action::EndSession { id, shard } => {
+            sessions::end(state, Segments(id), params(&[("shard", &shard)])).await.map(drop)
+        }
+        Action::ReplaceReplica { shard, replica } => {
+            let node = ("node".to_owned(), values.node.clone().into());
+            let body = Body(Fields::new(Map::from_iter([node])));
+            shards::replace_member(state, Segments((shard, replica)), none, body).await.map(drop)
+        }
+        Action::DrainNode { node } => nodes::drain(state, Segments(node), none).await.map(drop),
+        Action::UncordonNode { node } => nodes::clear_cordon(api, &node).await,
+        Action::CancelOperation { id } => {
+            operations::cancel(state, Segments(id), none).await.map(drop)
+        }
+    }
+}
+
+fn new_volume(values: &FormValues) -> Body {
+    let pairs = values.label_lines().filter_map(|line| line.split_once('='));
+    let labels = pairs.map(|(name, value)| (name.to_owned(), value.into())).collect();
+    let mut object = Map::new();
+    object.insert("name".to_owned(), values.name.clone().into());
+    object.insert("description".to_owned(), values.description.clone().into());
+    object.insert("labels".to_owned(), Value::Object(labels));
+    let mut fields = with_size(object, &values.size);
+    if let Some(line) = values.label_lines().find(|line| !line.contains('=')) {
+        fields.reject("/labels", format!("{line:?} is not key=value"));
+    }
+    Body(fields)
+}
+
+/// Adds the size, unless it is empty. People write sizes with units, and the API takes bytes.
+fn with_size(mut object: Map<String, Value>, size: &str) -> Fields {
+    let parsed = (!size.is_empty()).then(|| size.parse::<ByteSize>());
+    if let Some(Ok(size)) = &parsed {
+        object.insert("size".to_owned(), size.bytes().into());
+    }
+    let mut fields = Fields::new(object);
+    if let Some(Err(error)) = parsed {
+        fields.reject("/size", error.to_string());
+    }
+    fields
+}
+
+/// The values that the user has set, for the audit line.
+fn audited(values: &FormValues) -> Value {
+    let FormValues { name, size, description, labels, node, force, key: _ } = values;
+    let texts = [
+        ("name", name),
+        ("size", size),
+        ("description", description),
+        ("labels", labels),
+        ("node", node),
+    ];
+    let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
+    let texts = texts.map(|(field, text)| (field, Value::from(text.as_str())));
+    texts.chain(force.then_some(("force", Value::Bool(true)))).collect()
+}

@@ -1,0 +1,136 @@
+//! Fetches the content of the pages that show the cluster.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::{IntoResponse as _, Response};
+use axum::{Extension, Json};
+use nbd_api::{Page, ProblemType, Session, Shard};
+use nbd_console::pages::{
+    ClientsPage, NodesPage, OperationsPage, ShardsPage, StartPage, VolumePage, VolumeQuery,
+    VolumesPage,
+};
+use nbd_console::{Frame, PAGE_ROWS};
+
+use super::{html, params};
+use crate::http::input::{Params, Segments};
+use crate::http::problem::{ErrorResponse, status_and_title};
+use crate::http::{self, Api};
+use crate::overview::Overview;
+
+type Answer = Result<Response, ErrorResponse>;
+
+/// Never fails, because this page explains outages. Its cost does not depend on the number of
+/// volumes.
+pub(super) async fn start(
+    State(api): State<Arc<Api>>,
+    Extension(frame): Extension<Frame>,
+) -> Response {
+    let (overview, activity) = tokio::join!(
+        Overview::of_all(&api.cluster, api.list_deadline()),
+        http::activity::cluster(State(Arc::clone(&api)), params(&[])),
+    );
+    html(&StartPage {
+        frame,
+        cluster: http::summary::view(&api, &overview),
+        health: overview.health(),
+        shards: answering(&overview),
+        nodes: overview.nodes.keys().filter_map(|name| overview.node(name)).collect(),
+        operations: overview.running(),
+        activity: activity.ok().map(|Json(activity)| activity),
+    })
+}
+
+pub(super) async fn volumes(
+    api: State<Arc<Api>>,
+    Extension(frame): Extension<Frame>,
+    given: Params,
+) -> Answer {
+    let [prefix, label, sort, cursor] =
+        ["prefix", "label", "sort", "cursor"].map(|name| given.one(name).unwrap_or_default());
+    let limit = PAGE_ROWS.to_string();
+    let filters = [("prefix", prefix), ("label", label), ("sort", sort), ("cursor", cursor)];
+    let asked = params(&[&filters[..], &[("limit", &limit)]].concat());
+    let volumes = match http::volumes::list(api, asked).await {
+        Ok(Json(page)) => Ok(page),
+        // The search form stays on the page, so that the user can correct it.
+        Err(failure) if failure.problem().kind != ProblemType::Unavailable => {
+            Err(failure.problem().clone())
+        }
+        Err(failure) => return Err(failure),
+    };
+    let status = volumes.as_ref().err().map(|problem| status_and_title(problem.kind).0);
+    let [prefix, label, sort, cursor] = [prefix, label, sort, cursor].map(str::to_owned);
+    let page = VolumesPage { frame, query: VolumeQuery { prefix, label, sort, cursor }, volumes };
+    Ok((status.unwrap_or_default(), html(&page)).into_response())
+}
+
+pub(super) async fn volume(
+    State(api): State<Arc<Api>>,
+    Extension(frame): Extension<Frame>,
+    given: Params,
+) -> Answer {
+    let name = given.one("name").filter(|name| !name.is_empty());
+    let name = name.ok_or_else(|| ErrorResponse::malformed("name", "is required"))?;
+    let (details, sessions, activity) = tokio::join!(
+        http::volumes::get(State(Arc::clone(&api)), Segments(name.to_owned()), params(&[])),
+        sessions(&api, name, ""),
+        http::activity::of_volume(&api, name),
+    );
+    Ok(html(&VolumePage {
+        frame,
+        details: details?.0,
+        sessions: sessions?,
+        activity: activity.ok(),
+    }))
+}
+
+pub(super) async fn clients(
+    State(api): State<Arc<Api>>,
+    Extension(frame): Extension<Frame>,
+    given: Params,
+) -> Answer {
+    let [volume, cursor] =
+        ["volume", "cursor"].map(|name| given.one(name).unwrap_or_default().to_owned());
+    let sessions = sessions(&api, &volume, &cursor).await?;
+    Ok(html(&ClientsPage { frame, volume, cursor, sessions }))
+}
+
+pub(super) async fn shards(
+    State(api): State<Arc<Api>>,
+    Extension(frame): Extension<Frame>,
+    given: Params,
+) -> Answer {
+    let pages = (api.shard_count() as usize).div_ceil(PAGE_ROWS);
+    let page = given.one("page").unwrap_or("0").parse().ok().filter(|page| *page < pages);
+    let page: usize = page.ok_or_else(|| ErrorResponse::not_found("there is no such page"))?;
+    let wanted: Vec<_> = api.cluster.shards().skip(page * PAGE_ROWS).take(PAGE_ROWS).collect();
+    let overview = Overview::of(&api.cluster, wanted, api.list_deadline()).await;
+    let (health, shards) = (overview.health().shards, answering(&overview));
+    Ok(html(&ShardsPage { frame, page, has_more: page + 1 < pages, health, shards }))
+}
+
+pub(super) async fn nodes(api: State<Arc<Api>>, Extension(frame): Extension<Frame>) -> Answer {
+    let Json(nodes) = http::nodes::list(api, params(&[])).await?;
+    Ok(html(&NodesPage { frame, nodes }))
+}
+
+pub(super) async fn operations(api: State<Arc<Api>>, Extension(frame): Extension<Frame>) -> Answer {
+    let Json(operations) = http::operations::list(api, params(&[])).await?;
+    Ok(html(&OperationsPage { frame, operations }))
+}
+
+/// One page of sessions. An empty `volume` selects all volumes.
+async fn sessions(
+    api: &Arc<Api>,
+    volume: &str,
+    cursor: &str,
+) -> Result<Page<Session>, ErrorResponse> {
+    let limit = PAGE_ROWS.to_string();
+    let asked = params(&[("volume", volume), ("cursor", cursor), ("limit", &limit)]);
+    Ok(http::sessions::list(State(Arc::clone(api)), asked).await?.0)
+}
+
+fn answering(overview: &Overview) -> Vec<Shard> {
+    overview.shards.keys().filter_map(|shard| overview.shard(*shard)?.ok()).collect()
+}

@@ -1,0 +1,233 @@
+"""Uses the web console as an operator does. console.rs starts the cluster and this script.
+
+Arguments: with-javascript or without-javascript, the server's URL, Chromium, and its driver.
+"""
+
+import os
+import sys
+import time
+from importlib.resources import files
+from urllib.parse import urlsplit
+
+# Selenium must not download a browser, send statistics or reach its driver through a proxy.
+os.environ.update(SE_OFFLINE="true", SE_AVOID_STATS="true", no_proxy="*")
+for variable in ["http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"]:
+    os.environ.pop(variable, None)
+
+from selenium import webdriver
+from selenium.common.exceptions import WebDriverException
+from selenium.webdriver import ActionChains, Keys
+from selenium.webdriver.common.by import By
+
+MODE, SERVER, CHROMIUM, DRIVER = sys.argv[1:]
+HAS_JAVASCRIPT = MODE == "with-javascript"
+AXE = (files("selenium_axe_python") / "axe-core" / "axe.min.js").read_text(encoding="utf-8")
+DEADLINE_S = 60
+
+# Needs escaping in HTML, in a URL and in a shell, and has no place for a line break.
+NAME = "<b>it's</b>/&?#" + "x" * 70
+
+
+def start_browser():
+    options = webdriver.ChromeOptions()
+    options.binary_location = CHROMIUM
+    for argument in [
+        "--headless",
+        # CI runs as root in a container. The browser loads only the pages under test.
+        "--no-sandbox",
+        "--disable-dev-shm-usage",
+        "--disable-gpu",
+        # The browser talks to the server under test, and to nothing else.
+        "--disable-background-networking",
+        "--disable-component-update",
+        "--disable-sync",
+        "--no-proxy-server",
+        f"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE {urlsplit(SERVER).hostname}",
+    ]:
+        options.add_argument(argument)
+    preferences = {"credentials_enable_service": False}
+    if not HAS_JAVASCRIPT:
+        preferences["profile.managed_default_content_settings.javascript"] = 2
+    options.add_experimental_option("prefs", preferences)
+    options.set_capability("goog:loggingPrefs", {"browser": "SEVERE"})
+    return webdriver.Chrome(options, webdriver.ChromeService(DRIVER))
+
+
+def ask(request):
+    """Lets console.rs act on the cluster."""
+    print(request)
+    assert sys.stdin.readline() == "done\n"
+
+
+def find(selector):
+    return browser.find_element(By.CSS_SELECTOR, selector)
+
+
+def wait_for(selector, wanted, reload=False):
+    """Waits until an element contains the text."""
+    deadline = time.monotonic() + DEADLINE_S
+    while True:
+        try:
+            found = find(selector).text.replace("\N{NO-BREAK SPACE}", " ")
+        except WebDriverException as error:
+            # The browser may be between two pages.
+            found = error.msg
+        else:
+            if wanted in found:
+                return
+        assert time.monotonic() < deadline, f"{selector} lacks {wanted!r}: {found}"
+        time.sleep(0.1)
+        if reload:
+            browser.refresh()
+
+
+def watch_for(selector, wanted):
+    """Waits for a change of the cluster. Only a user without JavaScript has to reload."""
+    wait_for(selector, wanted, reload=not HAS_JAVASCRIPT)
+
+
+def follow(link, heading):
+    browser.find_element(By.LINK_TEXT, link).click()
+    wait_for("h1", heading)
+
+
+def press(*keys):
+    ActionChains(browser).send_keys(*keys).perform()
+
+
+def fill(selector, text):
+    find(selector).clear()
+    find(selector).send_keys(text)
+
+
+def emulate(width, scheme):
+    metrics = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+    browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+    features = [{"name": "prefers-color-scheme", "value": scheme}]
+    browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
+
+
+def inspect():
+    """Checks the page on a phone in the dark scheme, and on a desktop in the light scheme."""
+    if not HAS_JAVASCRIPT:
+        return
+    browser.execute_script(AXE)
+    for width, scheme in [(320, "dark"), (1280, "light")]:
+        emulate(width, scheme)
+        where = f"{browser.current_url}, {width} pixels, {scheme}"
+        findings = browser.execute_script("""
+            const options = { resultTypes: ["violations"], preload: false };
+            const { violations } = await axe.run(options);
+            return violations.flatMap((rule) => rule.nodes.map((at) => [rule.id, at.html]));""")
+        assert not findings, f"{where}: {findings}"
+        overflow = "const root = document.documentElement; return root.scrollWidth - innerWidth"
+        assert browser.execute_script(overflow) <= 0, f"{where}: the page scrolls sideways"
+
+
+def log_in():
+    browser.get(f"{SERVER}/console")
+    wait_for("h1", "Log in")
+    inspect()
+    fill("#token", "secret" + Keys.ENTER)
+    watch_for("#sentence", "All is well.")
+    assert find("#pause").is_displayed() == HAS_JAVASCRIPT
+    inspect()
+
+
+def create_by_keyboard():
+    follow("Volumes", "Volumes")
+    wait_for(".empty", "There are no volumes yet.")
+    # The first stop skips the navigation.
+    press(Keys.TAB, Keys.ENTER, Keys.TAB, Keys.ENTER)
+    wait_for("h1", "Create a volume")
+    press(Keys.TAB, Keys.ENTER, Keys.TAB, NAME, Keys.TAB, "huge", Keys.TAB, Keys.TAB, "team=a")
+    if HAS_JAVASCRIPT:
+        wait_for("#command", r"volume create '<b>it'\''s</b>/&?#" + "x" * 70 + "' --size huge")
+    press(Keys.TAB, Keys.ENTER)
+    wait_for("#size-help", '"huge" is not a size')
+    inspect()
+    fill("#size", "8MiB" + Keys.ENTER)
+    wait_for("#notice", "The volume was created.")
+    wait_for(".properties", NAME)
+
+
+def grow():
+    follow("Grow", "Grow volume")
+    fill("#size", "1.5GiB" + Keys.ENTER)
+    wait_for("#notice", "The volume has its new size.")
+    wait_for("#size", "1.5 GiB")
+
+
+def watch_a_client():
+    delete = browser.find_element(By.LINK_TEXT, "Delete")
+    if HAS_JAVASCRIPT:
+        browser.execute_script("arguments[0].focus()", delete)
+    ask(f"write {NAME}")
+    watch_for("#volume", "Attached")
+    watch_for(".pair > :last-child", "p50")
+    if HAS_JAVASCRIPT:
+        assert browser.switch_to.active_element == delete, "a refresh keeps the focus"
+    inspect()
+    for page in ["Clients", "Shards", "Nodes", "Operations", "Volumes"]:
+        follow(page, page)
+        inspect()
+
+
+def search_and_delete():
+    fill("[name=prefix]", "other" + Keys.ENTER)
+    wait_for(".empty", "No volume matches.")
+    fill("[name=prefix]", "<b>" + Keys.ENTER)
+    wait_for("tbody", "team=a")
+    find("tbody th a").click()
+    wait_for("h1", "<b>it's</b>")
+    follow("Delete", "Delete volume")
+    find("button.danger").click()
+    wait_for("#failure", "Detach the clients")
+    inspect()
+    find("[name=force]").click()
+    find("button.danger").click()
+    wait_for("#notice", "The volume was deleted.")
+    wait_for(".empty", "There are no volumes yet.")
+
+
+def lose_nodes():
+    browser.get(f"{SERVER}/console")
+    watch_for("#sentence", "All is well.")
+    leader = browser.page_source.split('data-label="Leader">')[1].split("<")[0]
+    ask(f"kill {leader}")
+    watch_for("#sentence", f"Shard 0 is degraded but serves I/O: {leader} does not answer.")
+    watch_for("#remedies", f"start {leader}")
+    inspect()
+    second = "nbd-1-2" if leader == "nbd-1-1" else "nbd-1-1"
+    ask(f"kill {second}")
+    both = " and ".join(sorted([leader, second]))
+    watch_for("#sentence", f"Shard 0 has no majority, so its volumes wait: {both} do not answer.")
+    inspect()
+
+
+def check_log():
+    """Fails for errors of the script and for violations of the content security policy."""
+    errors = [entry for entry in browser.get_log("browser") if entry["source"] != "network"]
+    assert not errors, errors
+
+
+browser = start_browser()
+try:
+    emulate(1280, "light")
+    log_in()
+    create_by_keyboard()
+    grow()
+    watch_a_client()
+    search_and_delete()
+    lose_nodes()
+    check_log()
+    if HAS_JAVASCRIPT:
+        ask("kill control")
+        wait_for("#stale", "This page is out of date. The control API does not answer.")
+    else:
+        find(".user button").click()
+        wait_for("h1", "Log in")
+        browser.get(f"{SERVER}/console/nodes")
+        wait_for("h1", "Log in")
+finally:
+    browser.quit()

@@ -1,0 +1,252 @@
+//! The web console over HTTP. `tests/api/console.rs` uses a browser.
+
+use std::io::Read as _;
+
+use nbd_console::Action;
+use nbd_rpc::v1;
+use nbd_testkit::http::Response;
+use tempfile::TempDir;
+
+use crate::fake::{Fixture, Mode, wait_for};
+
+const PAGES: [&str; 7] = [
+    "/console",
+    "/console/volumes",
+    "/console/volumes/show?name=v",
+    "/console/clients",
+    "/console/shards",
+    "/console/nodes",
+    "/console/operations",
+];
+
+/// Valid parameters and values for all actions, except the id of a session or an operation.
+const FIELDS: &str = "name=v&id=0000000000000001&shard=0&replica=2&node=a&size=1TiB&force=true";
+
+fn submit(fixture: &Fixture, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
+    let form = [("content-type", "application/x-www-form-urlencoded")];
+    fixture.send("POST", path, &[&form, headers].concat(), body)
+}
+
+/// Submits a form, and returns the page to which it leads.
+#[track_caller]
+fn change(fixture: &Fixture, path: &str, body: &str) -> String {
+    let answer = submit(fixture, path, &[], body);
+    assert_eq!(answer.status, 303, "{answer:?}");
+    fixture.get(answer.header("location").unwrap()).body
+}
+
+/// A cluster with the volume `v`, and the tokens `look` and `to;uch`.
+fn with_tokens() -> (Fixture, TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("tokens");
+    std::fs::write(&file, "reader:monitor:look\nadmin:ops:to;uch\n").unwrap();
+    let fixture = Fixture::new(1, &[&format!("--token-file={}", file.display())]);
+    let admin = [("Authorization", "Bearer to;uch")];
+    assert_eq!(fixture.send("POST", "/api/v1/volumes", &admin, r#"{"name":"v"}"#).status, 201);
+    (fixture, directory)
+}
+
+/// Returns the value for the header `Cookie`.
+fn log_in(fixture: &Fixture, token: &str) -> String {
+    let answer = submit(fixture, "/console/login", &[], &format!("token={token}"));
+    let (cookie, attributes) = answer.header("set-cookie").unwrap().split_once("; ").unwrap();
+    assert_eq!(attributes, "Path=/console; HttpOnly; SameSite=Strict");
+    format!("other=é; {cookie}")
+}
+
+fn state(fixture: &Fixture) -> String {
+    format!("{:?}", fixture.world.lock().shards)
+}
+
+#[test]
+fn pages_need_a_login() {
+    let (fixture, directory) = with_tokens();
+    let asked = fixture.get("/console/volumes?prefix=a");
+    let login = "/console/login?next=/console/volumes%3Fprefix%3Da";
+    assert_eq!((asked.status, asked.header("location")), (303, Some(login)));
+    let form = fixture.get(login);
+    assert!(form.status == 200 && !form.body.contains("Cluster"), "{form:?}");
+    assert_eq!(fixture.get("/console/assets/console.css").status, 200);
+
+    let refused = submit(&fixture, "/console/login", &[], "token=guessed");
+    assert_eq!((refused.status, refused.header("set-cookie")), (403, None));
+    assert!(refused.body.contains("not known") && !refused.body.contains("guessed"));
+    for (next, target) in [
+        ("/console/nodes", "/console/nodes"),
+        ("//other.example/console", "/console"),
+        ("/console/%0Ax", "/console"),
+    ] {
+        let answer = submit(&fixture, "/console/login", &[], &format!("token=look&next={next}"));
+        assert_eq!(answer.header("location"), Some(target));
+    }
+
+    let cookie = log_in(&fixture, "to%3Buch");
+    let get = |path: &str| fixture.send("GET", path, &[("Cookie", &cookie)], "");
+    for path in PAGES {
+        assert_eq!(fixture.get(path).status, 303, "{path}");
+        let page = get(path);
+        assert!(page.status == 200 && !page.body.contains("to;uch"), "{path}: {page:?}");
+    }
+    assert_eq!(get("/api/v1/volumes").status, 401, "the API ignores the cookie");
+    let logout = submit(&fixture, "/console/logout", &[("Cookie", &cookie)], "");
+    assert!(logout.header("set-cookie").unwrap().ends_with("Max-Age=0"), "{logout:?}");
+    std::fs::write(directory.path().join("tokens"), "reader:monitor:look\n").unwrap();
+    wait_for("the end of the login", || get("/console").status == 303);
+}
+
+// Goal: R12. Only a POST of an administrator from the console's own pages changes anything.
+#[test]
+fn gets_readers_and_other_sites_change_nothing() {
+    let (fixture, _directory) = with_tokens();
+    let (reader, admin) = (log_in(&fixture, "look"), log_in(&fixture, "to%3Buch"));
+    let (reader, admin) = (("Cookie", reader.as_str()), ("Cookie", admin.as_str()));
+    let foreign = ("Origin", "http://other.example");
+    let before = state(&fixture);
+    for path in Action::PATHS {
+        let url = format!("{path}?{FIELDS}");
+        assert_eq!(fixture.send("GET", &url, &[admin], "").status, 200, "{path}");
+        assert_eq!(fixture.send("GET", &url, &[reader], "").status, 403, "{path}");
+        assert_eq!(submit(&fixture, &url, &[reader], FIELDS).status, 403, "{path}");
+        assert_eq!(submit(&fixture, &url, &[admin, foreign], FIELDS).status, 403, "{path}");
+        let anonymous = submit(&fixture, &url, &[], FIELDS);
+        assert!(anonymous.header("location").unwrap().starts_with("/console/login"), "{path}");
+    }
+    for path in PAGES {
+        let page = fixture.send("GET", path, &[reader], "").body;
+        assert!(page.contains("monitor (read only)"), "{page}");
+        assert!(Action::PATHS.iter().all(|action| !page.contains(action)), "{page}");
+    }
+    assert_eq!(submit(&fixture, "/console/login", &[foreign], "token=look").status, 403);
+    assert_eq!(state(&fixture), before);
+    let (grow, own) = ("/console/volumes/grow?name=v", ("Origin", "http://localhost"));
+    assert_eq!(submit(&fixture, grow, &[admin, own], FIELDS).status, 303);
+    assert_ne!(state(&fixture), before);
+}
+
+#[test]
+fn without_tokens_there_is_no_login_but_a_check_of_the_host() {
+    let fixture = Fixture::new(1, &["--grafana-ui=http://grafana:3000/"]);
+    assert_eq!(fixture.get("/console/login").header("location"), Some("/console"));
+    assert!(fixture.get("/console").body.contains("href=\"http://grafana:3000\""));
+    let mut answer = String::new();
+    let request = "GET /console HTTP/1.0\r\nHost: other.example\r\n\r\n";
+    fixture.raw(request).read_to_string(&mut answer).unwrap();
+    assert!(answer.starts_with("HTTP/1.0 403") && !answer.contains("Cluster"), "{answer}");
+}
+
+#[test]
+fn errors_are_pages_and_all_pages_have_the_policy() {
+    let fixture = Fixture::new(1, &[]);
+    for (path, status) in [
+        ("/console", 200),
+        ("/console/nowhere", 404),
+        ("/console/logout", 405),
+        ("/console/volumes/show?name=gone", 404),
+        ("/console/volumes/show", 400),
+        ("/console/volumes/grow", 400),
+        ("/console/volumes?label=x", 400),
+        ("/console/volumes?cursor=%FF", 400),
+        ("/console/shards?page=18446744073709551615", 404),
+        ("/console/nodes/drain?node=gone", 404),
+    ] {
+        let page = fixture.get(path);
+        assert_eq!(page.status, status, "{path}");
+        assert_eq!(page.header("content-type"), Some("text/html; charset=utf-8"), "{path}");
+        assert_eq!(page.header("cache-control"), Some("no-store"), "{path}");
+        let policy = page.header("content-security-policy").unwrap();
+        assert!(policy.starts_with("default-src 'self';") && page.body.contains("<h1"), "{path}");
+    }
+    assert_eq!(fixture.post("/console/volumes/create", "{}").status, 400, "JSON is no form");
+}
+
+#[test]
+fn forms_create_grow_and_delete_a_volume() {
+    let fixture = Fixture::new(1, &[]);
+    let create = "/console/volumes/create";
+    let refused = submit(&fixture, create, &[], "name=kept&size=big&labels=a%3D1%0D%0Ab");
+    assert_eq!((refused.status, refused.body.matches("aria-invalid").count()), (422, 2));
+    assert!(refused.body.contains("value=\"kept\""), "{refused:?}");
+
+    // `..` cannot be a segment of a path. The second request is a double click.
+    let fields = "name=..&size=1.5+GiB&description=d&labels=a%3D1%0D%0A%0D%0Ab%3Dx%3Dy&key=k";
+    for _ in 0..2 {
+        assert!(change(&fixture, create, fields).contains("The volume was created."));
+    }
+    let volume = || fixture.world.lock().shards[&0].volumes.get("..").cloned();
+    let created = volume().unwrap();
+    assert_eq!((created.size, created.labels.len()), (3 << 29, 2));
+    assert_eq!((created.description.as_str(), created.labels["b"].as_str()), ("d", "x=y"));
+    assert!(submit(&fixture, create, &[], "name=..").body.contains("Choose another name."));
+
+    let grow = "/console/volumes/grow?name=..";
+    assert_eq!(submit(&fixture, grow, &[], "size=1MiB&force=true").status, 409, "never shrinks");
+    change(&fixture, grow, "size=2GiB");
+    assert_eq!(volume().unwrap().size, 2 << 30);
+
+    let session = v1::SessionView { name: "..".to_owned(), ..Default::default() };
+    fixture.world.lock().shards.get_mut(&0).unwrap().sessions.insert(1, session);
+    let delete = "/console/volumes/delete?name=..&id=0000000000000001";
+    assert_eq!(submit(&fixture, delete, &[], "").status, 409, "it has a client");
+    change(&fixture, delete, "force=true");
+    assert_eq!(volume(), None);
+    change(&fixture, create, "name=..");
+    assert_eq!(submit(&fixture, delete, &[], "force=true").status, 404, "an old form");
+    assert!(volume().is_some());
+}
+
+#[test]
+fn forms_change_sessions_nodes_and_replicas() {
+    let fixture = Fixture::new(1, &[]);
+    let cordoned = || fixture.world.lock().shards[&0].cordoned.len();
+    assert!(change(&fixture, "/console/nodes/drain?node=a", "").contains("Uncordon a"));
+    assert_eq!(cordoned(), 1);
+    change(&fixture, "/console/nodes/uncordon?node=a", "");
+    assert_eq!(cordoned(), 0);
+
+    let running = change(&fixture, "/console/shards/replace?shard=0&replica=2", "node=n4");
+    let cancel = "/console/operations/cancel?id=replace-0-2-4";
+    assert!(running.contains(cancel), "{running}");
+    assert!(change(&fixture, cancel, "").contains("No operation is running."));
+
+    let id = 7_u128.to_be_bytes().to_vec().into();
+    let session = v1::SessionView { id, name: "v".to_owned(), ..Default::default() };
+    fixture.world.lock().shards.get_mut(&0).unwrap().sessions.insert(7, session);
+    let end = format!("/console/clients/end?id={:032x}", 7);
+    assert!(fixture.get("/console/clients").body.contains(&end));
+    assert!(change(&fixture, &format!("{end}&shard=0"), "").contains("No client is attached."));
+}
+
+#[test]
+fn an_outage_is_explained_and_not_shown_as_an_empty_cluster() {
+    let fixture = Fixture::new(2, &[]);
+    fixture.shard_mode(1, Mode::NoLeader);
+    fixture.node_mode("c", Mode::NoLeader);
+    let start = fixture.get("/console");
+    assert_eq!(start.status, 200);
+    assert!(
+        start.body.contains("Shard 1 has no majority, so its volumes wait: c does not answer.")
+    );
+    assert!(start.body.contains("Shard 1: start c; "), "{start:?}");
+    let volumes = fixture.get("/console/volumes").body;
+    assert!(volumes.contains("Shard 1 does not answer.") && !volumes.contains("no volumes"));
+}
+
+#[test]
+fn pages_stay_small_with_10000_volumes() {
+    let fixture = Fixture::new(1, &[]);
+    let volume = |id| {
+        let name = format!("vol{id:05}");
+        (name.clone(), v1::Volume { id, name, size: 1 << 30, ..Default::default() })
+    };
+    fixture.world.lock().shards.get_mut(&0).unwrap().volumes = (0..10_000).map(volume).collect();
+    let files: usize = nbd_console::assets::ALL.iter().map(|asset| asset.text.len()).sum();
+    let (start, first) = (fixture.get("/console").body, fixture.get("/console/volumes").body);
+    assert!(start.contains("10,000"), "{start}");
+    assert!(files + start.len().max(first.len()) <= 80_000);
+    assert!(first.contains("vol00049") && !first.contains("vol00050"), "{first}");
+    let (_, next) = first.split_once("rel=\"next\" href=\"").unwrap();
+    let second = fixture.get(next.split('"').next().unwrap()).body;
+    assert!(second.contains("vol00050") && !second.contains("vol00049"), "{second}");
+    let found = fixture.get("/console/volumes?prefix=vol0999&label=&sort=-name").body;
+    assert_eq!(found.matches("scope=\"row\"").count(), 10);
+}
