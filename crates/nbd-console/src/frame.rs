@@ -9,12 +9,14 @@ use crate::link;
 pub struct Frame {
     /// The cluster's name. Empty for a visitor who may not see it.
     pub cluster: String,
-    /// The owner of the visitor's token. `None` before the login, and if there are no tokens.
+    /// The owner of the visitor's token or certificate. `None` for an anonymous visitor.
     pub user: Option<String>,
     /// Whether the visitor may see the cluster.
     pub may_read: bool,
     /// Whether the visitor may make changes. Other visitors see no buttons.
     pub may_change: bool,
+    /// Whether the visitor has logged in. A certificate identifies a visitor without a login.
+    pub may_log_out: bool,
     /// The path of the request.
     pub path: String,
     /// The address of the control API as the visitor knows it, such as `http://10.0.0.5:8090`.

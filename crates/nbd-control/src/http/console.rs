@@ -30,6 +30,7 @@ use axum::routing::{get, post};
 use nbd_api::ProblemType;
 use nbd_console::pages::ProblemPage;
 use nbd_console::{Action, Frame, assets, link};
+use nbd_service::http::Encrypted;
 
 use super::Api;
 use super::input::Params;
@@ -91,8 +92,8 @@ pub(super) async fn adapt(
     if !link::is_within(request.uri().path(), link::START) {
         return next.run(request).await;
     }
-    login::present_cookie(request.headers_mut());
-    let frame = frame(&api, &request);
+    let may_log_out = login::present_cookie(request.headers_mut());
+    let frame = Frame { may_log_out, ..frame(&api, &request) };
     request.extensions_mut().insert(frame.clone());
     let (uri, is_get) = (request.uri().clone(), request.method() == Method::GET);
     let mut response = next.run(request).await;
@@ -126,13 +127,15 @@ fn frame(api: &Api, request: &Request) -> Frame {
     let Ok(owner) = api.identify(request) else { return Frame { path, now, ..Frame::default() } };
     let query = Query::try_from_uri(request.uri()).map(|Query(pairs)| Params::new(pairs));
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let scheme = if request.extensions().get::<Encrypted>().is_some() { "https" } else { "http" };
     Frame {
         cluster: api.cluster.config().name().to_string(),
         may_read: true,
         may_change: owner.as_ref().is_none_or(|owner| owner.role == Role::Admin),
         user: owner.map(|owner| owner.name),
+        may_log_out: false,
         path,
-        server: host.map(|host| format!("http://{host}")),
+        server: host.map(|host| format!("{scheme}://{host}")),
         grafana: api.grafana_ui.clone(),
         notice: query.ok().and_then(|query| Action::notice(query.one("done")?)),
         now,

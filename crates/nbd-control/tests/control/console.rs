@@ -1,10 +1,14 @@
 //! The web console over HTTP. `tests/api/console.rs` uses a browser.
 
 use std::io::Read as _;
+use std::path::Path;
+use std::process::Command;
 
+use nbd_ca::{Policy, Role, Validity};
 use nbd_console::Action;
 use nbd_rpc::v1;
 use nbd_testkit::http::Response;
+use nbd_testkit::{TestCa, require_tools};
 use tempfile::TempDir;
 
 use crate::fake::{Fixture, Mode, wait_for};
@@ -132,6 +136,42 @@ fn without_tokens_there_is_no_login_but_a_check_of_the_host() {
     let request = "GET /console HTTP/1.0\r\nHost: other.example\r\n\r\n";
     fixture.raw(request).read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.0 403") && !answer.contains("Cluster"), "{answer}");
+}
+
+/// Runs curl in a TLS directory. Returns the headers and the body.
+fn over_https(fixture: &Fixture, directory: &Path, path: &str, arguments: &[&str]) -> String {
+    let mut curl = Command::new("curl");
+    curl.current_dir(directory).args(["--disable", "--silent", "--include", "--noproxy", "*"]);
+    curl.args(["--max-time", "60", "--cacert", "ca-cert.pem"]).args(arguments);
+    let output = curl.arg(format!("https://{}{path}", fixture.http)).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn over_https_the_cookie_is_secure_and_certificates_count_as_in_the_api() {
+    require_tools!["curl"];
+    let ca = TestCa::new("test", &["a", "b", "c"], Policy::all(nbd_ca::Mode::Require));
+    let admin = ca.issue(Role::Admin, "alice", Validity::default());
+    let tls = format!("--tls={}", ca.control().display());
+    let certificate = ["--cert", "client-cert.pem", "--key", "client-key.pem"];
+    let create = "/console/volumes/create";
+
+    let fixture = Fixture::new(1, &[&tls]);
+    assert_eq!(fixture.get("/console/login").status, 403, "plain HTTP");
+    let stranger = over_https(&fixture, &admin, create, &[]);
+    let client = over_https(&fixture, &ca.client("bob"), create, &certificate);
+    for page in [stranger, client] {
+        assert!(page.starts_with("HTTP/1.1 403") && !page.contains("Cluster"), "{page}");
+    }
+    let page = over_https(&fixture, &admin, create, &certificate);
+    assert!(page.contains("nbdctl --server https://") && page.contains("admin:alice"), "{page}");
+    assert!(!page.contains("Log out"), "{page}");
+
+    let tokens = admin.join("tokens");
+    std::fs::write(&tokens, "reader:monitor:look\n").unwrap();
+    let fixture = Fixture::new(1, &[&tls, &format!("--token-file={}", tokens.display())]);
+    let login = over_https(&fixture, &admin, "/console/login", &["--data", "token=look"]);
+    assert!(login.contains("SameSite=Strict; Secure\r\n"), "{login}");
 }
 
 #[test]

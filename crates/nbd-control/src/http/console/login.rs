@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use nbd_console::pages::LoginPage;
 use nbd_console::{Frame, link};
-use nbd_service::http::ClientAddress;
+use nbd_service::http::{ClientAddress, Encrypted};
 
 use super::{Submitted, fields, html};
 use crate::http::Api;
@@ -23,18 +23,22 @@ const COOKIE: &str = "cinderblock_token";
 /// Scripts cannot read the cookie, and other sites cannot make a browser send it.
 const ATTRIBUTES: &str = "Path=/console; HttpOnly; SameSite=Strict";
 
-/// Turns the cookie into the header `Authorization`, unless the request has one.
-pub(super) fn present_cookie(headers: &mut HeaderMap) {
+/// Turns the cookie into the header `Authorization`, unless the request has one. Returns whether
+/// there is a cookie.
+pub(super) fn present_cookie(headers: &mut HeaderMap) -> bool {
     let lines = headers.get_all(header::COOKIE).iter();
     // Other programs on the same host can set cookies that are not ASCII.
     let mut cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
     let encoded = cookies
         .find_map(|cookie| cookie.trim_ascii().strip_prefix(COOKIE.as_bytes())?.strip_prefix(b"="));
-    let Some(Ok(token)) = encoded.map(|encoded| URL_SAFE_NO_PAD.decode(encoded)) else { return };
+    let Some(Ok(token)) = encoded.map(|encoded| URL_SAFE_NO_PAD.decode(encoded)) else {
+        return false;
+    };
     if let Ok(mut value) = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat()) {
         value.set_sensitive(true);
         headers.entry(header::AUTHORIZATION).or_insert(value);
     }
+    true
 }
 
 pub(super) async fn form(Extension(frame): Extension<Frame>, params: Params) -> Response {
@@ -49,6 +53,7 @@ pub(super) async fn log_in(
     State(api): State<Arc<Api>>,
     ConnectInfo(client): ConnectInfo<ClientAddress>,
     Extension(frame): Extension<Frame>,
+    encrypted: Option<Extension<Encrypted>>,
     submitted: Submitted,
 ) -> Result<Response, ErrorResponse> {
     let fields = fields(submitted)?;
@@ -65,7 +70,12 @@ pub(super) async fn log_in(
         let page = LoginPage { frame, next, is_refused: true };
         return Ok((StatusCode::FORBIDDEN, html(&page)).into_response());
     }
-    let cookie = format!("{COOKIE}={}; {ATTRIBUTES}", URL_SAFE_NO_PAD.encode(token));
+    if encrypted.is_none() && !client.0.ip().is_loopback() {
+        tracing::warn!(%client, who, "a token arrived unencrypted: use HTTPS, and replace it");
+    }
+    // Without `Secure`, the browser would also send the token to `http://` at the same port.
+    let secure = if encrypted.is_some() { "; Secure" } else { "" };
+    let cookie = format!("{COOKIE}={}; {ATTRIBUTES}{secure}", URL_SAFE_NO_PAD.encode(token));
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to(&next)).into_response())
 }
 
