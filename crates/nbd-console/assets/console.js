@@ -8,6 +8,7 @@ const TIMEOUT_MS = 25000;
 // A line shows at most this many refreshes: three minutes.
 const POINTS_MAX = 90;
 const TYPING_PAUSE_MS = 120;
+const PAUSED = "Updates are paused.";
 
 const byId = (id) => document.getElementById(id);
 
@@ -96,13 +97,14 @@ function keepCurrent() {
     isFetching = true;
     await refresh().catch(() => markStale("The control API does not answer."));
     isFetching = false;
+    if (isPaused) markStale(PAUSED);
   };
   const pause = byId("pause");
   pause.hidden = false;
   pause.addEventListener("click", () => {
     isPaused = !isPaused;
     pause.textContent = isPaused ? "Resume updates" : "Pause updates";
-    markStale(isPaused ? "Updates are paused." : null);
+    markStale(isPaused ? PAUSED : null);
     tick();
   });
   document.addEventListener("visibilitychange", tick);

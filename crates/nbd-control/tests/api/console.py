@@ -24,6 +24,9 @@ HAS_JAVASCRIPT = MODE == "with-javascript"
 AXE = (files("selenium_axe_python") / "axe-core" / "axe.min.js").read_text(encoding="utf-8")
 DEADLINE_S = 60
 
+# The start of "All is well". A busy disk turns this into "All shards are healthy, but".
+HEALTHY = "All "
+
 # Needs escaping in HTML, in a URL and in a shell, and has no place for a line break.
 NAME = "<b>it's</b>/&?#" + "x" * 70
 
@@ -120,7 +123,7 @@ def inspect():
             const { violations } = await axe.run(options);
             return violations.flatMap((rule) => rule.nodes.map((at) => [rule.id, at.html]));""")
         assert not findings, f"{where}: {findings}"
-        overflow = "const root = document.documentElement; return root.scrollWidth - innerWidth"
+        overflow = "const it = document.documentElement; return it.scrollWidth - it.clientWidth"
         assert browser.execute_script(overflow) <= 0, f"{where}: the page scrolls sideways"
 
 
@@ -129,7 +132,7 @@ def log_in():
     wait_for("h1", "Log in")
     inspect()
     fill("#token", "secret" + Keys.ENTER)
-    watch_for("#sentence", "All is well.")
+    watch_for("#sentence", HEALTHY)
     assert find("#pause").is_displayed() == HAS_JAVASCRIPT
     inspect()
 
@@ -192,7 +195,7 @@ def search_and_delete():
 
 def lose_nodes():
     browser.get(f"{SERVER}/console")
-    watch_for("#sentence", "All is well.")
+    watch_for("#sentence", HEALTHY)
     leader = browser.page_source.split('data-label="Leader">')[1].split("<")[0]
     ask(f"kill {leader}")
     watch_for("#sentence", f"Shard 0 is degraded but serves I/O: {leader} does not answer.")
