@@ -174,7 +174,10 @@ fn readers_see_no_actions() {
 #[test]
 fn the_first_sentence_names_the_worst_problem_and_its_cause() {
     let ok = json!({"shard": 0, "status": "ok"});
-    let shard = |number: u32, status: &str, down: &[&str]| json!({"shard": number, "status": status, "reason": "n2 lags", "down_nodes": down});
+    let shard = |number: u32, status: &str, down: &[&str]| {
+        let reason = "n2 lags";
+        json!({"shard": number, "status": status, "reason": reason, "down_nodes": down})
+    };
     for (shards, sentence) in [
         (json!([ok]), "All is well."),
         (json!([ok, shard(1, "degraded", &[])]), "Shard 1 is degraded but serves I/O: n2 lags."),
