@@ -30,6 +30,7 @@ pub(super) async fn start(
         Overview::of_all(&api.cluster, api.list_deadline()),
         http::activity::cluster(State(Arc::clone(&api)), params(&[])),
     );
+    let overview = overview.with_own_certificate(api.tls.as_ref());
     html(&StartPage {
         frame,
         cluster: http::summary::view(&api, &overview),
