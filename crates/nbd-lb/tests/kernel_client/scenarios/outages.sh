@@ -1,4 +1,4 @@
-start_manager
+start_manager --stall-timeout 5m
 nbdctl attach "$NBD_EXPORT"
 mount_ext4
 
