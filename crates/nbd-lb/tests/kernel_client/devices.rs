@@ -6,7 +6,8 @@
 use std::fs;
 use std::path::Path;
 
-use nbd_testkit::{Cluster, ServerProcess, binary};
+use nbd_testkit::nbd_ca::{Mode, Policy, Role, Validity};
+use nbd_testkit::{Cluster, ServerProcess, TestCa, binary};
 
 use crate::{VOLUME, rig, run_guest};
 
@@ -86,4 +87,16 @@ fn ext4_outlasts_failovers_frozen_servers_and_outages() {
 fn two_machines_never_write_together() {
     let Some(rig) = rig() else { return };
     Host::start(&[]).run(rig, include_str!("scenarios/writers.sh"), &[]);
+}
+
+#[test]
+fn a_device_with_tls_outlasts_its_manager() {
+    let Some(rig) = rig() else { return };
+    let policy = Policy { clients: Mode::Require, ..Policy::all(Mode::Allow) };
+    let ca = TestCa::new("test", &[], policy);
+    // The guest knows this machine as `host`.
+    let hosts = ["host".to_owned()];
+    let balancer = ca.authority().issue(Role::Balancer, "front", &hosts, Validity::default());
+    let flag = format!("--tls={}", balancer.unwrap().directory.display());
+    Host::start(&[&flag]).run(rig, include_str!("scenarios/tls.sh"), &[&ca.client("device")]);
 }
