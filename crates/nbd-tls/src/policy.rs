@@ -10,7 +10,7 @@ use serde::Deserialize;
 pub struct Policy {
     /// For NBD clients.
     pub clients: Mode,
-    /// For connections between processes. Never [`Mode::Off`].
+    /// For connections between processes. With [`Mode::Off`], a node still accepts TLS.
     pub nodes: Mode,
     /// For HTTP and the control API.
     pub http: Mode,
@@ -44,9 +44,6 @@ impl Policy {
             let line = before.unwrap_or_default().split(|byte| *byte == b'\n').count();
             format!("line {line}: {}", error.message().trim_end())
         })?;
-        if policy.nodes == Mode::Off {
-            return Err(r#"nodes is "off": expected "allow" or "require""#.to_owned());
-        }
         if policy.renew.as_ref().is_some_and(|url| !url.starts_with("https://")) {
             return Err("renew is not an https:// URL: give the address of the control API".into());
         }
@@ -94,7 +91,6 @@ mod tests {
         for (text, expected) in [
             ("http = 'off'\nclient = 'off'", "line 2: unknown field `client`"),
             ("clients = 'yes'", "expected one of `off`, `allow`, `require`"),
-            ("nodes = 'off'", r#"expected "allow" or "require""#),
             ("renew = 'http://control'", "not an https:// URL"),
         ] {
             let error = Policy::parse(text).unwrap_err();
