@@ -327,6 +327,17 @@ impl Authority {
         files::replace(target, &contents.collect::<Vec<_>>())
     }
 
+    /// Replaces the policy in the TLS directory of the process `name`.
+    ///
+    /// # Errors
+    /// The name is unknown, or the file cannot be written.
+    pub fn set_policy(&self, name: &str, policy: &Policy) -> Result<(), Error> {
+        let (_lock, record) = self.lock()?;
+        record.find(name)?;
+        files::create_directory(&self.directory(name), 0o755)?;
+        files::replace(&self.directory(name), &[Content::public(POLICY, &policy.to_string())])
+    }
+
     /// Whether `target` contains the key of a client whose certificate is not from this CA.
     ///
     /// # Errors

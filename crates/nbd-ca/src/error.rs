@@ -7,7 +7,7 @@ use crate::Role;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{} already contains a CA or its certificates, and a CA is never replaced", .0.display())]
+    #[error("{} contains a CA or its certificates, and a CA is never replaced", .0.display())]
     Exists(PathBuf),
     #[error("{} contains no CA", .0.display())]
     Missing(PathBuf),

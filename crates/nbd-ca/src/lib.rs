@@ -34,6 +34,7 @@ pub use nbd_tls::Mode;
 pub use self::authority::{Authority, BALANCER, CONTROL, Certificate, Issuer, Node, Setup};
 pub use self::error::Error;
 pub use self::limits::{DAYS_DEFAULT, DAYS_MAX};
+pub use self::names::canonical_host;
 pub use self::policy::Policy;
 pub use self::renewal::RenewalRequest;
 pub use self::role::Role;

@@ -22,7 +22,10 @@ pub(crate) fn check_holder(name: &str) -> Result<(), Error> {
 }
 
 /// Returns a host name or IP address in the form that a certificate contains.
-pub(crate) fn host(host: &str) -> Result<String, Error> {
+///
+/// # Errors
+/// No certificate may contain `host`.
+pub fn canonical_host(host: &str) -> Result<String, Error> {
     let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
     if let Ok(address) = bare.parse::<IpAddr>() {
         return Ok(address.to_string());

@@ -8,7 +8,6 @@ use nbd_tls::Mode;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policy {
     pub clients: Mode,
-    /// Processes refuse [`Mode::Off`] here.
     pub nodes: Mode,
     pub http: Mode,
     /// The URL of the control API that renews certificates.
@@ -33,7 +32,7 @@ impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "# Where this process uses TLS. A change needs no restart.\n")?;
         writeln!(f, "# NBD clients: off, allow or require\nclients = \"{}\"", self.clients)?;
-        writeln!(f, "# Other processes: allow or require\nnodes = \"{}\"", self.nodes)?;
+        writeln!(f, "# Other processes: off, allow or require\nnodes = \"{}\"", self.nodes)?;
         writeln!(f, "# HTTP and the control API: off, allow or require\nhttp = \"{}\"", self.http)?;
         if let Some(url) = &self.renew {
             let url = toml::Value::from(url.as_str());

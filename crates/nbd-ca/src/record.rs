@@ -140,7 +140,7 @@ impl Holder {
     /// Adds hosts to later certificates. Only processes have hosts.
     pub(crate) fn add_hosts(&mut self, hosts: &[String]) -> Result<(), Error> {
         for host in hosts {
-            let host = names::host(host)?;
+            let host = names::canonical_host(host)?;
             if self.role.is_process() && !self.hosts.contains(&host) {
                 self.hosts.push(host);
             }

@@ -29,7 +29,7 @@ use crate::output::CommandContext;
 const DIRECTORY: &str = "tls";
 
 /// The CA of an `nbdctl up` that runs with its default directory.
-const DIRECTORY_OF_UP: &str = "data/tls";
+pub(crate) const DIRECTORY_OF_UP: &str = "data/tls";
 
 /// Every process gets these hosts, for probes, forwarded ports and clients on the same machine.
 pub(crate) const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];

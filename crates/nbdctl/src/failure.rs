@@ -20,7 +20,7 @@ pub(crate) const CONFLICT: u8 = 3;
 /// Exit code: no control API, or the shard has no majority. Trying again later may help.
 pub(crate) const UNAVAILABLE: u8 = 4;
 
-/// Exit code: the token is missing, unknown, or has too few rights.
+/// Exit code: the token or certificate is missing, unknown, or has too few rights.
 pub(crate) const NOT_ALLOWED: u8 = 5;
 
 /// The codes, for `--help`.
@@ -31,7 +31,7 @@ Exit codes:
   2   not found
   3   conflict: the current state does not allow this
   4   unavailable: no control API, or a shard has no majority; try again later
-  5   not allowed: the token is missing, unknown, or has too few rights
+  5   not allowed: the token or certificate is missing, unknown, or has too few rights
   64  usage error: invalid option, environment variable or configuration";
 
 /// Why a command failed.

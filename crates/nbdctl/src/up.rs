@@ -6,6 +6,7 @@
 //! - `directory`: stores the cluster's configuration and data.
 //! - `ports`: checks that ports are free.
 //! - `plan`: the validated configuration of all services.
+//! - `tls`: the CA and the load balancer's certificate, for clients that want TLS.
 //! - `threads`, `processes`: the two ways to run the services.
 //! - `supervisor`: tracks the services and stops them in order.
 //! - `welcome`: the message that is printed once the cluster is up.
@@ -17,6 +18,7 @@ mod processes;
 mod shape;
 mod supervisor;
 mod threads;
+mod tls;
 mod welcome;
 
 use std::io::Write as _;

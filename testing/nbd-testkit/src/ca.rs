@@ -66,9 +66,6 @@ impl TestCa {
 
     /// Replaces the policy of the process `name` atomically.
     pub fn set_policy(&self, name: &str, policy: &Policy) {
-        let dir = self.directory(name);
-        let temporary = dir.join(".policy.toml");
-        std::fs::write(&temporary, policy.to_string()).expect("write the policy");
-        std::fs::rename(temporary, dir.join("policy.toml")).expect("replace the policy");
+        self.authority.set_policy(name, policy).expect("replace the policy");
     }
 }

@@ -35,6 +35,8 @@ pub(super) struct Plan {
     pub(super) api: HostPort,
     /// An absolute path.
     pub(super) data_dir: PathBuf,
+    /// The directory of the CA, if the load balancer offers TLS.
+    pub(super) ca_dir: Option<PathBuf>,
     pub(super) tuning: Tuning,
     pub(super) log_format: LogFormat,
 }
@@ -69,7 +71,9 @@ pub(super) fn make(args: Args) -> Result<(Plan, Directory), Failure> {
     let Shape { cluster, added } =
         shape.map_err(|error| Failure::usage(error.context(error_context(&args.data_dir))))?;
     let Args { tuning, log_format, .. } = args;
-    let plan = Plan { cluster, is_new, added, nbd, http, api, data_dir, tuning, log_format };
+    let ca_dir = None;
+    let mut plan =
+        Plan { cluster, is_new, added, nbd, http, api, data_dir, ca_dir, tuning, log_format };
     plan.balancer()?;
     plan.control()?;
     for node in plan.cluster.nodes() {
@@ -83,6 +87,7 @@ pub(super) fn make(args: Args) -> Result<(Plan, Directory), Failure> {
     if before.as_ref() != Some(&plan.cluster) {
         directory.store(&plan.cluster)?;
     }
+    plan.ca_dir = super::tls::prepare(&plan)?;
     Ok((plan, directory))
 }
 
@@ -156,6 +161,8 @@ impl Plan {
             format!("--request-bytes-max={request_bytes_max}"),
             format!("--shutdown-deadline={shutdown_deadline}"),
         ];
+        let tls = self.ca_dir.iter().map(|dir| dir.join(nbd_ca::BALANCER));
+        flags.extend(tls.map(|dir| format!("--tls={}", dir.display())));
         flags.extend(self.log_flag());
         flags
     }

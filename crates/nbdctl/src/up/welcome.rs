@@ -75,6 +75,7 @@ pub(super) fn text(plan: &Plan, supervisor: &Supervisor, volumes: Option<u64>) -
         "Try failover:  start with --processes, then kill any replica\n"
     };
     let added = added(plan);
+    let with_tls = super::tls::instructions(plan, &nbdctl, &nbd);
     let device = example_device();
     let uri = shell::word(&format!("nbd://{nbd}/vol1"));
     let [health, metrics] =
@@ -90,7 +91,7 @@ Attach a volume (any name; the first attach creates it):
 server.host={host},server.port={port},reconnect-delay=600,open-timeout=60 \
 -device virtio-blk-pci,drive=vol1
   nbdinfo {uri}
-Manage volumes:
+{with_tls}Manage volumes:
   {nbdctl} {server}volume list
   {nbdctl} {server}top
   http://{api}/console   (web console)

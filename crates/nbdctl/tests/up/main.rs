@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
 mod backup;
+mod ca;
 mod cluster_id;
 mod data_dir;
 mod https;
@@ -18,4 +19,5 @@ mod shape;
 mod start_errors;
 mod support;
 mod support_bundle;
+mod tls;
 mod upgrade;

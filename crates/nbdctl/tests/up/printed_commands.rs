@@ -52,7 +52,7 @@ fn the_commands_of_the_welcome_work_with_ipv4_and_ipv6() {
         let up = start(directory.path(), host, free_port(), &[]);
         let indented = up.welcome.lines().filter_map(|line| line.strip_prefix("  "));
         let commands: Vec<&str> = indented.filter(|line| !line.starts_with("http:")).collect();
-        assert_eq!(commands.len(), 8, "{}", up.welcome);
+        assert_eq!(commands.len(), 10, "{}", up.welcome);
         for line in commands {
             let once = if line.ends_with(" top") { " --once" } else { "" };
             let output = shell(&format!("{line}{once}")).output().unwrap();
