@@ -32,6 +32,7 @@ const TOOLS: [Tool; 21] = [
     tool("qemu-io", "qemu-utils"),
     tool("qemu-nbd", "qemu-utils"),
     tool("fio", "fio"),
+    tool("openssl", "openssl"),
     // For the Python tools.
     tool("python3", "python3-venv"),
     tool("mke2fs", "e2fsprogs"),

@@ -9,10 +9,12 @@ use bytes::{Bytes, BytesMut};
 use nbd_client::{Address, ConnectError, Connection, ConnectionLost, Error, Options};
 use nbd_proto::constants::{TransmissionFlags, option};
 use nbd_proto::{
-    ExchangeError, ExportInfo, ExportName, ExportRefusal, HandshakeEvent, NbdError, ReplyEncoder,
-    ReplyStyle, ReplyTo, ServerHandshake,
+    ClientHandshakeError, ExchangeError, ExportInfo, ExportName, ExportRefusal, HandshakeEvent,
+    NbdError, ReplyEncoder, ReplyStyle, ReplyTo, ServerHandshake,
 };
-use nbd_testkit::{require_tools, tools};
+use nbd_testkit::nbd_ca::Policy;
+use nbd_testkit::{TestCa, free_port, require_tools, tools};
+use nbd_tls::{Reason, Tls};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -51,6 +53,35 @@ impl Server {
             ["--foreground", "--unix", socket, "memory", "16M"].map(str::to_owned).to_vec()
         })
         .await
+    }
+
+    /// nbdkit on a TCP port. `tls` is its mode: `off`, `on` or `require`.
+    async fn nbdkit_with_tls(tls: &str, ca: &TestCa) -> Self {
+        let port = free_port();
+        let child = Process::new(tools::tool("nbdkit").unwrap())
+            .args(["--foreground", "--ipaddr=127.0.0.1", "--tls-verify-peer"])
+            .args([format!("--port={port}"), format!("--tls={tls}")])
+            .arg(format!("--tls-certificates={}", ca.balancer().display()))
+            .args(["memory", "16M"])
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
+        let address = Address::Tcp(format!("127.0.0.1:{port}"));
+        let server = Self { child, address, directory: tempfile::tempdir().unwrap() };
+        for _ in 0..3000 {
+            if TcpStream::connect(("127.0.0.1", port)).await.is_ok() {
+                return server;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        panic!("nbdkit does not listen on port {port}");
+    }
+
+    /// Connects with the certificate of a new client of `ca`.
+    async fn connect_with_tls(&self, ca: &TestCa) -> Result<Connection, ConnectError> {
+        let tls = Some(Tls::open_client(&ca.client("alice")).unwrap());
+        let options = Options { tls, ..Options::default() };
+        Connection::open(&self.address, &ExportName::default(), &options).await
     }
 
     async fn connect(&self, replies: ReplyStyle) -> Connection {
@@ -117,6 +148,35 @@ async fn concurrent_requests_get_their_own_replies() {
         })
     })
     .await;
+}
+
+/// The writes exceed the socket's buffers, so the last bytes of a request need a flush.
+#[tokio::test]
+async fn large_requests_pass_through_tls() {
+    require_tools!["nbdkit"];
+    let ca = TestCa::new("test", &[], Policy::default());
+    let server = Server::nbdkit_with_tls("require", &ca).await;
+    let connection = server.connect_with_tls(&ca).await.unwrap();
+    for round in 1..=3 {
+        let data: Bytes =
+            (0..=250).map(|byte| byte ^ round).collect::<Vec<u8>>().repeat(30_000).into();
+        connection.write(7, data.clone()).await.unwrap();
+        assert!(connection.read(7, data.len() as u64).await.unwrap() == data);
+    }
+}
+
+#[tokio::test]
+async fn a_client_with_certificates_never_uses_a_plain_connection() {
+    require_tools!["nbdkit"];
+    let [ca, foreign] = [(); 2].map(|()| TestCa::new("test", &[], Policy::default()));
+    let plain = Server::nbdkit_with_tls("off", &ca).await;
+    let error = plain.connect_with_tls(&ca).await.unwrap_err();
+    assert!(matches!(error, ConnectError::Handshake(ClientHandshakeError::TlsRefused { .. })));
+
+    let optional = Server::nbdkit_with_tls("on", &ca).await;
+    let error = optional.connect_with_tls(&foreign).await.unwrap_err();
+    assert!(!error.is_transient());
+    assert!(matches!(error, ConnectError::Tls(refusal) if refusal.reason == Reason::ForeignCa));
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 
 #[path = "../../../nbd-replica/tests/interop/cases/mod.rs"]
 mod cases;
+mod tls;
 
 use nbd_testkit::{Cluster, ClusterBuilder};
 

@@ -13,7 +13,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 use std::{env, fs, thread};
 
-use nbd_testkit::{Cluster, ServerProcess, tools};
+use nbd_testkit::nbd_ca::{BALANCER, Mode, Policy};
+use nbd_testkit::{Cluster, ServerProcess, TestCa, tools};
 
 const VOLUME: &str = "kernel";
 
@@ -102,6 +103,26 @@ fn run(scenario: &str, settings: &[&str]) -> Option<String> {
 #[test]
 fn ext4_survives_a_reattach() {
     run("basic", &["RAW_MB=8", "TREE_FILES=30", "TREE_MB=6"]);
+}
+
+#[test]
+fn ext4_survives_a_reattach_with_required_tls() {
+    let Some(rig) = rig() else { return };
+    let ca = TestCa::new("test", &[], Policy { nodes: Mode::Off, ..Policy::default() });
+    ca.authority().renew(&[BALANCER], &["lb.example".to_owned()], None).unwrap();
+    let client = ca.client("guest");
+    let mut rig_flags = Vec::new();
+    let mut client_args = "--client-args=-tlshostname lb.example".to_owned();
+    for (flag, file) in [("cacert", "ca-cert"), ("cert", "client-cert"), ("key", "client-key")] {
+        rig_flags.push(format!("--file={}/{file}.pem", client.display()));
+        client_args += &format!(" -{flag}file /run/job/files/{file}.pem");
+    }
+    rig_flags.push(client_args);
+    let cluster = Cluster::builder().default_size("512MiB").start();
+    let balancer = cluster.balancer_with(&[&format!("--tls={}", ca.balancer().display())]);
+    rig_flags.push(format!("--port={}", balancer.nbd_address().1));
+    rig_flags.extend(["RAW_MB=4", "TREE_FILES=10", "TREE_MB=2"].map(|it| format!("--set={it}")));
+    run_guest(rig, "basic", &rig_flags, |_| {});
 }
 
 #[test]

@@ -6,11 +6,11 @@
 //! - Helpers: [`command`], [`map`], [`content`], [`mount`], [`cluster`].
 
 mod cluster;
-mod command;
-mod content;
+pub(crate) mod command;
+pub(crate) mod content;
 mod ext4;
 mod fio;
-mod map;
+pub(crate) mod map;
 mod mount;
 mod multi_conn;
 mod nbdcopy;
@@ -20,4 +20,4 @@ mod qemu;
 mod restart;
 mod telemetry;
 
-use self::cluster::{KIB, MIB, cluster};
+pub(crate) use self::cluster::{KIB, MIB, cluster};

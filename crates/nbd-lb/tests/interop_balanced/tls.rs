@@ -1,0 +1,62 @@
+//! Third-party clients over TLS, with the certificates of the cluster CA.
+
+#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+
+mod clients;
+#[expect(clippy::duplicate_mod, reason = "the same cases run again, with nbds://")]
+#[path = "../../../nbd-replica/tests/interop/cases/nbdcopy.rs"]
+mod nbdcopy;
+mod openssl;
+
+use std::path::{Path, PathBuf};
+
+use nbd_testkit::nbd_ca::{Mode, Policy};
+use nbd_testkit::{ClientError, Cluster, NbdClient, ServerProcess, TestCa};
+
+use crate::cases::{MIB, command, content, map};
+
+/// A load balancer that requires TLS, in front of one node.
+struct TlsCluster {
+    balancer: ServerProcess,
+    nodes: Cluster,
+    ca: TestCa,
+    /// The TLS directory of a valid client.
+    client: PathBuf,
+}
+
+/// Starts a cluster with volumes of `size`.
+fn cluster(size: &str) -> TlsCluster {
+    let ca = TestCa::new("test", &[], Policy { nodes: Mode::Off, ..Policy::default() });
+    let nodes = Cluster::builder().default_size(size).start();
+    let balancer = nodes.balancer_with(&[&format!("--tls={}", ca.balancer().display())]);
+    TlsCluster { balancer, nodes, client: ca.client("alice"), ca }
+}
+
+impl TlsCluster {
+    /// The shared cases attach to the front of a cluster.
+    const fn front(&self) -> &Self {
+        self
+    }
+
+    fn directory(&self) -> &Path {
+        self.nodes.directory()
+    }
+
+    fn port(&self) -> u16 {
+        self.balancer.nbd_address().1
+    }
+
+    fn uri(&self, volume: &str) -> String {
+        self.uri_with(volume, &self.client)
+    }
+
+    fn uri_with(&self, volume: &str, certificates: &Path) -> String {
+        let (port, certificates) = (self.port(), certificates.display());
+        format!("nbds://localhost:{port}/{volume}?tls-certificates={certificates}")
+    }
+
+    /// A plain connection to the node, to prepare and check data.
+    fn connect(&self, volume: &str) -> Result<NbdClient, ClientError> {
+        self.nodes.node().connect(volume)
+    }
+}
