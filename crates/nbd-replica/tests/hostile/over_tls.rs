@@ -10,6 +10,8 @@ macro_rules! over_tls {
             if $is_wanted {
                 crate::fixture::USES_TLS.set(true);
                 crate::$test();
+            } else {
+                println!("skipped: set {ALL}=1 to run this test");
             }
         }
     )*};
