@@ -7,6 +7,7 @@
 //! - [`certificate`]: the renewal of certificates.
 //! - [`operation`]: long-running operations.
 //! - [`upgrade`]: format levels.
+//! - [`tls`]: the state of TLS.
 //! - [`page`]: paginated lists.
 //! - [`problem`]: errors as problem details (RFC 9457).
 //! - [`time`]: timestamps (RFC 3339).
@@ -25,6 +26,7 @@ pub mod session;
 pub mod shard;
 pub mod text;
 pub mod time;
+pub mod tls;
 pub mod upgrade;
 pub mod volume;
 
@@ -44,6 +46,7 @@ pub use shard::{
     ReplaceMember, Resync, Shard, TransferLeadership, VolumeActivity,
 };
 pub use time::Timestamp;
+pub use tls::{PlainClient, PlainConnections, ProcessKind, TlsProcess, TlsSettings, TlsStatus};
 pub use upgrade::{ShardLevel, Upgrade, UpgradeBlocker};
 pub use volume::{
     CreateVolume, Labels, ListedVolume, ResizeVolume, TraceVolume, Traced, UpdateVolume, Volume,

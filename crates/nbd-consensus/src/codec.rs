@@ -58,6 +58,12 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<eraftpb::Message, MessageError> {
     eraftpb::Message::parse_from_carllerche_bytes(bytes).map_err(|_| MessageError::Malformed)
 }
 
+/// The replica that an encoded message names as its sender. `None` if the message is malformed.
+#[must_use]
+pub fn sender_of(bytes: &Bytes) -> Option<ReplicaId> {
+    ReplicaId::new(decode(bytes).ok()?.from)
+}
+
 /// Encodes the messages of one `Ready`. Messages with the same entries share their encoding.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {

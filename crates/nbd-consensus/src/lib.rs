@@ -84,6 +84,7 @@ mod pending_appends;
 mod proposals;
 mod reads;
 
+pub use codec::sender_of;
 pub use config::{GroupConfig, ReadMode, RecoveredGroup};
 pub use effect::{
     Append, CommittedEntry, Effects, Fetch, HardState, Leadership, OutMessage, PeerStatus,

@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_rpc::{OwnRole, Security};
 use nbd_service::http::{HTTP_CONNECTIONS_MAX, serve_http};
 use nbd_service::listen::{BoundListener, ListenError, bind};
 use nbd_service::tasks::BoxFuture;
@@ -92,7 +93,9 @@ impl ControlApi {
         };
         let tracer = Tracer::start(&config.trace, service);
         let (readiness, []) = Readiness::new([]);
-        let cluster = Cluster::new(config.live, config.deadline);
+        let security =
+            Security::new(config.tls.clone(), config.live.current().name(), OwnRole::Control);
+        let cluster = Cluster::new(config.live, security, config.deadline);
         shutdown
             .spawn(shutdown.token().run_until_cancelled_owned(cluster.clone().follow_reloads()));
         follow_shard_count(&cluster, &shutdown);

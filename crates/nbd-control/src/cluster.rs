@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::ShardId;
-use nbd_rpc::{Channels, IdSearch, KnownCluster, ShardCountCheck, v1};
+use nbd_rpc::{Channels, IdSearch, KnownCluster, Security, ShardCountCheck, v1};
 use nbd_service::{ClusterConfig, LiveCluster};
 use parking_lot::Mutex;
 
@@ -52,11 +52,11 @@ struct ShardContacts {
 
 impl Cluster {
     /// `deadline` is how long a request may wait for a shard.
-    pub(crate) fn new(live: LiveCluster, deadline: Duration) -> Self {
+    pub(crate) fn new(live: LiveCluster, security: Security, deadline: Duration) -> Self {
         let config = live.current();
-        let (channels, discovered) = (Channels::default(), Mutex::default());
-        let shard_count = ShardCountCheck::new(config.name().clone(), config.grpc_addresses());
-        let known = KnownCluster::new(config.name().clone(), config.pinned_id());
+        let (channels, discovered) = (Channels::new(&security), Mutex::default());
+        let known = KnownCluster::new(config.name().clone(), config.pinned_id(), security);
+        let shard_count = ShardCountCheck::new(known.clone(), config.grpc_addresses());
         let (nodes, in_use) = (live.clone(), known.clone());
         live.set_id_source(Box::new(move || in_use.id()));
         let id_search =

@@ -18,6 +18,7 @@ mod reference;
 mod sessions;
 mod shards;
 mod summary;
+mod tls;
 mod upgrade;
 mod volumes;
 
@@ -141,6 +142,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(summary::cluster_health))
         .routes(routes!(nodes::check_stop))
         .routes(routes!(upgrade::get, upgrade::raise))
+        .routes(routes!(tls::get))
         .routes(routes!(volumes::list, volumes::create))
         .routes(routes!(volumes::get, volumes::update, volumes::delete))
         .routes(routes!(volumes::resize))

@@ -28,6 +28,7 @@ fn name(method: &Method) -> &'static str {
 /// Registers the help texts.
 pub(crate) fn describe() {
     nbd_rpc::KnownCluster::describe_metrics();
+    nbd_rpc::Security::describe_metrics();
     describe_histogram!("control_request_seconds", Unit::Seconds, "Time to answer a request.");
     describe_counter!("control_requests_total", "Requests answered, by status.");
     describe_gauge!("control_streams", "Event streams that are open.");

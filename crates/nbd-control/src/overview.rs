@@ -116,7 +116,7 @@ impl Overview {
             let cluster = cluster.clone();
             async move {
                 let round_trip = RoundTrip::begin();
-                let answer = cluster.node(&grpc).await.and_then(|reply| {
+                let answer = cluster.node(&name, &grpc).await.and_then(|reply| {
                     if reply.node == name {
                         Ok(reply)
                     } else {

@@ -27,8 +27,8 @@ use nbd_model::{ShardId, Term};
 use nbd_rpc::id_search::MixedClusters;
 use nbd_rpc::identity::{node_name, replica_id};
 use nbd_rpc::{
-    CallRefusal, IdSearch, InvalidAddress, KnownCluster, Outage, forward_if, is_refusal, reason,
-    v1, why_not_begun,
+    CallRefusal, IdSearch, InvalidAddress, KnownCluster, Outage, Security, forward_if, is_refusal,
+    reason, v1, why_not_begun,
 };
 use nbd_service::{ClusterConfig, LiveCluster, tasks};
 use tokio::sync::{mpsc, watch};
@@ -67,6 +67,7 @@ pub type Observer = Box<dyn FnMut(&ShardStatus, bool) + Send>;
 pub struct Finder {
     /// Indexed by shard number.
     shards: Vec<ShardFinder>,
+    links: NodeChannels,
     id_search: IdSearch,
 }
 
@@ -99,14 +100,17 @@ impl Finder {
     /// [`Observer`].
     pub fn start(
         live: &LiveCluster,
+        security: Security,
         observer: impl Fn(ShardId) -> Observer,
         stop: &CancellationToken,
     ) -> Self {
         // Use separate connections, so that leader changes never queue behind session traffic.
-        let links = NodeChannels::default();
+        let links = NodeChannels::new(&security);
         let cluster = live.current();
-        let (known, nodes) =
-            (KnownCluster::new(cluster.name().clone(), cluster.pinned_id()), live.clone());
+        let (known, nodes) = (
+            KnownCluster::new(cluster.name().clone(), cluster.pinned_id(), security),
+            live.clone(),
+        );
         let in_use = known.clone();
         live.set_id_source(Box::new(move || in_use.id()));
         let id_search =
@@ -118,7 +122,13 @@ impl Finder {
             tasks::spawn(task.run(Some(live.clone()), stop.clone()));
             finder
         });
-        Self { shards: shards.collect(), id_search }
+        Self { shards: shards.collect(), links, id_search }
+    }
+
+    /// The connections over which the nodes report their leaders.
+    #[must_use]
+    pub const fn links(&self) -> &NodeChannels {
+        &self.links
     }
 
     /// The search for the cluster ID, which all calls of this process must use.
@@ -449,7 +459,7 @@ impl Watcher {
 
     /// Opens a stream and forwards its views until the stream ends.
     async fn follow(&self, views: &mut u64) -> Result<std::convert::Infallible, WatchError> {
-        let mut client = self.links.client(&self.source.address)?;
+        let mut client = self.links.client(None, &self.source.address)?;
         self.id_search.ensure().await.map_err(Box::new)?;
         let cluster = self.id_search.cluster().label(self.shard);
         let target = v1::ShardTarget { cluster, shard: self.shard.0 };

@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use nbd_net::Connector;
 use nbd_planted::{Fault, is_planted};
 use nbd_relay::{Decoder, Frame, FrameError, HEADER_BYTES, PREAMBLE};
-use nbd_rpc::CONNECT_TIMEOUT;
+use nbd_rpc::{Callee, Credentials, NodeConnection, Security};
 use nbd_splice::SILENCE_MAX;
 use nbd_tls::Stream;
 use socket2::{SockRef, TcpKeepalive};
@@ -37,7 +37,7 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 /// [`RelayStream::finish`] to let the last frames arrive.
 #[derive(Debug)]
 pub struct RelayStream {
-    stream: Stream,
+    connection: NodeConnection,
     decoder: Decoder,
     input: BytesMut,
     /// Whether the last frame's body was longer than [`INPUT_READ_BYTES`].
@@ -59,12 +59,21 @@ pub enum ReceiveStatus {
 }
 
 impl RelayStream {
-    /// Opens a relay to the node at `address`.
-    pub(crate) async fn connect(connector: &Connector, address: &str) -> io::Result<Self> {
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(address)).await;
+    /// Opens a relay to `callee`.
+    ///
+    /// # Errors
+    /// The node is unreachable, or TLS is required and fails.
+    pub async fn connect(
+        security: &Security,
+        connector: &Connector,
+        callee: &Callee,
+    ) -> io::Result<Self> {
+        let connecting = security.connect_relay(connector, callee);
+        let connected = tokio::time::timeout(security.connect_timeout(), connecting).await;
         let mut stream = connected.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         // This does not block, because a new socket's send buffer is empty.
         stream.write_all(&PREAMBLE).await?;
+        stream.flush().await?;
         Self::new(stream)
     }
 
@@ -72,7 +81,7 @@ impl RelayStream {
     ///
     /// # Errors
     /// The socket is broken.
-    pub fn new(stream: impl Into<Stream>) -> io::Result<Self> {
+    pub fn new(stream: impl Into<NodeConnection>) -> io::Result<Self> {
         Self::with_timeout(stream.into(), UNACKNOWLEDGED_MAX)
     }
 
@@ -84,27 +93,38 @@ impl RelayStream {
     ///
     /// # Errors
     /// The socket is broken.
-    pub fn accepted(stream: impl Into<Stream>) -> io::Result<Self> {
+    pub fn accepted(stream: impl Into<NodeConnection>) -> io::Result<Self> {
         Self::with_timeout(stream.into(), SILENCE_MAX)
     }
 
-    fn with_timeout(stream: Stream, unacknowledged_max: Duration) -> io::Result<Self> {
+    fn with_timeout(connection: NodeConnection, unacknowledged_max: Duration) -> io::Result<Self> {
+        let stream = connection.stream();
         stream.tcp().set_nodelay(true)?;
         loopback::disable_pacing(stream.tcp());
-        let socket = SockRef::from(&stream);
+        let socket = SockRef::from(stream);
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
         socket.set_tcp_keepalive(&keepalive)?;
         socket.set_tcp_user_timeout(Some(unacknowledged_max))?;
         socket
             .set_linger((!is_planted(Fault::AbandonedRelayDelivers)).then_some(Duration::ZERO))?;
         Ok(Self {
-            stream,
+            connection,
             decoder: Decoder::default(),
             input: BytesMut::new(),
             after_long: false,
             has_long_buffer: false,
             output: Output::default(),
         })
+    }
+
+    /// What the other end has proved about itself.
+    #[must_use]
+    pub fn credentials(&self) -> Credentials {
+        self.connection.credentials()
+    }
+
+    const fn stream(&self) -> &Stream {
+        self.connection.stream()
     }
 
     /// Decodes the next buffered frame, if it is complete.
@@ -123,7 +143,7 @@ impl RelayStream {
     /// call.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        socket_end::is_reported(self.stream.tcp()) && !is_planted(Fault::AbandonedRelayDelivers)
+        socket_end::is_reported(self.stream().tcp()) && !is_planted(Fault::AbandonedRelayDelivers)
     }
 
     /// The queue for outgoing frames.
@@ -142,7 +162,7 @@ impl RelayStream {
     /// # Errors
     /// The connection is broken.
     pub fn try_send(&mut self) -> io::Result<()> {
-        self.output.try_send(&self.stream)
+        self.output.try_send(self.connection.stream())
     }
 
     /// Reads without blocking: at most [`INPUT_READ_BYTES`], or the rest of a long frame plus the
@@ -164,7 +184,7 @@ impl RelayStream {
         } else {
             INPUT_READ_BYTES
         };
-        match self.stream.receive(&mut self.input, limit) {
+        match self.connection.stream().receive(&mut self.input, limit) {
             Ok(0) => Ok(ReceiveStatus::End),
             Ok(_) => Ok(ReceiveStatus::Some),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(ReceiveStatus::Nothing),
@@ -185,15 +205,23 @@ impl RelayStream {
     /// Waits until the socket is readable (if `read`) or can take queued output. Cancel safe.
     ///
     /// # Errors
-    /// The connection is broken. Without `read`, a close by the peer is also an error, because the
-    /// buffered requests are then abandoned.
+    /// The connection is broken, or it is plain and must change to TLS. Without `read`, a close by
+    /// the peer is also an error, because the buffered requests are then abandoned.
     pub async fn ready(&self, read: bool) -> io::Result<Ready> {
         // `PRIORITY` only serves to report the peer's EOF.
         let mut interest = if read { Interest::READABLE } else { Interest::PRIORITY };
         if !self.output.is_empty() {
             interest |= Interest::WRITABLE;
         }
-        let ready = self.stream.ready(interest).await?;
+        let ready = if self.connection.may_retire() {
+            tokio::select! {
+                biased;
+                error = self.connection.retired() => return Err(error),
+                ready = self.stream().ready(interest) => ready?,
+            }
+        } else {
+            self.stream().ready(interest).await?
+        };
         if !read && ready.is_read_closed() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
@@ -205,8 +233,8 @@ impl RelayStream {
     /// # Errors
     /// The connection is broken.
     pub fn finish(&self) -> io::Result<()> {
-        SockRef::from(&self.stream).set_linger(None)?;
-        self.stream.finish()
+        SockRef::from(self.stream()).set_linger(None)?;
+        self.stream().finish()
     }
 }
 
@@ -264,6 +292,37 @@ mod tests {
     #[tokio::test]
     async fn dropping_a_relay_discards_undelivered_bytes() {
         let (mut far, mut relay) = pair().await;
+        while relay.unsent() == 0 {
+            relay.output().push(vec![0; 1 << 20].into());
+            relay.try_send().unwrap();
+            tokio::task::yield_now().await;
+        }
+        drop(relay);
+        let error = far.read_to_end(&mut Vec::new()).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+    }
+
+    // Goal: neither the encrypted bytes in the stream nor a `close_notify` follow the drop.
+    #[tokio::test]
+    async fn dropping_a_relay_with_tls_resets_it_too() {
+        let directory = tempfile::tempdir().unwrap();
+        let nodes = vec![nbd_ca::Node { name: "n1".to_owned(), hosts: Vec::new() }];
+        let setup = nbd_ca::Setup { cluster: "demo".to_owned(), nodes, ..Default::default() };
+        let authority = nbd_ca::Authority::init(directory.path(), &setup).unwrap();
+        let tls = nbd_tls::Tls::open(&authority.directory("n1")).unwrap();
+        let role = nbd_rpc::OwnRole::Node("n1".parse().unwrap());
+        let security = Security::new(Some(tls), &"demo".parse().unwrap(), role);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let callee = Callee { address: listener.local_addr().unwrap().to_string(), node: None };
+        let accept = async {
+            let (tcp, _) = listener.accept().await.unwrap();
+            security.accept(tcp, nbd_tls::FIRST_BYTE).await.unwrap()
+        };
+        let connector = Connector::default();
+        let (relay, mut far) =
+            tokio::join!(RelayStream::connect(&security, &connector, &callee), accept);
+        let mut relay = relay.unwrap();
+        assert_eq!(relay.credentials().node(), Some("n1"));
         while relay.unsent() == 0 {
             relay.output().push(vec![0; 1 << 20].into());
             relay.try_send().unwrap();

@@ -1,6 +1,7 @@
 //! Where a shard's leader is, and why it may not answer.
 
 use nbd_model::{NodeName, ReplicaId, Term};
+use nbd_rpc::Callee;
 
 /// Where a shard's leader is, as far as this process knows.
 ///
@@ -28,6 +29,18 @@ pub struct LeaderAddress {
     pub local: bool,
     /// The leader is unreachable from here. `grpc` belongs to another node, which forwards.
     pub forwarded: bool,
+}
+
+impl LeaderAddress {
+    /// The node that answers at `grpc`. Unknown if that node only forwards.
+    #[must_use]
+    pub fn callee(&self) -> Option<&NodeName> {
+        (!self.forwarded).then_some(&self.node)
+    }
+
+    pub(crate) fn to_callee(&self) -> Callee {
+        Callee { address: self.grpc.clone(), node: self.callee().cloned() }
+    }
 }
 
 /// A node's NBD server. It serves all volumes of the node's shards, wherever their leaders are.

@@ -10,6 +10,7 @@
 //!  readiness     each shard's leader was reached, or 10 s have passed, or shutdown begins
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
 //!  reloads       shutdown begins (a task for the cluster file, and one for the TLS directory)
+//!  TLS reports   shutdown begins
 //!  HTTP server   another process has taken over, or shutdown begins; pending responses are sent
 //!  finder        all of the above have ended (a task for each shard, and its watchers)
 //! ```
@@ -27,6 +28,7 @@ use nbd_front::{
 };
 use nbd_model::Owner;
 use nbd_planted::{Fault, is_planted};
+use nbd_rpc::{OwnRole, Security};
 use nbd_service::listen::ListenError;
 use nbd_service::tasks::BoxFuture;
 use nbd_service::telemetry::PrometheusHandle;
@@ -101,13 +103,14 @@ impl LoadBalancer {
         let undo = shutdown.token().drop_guard();
         nbd_service::tls::follow(config.tls.as_ref(), &shutdown);
         let finder_stop = CancellationToken::new();
-        let finder = Finder::start(&config.live, ShardMetrics::observer, &finder_stop);
+        let security = Security::new(config.tls.clone(), config.cluster.name(), OwnRole::Balancer);
+        let finder = Finder::start(&config.live, security, ShardMetrics::observer, &finder_stop);
         let finder_stop = finder_stop.drop_guard();
-        let cluster = config.cluster.name().clone();
-        let shard_count = ShardCountCheck::new(cluster, config.cluster.grpc_addresses());
+        let known = finder.id_search().cluster().clone();
+        let shard_count = ShardCountCheck::new(known.clone(), config.cluster.grpc_addresses());
         follow_reloads(config.live.clone(), shard_count.clone(), &shutdown);
         let readiness = readiness(&finder, &shard_count, &shutdown);
-        let known = finder.id_search().cluster().clone();
+        report_tls(&config, &finder, &shutdown);
         let AcquiredSockets { nbd, http, takeover, predecessor } =
             found.acquire(&config, &identity, &known, leaders_reached(&finder)).await?;
 
@@ -258,7 +261,7 @@ fn front(config: &Config, finder: &Finder, shutdown: &Shutdown) -> Front {
         owner: Owner { node: rand::random(), incarnation: 0 },
         name: Arc::clone(&config.name),
         level_max: config.level_max,
-        links: NodeChannels::default(),
+        links: NodeChannels::new(finder.id_search().cluster().security()),
         shutdown: shutdown.clone(),
     });
     let shards = config.cluster.shard_map().shards().filter_map(|(shard, _)| {
@@ -301,6 +304,16 @@ fn follow_reloads(mut live: LiveCluster, check: ShardCountCheck, shutdown: &Shut
             check.set_nodes(live.changed().await.grpc_addresses());
         }
     }));
+}
+
+/// Starts the task that reports the TLS state of this process to the nodes.
+fn report_tls(config: &Config, finder: &Finder, shutdown: &Shutdown) {
+    let (cluster, channels) = (finder.id_search().cluster(), finder.links().channels().clone());
+    if cluster.security().has_tls() {
+        let (name, live) = (Arc::clone(&config.name), config.live.clone());
+        let reports = crate::tls_report::run(name, cluster.clone(), live, channels);
+        shutdown.spawn(shutdown.token().run_until_cancelled_owned(reports));
+    }
 }
 
 /// Logs whether the nodes have another number of shards, and releases `latch` once they do not.
@@ -371,9 +384,9 @@ mod tests {
         );
         let cluster = ClusterConfig::from_toml(&text, "cluster.toml".as_ref()).unwrap();
         let (stop, shutdown) = (CancellationToken::new(), Shutdown::new());
-        let finder =
-            Finder::start(&LiveCluster::fixed(cluster.clone()), |_| Box::new(|_, _| ()), &stop);
-        let shard_count = ShardCountCheck::new(cluster.name().clone(), cluster.grpc_addresses());
+        let live = LiveCluster::fixed(cluster.clone());
+        let finder = Finder::start(&live, Security::default(), |_| Box::new(|_, _| ()), &stop);
+        let shard_count = ShardCountCheck::new("demo".parse().unwrap(), cluster.grpc_addresses());
         let readiness = readiness(&finder, &shard_count, &shutdown);
         tokio::time::sleep(LEADER_TIMEOUT / 2).await;
         assert!(!readiness.is_ready());

@@ -35,6 +35,7 @@ pub mod program;
 mod serving;
 mod sockets;
 pub mod takeover;
+mod tls_report;
 
 pub use app::{LoadBalancer, StartError};
 pub use config::{Args, Config, InvalidConfig, Mode};

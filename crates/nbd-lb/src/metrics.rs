@@ -19,6 +19,7 @@ use nbd_model::ShardId;
 /// Registers the help texts.
 pub(crate) fn describe() {
     nbd_front::KnownCluster::describe_metrics();
+    nbd_rpc::Security::describe_metrics();
     for (name, help) in [
         ("lb_shard_reached", "1 while the shard's leader reports that it is available, else 0."),
         ("lb_shard_forwarded", "1 while another node forwards to the unreachable leader, else 0."),

@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub use self::owned::RevalidatingConnection;
+pub use self::owned::{AddressCheck, RevalidatingConnection};
 
 /// Time between the attempts at two addresses of one name. RFC 8305 recommends 250 ms.
 pub const ATTEMPT_DELAY: Duration = Duration::from_millis(250);

@@ -10,5 +10,5 @@
 pub mod connect;
 pub mod listen;
 
-pub use connect::{Connector, RevalidatingConnection};
+pub use connect::{AddressCheck, Connector, RevalidatingConnection};
 pub use listen::{canonical, listen};

@@ -91,6 +91,8 @@ faults! {
         PlaintextStateKept = "plaintext-state-kept",
         /// A plain connection is used although TLS is required.
         FallbackUnderRequire = "fallback-under-require",
+        /// A node believes the name in a message instead of the caller's certificate.
+        IdentityFromMessage = "identity-from-message",
         /// An unusable file in the TLS directory ends connections.
         ReloadDisconnects = "reload-disconnects",
         /// A revocation closes no open connection.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{CommandFactory as _, Parser};
 use nbd_front::{InvalidDefaultSize, check_default_size};
 use nbd_model::{FormatLevel, NodeName, ShardId};
+use nbd_rpc::{OwnRole, Security};
 use nbd_service::tls::{self, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
@@ -307,6 +308,12 @@ impl Config {
             isolation_exit: None,
             scrubs_at_start: false,
         })
+    }
+
+    /// Secures the node's connections to and from node ports. Each call starts a new list of plain
+    /// connections, so the running node calls it once.
+    pub(crate) fn security(&self) -> Security {
+        Security::new(self.tls.clone(), self.cluster.name(), OwnRole::Node(self.node.clone()))
     }
 
     /// Replaces the TLS directory. `None` turns TLS off.

@@ -36,6 +36,7 @@ use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
 use crate::members::waker::ControllerWaker;
 use crate::sessions::hosted::HostedShard;
+use crate::tls_reports::BalancerReports;
 
 /// Metadata key that marks a forwarded call, so that it is not forwarded again.
 const FORWARDED_KEY: &str = "cinderblock-passed-on";
@@ -59,6 +60,7 @@ pub(crate) struct ControlParts {
     pub(crate) cluster: LiveCluster,
     pub(crate) data_dir: PathBuf,
     pub(crate) diagnostics: Diagnostics,
+    pub(crate) balancers: BalancerReports,
     /// Start time of the process, in milliseconds since 1970.
     pub(crate) started_ms: u64,
     /// Identifies this run of the process.
@@ -81,7 +83,8 @@ enum ControlCallTarget<'a> {
 
 /// Creates the service for the node's gRPC server.
 pub(crate) fn service(parts: ControlParts) -> ControlServer {
-    let (parts, channels) = (Arc::new(parts), Channels::default());
+    let channels = Channels::new(parts.identity.cluster.security());
+    let parts = Arc::new(parts);
     let tracer = parts.shards.values().next().map(|shard| shard.hosted.hosting.tracer.clone());
     let tracer = tracer.unwrap_or_default();
     ControlServer::new(ControlService { parts, channels, tracer })
@@ -114,7 +117,7 @@ impl ControlService {
             let text = format!("shard {id} is led by {node}, at {grpc}: ask again");
             return Err(not_begun(NotBegun::NotLeader, text));
         }
-        let channel = self.channels.to(grpc);
+        let channel = self.channels.to(Some(node), grpc);
         let channel = channel.map_err(|error| Status::internal(error.to_string()))?;
         let client = ControlClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -370,8 +373,8 @@ impl Control for ControlService {
             reload_error: parts.cluster.reload_error().unwrap_or_default(),
             cluster_id: id_to_wire(known.id()),
             id_in_all_shards: first.is_some_and(nbd_store::ShardReader::is_id_in_all_shards),
-            tls: None,
-            balancers: Vec::new(),
+            tls: known.security().status(),
+            balancers: parts.balancers.recent(std::time::Instant::now()),
         }))
     }
 }

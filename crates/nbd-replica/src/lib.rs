@@ -24,8 +24,8 @@
 //! | `repair` | resync, scrub, repair of damaged blocks |
 //! | `control_service` | the gRPC service behind the control API |
 //! | `diagnostics` | measurements for health warnings, and the content of support bundles |
+//! | `tls_reports` | keeps the TLS state of load balancers for the control API |
 //! | `http`, `metrics` | `/health`, `/debug/digest` and the metrics |
-//! | `repeats` | keeps warnings about other nodes from filling the log |
 //! | `limits` | queue sizes and retry counts |
 
 pub mod app;
@@ -40,8 +40,8 @@ mod members;
 mod metrics;
 pub mod program;
 mod repair;
-mod repeats;
 mod sessions;
+mod tls_reports;
 pub mod transport;
 
 pub use app::{Replica, StartError};

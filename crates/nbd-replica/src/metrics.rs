@@ -66,6 +66,7 @@ fn stage(name: &'static str) -> Histogram {
 /// Registers the help texts of all replica metrics, including those of other modules.
 pub(crate) fn describe() {
     nbd_rpc::KnownCluster::describe_metrics();
+    nbd_rpc::Security::describe_metrics();
     for (name, help) in [
         ("log_append_seconds", "Time from submitting a log write until it is durable."),
         ("log_write_seconds", "Time of one durable write of the log."),

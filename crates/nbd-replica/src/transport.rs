@@ -1,8 +1,8 @@
 //! Carries Raft messages between the nodes of the cluster.
 //!
-//! The transport knows nodes, connections and addresses. It neither parses messages nor tracks
-//! leaders. Sending never blocks, and all queues are bounded. If a peer falls behind, its messages
-//! are dropped and the group is notified. This is safe because Raft retransmits.
+//! The transport knows nodes, connections and addresses. It tracks no leaders, and reads only the
+//! sender of a message. Sending never blocks, and all queues are bounded. If a peer falls behind,
+//! its messages are dropped and the group is notified. This is safe because Raft retransmits.
 //!
 //! ```text
 //!  group task ─▶ TransportHandle::send ─▶ outbox (control) ═▶ lane task ─▶ TCP ─▶ peer's service
@@ -75,6 +75,10 @@ pub trait PeerEvents: Send + Sync {
 
     /// Delivers the disk space report of replica `from`, just before [`PeerEvents::message`].
     fn space(&self, shard: ShardId, from: ReplicaId, report: SpaceReport);
+
+    /// Whether `peer`, which the address book lacks, can be a new replica on `node`. Asked only
+    /// about nodes with a certificate. Their messages are dropped otherwise.
+    fn may_have_joined(&self, shard: ShardId, peer: ReplicaId, node: &NodeName) -> bool;
 
     /// Reports a sender in this cluster that is missing from the address book. The replica may have
     /// joined while this node was down. Called just before [`PeerEvents::message`].

@@ -7,19 +7,22 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use nbd_model::NodeName;
 use nbd_net::{Connector, RevalidatingConnection};
-use tokio::net::{TcpListener, TcpStream};
+use nbd_tls::Protocol;
+use tokio::net::TcpListener;
 use tonic::codegen::Service;
 use tonic::service::Routes;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server, Uri};
 
+use crate::access::Guarded;
 use crate::inline::InlineExecutor;
 use crate::limits::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, KEEPALIVE_INTERVAL,
     KEEPALIVE_TIMEOUT, SERVER_KEEPALIVE_INTERVAL, SERVER_KEEPALIVE_TIMEOUT, STREAM_WINDOW_BYTES,
 };
-use crate::{BoxFuture, BoxStream};
+use crate::{BoxFuture, BoxStream, Callee, NodeConnection, Security};
 
 /// An address that is not `host:port`.
 #[derive(Debug, thiserror::Error)]
@@ -56,10 +59,18 @@ impl Endpoint {
         Self { dialer: Dialer { connector, ..self.dialer }, ..self }
     }
 
+    /// Connects as `security` demands. With TLS, the server must be `node`, or any node of the
+    /// cluster if that is `None`.
+    #[must_use]
+    pub fn secured(mut self, security: &Security, node: Option<&NodeName>) -> Self {
+        (self.dialer.security, self.dialer.callee.node) = (security.clone(), node.cloned());
+        Self { settings: self.settings.connect_timeout(security.connect_timeout()), ..self }
+    }
+
     /// Connects immediately.
     ///
     /// # Errors
-    /// Fails if no connection is established within [`CONNECT_TIMEOUT`].
+    /// Fails if no connection is established within [`Security::connect_timeout`].
     #[must_use]
     pub fn connect(&self) -> BoxFuture<'_, Result<Channel, tonic::transport::Error>> {
         Box::pin(self.settings.connect_with_connector(self.dialer.clone()))
@@ -72,16 +83,16 @@ impl Endpoint {
     }
 }
 
-/// Opens the TCP connections of a channel.
+/// Opens the connections of a channel.
 #[derive(Debug, Clone)]
 struct Dialer {
-    /// `host:port`.
-    address: String,
+    callee: Callee,
     connector: Connector,
+    security: Security,
 }
 
 impl Service<Uri> for Dialer {
-    type Response = TokioIo<RevalidatingConnection>;
+    type Response = TokioIo<RevalidatingConnection<NodeConnection>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
@@ -90,16 +101,17 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let Self { address, connector } = self.clone();
+        let Self { callee, connector, security } = self.clone();
         Box::pin(async move {
-            let stream = connector.connect_revalidating(&address).await?;
-            Ok(TokioIo::new(stream))
+            let (connection, check) = security.connect(&connector, &callee, Protocol::Grpc).await?;
+            Ok(TokioIo::new(check.attach_to(connection)))
         })
     }
 }
 
 /// Returns the endpoint of the gRPC server at `address` (`host:port`). The caller must set the
-/// client's encoding and decoding limits to [`MESSAGE_BYTES_MAX`](crate::MESSAGE_BYTES_MAX).
+/// client's encoding and decoding limits to [`MESSAGE_BYTES_MAX`](crate::MESSAGE_BYTES_MAX). The
+/// endpoint uses no TLS until it is [`secured`](Endpoint::secured).
 ///
 /// # Errors
 /// [`InvalidAddress`].
@@ -114,7 +126,8 @@ pub fn channel(address: &str) -> Result<Endpoint, InvalidAddress> {
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true);
-    let dialer = Dialer { address: address.to_owned(), connector: Connector::default() };
+    let callee = Callee { address: address.to_owned(), node: None };
+    let dialer = Dialer { callee, connector: Connector::default(), security: Security::default() };
     Ok(Endpoint { settings, dialer })
 }
 
@@ -138,15 +151,16 @@ pub fn server() -> Server {
         .http2_keepalive_timeout(Some(SERVER_KEEPALIVE_TIMEOUT))
 }
 
-/// Serves `services` on `connections` with the settings of [`server`]. When `stop` completes, it
-/// waits for the open connections to close.
+/// Serves `services` on `connections` with the settings of [`server`], to the callers that
+/// [`access`](crate::access) allows. When `stop` completes, it waits for the open connections to
+/// close.
 #[must_use]
 pub fn serve(
     services: Routes,
-    connections: BoxStream<io::Result<TcpStream>>,
+    connections: BoxStream<io::Result<NodeConnection>>,
     stop: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-    Box::pin(server().add_routes(services).serve_with_incoming_shutdown(connections, stop))
+    Box::pin(server().serve_with_incoming_shutdown(Guarded::new(services), connections, stop))
 }
 
 /// Adapts a bound listener for `serve_with_incoming_shutdown` and sets `TCP_NODELAY`. tonic applies

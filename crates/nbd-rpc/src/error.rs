@@ -34,6 +34,12 @@ pub enum CallRefusal {
     /// The caller's address for another node points to this node.
     #[error("the caller wants the node {found:?}, and this is {expected}")]
     Node { found: String, expected: NodeName },
+    /// The role in the caller's certificate does not allow the call.
+    #[error("the certificate of {caller} does not allow {what}: that needs the role {needed}")]
+    Forbidden { caller: String, what: String, needed: String },
+    /// A message names another node than the caller's certificate.
+    #[error("the caller claims to be the node {claimed:?}, but has the certificate of {caller}")]
+    Impostor { claimed: String, caller: String },
     /// The caller uses this node's own name.
     #[error("the caller uses this node's own name, {0}")]
     SameNode(NodeName),
@@ -86,6 +92,7 @@ impl CallRefusal {
             | Self::SameNode(_)
             | Self::Level { .. }
             | Self::Replica { .. } => Code::FailedPrecondition,
+            Self::Forbidden { .. } | Self::Impostor { .. } => Code::PermissionDenied,
             Self::NodeWithoutId(_) => Code::Unavailable,
             Self::Shard(_) => Code::NotFound,
             Self::Name(_) | Self::Malformed(_) => Code::InvalidArgument,
@@ -124,7 +131,30 @@ pub fn is_refusal(status: &Status) -> bool {
             | Code::Aborted
             | Code::ResourceExhausted
             | Code::Unimplemented
+            | Code::PermissionDenied
     )
+}
+
+/// A handshake failed, and the caller may not connect plain.
+#[derive(Debug, thiserror::Error)]
+#[error("TLS failed: {text}")]
+pub(crate) struct TlsFailed {
+    pub(crate) text: String,
+    /// The node did not just stay silent or close the connection.
+    pub(crate) is_refusal: bool,
+}
+
+/// Whether the node runs, but the call failed because of a certificate or the lack of one.
+#[must_use]
+pub fn is_denied(status: &Status) -> bool {
+    let mut causes = std::iter::successors(status.source(), |&error| error.source());
+    status.code() == Code::PermissionDenied
+        || causes.any(|error| {
+            let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+            inner
+                .and_then(|inner| inner.downcast_ref::<TlsFailed>())
+                .is_some_and(|it| it.is_refusal)
+        })
 }
 
 /// Whether the call was never sent because connecting failed.

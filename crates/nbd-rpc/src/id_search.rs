@@ -156,7 +156,7 @@ impl IdSearch {
     #[must_use]
     pub fn survey(&self) -> BoxFuture<'_, Survey> {
         Box::pin(async move {
-            let (channels, mut calls) = (Channels::default(), JoinSet::new());
+            let (channels, mut calls) = (Channels::new(self.0.cluster.security()), JoinSet::new());
             let shards = (self.0.nodes)();
             let mut asked: Vec<&String> = Vec::new();
             for address in shards.iter().flatten() {
@@ -165,7 +165,7 @@ impl IdSearch {
                 }
                 asked.push(address);
                 let request = v1::GetNodeRequest { cluster: self.0.cluster.peer_label() };
-                let (channel, address) = (channels.to(address), address.clone());
+                let (channel, address) = (channels.to(None, address), address.clone());
                 calls.spawn(async move {
                     let mut client = ControlClient::new(channel.ok()?);
                     match timeout(CONNECT_TIMEOUT, client.get_node(request)).await.ok()? {

@@ -22,6 +22,7 @@ use tracing::{info, warn};
 
 use crate::error::CallRefusal;
 use crate::identity::check_cluster;
+use crate::security::Security;
 
 /// How long a conflict is reported. Refused processes try again within a few seconds.
 const CONFLICT_SHOWN: Duration = Duration::from_secs(10);
@@ -29,8 +30,8 @@ const CONFLICT_SHOWN: Duration = Duration::from_secs(10);
 /// Interval between log lines while conflicts continue.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The name of this process's cluster, and its ID once that is known. The ID never changes
-/// afterwards. Clones share their state.
+/// The name of this process's cluster, its ID once that is known, and the means to authenticate its
+/// processes. A known ID never changes. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct KnownCluster(Arc<Inner>);
 
@@ -39,6 +40,7 @@ struct Inner {
     name: ClusterName,
     /// The ID in the configuration.
     pinned: Option<ClusterId>,
+    security: Security,
     /// A leaf lock.
     state: Mutex<State>,
 }
@@ -57,9 +59,9 @@ struct State {
 impl KnownCluster {
     /// `pinned` is the ID in the configuration, which holds for all shards.
     #[must_use]
-    pub fn new(name: ClusterName, pinned: Option<ClusterId>) -> Self {
+    pub fn new(name: ClusterName, pinned: Option<ClusterId>, security: Security) -> Self {
         let state = State { id: pinned, in_all_shards: pinned.is_some(), ..State::default() };
-        Self(Arc::new(Inner { name, pinned, state: Mutex::new(state) }))
+        Self(Arc::new(Inner { name, pinned, security, state: Mutex::new(state) }))
     }
 
     /// Registers the counter of conflicts, so that an alert sees its first increase.
@@ -74,6 +76,12 @@ impl KnownCluster {
     #[must_use]
     pub fn name(&self) -> &ClusterName {
         &self.0.name
+    }
+
+    /// How this process secures its connections to and from node ports.
+    #[must_use]
+    pub fn security(&self) -> &Security {
+        &self.0.security
     }
 
     #[must_use]
@@ -223,12 +231,12 @@ impl KnownCluster {
     }
 }
 
-/// Parses the name of a cluster whose ID is unknown.
+/// Parses the name of a cluster whose ID is unknown, for a process without TLS.
 impl FromStr for KnownCluster {
     type Err = InvalidName;
 
     fn from_str(name: &str) -> Result<Self, InvalidName> {
-        Ok(Self::new(name.parse()?, None))
+        Ok(Self::new(name.parse()?, None, Security::default()))
     }
 }
 
@@ -254,7 +262,11 @@ mod tests {
     const SHARD: ShardId = ShardId(0);
 
     fn known(pinned: Option<u128>) -> KnownCluster {
-        KnownCluster::new("demo".parse().unwrap(), pinned.map(ClusterId::from_random))
+        KnownCluster::new(
+            "demo".parse().unwrap(),
+            pinned.map(ClusterId::from_random),
+            Security::default(),
+        )
     }
 
     /// A process without an ID, two that have learned different IDs, and a copy.

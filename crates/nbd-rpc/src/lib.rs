@@ -9,6 +9,7 @@
 //! - [`connect`]: [`channel`], [`server()`] and [`incoming`], with one set of HTTP/2 settings.
 //! - [`deliver`] and [`run_inline`]: send Raft messages without copies and without task switches.
 //! - [`channels`]: a cache of channels.
+//! - [`security`]: mutual TLS for gRPC and relays. [`access`]: who may call what.
 //! - [`identity`]: checks of protocol version, cluster, node, directory and replica.
 //! - [`known_cluster`]: the cluster ID of this process, and its checks; [`id_search`] learns it.
 //! - [`error`]: [`CallRefusal`] for refused calls, and [`reason`] to describe failed calls.
@@ -16,10 +17,11 @@
 //! - [`mod@not_begun`]: calls that a replica did not begin, which are safe to retry.
 //! - [`forward`]: calls that a node passes on to the leader.
 //! - [`latency`]: the histogram from which latency percentiles are estimated.
-//! - [`outage`]: which failed attempts to log.
+//! - [`outage`]: which failed attempts to log. [`RecentWarnings`]: which refusals to log.
 //! - [`shard_count`]: checks that a process has the same number of shards as the nodes.
 //! - [`limits`]: size limits and timeouts.
 
+pub mod access;
 pub mod channels;
 mod client;
 mod codec;
@@ -36,6 +38,8 @@ pub mod latency;
 pub mod limits;
 pub mod not_begun;
 pub mod outage;
+mod repeats;
+pub mod security;
 mod server;
 pub mod shard_count;
 
@@ -43,10 +47,11 @@ use std::pin::Pin;
 
 use tonic::codegen::tokio_stream::Stream;
 
+pub use access::Credentials;
 pub use channels::Channels;
 pub use conflict::{conflict, conflict_of};
 pub use connect::{InvalidAddress, channel, incoming, serve, server, with_timeout};
-pub use error::{CallRefusal, is_refusal, never_sent, reason, strip_os_error_codes};
+pub use error::{CallRefusal, is_denied, is_refusal, never_sent, reason, strip_os_error_codes};
 pub use forward::{asks_to_forward, forward_if};
 pub use id_search::IdSearch;
 pub use inline::run_inline;
@@ -54,6 +59,8 @@ pub use known_cluster::KnownCluster;
 pub use limits::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX};
 pub use not_begun::{not_begun, why_not_begun};
 pub use outage::Outage;
+pub use repeats::RecentWarnings;
+pub use security::{Callee, NodeConnection, OwnRole, Security};
 pub use shard_count::{ShardCountCheck, ShardCountMismatch};
 
 /// A future behind a pointer. Unlike an `async fn`, it is not compiled again by its callers.

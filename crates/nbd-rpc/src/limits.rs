@@ -24,6 +24,31 @@ pub const FRAME_BYTES_MAX: u32 = 1 << 20;
 /// is down, or whose packets a firewall drops, never responds.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A caller's timeout for the TLS handshake. It allows for the thousands of relays that a new
+/// leader must accept at once.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval between a caller's handshakes with a node to which it has plain connections.
+pub const TLS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a plain gRPC caller gets to send its call, and to read why it is refused.
+pub const REFUSAL_LINGER: Duration = Duration::from_secs(2);
+
+/// The most groups of plain connections that a process reports. An operator fixes these first.
+pub const PLAIN_GROUPS_MAX: usize = 32;
+
+/// Maximum length of the address and of the reason in a group of plain connections.
+pub const PLAIN_TEXT_BYTES_MAX: usize = 224;
+
+/// Maximum size of a load balancer's TLS report.
+pub const TLS_REPORT_BYTES_MAX: usize = 16 << 10;
+
+/// Interval between the TLS reports of a load balancer.
+pub const TLS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a node keeps a TLS report. It outlasts a reconnect of the load balancer.
+pub const TLS_REPORT_LIFETIME: Duration = Duration::from_secs(5);
+
 /// Idle time after which a client sends an HTTP/2 ping.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -42,5 +67,7 @@ pub const SERVER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// the calling thread. Sending to one peer takes two polls, and a group has at most 13 peers.
 pub const INLINE_POLLS_MAX: usize = 32;
 
+const _: () =
+    assert!(PLAIN_GROUPS_MAX * (2 * PLAIN_TEXT_BYTES_MAX + 32) + 1024 <= TLS_REPORT_BYTES_MAX);
 const _: () = assert!(STREAM_WINDOW_BYTES as usize >= 2 * MESSAGE_BYTES_MAX);
 const _: () = assert!(CONNECTION_WINDOW_BYTES >= STREAM_WINDOW_BYTES);

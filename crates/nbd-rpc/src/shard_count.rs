@@ -10,13 +10,12 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_model::ClusterName;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::v1::control_client::ControlClient;
-use crate::{BoxFuture, CONNECT_TIMEOUT, Channels, v1};
+use crate::{BoxFuture, CONNECT_TIMEOUT, Channels, KnownCluster, v1};
 
 /// Timeout for the answer of one node.
 const CALL_TIMEOUT: Duration = CONNECT_TIMEOUT;
@@ -41,7 +40,7 @@ pub struct ShardCountMismatch {
 /// Asks the configured nodes for the number of shards. Clones share the answers.
 #[derive(Debug, Clone)]
 pub struct ShardCountCheck {
-    cluster: ClusterName,
+    cluster: KnownCluster,
     answers: Arc<Mutex<Answers>>,
 }
 
@@ -59,7 +58,7 @@ struct NodeAnswer {
 impl ShardCountCheck {
     /// `shards` has the gRPC addresses of the nodes of each configured shard.
     #[must_use]
-    pub fn new(cluster: ClusterName, shards: Vec<Vec<String>>) -> Self {
+    pub fn new(cluster: KnownCluster, shards: Vec<Vec<String>>) -> Self {
         Self { cluster, answers: Arc::new(Mutex::new(Answers::new(shards))) }
     }
 
@@ -82,10 +81,11 @@ impl ShardCountCheck {
     #[must_use]
     pub fn ask(&self) -> BoxFuture<'_, Result<(), ShardCountMismatch>> {
         Box::pin(async move {
-            let channels = Channels::default();
+            let channels = Channels::new(self.cluster.security());
             let mut calls = JoinSet::new();
             for address in self.addresses_to_ask() {
-                let (cluster, channel) = (self.cluster.to_string(), channels.to(&address));
+                let (cluster, channel) =
+                    (self.cluster.name().to_string(), channels.to(None, &address));
                 calls.spawn(async move {
                     let count = async {
                         let mut client = ControlClient::new(channel.ok()?);

@@ -2,6 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
+#[path = "calls/tls.rs"]
+mod tls;
+
 use bytes::Bytes;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::raft_transport_client::RaftTransportClient;
@@ -101,7 +104,7 @@ async fn connect() -> Channel {
     let sessions =
         SessionServer::new(Echo).max_decoding_message_size(LIMIT).max_encoding_message_size(LIMIT);
     let services = Routes::new(sessions).add_service(RaftTransportServer::new(Echo));
-    let connections = Box::pin(nbd_rpc::incoming(listener));
+    let connections = Box::pin(nbd_rpc::incoming(listener).map(|tcp| tcp.map(Into::into)));
     tokio::spawn(nbd_rpc::serve(services, connections, Box::pin(std::future::pending())));
     nbd_rpc::channel(&address).unwrap().connect().await.unwrap()
 }

@@ -6,6 +6,7 @@
 //! - `volume`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top` use the
 //!   control API.
 //! - `copy` (import, export, backup and restore) and `attach` access volumes over NBD.
+//! - `tls` shows which processes and clients use TLS.
 //! - `support_bundle` collects what the control API knows in an archive.
 //! - `replica` calls one replica directly, without a control API.
 //! - `recover` changes the data directory of a stopped node after the loss of a majority.
@@ -50,6 +51,7 @@ mod session;
 mod shard;
 mod shell;
 mod support_bundle;
+mod tls;
 mod top;
 mod up;
 mod volume;
@@ -101,6 +103,9 @@ enum Command {
     /// Complete an upgrade of the cluster, and manage its ID.
     #[command(after_help = cluster::HELP)]
     Cluster(cluster::Args),
+    /// Show which processes and clients use TLS.
+    #[command(after_help = tls::HELP)]
+    Tls(tls::Args),
     /// Show, watch and cancel long operations, such as copying a replica.
     #[command(after_help = operation::HELP, alias = "operations")]
     Operation(operation::Args),
@@ -218,6 +223,7 @@ fn main() -> ExitCode {
         Command::Up(args) => return without_api(&api_flags, || exit_code(up::run(*args))),
         Command::Service(args) => return without_api(&api_flags, || program::run(args)),
         Command::Replica(args) => {
+            let api_flags = api_flags.with_tls(None);
             return without_api(&api_flags, || exit_code(replica::run(*args)));
         }
         Command::Attach(args) => return exit_code(attach::attach(&args, &api_flags)),
@@ -252,6 +258,7 @@ fn main() -> ExitCode {
         Command::Shard(args) => shard::run(args, &api_flags),
         Command::Node(args) => node::run(args, &api_flags),
         Command::Cluster(args) => cluster::run(args, &api_flags),
+        Command::Tls(args) => tls::run(&args, &api_flags),
         Command::Operation(args) => operation::run(args, &api_flags),
         Command::Health => health::run(&api_flags),
         Command::SupportBundle(args) => support_bundle::run(&args, &api_flags),

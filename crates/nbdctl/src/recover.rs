@@ -21,7 +21,7 @@ use nbd_store::offline::{OfflineError, OfflineShard, OfflineStore, ReplayLimit};
 use nbd_store::{CheckpointError, Damage, OpenError};
 
 use self::report::{Report, ShardReport, State};
-use crate::api::ApiFlags;
+use crate::api::{ApiFlags, Settings};
 use crate::data_dir;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
 use crate::output::{CommandContext, Output, terminal};
@@ -75,7 +75,8 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let cluster = args.cluster.as_deref().map(ClusterConfig::load).transpose();
     let cluster =
         cluster.map_err(|error| Failure::usage(format!("{:#}", anyhow::anyhow!(error))))?;
-    let (mut report, confirmed) = inspect(args, cluster.as_ref())?;
+    let tls = Settings::load(api_flags)?.tls;
+    let (mut report, confirmed) = inspect(args, cluster.as_ref(), tls.as_deref())?;
     if !out.is_json() {
         out.print(&report.text(&out))?;
     }
@@ -90,6 +91,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 fn inspect(
     args: &Args,
     cluster: Option<&ClusterConfig>,
+    tls: Option<&Path>,
 ) -> Result<(Report, Vec<ConfirmedShard>), Failure> {
     let dir = &args.data_dir;
     let level_max = nbd_service::format_level_max();
@@ -106,7 +108,7 @@ fn inspect(
         return Err(Failure::usage(message).hint("check --cluster"));
     }
     let selected = select(&store, &args.shards)?;
-    let peers = peers::ask(&store, &selected, cluster)?;
+    let peers = peers::ask(&store, &selected, cluster, crate::replica::security(tls, name)?)?;
     let (mut report, mut confirmed) = (Report::new(&store.identity, dir), Vec::new());
     for (shard, peers) in selected.into_iter().zip(peers) {
         let fitness = shard.fitness().map_err(|error| {

@@ -1,7 +1,9 @@
 //! `nbdctl replica`: shows and changes the members of a shard over gRPC.
 
 use std::error::Error as _;
+use std::ffi::OsString;
 use std::fmt::Write as _;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -9,7 +11,9 @@ use clap::Subcommand;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::status_reply::Role;
 use nbd_rpc::v1::{self, NotBegun};
+use nbd_rpc::{OwnRole, Security};
 use nbd_service::cluster::GRPC_PORT;
+use nbd_service::tls::Tls;
 use nbd_service::{Failure, HostPort};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -47,6 +51,11 @@ pub(crate) struct Args {
     /// The number of the shard.
     #[arg(long, default_value_t = 0, global = true, value_name = "N")]
     shard: u32,
+
+    /// The TLS directory of an administrator or a node. The call then always uses TLS.
+    #[arg(long, env = "NBDCTL_TLS", global = true, value_name = "DIR")]
+    // The global flag has the same name, and clap needs the same type for both.
+    tls: Option<OsString>,
 
     #[command(subcommand)]
     command: Command,
@@ -109,12 +118,26 @@ async fn call(args: &Args) -> Result<String, Failure> {
         Some(grpc) => grpc.to_string(),
         None => HostPort::of_node(&"127.0.0.1".parse()?, GRPC_PORT).to_string(),
     };
-    let client = AdminClient::new(nbd_rpc::channel(&grpc)?.connect_lazy());
-    let cluster = nbd_rpc::KnownCluster::new(args.cluster.clone(), args.cluster_id);
+    let security = security(args.tls.as_deref().map(Path::new), &args.cluster)?;
+    let client = AdminClient::new(nbd_rpc::channel(&grpc)?.secured(&security, None).connect_lazy());
+    let cluster = nbd_rpc::KnownCluster::new(args.cluster.clone(), args.cluster_id, security);
     let cluster = cluster.label(nbd_model::ShardId(args.shard));
     let to = Some(v1::ShardAddress { cluster, shard: args.shard, forwarded: false });
     let done = with_retries(|| send_request(client.clone(), &args.command, to.clone())).await;
     done.map_err(|status| failure(&grpc, args.command.changes(), &status))
+}
+
+/// How `nbdctl` calls the nodes of `cluster`: with the TLS directory `tls`, or else plain.
+pub(crate) fn security(
+    tls: Option<&Path>,
+    cluster: &nbd_model::ClusterName,
+) -> Result<Security, Failure> {
+    let tls = tls.map(Tls::open_client).transpose();
+    Ok(Security::new(
+        tls.map_err(|error| Failure::usage(anyhow!(error)))?,
+        cluster,
+        OwnRole::Operator,
+    ))
 }
 
 /// Repeats a request while the shard elects a leader or changes its members.
@@ -142,6 +165,9 @@ where
 /// Explains a failed call, and names the option to check.
 fn failure(grpc: &str, changes: bool, status: &Status) -> Failure {
     let reason = nbd_rpc::reason(status);
+    if nbd_rpc::is_denied(status) {
+        return anyhow!("the replica at {grpc}: {reason}; check --tls and --cluster").into();
+    }
     if nbd_rpc::never_sent(status) {
         return anyhow!("no replica answers at {grpc}: {reason}; check --grpc").into();
     }

@@ -1,6 +1,7 @@
 //! A cluster of real processes on this machine.
 
 mod builder;
+mod tls;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -42,6 +43,10 @@ pub struct Cluster {
     environment: Vec<(String, String)>,
     /// Whether nodes may discard their data as damaged.
     expects_damage: bool,
+    /// The name in `cluster.toml`.
+    name: String,
+    /// With a CA, new processes use TLS.
+    authority: Option<nbd_ca::Authority>,
     cluster_file: PathBuf,
     directory: TempDir,
 }
@@ -144,6 +149,7 @@ impl Cluster {
             format!("--nbd=127.0.0.1:{nbd}"),
             format!("--http=127.0.0.1:{http}"),
         ];
+        arguments.extend(self.tls_flag(nbd_ca::BALANCER));
         arguments.extend(flags.iter().map(ToString::to_string));
         let mut balancer = ServerProcess::new(ServerSetup {
             nbd,
@@ -183,6 +189,7 @@ impl Cluster {
             format!("--cluster={}", self.cluster_file.display()),
             format!("--http=127.0.0.1:{http}"),
         ];
+        arguments.extend(self.tls_flag(nbd_ca::CONTROL));
         arguments.extend(flags.iter().map(ToString::to_string));
         let mut control = ServerProcess::new(ServerSetup {
             // The control API has no NBD port.
@@ -320,7 +327,11 @@ impl Cluster {
             program,
             cluster_file,
             directory,
-            arguments: arguments.iter().map(ToString::to_string).collect(),
+            arguments: arguments
+                .iter()
+                .map(ToString::to_string)
+                .chain(self.certify_node(name))
+                .collect(),
             environment: self.environment.clone(),
         });
         node.spawn();

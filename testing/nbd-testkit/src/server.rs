@@ -297,9 +297,13 @@ impl ServerProcess {
 
     /// Replaces the value of a flag, or adds the flag, for the next start: `--log-bytes-max=64MiB`.
     pub fn set_argument(&mut self, argument: &str) {
-        let flag = argument.split('=').next().unwrap_or(argument);
-        self.arguments.retain(|old| old.split('=').next() != Some(flag));
+        self.remove_argument(argument.split('=').next().unwrap_or(argument));
         self.arguments.push(argument.to_owned());
+    }
+
+    /// Removes a flag for the next start: `--tls`.
+    pub fn remove_argument(&mut self, flag: &str) {
+        self.arguments.retain(|old| old.split('=').next() != Some(flag));
     }
 
     pub fn is_running(&mut self) -> bool {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use nbd_model::ShardId;
+use nbd_rpc::identity::node_name;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::control_client::ControlClient;
 use nbd_rpc::{MESSAGE_BYTES_MAX, reason, v1, with_timeout};
@@ -129,6 +130,11 @@ impl Cluster {
         traced.end(answer)
     }
 
+    fn channel_to(&self, name: &str, grpc: &str) -> Result<Channel, String> {
+        let name = node_name(name).map_err(|error| error.to_string())?;
+        self.inner.channels.to(Some(&name), grpc).map_err(|error| error.to_string())
+    }
+
     fn target(&self, shard: ShardId) -> v1::ShardTarget {
         v1::ShardTarget { cluster: self.id_search().cluster().label(shard), shard: shard.0 }
     }
@@ -155,12 +161,16 @@ impl Cluster {
         Ok(reply)
     }
 
-    /// Fetches the diagnostics of the node at `grpc`, without retries.
+    /// Fetches the diagnostics of the node `name` at `grpc`, without retries.
     ///
     /// # Errors
     /// A message that explains why there are none.
-    pub(crate) async fn diagnostics(&self, grpc: &str) -> Result<v1::GetDiagnosticsReply, String> {
-        let channel = self.inner.channels.to(grpc).map_err(|error| error.to_string())?;
+    pub(crate) async fn diagnostics(
+        &self,
+        name: &str,
+        grpc: &str,
+    ) -> Result<v1::GetDiagnosticsReply, String> {
+        let channel = self.channel_to(name, grpc)?;
         let request =
             v1::GetDiagnosticsRequest { cluster: self.id_search().cluster().node_label() };
         let mut client = control(channel);
@@ -175,12 +185,12 @@ impl Cluster {
         }
     }
 
-    /// Fetches the status of the node at `grpc`, without retries.
+    /// Fetches the status of the node `name` at `grpc`, without retries.
     ///
     /// # Errors
     /// A message that explains why the node is unreachable.
-    pub(crate) async fn node(&self, grpc: &str) -> Result<v1::GetNodeReply, String> {
-        let channel = self.inner.channels.to(grpc).map_err(|error| error.to_string())?;
+    pub(crate) async fn node(&self, name: &str, grpc: &str) -> Result<v1::GetNodeReply, String> {
+        let channel = self.channel_to(name, grpc)?;
         let request = v1::GetNodeRequest { cluster: self.config().name().to_string() };
         let call = async {
             let reply = control(channel).get_node(with_timeout(NODE_DEADLINE, request)).await;

@@ -78,9 +78,11 @@ impl Cluster {
             let held = attempts.not_before.filter(|until| *until > now);
             if held.is_none() && !(sequential && attempts.has_busy()) {
                 let limit = now + left;
-                attempts.start_next(left, limit, |contact| match self.inner.channels.to(contact) {
-                    Ok(channel) => Ok(call(channel, left)),
-                    Err(error) => Err(error.to_string()),
+                attempts.start_next(left, limit, |contact| {
+                    match self.inner.channels.to(None, contact) {
+                        Ok(channel) => Ok(call(channel, left)),
+                        Err(error) => Err(error.to_string()),
+                    }
                 });
             }
             let more = !sequential && attempts.has_idle();

@@ -54,6 +54,27 @@ fn blocked_upgrade() -> Upgrade {
     upgrade(1, vec![UpgradeBlocker { shard: 0, process: Some("nbd-1-3".to_owned()), reason }])
 }
 
+fn tls_status() -> TlsStatus {
+    let [clients, nodes, http] = ["allow"; 3].map(str::to_owned);
+    let serial = "3f9a1c07d2e84b65".to_owned();
+    let tls = Some(TlsSettings { clients, nodes, http, serial, expires: timestamp() });
+    let name = "nbd-1-1".to_owned();
+    let plain = PlainConnections {
+        process: name.clone(),
+        incoming: false,
+        peer: "nbd-1-2:7400".to_owned(),
+        count: 2,
+        reason: "the node does not answer with TLS".to_owned(),
+    };
+    TlsStatus {
+        processes: vec![TlsProcess { name, kind: ProcessKind::Node, tls, error: None }],
+        plain_connections: vec![plain],
+        plain_clients: Vec::new(),
+        more_plain_clients: false,
+        missing_shards: Vec::new(),
+    }
+}
+
 fn refused_stop() -> StopCheck {
     let reason = "shard 0 would lose its majority: nbd-1-3 is down".to_owned();
     let blockers = vec![StopBlocker {
@@ -337,6 +358,7 @@ pub(super) fn examples() -> Vec<Example> {
         example("getClusterHealth").gets(&health),
         example("getNodeDiagnostics").with("node", "nbd-1-1").gets(&diagnostics()),
         example("checkStop").with("node", ["nbd-1-1"]).gets(&refused_stop()),
+        example("getTlsStatus").gets(&tls_status()),
         example("getUpgrade").gets(&blocked_upgrade()),
         example("raiseFormatLevel").gets(&upgrade(2, Vec::new())),
         renewal(),

@@ -78,7 +78,7 @@ pub(super) async fn diagnostics(
             shards.addresses(cluster).remove(&node).ok_or_else(|| unknown(&node))?
         }
     };
-    let why = match cluster.diagnostics(&grpc).await {
+    let why = match cluster.diagnostics(&node, &grpc).await {
         Ok(v1::GetDiagnosticsReply { node: name, settings, metrics, log }) if name == node => {
             return Ok(Json(NodeDiagnostics { node, settings, metrics, log }));
         }

@@ -32,7 +32,7 @@ pub(super) const fn counts(counts: v1::IoCounts) -> IoCounts {
     IoCounts { reads, read_bytes, writes, write_bytes, read_us, write_us }
 }
 
-fn id_of_bytes(bytes: &[u8]) -> u128 {
+pub(super) fn id_of_bytes(bytes: &[u8]) -> u128 {
     // Replicas send 16 bytes. Any other length maps to 0, which matches no session.
     bytes.try_into().map_or(0, u128::from_be_bytes)
 }

@@ -7,13 +7,14 @@ use serde_json::Value;
 use crate::fake::Fixture;
 
 /// The complete list of operations in the API's contract.
-const OPERATIONS: [&str; 34] = [
+const OPERATIONS: [&str; 35] = [
     "GET /api/v1/activity",
     "POST /api/v1/certificates/renew",
     "GET /api/v1/cluster",
     "GET /api/v1/cluster/activity",
     "GET /api/v1/cluster/health",
     "GET /api/v1/cluster/ok-to-stop",
+    "GET /api/v1/cluster/tls",
     "GET /api/v1/cluster/upgrade",
     "POST /api/v1/cluster/upgrade",
     "GET /api/v1/nodes",

@@ -4,7 +4,8 @@
 //!  front end ══ relay ══▶ this node ══ relay ══▶ leader
 //! ```
 //!
-//! This node only copies bytes. Epochs, checksums and heartbeats stay between the two ends.
+//! This node only copies bytes. Epochs, checksums and heartbeats stay between the two ends. Each of
+//! the two connections has its own TLS session.
 //!
 //! Bytes of an abandoned relay must never arrive late, because their client may have written newer
 //! data since. So this node resets its connection to the leader, and sends nothing more, when:
@@ -18,11 +19,13 @@ use std::time::Duration;
 
 use nbd_net::Connector;
 use nbd_relay::{ALIVE_INTERVAL, FromCaller, Hello};
+use nbd_rpc::Security;
 use nbd_splice::{SILENCE_MAX, pauses};
 use socket2::SockRef;
 
 use super::{ReceiveStatus, RelayStream};
 use crate::local::BoxFuture;
+use crate::route::LeaderAddress;
 use crate::socket_end;
 
 /// How long the front end's machine may be silent.
@@ -36,7 +39,7 @@ const _: () = assert!(
 );
 
 impl RelayStream {
-    /// Passes `hello` on to the leader at `address`, and copies bytes in both directions until the
+    /// Passes `hello` on to `leader`, and copies bytes in both directions until the
     /// leader ends the relay. No frame may be sent on this relay afterwards.
     ///
     /// # Errors
@@ -44,12 +47,14 @@ impl RelayStream {
     pub fn forward<'a>(
         &'a mut self,
         hello: Hello,
-        address: &'a str,
+        security: &'a Security,
+        leader: &'a LeaderAddress,
     ) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             let pauses_before = pauses();
-            SockRef::from(&self.stream).set_tcp_user_timeout(Some(CALLER_SILENCE_MAX))?;
-            let mut leader = Self::connect(&Connector::default(), address).await?;
+            SockRef::from(self.stream()).set_tcp_user_timeout(Some(CALLER_SILENCE_MAX))?;
+            let mut leader =
+                Self::connect(security, &Connector::default(), &leader.to_callee()).await?;
             // The leader must not forward the relay again.
             let hello = FromCaller::Hello(Hello { forward: false, ..hello });
             if let Some(body) = hello.put(leader.output.buffer()) {
@@ -71,7 +76,7 @@ impl RelayStream {
             leader.move_input_to(self);
             if leader.unsent() > 0 {
                 // Received bytes stay readable after a reset, and the runtime may report it late.
-                if has_paused() || !socket_end::ask_kernel(self.stream.tcp())?.is_empty() {
+                if has_paused() || !socket_end::ask_kernel(self.stream().tcp())?.is_empty() {
                     return Err(io::ErrorKind::ConnectionAborted.into());
                 }
                 leader.try_send()?;
@@ -91,8 +96,11 @@ impl RelayStream {
                         return self.finish();
                     }
                 }
+                error = leader.connection.retired(), if !reads_leader => return Err(error),
                 // Do not watch for the leader's close here, because its last replies are unread.
-                ready = leader.stream.tcp().writable(), if !reads_leader && !reads_caller => ready?,
+                ready = leader.stream().tcp().writable(), if !reads_leader && !reads_caller => {
+                    ready?;
+                }
             }
         }
     }

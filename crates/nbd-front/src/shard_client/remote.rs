@@ -82,7 +82,8 @@ pub(super) async fn attach(
         forward: leader.forwarded,
     };
     let attached = async {
-        let mut relay = RelayStream::connect(&Connector::default(), &leader.grpc).await?;
+        let (security, callee) = (shard.access.cluster.security(), leader.to_callee());
+        let mut relay = RelayStream::connect(security, &Connector::default(), &callee).await?;
         send(&mut relay, FromCaller::Hello(hello));
         Ok::<_, RelayError>((next(&mut relay).await?, relay))
     };
@@ -278,6 +279,7 @@ mod tests {
         let silent = SilentAddress::new();
         let found = vec![silent.address, leader.local_addr().unwrap()];
         let connector = Connector::new(move |_| ready(Ok(found.clone())));
-        RelayStream::connect(&connector, "node.test:7400").await.unwrap();
+        let callee = nbd_rpc::Callee { address: "node.test:7400".to_owned(), node: None };
+        RelayStream::connect(&nbd_rpc::Security::default(), &connector, &callee).await.unwrap();
     }
 }

@@ -29,7 +29,8 @@ pub(super) async fn run(
     command: Bytes,
 ) -> Result<Outcome, RunError> {
     use v1::run_reply::Result as Reply;
-    let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
+    let mut client =
+        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
     let request = v1::RunRequest { target: Some(target(access, shard)), command };
     let request = forward_if(leader.forwarded, request);
     let reply = client.run(request).await.map_err(|status| failed_call(leader, &status))?;
@@ -47,7 +48,8 @@ pub(super) async fn describe(
     name: &str,
 ) -> Result<Option<VolumeInfo>, RunError> {
     use v1::describe_reply::Result as Reply;
-    let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
+    let mut client =
+        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
     let target = Some(target(access, shard));
     let request = v1::DescribeRequest { target, name: name.to_owned() };
     let request = forward_if(leader.forwarded, request);
@@ -67,7 +69,8 @@ pub(super) async fn list(
     after: VolumeId,
 ) -> Result<Vec<VolumeInfo>, RunError> {
     use v1::list_reply::Result as Reply;
-    let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
+    let mut client =
+        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
     let request = v1::ListRequest { target: Some(target(access, shard)), after: after.0 };
     let request = forward_if(leader.forwarded, request);
     let reply = client.list(request).await.map_err(|status| failed_call(leader, &status))?;
@@ -88,7 +91,8 @@ pub(super) async fn writer(
     volume: VolumeId,
 ) -> Result<WriterState, RunError> {
     use v1::get_writer_reply::Result as Reply;
-    let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
+    let mut client =
+        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
     let request = v1::GetWriterRequest { target: Some(target(access, shard)), volume: volume.0 };
     let reply = match client.get_writer(forward_if(leader.forwarded, request)).await {
         Ok(reply) => reply.into_inner(),
@@ -116,7 +120,8 @@ pub(super) async fn report_writer(
     report: WriterReport,
 ) -> Result<Option<Duration>, RunError> {
     use v1::report_writer_reply::Result as Reply;
-    let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
+    let mut client =
+        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
     let request = v1::ReportWriterRequest {
         target: Some(target(access, shard)),
         volume: report.volume.0,

@@ -17,6 +17,7 @@ mod idle;
 mod limits;
 mod memory;
 mod multi_conn;
+mod mutual_tls;
 mod placement;
 mod process;
 mod reading;

@@ -13,8 +13,8 @@ type StaleCheck = Pin<Box<dyn Future<Output = bool> + Send>>;
 
 /// A TCP connection to the server that a name belongs to. Reading fails when the address turns out
 /// to belong to another server.
-pub struct RevalidatingConnection {
-    stream: TcpStream,
+pub struct RevalidatingConnection<S = TcpStream> {
+    stream: S,
     /// `None` once the address is confirmed.
     moved: Option<StaleCheck>,
 }
@@ -23,15 +23,38 @@ impl RevalidatingConnection {
     pub(super) const fn new(stream: TcpStream, moved: Option<StaleCheck>) -> Self {
         Self { stream, moved }
     }
+
+    /// Takes the socket out, for example for a TLS handshake.
+    #[must_use]
+    pub fn into_parts(self) -> (TcpStream, AddressCheck) {
+        (self.stream, AddressCheck(self.moved))
+    }
 }
 
-impl std::fmt::Debug for RevalidatingConnection {
+/// The pending check of a connection's address. The default has nothing to check.
+#[derive(Default)]
+pub struct AddressCheck(Option<StaleCheck>);
+
+impl AddressCheck {
+    /// Makes reads from `stream` fail if the address turns out to be stale.
+    pub fn attach_to<S>(self, stream: S) -> RevalidatingConnection<S> {
+        RevalidatingConnection { stream, moved: self.0 }
+    }
+}
+
+impl std::fmt::Debug for AddressCheck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("AddressCheck").field("is_pending", &self.0.is_some()).finish()
+    }
+}
+
+impl<S: std::fmt::Debug> std::fmt::Debug for RevalidatingConnection<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("OwnedConnection").field("stream", &self.stream).finish_non_exhaustive()
     }
 }
 
-impl AsyncRead for RevalidatingConnection {
+impl<S: AsyncRead + Unpin> AsyncRead for RevalidatingConnection<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -50,7 +73,7 @@ impl AsyncRead for RevalidatingConnection {
     }
 }
 
-impl AsyncWrite for RevalidatingConnection {
+impl<S: AsyncWrite + Unpin> AsyncWrite for RevalidatingConnection<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -103,7 +103,7 @@ impl CatchUp {
         let members = self.addresses.resolve(self.group.reader().replicas());
         let others = members.into_iter().filter(|member| member.node != self.identity.node);
         for grpc in leader.into_iter().chain(others.map(|member| member.addresses.grpc)) {
-            let Ok(mut client) = self.peers.client(&grpc) else { continue };
+            let Ok(mut client) = self.peers.client(None, &grpc) else { continue };
             let request = v1::MembersRequest { to: self.identity.address(self.group.shard()) };
             let asked = client.members(with_timeout(CALL_TIMEOUT, request));
             if let Ok(Ok(reply)) = tokio::time::timeout(CALL_TIMEOUT, asked).await {

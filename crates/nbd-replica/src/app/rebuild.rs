@@ -18,7 +18,6 @@ use super::stages::open_store;
 use super::starting::StartupServer;
 use super::{StartError, last_resort};
 use crate::config::Config;
-use crate::members::formation::AdminPeers;
 use crate::members::majority_check::{MajorityCheck, Verdict};
 
 /// Initial delay between two rounds of questions. Doubles after each round.
@@ -130,7 +129,7 @@ async fn ask_peers(
         directory: store.directory(),
         shards: config.shards.iter().map(|shard| (*shard, store.is_unformed(*shard))).collect(),
         checkpoints: store.checkpoints(),
-        peers: AdminPeers::default(),
+        security: config.security(),
     };
     let (since, mut wait, mut logged) = (Instant::now(), RETRY_MIN, None::<Instant>);
     loop {

@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::{Formation, ShardId};
+use nbd_rpc::limits::TLS_REPORT_BYTES_MAX;
 use nbd_rpc::v1::admin_server::AdminServer;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::session_server::SessionServer;
+use nbd_rpc::v1::tls_reports_server::TlsReportsServer;
 use nbd_rpc::{IdSearch, KnownCluster, MESSAGE_BYTES_MAX};
 use nbd_service::tasks;
 use nbd_store::{AssignedIdFile, ChunkKey, FormError, RecoveredShard, RejoinMarkers, ShardReader};
@@ -47,6 +49,7 @@ use crate::repair::resync::{ChunkPeers, ResyncParts, ResyncProgress, Throttle};
 use crate::repair::scrub::{Comparer, ScrubParts, ScrubState, Scrubber};
 use crate::sessions::hosted::{BlockRepair, HostedShard};
 use crate::sessions::node_port::{GrpcConnections, NodePort};
+use crate::tls_reports::BalancerReports;
 use crate::transport::{Transport, TransportHandle};
 
 /// Time for peers to close their gRPC connections during shutdown. A partitioned peer never closes
@@ -130,6 +133,7 @@ impl Services {
             .with_level_max(config.level_max);
         let events = Arc::new(GroupEvents { groups: by_shard, addresses: addresses.clone() });
         let transport = transport.spawn(events, stop.clone());
+        let admin_peers = Arc::new(AdminPeers::new(cluster.security()));
         let chunk_peers = Arc::new(ChunkPeers::new(cluster.clone()));
         let readers: HashMap<ShardId, ShardReader> =
             groups.iter().map(|group| (group.shard(), group.reader().clone())).collect();
@@ -161,7 +165,7 @@ impl Services {
             founders: Arc::new(founders),
             groups: groups.to_vec(),
             transport,
-            admin_peers: Arc::new(AdminPeers::default()),
+            admin_peers,
             comparer: Comparer {
                 peers: Arc::clone(&chunk_peers),
                 checkpoints: checkpoints.clone(),
@@ -376,7 +380,9 @@ impl Services {
         };
         let writes = Arc::clone(&parts.diagnostics.writes);
         self.spawn(diagnostics::watch_pending_write(writes, self.stop.clone()));
+        let balancers = BalancerReports::new(self.identity.cluster.clone());
         let control = control_service::service(ControlParts {
+            balancers: balancers.clone(),
             diagnostics: parts.diagnostics,
             identity: Arc::clone(&self.identity),
             shards: parts.hosted.into_iter().map(hosted).collect(),
@@ -397,6 +403,9 @@ impl Services {
         let services = Routes::new(self.transport.service())
             .add_service(parts.sessions)
             .add_service(control)
+            .add_service(
+                TlsReportsServer::new(balancers).max_decoding_message_size(TLS_REPORT_BYTES_MAX),
+            )
             .add_service(
                 AdminServer::new(admin)
                     .max_decoding_message_size(MESSAGE_BYTES_MAX)

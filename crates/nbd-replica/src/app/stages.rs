@@ -22,7 +22,6 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::services::{DirectoryIdentity, GrpcParts, ResyncProgresses, Services};
 use super::shards::ShardStarter;
@@ -45,7 +44,7 @@ use crate::sessions::hosted::{
     SpaceReservations, end_attachments, expire_sessions, free_silent_writers,
 };
 use crate::sessions::node_port::NodePort;
-use crate::sessions::relay_service::RelayService;
+use crate::sessions::relay_service::{RelayService, owner_number};
 use crate::sessions::{leader_search, session_service};
 
 /// Implements [`Replica::start_on`].
@@ -74,7 +73,7 @@ pub(super) async fn start(
         opened => opened?,
     };
 
-    let known = cluster_id::at_start(&config.cluster, &store)
+    let known = cluster_id::at_start(&config.cluster, config.security(), &store)
         .map_err(|reason| StartError::ClusterId { path: config.data_dir.clone(), reason })?;
     let in_use = known.clone();
     config.live.set_id_source(Box::new(move || in_use.id()));
@@ -273,13 +272,10 @@ impl<'a> NodeContext<'a> {
         let RunningGroups { handles, services, space, .. } = running;
         let access = Arc::new(ClusterAccess {
             cluster: self.known.clone(),
-            owner: Owner {
-                node: xxh3_64(config.node.as_str().as_bytes()),
-                incarnation: incarnation(),
-            },
+            owner: Owner { node: owner_number(config.node.as_str()), incarnation: incarnation() },
             name: config.node.as_str().into(),
             level_max: config.level_max,
-            links: NodeChannels::default(),
+            links: NodeChannels::new(self.known.security()),
             shutdown: shutdown.clone(),
         });
         let hosting = Arc::new(HostingContext {
@@ -332,7 +328,7 @@ impl<'a> NodeContext<'a> {
             Some(services.addresses()),
         );
         let relays = RelayService::new(access.cluster.clone(), hosted.clone(), shutdown.clone());
-        let (port, connections) = NodePort::new(grpc, relays);
+        let (port, connections) = NodePort::new(grpc, access.cluster.security().clone(), relays);
         let incarnation = access.owner.incarnation;
         let diagnostics = Diagnostics {
             config: Config::clone(config),

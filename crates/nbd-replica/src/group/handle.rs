@@ -12,6 +12,7 @@ use nbd_front::{GroupStopped, Route, RunError};
 use nbd_model::{
     Formation, LogIndex, MembershipChange, NodeName, Outcome, ReplicaId, ShardId, Term,
 };
+use nbd_rpc::Credentials;
 use nbd_rpc::v1::{SpaceReport, TraceNote};
 use nbd_shard::{Checkpointed, ReplicaReply};
 use nbd_store::{ShardReader, ShardSnapshot};
@@ -279,6 +280,11 @@ impl GroupHandle {
     /// Delivers the result of a local recount of disk space.
     pub(crate) fn space_recounted(&self, recount: Recount) {
         self.try_notify(ControlEvent::SpaceRecounted(Box::new(recount)));
+    }
+
+    /// Whether the caller has proved that it is a node with a replica of this shard.
+    pub(crate) fn has_member(&self, caller: &Credentials) -> bool {
+        self.reader().replicas().iter().any(|member| caller.node() == Some(member.node.as_str()))
     }
 
     /// Reports a message from an unknown replica, which may have joined while this one was offline.

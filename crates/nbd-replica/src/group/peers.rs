@@ -172,6 +172,17 @@ impl PeerEvents for GroupEvents {
         }
     }
 
+    /// This replica cannot verify a replica that joined after its log ends. It trusts the nodes
+    /// that its configuration lists for the shard. It trusts others only while it has no leader,
+    /// because a leader's log soon names every member.
+    fn may_have_joined(&self, shard: ShardId, peer: ReplicaId, node: &NodeName) -> bool {
+        let Some(group) = self.groups.get(&shard) else { return false };
+        let formation = group.reader().formation();
+        formation.is_some_and(|formed| peer.get() >= formed.next_replica)
+            && (self.addresses.cluster().current().replicas(shard).contains(node)
+                || group.route().borrow().leader.is_none())
+    }
+
     fn unknown_sender(&self, shard: ShardId, peer: ReplicaId, node: &NodeName, directory: u128) {
         if let Some(group) = self.groups.get(&shard) {
             group.newcomer(peer, node, directory);

@@ -27,6 +27,7 @@ use nbd_consensus::{Role, SnapshotOffer, Timestamp};
 use nbd_front::finder::send_changed;
 use nbd_front::{LeaderAddress, Route};
 use nbd_model::{Formation, NodeName, ReplicaId, ReplicaInfo, ShardId, Term};
+use nbd_rpc::RecentWarnings;
 use nbd_service::trace::{Span, Tracer};
 use nbd_shard::limits::DEFERRED_RESULTS_MAX;
 use nbd_shard::{Actions, LogWrite, Persisted, ReplicaEvent, ReplicaReply, ShardReplica};
@@ -50,7 +51,6 @@ use crate::group::reply::Reply;
 use crate::group::trace::{Follower, GroupTrace};
 use crate::metrics::{GroupMetrics, ReplicationTimer};
 use crate::repair::resync::ResyncHandle;
-use crate::repeats::RecentWarnings;
 use crate::transport::{Piggyback, TransportHandle};
 
 /// Maximum number of requests in one iteration of the loop.

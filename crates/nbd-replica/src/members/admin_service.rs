@@ -20,11 +20,11 @@ use nbd_rpc::v1::NotBegun;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::admin_server::Admin;
 use nbd_rpc::v1::status_reply::Role as WireRole;
-use nbd_rpc::{not_begun, v1, with_timeout};
+use nbd_rpc::{Credentials, not_begun, v1, with_timeout};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
-use tracing::info;
+use tracing::{info, warn};
 
 use self::format_level::parse_level;
 use self::leader::ReplaceResult;
@@ -116,6 +116,25 @@ impl AdminService {
         Ok(self.parts.shards.get(&shard).ok_or(CallRefusal::Shard(shard))?)
     }
 
+    /// Checks that the caller is the node `claimed`, in whose name it calls. A member of the shard
+    /// may also forward the call of another node, because it has made this check itself.
+    fn check_caller(
+        &self,
+        caller: &Credentials,
+        to: Option<&v1::ShardAddress>,
+        claimed: &str,
+    ) -> Result<(), CallRefusal> {
+        caller.check_node(claimed).or_else(|refusal| {
+            let forwarded = to.filter(|to| to.forwarded);
+            let shard = forwarded.and_then(|to| self.parts.shards.get(&ShardId(to.shard)));
+            if shard.is_some_and(|shard| shard.group.has_member(caller)) {
+                return Ok(());
+            }
+            warn!(why = %refusal, "call refused");
+            Err(refusal)
+        })
+    }
+
     /// Wakes the shard's membership controller.
     fn wake_controller(&self, leader: &AdminLeader) {
         if let Some(shard) = self.parts.shards.get(&leader.group.shard()) {
@@ -137,7 +156,7 @@ impl AdminService {
             let text = format!("shard {shard} is led by {node}, at {grpc}: ask again");
             return Err(not_begun(NotBegun::NotLeader, text));
         }
-        let client = self.parts.peers.client(grpc);
+        let client = self.parts.peers.client(Some(node), grpc);
         let client = client.map_err(|error| Status::internal(error.to_string()))?;
         Ok(AdminCallTarget::Remote(client, v1::ShardAddress { forwarded: true, ..to }))
     }
@@ -150,7 +169,7 @@ impl AdminService {
         grpc: &str,
     ) -> Result<v1::FormationReply, Status> {
         let name = node_name(node)?;
-        let client = self.parts.peers.client(grpc);
+        let client = self.parts.peers.client(Some(&name), grpc);
         let mut client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let request = v1::FormationRequest {
             to: self.parts.identity.address(shard),
@@ -289,6 +308,7 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::FormationRequest>,
     ) -> Result<Response<v1::FormationReply>, Status> {
+        self.check_caller(&Credentials::of(&request), None, &request.get_ref().node)?;
         let v1::FormationRequest { to, nodes, .. } = request.into_inner();
         let to = to.ok_or(CallRefusal::Malformed("no address"))?;
         let cluster = &self.parts.identity.cluster;
@@ -315,6 +335,10 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::JoinReply>, Status> {
+        let v1::JoinRequest { to, replica } = request.get_ref();
+        if let Some(replica) = replica {
+            self.check_caller(&Credentials::of(&request), to.as_ref(), &replica.node)?;
+        }
         at_leader!(self, request, join, |leader, message| {
             let new = message
                 .replica
@@ -406,6 +430,8 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::MayRestartRequest>,
     ) -> Result<Response<v1::MayRestartReply>, Status> {
+        let v1::MayRestartRequest { to, node, .. } = request.get_ref();
+        self.check_caller(&Credentials::of(&request), to.as_ref(), node)?;
         at_leader!(self, request, may_restart, |leader, message| {
             let (shard, node) = (leader.group.shard(), node_name(&message.node)?);
             let turns = &self.parts.shards.get(&shard).ok_or(CallRefusal::Shard(shard))?.turns;

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use nbd_model::{ClusterId, FormatLevel, Outcome, ShardId, encode_set_cluster_id};
-use nbd_rpc::{IdSearch, KnownCluster};
+use nbd_rpc::{IdSearch, KnownCluster, Security};
 use nbd_service::ClusterConfig;
 use nbd_store::NodeStore;
 use tokio::time::{Instant, sleep};
@@ -35,8 +35,12 @@ const FORMED_AGAIN: &str = "this shard was formed again on empty disks, so it ge
     stop its nodes, and start them with their data directories";
 
 /// Finds the ID that a data directory has. The error says why the node must not start. **Blocks.**
-pub(crate) fn at_start(config: &ClusterConfig, store: &NodeStore) -> Result<KnownCluster, String> {
-    let cluster = KnownCluster::new(config.name().clone(), config.pinned_id());
+pub(crate) fn at_start(
+    config: &ClusterConfig,
+    security: Security,
+    store: &NodeStore,
+) -> Result<KnownCluster, String> {
+    let cluster = KnownCluster::new(config.name().clone(), config.pinned_id(), security);
     let assigned = store.assigned_id.read().map_err(|error| {
         format!("cannot read the file cluster-id ({error}): repeat `nbdctl cluster set-id`")
     })?;

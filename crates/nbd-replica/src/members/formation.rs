@@ -29,7 +29,7 @@ use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_from_bytes, directory_to_bytes, node_name, replica_id};
 use nbd_rpc::known_cluster::{id_to_wire, parse_id};
 use nbd_rpc::v1::admin_client::AdminClient;
-use nbd_rpc::{Channels, KnownCluster, MESSAGE_BYTES_MAX, v1, with_timeout};
+use nbd_rpc::{Channels, KnownCluster, MESSAGE_BYTES_MAX, Security, v1, with_timeout};
 use nbd_service::tasks::TaskSet;
 use nbd_service::workers::run_blocking;
 use nbd_store::{AssignedIdFile, FormError, ShardReader};
@@ -78,18 +78,24 @@ pub(crate) struct Founders {
 }
 
 /// Connections for calls of [`v1::admin_client`].
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct AdminPeers {
     channels: Channels,
 }
 
 impl AdminPeers {
+    pub(crate) fn new(security: &Security) -> Self {
+        Self { channels: Channels::new(security) }
+    }
+
     /// Returns a client for the node at `grpc` (host:port). The client connects on its first call.
+    /// `node` is the name that the node must prove, or `None` if any node may answer.
     pub(crate) fn client(
         &self,
+        node: Option<&NodeName>,
         grpc: &str,
     ) -> Result<AdminClient<Channel>, nbd_rpc::InvalidAddress> {
-        Ok(AdminClient::new(self.channels.to(grpc)?)
+        Ok(AdminClient::new(self.channels.to(node, grpc)?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
@@ -380,7 +386,7 @@ impl ShardFormer {
                 node: self.identity.node.to_string(),
                 nodes: nodes.clone(),
             };
-            let client = self.peers.client(&grpc);
+            let client = self.peers.client(Some(&node), &grpc);
             asked.spawn(async move {
                 let answer = async {
                     let mut client =

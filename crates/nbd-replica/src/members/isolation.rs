@@ -241,7 +241,10 @@ impl IsolationWatch {
             if member.node == self.identity.node {
                 continue;
             }
-            let Ok(mut client) = self.peers.client(&member.addresses.grpc) else { continue };
+            let Ok(mut client) = self.peers.client(Some(&member.node), &member.addresses.grpc)
+            else {
+                continue;
+            };
             let asked = client.may_restart(with_timeout(CALL_TIMEOUT, request.clone()));
             let Ok(Ok(reply)) = tokio::time::timeout(CALL_TIMEOUT, asked).await else { continue };
             let v1::MayRestartReply { granted, wait_ms } = reply.into_inner();
@@ -293,7 +296,10 @@ impl IsolationWatch {
         let members = self.addresses.resolve(group.reader().replicas());
         let mut asking = TaskSet::new();
         for member in members.into_iter().filter(|member| member.node != self.identity.node) {
-            let Ok(mut client) = self.peers.client(&member.addresses.grpc) else { continue };
+            let Ok(mut client) = self.peers.client(Some(&member.node), &member.addresses.grpc)
+            else {
+                continue;
+            };
             let request = v1::MembersRequest { to: self.identity.address(group.shard()) };
             asking.spawn(async move {
                 // Enforce the deadline locally too, because the request may never leave this node.

@@ -105,7 +105,7 @@ async fn join_through(
     outdated: Option<ReplicaId>,
     grpc: &str,
 ) -> Result<Formation, tonic::Status> {
-    let mut client = client_of(peers, grpc)?;
+    let mut client = client_of(peers, None, grpc)?;
     let replica = Some(identity.to_wire(outdated));
     let request = v1::JoinRequest { to: identity.address(shard), replica };
     let reply = client.join(with_timeout(COMMIT_DEADLINE, request)).await?.into_inner();
@@ -127,9 +127,10 @@ async fn join_through(
 
 fn client_of(
     peers: &AdminPeers,
+    node: Option<&NodeName>,
     grpc: &str,
 ) -> Result<v1::admin_client::AdminClient<tonic::transport::Channel>, tonic::Status> {
-    peers.client(grpc).map_err(|error| tonic::Status::invalid_argument(error.to_string()))
+    peers.client(node, grpc).map_err(|error| tonic::Status::invalid_argument(error.to_string()))
 }
 
 /// Why this node's replica is no longer a member.
@@ -390,7 +391,8 @@ impl MemberWatch {
         let leader = route.leader.ok_or("no leader is known")?;
         if !*verified {
             let reader = self.group.reader();
-            let wrong = self.comparer.verify_and_repair(reader, leader.replica, &leader.grpc).await;
+            let (node, grpc) = (&leader.node, &leader.grpc);
+            let wrong = self.comparer.verify_and_repair(reader, leader.replica, node, grpc).await;
             let wrong = wrong.map_err(|error| format!("cannot compare: {error}"))?;
             if wrong > 0 {
                 return Err(format!("{wrong} chunks differ from the leader's: fetched again"));
@@ -400,7 +402,7 @@ impl MemberWatch {
         let shard = self.group.shard();
         let (to, applied) = (self.identity.address(shard), self.group.reader().applied().0);
         let request = v1::PromoteRequest { to, replica: id.get(), applied };
-        let mut client = client_of(&self.peers, &leader.grpc).map_err(text)?;
+        let mut client = client_of(&self.peers, leader.callee(), &leader.grpc).map_err(text)?;
         client.promote(with_timeout(COMMIT_DEADLINE, request)).await.map_err(text)?;
         info!(%shard, replica = %id, "promoted to voter");
         Ok(())
@@ -449,7 +451,7 @@ impl MemberWatch {
         let mut failure = tonic::Status::unavailable("no other node of the shard is known");
         for grpc in self.others() {
             let request = v1::MembersRequest { to: self.identity.address(self.group.shard()) };
-            match client_of(&self.peers, &grpc)?
+            match client_of(&self.peers, None, &grpc)?
                 .members(with_timeout(COMMIT_DEADLINE, request))
                 .await
             {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nbd_model::{NodeName, ShardId, Term};
 use nbd_rpc::identity::directory_to_bytes;
-use nbd_rpc::{v1, with_timeout};
+use nbd_rpc::{Security, v1, with_timeout};
 use nbd_service::ClusterConfig;
 use nbd_service::tasks::TaskSet;
 use nbd_store::ShardRollback;
@@ -57,7 +57,7 @@ pub(crate) struct MajorityCheck<'a> {
     pub(crate) shards: BTreeMap<ShardId, bool>,
     /// The node's last checkpoints, if they are readable.
     pub(crate) checkpoints: &'a [ShardRollback],
-    pub(crate) peers: AdminPeers,
+    pub(crate) security: Security,
 }
 
 /// What another node knows about a shard.
@@ -73,13 +73,14 @@ enum Answer {
 impl MajorityCheck<'_> {
     /// Asks about all shards at the same time, so that no verdict is older than a few seconds.
     pub(crate) async fn run(&self) -> Round {
-        let known =
-            nbd_rpc::KnownCluster::new(self.cluster.name().clone(), self.cluster.pinned_id());
+        let (name, id) = (self.cluster.name().clone(), self.cluster.pinned_id());
+        let known = nbd_rpc::KnownCluster::new(name, id, self.security.clone());
+        let peers = AdminPeers::new(&self.security);
         let mut calls = TaskSet::new();
         for &shard in self.shards.keys() {
             let others = self.cluster.replicas(shard).iter().filter(|node| *node != self.node);
             for other in others.filter_map(|node| self.cluster.node(node)) {
-                let client = self.peers.client(&other.addresses.grpc.to_string());
+                let client = peers.client(Some(&other.name), &other.addresses.grpc.to_string());
                 let (name, caller) = (other.name.clone(), self.node.to_string());
                 let cluster = known.label(shard);
                 let to = v1::ShardAddress { cluster, shard: shard.0, forwarded: false };

@@ -47,7 +47,8 @@ async fn raise(
     shard: ShardId,
     grpc: &str,
 ) -> Result<(), Status> {
-    let mut client = peers.client(grpc).map_err(|error| Status::internal(error.to_string()))?;
+    let mut client =
+        peers.client(None, grpc).map_err(|error| Status::internal(error.to_string()))?;
     let mut level = FormatLevel::FIRST;
     while level < identity.level_max {
         let (to, next) = (identity.address(shard), level.next());

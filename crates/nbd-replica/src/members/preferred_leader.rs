@@ -56,7 +56,7 @@ impl PreferredLeader {
         group: GroupHandle,
         addresses: Addresses,
     ) -> Self {
-        let (channels, policy) = (Channels::default(), Policy::default());
+        let (channels, policy) = (Channels::new(identity.cluster.security()), Policy::default());
         Self { identity, group, addresses, channels, policy, logged: Vec::new() }
     }
 
@@ -117,7 +117,8 @@ impl PreferredLeader {
 
     async fn ask(&self, node: &NodeName) -> Result<(), Refusal> {
         let grpc = self.addresses.of(node).ok_or(Refusal::Silent)?.grpc;
-        let mut client = ControlClient::new(self.channels.to(&grpc).or(Err(Refusal::Silent))?);
+        let mut client =
+            ControlClient::new(self.channels.to(Some(node), &grpc).or(Err(Refusal::Silent))?);
         let call = client
             .get_node(v1::GetNodeRequest { cluster: self.identity.cluster.name().to_string() });
         match tokio::time::timeout(ASK_TIMEOUT, call).await {

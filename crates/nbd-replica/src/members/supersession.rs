@@ -128,7 +128,7 @@ impl SupersessionWatch {
         nodes.retain(|(node, _)| *node != self.identity.node && !skipped.contains(node));
         let (mut calls, term) = (TaskSet::new(), self.group.status().term);
         for (node, grpc) in nodes {
-            let Ok(client) = self.peers.client(&grpc) else { continue };
+            let Ok(client) = self.peers.client(Some(&node), &grpc) else { continue };
             let (to, caller) = (self.identity.address(self.group.shard()), &self.identity.node);
             let request = v1::FormationRequest { to, node: caller.to_string(), nodes: Vec::new() };
             calls.spawn(async move {

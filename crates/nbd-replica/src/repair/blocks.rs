@@ -352,7 +352,7 @@ impl Repairer {
         members.sort_by_key(|info| !me.membership.is_voter(info.id));
         let source = |info: ReplicaInfo| -> Result<_, SourceError> {
             let grpc = &info.addresses.grpc;
-            let source = self.parts.peers.source(shard, me.replica, info.id, grpc)?;
+            let source = self.parts.peers.source(shard, me.replica, info.id, &info.node, grpc)?;
             Ok((info, source))
         };
         members.into_iter().filter_map(|info| source(info).ok()).collect()

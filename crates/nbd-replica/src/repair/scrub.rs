@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{Counter, counter};
-use nbd_model::{ChunkIndex, LogIndex, ReplicaId, ShardId, VolumeId};
+use nbd_model::{ChunkIndex, LogIndex, NodeName, ReplicaId, ShardId, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1;
 use nbd_service::workers::run_blocking;
@@ -65,10 +65,11 @@ impl Comparer {
         &self,
         reader: &ShardReader,
         with: ReplicaId,
+        node: &NodeName,
         grpc: &str,
     ) -> Result<ChunkSource, CompareError> {
         let me = reader.formation().ok_or(CompareError::NotFormed)?.replica;
-        Ok(self.peers.source(reader.shard(), me, with, grpc)?)
+        Ok(self.peers.source(reader.shard(), me, with, node, grpc)?)
     }
 
     /// Returns the chunks that should equal the source's but differ. Compares everything that the
@@ -105,9 +106,10 @@ impl Comparer {
         &self,
         reader: &ShardReader,
         leader: ReplicaId,
+        node: &NodeName,
         grpc: &str,
     ) -> Result<usize, CompareError> {
-        let source = self.source(reader, leader, grpc)?;
+        let source = self.source(reader, leader, node, grpc)?;
         self.checkpoints.attempt().await;
         covered_by_both(reader, &source).await?;
         let differing = self.differing(reader, &source).await?;

@@ -24,8 +24,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use metrics::{Counter, counter};
 use nbd_front::{
-    AttachRequest, AttachmentEvent, BoxFuture, ClusterAccess, LocalAttachment, LocalReplica,
-    RunError, ShardClient, WriterReport, WriterState,
+    AttachRequest, AttachmentEvent, BoxFuture, ClusterAccess, LeaderAddress, LocalAttachment,
+    LocalReplica, RunError, ShardClient, WriterReport, WriterState,
 };
 use nbd_model::{
     Command, FormatLevel, Outcome, Rejection, ShardId, VolumeId, VolumeInfo, decode_all, shard_of,
@@ -135,10 +135,10 @@ impl HostedShard {
         self.group.run(command).await
     }
 
-    /// The gRPC address of a leader on another node, if the local replica follows one.
-    pub(crate) fn remote_leader(&self) -> Option<String> {
+    /// The leader on another node, if the local replica follows one.
+    pub(crate) fn remote_leader(&self) -> Option<LeaderAddress> {
         let leader = self.group.route().borrow().leader.clone();
-        leader.filter(|leader| !leader.local).map(|leader| leader.grpc)
+        leader.filter(|leader| !leader.local)
     }
 
     /// Creates a client that follows the shard's leader.

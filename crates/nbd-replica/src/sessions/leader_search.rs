@@ -102,7 +102,7 @@ impl LeaderSearch {
         let _stopped = stop.clone().drop_guard();
         // A node takes its ID only from its own shards, so this search asks nobody.
         let id = IdSearch::new(self.known.clone(), Vec::new());
-        let links = NodeChannels::default();
+        let links = NodeChannels::new(self.known.security());
         let finder = ShardFinder::start(&id, shard, nodes, links, Box::new(|_, _| ()), &stop);
         let mut found = finder.route();
         loop {

@@ -1,11 +1,14 @@
-//! The node's port for other processes. The first byte of a connection selects gRPC or a relay.
+//! The node's port for other processes. The first byte of a connection selects gRPC, a relay or
+//! TLS. With TLS, the handshake (ALPN) selects gRPC or a relay.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_relay::PREAMBLE;
+use nbd_rpc::{NodeConnection, Security};
 use nbd_service::tasks;
+use nbd_tls::Protocol;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -14,12 +17,12 @@ use tracing::{debug, warn};
 
 use crate::sessions::relay_service::RelayService;
 
-/// Maximum number of connections that wait for their first byte or for the gRPC server.
-/// Well-behaved peers send the first byte at once.
+/// Maximum number of connections that wait for their first byte, their handshake or the gRPC
+/// server. Well-behaved peers send the first byte at once.
 const UNDECIDED_MAX: usize = 4096;
 
-/// Timeout for the first byte of a connection.
-const FIRST_BYTE_MAX: Duration = Duration::from_secs(10);
+/// Timeout for the first byte of a connection and its TLS handshake.
+const ADMISSION_MAX: Duration = Duration::from_secs(10);
 
 /// Capacity of the queue of connections for the gRPC server.
 const GRPC_QUEUE_MAX: usize = 16;
@@ -28,24 +31,32 @@ const GRPC_QUEUE_MAX: usize = 16;
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// The connections for the gRPC server.
-pub(crate) type GrpcConnections = ReceiverStream<io::Result<TcpStream>>;
+pub(crate) type GrpcConnections = ReceiverStream<io::Result<NodeConnection>>;
 
 /// Accepts connections, and dispatches them to the gRPC server or the relay service.
 #[derive(Debug)]
 pub(crate) struct NodePort {
     listener: TcpListener,
+    security: Security,
     relays: RelayService,
-    grpc_connections: mpsc::Sender<io::Result<TcpStream>>,
+    grpc_connections: mpsc::Sender<io::Result<NodeConnection>>,
     undecided: Arc<Semaphore>,
 }
 
 impl NodePort {
     /// Returns the port, which the caller must [run](Self::run), and the stream of gRPC
     /// connections.
-    pub(crate) fn new(listener: TcpListener, relays: RelayService) -> (Self, GrpcConnections) {
+    pub(crate) fn new(
+        listener: TcpListener,
+        security: Security,
+        relays: RelayService,
+    ) -> (Self, GrpcConnections) {
         let (grpc_connections, incoming) = mpsc::channel(GRPC_QUEUE_MAX);
         let undecided = Arc::new(Semaphore::new(UNDECIDED_MAX));
-        (Self { listener, relays, grpc_connections, undecided }, ReceiverStream::new(incoming))
+        (
+            Self { listener, security, relays, grpc_connections, undecided },
+            ReceiverStream::new(incoming),
+        )
     }
 
     /// Runs until `stop` is cancelled, or the gRPC server has ended.
@@ -72,23 +83,24 @@ impl NodePort {
             return;
         };
         let (relays, grpc_connections) = (self.relays.clone(), self.grpc_connections.clone());
+        let security = self.security.clone();
         tasks::spawn(async move {
-            let is_relay = match tokio::time::timeout(FIRST_BYTE_MAX, first_byte(&stream)).await {
-                Ok(Ok(Some(first))) => first == PREAMBLE[0],
-                _ => return,
-            };
-            if is_relay {
-                relays.spawn(stream);
-            } else if stream.set_nodelay(true).is_ok() {
-                let _ = grpc_connections.send(Ok(stream)).await;
+            match tokio::time::timeout(ADMISSION_MAX, admit(&security, stream)).await {
+                Ok(Some((connection, Protocol::Relay))) => relays.spawn(connection),
+                Ok(Some((connection, _))) => _ = grpc_connections.send(Ok(connection)).await,
+                Ok(None) | Err(_) => {}
             }
             drop(permit);
         });
     }
 }
 
-/// Peeks at the first byte. Returns `None` if the peer has closed the connection.
-async fn first_byte(stream: &TcpStream) -> io::Result<Option<u8>> {
+/// Returns the connection and its protocol, or `None` if it has ended or is refused.
+async fn admit(security: &Security, stream: TcpStream) -> Option<(NodeConnection, Protocol)> {
     let mut first = [0];
-    Ok((stream.peek(&mut first).await? > 0).then_some(first[0]))
+    stream.peek(&mut first).await.ok().filter(|count| *count > 0)?;
+    let connection = security.accept(stream, first[0]).await?;
+    let plain = if first[0] == PREAMBLE[0] { Protocol::Relay } else { Protocol::Grpc };
+    let protocol = connection.stream().protocol().unwrap_or(plain);
+    Some((connection, protocol))
 }

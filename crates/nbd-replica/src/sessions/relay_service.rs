@@ -13,8 +13,10 @@
 //!
 //! This file accepts relays and holds their shared state. [`attachment`] serves one relay, and
 //! [`query`] runs the queries that cannot be answered inline. Both send cached data as a [`piece`].
+//! [`caller`] compares a hello with the certificate of its sender.
 
 mod attachment;
+mod caller;
 mod piece;
 mod query;
 #[cfg(test)]
@@ -28,13 +30,14 @@ use std::time::Duration;
 use nbd_front::{ByteBudget, RelayStream, SharedBufferPool};
 use nbd_model::ShardId;
 use nbd_relay::{FromLeader, PREAMBLE};
-use nbd_rpc::KnownCluster;
+use nbd_rpc::{KnownCluster, NodeConnection, RecentWarnings};
 use nbd_service::Shutdown;
+use parking_lot::Mutex;
 use tokio::io::AsyncReadExt as _;
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tracing::debug;
 
+pub(crate) use self::caller::owner_number;
 use crate::sessions::hosted::HostedShard;
 
 /// Maximum number of open relays. An idle relay costs a few KiB.
@@ -69,6 +72,8 @@ struct Shared {
     query_budget: ByteBudget,
     read_buffers: SharedBufferPool,
     relays: Arc<Semaphore>,
+    /// A refused front end tries again several times a second. A leaf lock.
+    refusals: Mutex<RecentWarnings>,
     /// Tracks the relay tasks, which exit when shutdown begins.
     shutdown: Shutdown,
 }
@@ -87,6 +92,7 @@ impl RelayService {
             query_budget: ByteBudget::new(BYTES_MAX),
             read_buffers: SharedBufferPool::default(),
             relays: Arc::new(Semaphore::new(RELAYS_MAX)),
+            refusals: Mutex::default(),
             shutdown,
         };
         Self { shared: Arc::new(shared) }
@@ -94,11 +100,11 @@ impl RelayService {
 
     /// Serves a relay until the caller disconnects, this replica loses leadership or the node
     /// stops. Mutations that are already proposed are not cancelled.
-    pub(crate) fn spawn(&self, stream: TcpStream) {
+    pub(crate) fn spawn(&self, stream: NodeConnection) {
         self.shared.shutdown.spawn(self.clone().serve(stream));
     }
 
-    async fn serve(self, mut stream: TcpStream) {
+    async fn serve(self, mut stream: NodeConnection) {
         let Ok(_permit) = Arc::clone(&self.shared.relays).try_acquire_owned() else {
             debug!(limit = RELAYS_MAX, "too many relays: closed a new one");
             return;
@@ -150,7 +156,7 @@ impl From<io::Error> for RelayEnd {
 }
 
 /// Reads the preamble, and returns whether it is valid.
-async fn preamble(stream: &mut TcpStream) -> io::Result<bool> {
+async fn preamble(stream: &mut NodeConnection) -> io::Result<bool> {
     let mut found = [0; PREAMBLE.len()];
     stream.read_exact(&mut found).await?;
     Ok(found == PREAMBLE)

@@ -62,8 +62,8 @@ pub(crate) fn service(
     addresses: Option<Addresses>,
 ) -> SessionServer {
     let watchers = Arc::new(Semaphore::new(WATCHERS_MAX));
-    let shared =
-        Arc::new(Shared { cluster, shards, watchers, addresses, leaders: NodeChannels::default() });
+    let leaders = NodeChannels::new(cluster.security());
+    let shared = Arc::new(Shared { cluster, shards, watchers, addresses, leaders });
     SessionServer::new(SessionService { shared })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
@@ -88,7 +88,8 @@ impl Shared {
         if !is_asked {
             return Ok(None);
         }
-        match shard.remote_leader().map(|leader| self.leaders.client(&leader)) {
+        match shard.remote_leader().map(|leader| self.leaders.client(leader.callee(), &leader.grpc))
+        {
             Some(client) => client.map(Some).map_err(|error| Status::internal(error.to_string())),
             None if shard.group.route().borrow().serving => Ok(None),
             None => Err(Status::unavailable("cannot forward the call: no leader is known")),

@@ -202,14 +202,16 @@ impl LaneTask {
         let epoch = self.outbox().open();
         let unreachable =
             |error: &(dyn std::error::Error + 'static)| DownReason::Unreachable(reason(error));
-        let mut endpoint = nbd_rpc::channel(address).map_err(|e| unreachable(&e))?.inline();
+        let endpoint = nbd_rpc::channel(address).map_err(|e| unreachable(&e))?.inline();
+        let security = self.shared.identity.cluster.security();
+        let mut endpoint = endpoint.secured(security, Some(&self.peer.name));
         if self.lane == Lane::Bulk {
             endpoint = endpoint.keep_alive_timeout(BULK_KEEPALIVE_TIMEOUT);
         }
         let channel = endpoint.connect().await.map_err(|error| unreachable(&error))?;
         let down = |status: Status| {
             if is_refusal(&status) {
-                return DownReason::Refused(status.message().to_owned());
+                return DownReason::Refused(reason(&status));
             }
             unreachable(&status)
         };
@@ -255,7 +257,7 @@ impl LaneTask {
                     Ok(Some(DeliverAck {})) => {}
                     Ok(None) => return DownReason::Lost("the peer ended the stream".to_owned()),
                     Err(status) if is_refusal(&status) => {
-                        return DownReason::Refused(status.message().to_owned());
+                        return DownReason::Refused(reason(&status));
                     }
                     Err(status) => return DownReason::Lost(reason(&status)),
                 },

@@ -8,7 +8,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use nbd_model::checksum::crc32c;
-use nbd_model::{FormatLevel, NodeName, ShardId};
+use nbd_model::{FormatLevel, NodeName, ReplicaId, ShardId};
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::identity::{
     check_level, check_node, check_protocol, directory_from_bytes, node_name, replica_id,
 };
@@ -17,7 +18,7 @@ use nbd_rpc::v1::raft_transport_server::RaftTransport;
 use nbd_rpc::v1::{
     DeliverAck, DeliverFrame, DeliverHello, NodeAddresses, RaftMessage, TraceNote, TraceNotes,
 };
-use nbd_rpc::{CallRefusal, reason};
+use nbd_rpc::{CallRefusal, Credentials, RecentWarnings, reason};
 use prost::Message as _;
 use tokio::sync::oneshot;
 use tokio_stream::Stream;
@@ -28,7 +29,6 @@ use tracing::{debug, info, warn};
 use super::address_book::AddressMismatch;
 use super::limits::{COPY_BYTES_MAX, HELLO_TIMEOUT, INCOMING_STREAMS_MAX, TRACES_BYTES_MAX};
 use super::{Lane, Shared};
-use crate::repeats::RecentWarnings;
 
 /// Serves `RaftTransport`.
 pub struct TransportService {
@@ -53,6 +53,8 @@ struct OpenStream {
 /// The validated identity of a calling peer.
 struct Caller {
     node: NodeName,
+    /// A certificate proves the name.
+    is_verified: bool,
     directory: u128,
     incarnation: u64,
     lane: Lane,
@@ -85,12 +87,17 @@ impl TransportService {
     }
 
     /// Validates the protocol version, both identities and the lane in a hello frame.
-    fn check(&self, hello: &DeliverHello) -> Result<Caller, CallRefusal> {
+    fn check(
+        &self,
+        hello: &DeliverHello,
+        credentials: &Credentials,
+    ) -> Result<Caller, CallRefusal> {
         let identity = &self.shared.identity;
         check_protocol(hello.protocol)?;
         identity.cluster.check_peer(&hello.cluster, &hello.cluster_id)?;
         check_node(&hello.to_node, &identity.node)?;
         let node = node_name(&hello.from_node)?;
+        credentials.check_node(node.as_str())?;
         if node == identity.node {
             return Err(CallRefusal::SameNode(node));
         }
@@ -98,7 +105,8 @@ impl TransportService {
         let lane =
             Lane::from_wire(hello.lane()).ok_or(CallRefusal::Malformed("a stream has a lane"))?;
         let level_max = FormatLevel::reported(hello.level_max);
-        Ok(Caller { node, directory, incarnation: hello.incarnation, lane, level_max })
+        let (is_verified, incarnation) = (credentials.node().is_some(), hello.incarnation);
+        Ok(Caller { node, is_verified, directory, incarnation, lane, level_max })
     }
 
     /// Records the caller's announced gRPC address, if the announcement is accepted.
@@ -158,6 +166,7 @@ impl RaftTransport for TransportService {
         &self,
         request: Request<Streaming<DeliverFrame>>,
     ) -> Result<Response<nbd_rpc::Replies<DeliverAck>>, Status> {
+        let credentials = Credentials::of(&request);
         let mut frames = request.into_inner();
         let first = tokio::time::timeout(HELLO_TIMEOUT, frames.message());
         let hello = match first.await.map(|first| first.map(|frame| frame.and_then(|f| f.frame))) {
@@ -167,7 +176,7 @@ impl RaftTransport for TransportService {
                 return Err(CallRefusal::Malformed("a stream begins with its hello").into());
             }
         };
-        let registered = self.check(&hello).and_then(|caller| {
+        let registered = self.check(&hello, &credentials).and_then(|caller| {
             // Record the address first, because `register` triggers a connection to the caller.
             if let Some(addresses) = &hello.addresses {
                 self.record_addresses(&caller, addresses);
@@ -289,7 +298,7 @@ impl StreamReceiver {
     }
 
     /// Verifies and delivers one message. Drops it if it contradicts the address book. Messages
-    /// from unknown senders are delivered, because these may be new members.
+    /// from unknown senders are delivered if these may be new members.
     fn message(&self, message: RaftMessage) -> Result<(), CallRefusal> {
         let RaftMessage { shard, from_replica, to_replica, message: bytes, .. } = message;
         let (expected, traces, space) = (message.crc32c, message.traces, message.space);
@@ -302,8 +311,20 @@ impl StreamReceiver {
         if self.is_too_old_for(shard) {
             return Ok(());
         }
-        let Caller { node, directory, .. } = &self.caller;
-        let admitted = self.shared.book.read().admit((shard, from), to, node, *directory);
+        let Caller { node, directory, is_verified, .. } = &self.caller;
+        let mut admitted = self.shared.book.read().admit((shard, from), to, node, *directory);
+        if *is_verified {
+            check_sender(from, &bytes)?;
+            if admitted == Err(AddressMismatch::UnknownSender)
+                && !self.shared.events.may_have_joined(shard, from, node)
+            {
+                let subject = format!("{node} in {shard}");
+                if self.shared.incoming.lock().refusals.is_due(&subject, Instant::now()) {
+                    info!(%shard, peer = %node, replica = %from, "non-member ignored");
+                }
+                admitted = Err(AddressMismatch::Sender);
+            }
+        }
         if let Err(mismatch) = admitted {
             let drops = &self.shared.drops;
             match mismatch {
@@ -351,6 +372,15 @@ impl StreamReceiver {
             incoming.streams.remove(&key);
         }
     }
+}
+
+/// Checks that the message itself names the sender of its envelope. The address book binds only the
+/// envelope to a node, but Raft believes the message.
+fn check_sender(from: ReplicaId, message: &Bytes) -> Result<(), CallRefusal> {
+    if nbd_consensus::sender_of(message) == Some(from) || is_planted(Fault::IdentityFromMessage) {
+        return Ok(());
+    }
+    Err(CallRefusal::Malformed("a Raft message names another sender than its envelope"))
 }
 
 /// Decodes trace notes. Invalid notes are ignored, because tracing must never cost a message.

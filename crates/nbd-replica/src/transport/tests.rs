@@ -1,3 +1,4 @@
+mod certificates;
 mod measure;
 mod proxy;
 mod receiving;
@@ -16,6 +17,9 @@ use super::*;
 const SHARD: ShardId = ShardId(3);
 /// Timeout for expected events. It is generous because other tests load the machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The lowest replica id that [`SHARD`] has not assigned.
+const NEXT_REPLICA: u64 = 9;
 
 fn replica(id: u64) -> ReplicaId {
     ReplicaId::new(id).unwrap()
@@ -55,6 +59,10 @@ impl PeerEvents for Recorder {
     fn space(&self, shard: ShardId, from: ReplicaId, report: SpaceReport) {
         assert_eq!(shard, SHARD);
         self.record(Event::Space(from, report));
+    }
+
+    fn may_have_joined(&self, _shard: ShardId, peer: ReplicaId, _node: &NodeName) -> bool {
+        peer >= replica(NEXT_REPLICA)
     }
 
     fn unknown_sender(&self, shard: ShardId, peer: ReplicaId, node: &NodeName, directory: u128) {

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use nbd_model::NodeName;
 use nbd_rpc::v1::admin_client::AdminClient;
-use nbd_rpc::{Channels, KnownCluster, v1};
+use nbd_rpc::{Channels, KnownCluster, Security, v1};
 use nbd_service::ClusterConfig;
 use nbd_service::tasks::TaskSet;
 use nbd_store::offline::{OfflineShard, OfflineStore};
+use tonic::Status;
 use tonic::transport::Channel;
 
 /// Time for a node to answer. All nodes are asked at once.
@@ -22,6 +23,8 @@ pub(super) struct Peer {
     pub(super) grpc: String,
     /// The state of its replica, or why the node did not answer.
     pub(super) answer: Result<v1::StatusReply, String>,
+    /// The node runs, but does not answer without another certificate.
+    pub(super) is_denied: bool,
 }
 
 /// Returns the peers of each shard, sorted by name. These are its members and its configured nodes.
@@ -29,22 +32,26 @@ pub(super) fn ask(
     store: &OfflineStore,
     shards: &[&OfflineShard],
     cluster: Option<&ClusterConfig>,
+    security: Security,
 ) -> io::Result<Vec<Vec<Peer>>> {
     let me = &store.identity;
     // The nodes of a restored copy answer only callers that name its ID.
     let id = store.assigned_id.or_else(|| cluster?.pinned_id());
-    let known = KnownCluster::new(me.cluster.clone(), id);
+    let known = KnownCluster::new(me.cluster.clone(), id, security);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let answers = runtime.block_on(async {
-        let (channels, mut calls) = (Channels::default(), TaskSet::new());
+        let (channels, mut calls) = (Channels::new(known.security()), TaskSet::new());
         for (nth, shard) in shards.iter().enumerate() {
             for (node, grpc) in addresses(shard, cluster).into_iter().filter(|it| it.0 != me.node) {
-                let channel = channels.to(&grpc).map_err(|error| error.to_string());
+                // Another node at the address must count as an answer of the wrong node.
+                let channel = channels.to(None, &grpc).map_err(|error| error.to_string());
                 let cluster = known.label(shard.shard);
                 let to = v1::ShardAddress { cluster, shard: shard.shard.0, ..Default::default() };
                 calls.spawn(async move {
                     let answer = status(channel, to, &node).await;
-                    (nth, Peer { node, grpc, answer })
+                    let is_denied = answer.as_ref().is_err_and(nbd_rpc::is_denied);
+                    let answer = answer.map_err(|status| nbd_rpc::reason(&status));
+                    (nth, Peer { node, grpc, answer, is_denied })
                 });
             }
         }
@@ -76,14 +83,14 @@ async fn status(
     channel: Result<Channel, String>,
     to: v1::ShardAddress,
     node: &NodeName,
-) -> Result<v1::StatusReply, String> {
-    let mut client = AdminClient::new(channel?);
+) -> Result<v1::StatusReply, Status> {
+    let mut client = AdminClient::new(channel.map_err(Status::invalid_argument)?);
     let call =
         tokio::time::timeout(CALL_TIMEOUT, client.status(v1::StatusRequest { to: Some(to) }));
-    let reply = call.await.map_err(|_| format!("no answer within {CALL_TIMEOUT:?}"))?;
-    let reply = reply.map_err(|status| nbd_rpc::reason(&status))?.into_inner();
+    let late = |_| Status::deadline_exceeded(format!("no answer within {CALL_TIMEOUT:?}"));
+    let reply = call.await.map_err(late)??.into_inner();
     match &reply.me {
         Some(me) if me.node == node.as_str() => Ok(reply),
-        _ => Err("another node answers at this address".to_owned()),
+        _ => Err(Status::not_found("another node answers at this address")),
     }
 }

@@ -187,7 +187,7 @@ impl ShardReport {
 }
 
 impl PeerReport {
-    fn new(Peer { node, grpc, answer }: Peer) -> Self {
+    fn new(Peer { node, grpc, answer, .. }: Peer) -> Self {
         let detail = match &answer {
             Err(reason) => format!("no answer ({reason})"),
             Ok(status) => {

@@ -53,6 +53,12 @@ pub(super) fn judge(shard: &OfflineShard, fitness: Fitness, peers: &[Peer]) -> V
 
 /// What the running nodes show against a recovery.
 fn objection(me: &Survivor, peers: &[Peer]) -> Option<String> {
+    // Such a node may belong to a working majority, so it must not count as lost.
+    if let Some(Peer { node, .. }) = peers.iter().find(|peer| peer.is_denied) {
+        return Some(format!(
+            "{node} runs, but TLS keeps it from answering; give --tls the directory of this node"
+        ));
+    }
     let running = peers.iter().filter_map(|peer| Some((&peer.node, peer.answer.as_ref().ok()?)));
     // Replicas that an earlier recovery has left out have no say.
     let running: Vec<_> = running
@@ -104,7 +110,12 @@ mod tests {
         let mut status =
             v1::StatusReply { me, role, term: 5, committed: 100, ..Default::default() };
         change(&mut status);
-        Peer { node: format!("n{id}").parse().unwrap(), grpc: String::new(), answer: Ok(status) }
+        Peer {
+            node: format!("n{id}").parse().unwrap(),
+            grpc: String::new(),
+            answer: Ok(status),
+            is_denied: false,
+        }
     }
 
     /// The objection against replica 1 of `voters`, whose log ends with entry 100.
@@ -122,6 +133,7 @@ mod tests {
             (5, peer(2, |it| it.leader = 3), "still has a leader, as n2"),
             (5, peer(2, |it| it.term = recovered.0), "already recovered"),
             (5, peer(2, |it| it.committed = 101), "n2 is further ahead, with entry 101"),
+            (5, Peer { is_denied: true, ..peer(2, |_| ()) }, "n2 runs, but TLS"),
             (3, peer(2, |_| ()), "a majority together with n2"),
         ] {
             let found = against(voters, Term(5), &[peer]);

@@ -20,4 +20,5 @@ mod start_errors;
 mod support;
 mod support_bundle;
 mod tls;
+mod tls_status;
 mod upgrade;

@@ -23,6 +23,7 @@ pub struct ClusterBuilder {
     directory: Option<PathBuf>,
     program: Option<PathBuf>,
     proxied: bool,
+    tls: Option<nbd_ca::Policy>,
 }
 
 impl ClusterBuilder {
@@ -37,6 +38,7 @@ impl ClusterBuilder {
             directory: None,
             program: None,
             proxied: false,
+            tls: None,
         }
     }
 
@@ -67,6 +69,13 @@ impl ClusterBuilder {
     #[must_use]
     pub fn proxied(mut self) -> Self {
         self.proxied = true;
+        self
+    }
+
+    /// Gives all processes a TLS directory with `policy`, from [`Cluster::authority`].
+    #[must_use]
+    pub fn tls(mut self, policy: nbd_ca::Policy) -> Self {
+        self.tls = Some(policy);
         self
     }
 
@@ -168,16 +177,22 @@ impl ClusterBuilder {
         };
         let nodes = ports.iter().enumerate().map(node).collect();
         let (program, environment) = (self.program, self.environment);
-        Cluster {
+        let mut cluster = Cluster {
             nodes,
             front: Front::Node(0),
             network,
             program,
             environment,
             expects_damage: false,
+            name: self.name,
+            authority: None,
             cluster_file,
             directory,
+        };
+        if let Some(policy) = self.tls {
+            cluster.create_ca(policy);
         }
+        cluster
     }
 
     fn cluster_toml(&self, nodes: &BTreeMap<String, Ports>) -> String {

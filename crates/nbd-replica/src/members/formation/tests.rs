@@ -205,10 +205,11 @@ mod loopback {
                 failure: Failure::default(),
             };
             checkpointing.spawn(&"node".parse().unwrap()).unwrap();
-            let (peers, stop) = (Arc::new(AdminPeers::default()), CancellationToken::new());
+            let (peers, stop) =
+                (Arc::new(AdminPeers::new(&Security::default())), CancellationToken::new());
             let identity = Arc::new(NodeIdentity {
                 level_max: FormatLevel::LATEST,
-                cluster: KnownCluster::new(stored.cluster.clone(), None),
+                cluster: KnownCluster::new(stored.cluster.clone(), None, Security::default()),
                 node: stored.node.clone(),
                 directory: stored.directory,
                 addresses: ReplicaAddresses { grpc, ..Default::default() },

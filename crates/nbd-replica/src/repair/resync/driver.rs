@@ -296,7 +296,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     fn source(&self, offer: &Offer) -> Result<ChunkSource, StepError> {
         let me = self.reader.formation().ok_or(StepError::NotFormed)?.replica;
         let to = &offer.source;
-        Ok(self.parts.peers.source(self.shard, me, to.id, &to.addresses.grpc)?)
+        Ok(self.parts.peers.source(self.shard, me, to.id, &to.node, &to.addresses.grpc)?)
     }
 
     pub(super) async fn execute(

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nbd_model::{ChunkIndex, LogIndex, ReplicaId, ShardId, VolumeId};
+use nbd_model::{ChunkIndex, LogIndex, NodeName, ReplicaId, ShardId, VolumeId};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::v1::chunks_client::ChunksClient;
 use nbd_rpc::{Channels, KnownCluster, MESSAGE_BYTES_MAX, v1, with_timeout};
@@ -53,19 +53,20 @@ pub(crate) enum SourceError {
 
 impl ChunkPeers {
     pub(crate) fn new(cluster: KnownCluster) -> Self {
-        Self { cluster, channels: Channels::default() }
+        Self { channels: Channels::new(cluster.security()), cluster }
     }
 
-    /// Returns a client with which the replica `from` reads from the replica `to` at `grpc`. The
-    /// client connects on its first call.
+    /// Returns a client with which the replica `from` reads from the replica `to`, which is on
+    /// `node` at `grpc`. The client connects on its first call.
     pub(crate) fn source(
         &self,
         shard: ShardId,
         from: ReplicaId,
         to: ReplicaId,
+        node: &NodeName,
         grpc: &str,
     ) -> Result<ChunkSource, SourceError> {
-        let client = ChunksClient::new(self.channels.to(grpc)?)
+        let client = ChunksClient::new(self.channels.to(Some(node), grpc)?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let to = v1::ChunksAddress {

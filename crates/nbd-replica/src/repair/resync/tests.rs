@@ -342,7 +342,8 @@ async fn a_new_replica_gets_everything_and_later_only_what_changed() {
     assert!(receiver.content(volume) == source.content(volume));
 
     let comparer = Comparer { peers: peers(), checkpoints: receiver.checkpoints.clone() };
-    let differing = comparer.verify_and_repair(&receiver.reader, id(1), &address.to_string()).await;
+    let (node, address) = ("n1".parse().unwrap(), address.to_string());
+    let differing = comparer.verify_and_repair(&receiver.reader, id(1), &node, &address).await;
     assert_eq!(differing.unwrap(), 0);
 }
 
@@ -675,7 +676,9 @@ async fn unknown_clusters_shards_and_replicas_are_refused() {
     let address = source.serve().await.0.to_string();
     let ask = async |cluster: &str, shard: u32, from: u64, to: u64| {
         let peers = ChunkPeers::new(cluster.parse().unwrap());
-        let source = peers.source(ShardId(shard), id(from), id(to), &address).unwrap();
+        let source = peers
+            .source(ShardId(shard), id(from), id(to), &"n1".parse().unwrap(), &address)
+            .unwrap();
         match source.digests(None).await {
             Ok(_) => None,
             Err(SourceError::Call(status)) => Some(status.code()),

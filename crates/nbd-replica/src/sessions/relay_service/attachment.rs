@@ -32,7 +32,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::piece::CachedPiece;
 use super::query::{PieceContent, QueryTask, ReplyPiece};
-use super::{HELLO_TIMEOUT, RelayEnd, Shared, send};
+use super::{HELLO_TIMEOUT, RelayEnd, Shared, caller, send};
 use crate::group::clock;
 use crate::sessions::hosted::read::CachedRead;
 use crate::sessions::hosted::{HostedAttachment, HostedShard, query_span_name};
@@ -82,6 +82,7 @@ pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<()
         let hello = tokio::time::timeout(HELLO_TIMEOUT, hello(relay)).await;
         let hello = hello.map_err(|_| RelayEnd::closed("timed out waiting for the hello"))??;
         let shard = shard(shared, &hello).map_err(RelayEnd::closed)?;
+        caller::admit(shared, &relay.credentials(), &shard.group, &hello)?;
         Ok::<_, RelayEnd>((hello, shard))
     };
     let (hello, shard) = tokio::select! {
@@ -93,7 +94,7 @@ pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<()
     {
         // The output may stop within a frame, so no reason can follow it.
         return tokio::select! {
-            forwarded = relay.forward(hello, &leader) => Ok(forwarded?),
+            forwarded = relay.forward(hello, shared.cluster.security(), &leader) => Ok(forwarded?),
             () = shared.shutdown.started() => Ok(()),
         };
     }

@@ -284,7 +284,7 @@ async fn another_cluster_or_shard_is_refused_and_damage_is_found() {
     use tonic::Code;
     let leader = Leader::start().await;
     let links = NodeChannels::default();
-    let mut client = links.client(&leader.address).unwrap();
+    let mut client = links.client(None, &leader.address).unwrap();
     let describe = |cluster: &str, shard| v1::DescribeRequest {
         target: Some(v1::ShardTarget { cluster: cluster.to_owned(), shard }),
         name: "vol".to_owned(),

@@ -15,7 +15,7 @@ use super::*;
 type Change<T> = fn(&mut T);
 
 /// A valid hello from node 2 to node 1.
-fn hello() -> DeliverHello {
+pub(super) fn hello() -> DeliverHello {
     DeliverHello {
         cluster_id: String::new(),
         protocol: PROTOCOL_VERSION,
@@ -30,7 +30,7 @@ fn hello() -> DeliverHello {
     }
 }
 
-fn message(bytes: &'static str) -> RaftMessage {
+pub(super) fn message(bytes: &'static str) -> RaftMessage {
     RaftMessage {
         shard: SHARD.0,
         from_replica: 2,
@@ -42,7 +42,7 @@ fn message(bytes: &'static str) -> RaftMessage {
     }
 }
 
-fn frame(frame: Frame) -> DeliverFrame {
+pub(super) fn frame(frame: Frame) -> DeliverFrame {
     DeliverFrame { frame: Some(frame) }
 }
 
@@ -61,13 +61,13 @@ impl Stream for Script {
 }
 
 /// A `Deliver` call that the test drives frame by frame.
-struct Call {
+pub(super) struct Call {
     frames: mpsc::Sender<DeliverFrame>,
     acks: Streaming<DeliverAck>,
 }
 
 impl Call {
-    async fn begin(node: &Node, first: DeliverFrame) -> Result<Self, Status> {
+    pub(super) async fn begin(node: &Node, first: DeliverFrame) -> Result<Self, Status> {
         let endpoint = nbd_rpc::channel(&node.address.to_string()).unwrap();
         let mut client = RaftTransportClient::new(endpoint.connect().await.unwrap());
         let (frames, script) = mpsc::channel(100);
@@ -77,11 +77,11 @@ impl Call {
         Ok(Self { frames, acks })
     }
 
-    async fn send(&self, messages: Vec<RaftMessage>) {
+    pub(super) async fn send(&self, messages: Vec<RaftMessage>) {
         self.frames.send(frame(Frame::Batch(DeliverBatch { messages }))).await.unwrap();
     }
 
-    async fn end(mut self) -> Status {
+    pub(super) async fn end(mut self) -> Status {
         match timeout(TIMEOUT, self.acks.message()).await.unwrap() {
             Err(status) => status,
             Ok(more) => panic!("expected an error status, got {more:?}"),

@@ -90,7 +90,7 @@ async fn a_damaged_copy_does_not_replace_an_intact_one_of_the_same_version() {
 async fn a_repair_never_gets_a_damaged_chunk() {
     let (source, volume) = damaged_source().await;
     let address = source.serve().await.0.to_string();
-    let client = peers().source(SHARD, id(2), id(1), &address).unwrap();
+    let client = peers().source(SHARD, id(2), id(1), &"n1".parse().unwrap(), &address).unwrap();
     let error = client.fetch_one((volume, ChunkIndex(0))).await.unwrap_err();
     assert!(matches!(error, SourceError::Call(status) if status.code() == Code::DataLoss));
 }
@@ -120,6 +120,12 @@ async fn a_learner_that_lacks_a_chunk_takes_the_damaged_copy_of_the_leader() {
     learner.checkpoints.discard_chunks(SHARD, upto, chunks).await.unwrap();
     let address = source.serve().await.0.to_string();
     let comparer = Comparer { peers: peers(), checkpoints: learner.checkpoints.clone() };
-    assert_eq!(comparer.verify_and_repair(&learner.reader, id(1), &address).await.unwrap(), 0);
+    assert_eq!(
+        comparer
+            .verify_and_repair(&learner.reader, id(1), &"n1".parse().unwrap(), &address)
+            .await
+            .unwrap(),
+        0
+    );
     assert!(read(&learner, volume) == read(&source, volume));
 }

@@ -114,7 +114,7 @@ impl Leader {
         let service = session_service::service(cluster, replica.shards.clone(), None);
         let (cluster, shards) = (access().cluster.clone(), replica.shards.clone());
         let relays = RelayService::new(cluster, shards, hosted.hosting.shutdown.clone());
-        let (port, callers) = NodePort::new(listener, relays.clone());
+        let (port, callers) = NodePort::new(listener, nbd_rpc::Security::default(), relays.clone());
         tokio::spawn(port.run(stop.clone()));
         let server =
             nbd_rpc::server().add_service(service).serve_with_incoming_shutdown(callers, stopped);

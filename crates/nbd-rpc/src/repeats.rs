@@ -1,24 +1,25 @@
 //! Keeps a warning about another node from filling the log.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};
 
 /// How long a logged warning is not repeated.
 const QUIET_TIME: Duration = Duration::from_secs(600);
 
-/// Maximum number of subjects within [`QUIET_TIME`]. Warnings about further ones are dropped.
+/// Maximum number of subjects within `QUIET_TIME`. Warnings about further ones are dropped.
 const SUBJECTS_MAX: usize = 64;
 
 /// The subjects of recent warnings.
 #[derive(Debug, Default)]
-pub(crate) struct RecentWarnings(HashMap<u64, Instant>);
+pub struct RecentWarnings(HashMap<u64, Instant>);
 
 impl RecentWarnings {
     /// Returns whether to log a warning about `subject`, and records it if so.
-    pub(crate) fn is_due(&mut self, subject: &str, now: Instant) -> bool {
+    pub fn is_due(&mut self, subject: &str, now: Instant) -> bool {
         self.0.retain(|_, at| now.saturating_duration_since(*at) < QUIET_TIME);
         // A hash bounds the memory, because the subject may come from a peer.
-        let subject = xxhash_rust::xxh3::xxh3_64(subject.as_bytes());
+        let subject = BuildHasherDefault::<DefaultHasher>::default().hash_one(subject);
         let is_due = self.0.len() < SUBJECTS_MAX && !self.0.contains_key(&subject);
         if is_due {
             self.0.insert(subject, now);
