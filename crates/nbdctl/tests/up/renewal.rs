@@ -73,7 +73,7 @@ fn processes_renew_their_certificates_and_show_no_secret() {
         command
     };
     wait_until("the warning", || {
-        let health = String::from_utf8(run(TOKEN, &["health"]).output().unwrap().stdout).unwrap();
+        let health = String::from_utf8(run(TOKEN, &["health"]).output().unwrap().stderr).unwrap();
         health.contains("the certificate of the control API expires in 20 days")
     });
 
