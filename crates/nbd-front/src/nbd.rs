@@ -78,9 +78,9 @@ pub struct Front {
 }
 
 impl Front {
-    /// Serves `shards`, out of all shards of `cluster`. Volumes of other shards appear as
-    /// unknown. `request_bytes_max` limits the memory of all requests, and each shard has a
-    /// guaranteed part. `shutdown` ends every connection.
+    /// Serves `shards`, out of all shards of `cluster`. Volumes of other shards are refused.
+    /// `request_bytes_max` limits the memory of all requests, and each shard has a guaranteed part.
+    /// `shutdown` ends every connection.
     #[must_use]
     pub fn new(
         cluster: LiveCluster,

@@ -23,6 +23,10 @@ const OTHER_SHARD_COUNT: ExportRefusal = ExportRefusal::Platform(
     "this load balancer is configured with another number of shards than the cluster has",
 );
 
+const OTHER_SHARD: ExportRefusal = ExportRefusal::Platform(
+    "this node does not host the volume's shard: attach through a load balancer",
+);
+
 const BAD_WRITER_ID: ExportRefusal = ExportRefusal::Invalid(
     "expected VOLUME@single:ID or VOLUME@single:ID,resume, where ID has 32 lower-case hexadecimal \
      digits and is not 0",
@@ -91,7 +95,11 @@ pub(super) async fn find<'a>(
     front: &'a Front,
     target: &Target<'_>,
 ) -> Result<(&'a ShardClient, Option<VolumeInfo>), ExportRefusal> {
-    let shard = shard_client(front, target.volume).ok_or(ExportRefusal::Unknown)?;
+    let shard = shard_client(front, target.volume).ok_or(match target.access {
+        Access::Shared => ExportRefusal::Unknown,
+        // A device would conclude that its volume was deleted, and fail for good.
+        Access::ReadOnly | Access::Single(_) => OTHER_SHARD,
+    })?;
     match shard.describe(target.volume).await.map_err(|GroupStopped| ExportRefusal::Shutdown)? {
         None if !may_create(front, target) => Err(ExportRefusal::Unknown),
         found => Ok((shard, found)),
@@ -148,5 +156,31 @@ pub(super) async fn create(
             warn!(outcome = ?other, "cannot create a volume");
             Err(ExportRefusal::Policy)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use nbd_service::{ClusterConfig, LiveCluster, Shutdown};
+
+    use super::*;
+
+    // A device fails for good if a server calls its volume unknown.
+    #[tokio::test]
+    async fn a_node_without_the_shard_lets_a_device_try_another_server() {
+        let text = "name = 'demo'\n\
+                    nodes = [{name = 'n', nbd = 'n:1', grpc = 'n:2', http = 'n:3'}]\n\
+                    shards = [{replicas = ['n']}]";
+        let cluster = ClusterConfig::from_toml(text, "cluster.toml".as_ref()).unwrap();
+        let cluster = LiveCluster::fixed(cluster);
+        let front = Front::new(cluster, HashMap::new(), 64 << 20, Shutdown::new());
+        for export in ["v@ro", "v@single:0000000000000000000000000000000a,resume"] {
+            let refusal = find(&front, &Target::parse(export).unwrap()).await.err();
+            assert!(matches!(refusal, Some(ExportRefusal::Platform(_))), "{export}: {refusal:?}");
+        }
+        let refusal = find(&front, &Target::plain("v")).await.err();
+        assert!(matches!(refusal, Some(ExportRefusal::Unknown)), "{refusal:?}");
     }
 }
