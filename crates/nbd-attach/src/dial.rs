@@ -220,7 +220,7 @@ impl Session {
     pub(crate) async fn close(mut self) {
         let mut request = bytes::BytesMut::new();
         encode_disconnect(&mut request, ReplyStyle::Simple);
-        // After an error, the cluster frees the volume a minute later.
+        // After an error, the cluster frees the volume when its writer timeout ends.
         let _ = self.stream.write_all(&request).await;
         let _ = self.stream.shutdown().await;
     }

@@ -8,6 +8,8 @@ use std::time::Duration;
 use rustix::net::sockopt::{self, Timeout};
 use serde::{Deserialize, Serialize};
 
+use crate::limits::{KEEPALIVE_MAX, UNMANAGED_TIMEOUT};
+
 /// The kernel's tables of TCP sockets in this network namespace.
 const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 
@@ -48,9 +50,37 @@ pub(crate) fn set_options(socket: impl AsFd, timeout: Duration) -> io::Result<()
     sockopt::set_tcp_nodelay(socket, true)?;
     sockopt::set_socket_timeout(socket, Timeout::Send, Some(timeout))?;
     sockopt::set_socket_keepalive(socket, true)?;
+    // The machine of a slow server still answers probes, so they need not follow the stall timeout.
+    let probe_after =
+        if timeout < UNMANAGED_TIMEOUT { timeout.min(KEEPALIVE_MAX) } else { timeout };
     // The kernel counts these times in whole seconds.
-    let probe_after = timeout.max(Duration::from_secs(1));
+    let probe_after = probe_after.max(Duration::from_secs(1));
     sockopt::set_tcp_keepidle(socket, probe_after)?;
     sockopt::set_tcp_keepintvl(socket, probe_after)?;
     Ok(sockopt::set_tcp_keepcnt(socket, 3)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::limits::{STALL_TIMEOUT, STALL_TIMEOUT_MAX};
+
+    // An idle device must reconnect before the cluster lets another writer replace it.
+    #[test]
+    fn an_idle_device_notices_a_vanished_server_within_20_s() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let noticed_after = |timeout| {
+            set_options(&socket, timeout).unwrap();
+            let probes = sockopt::tcp_keepcnt(&socket).unwrap();
+            sockopt::tcp_keepidle(&socket).unwrap()
+                + probes * sockopt::tcp_keepintvl(&socket).unwrap()
+        };
+        for timeout in [STALL_TIMEOUT, STALL_TIMEOUT_MAX] {
+            assert_eq!(noticed_after(timeout), Duration::from_secs(20), "{timeout:?}");
+        }
+        assert!(noticed_after(UNMANAGED_TIMEOUT) > UNMANAGED_TIMEOUT, "nobody would reconnect");
+    }
 }

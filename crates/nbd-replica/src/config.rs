@@ -123,7 +123,7 @@ pub struct Tuning {
 
     /// Let other writers replace a volume's single writer after its machine was silent for this
     /// long. At least 1s.
-    #[arg(long, env = "NBD_WRITER_TIMEOUT", default_value = "1m", value_name = "TIME")]
+    #[arg(long, env = "NBD_WRITER_TIMEOUT", default_value = "30s", value_name = "TIME")]
     pub writer_timeout: HumanDuration,
 
     /// How long /health waits for its counter update to commit.

@@ -102,15 +102,18 @@ impl PeerWatch {
     }
 }
 
-/// Whether the peer's machine has sent a packet in the last 10 s, or owes no answer. `stream` must
-/// have a [`PeerWatch`]. Without socket diagnostics, every open connection counts as answering.
+/// Whether the peer's machine has sent a packet in the last 10 s, or is about to be probed.
+/// `stream` must have a [`PeerWatch`]. Without socket diagnostics, every open connection counts as
+/// answering.
 #[must_use]
 pub fn peer_answers(stream: &TcpStream) -> bool {
     peer_state(stream).ok().is_none_or(|state| answers(&state))
 }
 
 const fn answers(state: &PeerState) -> bool {
-    state.unanswered == 0 || state.silent_for.as_secs() < KEEPALIVE_IDLE.as_secs()
+    // Zero-window probes are up to two minutes apart, so the last answer proves nothing.
+    let is_probe_due = state.unanswered == 0 && !state.is_full;
+    is_probe_due || state.silent_for.as_secs() < KEEPALIVE_IDLE.as_secs()
 }
 
 fn is_gone(state: &PeerState) -> bool {
@@ -186,7 +189,9 @@ mod tests {
         assert!(!is_gone(&state(100, false, 1)), "this machine was paused and has just probed");
         assert!(!is_gone(&state(100, true, 1)), "zero-window probes are rare");
         assert!(is_gone(&state(100, true, 3)));
-        assert!(answers(&state(9, false, 3)) && answers(&state(100, true, 0)));
+        assert!(answers(&state(9, false, 3)) && answers(&state(9, true, 0)));
+        assert!(answers(&state(10, false, 0)), "the first keepalive probe is due");
+        assert!(!answers(&state(10, true, 0)), "the next probe may be two minutes away");
         assert!(!answers(&state(10, false, 1)), "the first keepalive probe has no answer");
         assert_eq!(next_check_in(&state(7, false, 0)), Duration::from_secs(13));
         assert_eq!(next_check_in(&state(100, true, 1)), CHECK_INTERVAL_MIN);

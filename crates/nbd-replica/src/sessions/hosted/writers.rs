@@ -21,7 +21,7 @@ use tracing::info;
 
 use super::HostedShard;
 
-/// Reports of a front end within the timeout. At 60 s, a report is due every 5 s.
+/// Reports of a front end within the timeout. At 30 s, a report is due every 2.5 s.
 const REPORTS_PER_TIMEOUT: u32 = 12;
 
 /// Maximum interval between scans. A right is freed at most two intervals late.
@@ -162,6 +162,18 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn the_default_frees_the_volume_of_a_lost_machine_within_75_s() {
+        let timeout = crate::config::Tuning::defaults().writer_timeout.get();
+        // How long reports continue after a cut, and how long a device stays with a dead server.
+        let (direct, behind_proxy, device_notices) = (10 * SECOND, 22 * SECOND, 20 * SECOND);
+        let (after_report, after_election) = (timeout + SECOND, timeout + 2 * SECOND);
+        assert!(behind_proxy + after_report < 75 * SECOND);
+        assert!(direct + after_report + after_election < 75 * SECOND, "with a leader change");
+        let held_min = timeout.saturating_sub(SilentWriters::new(timeout).report_interval());
+        assert!(held_min > device_notices + 5 * SECOND, "a healthy device must return in time");
+    }
 
     #[test]
     fn only_continuous_silence_frees_a_right() {
