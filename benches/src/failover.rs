@@ -16,6 +16,8 @@ use nbd_testkit::NodeProcess;
 use crate::Paths;
 use crate::server::cluster;
 
+pub(crate) use self::balanced::longest_stalls;
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// How often to stop the leader with SIGKILL, and how often with SIGTERM.

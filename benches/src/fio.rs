@@ -1,12 +1,15 @@
 //! Runs fio as the client.
 
-use std::path::PathBuf;
+use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
+use tempfile::TempDir;
 
-use crate::server::{EXPORT, VOLUME_BYTES};
+use crate::server::{EXPORT, VOLUME_BYTES, directory};
 
 /// One fio job.
 #[derive(Debug, Clone, Copy)]
@@ -34,6 +37,8 @@ pub(crate) struct Transferred {
 pub(crate) enum Target {
     /// An NBD URI.
     Nbd(String),
+    /// An `nbds://` URI. fio finds its certificate only in a home directory.
+    NbdTls { uri: String, home: Arc<TempDir> },
     /// The image and pool [`EXPORT`] of the Ceph cluster with this configuration file.
     Rbd(PathBuf),
     /// Files in a directory, each with its own writer. Writes are direct and durable.
@@ -84,6 +89,26 @@ impl Job {
 pub(crate) const REPEAT: [&str; 2] = ["--time_based", "--norandommap"];
 
 impl Target {
+    /// The export at `port`, for a client with the TLS directory `client`.
+    pub(crate) fn with_tls(port: u16, client: &Path, dir: &Path) -> Result<Self> {
+        let home = directory("home", dir)?;
+        let pki = home.path().join(".pki");
+        let linked = std::fs::create_dir(&pki).and_then(|()| symlink(client, pki.join("libnbd")));
+        linked.with_context(|| format!("link the certificate into {}", pki.display()))?;
+        Ok(Self::NbdTls { uri: format!("nbds://localhost:{port}/{EXPORT}"), home: home.into() })
+    }
+
+    fn command(&self) -> Command {
+        let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
+        if !(is_root && matches!(self, Self::NbdTls { .. })) {
+            return Command::new("fio");
+        }
+        // libnbd ignores the home directory of root, so fio runs as a user of its own namespace.
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--map-user=1000", "fio"]);
+        unshare
+    }
+
     /// Writes the first [`VOLUME_BYTES`].
     pub(crate) fn fill(&self) -> Result<()> {
         self.fio(VOLUME_BYTES, &["--name=fill", "--rw=write", "--bs=1M", "--iodepth=8"]).map(drop)
@@ -116,9 +141,12 @@ impl Target {
     }
 
     fn fio(&self, bytes: u64, args: &[&str]) -> Result<Value> {
-        let mut fio = Command::new("fio");
+        let mut fio = self.command();
         match self {
             Self::Nbd(uri) => fio.args(["--ioengine=nbd", &format!("--uri={uri}")]),
+            Self::NbdTls { uri, home } => {
+                fio.env("HOME", home.path()).args(["--ioengine=nbd", &format!("--uri={uri}")])
+            }
             Self::Rbd(configuration) => fio
                 .env("CEPH_CONF", configuration)
                 .args(["--ioengine=rbd", "--clientname=admin"])

@@ -9,6 +9,7 @@
 //! load balancer. [`apart`] measures a load balancer that does not compete for CPU time.
 //!
 //! [`versus`] compares the I/O of two programs, and [`first_build`] the build time of two commits.
+//! [`tls`] compares encrypted connections with plain ones.
 
 mod apart;
 mod away;
@@ -23,10 +24,12 @@ mod first_build;
 mod idle;
 mod memory;
 mod rounds;
+mod secured;
 mod server;
 mod spread;
 mod system;
 mod table;
+mod tls;
 mod tracing;
 mod versus;
 mod wiped;
@@ -87,6 +90,8 @@ enum Measurement {
     Apart(apart::Args),
     /// Overhead of tracing on small writes.
     Tracing(tracing::Args),
+    /// Overhead of TLS: rates, memory and failover.
+    Tls(tls::Args),
     /// I/O rates and CPU use of two `nbdctl` programs, side by side.
     Versus(versus::Args),
     /// Wall time and CPU time of the first build of two commits.
@@ -114,6 +119,7 @@ fn main() -> Result<()> {
         Some(Measurement::Control(args)) => control::run(&args, &paths),
         Some(Measurement::Apart(args)) => apart::run(&args, &paths),
         Some(Measurement::Tracing(args)) => tracing::run(&args, &paths),
+        Some(Measurement::Tls(args)) => tls::run(&args, &paths),
         Some(Measurement::Versus(args)) => versus::run(&args, &paths),
         Some(Measurement::FirstBuild(args)) => first_build::run(&args, &paths),
     }

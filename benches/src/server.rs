@@ -10,6 +10,9 @@ use tempfile::TempDir;
 /// Default size of an export.
 pub(crate) const VOLUME_BYTES: u64 = 1 << 30;
 
+/// Name of every cluster.
+pub(crate) const CLUSTER: &str = "bench";
+
 /// Name of every export.
 pub(crate) const EXPORT: &str = "bench";
 
@@ -59,7 +62,7 @@ pub(crate) fn cluster_with_volumes_of(
 ) -> Cluster {
     let builder = Cluster::builder().replicas(replicas).program(replica).under(dir);
     let size = format!("{bytes}B");
-    let mut cluster = builder.name("bench").default_size(&size).start();
+    let mut cluster = builder.name(CLUSTER).default_size(&size).start();
     cluster.wait_until_serving();
     cluster
 }

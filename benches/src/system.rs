@@ -62,7 +62,7 @@ impl System {
     pub(crate) fn supports(&self, workload: &Workload) -> bool {
         let overwrites = workload.volume == Volume::Filled;
         match &self.client {
-            Client::Fio(Target::Nbd(_) | Target::Rbd(_)) => true,
+            Client::Fio(Target::Nbd(_) | Target::NbdTls { .. } | Target::Rbd(_)) => true,
             Client::Fio(Target::Files { .. }) => overwrites,
             Client::Etcd(_) => overwrites && workload.job.block_kib == 4,
         }

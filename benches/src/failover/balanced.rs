@@ -52,7 +52,7 @@ pub(super) fn run(fault: &LeaderFault, times: usize, paths: &Paths) -> Result<Fa
     }
     let checked = finished.check_history().map_err(|failure| anyhow!(failure))?;
     cluster.wait_until_equal();
-    let stalls = longest(&begins, &finished.stalls);
+    let stalls = longest_stalls(&begins, &finished.stalls);
     Ok(FailoverResult { stalls, answers: finished.operations, checked })
 }
 
@@ -62,7 +62,7 @@ fn wait_for_answers(load: &Load, balancer: &ServerProcess) -> Result<()> {
 }
 
 /// The longest stall between each failover and the next.
-fn longest(begins: &[Instant], stalls: &[Stall]) -> Vec<Duration> {
+pub(crate) fn longest_stalls(begins: &[Instant], stalls: &[Stall]) -> Vec<Duration> {
     let of_one = |(index, begin): (usize, &Instant)| {
         let next = begins.get(index + 1);
         let within =

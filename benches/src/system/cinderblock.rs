@@ -3,10 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use nbd_testkit::{Cluster, ServerProcess};
+use anyhow::Result;
+use nbd_testkit::{Cluster, ServerProcess, TestCa};
 
 use super::{Client, Servers, System};
 use crate::fio::Target;
+use crate::secured::Secured;
 use crate::server::{EXPORT, cluster_with_volumes_of};
 use crate::workload::LARGE_VOLUME_BYTES;
 
@@ -46,6 +48,7 @@ struct Services {
     balancer: Option<ServerProcess>,
     cluster: Cluster,
     replicas: u8,
+    _ca: Option<TestCa>,
 }
 
 impl System {
@@ -66,8 +69,19 @@ impl System {
             Attachment::Follower => "3 replicas, at a follower",
             Attachment::Single => "1 replica",
         };
-        let services = Box::new(Services { balancer, cluster, replicas });
+        let services = Box::new(Services { balancer, cluster, replicas, _ca: None });
         Self::new(name, setup.to_owned(), Client::Fio(Target::Nbd(uri)), services)
+    }
+
+    pub(crate) fn secured(secured: Secured, dir: &Path) -> Result<Self> {
+        let target = match &secured.client {
+            Some(client) => Target::with_tls(secured.balancer.nbd_address().1, client, dir)?,
+            None => Target::Nbd(secured.balancer.uri(EXPORT)),
+        };
+        let name = secured.name();
+        let Secured { balancer, cluster, ca, .. } = secured;
+        let services = Services { balancer: Some(balancer), cluster, replicas: 3, _ca: ca };
+        Ok(Self::new(name, name.to_owned(), Client::Fio(target), Box::new(services)))
     }
 }
 

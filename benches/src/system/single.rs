@@ -7,13 +7,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use nbd_testkit::free_port;
+use nbd_testkit::nbd_ca::Policy;
+use nbd_testkit::{TestCa, free_port};
 use tempfile::TempDir;
 
 use super::daemon::{Daemon, version};
 use super::{Client, Servers, System};
 use crate::fio::Target;
-use crate::server::{EXPORT, directory};
+use crate::server::{CLUSTER, EXPORT, directory};
 use crate::workload::LARGE_VOLUME_BYTES;
 
 /// The raw disk has as many writers as a cluster has replicas.
@@ -23,6 +24,7 @@ const RAW_WRITERS: u32 = 3;
 struct Files {
     server: Option<Daemon>,
     _directory: TempDir,
+    _ca: Option<TestCa>,
 }
 
 impl System {
@@ -35,18 +37,29 @@ impl System {
         command.args(["--shared=8", "--bind=127.0.0.1", &format!("--port={port}")]);
         command.arg(format!("--export-name={EXPORT}"));
         let description = format!("version {version}, 1 copy, {}", tuning.join(" "));
-        Self::serve_file("qemu-nbd", description, command, port, dir)
+        Self::serve_file("qemu-nbd", description, command, port, None, dir)
     }
 
     pub(crate) fn nbdkit(dir: &Path) -> Result<Self> {
+        Self::start_nbdkit("nbdkit", None, dir)
+    }
+
+    pub(crate) fn nbdkit_with_tls(dir: &Path) -> Result<Self> {
+        Self::start_nbdkit("nbdkit, TLS", Some(TestCa::new(CLUSTER, &[], Policy::default())), dir)
+    }
+
+    fn start_nbdkit(name: &str, ca: Option<TestCa>, dir: &Path) -> Result<Self> {
         let tuning = ["--filter=fua", "file", "fuamode=force"];
         let version = version("nbdkit", "nbdkit")?;
         let port = free_port();
         let mut command = Command::new("nbdkit");
         command.args(["--foreground", "--ipaddr=127.0.0.1", &format!("--port={port}")]);
+        if let Some(ca) = &ca {
+            command.args(["--tls=require", "--tls-certificates"]).arg(ca.balancer());
+        }
         command.args(tuning);
         let description = format!("version {version}, 1 copy, {}", tuning.join(" "));
-        Self::serve_file("nbdkit", description, command, port, dir)
+        Self::serve_file(name, description, command, port, ca, dir)
     }
 
     /// Its rate is the sum of all writers. Three copies of large writes reach at most a third.
@@ -54,7 +67,7 @@ impl System {
         let directory = directory("raw", dir)?;
         let target = Target::Files { directory: directory.path().to_owned(), writers: RAW_WRITERS };
         let description = format!("sum of {RAW_WRITERS} writers with O_DIRECT and O_DSYNC");
-        let files = Box::new(Files { server: None, _directory: directory });
+        let files = Box::new(Files { server: None, _directory: directory, _ca: None });
         Ok(Self::new("raw disk", description, Client::Fio(target), files))
     }
 
@@ -64,6 +77,7 @@ impl System {
         description: String,
         mut command: Command,
         port: u16,
+        ca: Option<TestCa>,
         dir: &Path,
     ) -> Result<Self> {
         let directory = directory(name, dir)?;
@@ -72,8 +86,11 @@ impl System {
         created.with_context(|| format!("create {}", path.display()))?;
         let mut server = Daemon::spawn(name, command.arg(path), directory.path())?;
         server.wait_until(&|| TcpStream::connect(("127.0.0.1", port)).is_ok())?;
-        let target = Target::Nbd(format!("nbd://127.0.0.1:{port}/{EXPORT}"));
-        let files = Box::new(Files { server: Some(server), _directory: directory });
+        let target = match &ca {
+            Some(ca) => Target::with_tls(port, &ca.client("fio"), dir)?,
+            None => Target::Nbd(format!("nbd://127.0.0.1:{port}/{EXPORT}")),
+        };
+        let files = Box::new(Files { server: Some(server), _directory: directory, _ca: ca });
         Ok(Self::new(name, description, Client::Fio(target), files))
     }
 }

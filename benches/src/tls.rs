@@ -1,0 +1,133 @@
+//! Measures the cost of TLS: rates, the memory of idle clients, and the pause in a failover.
+//!
+//! Each figure has a reference without TLS in the same run. The rates are also compared with nbdkit
+//! over TLS.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow};
+use clap::value_parser;
+use nbd_testkit::load::{Load, LoadOptions};
+
+use crate::Paths;
+use crate::counters::Disk;
+use crate::failover::longest_stalls;
+use crate::idle::resident_mib;
+use crate::rounds::{Rounds, Run, Series};
+use crate::secured::{Encryption, Secured};
+use crate::server::EXPORT;
+use crate::system::System;
+use crate::table;
+use crate::workload::{Seconds, select};
+
+/// Replies that each client must receive before and after each failover.
+const ANSWERS_BETWEEN: u64 = 3;
+
+/// Time for a load balancer to return the memory of its handshakes.
+const SETTLE: Duration = Duration::from_secs(5);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Number of rounds of each job. 0 skips the jobs.
+    #[arg(long, default_value_t = 5)]
+    rounds: u32,
+    /// Seconds of each run.
+    #[arg(long, default_value_t = 2, value_parser = value_parser!(u32).range(1..))]
+    seconds: u32,
+    /// Runs only these jobs: names or parts of names, with commas between them.
+    #[arg(long, default_value = "4k-randwrite-qd64,4k-randread-qd32,1m-read-qd8")]
+    only: String,
+    /// Number of idle clients whose memory is measured. 0 skips this measurement.
+    #[arg(long, default_value_t = 2000)]
+    idle_clients: usize,
+    /// How often to stop the leader with SIGKILL. 0 skips this measurement.
+    #[arg(long, default_value_t = 20)]
+    kills: usize,
+    /// Number of clients during the failovers.
+    #[arg(long, default_value_t = 200)]
+    clients: usize,
+}
+
+/// Runs the measurements, and prints their tables.
+///
+/// # Errors
+/// If a client's request fails.
+pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
+    nbd_service::open_files::raise_limit();
+    if args.rounds > 0 {
+        rates(args, paths)?;
+    }
+    for encryption in [Encryption::None, Encryption::All] {
+        if args.idle_clients > 0 {
+            idle_memory(args.idle_clients, &Secured::start(encryption, paths)?)?;
+        }
+        if args.kills > 0 {
+            failovers(args, &mut Secured::start(encryption, paths)?)?;
+        }
+    }
+    Ok(())
+}
+
+fn rates(args: &Args, paths: &Paths) -> Result<()> {
+    let workloads = select(&args.only, Seconds::all(args.seconds))?;
+    let rounds = Rounds { count: args.rounds, disk: Disk::of(&paths.dir)? };
+    let mut systems = Vec::new();
+    for encryption in [Encryption::None, Encryption::Clients, Encryption::All] {
+        systems.push(System::secured(Secured::start(encryption, paths)?, &paths.dir)?);
+    }
+    systems.push(System::nbdkit_with_tls(&paths.dir)?);
+    println!("{}\n", table::LEGEND);
+    for workload in &workloads {
+        let outcome = rounds.run(workload, &mut systems)?;
+        let ratios = |series: &Series| series.ratios(&outcome.series[0], Run::rate);
+        println!("{}", table::details(&outcome, "to plain", &ratios));
+    }
+    Ok(())
+}
+
+fn idle_memory(count: usize, secured: &Secured) -> Result<()> {
+    let mut clients = Vec::new();
+    for _ in 0..count {
+        let mut client = secured.balancer.connect(EXPORT)?;
+        client.read(0, 4096)?;
+        clients.push(client);
+    }
+    std::thread::sleep(SETTLE);
+    let mib = resident_mib(&[(&secured.balancer, "balancer")])[0];
+    println!("{}: the load balancer has {mib:.0} MiB with {count} idle clients", secured.name());
+    Ok(())
+}
+
+fn failovers(args: &Args, secured: &mut Secured) -> Result<()> {
+    let options = LoadOptions {
+        threads: args.clients,
+        depth: 1,
+        region_bytes: 256 << 10,
+        pace: 10,
+        ..LoadOptions::default()
+    };
+    let load = Load::start(&[secured.balancer.target()], options);
+    let answers = || load.wait_for_answers(ANSWERS_BETWEEN).map_err(|failure| anyhow!(failure));
+    let mut begins = Vec::new();
+    for _ in 0..args.kills {
+        secured.cluster.wait_until_serving();
+        answers()?;
+        let leader = secured.cluster.wait_leader();
+        begins.push(Instant::now());
+        secured.cluster.at_mut(leader).kill_9();
+        answers()?;
+        secured.cluster.at_mut(leader).start();
+    }
+    let finished = load.stop().map_err(|failure| anyhow!(failure))?;
+    let mut pauses = longest_stalls(&begins, &finished.stalls);
+    pauses.sort_unstable();
+    println!(
+        "{}: {} clients pause for {} ms in the median failover, and {} ms in the worst of {}",
+        secured.name(),
+        args.clients,
+        pauses[pauses.len() / 2].as_millis(),
+        pauses[pauses.len() - 1].as_millis(),
+        pauses.len(),
+    );
+    Ok(())
+}
