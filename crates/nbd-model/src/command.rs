@@ -44,6 +44,8 @@
 //! | 19 OpenReader | session | yes | owner: node, incarnation | |
 //! | 20 OpenWriter | session, seq = 1 to resume | yes | owner: node, incarnation | see `writer` |
 //! | 21 HoldRight | session | yes | length = 1, or 0 to admit other writers | |
+//! | 24 CreateSnapshot | 0 | 0 | offset = now in ms | see `snapshot` |
+//! | 25 DeleteSnapshot (flag 2: FORCE) | 0 | the snapshot | 0 | |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
@@ -51,6 +53,7 @@
 mod catalogue;
 mod identity;
 mod level;
+mod snapshot;
 mod typed;
 mod writer;
 
@@ -65,10 +68,14 @@ pub use self::catalogue::{
 };
 pub use self::identity::{encode_bar_node, encode_set_cluster_id};
 pub use self::level::{encode_set_format_level, needs_own_entry};
+pub use self::snapshot::{
+    CreateSnapshotBody, NewSnapshot, encode_create_snapshot, encode_delete_snapshot,
+};
 pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
 pub use self::writer::{WriterClaim, encode_hold_right, encode_open_reader, encode_open_writer};
 use crate::checksum::crc32c;
 use crate::ids::{Epoch, Owner, ReplicaId, SessionId, VolumeId};
+use crate::level::FormatLevel;
 use crate::limits::{BLOCK_BYTES, FRAGMENTS_MAX, MUTATION_BYTES_MAX, to_usize};
 use crate::members::{ReplicaRegistration, encode_registration};
 
@@ -77,8 +84,8 @@ pub const COMMAND_HEADER_BYTES: usize = 64;
 
 /// Flag of [`CommandKind::WriteZeroes`]: the range stays allocated.
 const FLAG_NO_HOLE: u8 = 1;
-/// Flag of [`CommandKind::ResizeVolume`] and [`CommandKind::DeleteVolume`]: allows shrinking, or
-/// deleting a volume that has sessions.
+/// Flag of [`CommandKind::ResizeVolume`] and of deletions: allows shrinking, or deleting a volume
+/// or snapshot that has sessions.
 const FLAG_FORCE: u8 = 2;
 
 /// What a command does. The numbers are stored in logs and never change.
@@ -131,6 +138,10 @@ pub enum CommandKind {
     OpenWriter = 20,
     /// Lets other writers replace a single writer, or refuses them again. Needs format level 3.
     HoldRight = 21,
+    /// Takes snapshots of volumes. Needs [`FormatLevel::SNAPSHOTS`].
+    CreateSnapshot = 24,
+    /// Deletes a snapshot. Needs [`FormatLevel::SNAPSHOTS`].
+    DeleteSnapshot = 25,
 }
 
 impl CommandKind {
@@ -157,15 +168,30 @@ impl CommandKind {
             19 => Self::OpenReader,
             20 => Self::OpenWriter,
             21 => Self::HoldRight,
+            24 => Self::CreateSnapshot,
+            25 => Self::DeleteSnapshot,
             _ => return None,
         })
+    }
+
+    /// Checks that a program with the maximum `level_max` may store and apply this kind. The code
+    /// of a command can be present before a release supports its level.
+    ///
+    /// # Errors
+    /// [`CommandError::UnknownKind`], as in a release that lacks the code.
+    pub const fn check_supported(self, level_max: FormatLevel) -> Result<(), CommandError> {
+        let is_of_snapshots = matches!(self, Self::CreateSnapshot | Self::DeleteSnapshot);
+        if is_of_snapshots && FormatLevel::SNAPSHOTS.check(level_max).is_err() {
+            return Err(CommandError::UnknownKind(self as u8));
+        }
+        Ok(())
     }
 
     /// The flags that are valid for this kind.
     const fn flags(self) -> u8 {
         match self {
             Self::WriteZeroes => FLAG_NO_HOLE,
-            Self::ResizeVolume | Self::DeleteVolume => FLAG_FORCE,
+            Self::ResizeVolume | Self::DeleteVolume | Self::DeleteSnapshot => FLAG_FORCE,
             _ => 0,
         }
     }
@@ -178,6 +204,7 @@ impl CommandKind {
                 | Self::NewVolume
                 | Self::RegisterReplica
                 | Self::UpdateVolume
+                | Self::CreateSnapshot
                 | Self::CordonNode
                 | Self::SetFormatLevel
                 | Self::SetClusterId
@@ -195,7 +222,7 @@ pub struct CommandHeader {
     pub kind: CommandKind,
     /// `WriteZeroes` must leave the range allocated.
     pub no_hole: bool,
-    /// `ResizeVolume` may shrink the volume, `DeleteVolume` may end its sessions.
+    /// `ResizeVolume` may shrink the volume, and a deletion may end sessions.
     pub force: bool,
     /// The session that sent the command.
     pub session: SessionId,
@@ -246,6 +273,15 @@ pub enum CommandError {
     /// The labels break the rules in [`crate::labels`].
     #[error("bad labels")]
     BadLabels,
+    /// The name breaks the rules of [`crate::is_snapshot_name`].
+    #[error(
+        "bad snapshot name: use 1 to 128 characters of A-Z a-z 0-9 . _ : -, without \"..\"; \
+         \"ro\", \"single\" and the prefix \"single:\" are reserved"
+    )]
+    BadSnapshotName,
+    /// A request for snapshots names no volume, too many, or one twice.
+    #[error("bad list of volumes: name 1 to 64 different volumes")]
+    BadVolumeList,
 }
 
 impl CommandError {
@@ -312,7 +348,9 @@ impl Iterator for CommandIter<'_> {
 /// The defect of the first invalid command.
 pub fn verify_entry(data: &[u8]) -> Result<(), EntryDefect> {
     decode_all(data).try_for_each(|command| match command {
-        Ok(command) if checksums_match(data, &command) => Ok(()),
+        Ok(command) if checksums_match(data, &command) => {
+            command.header.kind.check_supported(FormatLevel::LATEST).map_err(EntryDefect::Unknown)
+        }
         Err(error) if error.is_unknown() => Err(EntryDefect::Unknown(error)),
         Ok(_) | Err(_) => Err(EntryDefect::Damaged),
     })

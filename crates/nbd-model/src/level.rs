@@ -27,6 +27,10 @@ impl FormatLevel {
     /// A level for tests of upgrades. It changes only version numbers, and no release supports it.
     pub const TRIAL: Self = Self::LATEST.next();
 
+    /// Adds snapshots: the commands 24 and 25, and their tables in `meta.redb`. The level is not
+    /// complete, and no release supports it.
+    pub const SNAPSHOTS: Self = Self(4);
+
     /// Returns `None` for 0.
     #[must_use]
     pub const fn new(level: u32) -> Option<Self> {

@@ -8,6 +8,7 @@
 //! - [`command`]: the operations in a log entry; [`outcome`]: their results.
 //! - [`writer`]: who may write to a volume.
 //! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
+//! - [`snapshot`]: the metadata and names of snapshots.
 //! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
 //! - [`placement`][]: maps a volume name to its shard; [`shard_map`]: the nodes of each shard.
 //! - [`level`]: which formats a shard may use; [`limits`]: the sizes and limits of the format.
@@ -33,6 +34,7 @@ pub mod placement;
 pub mod range;
 mod recovery;
 pub mod shard_map;
+pub mod snapshot;
 pub mod tail;
 pub mod writer;
 
@@ -47,6 +49,7 @@ pub use command::{
     encode_set_replacement, encode_trim, encode_update_volume, encode_write, encode_write_zeroes,
     is_intact, verify_entry, write_command_prefix_len,
 };
+pub use command::{NewSnapshot, encode_create_snapshot, encode_delete_snapshot};
 pub use extent::{BlockStatus, Extent};
 pub use ids::{
     ChunkIndex, ClusterName, Epoch, InvalidName, LogIndex, NodeName, Owner, ReplicaId, SessionId,
@@ -59,4 +62,5 @@ pub use outcome::{Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
 pub use placement::{DEFAULT_VOLUME_NAME, shard_of, volume_name};
 pub use range::ByteRange;
 pub use shard_map::{ShardMap, ShardMapError};
+pub use snapshot::{SnapshotInfo, is_snapshot_name};
 pub use writer::{Access, InvalidWriterId, WriteRight, WriterId};

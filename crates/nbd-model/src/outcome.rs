@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use crate::ids::{Epoch, Owner, SessionId, VolumeId};
 use crate::members::ReplicaInfo;
+use crate::snapshot::SnapshotInfo;
 use crate::writer::{Access, WriteRight};
 
 /// Labels of a volume: names and values, see [`crate::labels`].
@@ -100,6 +101,17 @@ pub enum Outcome {
         /// The number of sessions that the deletion closed.
         sessions_ended: u32,
     },
+    /// The snapshots were taken. They are ordered by volume.
+    SnapshotsCreated(Vec<SnapshotInfo>),
+    /// An earlier command with the same key took the snapshots. Contains those that still exist.
+    SnapshotsRepeated(Vec<SnapshotInfo>),
+    /// One of the volumes already has this snapshot of that name. No snapshot was taken.
+    SnapshotExists(SnapshotInfo),
+    /// The snapshot was deleted.
+    SnapshotDeleted {
+        /// The number of sessions that the deletion closed.
+        sessions_ended: u32,
+    },
     /// The session is open with the requested epoch.
     SessionOpened,
     /// The session is open, and has ended the session of the volume's last single writer.
@@ -126,19 +138,20 @@ pub enum Rejection {
     /// The session has moved on to a higher epoch.
     #[error("the session was resumed elsewhere")]
     StaleEpoch = 2,
-    /// No such volume.
+    /// No such volume or snapshot.
     #[error("unknown volume")]
     UnknownVolume = 3,
     /// The range does not end within the volume.
     #[error("range past the end of the volume")]
     PastEnd = 4,
-    /// The limit on volumes, labels, sessions, replicas or cordoned nodes is reached.
+    /// The limit on volumes, snapshots, labels, sessions, replicas or cordoned nodes is reached.
     #[error("too many volumes, labels, sessions, replicas or cordoned nodes")]
     LimitReached = 5,
     /// The command is invalid. The causes include:
     /// - a malformed command, or a size or name out of bounds,
     /// - a mutation of a volume other than the session's,
     /// - a sequence number older than the session's window,
+    /// - a `CreateSnapshot` that shares its entry with other commands,
     /// - a replica id that was assigned before,
     /// - a replacement that names an unknown replica,
     /// - a format level that skips a level, or for which a member is not prepared,
@@ -148,7 +161,7 @@ pub enum Rejection {
     /// The idempotency key was already used with another name or other properties.
     #[error("the idempotency key was used for a different request")]
     KeyReused = 7,
-    /// The volume has sessions, or a single writer holds the right to write to it.
+    /// The volume or snapshot has sessions, or a single writer holds the right to write.
     #[error("the volume is attached")]
     Attached = 8,
     /// The resize would shrink the volume, and `force` is not set.
@@ -157,7 +170,7 @@ pub enum Rejection {
     /// The volume does not have the size that the resize expects.
     #[error("the volume does not have the expected size")]
     SizeMismatch = 10,
-    /// A read-only session has sent a mutation.
+    /// A read-only session has sent a mutation, or a writer wants to attach to a snapshot.
     #[error("the session is read-only")]
     ReadOnly = 11,
     /// A single writer cannot attach beside shared writers.
@@ -169,6 +182,9 @@ pub enum Rejection {
     /// The command names a session that is not the last one to get the right.
     #[error("another session has got the right to write meanwhile")]
     RightChanged = 14,
+    /// The volume cannot be deleted, because it has snapshots.
+    #[error("the volume has snapshots")]
+    HasSnapshots = 20,
 }
 
 impl Rejection {
@@ -190,6 +206,7 @@ impl Rejection {
             12 => Self::SharedWriters,
             13 => Self::RightLost,
             14 => Self::RightChanged,
+            20 => Self::HasSnapshots,
             _ => return None,
         })
     }

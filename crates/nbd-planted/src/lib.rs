@@ -154,6 +154,22 @@ faults! {
         /// The writes of an abandoned relay still reach the leader, which proposes them.
         AbandonedRelayDelivers = "abandoned-relay-delivers",
     }
+
+    /// The faults that the tests of `nbd-store` find, with their names.
+    OF_SNAPSHOTS {
+        /// A snapshot leaves the overlay's layer open, so old and new writes are mixed.
+        LayerLeftOpen = "layer-left-open",
+        /// A checkpoint overwrites blocks in place, although a snapshot needs their old content.
+        OverwriteFirst = "overwrite-first",
+        /// A preserved version is freed with its newest snapshot, although an older one needs it.
+        SharedFreed = "shared-freed",
+        /// The preserved versions of a deleted snapshot are never freed.
+        NeverReclaimed = "never-reclaimed",
+        /// A preserved version is freed although its snapshot is yet to be replayed.
+        EarlyReclaim = "early-reclaim",
+        /// A resync stores a chunk without its oldest preserved version.
+        PartialHistory = "partial-history",
+    }
 }
 
 #[cfg(feature = "planted-faults")]

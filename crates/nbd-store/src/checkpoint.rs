@@ -23,8 +23,13 @@
 //! with the old applied index. This frees the retired slots for the remaining work. Such an
 //! intermediate state is safe, because replaying the log rewrites every changed block.
 //!
+//! Snapshots divide the frozen changes of a volume into layers. Steps 4 to 7 then run in passes,
+//! one layer of each volume at a time, oldest first. After a pass, the stored chunks are thus the
+//! state at a snapshot index. The next pass preserves those that it replaces; see `versions.rs`.
+//!
 //! # Invariants
 //!
+//! - A slot that a snapshot needs is neither overwritten nor retired.
 //! - Data of the last durable transaction is overwritten only by blocks whose whole new content is
 //!   in the log, after that transaction's applied index.
 //! - A retired slot is reused only after its transaction is durable and all older read plans are
@@ -35,12 +40,14 @@
 mod allocate;
 mod batch;
 mod error;
+mod histories;
 mod prepare;
 mod receive;
 mod reclaim;
 mod recover;
 mod reset;
 mod restore;
+mod versions;
 mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +56,7 @@ use std::sync::Arc;
 use nbd_log::io::Disk;
 use nbd_log::log::{HardStates, LogReader, SegmentPool};
 use nbd_model::limits::BLOCK_BYTES;
-use nbd_model::{FormatLevel, LogIndex, ShardId};
+use nbd_model::{FormatLevel, LogIndex, ShardId, VolumeId};
 use redb::WriteTransaction;
 
 use self::allocate::PlacementResult;
@@ -59,7 +66,9 @@ pub use self::error::{CheckpointError, FormError, ReceiveError};
 use self::receive::ResyncState;
 use self::work::{WorkItem, WorkList};
 use crate::chunk::Base;
+use crate::chunk::database::snapshots::{self, ReclaimProgress, VersionTable};
 use crate::chunk::database::{self, ChunkTable, CountChanges, MetadataError};
+use crate::chunk::history::KnownReferences;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, Slot};
 use crate::chunk::record::ShardRecord;
 use crate::chunk::slots::SlotMap;
@@ -67,6 +76,7 @@ use crate::dirty::DirtyLog;
 use crate::fault::Faults;
 use crate::limits::{CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_BYTES_MIN};
 use crate::members::Members;
+use crate::overlay::LayerStack;
 use crate::recovery::newer_vote;
 use crate::shard::Shard;
 use crate::shard::pins::{Pin, PinGate, RetiredPin};
@@ -119,11 +129,13 @@ impl CheckpointGauge {
         self.dirty.bytes()
     }
 
-    /// Whether a checkpoint is due, because of the size of the log or the number of changed chunks.
-    /// Each changed chunk takes a few hundred bytes of memory.
+    /// Whether a checkpoint is due, because of the size of the log, the number of changed chunks,
+    /// or the number of new snapshots. Each changed chunk takes a few hundred bytes of memory.
     #[must_use]
     pub fn should_run(&self) -> bool {
-        self.dirty_log_bytes() >= self.log_bytes || self.space.pending() >= self.log_bytes / 512
+        self.dirty_log_bytes() >= self.log_bytes
+            || self.space.pending() >= self.log_bytes / 512
+            || self.dirty.has_many_layers()
     }
 }
 
@@ -145,6 +157,12 @@ pub struct Checkpointer {
     batch: Batch,
     /// The open transaction's changes to the chunk count of each volume.
     counts: CountChanges,
+    /// The open transaction's changes to the number of preserved versions of each branch.
+    preserved_counts: CountChanges,
+    /// Each shard's referenced indexes as of the last step 3.
+    references: BTreeMap<ShardId, KnownReferences>,
+    /// The branches whose reclaim is not finished, as of the last durable transaction.
+    reclaims: BTreeMap<VolumeId, ReclaimProgress>,
     /// The shards that are receiving a resync.
     receiving: BTreeMap<ShardId, ResyncState>,
     /// The file system cannot punch holes.
@@ -162,6 +180,8 @@ pub(crate) struct CheckpointerParts {
     pub(crate) shards: Vec<Arc<Shard>>,
     pub(crate) records: BTreeMap<ShardId, ShardRecord>,
     pub(crate) members: BTreeMap<ShardId, Arc<Members>>,
+    pub(crate) references: BTreeMap<ShardId, KnownReferences>,
+    pub(crate) reclaims: BTreeMap<VolumeId, ReclaimProgress>,
     pub(crate) slots: SlotMap,
     pub(crate) log: LogReader,
     pub(crate) segments: Arc<SegmentPool>,
@@ -223,6 +243,10 @@ impl Checkpointer {
         } = parts;
         let (dirty, space, log_bytes) = (parts.dirty, parts.space, parts.log_bytes);
         space.set_free_slots(slots.free());
+        space.set_reclaimable(!parts.reclaims.is_empty());
+        if parts.references.values().any(|known| !known.references.is_empty()) {
+            space.note_snapshots();
+        }
         let gauge = CheckpointGauge { dirty, space, log_bytes };
         let (batch, counts) = (Batch::default(), CountChanges::new());
         let (receiving, failed) = (BTreeMap::new(), false);
@@ -241,6 +265,9 @@ impl Checkpointer {
             gauge,
             batch,
             counts,
+            preserved_counts: CountChanges::new(),
+            references: parts.references,
+            reclaims: parts.reclaims,
             receiving,
             cannot_punch: false,
             level_max: parts.level_max,
@@ -326,6 +353,7 @@ impl Checkpointer {
             self.failed = error.is_fatal();
             self.slots.aborted();
             self.counts.clear();
+            self.preserved_counts.clear();
             self.batch.clear();
             // The data file may have grown. A second error must not hide the first.
             _ = self.gauge.space.measure(self.slots.free());
@@ -348,10 +376,17 @@ impl Checkpointer {
             for (_, frozen) in &freeze.shards {
                 // The old copy of a directory can learn a raise that it was never prepared for.
                 self.base.database().prepare(frozen.metadata.members.level)?;
+                if !frozen.metadata.snapshots.rows.is_empty() {
+                    // An earlier program would overwrite chunks that the snapshots need.
+                    self.base.database().prepare(FormatLevel::SNAPSHOTS)?;
+                }
             }
             self.store_commit_index(&freeze)?;
+            self.reclaim_step()?;
             let stored = self.flush(&freeze, partly_damaged, pace, &mut report)?;
             report.segments_freed = self.segments.free_through(&self.covered(), &stored);
+        } else {
+            self.reclaim_step()?;
         }
         report.applied = self.covered();
         Ok(report)
@@ -368,6 +403,7 @@ impl Checkpointer {
         let mut shards = Vec::new();
         self.gauge.dirty.start(self.gauge.dirty.newest());
         space.set_cleared(false);
+        self.gauge.dirty.set_many_layers(false);
         for shard in &self.shards {
             let mut state = shard.state.write();
             let is_new = state.metadata.applied != self.records[&shard.id].applied;
@@ -376,7 +412,7 @@ impl Checkpointer {
             }
             let active = std::mem::take(&mut state.active);
             let mut metadata = state.metadata.freeze();
-            let overlay = match state.frozen.take() {
+            let mut overlay = match state.frozen.take() {
                 None => active,
                 Some(left_over) => {
                     let left_over = Arc::into_inner(left_over).expect("no checkpoint is running");
@@ -388,6 +424,9 @@ impl Checkpointer {
                     overlay
                 }
             };
+            let before = overlay.pending_chunks();
+            overlay.join_layers(&metadata.references);
+            space.pending_changed(before, overlay.pending_chunks());
             let frozen = Arc::new(FrozenState { overlay, metadata });
             state.frozen = Some(Arc::clone(&frozen));
             shards.push((Arc::clone(shard), frozen));
@@ -418,7 +457,9 @@ impl Checkpointer {
             record.hard_state.commit = record.hard_state.commit.max(frozen.metadata.applied);
             database::put_shard(&txn, shard.id, record)?;
         }
+        let queued = self.release_deleted(&txn, freeze)?;
         txn.commit().map_err(MetadataError::from)?;
+        self.adopt_references(freeze, queued);
         Ok(())
     }
 
@@ -435,7 +476,9 @@ impl Checkpointer {
         report: &mut CheckpointReport,
     ) -> Result<HardStates, CheckpointError> {
         let frozen: Vec<&FrozenState> = freeze.shards.iter().map(|(_, frozen)| &**frozen).collect();
-        let mut work = WorkList::new(work::all(&frozen));
+        let passes = frozen.iter().map(|frozen| frozen.overlay.passes()).max().unwrap_or(0);
+        let mut pass = 0;
+        let mut work = WorkList::new(work::all(&frozen, pass));
         // Work that found no slot is retried, but only if this pass retired a slot.
         let (mut deferred, mut any_retired) = (Vec::new(), false);
         loop {
@@ -455,8 +498,10 @@ impl Checkpointer {
             }
             any_retired |= self.slots.has_retired();
             let list_ends = work.is_empty();
-            let is_last = list_ends && deferred.is_empty();
-            if list_ends && !is_last && !any_retired {
+            let pass_ends = list_ends && deferred.is_empty();
+            let is_last = pass_ends && pass + 1 >= passes;
+            let lacks_slots = list_ends && !pass_ends && !any_retired;
+            if lacks_slots && !self.has_reclaimable() {
                 return Err(CheckpointError::NoSpace);
             }
             if self.faults.frees_log_early() {
@@ -475,10 +520,16 @@ impl Checkpointer {
                 return Ok(stored);
             }
             self.publish(freeze, progress, false)?;
-            if list_ends {
-                work = WorkList::new(std::mem::take(&mut deferred).into_iter());
-                any_retired = false;
+            if lacks_slots && !self.reclaim_any()? {
+                return Err(CheckpointError::NoSpace);
             }
+            if pass_ends {
+                pass += 1;
+                work = WorkList::new(work::all(&frozen, pass));
+            } else if list_ends {
+                work = WorkList::new(std::mem::take(&mut deferred).into_iter());
+            }
+            any_retired &= !list_ends;
         }
     }
 
@@ -493,13 +544,13 @@ impl Checkpointer {
         report: &mut CheckpointReport,
     ) -> Result<(), CheckpointError> {
         while !work.is_empty() && progress.has_capacity() {
-            let mut table = database::chunk_table(txn)?;
+            let (mut table, mut versions) = (database::chunk_table(txn)?, VersionTable::new(txn));
             while self.batch.has_capacity()
                 && progress.has_capacity()
                 && let Some(item) = work.next()
             {
                 progress.changes += 1;
-                match self.place(&mut table, &item, progress, report)? {
+                match self.place(&mut table, &mut versions, &item, progress, report)? {
                     PlacementResult::Placed => {}
                     PlacementResult::Partly(rest) => work.put_back(rest),
                     PlacementResult::OutOfSlots => deferred.push(item),
@@ -518,6 +569,7 @@ impl Checkpointer {
             report.damaged.extend(written.damaged);
             progress.partly_damaged_shards.extend(written.partly_damaged_shards);
             self.close(table);
+            self.close_versions(versions);
             pace(bytes);
         }
         Ok(())
@@ -543,12 +595,15 @@ impl Checkpointer {
             self.sync_data()?;
         }
         database::put_regions(txn, &self.slots)?;
-        Ok(database::put_counts(txn, self.base.counts_after(&self.counts))?)
+        let preserved = self.base.preserved_counts().after(&self.preserved_counts);
+        snapshots::put_preserved_counts(txn, preserved)?;
+        Ok(database::put_counts(txn, self.base.counts().after(&self.counts))?)
     }
 
     /// Updates the in-memory allocation state after a commit. Returns the retired slots.
     fn allocation_committed(&mut self) -> Vec<Slot> {
-        self.base.apply_counts(&std::mem::take(&mut self.counts));
+        self.base.counts().apply(&std::mem::take(&mut self.counts));
+        self.base.preserved_counts().apply(&std::mem::take(&mut self.preserved_counts));
         self.slots.committed()
     }
 
@@ -576,6 +631,7 @@ impl Checkpointer {
                 record.counter = metadata.counter;
                 record.volumes_created = metadata.volumes_created;
                 database::put_volumes(txn, &metadata.volumes)?;
+                snapshots::put_snapshots(txn, &metadata.snapshots)?;
                 database::put_sessions(txn, id, &metadata.sessions)?;
                 if metadata.members != self.members[&id] {
                     database::put_members(txn, id, &metadata.members)?;
@@ -622,6 +678,6 @@ impl Checkpointer {
 }
 
 fn is_cleared(freeze: &Freeze, (volume, chunk): &ChunkKey) -> bool {
-    let mut overlays = freeze.shards.iter().filter_map(|(_, f)| f.overlay.volume(*volume));
-    overlays.any(|changes| changes.cleared_at(*chunk).is_some())
+    let stacks = freeze.shards.iter().map(|(_, frozen)| frozen.overlay.layers(*volume));
+    stacks.flat_map(LayerStack::oldest_first).any(|changes| changes.cleared_at(*chunk).is_some())
 }

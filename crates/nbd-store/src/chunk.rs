@@ -1,6 +1,7 @@
 //! The base layer: the chunks in the data file, as of the last checkpoint.
 //!
 //! - [`meta`]: the metadata of one chunk; [`record`]: the other records of the database.
+//! - [`history`]: the versions of a chunk that snapshots need; [`counts`]: rows for each volume.
 //! - [`slots`]: which slots are in use; [`unbacked`]: which have no disk space.
 //! - [`database`]: the metadata database, redb on our own disk trait.
 //!
@@ -8,39 +9,64 @@
 //! see [`Base::update_cache`].
 
 mod backend;
+mod counts;
 pub(crate) mod database;
+pub(crate) mod history;
 pub(crate) mod meta;
 pub(crate) mod record;
 pub(crate) mod slots;
 mod unbacked;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use nbd_log::io::DiskFile;
-use nbd_model::{ChunkIndex, ShardId, VolumeId};
+use nbd_model::limits::to_usize;
+use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use parking_lot::RwLock;
 use quick_cache::sync::Cache;
 
-use self::database::{CountChanges, Database, MetadataError};
+use self::counts::Counts;
+use self::database::{Database, MetadataError};
 use self::meta::{ChunkKey, ChunkMeta};
 
 /// Bytes of memory for one cache entry, including the overhead of the cache.
 const CACHED_CHUNK_BYTES: usize = 192;
+
+type ChunkCache = Cache<ChunkKey, Option<ChunkMeta>>;
+
+/// What a read addresses: a volume or a snapshot.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Target {
+    /// The id of the volume or snapshot.
+    pub(crate) id: VolumeId,
+    /// The id under which the chunks are stored.
+    pub(crate) branch: VolumeId,
+    /// The snapshot index, or `None` for a volume.
+    pub(crate) index: Option<LogIndex>,
+}
+
+impl Target {
+    pub(crate) const fn volume(id: VolumeId) -> Self {
+        Self { id, branch: id, index: None }
+    }
+}
 
 /// The flushed chunks of a node. Shared by all readers and the checkpointer.
 pub(crate) struct Base {
     database: Database,
     data: Arc<dyn DiskFile>,
     /// A value of `None` means that the chunk is unallocated.
-    cache: Cache<ChunkKey, Option<ChunkMeta>>,
+    cache: ChunkCache,
+    /// The chunks of snapshots that a checkpoint covers, by snapshot id. Later checkpoints do not
+    /// change them. Created at the first read of such a snapshot.
+    snapshot_cache: OnceLock<ChunkCache>,
     /// Counts durable transactions. Readers hold this lock while they insert into the cache, so
     /// that metadata read before a commit is never cached after it.
     generation: RwLock<u64>,
-    /// The number of allocated chunks in each volume, as of the newest durable transaction.
-    counts: RwLock<BTreeMap<VolumeId, u64>>,
+    counts: Counts,
+    preserved_counts: Counts,
 }
 
 impl fmt::Debug for Base {
@@ -60,43 +86,20 @@ impl Base {
         cache_bytes: usize,
     ) -> Result<Self, MetadataError> {
         let cache = Cache::new((cache_bytes / CACHED_CHUNK_BYTES).max(64));
-        let counts = RwLock::new(database.counts()?);
-        Ok(Self { database, data, cache, generation: RwLock::new(0), counts })
+        let counts = Counts::new(database.counts()?);
+        let preserved_counts = Counts::new(database.preserved_counts()?);
+        let (generation, snapshot_cache) = (RwLock::new(0), OnceLock::new());
+        Ok(Self { database, data, cache, snapshot_cache, generation, counts, preserved_counts })
     }
 
-    /// The number of allocated chunks in `volume`.
-    pub(crate) fn chunk_count(&self, volume: VolumeId) -> u64 {
-        self.counts.read().get(&volume).copied().unwrap_or(0)
+    /// The number of allocated chunks in each volume.
+    pub(crate) const fn counts(&self) -> &Counts {
+        &self.counts
     }
 
-    /// The number of allocated chunks in all volumes of `shard`.
-    pub(crate) fn chunks_of(&self, shard: ShardId) -> u64 {
-        let volumes = VolumeId::new(shard, 0)..=VolumeId::new(shard, u32::MAX);
-        self.counts.read().range(volumes).map(|(_, count)| count).sum()
-    }
-
-    /// The chunk counts that result from `changes`.
-    pub(crate) fn counts_after<'a>(
-        &'a self,
-        changes: &'a CountChanges,
-    ) -> impl Iterator<Item = (VolumeId, u64)> + 'a {
-        changes.iter().map(|(volume, change)| {
-            let after = self.chunk_count(*volume).checked_add_signed(*change);
-            (*volume, after.expect("every removed chunk was counted"))
-        })
-    }
-
-    /// Applies the count changes of a durable transaction.
-    pub(crate) fn apply_counts(&self, changes: &CountChanges) {
-        let after: Vec<_> = self.counts_after(changes).collect();
-        let mut counts = self.counts.write();
-        for (volume, count) in after {
-            if count == 0 {
-                counts.remove(&volume);
-            } else {
-                counts.insert(volume, count);
-            }
-        }
+    /// The number of preserved versions in each branch.
+    pub(crate) const fn preserved_counts(&self) -> &Counts {
+        &self.preserved_counts
     }
 
     pub(crate) const fn database(&self) -> &Database {
@@ -140,6 +143,53 @@ impl Base {
         Ok(found)
     }
 
+    /// Like [`Self::cached`], for a volume or a snapshot.
+    pub(crate) fn cached_in(&self, target: Target, chunk: ChunkIndex) -> Option<Option<ChunkMeta>> {
+        let Some(index) = target.index else { return self.cached(target.branch, chunk) };
+        let found = self.snapshot_cache.get().and_then(|cache| cache.get(&(target.id, chunk)));
+        // A snapshot shares each chunk that has not changed since.
+        let shared = || self.cached(target.branch, chunk)?.filter(|meta| meta.last_index < index);
+        found.or_else(|| shared().map(Some))
+    }
+
+    /// Like [`Self::load`], for a volume or a snapshot.
+    pub(crate) fn load_in(
+        &self,
+        target: Target,
+        chunks: impl IntoIterator<Item = ChunkIndex>,
+    ) -> Result<Vec<(ChunkIndex, Option<ChunkMeta>)>, MetadataError> {
+        let Some(index) = target.index else { return self.load(target.branch, chunks) };
+        let generation = *self.generation.read();
+        let reader = self.database.read_histories(target.id.shard())?;
+        let mut found = Vec::new();
+        for chunk in chunks {
+            let key = (target.branch, chunk);
+            let meta = reader.state_at(key, index)?;
+            let (cache, key, cached) = if index <= reader.applied {
+                let new = || Cache::new(to_usize(self.cache.capacity()));
+                (self.snapshot_cache.get_or_init(new), (target.id, chunk), meta)
+            } else {
+                (&self.cache, key, reader.current.chunk(key)?)
+            };
+            let current = self.generation.read();
+            if *current == generation {
+                cache.insert(key, cached);
+            }
+            drop(current);
+            found.push((chunk, meta));
+        }
+        Ok(found)
+    }
+
+    /// Evicts the selected chunks of snapshots. Must follow each commit that moves or removes a
+    /// chunk outside a checkpoint.
+    pub(crate) fn evict_snapshots(&self, is_selected: impl Fn(&ChunkKey) -> bool) {
+        *self.generation.write() += 1;
+        if let Some(cache) = self.snapshot_cache.get() {
+            cache.retain(|key, _| !is_selected(key));
+        }
+    }
+
     /// Updates the cache after a commit: evicts the keys that `dropped` selects, and inserts
     /// `changed`. On return, the cache has no stale entries.
     ///
@@ -177,6 +227,7 @@ mod tests {
     use super::*;
     use crate::chunk::meta::Slot;
     use nbd_log::io::{Disk, MemoryDisk, OpenMode};
+    use nbd_model::ShardId;
 
     const KEY: ChunkKey = (VolumeId(1), ChunkIndex(5));
 

@@ -1,6 +1,6 @@
 //! Tracks the amount of log that no checkpoint covers.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nbd_log::log::LogPosition;
 
@@ -10,6 +10,8 @@ use nbd_log::log::LogPosition;
 pub(crate) struct DirtyLog {
     newest: AtomicU64,
     frozen: AtomicU64,
+    /// A volume has so many layers in the active overlay that a checkpoint is due.
+    has_many_layers: AtomicBool,
 }
 
 impl DirtyLog {
@@ -32,6 +34,15 @@ impl DirtyLog {
     /// The end of the newest applied entry.
     pub(crate) fn newest(&self) -> LogPosition {
         LogPosition(self.newest.load(Ordering::Relaxed))
+    }
+
+    /// Records whether a volume has so many layers that a checkpoint is due.
+    pub(crate) fn set_many_layers(&self, has_many_layers: bool) {
+        self.has_many_layers.store(has_many_layers, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_many_layers(&self) -> bool {
+        self.has_many_layers.load(Ordering::Relaxed)
     }
 
     /// Bytes that the next checkpoint will cover.

@@ -20,8 +20,8 @@
 //! - [`forced`]: makes a surviving replica the only voter; `superseded` marks the other replicas.
 //! - `overlay`: the blocks that changed since the last checkpoint.
 //! - `shard`: the state machine, with [`ShardWriter`], [`ShardReader`] and [`ReadPlan`].
-//! - `tables`, `members`: the volumes, sessions and replicas of a shard.
-//! - `chunk`: the data file, its slots, and the metadata database.
+//! - `tables`, `members`: the volumes, snapshots, sessions and replicas of a shard.
+//! - `chunk`: the data file, its slots, the metadata database, and the versions of snapshots.
 //! - [`checkpoint`]: flushing, and the rules that make it safe.
 //! - [`transfer`]: the data that replicas exchange for resync, scrub and repair.
 //! - [`space`]: space reservation for mutations.
@@ -82,6 +82,6 @@ pub use space::{
 };
 pub use superseded::SupersededMarkers;
 pub use transfer::{
-    ChunkDigest, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, ManifestPage, RangeDigest,
-    ScrubPage, ShardSnapshot, WantedBlock,
+    ChunkDigest, ChunkHistory, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, ManifestPage,
+    PreservedImage, RangeDigest, ScrubPage, ShardSnapshot, WantedBlock,
 };

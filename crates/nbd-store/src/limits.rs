@@ -54,6 +54,21 @@ pub const META_BYTES_PER_CHUNK: u64 = 512;
 /// of changes.
 pub const CHANGES_PER_TRANSACTION_MAX: usize = 65_536;
 
+/// Maximum number of preserved versions that one transaction of reclaim checks. Their rows fill
+/// less than 4 MiB of pages, even if the pages are half empty.
+pub const RECLAIM_VERSIONS_MAX: usize = 16_384;
+
+/// Adjacent preserved versions that count as one changed chunk. Their rows fit in one page.
+pub const VERSIONS_PER_CHANGE: usize = 16;
+
+/// Snapshots of one volume since the last checkpoint at which the next one is due. Each adds a
+/// layer that reads must search, and a transaction to the checkpoint.
+pub const LAYERS_CHECKPOINT: usize = 8;
+
+/// Unflushed snapshots of one volume at which the leader should delay the next one. The store
+/// cannot reject that snapshot, because each replica makes its checkpoints at other times.
+pub const LAYERS_MAX: usize = 32;
+
 /// Cache of the metadata database, in bytes.
 pub const META_DB_CACHE_BYTES: usize = 16 * 1024 * 1024;
 

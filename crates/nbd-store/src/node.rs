@@ -25,6 +25,7 @@ use nbd_log::log::{
 use nbd_model::limits::CHUNK_BYTES;
 use nbd_model::{
     ClusterName, FormatLevel, LogIndex, MembershipChange, NodeName, ShardId, UnsupportedLevel,
+    VolumeId,
 };
 use parking_lot::RwLock;
 use rand::SeedableRng;
@@ -33,6 +34,7 @@ use rand::rngs::StdRng;
 use crate::assigned_id::AssignedIdFile;
 use crate::checkpoint::{CheckpointError, Checkpointer, CheckpointerParts};
 use crate::chunk::Base;
+use crate::chunk::database::snapshots::ReclaimProgress;
 use crate::chunk::database::{self, Database, MetadataError};
 use crate::chunk::record::ShardRecord;
 use crate::chunk::slots::SlotMap;
@@ -69,7 +71,8 @@ pub struct StoreOptions {
     /// Bytes of log after which a checkpoint is due. Keep this well below `log_bytes_max`, so that
     /// the log does not fill during a checkpoint.
     pub checkpoint_log_bytes: u64,
-    /// Size of the chunk metadata cache, in bytes. Each 64 KiB chunk needs about 200.
+    /// Size of the chunk metadata cache, in bytes. Each 64 KiB chunk needs about 200. Reads of
+    /// snapshots use a second cache of this size.
     pub meta_cache_bytes: usize,
     /// Bytes of disk space that new chunks never use. Values below 4 MiB count as 4 MiB.
     pub space_reserve_bytes: u64,
@@ -272,8 +275,9 @@ impl NodeStore {
         let replayed = scans.values().filter_map(ShardScan::first_position).min();
         dirty.start(replayed.unwrap_or(end));
 
-        let LastCheckpoint { base, records, mut metadata, slots } = checkpoint;
+        let LastCheckpoint { base, records, mut metadata, slots, reclaims } = checkpoint;
         let members = metadata.iter().map(|(id, of)| (*id, Arc::clone(&of.members))).collect();
+        let references = metadata.iter().map(|(id, of)| (*id, of.known_references())).collect();
         let gate = Arc::new(PinGate::default());
         let (mut shards, mut shared) = (Vec::new(), Vec::new());
         for &id in &options.shards {
@@ -312,6 +316,8 @@ impl NodeStore {
             shards: shared,
             records,
             members,
+            references,
+            reclaims,
             slots,
             log: log_reader.clone(),
             segments: Arc::clone(&segments),
@@ -371,6 +377,7 @@ struct LastCheckpoint {
     records: BTreeMap<ShardId, ShardRecord>,
     metadata: BTreeMap<ShardId, Metadata>,
     slots: SlotMap,
+    reclaims: BTreeMap<VolumeId, ReclaimProgress>,
 }
 
 impl LastCheckpoint {
@@ -407,10 +414,11 @@ impl LastCheckpoint {
             let supported = members.level.check(options.level_max);
             supported.map_err(|source| OpenError::Level { shard, source })?;
         }
+        let reclaims = database.reclaims()?;
         let base = Arc::new(Base::new(database, data, options.meta_cache_bytes)?);
         base.database().started();
         let records = contents.shards.iter().copied().collect();
-        Ok(Self { base, records, metadata: Metadata::by_shard(contents)?, slots })
+        Ok(Self { base, records, metadata: Metadata::by_shard(contents)?, slots, reclaims })
     }
 }
 

@@ -4,8 +4,11 @@
 //! Readers check up to two overlays, then the base (see [`crate::shard`]). Within one overlay, an
 //! [`OverlayChunk`] takes precedence over a cleared range that contains it. A chunk that is written
 //! inside a cleared range starts out as cleared, so readers never need both.
+//!
+//! Snapshots divide the changes of a volume into [`layers`].
 
 mod chunk;
+mod layers;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,6 +22,9 @@ use nbd_model::{ByteRange, ChunkIndex, LogIndex, VolumeId};
 pub(crate) use self::chunk::{
     BlockBase, Fragment, FragmentSource, LogBlock, OverlayChunk, ZeroKind, mask_of,
 };
+pub(crate) use self::layers::LayerStack;
+use self::layers::VolumeLayers;
+use crate::chunk::history::References;
 
 /// A run of whole chunks that became zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +49,7 @@ impl ClearedRange {
     }
 }
 
-/// The state of one chunk in one overlay.
+/// The state of one chunk in one layer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Layer<'a> {
     /// Individual blocks changed.
@@ -70,7 +76,7 @@ impl<'a> Layer<'a> {
     }
 }
 
-/// Changes of one volume.
+/// Changes of one volume in one layer.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct VolumeOverlay {
     chunks: BTreeMap<ChunkIndex, OverlayChunk>,
@@ -84,12 +90,14 @@ pub(crate) struct VolumeOverlay {
 /// Changes of all volumes of a shard.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Overlay {
-    volumes: BTreeMap<VolumeId, VolumeOverlay>,
+    volumes: BTreeMap<VolumeId, VolumeLayers>,
     pending_chunks: u64,
+    /// The most layers that snapshots have closed in any one volume.
+    closed_max: usize,
     has_cleared: bool,
     /// The changes of deleted volumes. They are dropped with the overlay, because freeing them at
     /// once would stall the thread that applies entries.
-    discarded: Vec<VolumeOverlay>,
+    discarded: Vec<VolumeLayers>,
 }
 
 /// Splits a range of blocks by chunk. Yields (chunk, first block, end block).
@@ -114,6 +122,19 @@ impl VolumeOverlay {
             return Some(Layer::Chunk(found));
         }
         self.cleared_at(chunk).map(|range| Layer::Cleared(range.kind))
+    }
+
+    /// Whether nothing changed.
+    fn is_empty(&self) -> bool {
+        self.chunks.is_empty() && self.cleared.is_empty()
+    }
+
+    /// The chunks of the range that have an [`OverlayChunk`], in order.
+    pub(crate) fn chunks_within(
+        &self,
+        chunks: &Range<ChunkIndex>,
+    ) -> impl Iterator<Item = ChunkIndex> {
+        self.chunks.range(chunks.clone()).map(|(at, _)| *at)
     }
 
     /// Whether `chunk` has an [`OverlayChunk`].
@@ -314,21 +335,40 @@ fn fragment(start: u64, end: u64, source: FragmentSource) -> Fragment {
 }
 
 impl Overlay {
-    /// Changes of `volume`, if any.
-    pub(crate) fn volume(&self, volume: VolumeId) -> Option<&VolumeOverlay> {
-        self.volumes.get(&volume)
+    /// The open layer of `volume`, if the volume has changed.
+    #[cfg(test)]
+    fn volume(&self, volume: VolumeId) -> Option<&VolumeOverlay> {
+        self.layers(volume).open()
     }
 
-    /// All volumes with changes.
+    /// The layers of `volume`.
+    pub(crate) fn layers(&self, volume: VolumeId) -> LayerStack<'_> {
+        self.volumes.get(&volume).map(VolumeLayers::stack).unwrap_or_default()
+    }
+
+    /// All layers of all volumes.
     pub(crate) fn volumes(&self) -> impl Iterator<Item = (VolumeId, &VolumeOverlay)> {
-        self.volumes.iter().map(|(id, volume)| (*id, volume))
+        let volumes = self.volumes.iter();
+        volumes.flat_map(|(id, layers)| layers.stack().oldest_first().map(|layer| (*id, layer)))
     }
 
-    /// The chunks of each volume that have an [`OverlayChunk`]. Cleared ranges are not included.
+    /// The number of passes that flush this overlay. A pass takes one layer of each volume.
+    pub(crate) fn passes(&self) -> usize {
+        self.volumes.values().map(|layers| layers.stack().changed().count()).max().unwrap_or(0)
+    }
+
+    /// The layers that belong to a pass, counted from 0.
+    pub(crate) fn pass(&self, pass: usize) -> impl Iterator<Item = (VolumeId, &VolumeOverlay)> {
+        let volumes = self.volumes.iter();
+        volumes.filter_map(move |(id, layers)| Some((*id, layers.stack().changed().nth(pass)?)))
+    }
+
+    /// The chunks in each volume's open layer that have an [`OverlayChunk`]. Cleared ranges are not
+    /// included.
     pub(crate) fn changed_chunks(
         &self,
     ) -> impl Iterator<Item = (VolumeId, impl Iterator<Item = ChunkIndex>)> {
-        self.volumes.iter().map(|(volume, overlay)| (*volume, overlay.chunks.keys().copied()))
+        self.volumes.iter().map(|(volume, layers)| (*volume, layers.open.chunks.keys().copied()))
     }
 
     /// Upper bound of the chunks that may need a new slot at the next checkpoint.
@@ -343,7 +383,37 @@ impl Overlay {
 
     /// Whether any run of whole chunks was cleared.
     pub(crate) fn has_ranges(&self) -> bool {
-        self.volumes.values().any(|volume| !volume.cleared.is_empty())
+        self.volumes().any(|(_, layer)| !layer.cleared.is_empty())
+    }
+
+    /// The most layers that snapshots have closed in any one volume.
+    pub(crate) const fn closed_max(&self) -> usize {
+        self.closed_max
+    }
+
+    /// Closes the open layer of `volume` for the snapshot at `index`.
+    pub(crate) fn close_layer(&mut self, volume: VolumeId, index: LogIndex) {
+        let layers = self.volumes.entry(volume).or_default();
+        layers.close(index);
+        self.closed_max = self.closed_max.max(layers.stack().closed());
+    }
+
+    /// Records that the next checkpoint may free slots, although no block was cleared.
+    pub(crate) const fn expect_free_slots(&mut self) {
+        self.has_cleared = true;
+    }
+
+    /// Joins the layers that only deleted snapshots separate. A trim in the newer layer can then
+    /// free its slots before the older layer needs any.
+    pub(crate) fn join_layers(&mut self, references: &References) {
+        if self.closed_max == 0 {
+            return;
+        }
+        for (id, layers) in &mut self.volumes {
+            self.pending_chunks -= layers.pending_chunks();
+            layers.join(|index| references.contains(*id, index));
+            self.pending_chunks += layers.pending_chunks();
+        }
     }
 
     /// Applies a write; see [`VolumeOverlay::write`].
@@ -419,13 +489,17 @@ impl Overlay {
     /// Merges `newer` into this overlay.
     pub(crate) fn merge(&mut self, newer: &Self) {
         self.has_cleared |= newer.has_cleared;
-        for (id, volume) in newer.volumes() {
-            self.change(id, |v| v.merge(volume));
+        for (id, newer) in &newer.volumes {
+            let layers = self.volumes.entry(*id).or_default();
+            self.pending_chunks -= layers.pending_chunks();
+            layers.merge(newer);
+            self.pending_chunks += layers.pending_chunks();
+            self.closed_max = self.closed_max.max(layers.stack().closed());
         }
     }
 
     fn change(&mut self, volume: VolumeId, change: impl FnOnce(&mut VolumeOverlay)) {
-        let target = self.volumes.entry(volume).or_default();
+        let target = &mut self.volumes.entry(volume).or_default().open;
         let before = target.pending_chunks();
         change(target);
         self.pending_chunks = self.pending_chunks - before + target.pending_chunks();

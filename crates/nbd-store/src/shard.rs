@@ -15,15 +15,19 @@
 //! - [`writers`]: decides who may write to a volume.
 //! - [`unknown`]: finds commands of later releases, which must not be applied.
 //! - [`reader`]: lookups and [`reader::ShardReader::resolve`].
+//! - [`layers`]: finds the newest unflushed content of a block.
+//! - [`volume_snapshots`]: takes, deletes and lists the snapshots of volumes.
 //! - [`plan`]: [`plan::ReadPlan`], which fetches and verifies without the lock.
 //! - [`list`]: volumes, page by page.
 //! - [`status`]: which ranges are holes or zeroes.
-//! - [`source`], [`snapshot`]: data for the resync, scrub and repair of replicas.
+//! - [`source`], [`histories`], [`snapshot`]: data for the resync, scrub and repair of replicas.
 //! - [`pins`]: keeps slots and log segments unchanged while reads use them.
 //!
 //! **Invariant.** The lock is never held across I/O, and only the writer and the checkpointer take
 //! it for writing.
 
+mod histories;
+mod layers;
 pub(crate) mod list;
 pub(crate) mod pins;
 pub(crate) mod plan;
@@ -33,6 +37,7 @@ mod source;
 pub(crate) mod state;
 pub(crate) mod status;
 pub(crate) mod unknown;
+mod volume_snapshots;
 mod writers;
 
 use std::sync::Arc;
@@ -46,6 +51,7 @@ use self::state::ShardState;
 use self::unknown::UnknownEntry;
 use crate::chunk::Base;
 use crate::dirty::DirtyLog;
+use crate::limits::LAYERS_CHECKPOINT;
 use crate::recovery::DecodeChange;
 use crate::space::SpaceGauge;
 
@@ -133,6 +139,12 @@ impl ShardWriter {
         self.shard.space.pending_changed(pending_before, pending);
         if has_cleared {
             self.shard.space.set_cleared(true);
+        }
+        if state.active.closed_max() > 0 {
+            self.shard.space.note_snapshots();
+        }
+        if state.active.closed_max() >= LAYERS_CHECKPOINT {
+            self.shard.dirty.set_many_layers(true);
         }
         drop(state);
         self.shard.dirty.advance(data_position.plus(entry.data_len()));

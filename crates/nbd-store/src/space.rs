@@ -11,6 +11,9 @@
 //! `claimed` is an upper bound, because most changed chunks already have a slot. While `claimed`
 //! fits, a reservation takes a few atomic operations. Otherwise the mutation's chunks and the
 //! pending chunks are looked up one by one.
+//!
+//! A chunk that shares its slot with a snapshot needs a new slot for its next change, unless the
+//! whole chunk becomes a hole. Overwrites and the edges of trims can then be refused too.
 
 use std::fmt;
 use std::io;
@@ -29,7 +32,7 @@ use crate::limits::{META_BYTES_PER_CHUNK, META_HEADROOM_BYTES, SPARE_SLOTS};
 pub enum ReservationKind {
     /// A write may need a slot for each chunk that it touches.
     Write,
-    /// A trim needs no space.
+    /// A trim needs no space, except for partly trimmed chunks that a snapshot shares.
     Trim,
     /// A write-zeroes needs space only for partial blocks, unless `no_hole` is set.
     WriteZeroes {
@@ -101,6 +104,10 @@ pub struct SpaceGauge {
     cleared: AtomicBool,
     /// The last checkpoint ran out of space, so the log cannot be flushed for now.
     checkpoint_lacks_space: AtomicBool,
+    /// A shard of the node has had a snapshot since the start, so trims may need slots.
+    has_snapshots: AtomicBool,
+    /// Deleted snapshots may still occupy slots, so the next checkpoint may free some.
+    is_reclaimable: AtomicBool,
 }
 
 impl fmt::Debug for SpaceGauge {
@@ -173,19 +180,26 @@ impl ReservationKind {
         matches!(self, Self::Trim | Self::WriteZeroes { no_hole: false })
     }
 
-    /// The chunks that may need a slot, as at most two ranges.
-    pub(crate) fn chunks(self, offset: u64, len: u64) -> impl Iterator<Item = Range<u64>> {
+    /// The chunks that may need a slot, as at most two ranges. `is_shared` says whether the volume
+    /// may have a snapshot.
+    pub(crate) fn chunks(
+        self,
+        offset: u64,
+        len: u64,
+        is_shared: bool,
+    ) -> impl Iterator<Item = Range<u64>> {
         let end = offset.saturating_add(len);
         let whole = offset / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES);
         let none = 0..0;
         let (first, second) = match self {
-            Self::Trim => (none.clone(), none),
+            Self::Trim if !is_shared => (none.clone(), none),
             Self::Write | Self::WriteZeroes { no_hole: true } => (whole, none),
-            Self::WriteZeroes { no_hole: false } => {
-                // Only partial blocks at the edges are written.
+            Self::Trim | Self::WriteZeroes { no_hole: false } => {
+                // Only partial blocks at the edges are written, or partial chunks under a snapshot.
+                let unit = if is_shared { CHUNK_BYTES } else { BLOCK_BYTES };
                 let edge = |at: u64| {
                     let chunk = at / CHUNK_BYTES;
-                    if at.is_multiple_of(BLOCK_BYTES) { 0..0 } else { chunk..chunk + 1 }
+                    if at.is_multiple_of(unit) { 0..0 } else { chunk..chunk + 1 }
                 };
                 let (head, tail) = (edge(offset), edge(end));
                 if head == tail { (head, none) } else { (head, tail) }
@@ -218,6 +232,8 @@ impl SpaceGauge {
             reserved: AtomicU64::new(0),
             cleared: AtomicBool::new(false),
             checkpoint_lacks_space: AtomicBool::new(false),
+            has_snapshots: AtomicBool::new(false),
+            is_reclaimable: AtomicBool::new(false),
         };
         gauge.refresh()?;
         Ok(gauge)
@@ -258,7 +274,8 @@ impl SpaceGauge {
         if self.log_is_for_trims_only(kind) {
             return None;
         }
-        let needed = kind.chunks(offset, len).map(|range| range.end - range.start).sum();
+        let chunks = kind.chunks(offset, len, self.has_snapshots.load(Ordering::Relaxed));
+        let needed = chunks.map(|range| range.end - range.start).sum();
         self.reserve_slots(needed, 0)
     }
 
@@ -305,7 +322,9 @@ impl SpaceGauge {
         }
         // A checkpoint helps only if it settles other claims or frees cleared slots.
         let fits_alone = self.claimed() > 0 && unallocated <= self.usable();
-        Ok(if fits_alone || self.cleared.load(Ordering::Relaxed) {
+        let may_free =
+            self.cleared.load(Ordering::Relaxed) || self.is_reclaimable.load(Ordering::Relaxed);
+        Ok(if fits_alone || may_free {
             ReservationResult::NeedCheckpoint
         } else {
             ReservationResult::NoSpace
@@ -345,6 +364,18 @@ impl SpaceGauge {
         if self.cleared.load(Ordering::Relaxed) != cleared {
             self.cleared.store(cleared, Ordering::Relaxed);
         }
+    }
+
+    /// Records that a shard has snapshots.
+    pub(crate) fn note_snapshots(&self) {
+        if !self.has_snapshots.load(Ordering::Relaxed) {
+            self.has_snapshots.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Records whether deleted snapshots may still occupy slots.
+    pub(crate) fn set_reclaimable(&self, is_reclaimable: bool) {
+        self.is_reclaimable.store(is_reclaimable, Ordering::Relaxed);
     }
 
     /// Upper bound of the slots that the overlays will need.

@@ -2,9 +2,11 @@
 //! changed rows in the metadata database.
 //!
 //! - [`volumes`]: the volumes of the shard.
+//! - [`snapshots`]: the snapshots of the volumes.
 //! - [`sessions`]: the open sessions.
 //! - [`session`]: one session, with the result window that makes each mutation apply exactly once.
 
 pub(crate) mod session;
 pub(crate) mod sessions;
+pub(crate) mod snapshots;
 pub(crate) mod volumes;

@@ -16,15 +16,21 @@
 //! The receiver matches the source once it has applied the newest entry in any fetched chunk.
 //! Clients cannot see the earlier states, because a leader serves reads only after it has applied
 //! all committed entries.
+//!
+//! A snapshot of a volume that is taken after A must not show the later writes in a fetched chunk.
+//! A source with such snapshots therefore sends whole histories, with `ShardReader::read_history`
+//! and `Checkpointer::write_histories`. Digests cover only the current versions.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use nbd_model::checksum::crc32c;
-use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNKS_PER_VOLUME_MAX, to_usize};
+use nbd_model::limits::{
+    BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNKS_PER_VOLUME_MAX, SNAPSHOTS_PER_VOLUME_MAX, to_usize,
+};
 use nbd_model::{ChunkIndex, LogIndex, Membership, Term, VolumeId};
 
-use crate::chunk::meta::ChunkKey;
+use crate::chunk::meta::{ChunkKey, ChunkMeta, Slot};
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
@@ -53,9 +59,10 @@ pub struct ChunkVersion {
     pub volume: VolumeId,
     /// The index of the chunk in its volume.
     pub chunk: ChunkIndex,
-    /// The newest entry that changed the chunk.
+    /// The newest entry that changed the chunk. If only preserved versions remain, the index of the
+    /// newest snapshot that had one of them.
     pub last_index: LogIndex,
-    /// The size of the chunk's data in bytes, without metadata.
+    /// The size of the data of all versions in bytes, without metadata.
     pub bytes: u64,
 }
 
@@ -103,6 +110,28 @@ pub struct ChunkImage {
     pub crcs: [u32; BLOCKS_PER_CHUNK],
     /// The present blocks' bytes, back to back.
     pub data: Bytes,
+}
+
+/// A chunk with all versions that snapshots need, to be sent to another replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChunkHistory {
+    /// The volume that contains the chunk.
+    pub volume: VolumeId,
+    /// The index of the chunk in its volume.
+    pub chunk: ChunkIndex,
+    /// The current version, or `None` if the chunk is a hole.
+    pub current: Option<ChunkImage>,
+    /// The preserved versions, oldest first.
+    pub preserved: Vec<PreservedImage>,
+}
+
+/// The content of a chunk for the snapshots from the image's `last_index` through `until`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PreservedImage {
+    /// The index of the newest snapshot that had this content.
+    pub until: LogIndex,
+    /// The content.
+    pub image: ChunkImage,
 }
 
 /// A block that a replica asks its peers for, because its own copy is damaged.
@@ -178,7 +207,62 @@ pub struct ScrubPage {
     pub damaged: Vec<DamagedChunk>,
 }
 
+impl ManifestPage {
+    pub(crate) const fn empty(applied: LogIndex) -> Self {
+        Self { applied, chunks: Vec::new(), present: Vec::new(), next: None }
+    }
+
+    /// Appends a chunk. `changed` has its version and its number of blocks, if it has changed.
+    pub(crate) fn add(&mut self, (volume, chunk): ChunkKey, changed: Option<(LogIndex, u32)>) {
+        if let Some((last_index, blocks)) = changed {
+            let bytes = u64::from(blocks) * BLOCK_BYTES;
+            self.chunks.push(ChunkVersion { volume, chunk, last_index, bytes });
+        }
+        match self.present.last_mut() {
+            Some(run) if run.volume == volume && run.end == chunk => run.end = chunk.next(),
+            _ => self.present.push(ChunkRun { volume, start: chunk, end: chunk.next() }),
+        }
+        self.next = Some((volume, chunk));
+    }
+}
+
+impl ChunkHistory {
+    /// Maximum number of preserved versions. A source that is behind its own chunks sends versions
+    /// for the snapshots that it knows, and for as many later ones.
+    pub const VERSIONS_MAX: usize = 2 * SNAPSHOTS_PER_VOLUME_MAX;
+
+    /// Whether the versions are in order, and all images are consistent and of this chunk.
+    #[must_use]
+    pub fn is_consistent(&self) -> bool {
+        let is_of_chunk =
+            |image: &ChunkImage| (image.volume, image.chunk) == (self.volume, self.chunk);
+        let mut images = self.preserved.iter().map(|version| &version.image).chain(&self.current);
+        self.preserved.len() <= Self::VERSIONS_MAX
+            && self.preserved.is_sorted_by(|older, newer| older.until < newer.until)
+            && self.preserved.iter().all(|version| version.image.last_index < version.until)
+            && images.all(|image| is_of_chunk(image) && image.is_consistent())
+    }
+}
+
+impl From<ChunkImage> for ChunkHistory {
+    /// The history of a chunk that no snapshot needs in an older version.
+    fn from(image: ChunkImage) -> Self {
+        let ChunkImage { volume, chunk, .. } = image;
+        Self { volume, chunk, current: Some(image), preserved: Vec::new() }
+    }
+}
+
 impl ChunkImage {
+    /// The metadata of the image, once it is stored in `slot` as the version `last_index`.
+    pub(crate) const fn meta(&self, slot: Slot, last_index: LogIndex) -> ChunkMeta {
+        ChunkMeta { slot, last_index, present: self.present, zero: self.zero, crcs: self.crcs }
+    }
+
+    /// Whether the image has the version or the content of `stored`.
+    pub(crate) fn is_copy_of(&self, stored: &ChunkMeta) -> bool {
+        stored.last_index == self.last_index || *stored == self.meta(stored.slot, stored.last_index)
+    }
+
     /// The 4096 bytes of a block, by its number in the chunk. Zeroes if the image has no such
     /// block.
     #[must_use]

@@ -7,6 +7,8 @@
 )]
 
 mod common;
+#[path = "crash/snapshots.rs"]
+mod snapshots;
 
 use common::{BLOCK, CHUNK, Failure, Model, Node, Op, SESSION};
 use nbd_log::io::{CrashStyle, MemoryDisk};

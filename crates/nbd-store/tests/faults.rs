@@ -7,6 +7,8 @@
 )]
 
 mod common;
+#[path = "faults/snapshots.rs"]
+mod snapshots;
 
 use common::{BLOCK, CHUNK, Model, Node, OWNER, Op, SESSION, options};
 use nbd_log::io::{CrashStyle, MemoryDisk};

@@ -7,6 +7,8 @@
 )]
 
 mod common;
+#[path = "model/snapshots.rs"]
+mod snapshots;
 
 use common::{BLOCK, CHUNK, Model, Node, Op};
 use nbd_log::io::MemoryDisk;

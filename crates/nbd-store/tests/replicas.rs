@@ -9,6 +9,8 @@
 mod common;
 #[path = "replicas/levels.rs"]
 mod levels;
+#[path = "replicas/snapshots.rs"]
+mod snapshots;
 
 use bytes::Bytes;
 use common::{

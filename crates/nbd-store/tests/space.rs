@@ -7,6 +7,8 @@
 )]
 
 mod common;
+#[path = "space/snapshots.rs"]
+mod snapshots;
 
 use std::sync::Arc;
 

@@ -371,6 +371,8 @@ impl Model {
                 | CommandKind::SetReplacement
                 | CommandKind::SetFormatLevel
                 | CommandKind::SetClusterId
+                | CommandKind::CreateSnapshot
+                | CommandKind::DeleteSnapshot
                 | CommandKind::OpenReader
                 | CommandKind::BarNode => {}
             }

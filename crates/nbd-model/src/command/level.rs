@@ -24,9 +24,12 @@ pub fn encode_set_format_level(level: FormatLevel, prepared: &[ReplicaId]) -> By
 ///
 /// A rejected raise stays in the log of a shard at level 1. Releases without format levels skip the
 /// rest of an entry after a command that they do not know.
+///
+/// A snapshot is identified with a log index, so no change may have the same index.
 #[must_use]
 pub fn needs_own_entry(command: &[u8]) -> bool {
-    command.get(KIND_OFFSET) == Some(&(CommandKind::SetFormatLevel as u8))
+    let kind = command.get(KIND_OFFSET).copied().and_then(CommandKind::from_u8);
+    matches!(kind, Some(CommandKind::SetFormatLevel | CommandKind::CreateSnapshot))
 }
 
 /// Returns `None` if the body is malformed.

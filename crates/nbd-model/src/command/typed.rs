@@ -1,6 +1,7 @@
 //! Commands with named fields, as the state machine applies them.
 
 use super::level::decode_prepared;
+use super::snapshot::CreateSnapshotBody;
 use super::writer::{WriterClaim, decode_claim};
 use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody};
 use crate::cluster_id::ClusterId;
@@ -61,6 +62,20 @@ pub enum Command<'a> {
         /// The volume to delete.
         volume: VolumeId,
         /// Whether to close the volume's sessions instead of rejecting the command.
+        force: bool,
+    },
+    /// Takes a snapshot of each of some volumes.
+    CreateSnapshot {
+        /// The creation time, in milliseconds since the Unix epoch; 0 if unknown.
+        now_ms: u64,
+        /// The volumes, the name and the other properties.
+        body: CreateSnapshotBody<'a>,
+    },
+    /// Deletes a snapshot.
+    DeleteSnapshot {
+        /// The snapshot to delete.
+        snapshot: VolumeId,
+        /// Whether to close the snapshot's sessions instead of rejecting the command.
         force: bool,
     },
     /// Adds to the shard's counter.
@@ -230,6 +245,10 @@ impl DecodedCommand {
                 now_ms: offset,
             }),
             CommandKind::DeleteVolume => Command::DeleteVolume { volume, force },
+            CommandKind::CreateSnapshot => {
+                Command::CreateSnapshot { now_ms: offset, body: CreateSnapshotBody::decode(body)? }
+            }
+            CommandKind::DeleteSnapshot => Command::DeleteSnapshot { snapshot: volume, force },
             CommandKind::AddCounter => Command::AddCounter { addend: length.cast_signed() },
             CommandKind::RegisterReplica => Command::RegisterReplica {
                 id: ReplicaId::new(length)?,

@@ -2,10 +2,12 @@
 
 use nbd_log::io::is_out_of_space;
 use nbd_model::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES};
+use nbd_planted::{Fault, is_planted};
 
 use super::batch::BlockOrigin;
 use super::work::WorkItem;
 use super::{CheckpointError, CheckpointReport, Checkpointer, TransactionState, data_error};
+use crate::chunk::database::snapshots::VersionTable;
 use crate::chunk::database::{self, ChunkTable};
 use crate::chunk::meta::{ChunkKey, ChunkMeta, Slot, StoredBlock};
 use crate::limits::{GROWTH_SLOTS, META_HEADROOM_BYTES};
@@ -28,9 +30,12 @@ impl Checkpointer {
     /// Skips a stored chunk that already contains the item's entry or a newer one. This happens
     /// when entries are replayed over an interrupted checkpoint, or over chunks from a replica that
     /// is ahead.
+    ///
+    /// A stored chunk that a snapshot needs keeps its slot as a preserved version.
     pub(super) fn place<'a>(
         &mut self,
         table: &mut ChunkTable<'_>,
+        versions: &mut VersionTable<'_>,
         work: &WorkItem<'a>,
         progress: &mut TransactionState,
         report: &mut CheckpointReport,
@@ -39,15 +44,20 @@ impl Checkpointer {
             // A trim frees its whole chunks here. The trim of a whole volume can take several
             // transactions.
             WorkItem::Remove { volume, chunks, index } => {
-                let max = progress.changes_max.saturating_sub(progress.changes).max(1);
-                let mut removed = 0;
+                let mut max = progress.changes_max.saturating_sub(progress.changes);
+                if self.references[&volume.shard()].references.newest(*volume).is_some() {
+                    // Preserving a chunk changes two tables.
+                    max /= 2;
+                }
+                let mut removed = Vec::new();
+                let collect = |chunk, stored| removed.push(((*volume, chunk), stored));
                 let next =
-                    database::remove_chunks(table, *volume, chunks, *index, max, |stored| {
-                        self.slots.retire(stored.slot);
-                        removed += 1;
-                    })?;
-                progress.changes += removed;
-                report.chunks += removed as u64;
+                    database::remove_chunks(table, *volume, chunks, *index, max.max(1), collect)?;
+                for (key, stored) in &removed {
+                    self.give_up_slot(versions, *key, stored, *index, progress)?;
+                }
+                progress.changes += removed.len();
+                report.chunks += removed.len() as u64;
                 let rest = next.filter(|next| *next < chunks.end).map(|next| next..chunks.end);
                 Ok(rest.map_or(PlacementResult::Placed, |chunks| {
                     PlacementResult::Partly(WorkItem::Remove {
@@ -59,15 +69,21 @@ impl Checkpointer {
             }
             WorkItem::Zero { volume, chunk, index } => {
                 let key = (*volume, *chunk);
-                let slot = match database::get_chunk(table, key)? {
-                    Some(stored) if stored.last_index >= *index => {
-                        return Ok(PlacementResult::Placed);
+                let old = database::get_chunk(table, key)?;
+                if self.contains_change(versions, key, old.as_ref(), *index)? {
+                    return Ok(PlacementResult::Placed);
+                }
+                let slot = match old {
+                    Some(old) if self.needed_version(*volume, &old, *index).is_none() => old.slot,
+                    _ => {
+                        let Some(slot) = self.take_slot(progress)? else {
+                            return Ok(PlacementResult::OutOfSlots);
+                        };
+                        if let Some(old) = old {
+                            self.give_up_slot(versions, key, &old, *index, progress)?;
+                        }
+                        slot
                     }
-                    Some(stored) => stored.slot,
-                    None => match self.take_slot(progress)? {
-                        Some(slot) => slot,
-                        None => return Ok(PlacementResult::OutOfSlots),
-                    },
                 };
                 self.track_created(key);
                 let mut meta = ChunkMeta::new(slot);
@@ -78,7 +94,7 @@ impl Checkpointer {
                 Ok(PlacementResult::Placed)
             }
             WorkItem::Change { volume, chunk, change } => {
-                self.place_change(table, (*volume, *chunk), change, progress, report)
+                self.place_change(table, versions, (*volume, *chunk), change, progress, report)
             }
         }
     }
@@ -86,20 +102,21 @@ impl Checkpointer {
     fn place_change<'a>(
         &mut self,
         table: &mut ChunkTable<'_>,
+        versions: &mut VersionTable<'_>,
         key: ChunkKey,
         change: &OverlayChunk,
         progress: &mut TransactionState,
         report: &mut CheckpointReport,
     ) -> Result<PlacementResult<'a>, CheckpointError> {
-        let old = database::get_chunk(table, key)?;
-        if old.is_some_and(|old| old.last_index >= change.last_index()) {
+        let (old, index) = (database::get_chunk(table, key)?, change.last_index());
+        if self.contains_change(versions, key, old.as_ref(), index)? {
             return Ok(PlacementResult::Placed);
         }
         let mut meta = old.unwrap_or_else(|| ChunkMeta::new(Slot(0)));
         apply_change(&mut meta, change);
         if meta.is_hole() {
             if let Some(old) = old {
-                self.slots.retire(old.slot);
+                self.give_up_slot(versions, key, &old, index, progress)?;
                 database::put_chunk(table, key, None)?;
                 progress.changed.push((key, None));
                 report.chunks += 1;
@@ -107,14 +124,17 @@ impl Checkpointer {
             return Ok(PlacementResult::Placed);
         }
         // Overwriting in place is safe only for blocks whose whole content is in the log.
-        let moves = old.is_none() || (change.is_split() && !self.faults.splits_in_place());
+        let is_shared = old.is_some_and(|old| self.needed_version(key.0, &old, index).is_some())
+            && !is_planted(Fault::OverwriteFirst);
+        let is_split = change.is_split() && !self.faults.splits_in_place();
+        let moves = old.is_none() || is_shared || is_split;
         if moves {
             let Some(slot) = self.take_slot(progress)? else {
                 return Ok(PlacementResult::OutOfSlots);
             };
             meta.slot = slot;
             if let Some(old) = old {
-                self.slots.retire(old.slot);
+                self.give_up_slot(versions, key, &old, index, progress)?;
             }
         }
         if old.is_none() {

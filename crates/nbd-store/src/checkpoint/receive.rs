@@ -10,6 +10,9 @@
 //! - An old entry may recreate a chunk that the resync removed. Such chunks are tracked, and
 //!   removed when the snapshot is installed. A crash loses this list, but the resync then reads the
 //!   manifest from the start again.
+//!
+//! Where snapshots exist, a chunk travels with its preserved versions; see `histories.rs`. Until
+//! the replica has caught up with the log, a snapshot that the source has deleted may read wrongly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,12 +20,13 @@ use std::sync::Arc;
 use nbd_log::io::AlignedBuf;
 use nbd_log::log::{HardState, LogPosition};
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
-use nbd_model::{Formation, LogIndex, ShardId};
+use nbd_model::{FormatLevel, Formation, LogIndex, ShardId};
 use redb::WriteTransaction;
 
 use super::batch::write_with_fallback;
 use super::{CheckpointError, Checkpointer, FormError, ReceiveError, TransactionState, data_error};
-use crate::chunk::database::{self, ChunkTable, MetadataError};
+use crate::chunk::Target;
+use crate::chunk::database::{self, ChunkTable, MetadataError, snapshots};
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::chunk::record::ShardRecord;
 use crate::limits::{CHANGES_PER_TRANSACTION_MAX, CHECKPOINT_BATCH_BYTES};
@@ -32,7 +36,7 @@ use crate::shard::Shard;
 use crate::shard::reader::ShardReader;
 use crate::shard::snapshot;
 use crate::shard::state::Metadata;
-use crate::transfer::{ChunkImage, ChunkRun, DamagedChunk, ShardSnapshot};
+use crate::transfer::{ChunkHistory, ChunkImage, ChunkRun, DamagedChunk, ShardSnapshot};
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
@@ -64,6 +68,11 @@ impl ResyncState {
         }
     }
 
+    pub(super) fn received_history(&mut self, history: &ChunkHistory) {
+        self.created.remove(&(history.volume, history.chunk));
+        history.current.iter().for_each(|image| self.received(image));
+    }
+
     fn note(&mut self, key: ChunkKey) {
         if self.created.len() < CREATED_MAX {
             self.created.insert(key);
@@ -89,25 +98,25 @@ impl ResyncState {
 
 /// Buffers received chunks until they are written to fresh slots.
 #[derive(Default)]
-struct ImageBuffer {
+pub(super) struct ImageBuffer {
     buffer: AlignedBuf,
     /// The offset in the data file for each block of the buffer.
     targets: Vec<u64>,
 }
 
 impl ImageBuffer {
-    fn add(&mut self, image: &ChunkImage, meta: &ChunkMeta) {
+    pub(super) fn add(&mut self, image: &ChunkImage, meta: &ChunkMeta) {
         self.buffer.extend_from_slice(&image.data);
         let present = (0..BLOCKS_PER_CHUNK).filter(|&at| meta.present & (1 << at) != 0);
         self.targets.extend(present.map(|at| meta.slot.block_offset(at)));
     }
 
-    const fn is_full(&self) -> bool {
+    pub(super) const fn is_full(&self) -> bool {
         self.targets.len() as u64 * BLOCK_BYTES + CHUNK_BYTES > CHECKPOINT_BATCH_BYTES
     }
 
     /// Writes all buffered blocks without syncing.
-    fn write(&mut self, to: &Checkpointer) -> Result<(), CheckpointError> {
+    pub(super) fn write(&mut self, to: &Checkpointer) -> Result<(), CheckpointError> {
         let (mut writes, mut first) = (Vec::new(), 0);
         for run in self.targets.chunk_by(|a, b| a + BLOCK_BYTES == *b) {
             writes.push((run[0], &self.buffer[first * BLOCK..(first + run.len()) * BLOCK]));
@@ -160,7 +169,7 @@ impl Checkpointer {
     ///
     /// `upto` is the index of the source's snapshot. The source's checkpoint covered this entry
     /// when the chunks were requested, so the images contain all changes up to it. See
-    /// [`crate::transfer`].
+    /// [`crate::transfer`]. The source must have no snapshots, so each image is a whole history.
     ///
     /// # Errors
     /// [`ReceiveError::BadChunk`]; [`ReceiveError::Stale`] if the checkpoint here is beyond `upto`;
@@ -176,6 +185,10 @@ impl Checkpointer {
             images.iter().find(|it| it.volume.shard() != shard || !it.is_consistent())
         {
             return Err(ReceiveError::BadChunk { volume: bad.volume, chunk: bad.chunk });
+        }
+        if self.base.preserved_counts().of_shard(shard) > 0 {
+            let histories: Vec<_> = images.into_iter().map(ChunkHistory::from).collect();
+            return self.write_histories(shard, upto, &histories);
         }
         let reader = ShardReader { shard: self.find(shard).ok_or(ReceiveError::UnknownShard)? };
         let with_damage = images.iter().filter(|image| image.damaged != 0);
@@ -260,8 +273,10 @@ impl Checkpointer {
         let mut left = chunks;
         while !left.is_empty() {
             let removed = self.attempt(|this| {
-                let some = &left[..left.len().min(this.changes_max()?)];
-                this.remove_chunks(some)?;
+                let has_versions = this.base.preserved_counts().of_shard(shard) > 0;
+                let max = if has_versions { this.histories_max()? } else { this.changes_max()? };
+                let some = &left[..left.len().min(max)];
+                this.remove_histories(some)?;
                 Ok::<_, CheckpointError>(some.len())
             })?;
             left = &left[removed..];
@@ -277,6 +292,9 @@ impl Checkpointer {
         keys: (Option<ChunkKey>, Option<ChunkKey>),
         is_absent: impl Fn(ChunkKey) -> bool,
     ) -> Result<(u64, bool), CheckpointError> {
+        if self.base.preserved_counts().of_shard(shard) > 0 {
+            return self.remove_some_histories(shard, keys, is_absent);
+        }
         let (max, mut found) = (self.changes_max()?, 0);
         let is_next = |key| {
             let removes = found < max && is_absent(key);
@@ -327,7 +345,8 @@ impl Checkpointer {
             self.receiving.insert(shard, ResyncState::default());
             return Err(ReceiveError::Overtaken);
         }
-        self.require_level::<ReceiveError>(level)?;
+        let needed = if metadata.snapshots.is_empty() { level } else { FormatLevel::SNAPSHOTS };
+        self.require_level::<ReceiveError>(level.max(needed))?;
         let log_floor = self.segments.next_position();
         // The final transaction removes the stray chunks. First remove those that would not fit.
         let mut stray: Vec<ChunkKey> = stray.unwrap_or_default().into_iter().collect();
@@ -346,7 +365,7 @@ impl Checkpointer {
     }
 
     /// Replaces a damaged chunk with a good copy. Returns `false` if the stored chunk is missing,
-    /// or differs from the copy in both version and content.
+    /// or differs from the copy in both version and content. The copy may be of a snapshot.
     ///
     /// # Errors
     /// [`ReceiveError::BadChunk`], or [`ReceiveError::Store`].
@@ -355,18 +374,17 @@ impl Checkpointer {
         shard: ShardId,
         image: &ChunkImage,
     ) -> Result<bool, ReceiveError> {
-        self.find(shard).ok_or(ReceiveError::UnknownShard)?;
+        let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
         check_image(shard, image)?;
-        let is_same = |stored: &ChunkMeta, image: &ChunkImage| {
-            let content = (stored.present, stored.zero, stored.crcs);
-            stored.last_index == image.last_index
-                || content == (image.present, image.zero, image.crcs)
-        };
+        let found = target.state.read().target(image.volume);
+        if let Some((Target { branch, index: Some(index), .. }, _)) = found {
+            return Ok(self.attempt(|this| this.repair_version(branch, index, image))?);
+        }
         let images = std::slice::from_ref(image);
         let replaced = self.attempt(|this| {
             // Keep the local version, even if the copy has another one.
             this.put_images(images, |stored, image| {
-                stored.filter(|stored| is_same(stored, image)).map(|stored| stored.last_index)
+                stored.filter(|stored| image.is_copy_of(stored)).map(|stored| stored.last_index)
             })
         })?;
         Ok(replaced > 0)
@@ -374,7 +392,11 @@ impl Checkpointer {
 
     /// Rejects data from a source at index `upto` if the local checkpoint is newer. Such data could
     /// remove a new chunk or restore a removed one, and no replay would correct this.
-    fn reject_stale_source(&self, shard: ShardId, upto: LogIndex) -> Result<(), ReceiveError> {
+    pub(super) fn reject_stale_source(
+        &self,
+        shard: ShardId,
+        upto: LogIndex,
+    ) -> Result<(), ReceiveError> {
         let applied = self.records.get(&shard).ok_or(ReceiveError::UnknownShard)?.applied;
         if applied > upto && !self.faults.accepts_stale_resync() {
             return Err(ReceiveError::Stale { snapshot: upto, applied });
@@ -411,8 +433,7 @@ impl Checkpointer {
             let old = database::get_chunk(&table, key)?;
             let Some(last_index) = version(old.as_ref(), image) else { continue };
             let slot = self.take_slot(&mut progress)?.ok_or(CheckpointError::NoSpace)?;
-            let ChunkImage { present, zero, crcs, .. } = *image;
-            let meta = ChunkMeta { slot, last_index, present, zero, crcs };
+            let meta = image.meta(slot, last_index);
             if let Some(old) = old {
                 self.slots.retire(old.slot);
             }
@@ -431,7 +452,7 @@ impl Checkpointer {
     }
 
     /// Commits changed chunk metadata and frees the retired slots.
-    fn commit_chunks(
+    pub(super) fn commit_chunks(
         &mut self,
         txn: WriteTransaction,
         changed: Vec<(ChunkKey, Option<ChunkMeta>)>,
@@ -439,6 +460,10 @@ impl Checkpointer {
         self.write_allocation_tables(&txn)?;
         txn.commit().map_err(MetadataError::from)?;
         let retired = self.allocation_committed();
+        if !changed.is_empty() {
+            let chunks: BTreeSet<_> = changed.iter().map(|((_, chunk), _)| *chunk).collect();
+            self.base.evict_snapshots(|(_, chunk)| chunks.contains(chunk));
+        }
         self.base.update_cache(changed, None);
         self.gauge.space.measure(self.slots.free()).map_err(data_error)?;
         self.free_slots(retired);
@@ -467,7 +492,7 @@ impl Checkpointer {
         }
     }
 
-    /// Removes chunks, durably.
+    /// Removes the current versions of chunks, durably.
     fn remove_chunks(&mut self, keys: &[ChunkKey]) -> Result<(), CheckpointError> {
         let txn = self.base.database().write()?;
         let changed = self.remove_chunk_rows(&txn, keys)?;
@@ -475,7 +500,7 @@ impl Checkpointer {
     }
 
     /// Deletes these chunks from the table and retires their slots. Returns the cache updates.
-    fn remove_chunk_rows(
+    pub(super) fn remove_chunk_rows(
         &mut self,
         txn: &WriteTransaction,
         keys: &[ChunkKey],
@@ -507,17 +532,25 @@ impl Checkpointer {
         database::put_shard(&txn, shard, &record)?;
         database::put_members(&txn, shard, &metadata.members)?;
         database::replace_volumes(&txn, shard, &metadata.volumes)?;
+        snapshots::replace_snapshots(&txn, shard, &metadata.snapshots)?;
+        let queued = self.queue_all(&txn, shard)?;
         database::replace_sessions(&txn, shard, &metadata.sessions)?;
         self.write_allocation_tables(&txn)?;
         txn.commit().map_err(MetadataError::from)?;
         let retired = self.allocation_committed();
         self.records.insert(shard, record);
         self.members.insert(shard, Arc::clone(&metadata.members));
+        self.references.insert(shard, metadata.known_references());
+        self.reclaims_changed(queued);
+        if !metadata.snapshots.is_empty() {
+            self.gauge.space.note_snapshots();
+        }
         let mut state = target.state.write();
         let frozen = state.frozen.take();
         let active = std::mem::take(&mut state.active);
         state.metadata = metadata;
         // Update the cache before unlocking, because the overlays may have hidden stale entries.
+        self.base.evict_snapshots(|(id, _)| id.shard() == shard);
         self.base.update_cache(changed, None);
         drop(state);
         let frozen = frozen.as_ref().map_or(0, |frozen| frozen.overlay.pending_chunks());

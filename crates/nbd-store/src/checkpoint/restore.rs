@@ -6,6 +6,7 @@ use nbd_model::{LogIndex, ShardId};
 
 use super::receive::check_image;
 use super::{Checkpointer, ReceiveError};
+use crate::chunk::Target;
 use crate::transfer::ChunkImage;
 
 impl Checkpointer {
@@ -20,6 +21,10 @@ impl Checkpointer {
     /// - The local chunk is newer.
     /// - The copy has changes that this replica has not applied yet.
     /// - The local checkpoint is beyond `upto`, and may have removed or changed the chunk.
+    /// - A snapshot lies between the local chunk and the copy, and would lose its content. A copy
+    ///   from that snapshot repairs the local chunk.
+    ///
+    /// A copy from a snapshot replaces only the same version; see [`Self::replace_chunk`].
     ///
     /// # Errors
     /// [`ReceiveError::BadChunk`] or [`ReceiveError::Store`].
@@ -36,14 +41,28 @@ impl Checkpointer {
         if image.last_index > target.state.read().metadata.applied {
             return Ok(false);
         }
-        let is_covered = self.records[&shard].applied <= upto;
+        let (found, snapshot) = {
+            let state = target.state.read();
+            (state.target(image.volume), state.newest_reference(image.volume, image.last_index))
+        };
+        if let Some((Target { index: Some(_), .. }, _)) = found {
+            return self.replace_chunk(shard, image);
+        }
+        // A restart can bring back a snapshot whose deletion no checkpoint covers.
+        let known = &self.references[&shard].references;
+        let snapshot = snapshot.max(known.newest_before(image.volume, image.last_index));
+        let checkpointed = self.records[&shard].applied;
+        let is_covered = checkpointed <= upto;
+        // Nothing would ever remove a chunk that is stored under the id of a deleted snapshot.
+        let may_create = is_covered && found.is_some() && snapshot <= Some(checkpointed);
         let was_missing = Cell::new(false);
         let restored = self.attempt(|this| {
             this.put_images(std::slice::from_ref(image), |stored, image| {
                 was_missing.set(stored.is_none());
-                let fits = stored.map_or(is_covered, |stored| {
+                let fits = stored.map_or(may_create, |stored| {
                     let is_same = stored.last_index == image.last_index;
-                    is_same || is_covered && stored.last_index < image.last_index
+                    let is_shared = Some(stored.last_index) < snapshot;
+                    is_same || is_covered && stored.last_index < image.last_index && !is_shared
                 });
                 fits.then_some(image.last_index)
             })

@@ -52,19 +52,20 @@ impl<'a> WorkList<'a> {
     }
 }
 
-/// All work items. Items that free slots come before items that may need slots.
+/// All work items of one pass. Items that free slots come before items that may need slots.
 pub(super) fn all<'a, 'f>(
     frozen: &'f [&'a FrozenState],
+    pass: usize,
 ) -> impl Iterator<Item = WorkItem<'a>> + use<'a, 'f> {
-    let freeing = frozen.iter().copied().flat_map(freeing);
-    let changes = frozen.iter().copied().flat_map(changes);
-    let zeroes = frozen.iter().copied().flat_map(zeroes);
+    let freeing = frozen.iter().copied().flat_map(move |frozen| freeing(frozen, pass));
+    let changes = frozen.iter().copied().flat_map(move |frozen| changes(frozen, pass));
+    let zeroes = frozen.iter().copied().flat_map(move |frozen| zeroes(frozen, pass));
     freeing.chain(changes).chain(zeroes)
 }
 
 /// The work items for chunks that have become holes, for example through a trim.
-fn freeing(frozen: &FrozenState) -> impl Iterator<Item = WorkItem<'_>> {
-    frozen.overlay.volumes().flat_map(|(volume, changes)| {
+fn freeing(frozen: &FrozenState, pass: usize) -> impl Iterator<Item = WorkItem<'_>> {
+    frozen.overlay.pass(pass).flat_map(|(volume, changes)| {
         let ranges = changes.cleared().filter(|(_, range)| range.kind == ZeroKind::Hole);
         let ranges = ranges.flat_map(move |(start, range)| {
             let pieces = changes.pieces(start, range);
@@ -79,15 +80,15 @@ fn freeing(frozen: &FrozenState) -> impl Iterator<Item = WorkItem<'_>> {
     })
 }
 
-fn changes(frozen: &FrozenState) -> impl Iterator<Item = WorkItem<'_>> {
-    frozen.overlay.volumes().flat_map(|(volume, changes)| {
+fn changes(frozen: &FrozenState, pass: usize) -> impl Iterator<Item = WorkItem<'_>> {
+    frozen.overlay.pass(pass).flat_map(|(volume, changes)| {
         let chunks = changes.chunks().filter(|(_, change)| !change.is_hole());
         chunks.map(move |(chunk, change)| WorkItem::Change { volume, chunk, change })
     })
 }
 
-fn zeroes(frozen: &FrozenState) -> impl Iterator<Item = WorkItem<'_>> {
-    frozen.overlay.volumes().flat_map(|(volume, changes)| {
+fn zeroes(frozen: &FrozenState, pass: usize) -> impl Iterator<Item = WorkItem<'_>> {
+    frozen.overlay.pass(pass).flat_map(|(volume, changes)| {
         let ranges = changes.cleared().filter(|(_, range)| range.kind == ZeroKind::Zero);
         ranges.flat_map(move |(start, range)| {
             let chunks = (start.0..range.end.0).map(ChunkIndex);

@@ -12,10 +12,13 @@
 //! | `slots` | region u32 | see [`super::slots`] |
 //! | `unbacked` | region u32 | see [`super::unbacked`]; created when space is first returned |
 //!
+//! [`snapshots`] has the tables that only a store with snapshots contains.
+//!
 //! Commits have two phases and include redb's allocator state ("quick repair"). This costs one more
 //! sync per commit, but avoids a scan of the whole file after a crash.
 
 pub(crate) mod format;
+pub(crate) mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,6 +42,7 @@ use crate::limits::META_DB_CACHE_BYTES;
 use crate::members::Members;
 use crate::tables::session::Session;
 use crate::tables::sessions::{SessionChanges, Sessions};
+use crate::tables::snapshots::SnapshotRecord;
 use crate::tables::volumes::{VolumeChanges, Volumes};
 
 pub(crate) const DATABASE_FILE: &str = "meta.redb";
@@ -148,6 +152,7 @@ pub(crate) struct DatabaseContents {
     pub(crate) shards: Vec<(ShardId, ShardRecord)>,
     pub(crate) members: Vec<(ShardId, Members)>,
     pub(crate) volumes: Vec<VolumeInfo>,
+    pub(crate) snapshots: Vec<SnapshotRecord>,
     pub(crate) sessions: Vec<(ShardId, SessionId, Session)>,
 }
 
@@ -272,6 +277,7 @@ impl Database {
                 .ok_or(MetadataError::Damaged { table: "members" })?;
             contents.members.push((shard, members));
         }
+        contents.snapshots = snapshots::read_snapshots(&txn, volumes.clone())?;
         for row in txn.open_table(VOLUMES)?.range(volumes)? {
             let (key, value) = row?;
             let id = VolumeId(key.value());
@@ -294,18 +300,7 @@ impl Database {
 
     /// The number of allocated chunks in each volume. Omits empty volumes.
     pub(crate) fn counts(&self) -> Result<BTreeMap<VolumeId, u64>, MetadataError> {
-        let txn = self.0.begin_read()?;
-        let mut counts = BTreeMap::new();
-        for row in txn.open_table(COUNTS)?.iter()? {
-            let (key, value) = row?;
-            let volume = VolumeId(key.value());
-            let count = unseal(&volume.0.to_le_bytes(), value.value())
-                .and_then(|body| body.try_into().ok())
-                .map(u64::from_le_bytes)
-                .ok_or(MetadataError::Damaged { table: "counts" })?;
-            counts.insert(volume, count);
-        }
-        Ok(counts)
+        read_counts(&self.0.begin_read()?.open_table(COUNTS)?, "counts")
     }
 
     /// The shard's checkpointed index and a view of its chunks, from the same transaction.
@@ -313,12 +308,7 @@ impl Database {
         &self,
         shard: ShardId,
     ) -> Result<(LogIndex, ChunkReader), MetadataError> {
-        let txn: ReadTransaction = self.0.begin_read()?;
-        let record = match txn.open_table(SHARDS)?.get(shard.0)? {
-            Some(value) => decode_shard(shard, value.value())?,
-            None => return Err(MetadataError::Damaged { table: "shards" }),
-        };
-        Ok((record.applied, ChunkReader { chunks: txn.open_table(CHUNKS)? }))
+        read_shard(&self.0.begin_read()?, shard)
     }
 
     /// The allocator for a data file of `slots` slots.
@@ -343,6 +333,34 @@ impl Database {
         }
         Ok(map)
     }
+}
+
+fn read_shard(
+    txn: &ReadTransaction,
+    shard: ShardId,
+) -> Result<(LogIndex, ChunkReader), MetadataError> {
+    let record = match txn.open_table(SHARDS)?.get(shard.0)? {
+        Some(value) => decode_shard(shard, value.value())?,
+        None => return Err(MetadataError::Damaged { table: "shards" }),
+    };
+    Ok((record.applied, ChunkReader { chunks: txn.open_table(CHUNKS)? }))
+}
+
+fn read_counts(
+    rows: &ReadOnlyTable<u64, &'static [u8]>,
+    table: &'static str,
+) -> Result<BTreeMap<VolumeId, u64>, MetadataError> {
+    let mut counts = BTreeMap::new();
+    for row in rows.iter()? {
+        let (key, value) = row?;
+        let volume = VolumeId(key.value());
+        let count = unseal(&volume.0.to_le_bytes(), value.value())
+            .and_then(|body| body.try_into().ok())
+            .map(u64::from_le_bytes)
+            .ok_or(MetadataError::Damaged { table })?;
+        counts.insert(volume, count);
+    }
+    Ok(counts)
 }
 
 fn decode_region(
@@ -463,7 +481,7 @@ pub(crate) fn remove_chunks(
     chunks: &Range<ChunkIndex>,
     index: LogIndex,
     max: usize,
-    mut removed: impl FnMut(ChunkMeta),
+    mut removed: impl FnMut(ChunkIndex, ChunkMeta),
 ) -> Result<Option<ChunkIndex>, MetadataError> {
     // Select damaged values too, so that the loop below reports them.
     let is_older = |(_, chunk): (u64, u64), value: &[u8; CHUNK_META_BYTES]| {
@@ -474,7 +492,7 @@ pub(crate) fn remove_chunks(
     for row in table.rows.extract_from_if(chunk_bounds(volume, chunks), is_older)?.take(max) {
         let (key, value) = row?;
         let chunk = ChunkIndex(key.value().1);
-        removed(decode_chunk((volume, chunk), value.value())?);
+        removed(chunk, decode_chunk((volume, chunk), value.value())?);
         (count, last) = (count + 1, Some(chunk));
     }
     table.count(volume, -i64::try_from(count).expect("bounded by `max`"));
@@ -608,7 +626,15 @@ pub(crate) fn put_counts(
     txn: &WriteTransaction,
     counts: impl IntoIterator<Item = (VolumeId, u64)>,
 ) -> Result<(), MetadataError> {
-    let mut table = txn.open_table(COUNTS)?;
+    put_counts_in(txn, COUNTS, counts)
+}
+
+fn put_counts_in(
+    txn: &WriteTransaction,
+    table: TableDefinition<'_, u64, &'static [u8]>,
+    counts: impl IntoIterator<Item = (VolumeId, u64)>,
+) -> Result<(), MetadataError> {
+    let mut table = txn.open_table(table)?;
     for (volume, count) in counts {
         if count == 0 {
             table.remove(volume.0)?;
@@ -685,7 +711,7 @@ mod tests {
         let all = ChunkIndex(0)..ChunkIndex(100);
         let mut removed = 0;
         let some = |table: &mut _, chunks: &_, max, removed: &mut i32| {
-            remove_chunks(table, a, chunks, LogIndex(1), max, |_| *removed += 1).unwrap()
+            remove_chunks(table, a, chunks, LogIndex(1), max, |_, _| *removed += 1).unwrap()
         };
         assert_eq!(some(&mut table, &all, 4, &mut removed), Some(ChunkIndex(4)));
         let rest = ChunkIndex(4)..ChunkIndex(100);

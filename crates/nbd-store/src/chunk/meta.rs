@@ -111,7 +111,12 @@ impl ChunkMeta {
         self.present | self.zero == 0
     }
 
-    pub(crate) fn encode(&self, key: ChunkKey) -> [u8; CHUNK_META_BYTES] {
+    pub(crate) fn encode(&self, (volume, chunk): ChunkKey) -> [u8; CHUNK_META_BYTES] {
+        self.encode_under(&[volume.0, chunk.0])
+    }
+
+    /// Encodes the value for a key with these parts.
+    pub(super) fn encode_under(&self, key: &[u64]) -> [u8; CHUNK_META_BYTES] {
         let mut out = [0; CHUNK_META_BYTES];
         out[..8].copy_from_slice(&self.slot.0.to_le_bytes());
         out[8..16].copy_from_slice(&self.last_index.0.to_le_bytes());
@@ -127,6 +132,11 @@ impl ChunkMeta {
 
     /// Returns `None` if the value is damaged.
     pub(crate) fn decode(key: ChunkKey, value: &[u8; CHUNK_META_BYTES]) -> Option<Self> {
+        Self::decode_under(&[key.0.0, key.1.0], value)
+    }
+
+    /// Like [`Self::decode`], for a key with these parts.
+    pub(super) fn decode_under(key: &[u64], value: &[u8; CHUNK_META_BYTES]) -> Option<Self> {
         if value[20..24] != seal_of(key, value) {
             return None;
         }
@@ -143,10 +153,9 @@ impl ChunkMeta {
     }
 }
 
-fn seal_of((volume, chunk): ChunkKey, value: &[u8; CHUNK_META_BYTES]) -> [u8; 4] {
+fn seal_of(key: &[u64], value: &[u8; CHUNK_META_BYTES]) -> [u8; 4] {
     let mut crc = Crc32c::new();
-    crc.update(&volume.0.to_le_bytes());
-    crc.update(&chunk.0.to_le_bytes());
+    key.iter().for_each(|part| crc.update(&part.to_le_bytes()));
     crc.update(&value[..20]);
     crc.update(&value[24..]);
     crc.finish().to_le_bytes()

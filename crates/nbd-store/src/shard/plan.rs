@@ -12,6 +12,7 @@ use nbd_model::{ChunkIndex, VolumeId};
 
 use super::Shard;
 use super::pins::Pin;
+use crate::chunk::Target;
 use crate::chunk::database::MetadataError;
 use crate::overlay::{Fragment, FragmentSource, LogBlock};
 
@@ -51,7 +52,7 @@ pub struct DamagedBlock {
 /// Why a read failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// No such volume.
+    /// No such volume or snapshot.
     #[error("unknown volume")]
     UnknownVolume,
     /// The range is empty or does not end within the volume.
@@ -63,7 +64,7 @@ pub enum ReadError {
     /// The only local copy of a block fails its checksum or is unreadable.
     #[error("block {block} of volume {volume} is damaged at {place}")]
     Corrupt {
-        /// The volume of the damaged block.
+        /// The volume or snapshot of the damaged block.
         volume: VolumeId,
         /// The block: byte offset / 4096.
         block: u64,
@@ -72,6 +73,9 @@ pub enum ReadError {
         /// See [`DamagedBlock::crc`].
         crc: Option<u32>,
     },
+    /// A resync has asked for a chunk without the versions that snapshots need.
+    #[error("the volume has snapshots, which this resync cannot transfer: delete them first")]
+    HasSnapshots,
     /// The data file could not be read, for a reason other than a damaged block.
     #[error("cannot read the data file")]
     Io(#[source] io::Error),
@@ -116,8 +120,8 @@ pub(super) struct SplitSource {
 
 impl BlockSource {
     /// `under` with `fragments` on top, oldest first.
-    pub(super) fn split(under: Self, fragments: impl Iterator<Item = Fragment>) -> Self {
-        Self::Split(Box::new(SplitSource { under, fragments: fragments.collect() }))
+    pub(super) fn split(under: Self, fragments: Vec<Fragment>) -> Self {
+        Self::Split(Box::new(SplitSource { under, fragments }))
     }
 
     /// The part of this source that still needs the chunk's metadata.
@@ -199,7 +203,7 @@ pub struct ReadPlan {
     shard: Arc<Shard>,
     /// Keeps the locations in `sources` from being overwritten.
     _pin: Arc<Pin>,
-    volume: VolumeId,
+    target: Target,
     offset: u64,
     len: usize,
     /// One source per block, starting with the block that contains `offset`.
@@ -232,12 +236,12 @@ impl ReadPlan {
     pub(super) const fn new(
         shard: Arc<Shard>,
         pin: Arc<Pin>,
-        volume: VolumeId,
+        target: Target,
         offset: u64,
         len: u64,
         sources: Vec<BlockSource>,
     ) -> Self {
-        Self { shard, _pin: pin, volume, offset, len: to_usize(len), sources }
+        Self { shard, _pin: pin, target, offset, len: to_usize(len), sources }
     }
 
     /// Bytes that the plan reads.
@@ -273,7 +277,7 @@ impl ReadPlan {
     pub fn read_blocking(&mut self, buf: &mut [u8]) -> Result<(), ReadError> {
         let damaged = self.read_undamaged(buf)?;
         damaged.first().map_or(Ok(()), |&DamagedBlock { block, place, crc }| {
-            Err(ReadError::Corrupt { volume: self.volume, block, place, crc })
+            Err(ReadError::Corrupt { volume: self.target.id, block, place, crc })
         })
     }
 
@@ -360,7 +364,7 @@ impl ReadPlan {
         let mut chunks: Vec<_> =
             unresolved.iter().map(|(block, _)| ChunkIndex(block / per_chunk)).collect();
         chunks.dedup();
-        let metas = self.shard.base.load(self.volume, chunks)?;
+        let metas = self.shard.base.load_in(self.target, chunks)?;
         let mut metas = metas.into_iter().peekable();
         for (block, source) in unresolved {
             while metas.next_if(|(chunk, _)| chunk.0 < block / per_chunk).is_some() {}

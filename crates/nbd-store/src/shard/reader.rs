@@ -11,13 +11,15 @@ use nbd_model::{
 };
 
 use super::Shard;
+use super::layers::Overlays;
 use super::plan::{BlockSource, ReadError, ReadPlan};
 use super::state::ShardState;
 use super::status;
+use crate::chunk::Target;
 use crate::chunk::database::{ChunkReader, MetadataError};
 use crate::chunk::meta::{ChunkMeta, StoredBlock};
 use crate::limits::SCANNED_PER_LOCK;
-use crate::overlay::{BlockBase, Layer, VolumeOverlay, ZeroKind};
+use crate::overlay::ZeroKind;
 use crate::space::{ReservationKind, ReservationResult};
 
 /// The longest range whose chunks are looked up one by one through the cache. Longer ranges use a
@@ -28,99 +30,6 @@ const POINT_LOOKUPS_MAX: u64 = 64;
 #[derive(Debug, Clone)]
 pub struct ShardReader {
     pub(crate) shard: Arc<Shard>,
-}
-
-/// The changes of one volume in both overlays.
-#[derive(Clone, Copy)]
-pub(super) struct Overlays<'a> {
-    pub(super) active: Option<&'a VolumeOverlay>,
-    pub(super) frozen: Option<&'a VolumeOverlay>,
-}
-
-/// The changes of one chunk in both overlays, newest first.
-#[derive(Clone, Copy)]
-pub(super) struct Layers<'a> {
-    active: Option<Layer<'a>>,
-    frozen: Option<Layer<'a>>,
-}
-
-impl<'a> Overlays<'a> {
-    pub(super) fn of(state: &'a ShardState, volume: VolumeId) -> Self {
-        let frozen = state.frozen.as_ref().and_then(|frozen| frozen.overlay.volume(volume));
-        Self { active: state.active.volume(volume), frozen }
-    }
-
-    pub(super) fn chunk(self, chunk: ChunkIndex) -> Layers<'a> {
-        Layers {
-            active: self.active.and_then(|volume| volume.layer(chunk)),
-            frozen: self.frozen.and_then(|volume| volume.layer(chunk)),
-        }
-    }
-}
-
-impl Layers<'_> {
-    /// The content of `block` without its fragments, and whether it has fragments.
-    pub(super) fn base(self, block: usize) -> (BlockBase, bool) {
-        let mut split = false;
-        for layer in [self.active, self.frozen].into_iter().flatten() {
-            split |= !layer.fragments(block).is_empty();
-            match layer.base(block) {
-                BlockBase::Below => {}
-                known => return (known, split),
-            }
-        }
-        (BlockBase::Below, split)
-    }
-
-    /// Whether the chunk has unflushed content that needs a slot.
-    fn has_content(self) -> bool {
-        for layer in [self.active, self.frozen].into_iter().flatten() {
-            match layer {
-                Layer::Cleared(kind) => return kind == ZeroKind::Zero,
-                Layer::Chunk(chunk) if chunk.has_content() => return true,
-                Layer::Chunk(chunk) if chunk.is_hole() => return false,
-                Layer::Chunk(_) => {}
-            }
-        }
-        false
-    }
-
-    /// Whether neither overlay changes the chunk.
-    pub(super) const fn is_empty(self) -> bool {
-        self.active.is_none() && self.frozen.is_none()
-    }
-
-    /// Whether only the frozen overlay changes the chunk.
-    pub(super) const fn is_frozen_only(self) -> bool {
-        self.active.is_none() && self.frozen.is_some()
-    }
-
-    /// The source of `block`. Calls `stored` for the cached chunk metadata only if it is needed.
-    pub(super) fn source(
-        self,
-        block: usize,
-        stored: &mut impl FnMut() -> Option<Option<ChunkMeta>>,
-    ) -> BlockSource {
-        let (base, split) = self.base(block);
-        let under = match base {
-            BlockBase::Below => {
-                stored().map_or(BlockSource::Unresolved, |meta| BlockSource::in_base(meta, block))
-            }
-            BlockBase::Cleared(ZeroKind::Hole) => BlockSource::Hole,
-            BlockBase::Cleared(ZeroKind::Zero) => BlockSource::Zero,
-            BlockBase::Log(block) => BlockSource::Log(block),
-        };
-        if !split {
-            return under;
-        }
-        // A newer layer's base hides an older one's fragments.
-        let older = match self.active.map(|layer| layer.base(block)) {
-            None | Some(BlockBase::Below) => self.frozen,
-            Some(_) => None,
-        };
-        let fragments = [older, self.active].into_iter().flatten();
-        BlockSource::split(under, fragments.flat_map(|layer| layer.fragments(block)).copied())
-    }
 }
 
 impl BlockSource {
@@ -242,16 +151,17 @@ impl ShardReader {
     /// A failure of the database.
     pub fn allocated_bytes(&self, volume: VolumeId) -> Result<u64, ReadError> {
         let new = self.unallocated_in_overlays(Some(volume))?;
-        Ok((self.shard.base.chunk_count(volume) + new) * CHUNK_BYTES)
+        Ok((self.shard.base.counts().of(volume) + new) * CHUNK_BYTES)
     }
 
-    /// The sum of [`Self::allocated_bytes`] over all volumes of the shard.
+    /// The sum of [`Self::allocated_bytes`] and [`Self::preserved_bytes`] over all volumes.
     ///
     /// # Errors
     /// A failure of the database.
     pub fn allocated_total(&self) -> Result<u64, ReadError> {
         let new = self.unallocated_in_overlays(None)?;
-        Ok((self.shard.base.chunks_of(self.shard.id) + new) * CHUNK_BYTES)
+        let (base, id) = (&self.shard.base, self.shard.id);
+        Ok((base.counts().of_shard(id) + base.preserved_counts().of_shard(id) + new) * CHUNK_BYTES)
     }
 
     /// Counts the chunks that have content in the overlays but no slot, in one volume or in all.
@@ -262,9 +172,11 @@ impl ShardReader {
             let state = self.shard.state.read();
             let frozen = state.frozen.as_ref().map(|frozen| &frozen.overlay);
             for overlay in [Some(&state.active), frozen].into_iter().flatten() {
-                let one = only.and_then(|id| Some((id, overlay.volume(id)?)));
+                let one = only
+                    .into_iter()
+                    .flat_map(|id| overlay.layers(id).oldest_first().map(move |layer| (id, layer)));
                 let all = only.is_none().then(|| overlay.volumes()).into_iter().flatten();
-                for (id, volume) in one.into_iter().chain(all) {
+                for (id, volume) in one.chain(all) {
                     let ranges = volume.cleared().filter(|(_, range)| range.kind == ZeroKind::Zero);
                     zeroed.extend(ranges.map(|(start, range)| (id, start.0..range.end.0)));
                     let chunks = volume.chunks().filter(|(_, chunk)| !chunk.is_hole());
@@ -405,18 +317,18 @@ impl ShardReader {
 
     /// Locates the current content of `[offset, offset + len)`, which the returned plan then
     /// fetches. Does no I/O, and takes about a microsecond per block. Drop the plan soon, because
-    /// checkpoints wait for older plans.
+    /// checkpoints wait for older plans. `volume` may be the id of a snapshot.
     ///
     /// # Errors
     /// [`ReadError::UnknownVolume`], [`ReadError::PastEnd`] (also for an empty range) and
     /// [`ReadError::TooLong`].
     pub fn resolve(&self, volume: VolumeId, offset: u64, len: u64) -> Result<ReadPlan, ReadError> {
         let state = self.shard.state.read();
-        check_range(&state, volume, offset, len)?;
+        let target = check_range(&state, volume, offset, len)?;
         if len > READ_BYTES_MAX {
             return Err(ReadError::TooLong);
         }
-        let overlays = Overlays::of(&state, volume);
+        let overlays = Overlays::seen_by(&state, target);
         let (first, end) = (offset / BLOCK_BYTES, (offset + len).div_ceil(BLOCK_BYTES));
         let per_chunk = BLOCKS_PER_CHUNK as u64;
         let mut sources = Vec::with_capacity(to_usize(end - first));
@@ -426,7 +338,7 @@ impl ShardReader {
             let layers = overlays.chunk(chunk);
             let mut looked_up = None;
             let mut stored =
-                || *looked_up.get_or_insert_with(|| self.shard.base.cached(volume, chunk));
+                || *looked_up.get_or_insert_with(|| self.shard.base.cached_in(target, chunk));
             let chunk_end = end.min((chunk.0 + 1) * per_chunk);
             for block in block..chunk_end {
                 sources.push(layers.source(to_usize(block % per_chunk), &mut stored));
@@ -435,7 +347,7 @@ impl ShardReader {
         }
         let pin = Arc::clone(&state.pin);
         drop(state);
-        Ok(ReadPlan::new(Arc::clone(&self.shard), pin, volume, offset, len, sources))
+        Ok(ReadPlan::new(Arc::clone(&self.shard), pin, target, offset, len, sources))
     }
 
     /// Reports the holes and zeroes of the range in 4 KiB units, with equal neighbours merged.
@@ -451,8 +363,13 @@ impl ShardReader {
         len: u64,
         extents_max: usize,
     ) -> Result<Vec<Extent>, ReadError> {
-        check_range(&self.shard.state.read(), volume, offset, len)?;
-        status::block_status(&self.shard, volume, offset, len, extents_max)
+        let target = check_range(&self.shard.state.read(), volume, offset, len)?;
+        let extents = status::block_status(&self.shard, target, offset, len, extents_max)?;
+        // No pin is held, so a snapshot may have been deleted and reclaimed meanwhile.
+        if target.index.is_some() && self.shard.state.read().target(volume).is_none() {
+            return Err(ReadError::UnknownVolume);
+        }
+        Ok(extents)
     }
 
     /// Reserves disk space for a mutation. Returns at once if space is plentiful. Otherwise
@@ -484,7 +401,8 @@ impl ShardReader {
     }
 
     /// The number of new slots that a mutation needs. Excludes chunks with content in the overlays,
-    /// whose space is already claimed. **Blocks** on the metadata database.
+    /// whose space is already claimed. Includes chunks that share their slot with a snapshot, even
+    /// if they are only trimmed in part. **Blocks** on the metadata database.
     ///
     /// # Errors
     /// As [`ShardReader::reserve`].
@@ -497,8 +415,13 @@ impl ShardReader {
     ) -> Result<u64, ReadError> {
         check_range(&self.shard.state.read(), volume, offset, len)?;
         let mut needed = 0;
-        for range in kind.chunks(offset, len) {
+        let snapshot = self.shared_until(volume);
+        for range in kind.chunks(offset, len, snapshot.is_some()) {
             let chunks = ChunkIndex(range.start)..ChunkIndex(range.end);
+            if let Some(snapshot) = snapshot {
+                needed += self.slots_needed_after(snapshot, volume, &chunks, kind)?;
+                continue;
+            }
             if range.end - range.start <= POINT_LOOKUPS_MAX {
                 let metas = self.shard.base.load(volume, range.map(ChunkIndex))?;
                 let state = self.shard.state.read();
@@ -522,13 +445,12 @@ impl ShardReader {
     fn written(&self, volume: VolumeId, chunks: &Range<ChunkIndex>) -> BTreeSet<ChunkIndex> {
         let state = self.shard.state.read();
         let overlays = Overlays::of(&state, volume);
-        let changed = [overlays.active, overlays.frozen].into_iter().flatten();
-        let changed = changed.flat_map(|overlay| overlay.chunks().map(|(at, _)| at));
-        changed.filter(|at| chunks.contains(at) && overlays.chunk(*at).has_content()).collect()
+        let changed = overlays.newest_first().flat_map(|layer| layer.chunks_within(chunks));
+        changed.filter(|at| overlays.chunk(*at).has_content()).collect()
     }
 
-    /// Counts this shard's pending chunks that already have a slot, typically after overwrites.
-    /// **Blocks** on the metadata database.
+    /// Counts this shard's pending chunks that already have a slot, typically after overwrites. A
+    /// slot that a snapshot needs does not count. **Blocks** on the metadata database.
     ///
     /// # Errors
     /// A failure of the database.
@@ -544,7 +466,9 @@ impl ShardReader {
         let mut allocated = 0;
         for (volume, chunks) in changed {
             let metas = self.shard.base.load(volume, chunks)?;
-            allocated += metas.iter().filter(|(_, stored)| stored.is_some()).count() as u64;
+            let snapshot = self.shared_until(volume);
+            let stored = metas.into_iter().filter_map(|(_, stored)| stored);
+            allocated += stored.filter(|meta| Some(meta.last_index) > snapshot).count() as u64;
         }
         Ok(allocated)
     }
@@ -576,14 +500,14 @@ fn count_allocated(
     Ok(count)
 }
 
-/// Rejects a range that is empty or extends beyond the volume.
+/// Finds the volume or snapshot. Rejects a range that is empty or extends beyond its end.
 fn check_range(
     state: &ShardState,
     volume: VolumeId,
     offset: u64,
     len: u64,
-) -> Result<(), ReadError> {
-    let info = state.metadata.volumes.get(volume).ok_or(ReadError::UnknownVolume)?;
-    let end = offset.checked_add(len).filter(|end| len > 0 && *end <= info.size);
-    end.map(|_| ()).ok_or(ReadError::PastEnd)
+) -> Result<Target, ReadError> {
+    let (target, size) = state.target(volume).ok_or(ReadError::UnknownVolume)?;
+    let end = offset.checked_add(len).filter(|end| len > 0 && *end <= size);
+    end.map(|_| target).ok_or(ReadError::PastEnd)
 }

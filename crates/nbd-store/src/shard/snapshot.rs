@@ -1,7 +1,7 @@
 //! The encoding of a [`ShardSnapshot`]: the state of a shard without its chunks.
 //!
-//! Integers are little-endian. Members, volumes and sessions have the same format as in the
-//! metadata database, without the seals:
+//! Integers are little-endian. All records have the same format as in the metadata database,
+//! without the seals:
 //!
 //! ```text
 //! 0            4          8            16           24           32                   36
@@ -12,20 +12,24 @@
 //! 48: members
 //!     each volume:  | id u64  | bytes u32 | body |
 //!     each session: | id u128 | bytes u32 | body |
+//!     only if volumes have snapshots: their count u32, then each as a volume
 //!     CRC32C of all before, u32
 //! ```
 
 use bytes::Bytes;
 use nbd_model::checksum::crc32c;
 use nbd_model::input::Input;
-use nbd_model::limits::{SESSIONS_MAX, VOLUMES_MAX};
-use nbd_model::{FormatLevel, LogIndex, SessionId, ShardId, Term, VolumeId, VolumeInfo};
+use nbd_model::limits::{SESSIONS_MAX, SNAPSHOTS_MAX, VOLUMES_MAX};
+use nbd_model::{
+    FormatLevel, LogIndex, SessionId, ShardId, SnapshotInfo, Term, VolumeId, VolumeInfo,
+};
 
 use super::state::{Metadata, is_volume_size};
 use crate::chunk::database::DatabaseContents;
 use crate::chunk::record::{ShardRecord, decode_volume, encode_volume};
 use crate::members::Members;
 use crate::tables::session::Session;
+use crate::tables::snapshots::SnapshotRecord;
 use crate::transfer::ShardSnapshot;
 
 /// Version 2 belongs to format level 1, and each further level adds one.
@@ -69,6 +73,15 @@ pub(crate) fn encode(contents: &DatabaseContents) -> Option<ShardSnapshot> {
     for (_, id, session) in &contents.sessions {
         let body = session.encode();
         out.extend(id.0.to_le_bytes());
+        out.extend(count(body.len()));
+        out.extend(body);
+    }
+    if !contents.snapshots.is_empty() {
+        out.extend(count(contents.snapshots.len()));
+    }
+    for record in &contents.snapshots {
+        let body = record.encode();
+        out.extend(record.info.id.0.to_le_bytes());
         out.extend(count(body.len()));
         out.extend(body);
     }
@@ -118,11 +131,21 @@ pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadat
         let len = rest.u32()? as usize;
         contents.sessions.push((shard, id, Session::decode(rest.take(len)?)?));
     }
+    let snapshots = if rest.0.is_empty() { 0 } else { rest.u32().filter(|count| *count > 0)? };
+    if snapshots as usize > SNAPSHOTS_MAX {
+        return None;
+    }
+    for _ in 0..snapshots {
+        let id = VolumeId(rest.u64()?);
+        let len = rest.u32()? as usize;
+        contents.snapshots.push(SnapshotRecord::decode(id, rest.take(len)?)?);
+    }
     let metadata = Metadata::by_shard(contents).ok()?.remove(&shard)?;
     let is_consistent = metadata.applied == snapshot.applied
         && metadata.applied_term == snapshot.applied_term
         && metadata.members.membership == snapshot.membership
         && metadata.members.level == level
+        && metadata.snapshots.records().all(|it| is_valid_snapshot(shard, &metadata, &it.info))
         && metadata.sessions.len() == sessions;
     (rest.0.is_empty() && is_consistent).then_some(metadata)
 }
@@ -131,6 +154,17 @@ pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadat
 fn is_valid_volume(shard: ShardId, record: &ShardRecord, info: &VolumeInfo) -> bool {
     let numbers = VolumeId::new(shard, 1)..=VolumeId::new(shard, record.volumes_created);
     numbers.contains(&info.id) && is_volume_size(info.size) && !info.name.is_empty()
+}
+
+/// Whether the shard could have taken such a snapshot of a volume.
+fn is_valid_snapshot(shard: ShardId, metadata: &Metadata, info: &SnapshotInfo) -> bool {
+    let numbers = VolumeId::new(shard, 1)..=VolumeId::new(shard, metadata.volumes_created);
+    numbers.contains(&info.id)
+        && metadata.volumes.get(info.id).is_none()
+        && metadata.volumes.get(info.volume).is_some()
+        && info.branch == info.volume
+        && info.index <= metadata.applied
+        && is_volume_size(info.size)
 }
 
 #[cfg(test)]

@@ -9,6 +9,9 @@
 //! A power failure during a checkpoint can leave torn blocks in the data file. After replay, the
 //! active overlay has their content. A damaged chunk is therefore read again through the active
 //! overlay.
+//!
+//! Scrub and repair address a preserved version by the id of a snapshot that reads it. A resync
+//! transfers such versions with their chunk; see [`super::histories`].
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,32 +25,34 @@ use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+use super::layers::Overlays;
 use super::plan::{BlockKind, BlockSource, DamagedBlock, ReadError, ReadPlan};
-use super::reader::{Overlays, ShardReader};
+use super::reader::ShardReader;
 use super::snapshot;
+use crate::chunk::Target;
 use crate::chunk::database::MetadataError;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::{DIGEST_CHUNKS, PAGE_CHUNKS_MAX};
-use crate::overlay::{Layer, OverlayChunk};
+use crate::overlay::{Layer, LayerStack, OverlayChunk};
 use crate::transfer::{
-    ChunkDigest, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, LOST_BLOCK_CRC, ManifestPage,
-    RangeDigest, ScrubPage, ShardSnapshot, WantedBlock, ensure_mismatch,
+    ChunkDigest, ChunkImage, DamagedChunk, LOST_BLOCK_CRC, ManifestPage, RangeDigest, ScrubPage,
+    ShardSnapshot, WantedBlock, ensure_mismatch,
 };
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
 /// A read plan for one whole chunk.
-struct ChunkView {
-    plan: ReadPlan,
+pub(super) struct ChunkView {
+    pub(super) plan: ReadPlan,
     /// The newest entry that changed the chunk.
-    last_index: LogIndex,
+    pub(super) last_index: LogIndex,
     /// Whether an overlay has changes that the stored chunk lacks.
-    is_changing: bool,
+    pub(super) is_changing: bool,
 }
 
 /// The version of a chunk to read.
 #[derive(Clone, Copy)]
-enum AsOf {
+pub(super) enum AsOf {
     /// The last checkpoint, or the running one.
     Checkpoint,
     /// The last entry applied.
@@ -90,31 +95,24 @@ impl ShardReader {
         after: Option<ChunkKey>,
         max: usize,
     ) -> Result<ManifestPage, ReadError> {
-        let (applied, reader) = self.shard.base.database().read_shard(self.shard.id)?;
-        let (chunks, present) = (Vec::new(), Vec::new());
-        let mut page = ManifestPage { applied, chunks, present, next: None };
-        for (seen, row) in reader.shard_chunks(self.shard.id, after)?.enumerate() {
+        let histories = self.shard.base.database().read_histories(self.shard.id)?;
+        if histories.has_versions()? {
+            return Ok(self.manifest_of_histories(&histories, since, after, max)?);
+        }
+        let mut page = ManifestPage::empty(histories.applied);
+        for (seen, row) in histories.current.shard_chunks(self.shard.id, after)?.enumerate() {
             if seen == PAGE_CHUNKS_MAX || page.chunks.len() >= max.max(1) {
                 return Ok(page);
             }
-            let ((volume, chunk), meta) = row?;
-            let ChunkMeta { last_index, present, .. } = meta;
-            if last_index > since {
-                let bytes = u64::from(present.count_ones()) * BLOCK_BYTES;
-                page.chunks.push(ChunkVersion { volume, chunk, last_index, bytes });
-            }
-            match page.present.last_mut() {
-                Some(run) if run.volume == volume && run.end == chunk => run.end = chunk.next(),
-                _ => page.present.push(ChunkRun { volume, start: chunk, end: chunk.next() }),
-            }
-            page.next = Some((volume, chunk));
+            let (key, ChunkMeta { last_index, present, .. }) = row?;
+            page.add(key, (last_index > since).then_some((last_index, present.count_ones())));
         }
         page.next = None;
         Ok(page)
     }
 
     /// Reads and verifies a chunk, or returns `None` if it is unallocated. The chunk may be newer
-    /// than its version in the manifest.
+    /// than its version in the manifest. `volume` may be the id of a snapshot.
     ///
     /// # Errors
     /// A damaged block, or a failure of the disk or the database.
@@ -130,13 +128,21 @@ impl ShardReader {
     /// that one lost block does not stop the whole shard.
     ///
     /// # Errors
-    /// A failure of the disk or the database.
+    /// [`ReadError::HasSnapshots`] if the resync must use [`Self::read_history`], or a failure of
+    /// the disk or the database.
     pub fn read_chunk_with_damaged(
         &self,
         volume: VolumeId,
         chunk: ChunkIndex,
     ) -> Result<Option<ChunkImage>, ReadError> {
-        self.read_image((volume, chunk), !is_planted(Fault::LostBlockStopsResync))
+        let image = self.read_image((volume, chunk), !is_planted(Fault::LostBlockStopsResync))?;
+        // Check afterwards, because the image may be newer than a snapshot that is taken meanwhile.
+        let has_snapshots = self.shard.state.read().metadata.snapshots.count_of(volume) > 0;
+        if has_snapshots || self.has_needed_versions((volume, chunk))? {
+            Err(ReadError::HasSnapshots)
+        } else {
+            Ok(image)
+        }
     }
 
     fn read_image(
@@ -148,37 +154,12 @@ impl ShardReader {
         let Some(view) = self.view(key, AsOf::Checkpoint)? else { return Ok(None) };
         let mut bytes = vec![0; to_usize(CHUNK_BYTES)];
         let Some((view, found)) = self.read_view(key, view, &mut bytes)? else { return Ok(None) };
-        let ChunkView { plan, last_index, .. } = view;
-        let (mut present, mut zero, mut damaged, mut crcs) = (0, 0, 0, [0; BLOCKS_PER_CHUNK]);
-        for DamagedBlock { block, place, crc } in found {
-            if !with_damaged {
-                return Err(ReadError::Corrupt { volume, block, place, crc });
+        match found.first() {
+            Some(&DamagedBlock { block, place, crc }) if !with_damaged => {
+                Err(ReadError::Corrupt { volume, block, place, crc })
             }
-            let expected = crc.unwrap_or(LOST_BLOCK_CRC);
-            let at = to_usize(block % PER_CHUNK);
-            let filler = &mut bytes[at * BLOCK..][..BLOCK];
-            filler.fill(0);
-            ensure_mismatch(filler, expected);
-            damaged |= 1 << at;
-            crcs[at] = expected;
+            _ => Ok(image_of((volume, chunk), &view, &mut bytes, &found)),
         }
-        let mut data = BytesMut::with_capacity(bytes.len());
-        for (at, (kind, block)) in plan.kinds().zip(bytes.chunks_exact(BLOCK)).enumerate() {
-            match kind {
-                BlockKind::Hole => {}
-                BlockKind::Zero => zero |= 1 << at,
-                BlockKind::Data => {
-                    present |= 1 << at;
-                    if damaged & (1 << at) == 0 {
-                        crcs[at] = crc32c(block);
-                    }
-                    data.extend_from_slice(block);
-                }
-            }
-        }
-        let data = data.freeze();
-        let image = ChunkImage { volume, chunk, last_index, present, zero, damaged, crcs, data };
-        Ok((present | zero != 0).then_some(image))
     }
 
     /// The newest entry that changed the chunk, or `None` if the chunk is unallocated.
@@ -210,7 +191,11 @@ impl ShardReader {
         last_index: LogIndex,
     ) -> Result<bool, ReadError> {
         let stored = self.chunk_meta((volume, chunk))?;
-        Ok(stored.is_some_and(|meta| meta.last_index == last_index))
+        let stamp = match stored {
+            Some(meta) => Some(meta.last_index),
+            None => self.stamp_of_trimmed((volume, chunk))?,
+        };
+        Ok(stamp == Some(last_index))
     }
 
     /// Returns up to `max` digests of non-empty ranges, starting after the range that contains
@@ -299,17 +284,23 @@ impl ShardReader {
 
     /// Verifies up to `max` stored chunks after the key `after`. A `max` of 0 counts as 1.
     ///
+    /// Preserved versions count as chunks, but a page ends only after a chunk's last version. A
+    /// damaged version is reported under the id of a snapshot that reads it.
+    ///
     /// # Errors
     /// A failure of the disk or the database.
     pub fn scrub(&self, after: Option<ChunkKey>, max: usize) -> Result<ScrubPage, ReadError> {
         let (mut page, mut keys) = (ScrubPage::default(), Vec::new());
         let max = max.clamp(1, PAGE_CHUNKS_MAX);
-        let reader = self.shard.base.database().read()?;
-        for row in reader.shard_chunks(self.shard.id, after)?.take(max) {
-            keys.push(row?.0);
+        if self.shard.base.preserved_counts().of_shard(self.shard.id) == 0 {
+            let reader = self.shard.base.database().read()?;
+            for row in reader.shard_chunks(self.shard.id, after)?.take(max) {
+                keys.push(row?.0);
+            }
+            page.next = keys.last().copied().filter(|_| keys.len() == max);
+        } else {
+            page.next = self.list_versions(after, max, &mut keys)?;
         }
-        drop(reader);
-        page.next = keys.last().copied().filter(|_| keys.len() == max);
         let mut bytes = vec![0; to_usize(CHUNK_BYTES)];
         for (volume, chunk) in keys {
             let key = (volume, chunk);
@@ -328,7 +319,7 @@ impl ShardReader {
         Ok(page)
     }
 
-    fn is_valid_key(&self, volume: VolumeId, chunk: ChunkIndex) -> bool {
+    pub(super) fn is_valid_key(&self, volume: VolumeId, chunk: ChunkIndex) -> bool {
         volume.shard() == self.shard.id && chunk.0 < CHUNKS_PER_VOLUME_MAX
     }
 
@@ -358,7 +349,7 @@ impl ShardReader {
     }
 
     /// Plans the read of a chunk. Returns `None` if no layer has the chunk.
-    fn view(&self, key: ChunkKey, as_of: AsOf) -> Result<Option<ChunkView>, ReadError> {
+    pub(super) fn view(&self, key: ChunkKey, as_of: AsOf) -> Result<Option<ChunkView>, ReadError> {
         self.view_blocks(key, as_of, 0..BLOCKS_PER_CHUNK)
     }
 
@@ -373,25 +364,28 @@ impl ShardReader {
             return Ok(None);
         }
         // Take the pin first, so that the metadata is at least as new as the state that is pinned.
-        let (pin, sources, changed) = {
+        let (pin, target, sources, changed) = {
             let state = self.shard.state.read();
-            let overlays = Overlays::of(&state, volume);
+            // A resync stores chunks of volumes that no applied entry has created yet.
+            let target =
+                state.target(volume).map_or_else(|| Target::volume(volume), |found| found.0);
+            let overlays = Overlays::seen_by(&state, target);
             let overlays = match as_of {
-                AsOf::Checkpoint => Overlays { active: None, ..overlays },
+                AsOf::Checkpoint => Overlays { active: LayerStack::default(), ..overlays },
                 AsOf::Now => overlays,
             };
             let layers = overlays.chunk(chunk);
             let sources: Vec<_> =
                 blocks.clone().map(|at| layers.source(at, &mut || None)).collect();
-            let changes = [overlays.frozen, overlays.active].into_iter().flatten();
-            let changed = changes.filter_map(|volume| match volume.layer(chunk)? {
-                Layer::Chunk(change) => Some(OverlayChunk::last_index(change)),
-                Layer::Cleared(_) => volume.cleared_at(chunk).map(|range| range.last_index),
-            });
+            let changed =
+                overlays.newest_first().filter_map(|volume| match volume.layer(chunk)? {
+                    Layer::Chunk(change) => Some(OverlayChunk::last_index(change)),
+                    Layer::Cleared(_) => volume.cleared_at(chunk).map(|range| range.last_index),
+                });
             let changed = changed.max();
-            (Arc::clone(&state.pin), sources, changed)
+            (Arc::clone(&state.pin), target, sources, changed)
         };
-        let stored = self.chunk_meta((volume, chunk))?;
+        let stored = self.shard.base.load_in(target, [chunk])?.pop().and_then(|(_, meta)| meta);
         let Some(last_index) = stored.map(|meta| meta.last_index).max(changed) else {
             return Ok(None);
         };
@@ -408,12 +402,48 @@ impl ShardReader {
         }
         let offset = chunk.0 * CHUNK_BYTES + blocks.start as u64 * BLOCK_BYTES;
         let len = blocks.len() as u64 * BLOCK_BYTES;
-        let plan = ReadPlan::new(Arc::clone(&self.shard), pin, volume, offset, len, sources);
+        let plan = ReadPlan::new(Arc::clone(&self.shard), pin, target, offset, len, sources);
         Ok(Some(ChunkView { plan, last_index, is_changing }))
     }
 }
 
 const PER_CHUNK: u64 = BLOCKS_PER_CHUNK as u64;
+
+/// The image of a chunk whose `view` was read into `bytes`, or `None` if it has only holes.
+pub(super) fn image_of(
+    (volume, chunk): ChunkKey,
+    view: &ChunkView,
+    bytes: &mut [u8],
+    found: &[DamagedBlock],
+) -> Option<ChunkImage> {
+    let (mut present, mut zero, mut damaged, mut crcs) = (0, 0, 0, [0; BLOCKS_PER_CHUNK]);
+    for DamagedBlock { block, crc, .. } in found {
+        let expected = crc.unwrap_or(LOST_BLOCK_CRC);
+        let at = to_usize(block % PER_CHUNK);
+        let filler = &mut bytes[at * BLOCK..][..BLOCK];
+        filler.fill(0);
+        ensure_mismatch(filler, expected);
+        damaged |= 1 << at;
+        crcs[at] = expected;
+    }
+    let mut data = BytesMut::with_capacity(bytes.len());
+    for (at, (kind, block)) in view.plan.kinds().zip(bytes.chunks_exact(BLOCK)).enumerate() {
+        match kind {
+            BlockKind::Hole => {}
+            BlockKind::Zero => zero |= 1 << at,
+            BlockKind::Data => {
+                present |= 1 << at;
+                if damaged & (1 << at) == 0 {
+                    crcs[at] = crc32c(block);
+                }
+                data.extend_from_slice(block);
+            }
+        }
+    }
+    let (last_index, data) = (view.last_index, data.freeze());
+    let image = ChunkImage { volume, chunk, last_index, present, zero, damaged, crcs, data };
+    (present | zero != 0).then_some(image)
+}
 
 /// Hashes the block states and checksums. Omits the slot, which differs between replicas.
 fn digest_of(meta: &ChunkMeta) -> u64 {

@@ -18,12 +18,14 @@ use nbd_model::{
 use super::EntryContent;
 use super::pins::Pin;
 use crate::chunk::database::{DatabaseContents, MetadataError};
+use crate::chunk::history::{KnownReferences, References};
 use crate::chunk::record::ShardRecord;
 use crate::fault::Faults;
 use crate::members::Members;
 use crate::overlay::{Overlay, ZeroKind};
 use crate::tables::session::{SeqStatus, Session};
 use crate::tables::sessions::{SessionChanges, Sessions};
+use crate::tables::snapshots::{SnapshotChanges, Snapshots};
 use crate::tables::volumes::{VolumeChanges, Volumes};
 
 /// The replicated state, except the contents of volumes.
@@ -35,16 +37,17 @@ pub(crate) struct Metadata {
     pub(crate) applied_term: Term,
     /// The replicated counter.
     pub(crate) counter: i64,
-    /// Number of volumes ever created.
+    /// Number of volumes and snapshots ever created.
     pub(crate) volumes_created: u32,
     pub(crate) volumes: Volumes,
+    pub(crate) snapshots: Snapshots,
     pub(crate) sessions: Sessions,
     /// The shard's replicas. Shared with the frozen copy until the next change.
     pub(crate) members: Arc<Members>,
 }
 
-/// The metadata at a freeze. Has only the volumes and sessions that changed since the last
-/// checkpoint.
+/// The metadata at a freeze. Has only the volumes, snapshots and sessions that changed since the
+/// last checkpoint.
 #[derive(Debug)]
 pub(crate) struct FrozenMetadata {
     pub(crate) applied: LogIndex,
@@ -52,6 +55,9 @@ pub(crate) struct FrozenMetadata {
     pub(crate) counter: i64,
     pub(crate) volumes_created: u32,
     pub(crate) volumes: VolumeChanges,
+    pub(crate) snapshots: SnapshotChanges,
+    /// All referenced indexes as of `applied`.
+    pub(crate) references: References,
     pub(crate) sessions: SessionChanges,
     pub(crate) members: Arc<Members>,
 }
@@ -87,6 +93,7 @@ impl FrozenMetadata {
         for (id, volume) in older.volumes {
             self.volumes.entry(id).or_insert(volume);
         }
+        self.snapshots.merge_older(older.snapshots);
         for (id, session) in older.sessions {
             self.sessions.entry(id).or_insert(session);
         }
@@ -108,6 +115,10 @@ impl ShardState {
             EntryContent::Command(data) => {
                 outcomes.extend(decode_all(data).map(|decoded| {
                     match decoded.ok().and_then(|decoded| decoded.parse(data)) {
+                        // No change may have the index of a snapshot.
+                        Some(Command::CreateSnapshot { .. }) if decode_all(data).count() > 1 => {
+                            Outcome::Rejected(Rejection::BadCommand)
+                        }
                         Some(command) => self.execute(index, command, position),
                         None => Outcome::Rejected(Rejection::BadCommand),
                     }
@@ -145,6 +156,8 @@ impl ShardState {
             }
             Command::ResizeVolume(resize) => self.resize_volume(index, resize),
             Command::DeleteVolume { volume, force } => self.delete_volume(index, volume, force),
+            Command::CreateSnapshot { now_ms, body } => self.create_snapshots(index, now_ms, body),
+            Command::DeleteSnapshot { snapshot, force } => self.delete_snapshot(snapshot, force),
             Command::AddCounter { addend } => {
                 metadata.counter = metadata.counter.wrapping_add(addend);
                 Outcome::Counter(metadata.counter)
@@ -253,6 +266,9 @@ impl ShardState {
         if self.metadata.volumes.get(id).is_none() {
             return Outcome::Rejected(Rejection::UnknownVolume);
         }
+        if self.metadata.snapshots.count_of(id) > 0 {
+            return Outcome::Rejected(Rejection::HasSnapshots);
+        }
         let is_attached = self.metadata.sessions.of_volume(id, SessionId::NONE).next().is_some();
         if is_attached && !force {
             return Outcome::Rejected(Rejection::Attached);
@@ -307,9 +323,15 @@ impl Metadata {
             counter: record.counter,
             volumes_created: record.volumes_created,
             volumes: Volumes::default(),
+            snapshots: Snapshots::default(),
             sessions: Sessions::default(),
             members: Arc::default(),
         }
+    }
+
+    /// The referenced indexes as of the last entry applied.
+    pub(crate) fn known_references(&self) -> KnownReferences {
+        KnownReferences { references: self.snapshots.references().clone(), as_of: self.applied }
     }
 
     /// Takes the changes that the next checkpoint must store.
@@ -320,6 +342,8 @@ impl Metadata {
             counter: self.counter,
             volumes_created: self.volumes_created,
             volumes: self.volumes.take_changes(),
+            snapshots: self.snapshots.take_changes(),
+            references: self.snapshots.references().clone(),
             sessions: self.sessions.take_changes(),
             members: Arc::clone(&self.members),
         }
@@ -329,7 +353,7 @@ impl Metadata {
     pub(crate) fn by_shard(
         contents: DatabaseContents,
     ) -> Result<BTreeMap<ShardId, Self>, MetadataError> {
-        let DatabaseContents { shards, members, volumes, sessions } = contents;
+        let DatabaseContents { shards, members, volumes, snapshots, sessions } = contents;
         let mut all: BTreeMap<ShardId, Self> =
             shards.iter().map(|(id, record)| (*id, Self::from_record(record))).collect();
         let stray = |table| move || MetadataError::Damaged { table };
@@ -341,6 +365,12 @@ impl Metadata {
             let metadata = all.get_mut(&volume.id.shard()).ok_or_else(stray("volumes"))?;
             if !metadata.volumes.load(volume) {
                 return Err(MetadataError::Damaged { table: "volumes" });
+            }
+        }
+        for snapshot in snapshots {
+            let metadata = all.get_mut(&snapshot.info.id.shard()).ok_or_else(stray("snapshots"))?;
+            if !metadata.snapshots.load(snapshot) {
+                return Err(MetadataError::Damaged { table: "snapshots" });
             }
         }
         for (shard, id, session) in sessions {

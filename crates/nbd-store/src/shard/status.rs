@@ -3,11 +3,12 @@
 use std::ops::Range;
 
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES};
-use nbd_model::{BlockStatus, ChunkIndex, Extent, VolumeId};
+use nbd_model::{BlockStatus, ChunkIndex, Extent, LogIndex, VolumeId};
 
 use super::Shard;
+use super::layers::{Layers, Overlays};
 use super::plan::ReadError;
-use super::reader::Overlays;
+use crate::chunk::Target;
 use crate::chunk::meta::{ChunkMeta, StoredBlock};
 use crate::limits::STATUS_CHUNKS_MAX;
 use crate::overlay::{BlockBase, VolumeOverlay, ZeroKind};
@@ -72,7 +73,7 @@ impl Extents {
 /// between the two lookups is harmless: it flushes only changes that the first lookup has seen.
 pub(super) fn block_status(
     shard: &Shard,
-    volume: VolumeId,
+    target: Target,
     offset: u64,
     len: u64,
     extents_max: usize,
@@ -90,17 +91,20 @@ pub(super) fn block_status(
     while chunk < end && budget > 0 {
         let run = {
             let state = shard.state.read();
-            next_run(Overlays::of(&state, volume), chunk, end)
+            next_run(Overlays::seen_by(&state, target), chunk, end)
         };
         budget -= 1;
         let (next, more) = match run {
             OverlayRun::Cleared { end, status } => (end, out.push(end.0 * CHUNK_BYTES, status)),
-            OverlayRun::Base { end } => {
-                push_base(shard, volume, chunk..end, &mut out, &mut budget)?
-            }
+            OverlayRun::Base { end } => match target.index {
+                None => push_base(shard, target.branch, chunk..end, &mut out, &mut budget)?,
+                Some(index) => {
+                    push_snapshot(shard, target.branch, index, chunk..end, &mut out, &mut budget)?
+                }
+            },
             OverlayRun::Chunk(known) => {
                 let stored = if known.contains(&None) {
-                    shard.base.load(volume, [chunk])?.pop().and_then(|(_, meta)| meta)
+                    shard.base.load_in(target, [chunk])?.pop().and_then(|(_, meta)| meta)
                 } else {
                     None
                 };
@@ -139,6 +143,32 @@ fn push_base(
     Ok((chunks.end, out.push(chunks.end.0 * CHUNK_BYTES, BlockStatus::HOLE)))
 }
 
+/// Like [`push_base`], for the snapshot at `index`.
+fn push_snapshot(
+    shard: &Shard,
+    branch: VolumeId,
+    index: LogIndex,
+    chunks: Range<ChunkIndex>,
+    out: &mut Extents,
+    budget: &mut u64,
+) -> Result<(ChunkIndex, bool), ReadError> {
+    let reader = shard.base.database().read_histories(shard.id)?;
+    let mut from = chunks.start;
+    while let Some(key) = reader.next_history((branch, from))?
+        && key < (branch, chunks.end)
+    {
+        let (chunk, meta) = (key.1, reader.state_at(key, index)?);
+        let more = out.push(chunk.0 * CHUNK_BYTES, BlockStatus::HOLE)
+            && out.push_chunk(chunk, |block| base_status(meta.as_ref(), block));
+        *budget = budget.saturating_sub(1);
+        from = chunk.next();
+        if !more || *budget == 0 {
+            return Ok((from, more));
+        }
+    }
+    Ok((chunks.end, out.push(chunks.end.0 * CHUNK_BYTES, BlockStatus::HOLE)))
+}
+
 const fn base_status(stored: Option<&ChunkMeta>, block: usize) -> BlockStatus {
     let Some(meta) = stored else { return BlockStatus::HOLE };
     match meta.block(block) {
@@ -149,21 +179,21 @@ const fn base_status(stored: Option<&ChunkMeta>, block: usize) -> BlockStatus {
 }
 
 /// The run that starts at `chunk` and ends no later than `end`.
-fn next_run(overlays: Overlays<'_>, chunk: ChunkIndex, end: ChunkIndex) -> OverlayRun {
-    let layers = overlays.chunk(chunk);
-    let active_end = run_end(overlays.active, chunk, end);
-    if let Some(kind) = cleared_run(overlays.active, chunk) {
-        return OverlayRun::Cleared { end: active_end, status: kind.into() };
+fn next_run(overlays: Overlays<'_>, chunk: ChunkIndex, mut end: ChunkIndex) -> OverlayRun {
+    for layer in overlays.newest_first() {
+        if layer.has_chunk(chunk) {
+            return chunk_run(&overlays.chunk(chunk));
+        }
+        end = run_end(layer, chunk, end);
+        if let Some(range) = layer.cleared_at(chunk) {
+            return OverlayRun::Cleared { end, status: range.kind.into() };
+        }
     }
-    let frozen_end = run_end(overlays.frozen, chunk, active_end);
-    if layers.is_empty() {
-        return OverlayRun::Base { end: frozen_end };
-    }
-    if layers.is_frozen_only()
-        && let Some(kind) = cleared_run(overlays.frozen, chunk)
-    {
-        return OverlayRun::Cleared { end: frozen_end, status: kind.into() };
-    }
+    OverlayRun::Base { end }
+}
+
+/// The run of one chunk in which single blocks have changed.
+fn chunk_run(layers: &Layers<'_>) -> OverlayRun {
     OverlayRun::Chunk(std::array::from_fn(|block| match layers.base(block) {
         (_, true) | (BlockBase::Log(_), false) => Some(BlockStatus::DATA),
         (BlockBase::Cleared(kind), false) => Some(kind.into()),
@@ -171,18 +201,8 @@ fn next_run(overlays: Overlays<'_>, chunk: ChunkIndex, end: ChunkIndex) -> Overl
     }))
 }
 
-/// The kind of the cleared range that contains `chunk`, unless the chunk was written afterwards.
-fn cleared_run(volume: Option<&VolumeOverlay>, chunk: ChunkIndex) -> Option<ZeroKind> {
-    let volume = volume?;
-    if volume.next_chunk(chunk) == Some(chunk) {
-        return None;
-    }
-    volume.cleared_at(chunk).map(|range| range.kind)
-}
-
 /// The end of the cleared or unchanged run that starts at `chunk` in this layer.
-fn run_end(volume: Option<&VolumeOverlay>, chunk: ChunkIndex, end: ChunkIndex) -> ChunkIndex {
-    let Some(volume) = volume else { return end };
+fn run_end(volume: &VolumeOverlay, chunk: ChunkIndex, end: ChunkIndex) -> ChunkIndex {
     let next_chunk = volume.next_chunk(chunk).unwrap_or(end);
     let next_range = match volume.cleared_at(chunk) {
         Some(range) => range.end,

@@ -42,6 +42,8 @@ impl Metadata {
         if let Some(outcome) = self.repeated_open(id, &session) {
             return outcome;
         }
+        // A snapshot admits readers under the same conditions as its volume.
+        let volume = self.snapshots.get(volume).map_or(volume, |snapshot| snapshot.volume);
         match self.check_new_session(id, volume) {
             Ok(_) => self.open_instead_of(SessionId::NONE, id, session),
             Err(rejection) => Outcome::Rejected(rejection),
@@ -92,6 +94,9 @@ impl Metadata {
     fn check_new_session(&self, id: SessionId, volume: VolumeId) -> Result<WriteRight, Rejection> {
         if id == SessionId::NONE {
             return Err(Rejection::BadCommand);
+        }
+        if self.snapshots.get(volume).is_some() {
+            return Err(Rejection::ReadOnly);
         }
         let volume = self.volumes.get(volume).ok_or(Rejection::UnknownVolume)?;
         if self.sessions.is_full() {

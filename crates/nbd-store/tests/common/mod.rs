@@ -3,6 +3,8 @@
 
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
+pub(crate) mod snapshots;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -354,7 +356,9 @@ impl Model {
     /// Compares the whole volume, bytes and status.
     pub(crate) fn check(&self, node: &Node, volume: VolumeId) -> Result<(), String> {
         let found = node.read(volume, 0, self.bytes.len()).map_err(|e| format!("{e:?}"))?;
-        if let Some(at) = found.iter().zip(&self.bytes).position(|(a, b)| a != b) {
+        if found != self.bytes
+            && let Some(at) = found.iter().zip(&self.bytes).position(|(a, b)| a != b)
+        {
             return Err(format!(
                 "byte {at} (block {}) is {:#x}, not {:#x}",
                 at / BLOCK,

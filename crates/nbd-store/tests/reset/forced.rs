@@ -220,3 +220,23 @@ fn a_recovery_needs_space_only_for_its_checkpoint() {
     run(&disk, last).unwrap();
     assert_eq!(model.check(&open(&disk), volume), Ok(()));
 }
+
+#[test]
+fn a_recovery_keeps_the_snapshots_of_volumes() {
+    let disk = MemoryDisk::new(1);
+    let mut node = open(&disk);
+    SHARDS.iter().for_each(|shard| node.checkpointer.form(*shard, &formation(3)).unwrap());
+    let (volume, mut model) = (node.prepare("v", SIZE as u64).unwrap(), Model::new(SIZE));
+    let write = |fill| Op::Write { offset: 100, len: CHUNK as u64, fill };
+    model.apply(write(1));
+    let snapshot = crate::common::snapshots::create(&[volume], "monday", None);
+    for command in [write(1).encode(1, volume), snapshot, write(2).encode(2, volume)] {
+        node.propose(command).unwrap();
+    }
+    let last = (node.term, node.index);
+    drop(node);
+    run(&disk, last).unwrap();
+    let node = open(&disk);
+    let snapshot = node.reader.snapshot_by_name(volume, "monday").unwrap();
+    assert_eq!(model.check(&node, snapshot.id), Ok(()));
+}

@@ -19,7 +19,8 @@ const fn rejection_to_wire(rejection: Rejection) -> v1::CommandRejection {
         Rejection::UnknownVolume => v1::CommandRejection::UnknownVolume,
         Rejection::PastEnd => v1::CommandRejection::PastEnd,
         Rejection::LimitReached => v1::CommandRejection::LimitReached,
-        Rejection::BadCommand => v1::CommandRejection::BadCommand,
+        // No command of a session deletes a volume.
+        Rejection::BadCommand | Rejection::HasSnapshots => v1::CommandRejection::BadCommand,
         Rejection::KeyReused => v1::CommandRejection::KeyReused,
         Rejection::Attached => v1::CommandRejection::Attached,
         Rejection::Shrinks => v1::CommandRejection::Shrinks,

@@ -16,6 +16,7 @@ fn contents() -> DatabaseContents {
     };
     let session = Session::new(Epoch(4), volume, Owner { node: 1, incarnation: 2 });
     DatabaseContents {
+        snapshots: Vec::new(),
         shards: vec![(SHARD, record)],
         members: vec![(SHARD, Members::default())],
         volumes: vec![info],
@@ -85,4 +86,37 @@ fn invalid_snapshots_are_rejected() {
     let mut foreign = contents();
     foreign.volumes[0].id = VolumeId::new(SHARD, 3);
     assert!(decode(SHARD, &encode(&foreign).unwrap()).is_none(), "a volume never created");
+}
+
+#[test]
+fn snapshots_of_volumes_travel_and_are_validated() {
+    let volume = contents().volumes[0].id;
+    let valid = SnapshotInfo {
+        id: VolumeId::new(SHARD, 1),
+        volume,
+        branch: volume,
+        index: LogIndex(77),
+        name: "monday".into(),
+        size: 4096,
+        labels: std::sync::Arc::default(),
+        created_ms: 5,
+        key: 0,
+        fingerprint: 0,
+    };
+    let received = |info: SnapshotInfo| {
+        let (id, snapshots) = (info.id, vec![SnapshotRecord { info, is_released: false }]);
+        let sent = encode(&DatabaseContents { snapshots, ..contents() }).unwrap();
+        decode(SHARD, &sent).map(|metadata| metadata.snapshots.get(id).cloned())
+    };
+    assert_eq!(received(valid.clone()), Some(Some(valid.clone())));
+    for invalid in [
+        SnapshotInfo { id: volume, ..valid.clone() },
+        SnapshotInfo { id: volume.next(), ..valid.clone() },
+        SnapshotInfo { volume: valid.id, branch: valid.id, ..valid.clone() },
+        SnapshotInfo { branch: valid.id, ..valid.clone() },
+        SnapshotInfo { index: LogIndex(78), ..valid.clone() },
+        SnapshotInfo { size: 100, ..valid.clone() },
+    ] {
+        assert_eq!(received(invalid.clone()), None, "{invalid:?}");
+    }
 }

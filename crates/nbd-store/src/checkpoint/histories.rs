@@ -1,0 +1,158 @@
+//! Stores and removes whole chunk histories during a resync; see `receive.rs`.
+//!
+//! Invariant: one transaction replaces or removes all versions of a chunk. Replay skips the changes
+//! that the newest version contains, so a history with a missing version would stay wrong.
+
+use nbd_model::{FormatLevel, LogIndex, ShardId};
+use nbd_planted::{Fault, is_planted};
+use redb::WriteTransaction;
+
+use super::receive::ImageBuffer;
+use super::{CheckpointError, Checkpointer, ReceiveError, TransactionState};
+use crate::chunk::database::snapshots::VersionTable;
+use crate::chunk::database::{self, MetadataError};
+use crate::chunk::history::Version;
+use crate::chunk::meta::{ChunkKey, ChunkMeta};
+use crate::limits::VERSIONS_PER_CHANGE;
+use crate::transfer::{ChunkHistory, ChunkImage};
+
+impl Checkpointer {
+    /// Replaces the histories of chunks with those of another replica. An empty history removes the
+    /// chunk. Atomic, and durable on return. `upto` is as for [`Self::write_chunks`].
+    ///
+    /// # Errors
+    /// [`ReceiveError::BadChunk`]; [`ReceiveError::Stale`] if the checkpoint here is beyond `upto`;
+    /// [`ReceiveError::Level`] or [`ReceiveError::Store`].
+    pub fn write_histories(
+        &mut self,
+        shard: ShardId,
+        upto: LogIndex,
+        histories: &[ChunkHistory],
+    ) -> Result<(), ReceiveError> {
+        self.reject_stale_source(shard, upto)?;
+        if let Some(bad) =
+            histories.iter().find(|it| it.volume.shard() != shard || !it.is_consistent())
+        {
+            return Err(ReceiveError::BadChunk { volume: bad.volume, chunk: bad.chunk });
+        }
+        if histories.iter().any(|history| !history.preserved.is_empty()) {
+            self.require_level::<ReceiveError>(FormatLevel::SNAPSHOTS)?;
+        }
+        self.receiving.entry(shard).or_default();
+        self.attempt(|this| this.put_histories(histories))?;
+        let receiving = self.receiving.entry(shard).or_default();
+        histories.iter().for_each(|history| receiving.received_history(history));
+        Ok(())
+    }
+
+    fn put_histories(&mut self, histories: &[ChunkHistory]) -> Result<(), CheckpointError> {
+        let changes =
+            histories.iter().map(|it| 1 + it.preserved.len().div_ceil(VERSIONS_PER_CHANGE));
+        if self.changes_max()? < changes.sum() {
+            return Err(CheckpointError::NoSpace);
+        }
+        let txn = self.base.database().write()?;
+        let (mut table, mut versions) = (database::chunk_table(&txn)?, VersionTable::new(&txn));
+        let (mut progress, mut buffer) = (TransactionState::default(), ImageBuffer::default());
+        for history in histories {
+            let key = (history.volume, history.chunk);
+            let mut old = Vec::from_iter(database::get_chunk(&table, key)?);
+            if self.may_have_versions(&versions, key) {
+                old.extend(versions.remove_all(key)?);
+            }
+            let omitted = usize::from(is_planted(Fault::PartialHistory));
+            for preserved in history.preserved.iter().skip(omitted) {
+                let meta =
+                    self.store_image(&preserved.image, &mut old, &mut buffer, &mut progress)?;
+                versions.put(key, &Version { until: preserved.until, meta })?;
+            }
+            let store = |image| self.store_image(image, &mut old, &mut buffer, &mut progress);
+            let current = history.current.as_ref().map(store).transpose()?;
+            database::put_chunk(&mut table, key, current.as_ref())?;
+            progress.changed.push((key, current));
+            old.iter().for_each(|replaced| self.slots.retire(replaced.slot));
+        }
+        self.close(table);
+        self.close_versions(versions);
+        buffer.write(self)?;
+        self.sync_data()?;
+        self.commit_chunks(txn, progress.changed)
+    }
+
+    /// Adds an image to `buffer` for a fresh slot. For an image with damaged blocks, prefers a copy
+    /// of the same version in `old`, which may be intact, and takes that copy out of the list.
+    fn store_image(
+        &mut self,
+        image: &ChunkImage,
+        old: &mut Vec<ChunkMeta>,
+        buffer: &mut ImageBuffer,
+        progress: &mut TransactionState,
+    ) -> Result<ChunkMeta, CheckpointError> {
+        let own = old.iter().position(|meta| meta.last_index == image.last_index);
+        if let Some(own) = own.filter(|_| image.damaged != 0) {
+            return Ok(old.swap_remove(own));
+        }
+        let slot = self.take_slot(progress)?.ok_or(CheckpointError::NoSpace)?;
+        let meta = image.meta(slot, image.last_index);
+        buffer.add(image, &meta);
+        if buffer.is_full() {
+            buffer.write(self)?;
+        }
+        Ok(meta)
+    }
+
+    /// Like [`Self::remove_some`], for a shard with preserved versions.
+    pub(super) fn remove_some_histories(
+        &mut self,
+        shard: ShardId,
+        (mut after, through): (Option<ChunkKey>, Option<ChunkKey>),
+        is_absent: impl Fn(ChunkKey) -> bool,
+    ) -> Result<(u64, bool), CheckpointError> {
+        let (max, mut keys) = (self.histories_max()?, Vec::new());
+        let reader = self.base.database().read_histories(shard)?;
+        while keys.len() < max
+            && let Some(key) = reader.next_in_shard(shard, after)?
+            && through.is_none_or(|through| key <= through)
+        {
+            keys.extend(is_absent(key).then_some(key));
+            after = Some(key);
+        }
+        drop(reader);
+        self.remove_histories(&keys)?;
+        Ok((keys.len() as u64, keys.len() == max))
+    }
+
+    /// The number of histories that the next transaction can remove, however long they are.
+    pub(super) fn histories_max(&self) -> Result<usize, CheckpointError> {
+        let changes_each = 1 + ChunkHistory::VERSIONS_MAX / VERSIONS_PER_CHANGE;
+        Ok((self.changes_max()? / changes_each).max(1))
+    }
+
+    /// Removes chunks with all their versions, durably.
+    pub(super) fn remove_histories(&mut self, keys: &[ChunkKey]) -> Result<(), CheckpointError> {
+        let txn = self.base.database().write()?;
+        self.remove_version_rows(&txn, keys)?;
+        self.remove_chunk_rows(&txn, keys)?;
+        self.commit_chunks(txn, keys.iter().map(|key| (*key, None)).collect())
+    }
+
+    fn remove_version_rows(
+        &mut self,
+        txn: &WriteTransaction,
+        keys: &[ChunkKey],
+    ) -> Result<(), MetadataError> {
+        let mut versions = VersionTable::new(txn);
+        for &key in keys {
+            if self.may_have_versions(&versions, key) {
+                versions.remove_all(key)?.iter().for_each(|meta| self.slots.retire(meta.slot));
+            }
+        }
+        self.close_versions(versions);
+        Ok(())
+    }
+
+    /// Whether a lookup in `versions` can find anything. A needless one would create the table.
+    pub(super) fn may_have_versions(&self, versions: &VersionTable<'_>, key: ChunkKey) -> bool {
+        versions.is_open() || self.base.preserved_counts().of(key.0) > 0
+    }
+}

@@ -1,0 +1,275 @@
+//! Preserves, frees and repairs the versions of chunks that snapshots need. The rules are in
+//! [`crate::chunk::history`].
+//!
+//! ```text
+//!   1 release   step 3 of the checkpoint that covers a deletion marks the snapshot as released,
+//!               and queues its branch
+//!   2 reclaim   bounded transactions scan the branch, and free the versions that nobody needs
+//! ```
+//!
+//! Older read plans are dropped before the release, and every restart replays the deletion after
+//! it. Reclaim therefore need not wait for the end of that checkpoint, which may lack space.
+
+use std::collections::BTreeMap;
+
+use nbd_model::{ChunkIndex, LogIndex, ShardId, VolumeId};
+use nbd_planted::{Fault, is_planted};
+use redb::WriteTransaction;
+
+use super::receive::ImageBuffer;
+use super::{CheckpointError, Checkpointer, Freeze, TransactionState};
+use crate::chunk::database::MetadataError;
+use crate::chunk::database::snapshots::{self, ReclaimProgress, VersionTable};
+use crate::chunk::history::{self, KnownReferences, Version};
+use crate::chunk::meta::{ChunkKey, ChunkMeta};
+use crate::limits::RECLAIM_VERSIONS_MAX;
+use crate::transfer::ChunkImage;
+
+const LAST_CHUNK: ChunkIndex = ChunkIndex(u64::MAX);
+
+/// The new progress of some branches. `None` means that the reclaim is finished.
+type ReclaimChanges = BTreeMap<VolumeId, Option<ReclaimProgress>>;
+
+impl Checkpointer {
+    /// Whether deleted snapshots may still occupy slots that [`Self::reclaim`] frees. A deletion
+    /// counts from the next checkpoint on.
+    #[must_use]
+    pub fn has_reclaimable(&self) -> bool {
+        !self.reclaims.is_empty()
+    }
+
+    /// Frees slots of deleted snapshots in one transaction, and returns their number. Checks at
+    /// most [`RECLAIM_VERSIONS_MAX`] versions, and needs no free slot.
+    ///
+    /// Each checkpoint takes one such step, and more if it lacks slots. Call this between
+    /// checkpoints while [`Self::has_reclaimable`] holds, to free the rest sooner.
+    ///
+    /// # Errors
+    /// [`CheckpointError::NoSpace`] if the disk is too full for the metadata; the store stays
+    /// usable. Other errors are fatal.
+    pub fn reclaim(&mut self) -> Result<u64, CheckpointError> {
+        self.attempt(Self::reclaim_step)
+    }
+
+    /// See [`Self::reclaim`].
+    pub(super) fn reclaim_step(&mut self) -> Result<u64, CheckpointError> {
+        if !self.has_reclaimable() {
+            return Ok(0);
+        }
+        let (unneeded, changes) = self.find_unneeded(self.changes_max()?)?;
+        let txn = self.base.database().write()?;
+        for (branch, progress) in &changes {
+            snapshots::put_reclaim(&txn, *branch, *progress)?;
+        }
+        self.remove_versions(txn, &unneeded)?;
+        self.reclaims_changed(changes);
+        Ok(unneeded.len() as u64)
+    }
+
+    /// Reclaims until a slot is free. Returns `false` if nothing is left to free.
+    pub(super) fn reclaim_any(&mut self) -> Result<bool, CheckpointError> {
+        while self.has_reclaimable() {
+            if self.reclaim_step()? > 0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Continues the scans of the queued branches. Returns the versions to free and the progress.
+    fn find_unneeded(
+        &self,
+        changes_max: usize,
+    ) -> Result<(Vec<(ChunkKey, Version)>, ReclaimChanges), MetadataError> {
+        let (mut unneeded, mut changes, mut scanned) = (Vec::new(), ReclaimChanges::new(), 0);
+        for (&branch, progress) in &self.reclaims {
+            let Some(known) = self.references.get(&branch.shard()) else {
+                return Err(MetadataError::Damaged { table: "reclaim" });
+            };
+            let reader = self.base.database().read_histories(branch.shard())?;
+            for row in reader.versions((branch, progress.next), (branch, LAST_CHUNK))? {
+                let (key, version) = row?;
+                if scanned >= RECLAIM_VERSIONS_MAX || unneeded.len() + changes.len() >= changes_max
+                {
+                    changes.insert(branch, Some(ReclaimProgress { next: key.1, ..*progress }));
+                    return Ok((unneeded, changes));
+                }
+                scanned += 1;
+                if !known.needs(branch, &version) {
+                    unneeded.push((key, version));
+                }
+            }
+            changes.insert(branch, progress.repeats.then_some(ReclaimProgress::START));
+        }
+        Ok((unneeded, changes))
+    }
+
+    /// Removes the versions, commits `txn`, and frees their slots.
+    fn remove_versions(
+        &mut self,
+        txn: WriteTransaction,
+        versions: &[(ChunkKey, Version)],
+    ) -> Result<(), CheckpointError> {
+        let mut table = VersionTable::new(&txn);
+        for (key, version) in versions {
+            table.remove(*key, version.until)?;
+            self.slots.retire(version.meta.slot);
+        }
+        self.close_versions(table);
+        self.commit_chunks(txn, Vec::new())
+    }
+
+    /// Releases the snapshots whose deletion is frozen, and queues their branches. The caller must
+    /// commit `txn` with the commit index, and then call [`Self::adopt_references`].
+    pub(super) fn release_deleted(
+        &self,
+        txn: &WriteTransaction,
+        freeze: &Freeze,
+    ) -> Result<ReclaimChanges, MetadataError> {
+        let mut changes = ReclaimChanges::new();
+        for (_, frozen) in &freeze.shards {
+            for id in frozen.metadata.snapshots.deleted() {
+                snapshots::release_snapshot(txn, id)?;
+            }
+            for &branch in &frozen.metadata.snapshots.released {
+                if self.base.preserved_counts().of(branch) == 0 || is_planted(Fault::NeverReclaimed)
+                {
+                    continue;
+                }
+                let progress = self.reclaims.get(&branch).copied();
+                let next = progress.unwrap_or(ReclaimProgress::START).next;
+                let progress = Some(ReclaimProgress { next, repeats: next != ChunkIndex(0) });
+                snapshots::put_reclaim(txn, branch, progress)?;
+                changes.insert(branch, progress);
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Makes the frozen references decide what is preserved and freed from now on.
+    pub(super) fn adopt_references(&mut self, freeze: &Freeze, queued: ReclaimChanges) {
+        for (shard, frozen) in &freeze.shards {
+            let references = frozen.metadata.references.clone();
+            let known = KnownReferences { references, as_of: frozen.metadata.applied };
+            self.references.insert(shard.id, known);
+        }
+        self.reclaims_changed(queued);
+    }
+
+    /// Queues all branches of a shard whose snapshots are replaced. The caller must commit `txn`,
+    /// and then call [`Self::reclaims_changed`].
+    pub(super) fn queue_all(
+        &self,
+        txn: &WriteTransaction,
+        shard: ShardId,
+    ) -> Result<ReclaimChanges, MetadataError> {
+        let queue = |branch| {
+            snapshots::put_reclaim(txn, branch, Some(ReclaimProgress::START))?;
+            Ok((branch, Some(ReclaimProgress::START)))
+        };
+        self.base.preserved_counts().volumes_of(shard).into_iter().map(queue).collect()
+    }
+
+    /// Updates the queue in memory after a commit.
+    pub(super) fn reclaims_changed(&mut self, changes: ReclaimChanges) {
+        for (branch, progress) in changes {
+            match progress {
+                Some(progress) => self.reclaims.insert(branch, progress),
+                None => self.reclaims.remove(&branch),
+            };
+        }
+        self.gauge.space.set_reclaimable(self.has_reclaimable());
+    }
+
+    /// The version that a snapshot needs if entry `change` replaces `stored`.
+    pub(super) fn needed_version(
+        &self,
+        branch: VolumeId,
+        stored: &ChunkMeta,
+        change: LogIndex,
+    ) -> Option<Version> {
+        self.references[&branch.shard()].references.preserve(branch, stored, change)
+    }
+
+    /// Takes the slot from the current version that entry `change` replaces. Hands the slot over to
+    /// a preserved version if a snapshot needs it, and retires it otherwise.
+    pub(super) fn give_up_slot(
+        &mut self,
+        versions: &mut VersionTable<'_>,
+        key: ChunkKey,
+        stored: &ChunkMeta,
+        change: LogIndex,
+        progress: &mut TransactionState,
+    ) -> Result<(), MetadataError> {
+        match self.needed_version(key.0, stored, change) {
+            // After an interrupted checkpoint, a repair may have restored the chunk a second time.
+            Some(version) if versions.next_version(key, version.until)?.is_none() => {
+                versions.put(key, &version)?;
+                progress.changes += 1;
+            }
+            _ => self.slots.retire(stored.slot),
+        }
+        Ok(())
+    }
+
+    /// Whether the chunk's history already contains the changes through entry `change`.
+    pub(super) fn contains_change(
+        &self,
+        versions: &mut VersionTable<'_>,
+        key: ChunkKey,
+        stored: Option<&ChunkMeta>,
+        change: LogIndex,
+    ) -> Result<bool, MetadataError> {
+        let may_be_trimmed = stored.is_none() && self.may_have_versions(versions, key);
+        let next = if may_be_trimmed { versions.next_version(key, change)? } else { None };
+        Ok(history::contains_change(change, next, stored))
+    }
+
+    /// Closes the table of versions and collects its changes to their counts.
+    pub(super) fn close_versions(&mut self, table: VersionTable<'_>) {
+        for (branch, change) in table.close() {
+            *self.preserved_counts.entry(branch).or_default() += change;
+        }
+    }
+
+    /// Replaces the version that the snapshot at `index` of `branch` reads with a good copy.
+    /// Returns `false` if the copy is of another version.
+    pub(super) fn repair_version(
+        &mut self,
+        branch: VolumeId,
+        index: LogIndex,
+        image: &ChunkImage,
+    ) -> Result<bool, CheckpointError> {
+        let key = (branch, image.chunk);
+        let fits = |stored: &ChunkMeta| stored.last_index < index && image.is_copy_of(stored);
+        let found =
+            self.base.database().read_histories(branch.shard())?.next_version(key, index)?;
+        let Some(old) = found else {
+            // The snapshot shares the current version.
+            let images = [ChunkImage { volume: branch, ..image.clone() }];
+            let stored = self.put_images(&images, |stored, _| {
+                stored.filter(|stored| fits(stored)).map(|stored| stored.last_index)
+            })?;
+            return Ok(stored > 0);
+        };
+        if !fits(&old.meta) {
+            return Ok(false);
+        }
+        self.changes_max()?;
+        let slot = self.take_slot(&mut TransactionState::default())?;
+        let meta = image.meta(slot.ok_or(CheckpointError::NoSpace)?, old.meta.last_index);
+        let mut buffer = ImageBuffer::default();
+        buffer.add(image, &meta);
+        buffer.write(self)?;
+        self.sync_data()?;
+        let txn = self.base.database().write()?;
+        let mut table = VersionTable::new(&txn);
+        table.put(key, &Version { meta, ..old })?;
+        self.close_versions(table);
+        self.slots.retire(old.meta.slot);
+        // The unchanged row makes the cache forget the old slot of the snapshots.
+        let current = self.base.database().read()?.chunk(key)?;
+        self.commit_chunks(txn, vec![(key, current)])?;
+        Ok(true)
+    }
+}

@@ -1,0 +1,59 @@
+//! The number of rows that each volume has in a table, kept in memory.
+
+use std::collections::BTreeMap;
+
+use nbd_model::{ShardId, VolumeId};
+use parking_lot::RwLock;
+
+use super::database::CountChanges;
+
+/// Counts as of the newest durable transaction. A volume without rows has no count.
+#[derive(Debug)]
+pub(crate) struct Counts(RwLock<BTreeMap<VolumeId, u64>>);
+
+impl Counts {
+    pub(crate) const fn new(counts: BTreeMap<VolumeId, u64>) -> Self {
+        Self(RwLock::new(counts))
+    }
+
+    /// The number of rows of `volume`.
+    pub(crate) fn of(&self, volume: VolumeId) -> u64 {
+        self.0.read().get(&volume).copied().unwrap_or(0)
+    }
+
+    /// The number of rows of all volumes of `shard`.
+    pub(crate) fn of_shard(&self, shard: ShardId) -> u64 {
+        let volumes = VolumeId::new(shard, 0)..=VolumeId::new(shard, u32::MAX);
+        self.0.read().range(volumes).map(|(_, count)| count).sum()
+    }
+
+    /// The volumes of `shard` that have rows.
+    pub(crate) fn volumes_of(&self, shard: ShardId) -> Vec<VolumeId> {
+        let volumes = VolumeId::new(shard, 0)..=VolumeId::new(shard, u32::MAX);
+        self.0.read().range(volumes).map(|(volume, _)| *volume).collect()
+    }
+
+    /// The counts that result from `changes`.
+    pub(crate) fn after<'a>(
+        &'a self,
+        changes: &'a CountChanges,
+    ) -> impl Iterator<Item = (VolumeId, u64)> + 'a {
+        changes.iter().map(|(volume, change)| {
+            let after = self.of(*volume).checked_add_signed(*change);
+            (*volume, after.expect("every removed row was counted"))
+        })
+    }
+
+    /// Applies the changes of a durable transaction.
+    pub(crate) fn apply(&self, changes: &CountChanges) {
+        let after: Vec<_> = self.after(changes).collect();
+        let mut counts = self.0.write();
+        for (volume, count) in after {
+            if count == 0 {
+                counts.remove(&volume);
+            } else {
+                counts.insert(volume, count);
+            }
+        }
+    }
+}

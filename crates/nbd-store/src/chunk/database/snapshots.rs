@@ -1,0 +1,404 @@
+//! The tables of snapshots. Each is created with its first row, so a store without snapshots has
+//! none of them.
+//!
+//! | table | key | value |
+//! | --- | --- | --- |
+//! | `snapshots` | snapshot u64 | see [`crate::tables::snapshots`] |
+//! | `preserved` | (branch u64, chunk u64, until u64) | as in `chunks`; see [`crate::chunk::history`] |
+//! | `preserved_counts` | branch u64 | number of rows in `preserved`, u64, sealed; no row if 0 |
+//! | `reclaim` | branch u64 | next chunk u64, then 1 if another scan must follow or 0 as u8; sealed |
+
+use std::collections::BTreeMap;
+use std::ops::{Bound, RangeInclusive};
+
+use nbd_model::{ChunkIndex, LogIndex, ShardId, VolumeId};
+use redb::{
+    Key, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableTable, Table,
+    TableDefinition, Value, WriteTransaction,
+};
+
+use super::{
+    ChunkReader, CountChanges, Database, MetadataError, put_counts_in, read_counts, read_shard,
+    shard_volumes,
+};
+use crate::chunk::history::{self, Version};
+use crate::chunk::meta::{CHUNK_META_BYTES, ChunkKey, ChunkMeta};
+use crate::chunk::record::{seal, unseal};
+use crate::tables::snapshots::{SnapshotChanges, SnapshotRecord, Snapshots};
+
+type VersionKey = (u64, u64, u64);
+type VersionValue = &'static [u8; CHUNK_META_BYTES];
+
+const SNAPSHOTS: TableDefinition<u64, &[u8]> = TableDefinition::new("snapshots");
+const PRESERVED: TableDefinition<VersionKey, VersionValue> = TableDefinition::new("preserved");
+const PRESERVED_COUNTS: TableDefinition<u64, &[u8]> = TableDefinition::new("preserved_counts");
+const RECLAIM: TableDefinition<u64, &[u8]> = TableDefinition::new("reclaim");
+
+/// How far reclaim has scanned the versions of a branch. Only this node's own; never sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReclaimProgress {
+    /// The chunk at which the scan continues.
+    pub(crate) next: ChunkIndex,
+    /// A snapshot was deleted during the scan, so another scan must follow. Starting over at once
+    /// would never reach the last chunks if deletions are frequent.
+    pub(crate) repeats: bool,
+}
+
+/// A read transaction on whole chunk histories.
+pub(crate) struct HistoryReader {
+    /// The shard's checkpointed index.
+    pub(crate) applied: LogIndex,
+    pub(crate) current: ChunkReader,
+    preserved: Option<ReadOnlyTable<VersionKey, VersionValue>>,
+}
+
+/// The table `preserved` in a write transaction. It is opened at its first use, and counts the
+/// inserted and removed rows.
+pub(crate) struct VersionTable<'txn> {
+    txn: &'txn WriteTransaction,
+    rows: Option<Table<'txn, VersionKey, VersionValue>>,
+    counts: CountChanges,
+}
+
+impl ReclaimProgress {
+    /// A scan that has not begun.
+    pub(crate) const START: Self = Self { next: ChunkIndex(0), repeats: false };
+
+    fn encode(self, branch: VolumeId) -> Vec<u8> {
+        let body = [&self.next.0.to_le_bytes()[..], &[u8::from(self.repeats)]].concat();
+        seal(&branch.0.to_le_bytes(), body)
+    }
+
+    fn decode(branch: VolumeId, value: &[u8]) -> Option<Self> {
+        let (next, [repeats @ (0 | 1)]) =
+            unseal(&branch.0.to_le_bytes(), value)?.split_first_chunk()?
+        else {
+            return None;
+        };
+        Some(Self { next: ChunkIndex(u64::from_le_bytes(*next)), repeats: *repeats == 1 })
+    }
+}
+
+impl Database {
+    /// A view of the newest durable transaction, with preserved versions.
+    pub(crate) fn read_histories(&self, shard: ShardId) -> Result<HistoryReader, MetadataError> {
+        let txn = self.0.begin_read()?;
+        let (applied, current) = read_shard(&txn, shard)?;
+        Ok(HistoryReader { applied, current, preserved: open_if_present(&txn, PRESERVED)? })
+    }
+
+    /// The number of preserved versions in each branch. Omits branches that have none.
+    pub(crate) fn preserved_counts(&self) -> Result<BTreeMap<VolumeId, u64>, MetadataError> {
+        match open_if_present(&self.0.begin_read()?, PRESERVED_COUNTS)? {
+            Some(table) => read_counts(&table, "preserved_counts"),
+            None => Ok(BTreeMap::new()),
+        }
+    }
+
+    /// The branches whose reclaim is not finished.
+    pub(crate) fn reclaims(&self) -> Result<BTreeMap<VolumeId, ReclaimProgress>, MetadataError> {
+        let mut found = BTreeMap::new();
+        let Some(table) = open_if_present(&self.0.begin_read()?, RECLAIM)? else {
+            return Ok(found);
+        };
+        for row in table.iter()? {
+            let (key, value) = row?;
+            let branch = VolumeId(key.value());
+            let progress = ReclaimProgress::decode(branch, value.value());
+            found.insert(branch, progress.ok_or(MetadataError::Damaged { table: "reclaim" })?);
+        }
+        Ok(found)
+    }
+}
+
+impl HistoryReader {
+    /// Whether any shard of the node has preserved versions.
+    pub(crate) fn has_versions(&self) -> Result<bool, MetadataError> {
+        Ok(self.preserved.as_ref().map(|rows| rows.first()).transpose()?.flatten().is_some())
+    }
+
+    /// The oldest preserved version of the chunk with `until >= index`.
+    pub(crate) fn next_version(
+        &self,
+        key: ChunkKey,
+        index: LogIndex,
+    ) -> Result<Option<Version>, MetadataError> {
+        self.preserved.as_ref().map_or(Ok(None), |rows| next_version(rows, key, index))
+    }
+
+    /// The stored content of the chunk for the snapshot at `index`; see [`history::state_at`].
+    pub(crate) fn state_at(
+        &self,
+        key: ChunkKey,
+        index: LogIndex,
+    ) -> Result<Option<ChunkMeta>, MetadataError> {
+        let next = self.next_version(key, index)?;
+        let current = if next.is_none() { self.current.chunk(key)? } else { None };
+        Ok(history::state_at(index, next, current))
+    }
+
+    /// The preserved versions from the chunk `first` through the chunk `last`, in order.
+    pub(crate) fn versions(
+        &self,
+        first: ChunkKey,
+        last: ChunkKey,
+    ) -> Result<impl Iterator<Item = Result<(ChunkKey, Version), MetadataError>>, MetadataError>
+    {
+        let keys = row_key(first, LogIndex::ZERO)..=row_key(last, LogIndex(u64::MAX));
+        let rows = self.preserved.as_ref().map(|rows| rows.range(keys)).transpose()?;
+        Ok(rows.into_iter().flatten().map(|row| {
+            let (key, value) = row?;
+            decode_version(key.value(), value.value())
+        }))
+    }
+
+    /// The preserved versions of one chunk, oldest first.
+    pub(crate) fn versions_of(&self, key: ChunkKey) -> Result<Vec<Version>, MetadataError> {
+        self.versions(key, key)?.map(|row| Ok(row?.1)).collect()
+    }
+
+    /// The shard's first chunk after `after` that has any version.
+    pub(crate) fn next_in_shard(
+        &self,
+        shard: ShardId,
+        after: Option<ChunkKey>,
+    ) -> Result<Option<ChunkKey>, MetadataError> {
+        let first = (*shard_volumes(shard).start(), ChunkIndex(0));
+        let from = after.map(|(branch, chunk)| (branch, ChunkIndex(chunk.0.saturating_add(1))));
+        let next = self.next_history(from.map_or(first, |from| from.max(first)))?;
+        Ok(next.filter(|(branch, _)| branch.shard() == shard))
+    }
+
+    /// The first chunk at or after `from` that has any version. It may belong to a later branch or
+    /// shard.
+    pub(crate) fn next_history(&self, from: ChunkKey) -> Result<Option<ChunkKey>, MetadataError> {
+        let current = self.current.chunks.range((from.0.0, from.1.0)..)?.next().transpose()?;
+        let current = current.map(|(key, _)| key.value());
+        let preserved = match &self.preserved {
+            Some(rows) => rows.range(row_key(from, LogIndex::ZERO)..)?.next().transpose()?,
+            None => None,
+        };
+        let preserved = preserved.map(|(key, _)| (key.value().0, key.value().1));
+        let first = current.into_iter().chain(preserved).min();
+        Ok(first.map(|(branch, chunk)| (VolumeId(branch), ChunkIndex(chunk))))
+    }
+}
+
+impl<'txn> VersionTable<'txn> {
+    pub(crate) const fn new(txn: &'txn WriteTransaction) -> Self {
+        Self { txn, rows: None, counts: CountChanges::new() }
+    }
+
+    /// Closes the table and returns the changes to the counts of versions.
+    pub(crate) fn close(self) -> CountChanges {
+        self.counts
+    }
+
+    /// The oldest preserved version of the chunk with `until >= index`.
+    pub(crate) fn next_version(
+        &mut self,
+        key: ChunkKey,
+        index: LogIndex,
+    ) -> Result<Option<Version>, MetadataError> {
+        next_version(self.rows()?, key, index)
+    }
+
+    /// Stores a version. It replaces one with the same `until`.
+    pub(crate) fn put(&mut self, key: ChunkKey, version: &Version) -> Result<(), MetadataError> {
+        let (row, value) = (row_key(key, version.until), encode_version(key, version));
+        let is_new = self.rows()?.insert(row, &value)?.is_none();
+        *self.counts.entry(key.0).or_default() += i64::from(is_new);
+        Ok(())
+    }
+
+    /// Removes all preserved versions of a chunk, and returns them.
+    pub(crate) fn remove_all(&mut self, key: ChunkKey) -> Result<Vec<ChunkMeta>, MetadataError> {
+        let mut removed = Vec::new();
+        while let Some(version) = self.next_version(key, LogIndex::ZERO)? {
+            self.remove(key, version.until)?;
+            removed.push(version.meta);
+        }
+        Ok(removed)
+    }
+
+    /// Whether the transaction has used the table through this value.
+    pub(crate) const fn is_open(&self) -> bool {
+        self.rows.is_some()
+    }
+
+    pub(crate) fn remove(&mut self, key: ChunkKey, until: LogIndex) -> Result<(), MetadataError> {
+        let existed = self.rows()?.remove(row_key(key, until))?.is_some();
+        *self.counts.entry(key.0).or_default() -= i64::from(existed);
+        Ok(())
+    }
+
+    fn rows(&mut self) -> Result<&mut Table<'txn, VersionKey, VersionValue>, MetadataError> {
+        let rows = match self.rows.take() {
+            Some(rows) => rows,
+            None => self.txn.open_table(PRESERVED)?,
+        };
+        Ok(self.rows.insert(rows))
+    }
+}
+
+/// The snapshots with these ids.
+pub(super) fn read_snapshots(
+    txn: &ReadTransaction,
+    ids: RangeInclusive<u64>,
+) -> Result<Vec<SnapshotRecord>, MetadataError> {
+    let Some(table) = open_if_present(txn, SNAPSHOTS)? else { return Ok(Vec::new()) };
+    let decode = |row: Result<_, redb::StorageError>| {
+        let (key, value): (redb::AccessGuard<'_, u64>, redb::AccessGuard<'_, &[u8]>) = row?;
+        decode_snapshot(VolumeId(key.value()), value.value())
+    };
+    table.range(ids)?.map(decode).collect()
+}
+
+/// Stores changed snapshots and removes deleted ones.
+pub(crate) fn put_snapshots(
+    txn: &WriteTransaction,
+    changes: &SnapshotChanges,
+) -> Result<(), MetadataError> {
+    if changes.rows.is_empty() {
+        return Ok(());
+    }
+    let mut table = txn.open_table(SNAPSHOTS)?;
+    for (id, record) in &changes.rows {
+        match record {
+            Some(record) => put_snapshot(&mut table, record)?,
+            None => _ = table.remove(id.0)?,
+        }
+    }
+    Ok(())
+}
+
+/// Marks a snapshot as released, if it is stored; see [`SnapshotRecord::is_released`].
+pub(crate) fn release_snapshot(txn: &WriteTransaction, id: VolumeId) -> Result<(), MetadataError> {
+    let mut table = txn.open_table(SNAPSHOTS)?;
+    let stored = table.get(id.0)?.map(|value| decode_snapshot(id, value.value())).transpose()?;
+    let Some(record) = stored else { return Ok(()) };
+    put_snapshot(&mut table, &SnapshotRecord { is_released: true, ..record })
+}
+
+/// Replaces all snapshots of `shard`.
+pub(crate) fn replace_snapshots(
+    txn: &WriteTransaction,
+    shard: ShardId,
+    snapshots: &Snapshots,
+) -> Result<(), MetadataError> {
+    use redb::TableHandle as _;
+    if snapshots.is_empty() && !txn.list_tables()?.any(|table| table.name() == SNAPSHOTS.name()) {
+        return Ok(());
+    }
+    let ids = shard_volumes(shard);
+    let mut table = txn.open_table(SNAPSHOTS)?;
+    table.retain_in(ids.start().0..=ids.end().0, |_, _| false)?;
+    snapshots.records().try_for_each(|record| put_snapshot(&mut table, record))
+}
+
+/// Stores the number of preserved versions in each branch.
+pub(crate) fn put_preserved_counts(
+    txn: &WriteTransaction,
+    counts: impl Iterator<Item = (VolumeId, u64)>,
+) -> Result<(), MetadataError> {
+    let mut counts = counts.peekable();
+    if counts.peek().is_none() { Ok(()) } else { put_counts_in(txn, PRESERVED_COUNTS, counts) }
+}
+
+/// Stores the progress of a reclaim. `None` means that the reclaim is finished.
+pub(crate) fn put_reclaim(
+    txn: &WriteTransaction,
+    branch: VolumeId,
+    progress: Option<ReclaimProgress>,
+) -> Result<(), MetadataError> {
+    let mut table = txn.open_table(RECLAIM)?;
+    match progress {
+        Some(progress) => _ = table.insert(branch.0, &*progress.encode(branch))?,
+        None => _ = table.remove(branch.0)?,
+    }
+    Ok(())
+}
+
+fn open_if_present<K: Key + 'static, V: Value + 'static>(
+    txn: &ReadTransaction,
+    table: TableDefinition<'_, K, V>,
+) -> Result<Option<ReadOnlyTable<K, V>>, MetadataError> {
+    match txn.open_table(table) {
+        Ok(table) => Ok(Some(table)),
+        Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn put_snapshot(
+    table: &mut Table<'_, u64, &'static [u8]>,
+    record: &SnapshotRecord,
+) -> Result<(), MetadataError> {
+    let id = record.info.id.0;
+    table.insert(id, &*seal(&id.to_le_bytes(), record.encode()))?;
+    Ok(())
+}
+
+fn decode_snapshot(id: VolumeId, value: &[u8]) -> Result<SnapshotRecord, MetadataError> {
+    let body = unseal(&id.0.to_le_bytes(), value);
+    let record = body.and_then(|body| SnapshotRecord::decode(id, body));
+    record.ok_or(MetadataError::Damaged { table: "snapshots" })
+}
+
+const fn row_key((branch, chunk): ChunkKey, until: LogIndex) -> VersionKey {
+    (branch.0, chunk.0, until.0)
+}
+
+fn next_version(
+    rows: &impl ReadableTable<VersionKey, VersionValue>,
+    key: ChunkKey,
+    index: LogIndex,
+) -> Result<Option<Version>, MetadataError> {
+    let last = row_key(key, LogIndex(u64::MAX));
+    let keys = (Bound::Included(row_key(key, index)), Bound::Included(last));
+    let Some(row) = rows.range::<VersionKey>(keys)?.next() else { return Ok(None) };
+    let (key, value) = row?;
+    Ok(Some(decode_version(key.value(), value.value())?.1))
+}
+
+fn encode_version(key: ChunkKey, version: &Version) -> [u8; CHUNK_META_BYTES] {
+    let (branch, chunk, until) = row_key(key, version.until);
+    version.meta.encode_under(&[branch, chunk, until])
+}
+
+fn decode_version(
+    (branch, chunk, until): VersionKey,
+    value: &[u8; CHUNK_META_BYTES],
+) -> Result<(ChunkKey, Version), MetadataError> {
+    let meta = ChunkMeta::decode_under(&[branch, chunk, until], value);
+    let meta = meta.filter(|meta| meta.last_index.0 < until);
+    let meta = meta.ok_or(MetadataError::Damaged { table: "preserved" })?;
+    Ok(((VolumeId(branch), ChunkIndex(chunk)), Version { until: LogIndex(until), meta }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chunk::meta::Slot;
+    use crate::golden;
+
+    const GOLDEN: &str = include_str!("../../../tests/golden/snapshots.txt");
+    const KEY: ChunkKey = (VolumeId(5), ChunkIndex(6));
+
+    #[test]
+    fn golden_bytes() {
+        let mut meta = ChunkMeta { last_index: LogIndex(77), ..ChunkMeta::new(Slot(0x0123)) };
+        meta.set_data(0, 0xdead_beef);
+        meta.set_zero(1);
+        let version = Version { until: LogIndex(80), meta };
+        let value = encode_version(KEY, &version);
+        assert_eq!(value[..], golden::bytes(GOLDEN, "preserved"));
+        assert_eq!(decode_version((5, 6, 80), &value).unwrap(), (KEY, version));
+        assert!(decode_version((5, 6, 81), &value).is_err(), "the seal covers `until`");
+
+        let progress = ReclaimProgress { next: ChunkIndex(0x0102), repeats: true };
+        let value = progress.encode(KEY.0);
+        assert_eq!(value, golden::bytes(GOLDEN, "reclaim"));
+        assert_eq!(ReclaimProgress::decode(KEY.0, &value), Some(progress));
+    }
+}

@@ -1,0 +1,190 @@
+//! Reads whole chunk histories for a resync and the scrub. All methods **block**.
+//!
+//! A history comes from one transaction, so no checkpoint can move content past its reader. It is
+//! the state of the source at one moment, and the receiver replays the log over it as after an
+//! interrupted checkpoint.
+
+use std::sync::Arc;
+
+use nbd_model::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
+use nbd_model::{ChunkIndex, LogIndex, VolumeId};
+
+use super::pins::Pin;
+use super::plan::{BlockSource, ReadError, ReadPlan};
+use super::reader::ShardReader;
+use super::source::{AsOf, ChunkView, image_of};
+use crate::chunk::Target;
+use crate::chunk::database::MetadataError;
+use crate::chunk::database::snapshots::HistoryReader;
+use crate::chunk::history::Version;
+use crate::chunk::meta::{ChunkKey, ChunkMeta};
+use crate::limits::PAGE_CHUNKS_MAX;
+use crate::transfer::{ChunkHistory, ChunkImage, ManifestPage, PreservedImage};
+
+impl ShardReader {
+    /// Reads a chunk with all versions that snapshots need, and marks damaged blocks in the images.
+    /// The history may be newer than its version in the manifest, and may be empty.
+    ///
+    /// # Errors
+    /// A failure of the disk or the database.
+    pub fn read_history(
+        &self,
+        volume: VolumeId,
+        chunk: ChunkIndex,
+    ) -> Result<ChunkHistory, ReadError> {
+        let key = (volume, chunk);
+        let mut history = ChunkHistory { volume, chunk, current: None, preserved: Vec::new() };
+        if !self.is_valid_key(volume, chunk) {
+            return Ok(history);
+        }
+        // Take the pin first, so that no slot of the transaction is reused.
+        let pin = Arc::clone(&self.shard.state.read().pin);
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
+        let (current, versions) = (reader.current.chunk(key)?, self.needed_versions(&reader, key)?);
+        drop(reader);
+        for Version { until, meta } in versions {
+            let image = self.read_stored(&pin, key, meta)?;
+            history.preserved.extend(image.map(|image| PreservedImage { until, image }));
+        }
+        if let Some(meta) = current {
+            history.current = self.read_stored(&pin, key, meta)?;
+            if history.current.as_ref().is_some_and(|image| image.damaged != 0) {
+                history.current = self.read_overwritten(key, meta.last_index)?;
+            }
+        }
+        Ok(history)
+    }
+
+    /// Reads exactly this version, without any overlay.
+    fn read_stored(
+        &self,
+        pin: &Arc<Pin>,
+        key: ChunkKey,
+        meta: ChunkMeta,
+    ) -> Result<Option<ChunkImage>, ReadError> {
+        let sources = (0..BLOCKS_PER_CHUNK).map(|block| BlockSource::in_base(Some(meta), block));
+        let (shard, pin, target) =
+            (Arc::clone(&self.shard), Arc::clone(pin), Target::volume(key.0));
+        let offset = key.1.0 * CHUNK_BYTES;
+        let plan = ReadPlan::new(shard, pin, target, offset, CHUNK_BYTES, sources.collect());
+        read_whole(key, ChunkView { plan, last_index: meta.last_index, is_changing: false })
+    }
+
+    /// Reads a current version that a running or interrupted checkpoint may have overwritten in
+    /// place. Such changes all precede the next snapshot after `stored`. The state at that snapshot
+    /// includes them, and skips no content that another snapshot needs.
+    fn read_overwritten(
+        &self,
+        key: ChunkKey,
+        stored: LogIndex,
+    ) -> Result<Option<ChunkImage>, ReadError> {
+        let next_snapshot = || {
+            let state = self.shard.state.read();
+            state.metadata.snapshots.oldest_after(key.0, stored).map(|snapshot| snapshot.id)
+        };
+        loop {
+            let snapshot = next_snapshot();
+            let view = self.view((snapshot.unwrap_or(key.0), key.1), AsOf::Now)?;
+            if next_snapshot() == snapshot {
+                return view.map_or(Ok(None), |view| read_whole(key, view));
+            }
+        }
+    }
+
+    /// Like [`Self::manifest`], for a shard with preserved versions.
+    pub(super) fn manifest_of_histories(
+        &self,
+        reader: &HistoryReader,
+        since: LogIndex,
+        after: Option<ChunkKey>,
+        max: usize,
+    ) -> Result<ManifestPage, MetadataError> {
+        let (mut page, mut seen) = (ManifestPage::empty(reader.applied), 0);
+        page.next = after;
+        while let Some(key) = reader.next_in_shard(self.shard.id, page.next)? {
+            if seen >= PAGE_CHUNKS_MAX || page.chunks.len() >= max.max(1) {
+                return Ok(page);
+            }
+            let (current, versions) =
+                (reader.current.chunk(key)?, self.needed_versions(reader, key)?);
+            (page.next, seen) = (Some(key), seen + 1 + versions.len());
+            let Some(stamp) = stamp_of(current, versions.last()) else { continue };
+            // Nothing records when a trim removed the current version, so that may be recent.
+            let is_changed = stamp > since || current.is_none();
+            let all = versions.iter().map(|version| &version.meta).chain(&current);
+            let blocks = all.map(|meta| meta.present.count_ones()).sum();
+            page.add(key, is_changed.then_some((stamp, blocks)));
+        }
+        page.next = None;
+        Ok(page)
+    }
+
+    /// The version of a chunk without a current version, as in a manifest.
+    pub(super) fn stamp_of_trimmed(
+        &self,
+        key: ChunkKey,
+    ) -> Result<Option<LogIndex>, MetadataError> {
+        if self.shard.base.preserved_counts().of(key.0) == 0 {
+            return Ok(None);
+        }
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
+        Ok(stamp_of(reader.current.chunk(key)?, self.needed_versions(&reader, key)?.last()))
+    }
+
+    /// Whether a snapshot needs a preserved version of the chunk. After a crash or a resync, that
+    /// may be a snapshot that this replica has not applied yet.
+    pub(super) fn has_needed_versions(&self, key: ChunkKey) -> Result<bool, MetadataError> {
+        if self.shard.base.preserved_counts().of(key.0) == 0 {
+            return Ok(false);
+        }
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
+        Ok(!self.needed_versions(&reader, key)?.is_empty())
+    }
+
+    /// Adds a key for each version of the chunks after `after`, until `max` versions were seen.
+    /// Omits versions that no snapshot reads. Returns the last chunk, unless the shard ends.
+    pub(super) fn list_versions(
+        &self,
+        mut after: Option<ChunkKey>,
+        max: usize,
+        keys: &mut Vec<ChunkKey>,
+    ) -> Result<Option<ChunkKey>, MetadataError> {
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
+        let mut seen = 0;
+        while seen < max {
+            let Some(key) = reader.next_in_shard(self.shard.id, after)? else { return Ok(None) };
+            let versions = reader.versions_of(key)?;
+            keys.push(key);
+            let state = self.shard.state.read();
+            for version in &versions {
+                let snapshot = state.metadata.snapshots.newest_within(key.0, &version.span());
+                keys.extend(snapshot.map(|snapshot| (snapshot.id, key.1)));
+            }
+            (after, seen) = (Some(key), seen + 1 + versions.len());
+        }
+        Ok(after)
+    }
+
+    /// The preserved versions of a chunk, oldest first, without those that wait for reclaim.
+    fn needed_versions(
+        &self,
+        reader: &HistoryReader,
+        key: ChunkKey,
+    ) -> Result<Vec<Version>, MetadataError> {
+        let mut versions = reader.versions_of(key)?;
+        let known = self.shard.state.read().metadata.known_references();
+        versions.retain(|version| known.needs(key.0, version));
+        Ok(versions)
+    }
+}
+
+/// The version of a history. No change has the index of a snapshot, so the two cases never clash.
+fn stamp_of(current: Option<ChunkMeta>, newest: Option<&Version>) -> Option<LogIndex> {
+    current.map(|meta| meta.last_index).or_else(|| newest.map(|version| version.until))
+}
+
+fn read_whole(key: ChunkKey, mut view: ChunkView) -> Result<Option<ChunkImage>, ReadError> {
+    let mut bytes = vec![0; to_usize(CHUNK_BYTES)];
+    let damaged = view.plan.read_undamaged(&mut bytes)?;
+    Ok(image_of(key, &view, &mut bytes, &damaged))
+}

@@ -1,0 +1,306 @@
+//! The snapshots of a shard's volumes, and the format of their records.
+//!
+//! ```text
+//! 0            8           16         24               32           40
+//! +------------+-----------+----------+----------------+------------+
+//! | branch u64 | index u64 | size u64 | created ms u64 | volume u64 | ...
+//! +------------+-----------+----------+----------------+------------+
+//! then the tagged tail: 1 name
+//!                       2 labels, if there are any
+//!                       3 key u128 and fingerprint u64, if the request had a key
+//!                       4 an empty value, if the snapshot is released
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use nbd_model::input::Input;
+use nbd_model::labels::{put_labels, take_labels};
+use nbd_model::outcome::shared_labels;
+use nbd_model::tail::{put_field, take_field};
+use nbd_model::{Labels, LogIndex, SnapshotInfo, VolumeId, is_snapshot_name};
+
+use crate::chunk::history::References;
+
+const TAG_NAME: u8 = 1;
+const TAG_LABELS: u8 = 2;
+const TAG_KEY: u8 = 3;
+const TAG_RELEASED: u8 = 4;
+
+/// One row of the table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SnapshotRecord {
+    pub(crate) info: SnapshotInfo,
+    /// An unfinished checkpoint covers the deletion, and may have freed or overwritten the content.
+    /// The snapshot cannot be read, but commands still find it until its deletion is replayed.
+    pub(crate) is_released: bool,
+}
+
+/// The changes between two freezes.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotChanges {
+    /// The new state of each changed snapshot, or `None` if the snapshot was deleted.
+    pub(crate) rows: BTreeMap<VolumeId, Option<SnapshotRecord>>,
+    /// The branches that lost a reference, so that reclaim must check their versions.
+    pub(crate) released: BTreeSet<VolumeId>,
+}
+
+/// The snapshot table. `by_id`, `by_name` and `by_index` contain the same snapshots.
+#[derive(Debug, Default)]
+pub(crate) struct Snapshots {
+    by_id: BTreeMap<VolumeId, SnapshotRecord>,
+    /// By volume, then by name.
+    by_name: BTreeMap<VolumeId, BTreeMap<Arc<str>, VolumeId>>,
+    /// By branch and index.
+    by_index: BTreeMap<(VolumeId, LogIndex), VolumeId>,
+    /// Only the snapshots that were created with an idempotency key.
+    by_key: BTreeSet<(u128, VolumeId)>,
+    /// The indexes of all snapshots that are not released.
+    references: References,
+    changes: SnapshotChanges,
+}
+
+impl SnapshotRecord {
+    /// Encodes the record without its seal.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let info = &self.info;
+        let fixed = [info.branch.0, info.index.0, info.size, info.created_ms, info.volume.0];
+        let mut out: Vec<u8> = fixed.into_iter().flat_map(u64::to_le_bytes).collect();
+        put_field(&mut out, TAG_NAME, info.name.as_bytes());
+        if !info.labels.is_empty() {
+            let mut labels = Vec::new();
+            put_labels(&mut labels, &info.labels);
+            put_field(&mut out, TAG_LABELS, &labels);
+        }
+        if info.key != 0 {
+            let value = [&info.key.to_le_bytes()[..], &info.fingerprint.to_le_bytes()].concat();
+            put_field(&mut out, TAG_KEY, &value);
+        }
+        if self.is_released {
+            put_field(&mut out, TAG_RELEASED, &[]);
+        }
+        out
+    }
+
+    /// Returns `None` if `body` is malformed.
+    pub(crate) fn decode(id: VolumeId, body: &[u8]) -> Option<Self> {
+        let mut rest = Input(body);
+        let (branch, index) = (VolumeId(rest.u64()?), LogIndex(rest.u64()?));
+        let (size, created_ms, volume) = (rest.u64()?, rest.u64()?, VolumeId(rest.u64()?));
+        let name = std::str::from_utf8(take_field(&mut rest, TAG_NAME)?).ok()?;
+        let labels = match take_field(&mut rest, TAG_LABELS) {
+            Some(value) => read_whole(value, take_labels)?,
+            None => Labels::new(),
+        };
+        let (key, fingerprint) = match take_field(&mut rest, TAG_KEY) {
+            Some(value) => read_whole(value, |value| Some((value.u128()?, value.u64()?)))?,
+            None => (0, 0),
+        };
+        let released = take_field(&mut rest, TAG_RELEASED);
+        if !rest.0.is_empty() || !is_snapshot_name(name) || released.is_some_and(|it| it != [0; 0])
+        {
+            return None;
+        }
+        let (name, labels) = (name.into(), shared_labels(labels));
+        let info = SnapshotInfo {
+            id,
+            volume,
+            branch,
+            index,
+            name,
+            size,
+            labels,
+            created_ms,
+            key,
+            fingerprint,
+        };
+        Some(Self { info, is_released: released.is_some() })
+    }
+}
+
+/// Decodes a value that must have no bytes left.
+fn read_whole<T>(value: &[u8], read: impl FnOnce(&mut Input<'_>) -> Option<T>) -> Option<T> {
+    let mut rest = Input(value);
+    read(&mut rest).filter(|_| rest.0.is_empty())
+}
+
+impl SnapshotChanges {
+    /// Merges the changes of an older freeze whose checkpoint failed. Newer changes win.
+    pub(crate) fn merge_older(&mut self, older: Self) {
+        for (id, row) in older.rows {
+            self.rows.entry(id).or_insert(row);
+        }
+        self.released.extend(older.released);
+    }
+
+    /// The ids of the deleted snapshots.
+    pub(crate) fn deleted(&self) -> impl Iterator<Item = VolumeId> {
+        self.rows.iter().filter(|(_, row)| row.is_none()).map(|(id, _)| *id)
+    }
+}
+
+impl Snapshots {
+    pub(crate) fn get(&self, id: VolumeId) -> Option<&SnapshotInfo> {
+        self.by_id.get(&id).map(|record| &record.info)
+    }
+
+    /// The snapshot with this id, unless it is released.
+    pub(crate) fn readable(&self, id: VolumeId) -> Option<&SnapshotInfo> {
+        self.by_id.get(&id).filter(|record| !record.is_released).map(|record| &record.info)
+    }
+
+    pub(crate) fn by_name(&self, volume: VolumeId, name: &str) -> Option<&SnapshotInfo> {
+        self.get(*self.by_name.get(&volume)?.get(name)?)
+    }
+
+    /// The snapshots that were created with this key, ordered by id.
+    pub(crate) fn by_key(&self, key: u128) -> impl Iterator<Item = &SnapshotInfo> {
+        let keys = (key, VolumeId(0))..=(key, VolumeId(u64::MAX));
+        self.by_key.range(keys).filter_map(|(_, id)| self.get(*id))
+    }
+
+    /// The snapshots of `volume`, ordered by name.
+    pub(crate) fn of_volume(&self, volume: VolumeId) -> impl Iterator<Item = &SnapshotInfo> {
+        let ids = self.by_name.get(&volume).into_iter().flat_map(BTreeMap::values);
+        ids.filter_map(|id| self.get(*id))
+    }
+
+    /// The newest readable snapshot of `branch` whose index is in `span`.
+    pub(crate) fn newest_within(
+        &self,
+        branch: VolumeId,
+        span: &RangeInclusive<LogIndex>,
+    ) -> Option<&SnapshotInfo> {
+        let found = self.by_index.range((branch, *span.start())..=(branch, *span.end()));
+        found.rev().find_map(|(_, id)| self.readable(*id))
+    }
+
+    /// The oldest readable snapshot of `branch` whose index is above `index`.
+    pub(crate) fn oldest_after(&self, branch: VolumeId, index: LogIndex) -> Option<&SnapshotInfo> {
+        let mut found = self.by_index.range((branch, index)..=(branch, LogIndex(u64::MAX)));
+        found.find_map(|(_, id)| self.readable(*id).filter(|info| info.index > index))
+    }
+
+    /// The number of snapshots of `volume`.
+    pub(crate) fn count_of(&self, volume: VolumeId) -> usize {
+        self.by_name.get(&volume).map_or(0, BTreeMap::len)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    /// All rows, oldest first.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &SnapshotRecord> {
+        self.by_id.values()
+    }
+
+    pub(crate) const fn references(&self) -> &References {
+        &self.references
+    }
+
+    /// Adds a checkpointed snapshot. Returns `false` if its id, name or index is a duplicate.
+    #[must_use]
+    pub(crate) fn load(&mut self, record: SnapshotRecord) -> bool {
+        let info = &record.info;
+        let is_known = self.by_id.contains_key(&info.id)
+            || self.by_name(info.volume, &info.name).is_some()
+            || self.by_index.contains_key(&(info.branch, info.index));
+        if is_known {
+            return false;
+        }
+        self.by_name.entry(info.volume).or_default().insert(Arc::clone(&info.name), info.id);
+        self.by_index.insert((info.branch, info.index), info.id);
+        if info.key != 0 {
+            self.by_key.insert((info.key, info.id));
+        }
+        if !record.is_released {
+            self.references.insert(info.branch, info.index);
+        }
+        self.by_id.insert(info.id, record);
+        true
+    }
+
+    /// Adds a new snapshot.
+    pub(crate) fn insert(&mut self, info: SnapshotInfo) {
+        let record = SnapshotRecord { info, is_released: false };
+        self.changes.rows.insert(record.info.id, Some(record.clone()));
+        assert!(self.load(record), "ids, names and indexes of snapshots are unique");
+    }
+
+    pub(crate) fn remove(&mut self, id: VolumeId) {
+        let Some(SnapshotRecord { info, .. }) = self.by_id.remove(&id) else { return };
+        let names = self.by_name.entry(info.volume).or_default();
+        names.remove(&info.name);
+        if names.is_empty() {
+            self.by_name.remove(&info.volume);
+        }
+        self.by_index.remove(&(info.branch, info.index));
+        self.by_key.remove(&(info.key, id));
+        self.references.remove(info.branch, info.index);
+        self.changes.rows.insert(id, None);
+        self.changes.released.insert(info.branch);
+    }
+
+    /// Returns the changes since the last call.
+    pub(crate) fn take_changes(&mut self) -> SnapshotChanges {
+        std::mem::take(&mut self.changes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOLDEN: &str = include_str!("../../tests/golden/snapshots.txt");
+
+    fn record() -> SnapshotRecord {
+        let info = SnapshotInfo {
+            id: VolumeId(9),
+            volume: VolumeId(1),
+            branch: VolumeId(2),
+            index: LogIndex(77),
+            name: "mo".into(),
+            size: 4096,
+            labels: shared_labels([("a".to_owned(), "b".to_owned())].into()),
+            created_ms: 0x0a0b,
+            key: 0x0102,
+            fingerprint: 0x0304,
+        };
+        SnapshotRecord { info, is_released: true }
+    }
+
+    #[test]
+    fn golden_bytes() {
+        let body = record().encode();
+        assert_eq!(body, crate::golden::bytes(GOLDEN, "snapshot"));
+        assert_eq!(SnapshotRecord::decode(VolumeId(9), &body), Some(record()));
+    }
+
+    #[test]
+    fn truncated_records_and_unknown_tags_are_refused() {
+        let mut body = record().encode();
+        // A record may end after each of its fields.
+        let decodes = |len: &usize| SnapshotRecord::decode(VolumeId(9), &body[..*len]).is_some();
+        assert_eq!(Vec::from_iter((0..body.len()).filter(decodes)), [45, 54, 81]);
+        put_field(&mut body, 5, &[]);
+        assert_eq!(SnapshotRecord::decode(VolumeId(9), &body), None);
+    }
+
+    #[test]
+    fn a_released_snapshot_keeps_its_name_but_no_reference() {
+        let (mut snapshots, SnapshotInfo { id, volume, branch, .. }) =
+            (Snapshots::default(), record().info);
+        assert!(snapshots.load(record()) && !snapshots.load(record()));
+        assert!(snapshots.by_name(volume, "mo").is_some() && snapshots.readable(id).is_none());
+        assert!(snapshots.references().is_empty());
+        snapshots.remove(id);
+        assert_eq!((snapshots.count_of(volume), snapshots.by_key(0x0102).count()), (0, 0));
+        assert_eq!(snapshots.take_changes().released, [branch].into());
+    }
+}
