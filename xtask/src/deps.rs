@@ -5,6 +5,7 @@
 
 mod graph;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
@@ -83,7 +84,8 @@ const BANNED: [(&str, &str); 2] = [
 /// A rule is broken, or cargo fails. All broken rules are printed.
 pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     let graph = Graph::parse(&metadata(root)?).context("read cargo metadata")?;
-    let broken = broken_rules(&graph);
+    let mut broken = broken_rules(&graph);
+    broken.extend(planted_faults(&normal_features(root)?));
     for rule in &broken {
         println!("{rule}");
     }
@@ -103,6 +105,25 @@ fn metadata(root: &Path) -> anyhow::Result<serde_json::Value> {
     let manifest = std::fs::read_to_string(root.join("Cargo.toml")).context("read Cargo.toml")?;
     order_members(&mut metadata, &manifest);
     Ok(metadata)
+}
+
+/// Lists each package of a normal build with its features. `cargo metadata` cannot, because it adds
+/// the features that dev-dependencies enable.
+fn normal_features(root: &Path) -> anyhow::Result<String> {
+    let mut command = process::cargo(root);
+    command.args(["tree", "--locked", "--workspace", "--edges=normal,build", "--prefix=none"]);
+    let output = process::output(command.arg("--format={p} {f}"))?;
+    String::from_utf8(output).context("read the output of cargo tree")
+}
+
+/// Returns a broken rule for each package of [`normal_features`] that can plant faults.
+fn planted_faults(features: &str) -> BTreeSet<String> {
+    let lines =
+        features.lines().filter(|line| line.split([' ', ',']).any(|it| it == FAULTS_FEATURE));
+    let packages = lines.filter_map(|line| line.split(' ').next());
+    packages
+        .map(|name| format!("{name} has the feature {FAULTS_FEATURE}: only tests may enable it"))
+        .collect()
 }
 
 /// Sorts the members as in the root manifest. cargo's order differs: it lists the dependencies and
@@ -148,9 +169,6 @@ fn broken_rules(graph: &Graph) -> Vec<String> {
             let path = path.join(" -> ");
             broken.push(format!("{member} links {engine} ({path}): use the types of nbd-model"));
         }
-    }
-    for member in graph.with_feature(FAULTS_FEATURE) {
-        broken.push(format!("{member} has the feature {FAULTS_FEATURE}: only tests may enable it"));
     }
     for (banned, reason) in BANNED {
         if graph.contains(banned) {
@@ -292,9 +310,8 @@ mod tests {
 
     #[test]
     fn a_normal_build_has_no_planted_faults() {
-        let mut metadata = metadata(2, &[("nbd-store", &[]), ("nbd-log", &[])]);
-        metadata["resolve"]["nodes"][1]["features"] = json!(["default", "planted-faults"]);
-        let found = broken_rules(&Graph::parse(&metadata).unwrap());
+        let features = "nbd-store v0.1.0 (/a) \nnbd-log v0.1.0 (/b) default,planted-faults (*)\n";
+        let found = Vec::from_iter(planted_faults(features));
         assert_eq!(found, ["nbd-log has the feature planted-faults: only tests may enable it"]);
     }
 

@@ -12,8 +12,6 @@ pub(super) struct Graph {
     pub(super) members: Vec<String>,
     names: BTreeMap<String, String>,
     edges: BTreeMap<String, Vec<Edge>>,
-    /// Features that a normal build has, by package.
-    features: BTreeMap<String, Vec<String>>,
     member_ids: Vec<String>,
 }
 
@@ -37,11 +35,9 @@ impl Graph {
         for package in array(&metadata["packages"], "packages")? {
             names.insert(string(&package["id"])?, string(&package["name"])?);
         }
-        let (mut edges, mut features) = (BTreeMap::new(), BTreeMap::new());
+        let mut edges = BTreeMap::new();
         for node in array(&metadata["resolve"]["nodes"], "resolve.nodes")? {
             edges.insert(string(&node["id"])?, parse_edges(node)?);
-            let enabled = array(&node["features"], "features")?.iter().map(string);
-            features.insert(string(&node["id"])?, enabled.collect::<Result<_, _>>()?);
         }
         let mut member_ids = Vec::new();
         let mut members = Vec::new();
@@ -50,7 +46,7 @@ impl Graph {
             members.push(names.get(&id).context("a member is not a package")?.clone());
             member_ids.push(id);
         }
-        Ok(Self { members, names, edges, features, member_ids })
+        Ok(Self { members, names, edges, member_ids })
     }
 
     /// Returns the direct dependencies of `member`, of all kinds.
@@ -88,12 +84,6 @@ impl Graph {
     /// Whether a package of this name is anywhere in the graph.
     pub(super) fn contains(&self, name: &str) -> bool {
         self.edges.keys().any(|id| self.name(id) == name)
-    }
-
-    /// Packages that have this feature in a normal build.
-    pub(super) fn with_feature(&self, feature: &str) -> impl Iterator<Item = &str> {
-        let has = move |features: &&Vec<String>| features.iter().any(|found| found == feature);
-        self.features.iter().filter(move |(_, found)| has(found)).map(|(id, _)| self.name(id))
     }
 
     pub(super) fn package_count(&self) -> usize {
