@@ -42,8 +42,13 @@ pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
         #[expect(deprecated, reason = "the other provider, aws-lc, needs cmake to build")]
         let mut provider = ring::default_provider();
-        let preferred = CipherSuite::TLS13_AES_128_GCM_SHA256;
-        provider.cipher_suites.sort_by_key(|suite| suite.suite() != preferred);
+        // TLS 1.2 cannot change its keys, so AES-GCM would end a connection after 2^24 records.
+        // ChaCha20 has no such limit. nbd-client offers only TLS 1.2 by default.
+        let preferred = [
+            CipherSuite::TLS13_AES_128_GCM_SHA256,
+            CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+        ];
+        provider.cipher_suites.sort_by_key(|suite| !preferred.contains(&suite.suite()));
         Arc::new(provider)
     });
     &PROVIDER
