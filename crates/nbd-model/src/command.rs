@@ -412,7 +412,9 @@ fn decode_one(data: &[u8], start: usize) -> Result<DecodedCommand, CommandError>
         length: u64_at(rest, 56),
     };
     let body = (total - COMMAND_HEADER_BYTES) as u64;
-    check_lengths(&header, fragments, body)?;
+    // A later release may define other lengths for a kind that no level of this release enables.
+    check_lengths(&header, fragments, body)
+        .or_else(|error| kind.check_supported(FormatLevel::LATEST).and(Err(error)))?;
     let checksums_start = start + COMMAND_HEADER_BYTES;
     let payload_start = checksums_start + 4 * to_usize(fragments);
     Ok(DecodedCommand {

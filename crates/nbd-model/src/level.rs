@@ -24,7 +24,8 @@ impl FormatLevel {
     /// The highest level that this release supports.
     pub const LATEST: Self = Self::WRITERS;
 
-    /// A level for tests of upgrades. It changes only version numbers, and no release supports it.
+    /// A level for tests of upgrades, which no release supports. It has the number of
+    /// [`Self::SNAPSHOTS`], but those tests propose no command of that level.
     pub const TRIAL: Self = Self::LATEST.next();
 
     /// Adds snapshots: the commands 24 and 25, and their tables in `meta.redb`. The level is not

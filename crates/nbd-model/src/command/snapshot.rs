@@ -123,6 +123,14 @@ mod tests {
     }
 
     #[test]
+    fn a_command_of_a_later_level_with_another_length_is_unknown() {
+        let mut entry = encode_delete_snapshot(VolumeId(1), false).to_vec();
+        entry[0] += 1;
+        entry.push(0);
+        assert_eq!(verify_entry(&entry), Err(EntryDefect::Unknown(CommandError::UnknownKind(25))));
+    }
+
+    #[test]
     fn the_commands_keep_their_bytes() {
         let entry = create(&[7, 5], "mo").unwrap();
         assert_eq!(entry[..], crate::golden::bytes(GOLDEN, "create_snapshot"));
