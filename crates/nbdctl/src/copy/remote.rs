@@ -105,7 +105,19 @@ impl RemoteConfig {
         let opened = Connection::open(&self.address, &self.export, &options(self)).await;
         // Check even after a failure, because a deleted volume would explain the failure.
         self.confirm().await?;
-        Ok(opened?)
+        let connection = opened?;
+        // Several servers can share the address. An earlier release creates an empty volume with
+        // the whole name, and the copy would consist of its zeros.
+        let has_suffix = self.export.as_str().strip_suffix("@ro") == Some(&self.name);
+        if has_suffix && !connection.supports(TransmissionFlags::READ_ONLY) {
+            let message = format!(
+                "it has attached a volume named {:?}: upgrade all load balancers, and delete that \
+                 volume if this command has created it",
+                self.export.as_str()
+            );
+            return Err(ConnectError::Refused { error: option_reply::ERR_UNSUP, message }.into());
+        }
+        Ok(connection)
     }
 
     /// The exit code for an unreachable server. A private `qemu-nbd` never comes back, so its loss
@@ -504,4 +516,58 @@ fn attach_error(config: &RemoteConfig, error: ConnectError) -> anyhow::Error {
     }
     let error = error.context(format!("attach {name} at {address}"));
     if transient { Failure::with_code(config.lost_code(), &error).into() } else { error }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+    use nbd_proto::{ExportInfo, ExportRefusal, HandshakeEvent, ServerHandshake};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Attaches `export` of the volume `v`, at a server that offers every name.
+    async fn attach(export: &str, read_only: bool) -> Result<Connection, AttachFailure> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let config = RemoteConfig {
+            address: Address::Tcp(listener.local_addr().unwrap().to_string()),
+            tls: None,
+            export: export.parse().unwrap(),
+            name: "v".to_owned(),
+            retry_for: Duration::from_secs(60),
+            known: None,
+        };
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let (mut handshake, mut input) = (ServerHandshake::new(), BytesMut::new());
+            let mut attached = None;
+            while attached.is_none() {
+                let event = handshake.receive(&mut input).unwrap();
+                let needs_input = event.is_none();
+                if let Some(HandshakeEvent::Resolve { name, .. }) = event {
+                    let info =
+                        ExportInfo { name, description: String::new(), size: 512, read_only };
+                    attached = handshake.answer_export(Ok::<_, ExportRefusal>(info));
+                }
+                stream.write_all(&handshake.take_output()).await.unwrap();
+                if needs_input {
+                    assert_ne!(stream.read_buf(&mut input).await.unwrap(), 0);
+                }
+            }
+            stream
+        };
+        tokio::join!(config.attach(), serve).0
+    }
+
+    #[tokio::test]
+    async fn a_reader_refuses_a_volume_that_has_the_suffix_in_its_name() {
+        attach("v", false).await.unwrap();
+        attach("v@ro", true).await.unwrap();
+        let failure = attach("v@ro", false).await.unwrap_err();
+        assert!(
+            matches!(&failure, AttachFailure::Refused(error) if !error.is_transient()),
+            "{failure:?}"
+        );
+    }
 }
