@@ -128,7 +128,7 @@ impl Target {
         servers.sort_by_key(|server| Some(server.as_str()) == avoid);
         let mut servers = servers.into_iter();
         let mut attempts = JoinSet::new();
-        let mut failure = DialError::Invalid("no server is given".to_owned());
+        let (mut failure, mut is_unknown) = (None, false);
         loop {
             if let Some(server) = servers.next() {
                 attempts.spawn(Arc::clone(&race).ask_server(server));
@@ -138,14 +138,13 @@ impl Target {
                 () = sleep(ATTEMPT_DELAY), if servers.len() > 0 => continue,
             };
             match ended.map(|ended| ended.expect("attempts do not panic")) {
-                None => return Err(failure),
+                None => return Err(DialError::of_race(failure, is_unknown)),
                 Some(Ok(offer)) => return Ok(offer),
-                Some(Err(error @ (DialError::Refused(_) | DialError::NoVolume))) => {
-                    return Err(error);
-                }
+                Some(Err(error @ DialError::Refused(_))) => return Err(error),
+                Some(Err(DialError::NoVolume)) => is_unknown = true,
                 // A server that answered says more than one that is down.
-                Some(Err(_)) if matches!(failure, DialError::Unsupported(_)) => {}
-                Some(Err(error)) => failure = error,
+                Some(Err(_)) if matches!(failure, Some(DialError::Unsupported(_))) => {}
+                Some(Err(error)) => failure = Some(error),
             }
         }
     }
@@ -227,6 +226,19 @@ impl Session {
 }
 
 impl DialError {
+    /// The result of a race without a winner. A missing volume ends a device, so all servers must
+    /// agree on it: a replica also answers so for the volumes of shards that it does not host.
+    fn of_race(failure: Option<Self>, is_unknown: bool) -> Self {
+        match (failure, is_unknown) {
+            (None, true) => Self::NoVolume,
+            (None, false) => Self::Invalid("no server is given".to_owned()),
+            (Some(Self::Unavailable(reason)), true) => {
+                Self::Unavailable(format!("{reason}; another server does not know the volume"))
+            }
+            (Some(failure), _) => failure,
+        }
+    }
+
     /// Names the server in errors that concern only this server.
     fn at(self, server: &str) -> Self {
         match self {

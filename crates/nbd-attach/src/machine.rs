@@ -20,7 +20,7 @@ use crate::limits::{
     BUSY_TIMEOUT, HANDOVER_TIMEOUT, LONG_RETRY_DELAY, MANAGER_TIMEOUT, RETRY_DELAY, STALL_TIMEOUT,
     UNMANAGED_TIMEOUT,
 };
-use crate::record::{Record, StateDirectory};
+use crate::record::{Locked, Record, StateDirectory};
 use crate::writer_id::WriterId;
 
 /// The kernel's NBD devices, and a state directory with their records.
@@ -93,8 +93,8 @@ impl Machine {
         if !self.driver.has_ids().map_err(Error::driver("be used"))? {
             return Err(Error::OldKernel);
         }
-        if let Some(device) = self.device_with(target.writer_id) {
-            let record = self.directory.read(device)?.filter(|record| record.failure.is_none());
+        if let Some((device, record)) = self.attachment_of(target.writer_id).await? {
+            let record = record.filter(|record| record.failure.is_none());
             let is_same = record.is_some_and(|record| record.target == target)
                 && options.device.is_none_or(|wanted| wanted == device);
             return if is_same { Ok(device) } else { Err(Error::WriterInUse(device)) };
@@ -124,8 +124,31 @@ impl Machine {
             set.map_err(Error::driver("set the timeouts"))
         };
         // The first error explains more than a second one.
-        ready.await.inspect_err(|_| drop(self.detach(device, true)))?;
+        ready.await.inspect_err(|_| drop(self.undo_attach(device, id)))?;
         Ok(device)
+    }
+
+    /// The device with this ID, and its record. Waits briefly while the device has no record,
+    /// because a detached device keeps its ID until udev has closed it.
+    async fn attachment_of(&self, id: WriterId) -> Result<Option<(Device, Option<Record>)>, Error> {
+        let started_at = Instant::now();
+        while let Some(device) = self.device_with(id) {
+            let record = self.directory.read(device)?;
+            if record.is_some() || started_at.elapsed() >= BUSY_TIMEOUT {
+                return Ok(Some((device, record)));
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        Ok(None)
+    }
+
+    /// Ends the device of a failed attach, unless another attach has got its number meanwhile.
+    pub(crate) fn undo_attach(&self, device: Device, id: WriterId) -> Result<(), Error> {
+        let locked = self.directory.lock()?;
+        match self.driver.status(device) {
+            Some(status) if status.id != Some(id) => Ok(()),
+            _ => self.end(&locked, device),
+        }
     }
 
     async fn wait_for_manager(&self, timeout: Duration) -> bool {
@@ -210,21 +233,25 @@ impl Machine {
     /// Ends a device, and frees its volume. With `force`, the users of the device get errors.
     ///
     /// # Errors
-    /// The device has no record or is in use, or the kernel refuses.
+    /// The device is free, in use or that of another program, or the kernel refuses.
     pub fn detach(&self, device: Device, force: bool) -> Result<(), Error> {
         // Opening a device can wait for its connection, which the lock would prevent.
         if !force && self.driver.status(device).is_some() && self.driver.is_claimed(device) {
             return Err(Error::Mounted(device));
         }
-        let locked = self.directory.lock()?;
-        let record = self.directory.read(device)?.ok_or(Error::Unmanaged(device))?;
+        self.end(&self.directory.lock()?, device)
+    }
+
+    /// Needs no valid record, because `attach` may have been killed before it wrote one.
+    fn end(&self, locked: &Locked<'_>, device: Device) -> Result<(), Error> {
         match self.driver.status(device) {
-            Some(status) if status.id != Some(record.target.writer_id) => {
+            Some(status) if status.id.is_none() => {
                 locked.remove(device)?;
                 return Err(Error::Unmanaged(device));
             }
             Some(_) => self.driver.disconnect(device).map_err(Error::driver("end the device"))?,
-            None => {}
+            None if self.directory.devices()?.contains(&device) => {}
+            None => return Err(Error::Unmanaged(device)),
         }
         self.driver.restore_defaults(device);
         locked.remove(device)?;

@@ -39,8 +39,8 @@ pub struct Args {
     stall_timeout: HumanDuration,
 
     /// How often to ask whether a volume has grown. With 0s, only `nbdctl attach --grow` grows a
-    /// device.
-    #[arg(long, env = "NBD_ATTACH_GROW_INTERVAL", default_value = "30s", value_name = "TIME")]
+    /// device. Recent kernels can hang until a reboot if a connection breaks during the growth.
+    #[arg(long, env = "NBD_ATTACH_GROW_INTERVAL", default_value = "0s", value_name = "TIME")]
     grow_interval: HumanDuration,
 
     /// Log lines as text or as JSON.
@@ -106,4 +106,16 @@ fn stall_timeout(text: &str) -> Result<HumanDuration, String> {
     let timeout = text.parse::<HumanDuration>().map_err(|error| error.to_string())?;
     let is_valid = (Duration::from_secs(1)..=Duration::from_secs(3600)).contains(&timeout.get());
     is_valid.then_some(timeout).ok_or_else(|| "use a time from 1s to 1h".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[test]
+    fn devices_grow_only_on_request_by_default() {
+        assert_eq!(Args::parse_from(["nbd-attach"]).grow_interval.get(), Duration::ZERO);
+    }
 }

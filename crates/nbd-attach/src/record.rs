@@ -153,9 +153,13 @@ impl Locked<'_> {
         written.and_then(|()| fs::rename(&new, &path)).map_err(Error::file(&path))
     }
 
+    /// A missing record is no error.
     pub(crate) fn remove(&self, device: Device) -> Result<(), Error> {
         let path = self.directory.path_of(device);
-        fs::remove_file(&path).map_err(Error::file(&path))
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.map_err(Error::file(&path)),
+        }
     }
 }
 

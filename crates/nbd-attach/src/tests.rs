@@ -3,6 +3,7 @@
 mod driver;
 mod server;
 
+use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,15 +22,15 @@ const SIZE: u64 = 1 << 20;
 const DEVICE: Device = Device::FIRST;
 const OPTIONS: AttachOptions =
     AttachOptions { device: None, block_size: 4096, retry_for: Duration::ZERO };
-const SETTINGS: Settings =
+pub(crate) const SETTINGS: Settings =
     Settings { stall_timeout: Duration::from_secs(600), grow_interval: None };
 
-struct Fixture {
-    machine: Machine,
+pub(crate) struct Fixture {
+    pub(crate) machine: Machine,
     driver: Arc<FakeDriver>,
     servers: [Server; 2],
     target: Target,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl Fixture {
@@ -45,16 +46,16 @@ impl Fixture {
             servers: servers.iter().map(|server| server.address.clone()).collect(),
             tls: None,
         };
-        Self { machine, driver, servers, target, _directory: directory }
+        Self { machine, driver, servers, target, directory }
     }
 
-    async fn attached() -> Self {
+    pub(crate) async fn attached() -> Self {
         let fixture = Self::new();
         assert_eq!(fixture.attach().await.unwrap(), DEVICE);
         fixture
     }
 
-    async fn attach(&self) -> Result<Device, Error> {
+    pub(crate) async fn attach(&self) -> Result<Device, Error> {
         self.machine.attach(self.target.clone(), OPTIONS).await
     }
 
@@ -119,6 +120,37 @@ async fn a_device_is_attached_once_and_detached_when_unused() {
     assert!(matches!(fixture.machine.detach(DEVICE, false), Err(Error::Unmanaged(_))));
 }
 
+// Goal: a device can be ended although `attach` was killed before it wrote the record.
+#[tokio::test]
+async fn a_device_without_a_valid_record_is_detached() {
+    for content in [None, Some("damaged")] {
+        let fixture = Fixture::attached().await;
+        let record = fixture.directory.path().join("devices/nbd0.toml");
+        content.map_or_else(|| fs::remove_file(&record), |text| fs::write(&record, text)).unwrap();
+        fixture.machine.detach(DEVICE, false).unwrap();
+        assert_eq!(fixture.state(), None);
+    }
+}
+
+#[tokio::test]
+async fn a_failed_attach_ends_only_its_own_device() {
+    let fixture = Fixture::attached().await;
+    fixture.machine.undo_attach(DEVICE, WriterId::random()).unwrap();
+    assert!(matches!(fixture.state(), Some(State::Connected { .. })));
+    fixture.machine.undo_attach(DEVICE, fixture.target.writer_id).unwrap();
+    assert_eq!(fixture.state(), None);
+}
+
+// Goal: a restart of `nbd-volume@` works although udev still has the detached device open.
+#[tokio::test]
+async fn an_attach_waits_until_its_detached_device_is_closed() {
+    let fixture = Fixture::attached().await;
+    fixture.machine.directory.lock().unwrap().remove(DEVICE).unwrap();
+    let close = async { fixture.driver.disconnect(DEVICE).unwrap() };
+    let (attached, ()) = tokio::join!(biased; fixture.attach(), close);
+    assert_eq!(attached.unwrap(), DEVICE);
+}
+
 // Goal: an older server never gets a name with a suffix in `NBD_OPT_GO`, which would create a
 // volume.
 #[tokio::test]
@@ -161,6 +193,25 @@ async fn a_lost_connection_is_resumed_after_temporary_refusals() {
     assert_eq!(fixture.sessions(), ["vol@single:ID", "vol@single:ID,resume"]);
     let server = fixture.servers[0].address.clone();
     assert_eq!(fixture.state(), Some(State::Connected { server }));
+}
+
+// Goal: a replica that lacks the volume's shard does not end a device whose own server restarts.
+#[tokio::test]
+async fn one_server_without_the_volume_does_not_end_the_device() {
+    let fixture = Fixture::attached().await;
+    let _manager = fixture.manage(SETTINGS).await;
+    fixture.servers[0].answer(Answer::Refuse(ERR_PLATFORM));
+    fixture.servers[1].answer(Answer::Refuse(ERR_UNKNOWN));
+    fixture.cut();
+    let reason = || match fixture.state() {
+        Some(State::Failed { reason }) => panic!("the device has failed: {reason}"),
+        Some(State::Reconnecting { last_error }) => last_error,
+        _ => None,
+    };
+    wait_until("the reason", || reason().is_some()).await;
+    assert!(reason().unwrap().contains("does not know the volume"), "{:?}", reason());
+    fixture.servers[0].answer(Answer::Serve(SIZE));
+    fixture.wait_for_sockets(2).await;
 }
 
 // Goal: neither a restart of the manager nor a stray event replaces a working connection.

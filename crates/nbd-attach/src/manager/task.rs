@@ -226,11 +226,14 @@ impl Task {
 
     async fn make_strict(&mut self) {
         self.timeouts = Timeouts::Strict;
-        let set = self.blocking(|machine, device, record| {
-            machine.driver.set_timeouts(device, record.target.writer_id, Timeouts::Strict)
+        // The next attachment can have the same writer ID, and its task would never undo this.
+        let set = self.while_current(|machine, _, device, record| {
+            let id = record.target.writer_id;
+            let set = machine.driver.set_timeouts(device, id, Timeouts::Strict);
+            set.map_err(Error::driver("set the timeouts"))
         });
         if let Err(error) = set.await {
-            warn!(%error, "cannot set the timeouts");
+            warn!(%error, "requests stay on the old connection");
         }
     }
 
@@ -331,4 +334,23 @@ async fn forward(mut kernel: UnixStream, mut server: Stream) {
     let (up, down) = (FORWARD_BYTES, FORWARD_BYTES);
     let ended = tokio::io::copy_bidirectional_with_sizes(&mut kernel, &mut server, up, down).await;
     debug!(?ended, "forwarding ended");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{Fixture, SETTINGS};
+
+    // Goal: a task that still dials does not give the next attachment a timeout of one second.
+    #[tokio::test]
+    async fn an_old_task_leaves_the_next_attachment_with_its_writer_id_alone() {
+        let (fixture, device) = (Fixture::attached().await, Device::FIRST);
+        let machine = &fixture.machine;
+        let record = machine.directory.read(device).unwrap().unwrap();
+        let mut task = Task::new(machine.clone(), SETTINGS, device, record, watch::channel(()).1);
+        machine.detach(device, false).unwrap();
+        assert_eq!(fixture.attach().await.unwrap(), device);
+        task.make_strict().await;
+        assert_eq!(machine.driver.timeouts(device), Timeouts::Patient);
+    }
 }
