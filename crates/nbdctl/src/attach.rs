@@ -37,7 +37,7 @@ use crate::volume_ref::{self, Existence, NBD_HINT, VolumeRef};
 /// Block sizes that every kernel supports: powers of two up to the smallest page size.
 const BLOCK_SIZES: [u64; 4] = [512, 1024, 2048, 4096];
 
-/// How long to wait for the volume's shard to elect a leader.
+/// How long to wait at least for the volume's shard to elect a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
 const NO_MANAGER: &str = "no device manager runs, so I/O waits forever after a lost connection; \
@@ -117,6 +117,13 @@ pub(crate) struct AttachArgs {
 
     #[command(flatten)]
     state: StateFlag,
+}
+
+impl AttachArgs {
+    /// After a power failure, the control API can answer long before the replicas do.
+    fn leader_timeout(&self) -> Duration {
+        LEADER_TIMEOUT.max(self.retry_for.get())
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -275,7 +282,7 @@ async fn find(
     api_flags: &ApiFlags,
     attaches: bool,
 ) -> Result<Option<u64>, Failure> {
-    let why = match volume_ref::find(api_flags, nbd, volume, LEADER_TIMEOUT).await? {
+    let why = match volume_ref::find(api_flags, nbd, volume, args.leader_timeout()).await? {
         Existence::Exists(known) => return Ok(Some(known.size())),
         Existence::Missing(_) if args.create && !attaches => return Ok(None),
         Existence::Missing(_) if args.create => {
@@ -338,6 +345,19 @@ impl From<Error> for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retry_for_extends_the_wait_for_a_leader() {
+        #[derive(clap::Parser)]
+        struct Line {
+            #[command(flatten)]
+            args: AttachArgs,
+        }
+        for (flag, seconds) in [("--retry-for=0s", 60), ("--retry-for=5m", 300)] {
+            let Line { args } = clap::Parser::parse_from(["attach", "vol1", flag]);
+            assert_eq!(args.leader_timeout(), Duration::from_secs(seconds));
+        }
+    }
 
     #[test]
     fn block_sizes_are_those_of_the_kernel() {
