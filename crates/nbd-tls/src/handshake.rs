@@ -17,7 +17,7 @@ use crate::limits::ALERT_LINGER;
 use crate::loaded::Loaded;
 use crate::records::Records;
 use crate::stream::Secured;
-use crate::verify::{Presented, Verifier, provider};
+use crate::verify::{Presented, Verifier, provider, time_defect};
 use crate::{BoxFuture, Reason, Refusal, Role, Stream, Tls};
 
 /// The first byte of every TLS connection. Ports that also accept plain connections peek at it.
@@ -204,15 +204,23 @@ struct OwnCertificate {
 }
 
 impl OwnCertificate {
+    /// `http-cert.pem`, if the client must get it.
     fn public(&self, name: Option<&str>) -> Option<&Arc<CertifiedKey>> {
-        let public = &self.loaded.http.as_ref().filter(|_| self.port == Port::Http)?.certified;
+        let public = self.loaded.http.as_ref().filter(|_| self.port == Port::Http)?;
         let name = match name {
             Some(name) => ServerName::try_from(name).ok()?,
             None => ServerName::from(self.local?),
         };
-        let leaf = ParsedCertificate::try_from(public.cert.first()?).ok()?;
-        verify_server_name(&leaf, &name).is_ok().then_some(public)
+        // Renewals and nbdctl must not fail only because the certificate for browsers has expired.
+        let is_replaced = time_defect(&public.certificate).is_some()
+            && self.loaded.own.as_ref().is_some_and(|own| has_name(&own.certified, &name));
+        (has_name(&public.certified, &name) && !is_replaced).then_some(&public.certified)
     }
+}
+
+fn has_name(certified: &CertifiedKey, name: &ServerName<'_>) -> bool {
+    let leaf = certified.cert.first().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
+    leaf.is_some_and(|leaf| verify_server_name(&leaf, name).is_ok())
 }
 
 impl ResolvesServerCert for OwnCertificate {

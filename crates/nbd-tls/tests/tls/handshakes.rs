@@ -2,10 +2,14 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
 use nbd_ca::{BALANCER, CONTROL, Validity};
 use nbd_tls::files::{CA_CERT, HTTP_CERT, HTTP_KEY, SERVER_CERT, SERVER_KEY};
 use nbd_tls::{Port, Protocol, Reason, Role, Tls, any_node_dns_name, node_dns_name};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, SupportedCipherSuite};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::support::{Ca, attach, copy, handshake, pair, sockets};
@@ -110,6 +114,50 @@ async fn https_needs_no_client_certificate_and_selects_its_own_by_name() {
     let system = (&Tls::system(), "control.example", Protocol::Http);
     let (_, connected) = handshake((&server, Port::Http), system).await;
     assert_eq!(connected.unwrap_err().reason, Reason::ForeignCa);
+}
+
+// Bug: when the public certificate expired, no process could renew its own, and nbdctl failed.
+#[tokio::test]
+async fn an_expired_public_certificate_does_not_hide_the_one_of_the_cluster() {
+    let (ca, public) = (Ca::for_host("control.example"), Ca::for_host("control.example"));
+    let more_hosts = ["console.example".to_owned()];
+    public.authority.renew(&[BALANCER], &more_hosts, Some(Validity::expired())).unwrap();
+    for (from, to) in [(SERVER_CERT, HTTP_CERT), (SERVER_KEY, HTTP_KEY)] {
+        fs::copy(public.dir(BALANCER).join(from), ca.dir(CONTROL).join(to)).unwrap();
+    }
+    let (server, node) = (ca.process(CONTROL), ca.process("n1"));
+    let call = async |name| handshake((&server, Port::Http), (&node, name, Protocol::Http)).await.1;
+    assert_eq!(call("control.example").await.unwrap().peer().unwrap().name, CONTROL);
+    // No other certificate has this name, so the client gets the one that names the problem.
+    assert_eq!(call("console.example").await.unwrap_err().reason, Reason::Expired);
+}
+
+// Bug: the server chose AES-GCM, so a device of nbd-client lost its connection after 2^24 replies.
+// Method: so many records would take minutes, so compare the limit of the negotiated cipher.
+#[tokio::test]
+async fn a_tls_1_2_client_gets_a_cipher_whose_keys_do_not_run_out() {
+    let ca = Ca::new();
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(ca.dir(BALANCER).join(CA_CERT)).unwrap()).unwrap();
+    #[expect(deprecated, reason = "the other provider, aws-lc, needs cmake to build")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS12])
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let mut client = ClientConnection::new(config.into(), "localhost".try_into().unwrap()).unwrap();
+    let (near, far) = sockets().await;
+    let negotiated = tokio::task::spawn_blocking(move || {
+        let mut tcp = far.into_std()?;
+        tcp.set_nonblocking(false)?;
+        client.complete_io(&mut tcp).map(|_| client.negotiated_cipher_suite())
+    });
+    let _server = ca.process(BALANCER).accept(near, Port::Http).await.unwrap();
+    let Some(SupportedCipherSuite::Tls12(suite)) = negotiated.await.unwrap().unwrap() else {
+        panic!("the client offers only TLS 1.2");
+    };
+    assert_eq!(suite.common.confidentiality_limit, u64::MAX, "{suite:?}");
 }
 
 #[tokio::test]
