@@ -8,7 +8,7 @@ use nbd_tls::files::{CA_CERT, CA_CRL, POLICY};
 use serde::Serialize;
 
 use crate::files::{self, CA_DIRECTORY, Content};
-use crate::record::{self, Holder, Issued, Record};
+use crate::record::{self, Holder, Record};
 use crate::signer::{self, Signer};
 use crate::validity::now;
 use crate::{Error, Policy, Role, Validity, names};
@@ -287,8 +287,12 @@ impl Authority {
             return Err(Error::NoChange);
         }
         let old = record.cas.remove(0);
-        let is_stale = |newest: &Issued| newest.ca == old.id && newest.revoked_at.is_none();
-        let stale = record.holders.iter().filter(|it| it.certificates.last().is_some_and(is_stale));
+        // A holder whose newest certificate is revoked may still use an earlier one.
+        let is_stale = |holder: &&Holder| {
+            let in_use = holder.certificates.iter().rfind(|issued| issued.revoked_at.is_none());
+            in_use.is_some_and(|issued| issued.ca == old.id)
+        };
+        let stale = record.holders.iter().filter(is_stale);
         let stale: Vec<_> = stale.map(|holder| holder.name.clone()).collect();
         if !stale.is_empty() {
             return Err(Error::OldCaInUse(stale));

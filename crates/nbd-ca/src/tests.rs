@@ -261,6 +261,18 @@ fn each_step_of_a_ca_change_trusts_the_certificates_of_the_step_before() {
     assert_eq!(fs::read_dir(ca.path().join("ca")).unwrap().count(), 2);
 }
 
+// Bug: the revoked certificate hid the one that the node still used, and the node was locked out.
+#[test]
+fn the_old_ca_stays_for_a_name_whose_only_new_certificate_is_revoked() {
+    let (_dir, ca) = new_ca();
+    ca.add_next().unwrap();
+    ca.renew(&[], &[], None).unwrap();
+    ca.revoke(&serial(&text(&ca, "n1", "server-cert.pem"))).unwrap();
+    assert!(matches!(ca.retire_old(), Err(Error::OldCaInUse(names)) if names == ["n1"]));
+    ca.issue(Role::Node, "n1", &[], Validity::default()).unwrap();
+    ca.retire_old().unwrap();
+}
+
 #[test]
 fn damaged_files_are_named_without_their_content() {
     let (_dir, ca) = new_ca();
