@@ -61,6 +61,9 @@ async fn a_bad_file_changes_nothing() {
 fn an_invalid_certificate_replaces_only_an_invalid_one_and_is_logged_once() {
     let mut log = Arc::new(tempfile::tempfile().unwrap());
     let subscriber = tracing_subscriber::fmt().with_writer(Arc::clone(&log)).finish();
+    // With only one subscriber, tracing asks the thread that first reaches a log line whether the
+    // line is wanted. The thread of another test would turn it off for this test too.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let _guard = tracing::subscriber::set_default(subscriber);
     let (ca, other) = (Ca::new(), Ca::new());
     let dir = ca.copy_of(BALANCER);
