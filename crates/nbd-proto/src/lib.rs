@@ -19,8 +19,8 @@
 //! ```
 //!
 //! Supported: fixed newstyle, `NBD_OPT_EXPORT_NAME` for old clients, structured replies, the
-//! metadata context `base:allocation`, and extended headers. Not supported: oldstyle, TLS (refused
-//! by policy) and the experimental resize.
+//! metadata context `base:allocation`, extended headers, and STARTTLS, whose TLS handshake the
+//! caller performs. Not supported: oldstyle and the experimental resize.
 //!
 //! - [`constants`]: magic numbers, flags and codes, with their sections in the specification.
 //! - [`limits`]: the limits enforced on peers.
