@@ -20,7 +20,7 @@ pub(crate) const fn tool(binary: &'static str, package: &'static str) -> Tool {
     Tool { binary, package }
 }
 
-const TOOLS: [Tool; 21] = [
+const TOOLS: [Tool; 22] = [
     tool("nbdinfo", "libnbd-bin"),
     tool("nbdcopy", "libnbd-bin"),
     // Part of libnbd-bin on bookworm and later; it mounts through fusermount3.
