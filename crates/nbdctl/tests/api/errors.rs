@@ -155,7 +155,7 @@ fn mistakes_in_flags_are_usage_errors() {
         ("volume set x", "--label"),
         ("shard add 0 n --grpc nowhere", "nowhere"),
         ("top --interval 1ms", "the minimum is 100ms"),
-        ("health --server https://x", "https is not supported"),
+        ("health --server ftp://x", "not a valid server address"),
         ("health --output yaml", "yaml"),
         ("completions cmd", "cmd"),
         ("up --server http://x", "does not use the control API"),

@@ -114,7 +114,7 @@ fn files_may_have_a_byte_order_mark_and_crlf() {
 fn mistakes_in_the_file_are_named_and_no_token_is_shown() {
     World::new("sever = 'http://x'").is_refused(&["nbdctl.toml, line 1", "`sever`", "`server`"]);
     World::new("\noutput = 'yaml'").is_refused(&["nbdctl.toml, line 2", "`yaml`"]);
-    World::new("server = 'https://x'").is_refused(&["nbdctl.toml", "https is not supported"]);
+    World::new("server = 'ftp://x'").is_refused(&["nbdctl.toml", "not a valid server"]);
     World::new("token = 'a'\ntoken_file = 'b'").is_refused(&["both token and token_file"]);
     World::new("token_file = 'gone'").is_refused(&["gone", "No such file"]);
     for broken in
