@@ -274,6 +274,8 @@ fn only_the_operator_raises_the_format_level_of_an_existing_cluster() {
     up.stop(Signal::TERM);
 
     let up = start_release(&directory, true);
+    // After the restart, a replica is unavailable until it has applied the cluster ID.
+    wait_until("a ready leader", || raise_as_founder(&up).code() != tonic::Code::Unavailable);
     let refusal = raise_as_founder(&up);
     assert!(refusal.message().contains("has data that an earlier release may need"), "{refusal}");
     let ready = format!(
