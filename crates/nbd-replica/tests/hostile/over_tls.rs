@@ -11,7 +11,7 @@ macro_rules! over_tls {
                 crate::fixture::USES_TLS.set(true);
                 crate::$test();
             } else {
-                println!("skipped: set {ALL}=1 to run this test");
+                nbd_testkit::tools::skip(file!(), &format!("set {ALL}=1 to run this test"));
             }
         }
     )*};
