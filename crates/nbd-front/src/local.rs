@@ -32,6 +32,14 @@ pub struct AttachRequest {
     pub caller: Caller,
 }
 
+/// What a front end must know to attach a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SnapshotDescription {
+    /// The session of a reader takes this id in place of a volume's id.
+    pub id: VolumeId,
+    pub size: u64,
+}
+
 /// What a front end must know before it opens a reader or a single writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriterState {
@@ -61,6 +69,13 @@ pub trait LocalReplica: fmt::Debug + Send + Sync {
     /// Looks up the current state of a volume by name.
     fn describe<'a>(&'a self, name: &'a str)
     -> BoxFuture<'a, Result<Option<VolumeInfo>, RunError>>;
+
+    /// Looks up a snapshot of `volume` by name.
+    fn describe_snapshot<'a>(
+        &'a self,
+        volume: VolumeId,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<Option<SnapshotDescription>, RunError>>;
 
     /// Lists the shard's current volumes, oldest first.
     fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>>;

@@ -3,7 +3,7 @@
 //! - [`listener`]: accepts, bounds the number of connections, sets socket options.
 //! - [`attach`]: runs the handshake and opens the session.
 //! - [`start_tls`]: the TLS handshake within it.
-//! - [`exports`]: lists, finds and creates volumes.
+//! - [`exports`]: lists, finds and creates volumes, and finds their snapshots.
 //! - [`export_name`]: the suffixes `@ro` and `@single`. [`open`]: opens their sessions.
 //! - [`connection`]: the transmission phase, one task per connection.
 //! - [`splice`]: the alternative, which forwards bytes to a replica's NBD server.

@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
-use crate::local::{LocalReplica, WriterReport, WriterState};
+use crate::local::{LocalReplica, SnapshotDescription, WriterReport, WriterState};
 use crate::metrics::ShardMetrics;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
 use crate::time::{Backoff, unix_time_ms};
@@ -153,6 +153,23 @@ impl ShardClient {
             match self.replica_at(&leader) {
                 Some(replica) => replica.describe(name).await,
                 None => wire::describe(&self.access, self.shard, &leader, name).await,
+            }
+        })
+        .await
+    }
+
+    /// See [`LocalReplica::describe_snapshot`]. Waits indefinitely for a leader.
+    pub(crate) async fn describe_snapshot(
+        &self,
+        volume: VolumeId,
+        name: &str,
+    ) -> Result<Option<SnapshotDescription>, GroupStopped> {
+        self.at_leader(|leader| async move {
+            match self.replica_at(&leader) {
+                Some(replica) => replica.describe_snapshot(volume, name).await,
+                None => {
+                    wire::describe_snapshot(&self.access, self.shard, &leader, volume, name).await
+                }
             }
         })
         .await

@@ -8,7 +8,7 @@
 //! - [`command`]: the operations in a log entry; [`outcome`]: their results.
 //! - [`writer`]: who may write to a volume.
 //! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
-//! - [`snapshot`]: the metadata and names of snapshots.
+//! - [`snapshot`]: the metadata and names of snapshots. [`snapshot_name`]: `VOLUME@SNAPSHOT`.
 //! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
 //! - [`placement`][]: maps a volume name to its shard; [`shard_map`]: the nodes of each shard.
 //! - [`level`]: which formats a shard may use; [`limits`]: the sizes and limits of the format.
@@ -35,6 +35,7 @@ pub mod range;
 mod recovery;
 pub mod shard_map;
 pub mod snapshot;
+pub mod snapshot_name;
 pub mod tail;
 pub mod writer;
 
@@ -63,4 +64,5 @@ pub use placement::{DEFAULT_VOLUME_NAME, shard_of, volume_name};
 pub use range::ByteRange;
 pub use shard_map::{ShardMap, ShardMapError};
 pub use snapshot::{SnapshotInfo, is_snapshot_name};
+pub use snapshot_name::SnapshotName;
 pub use writer::{Access, InvalidWriterId, WriteRight, WriterId};

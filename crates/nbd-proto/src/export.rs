@@ -124,6 +124,8 @@ impl ExportInfo {
 pub enum ExportRefusal {
     /// The export does not exist or is hidden from this client: `NBD_REP_ERR_UNKNOWN`.
     Unknown,
+    /// The export does not exist, and the given text says what to do: `NBD_REP_ERR_UNKNOWN`.
+    Missing(&'static str),
     /// Forbidden by the server's settings: `NBD_REP_ERR_POLICY`.
     Policy,
     /// Forbidden for the given reason, such as another writer: `NBD_REP_ERR_POLICY`.

@@ -614,6 +614,7 @@ fn names_are_never_echoed() {
 fn refusals_have_their_codes() {
     let table = [
         (ExportRefusal::Unknown, option_reply::ERR_UNKNOWN),
+        (ExportRefusal::Missing("no such snapshot"), option_reply::ERR_UNKNOWN),
         (ExportRefusal::Policy, option_reply::ERR_POLICY),
         (ExportRefusal::Shutdown, option_reply::ERR_SHUTDOWN),
         (ExportRefusal::Platform("no leader"), option_reply::ERR_PLATFORM),

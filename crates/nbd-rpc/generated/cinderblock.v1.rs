@@ -1392,6 +1392,44 @@ pub mod describe_reply {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeSnapshotRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// Id of the volume.
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// Name of the snapshot, without the volume's name.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeSnapshotReply {
+    #[prost(oneof = "describe_snapshot_reply::Result", tags = "1, 2, 3")]
+    pub result: ::core::option::Option<describe_snapshot_reply::Result>,
+}
+/// Nested message and enum types in `DescribeSnapshotReply`.
+pub mod describe_snapshot_reply {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Result {
+        #[prost(message, tag = "1")]
+        Snapshot(super::SnapshotDescription),
+        /// The volume has no snapshot with this name, or does not exist.
+        #[prost(message, tag = "2")]
+        Unknown(super::Empty),
+        #[prost(message, tag = "3")]
+        NotLeader(super::NotLeader),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotDescription {
+    /// Never 0. An OpenReader command takes it in place of a volume's id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// In bytes.
+    #[prost(uint64, tag = "2")]
+    pub size: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRequest {
     #[prost(message, optional, tag = "1")]
     pub target: ::core::option::Option<ShardTarget>,
@@ -1653,8 +1691,9 @@ pub mod session_client {
         }
         /// Proposes one command that belongs to no attachment. The command changes the counter, creates a
         /// volume, opens the session of a reader or a single writer, closes a session, or ends the
-        /// sessions of a node. Two commands are rejected as bad, and are not proposed: a volume whose name
-        /// belongs to another shard, and a command above the shard's format level.
+        /// sessions of a node. These commands are rejected as bad, and are not proposed: a volume whose
+        /// name belongs to another shard, a volume with `@` in its name from format level 4 on, and a
+        /// command above the shard's format level.
         pub fn run(
             &mut self,
             request: impl tonic::IntoRequest<super::RunRequest>,
@@ -1679,6 +1718,19 @@ pub mod session_client {
             request: Request<super::DescribeRequest>,
         ) -> BoxFuture<'_, Result<Response<super::DescribeReply>, Status>> {
             self.0.unary("/cinderblock.v1.Session/Describe", request)
+        }
+        /// Finds a snapshot of a volume by its name. Releases below format level 4 answer UNIMPLEMENTED.
+        pub fn describe_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DescribeSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::DescribeSnapshotReply>, Status>> {
+            self.call_describe_snapshot(request.into_request())
+        }
+        fn call_describe_snapshot(
+            &mut self,
+            request: Request<super::DescribeSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::DescribeSnapshotReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Session/DescribeSnapshot", request)
         }
         /// Lists one page of the shard's volumes, in order of creation.
         pub fn list(
@@ -1768,8 +1820,9 @@ pub mod session_server {
     pub trait Session: Send + Sync + 'static {
         /// Proposes one command that belongs to no attachment. The command changes the counter, creates a
         /// volume, opens the session of a reader or a single writer, closes a session, or ends the
-        /// sessions of a node. Two commands are rejected as bad, and are not proposed: a volume whose name
-        /// belongs to another shard, and a command above the shard's format level.
+        /// sessions of a node. These commands are rejected as bad, and are not proposed: a volume whose
+        /// name belongs to another shard, a volume with `@` in its name from format level 4 on, and a
+        /// command above the shard's format level.
         async fn run(
             &self,
             request: Request<super::RunRequest>,
@@ -1779,6 +1832,11 @@ pub mod session_server {
             &self,
             request: Request<super::DescribeRequest>,
         ) -> Result<Response<super::DescribeReply>, Status>;
+        /// Finds a snapshot of a volume by its name. Releases below format level 4 answer UNIMPLEMENTED.
+        async fn describe_snapshot(
+            &self,
+            request: Request<super::DescribeSnapshotRequest>,
+        ) -> Result<Response<super::DescribeSnapshotReply>, Status>;
         /// Lists one page of the shard's volumes, in order of creation.
         async fn list(
             &self,
@@ -1839,6 +1897,13 @@ pub mod session_server {
                 }
                 "/cinderblock.v1.Session/Describe" => {
                     self.0.unary(request, |service, request| service.describe(request))
+                }
+                "/cinderblock.v1.Session/DescribeSnapshot" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.describe_snapshot(request),
+                        )
                 }
                 "/cinderblock.v1.Session/List" => {
                     self.0.unary(request, |service, request| service.list(request))

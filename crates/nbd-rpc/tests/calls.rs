@@ -51,6 +51,13 @@ impl Session for Echo {
         Ok(Response::new(v1::ListReply::default()))
     }
 
+    async fn describe_snapshot(
+        &self,
+        _: Request<v1::DescribeSnapshotRequest>,
+    ) -> Result<Response<v1::DescribeSnapshotReply>, Status> {
+        Ok(Response::new(v1::DescribeSnapshotReply::default()))
+    }
+
     async fn get_writer(
         &self,
         _: Request<v1::GetWriterRequest>,

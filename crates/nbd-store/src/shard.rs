@@ -15,6 +15,7 @@
 //! - [`writers`]: decides who may write to a volume.
 //! - [`unknown`]: finds commands of later releases, which must not be applied.
 //! - [`reader`]: lookups and [`reader::ShardReader::resolve`].
+//! - [`attached`]: the branch and the name of what a session has attached.
 //! - [`layers`]: finds the newest unflushed content of a block.
 //! - [`volume_snapshots`]: takes, deletes and lists the snapshots of volumes.
 //! - [`plan`]: [`plan::ReadPlan`], which fetches and verifies without the lock.
@@ -26,6 +27,7 @@
 //! **Invariant.** The lock is never held across I/O, and only the writer and the checkpointer take
 //! it for writing.
 
+mod attached;
 mod histories;
 mod layers;
 pub(crate) mod list;

@@ -289,10 +289,14 @@ async fn resolve(
     opened: &mut HandshakeState,
 ) -> Result<ExportInfo, ExportRefusal> {
     check_shard_count(front)?;
-    let target = exports::target(front, name).await?;
+    let mut target = exports::target(front, name).await?;
     handshake.offer_multi_conn(!target.is_single());
     let (shard, found) = exports::find(front, &target).await?;
-    let last_session = open::last_session(shard, &target, found.as_ref()).await?;
+    if found.as_ref().is_some_and(|export| export.is_snapshot) {
+        target.access = Access::ReadOnly;
+    }
+    let id = found.as_ref().map(|export| export.id);
+    let last_session = open::last_session(shard, &target, id).await?;
     let described = opened.described.take().filter(|(volume, _)| volume == target.volume);
     let replaces = described.map_or(last_session, |(_, session)| session);
     if purpose == ResolvePurpose::Describe {
@@ -304,7 +308,7 @@ async fn resolve(
     }
     let volume = match found {
         Some(volume) => volume,
-        None => exports::create(front, shard, target.volume).await?,
+        None => exports::create(front, shard, target.volume).await?.into(),
     };
     let info = export_info(front, &target, Some(&volume))?;
     // Close a session left over from an earlier attempt on this connection.

@@ -7,7 +7,8 @@
 //! | `vol@single:ID` | the only writer, over all connections with this writer ID |
 //! | `vol@single:ID,resume` | the same, if no other writer has attached since |
 //!
-//! The last `@` begins the suffix. With any other suffix, the whole name is a volume's name.
+//! The last `@` begins the suffix. With any other suffix, the whole name is a volume's name. If no
+//! volume has that name, it may be the [`SnapshotName`](nbd_model::SnapshotName) of a snapshot.
 
 use nbd_model::{Access, InvalidWriterId, volume_name};
 

@@ -1,7 +1,10 @@
-//! Lists, finds and creates the volumes that clients name in the handshake.
+//! Lists, finds and creates the volumes that clients name in the handshake, and finds snapshots.
+//!
+//! A volume with exactly the name always comes first: before a suffix, and before a snapshot.
 
 use nbd_model::{
-    Access, InvalidWriterId, Labels, NewVolume, Outcome, VolumeInfo, command, shard_of,
+    Access, FormatLevel, InvalidWriterId, Labels, NewVolume, Outcome, SnapshotName, VolumeId,
+    VolumeInfo, command, shard_of,
 };
 use nbd_proto::{ExportInfo, ExportName, ExportRefusal};
 use nbd_service::tasks::TaskSet;
@@ -31,6 +34,37 @@ const BAD_WRITER_ID: ExportRefusal = ExportRefusal::Invalid(
     "expected VOLUME@single:ID or VOLUME@single:ID,resume, where ID has 32 lower-case hexadecimal \
      digits and is not 0",
 );
+
+const NO_SNAPSHOT: ExportRefusal = ExportRefusal::Missing(
+    "the volume has no snapshot with this name: `nbdctl snapshot list VOLUME` shows its snapshots",
+);
+
+const NO_VOLUME_OR_SNAPSHOT: ExportRefusal = ExportRefusal::Missing(
+    "no such volume or snapshot, and an attach creates no volume with @ in its name: \
+     `nbdctl snapshot list` shows all snapshots",
+);
+
+const SNAPSHOT_WRITER: ExportRefusal = ExportRefusal::Forbidden(
+    "a snapshot is read-only: attach it without @single, or clone it with `nbdctl volume clone`",
+);
+
+/// A volume or snapshot that exists.
+#[derive(Debug)]
+pub(super) struct Export {
+    pub(super) id: VolumeId,
+    /// The name without a suffix of access.
+    name: String,
+    description: String,
+    size: u64,
+    pub(super) is_snapshot: bool,
+}
+
+impl From<VolumeInfo> for Export {
+    fn from(volume: VolumeInfo) -> Self {
+        let (name, description) = (volume.name.to_string(), volume.description.to_string());
+        Self { id: volume.id, name, description, size: volume.size, is_snapshot: false }
+    }
+}
 
 /// Fails if this process would look for volumes in the wrong shards.
 pub(super) fn check_shard_count(front: &Front) -> Result<(), ExportRefusal> {
@@ -71,53 +105,112 @@ pub(super) async fn target<'a>(
     name: &'a ExportName,
 ) -> Result<Target<'a>, ExportRefusal> {
     let (plain, parsed) = (Target::plain(name.as_str()), Target::parse(name.as_str()));
-    if parsed != Ok(plain)
-        && let Some(shard) = shard_client(front, plain.volume)
-    {
-        let exact = shard.describe(plain.volume);
+    if parsed != Ok(plain) {
+        let exact = look_up(front, plain.volume);
         let exact = if parsed.is_ok_and(|target| target.resumes) {
             // The whole name may belong to another shard, whose outage must not stop a device. The
             // log admits only the volume's last writer, so a wrong guess does no harm.
-            timeout(EXACT_NAME_MAX, exact).await.unwrap_or(Ok(None))
+            timeout(EXACT_NAME_MAX, exact).await.unwrap_or(Ok(Lookup::NotHosted))
         } else {
             exact.await
         };
-        if exact.map_err(|GroupStopped| ExportRefusal::Shutdown)?.is_some() {
+        if matches!(exact?, Lookup::Found(..)) {
             return Ok(plain);
         }
     }
     parsed.map_err(|InvalidWriterId| BAD_WRITER_ID)
 }
 
-/// Returns the client of the target's shard, and the volume. The volume is `None` if an attach
-/// would create it.
+/// The result of looking for a volume by its exact name.
+enum Lookup<'a> {
+    /// The volume, and the shard that holds it.
+    Found(&'a ShardClient, VolumeInfo),
+    /// No volume has the name. A new one would belong to this shard.
+    Free(&'a ShardClient),
+    /// This node cannot ask the shard.
+    NotHosted,
+}
+
+/// Every name of a volume in a handshake is resolved here.
+async fn look_up<'a>(front: &'a Front, name: &str) -> Result<Lookup<'a>, ExportRefusal> {
+    let Some(shard) = shard_client(front, name) else { return Ok(Lookup::NotHosted) };
+    Ok(match shard.describe(name).await.map_err(|GroupStopped| ExportRefusal::Shutdown)? {
+        Some(volume) => Lookup::Found(shard, volume),
+        None => Lookup::Free(shard),
+    })
+}
+
+/// Returns the client of the target's shard, and the volume or snapshot. It is `None` if an attach
+/// would create a volume.
 pub(super) async fn find<'a>(
     front: &'a Front,
     target: &Target<'_>,
-) -> Result<(&'a ShardClient, Option<VolumeInfo>), ExportRefusal> {
-    let shard = shard_client(front, target.volume).ok_or(match target.access {
+) -> Result<(&'a ShardClient, Option<Export>), ExportRefusal> {
+    let free_in = match look_up(front, target.volume).await? {
+        Lookup::Found(shard, volume) => return Ok((shard, Some(volume.into()))),
+        Lookup::Free(shard) => Some(shard),
+        Lookup::NotHosted => None,
+    };
+    let missing = match SnapshotName::parse(target.volume) {
+        None => NO_VOLUME_OR_SNAPSHOT,
+        Some(name) => match look_up(front, name.volume).await? {
+            Lookup::Found(shard, volume) => match find_snapshot(shard, volume.id, name).await? {
+                Some(_) if target.is_single() => return Err(SNAPSHOT_WRITER),
+                Some(snapshot) => return Ok((shard, Some(snapshot))),
+                None => NO_SNAPSHOT,
+            },
+            Lookup::Free(_) => NO_VOLUME_OR_SNAPSHOT,
+            Lookup::NotHosted => OTHER_SHARD,
+        },
+    };
+    let shard = free_in.ok_or(match target.access {
+        Access::Shared if target.volume.contains('@') => missing,
         Access::Shared => ExportRefusal::Unknown,
         // A device would conclude that its volume was deleted, and fail for good.
         Access::ReadOnly | Access::Single(_) => OTHER_SHARD,
     })?;
-    match shard.describe(target.volume).await.map_err(|GroupStopped| ExportRefusal::Shutdown)? {
-        None if !may_create(front, target) => Err(ExportRefusal::Unknown),
-        found => Ok((shard, found)),
+    if target.volume.contains('@') && has_snapshots(shard).await? {
+        // The new volume would hide a snapshot, and a mistyped name would read as zeroes.
+        return Err(missing);
     }
+    if may_create(front, target) { Ok((shard, None)) } else { Err(ExportRefusal::Unknown) }
 }
 
-/// Describes the export of `volume`, or of the volume that an attach would create.
+async fn find_snapshot(
+    shard: &ShardClient,
+    volume: VolumeId,
+    name: SnapshotName<'_>,
+) -> Result<Option<Export>, ExportRefusal> {
+    let found = shard.describe_snapshot(volume, name.snapshot).await;
+    let found = found.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
+    Ok(found.map(|snapshot| Export {
+        id: snapshot.id,
+        name: name.to_string(),
+        // Clients compare this text to tell snapshots of the same name apart. Never change it.
+        description: format!("snapshot {}", snapshot.id.0),
+        size: snapshot.size,
+        is_snapshot: true,
+    }))
+}
+
+/// Whether the shard's format level allows snapshots.
+async fn has_snapshots(shard: &ShardClient) -> Result<bool, ExportRefusal> {
+    let state = shard.writer(VolumeId(0)).await.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
+    Ok(state.level >= FormatLevel::SNAPSHOTS)
+}
+
+/// Describes `export`, or the volume that an attach would create.
 pub(super) fn export_info(
     front: &Front,
     target: &Target<'_>,
-    volume: Option<&VolumeInfo>,
+    export: Option<&Export>,
 ) -> Result<ExportInfo, ExportRefusal> {
-    let name =
-        ExportName::from_bytes(target.volume.as_bytes()).map_err(|_| ExportRefusal::Unknown)?;
-    let (description, size) = match volume {
-        Some(volume) => (volume.description.to_string(), volume.size),
-        None => (String::new(), front.cluster.current().volumes().default_size.bytes()),
+    let default_size = || front.cluster.current().volumes().default_size.bytes();
+    let (name, description, size) = match export {
+        Some(export) => (export.name.as_str(), export.description.clone(), export.size),
+        None => (target.volume, String::new(), default_size()),
     };
+    let name = ExportName::from_bytes(name.as_bytes()).map_err(|_| ExportRefusal::Unknown)?;
     Ok(ExportInfo { name, description, size, read_only: target.access == Access::ReadOnly })
 }
 
@@ -176,11 +269,13 @@ mod tests {
         let cluster = ClusterConfig::from_toml(text, "cluster.toml".as_ref()).unwrap();
         let cluster = LiveCluster::fixed(cluster);
         let front = Front::new(cluster, HashMap::new(), 64 << 20, Shutdown::new());
-        for export in ["v@ro", "v@single:0000000000000000000000000000000a,resume"] {
+        for export in ["v@ro", "v@monday@ro", "v@single:0000000000000000000000000000000a,resume"] {
             let refusal = find(&front, &Target::parse(export).unwrap()).await.err();
             assert!(matches!(refusal, Some(ExportRefusal::Platform(_))), "{export}: {refusal:?}");
         }
         let refusal = find(&front, &Target::plain("v")).await.err();
         assert!(matches!(refusal, Some(ExportRefusal::Unknown)), "{refusal:?}");
+        let refusal = find(&front, &Target::plain("v@monday")).await.err();
+        assert_eq!(refusal, Some(OTHER_SHARD));
     }
 }

@@ -12,8 +12,8 @@
 //! - In any case, the front end checks after the look-up that the client has not closed the socket.
 
 use nbd_model::{
-    Access, FormatLevel, Rejection, SessionId, VolumeId, VolumeInfo, WriterClaim,
-    encode_open_reader, encode_open_writer,
+    Access, FormatLevel, Rejection, SessionId, VolumeId, WriterClaim, encode_open_reader,
+    encode_open_writer,
 };
 use nbd_proto::ExportRefusal;
 use tokio::time::{Instant, sleep};
@@ -62,12 +62,12 @@ pub(super) struct OpenRequest<'a> {
 pub(super) async fn last_session(
     shard: &ShardClient,
     target: &Target<'_>,
-    volume: Option<&VolumeInfo>,
+    volume: Option<VolumeId>,
 ) -> Result<SessionId, ExportRefusal> {
     if target.access == Access::Shared {
         return Ok(SessionId::NONE);
     }
-    let volume = volume.map_or(VolumeId(0), |volume| volume.id);
+    let volume = volume.unwrap_or(VolumeId(0));
     let refuse_at = Instant::now() + REFUSAL_DELAY;
     loop {
         let state = shard.writer(volume).await.map_err(|GroupStopped| ExportRefusal::Shutdown)?;

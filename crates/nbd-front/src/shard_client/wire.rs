@@ -9,7 +9,7 @@ use tonic::Code;
 use tracing::debug;
 
 use super::ClusterAccess;
-use crate::local::{WriterReport, WriterState};
+use crate::local::{SnapshotDescription, WriterReport, WriterState};
 use crate::route::{LeaderAddress, RunError};
 
 fn target(access: &ClusterAccess, shard: ShardId) -> v1::ShardTarget {
@@ -56,6 +56,34 @@ pub(super) async fn describe(
     let reply = client.describe(request).await.map_err(|status| failed_call(leader, &status))?;
     match reply.into_inner().result {
         Some(Reply::Volume(volume)) => Ok(Some(volume_from(volume))),
+        Some(Reply::Unknown(_)) => Ok(None),
+        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        None => Err(RunError::Lost),
+    }
+}
+
+pub(super) async fn describe_snapshot(
+    access: &ClusterAccess,
+    shard: ShardId,
+    leader: &LeaderAddress,
+    volume: VolumeId,
+    name: &str,
+) -> Result<Option<SnapshotDescription>, RunError> {
+    use v1::describe_snapshot_reply::Result as Reply;
+    let mut client =
+        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
+    let target = Some(target(access, shard));
+    let request = v1::DescribeSnapshotRequest { target, volume: volume.0, name: name.to_owned() };
+    let reply = match client.describe_snapshot(forward_if(leader.forwarded, request)).await {
+        Ok(reply) => reply.into_inner(),
+        // The shard of an earlier release has no snapshots.
+        Err(status) if status.code() == Code::Unimplemented => return Ok(None),
+        Err(status) => return Err(failed_call(leader, &status)),
+    };
+    match reply.result {
+        Some(Reply::Snapshot(v1::SnapshotDescription { id, size })) => {
+            Ok(Some(SnapshotDescription { id: VolumeId(id), size }))
+        }
         Some(Reply::Unknown(_)) => Ok(None),
         Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
         None => Err(RunError::Lost),

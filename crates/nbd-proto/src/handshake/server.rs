@@ -718,6 +718,7 @@ impl From<ExportRefusal> for FinalReply {
     fn from(refusal: ExportRefusal) -> Self {
         match refusal {
             ExportRefusal::Unknown => Self(option_reply::ERR_UNKNOWN, "no such export"),
+            ExportRefusal::Missing(text) => Self(option_reply::ERR_UNKNOWN, text),
             ExportRefusal::Policy => Self(option_reply::ERR_POLICY, "not allowed here"),
             ExportRefusal::Forbidden(text) => Self(option_reply::ERR_POLICY, text),
             ExportRefusal::Unsupported(text) => Self(option_reply::ERR_UNSUP, text),

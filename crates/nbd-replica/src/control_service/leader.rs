@@ -360,8 +360,7 @@ impl ControlLeader<'_> {
     }
 
     fn session_view(&self, info: &SessionInfo) -> v1::SessionView {
-        let volume = self.reader().volume(info.volume);
-        let name = volume.map(|volume| volume.name.to_string()).unwrap_or_default();
+        let name = self.reader().export_name(info.volume).unwrap_or_default();
         let attachment = self.shard.attached.of(info.id);
         let lost = self.shard.detached.lost(info.id).filter(|_| attachment.is_none());
         wire::session(info, name, attachment, lost.map(|lost| lost.expires_in))
@@ -411,7 +410,9 @@ impl ControlLeader<'_> {
         // The counters are local to this process, so confirm that this replica still leads.
         let totals = self
             .read_as_leader(|reader| {
-                self.shard.attached.totals(|volume| reader.volume(volume).is_some())
+                let exists =
+                    |id| reader.volume(id).is_some() || reader.volume_snapshot(id).is_some();
+                self.shard.attached.totals(exists)
             })
             .await?;
         let ShardIoTotals { total, volumes } = totals;
@@ -425,14 +426,14 @@ impl ControlLeader<'_> {
         let mut bytes = 0;
         let mut activity = Vec::new();
         for (id, (totals, sessions)) in volumes {
-            // Skip deleted volumes.
-            let Some(info) = self.reader().volume(id) else { continue };
+            // Skip deleted volumes and snapshots.
+            let Some(name) = self.reader().export_name(id) else { continue };
             let recent = recent.volumes.get(&id).map(|totals| wire::recent(totals, false));
-            bytes += info.name.len() + ACTIVITY_BYTES + recent.as_ref().map_or(0, |_| RECENT_BYTES);
+            bytes += name.len() + ACTIVITY_BYTES + recent.as_ref().map_or(0, |_| RECENT_BYTES);
             if activity.len() >= ACTIVE_MAX || bytes > 2 * PAGE_BYTES_MAX {
                 break;
             }
-            let (name, counts) = (info.name.to_string(), Some(wire::counts(&totals)));
+            let counts = Some(wire::counts(&totals));
             activity.push(v1::VolumeActivity { volume: id.0, name, counts, sessions, recent });
         }
         let (incarnation, total) = (self.incarnation, Some(wire::counts(&total)));

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use metrics::{Counter, counter};
 use nbd_front::{
     AttachRequest, AttachmentEvent, BoxFuture, ClusterAccess, LeaderAddress, LocalAttachment,
-    LocalReplica, RunError, ShardClient, WriterReport, WriterState,
+    LocalReplica, RunError, ShardClient, SnapshotDescription, WriterReport, WriterState,
 };
 use nbd_model::{
     Command, FormatLevel, Outcome, Rejection, ShardId, VolumeId, VolumeInfo, decode_all, shard_of,
@@ -121,9 +121,16 @@ impl HostedShard {
     pub(crate) async fn run(&self, command: Bytes) -> Result<Outcome, RunError> {
         let parsed = decode_all(&command).next().and_then(|decoded| decoded.ok()?.parse(&command));
         let has_writers = || self.group.reader().format_level() >= FormatLevel::WRITERS;
+        // A front end of an earlier release takes the name of a snapshot for a new volume.
+        let may_hide_snapshot = |name: &str| {
+            name.contains('@') && self.group.reader().format_level() >= FormatLevel::SNAPSHOTS
+        };
         let refused = Ok(Outcome::Rejected(Rejection::BadCommand));
         match parsed {
             Some(Command::CreateVolume { body, .. }) if self.admit_volume(body.name).is_err() => {
+                return refused;
+            }
+            Some(Command::CreateVolume { body, .. }) if may_hide_snapshot(body.name) => {
                 return refused;
             }
             Some(Command::OpenReader { .. } | Command::OpenWriter(_)) if !has_writers() => {
@@ -164,6 +171,16 @@ impl HostedShard {
         self.read_as_leader(|| self.group.reader().volume_by_name(name)).await
     }
 
+    /// Looks up a snapshot of `volume` by name. The result is never stale.
+    pub(crate) async fn describe_snapshot(
+        &self,
+        volume: VolumeId,
+        name: &str,
+    ) -> Result<Option<SnapshotDescription>, RunError> {
+        let found = self.read_as_leader(|| self.group.reader().snapshot_by_name(volume, name));
+        Ok(found.await?.map(|info| SnapshotDescription { id: info.id, size: info.size }))
+    }
+
     /// Lists the shard's volumes, oldest first. The result is never stale.
     pub(crate) async fn volumes(&self) -> Result<Vec<VolumeInfo>, RunError> {
         self.read_as_leader(|| self.group.reader().volumes()).await
@@ -180,6 +197,14 @@ impl LocalReplica for HostedShard {
         name: &'a str,
     ) -> BoxFuture<'a, Result<Option<VolumeInfo>, RunError>> {
         Box::pin(self.describe(name))
+    }
+
+    fn describe_snapshot<'a>(
+        &'a self,
+        volume: VolumeId,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<Option<SnapshotDescription>, RunError>> {
+        Box::pin(self.describe_snapshot(volume, name))
     }
 
     fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {

@@ -12,7 +12,7 @@ mod wire;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use nbd_front::{NodeChannels, RunError, WriterReport};
+use nbd_front::{NodeChannels, RunError, SnapshotDescription, WriterReport};
 use nbd_model::{CommandKind, SessionId, ShardId, VolumeId, VolumeInfo, decode_all};
 use nbd_rpc::v1::session_client::SessionClient;
 use nbd_rpc::v1::session_server::{Session, SessionServer};
@@ -206,6 +206,28 @@ impl Session for SessionService {
             Err(error) => Reply::NotLeader(redirect(shard, &error)?),
         };
         Ok(Response::new(v1::DescribeReply { result: Some(result) }))
+    }
+
+    async fn describe_snapshot(
+        &self,
+        request: Request<v1::DescribeSnapshotRequest>,
+    ) -> Result<Response<v1::DescribeSnapshotReply>, Status> {
+        use v1::describe_snapshot_reply::Result as Reply;
+        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
+        let request = request.into_inner();
+        if let Some(mut leader) = leader {
+            let reply = leader.describe_snapshot(request).await;
+            return reply.map_err(|status| forward_failed(&status));
+        }
+        let result = match shard.describe_snapshot(VolumeId(request.volume), &request.name).await {
+            Ok(Some(SnapshotDescription { id, size })) => {
+                Reply::Snapshot(v1::SnapshotDescription { id: id.0, size })
+            }
+            Ok(None) => Reply::Unknown(v1::Empty {}),
+            Err(error) => Reply::NotLeader(redirect(shard, &error)?),
+        };
+        Ok(Response::new(v1::DescribeSnapshotReply { result: Some(result) }))
     }
 
     async fn list(

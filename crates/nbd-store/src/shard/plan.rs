@@ -244,6 +244,12 @@ impl ReadPlan {
         Self { shard, _pin: pin, target, offset, len: to_usize(len), sources }
     }
 
+    /// The branch of the volume or snapshot at the time of planning.
+    #[must_use]
+    pub const fn branch(&self) -> VolumeId {
+        self.target.branch
+    }
+
     /// Bytes that the plan reads.
     #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "a plan is never empty")]

@@ -34,7 +34,7 @@ pub(super) fn outcome_error(outcome: &Outcome, past_end: NbdError) -> Option<Nbd
 pub(super) fn message(error: NbdError) -> &'static str {
     match error {
         NbdError::NoSpc => "no space left on the replica's disk, or past the end of the volume",
-        NbdError::Shutdown => "the volume is gone",
+        NbdError::Shutdown => "the volume or snapshot is gone, or the volume was rolled back",
         NbdError::Io => "the replica could not carry out the request; its log says why",
         NbdError::Inval => "past the end of the volume, which was made smaller",
         _ => "the request was refused",

@@ -101,6 +101,14 @@ impl LocalReplica for Leader {
         Box::pin(async move { Ok((size > 0).then_some(volume)) })
     }
 
+    fn describe_snapshot<'a>(
+        &'a self,
+        _: VolumeId,
+        _: &'a str,
+    ) -> BoxFuture<'a, Result<Option<crate::SnapshotDescription>, RunError>> {
+        Box::pin(async { Ok(None) })
+    }
+
     fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {
         Box::pin(async { Ok(Vec::new()) })
     }

@@ -9,7 +9,7 @@ use nbd_front::{
     AttachRequest, AttachmentEvent, BoxFuture, BudgetShare, GroupStopped, LocalAttachment,
     ReadBuffer, ReservedMutation,
 };
-use nbd_model::{CommandHeader, CommandKind, VolumeId, decode_all, is_intact};
+use nbd_model::{CommandHeader, CommandKind, decode_all, is_intact};
 use nbd_relay::RequestFailure;
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::spawn_blocking;
@@ -19,7 +19,7 @@ use tracing::error;
 
 use super::HostedShard;
 use super::attachments::AttachmentGuard;
-use super::read::{CachedRead, FinishedRead, LocalQuery, QueryError};
+use super::read::{CachedRead, FinishedRead, LocalQuery, QueryError, ReadTarget};
 use crate::group::attachment::{Attachment, InFlightRequest};
 use crate::group::clock;
 use crate::group::handle::ReadPermit;
@@ -30,7 +30,7 @@ use crate::group::reply::{MutationReservation, Reply};
 #[derive(Debug)]
 pub(crate) struct HostedAttachment {
     pub(crate) shard: HostedShard,
-    pub(crate) volume: VolumeId,
+    pub(crate) target: ReadTarget,
     pub(crate) answers: mpsc::Sender<AttachmentEvent>,
     /// Keeps the session from expiring, and counts its I/O.
     guard: AttachmentGuard,
@@ -45,8 +45,10 @@ impl HostedAttachment {
     ) -> Self {
         let (session, volume) = (attaching.session, attaching.volume);
         let guard = shard.attached.register(attaching, answers.clone());
-        guard.end_if_closed(shard.group.reader().session(session).is_some());
-        Self { shard, volume, answers, guard }
+        let target =
+            ReadTarget { id: volume, branch: shard.group.reader().session_branch(session) };
+        guard.end_if_closed(target.branch.is_some());
+        Self { shard, target, answers, guard }
     }
 
     const fn attachment(&self) -> &Arc<Attachment> {
@@ -66,7 +68,7 @@ impl HostedAttachment {
         len: u64,
         buf: &mut Vec<u8>,
     ) -> Option<FinishedRead> {
-        let read = CachedRead::plan(&self.shard, self.volume, offset, len)?;
+        let read = CachedRead::plan(&self.shard, self.target, offset, len)?;
         buf.resize(read.len(), 0);
         let read = read.fill(buf)?;
         self.attachment().read(len, read.began, read.finished);
@@ -85,7 +87,7 @@ impl HostedAttachment {
 
     fn leader_span(&self, parent: Context, name: &'static str, kind: Kind) -> Option<Span> {
         let span = self.shard.hosting.tracer.child_of(parent, name, kind)?;
-        let volume = i64::try_from(self.volume.0).unwrap_or(i64::MAX);
+        let volume = i64::try_from(self.target.id.0).unwrap_or(i64::MAX);
         let span = span.with("cinderblock.shard", i64::from(self.shard.group.shard().0));
         Some(span.with("cinderblock.volume.id", volume))
     }
@@ -173,7 +175,7 @@ impl HostedAttachment {
     fn refuse_if_damaged(&self, seq: u64, command: &Bytes) -> bool {
         let is_damaged = !is_intact(command);
         if is_damaged {
-            error!(volume = self.volume.0, "a write was damaged in memory, and fails");
+            error!(volume = self.target.id.0, "a write was damaged in memory, and fails");
             // A dropped attachment needs no reply.
             let _ =
                 self.answers.try_send(AttachmentEvent::Refused { seq, failed: RequestFailure::Io });
@@ -219,7 +221,7 @@ impl LocalAttachment for HostedAttachment {
         let span = trace.and_then(|parent| self.query_span(parent, &query, Kind::Internal));
         let trace = span.as_ref().map(Span::context);
         let local_query =
-            LocalQuery { shard: self.shard.clone(), volume: self.volume, query, trace };
+            LocalQuery { shard: self.shard.clone(), target: self.target, query, trace };
         let permit = self.shard.group.read_permit();
         let arrived = permit.as_ref().map_or_else(clock::now, ReadPermit::since);
         let in_flight = InFlightRequest::begin(self.attachment(), arrived);
@@ -339,7 +341,7 @@ impl Drop for QueryReply {
 
 #[cfg(test)]
 mod tests {
-    use nbd_model::{Epoch, SessionId};
+    use nbd_model::{Epoch, SessionId, VolumeId};
 
     use super::super::attachments::Attachments;
     use super::*;

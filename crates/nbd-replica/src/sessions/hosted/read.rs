@@ -81,11 +81,37 @@ struct PartialRead {
     damaged: Vec<DamagedBlock>,
 }
 
+/// What a session reads.
+///
+/// A rollback keeps the volume's id, and ends its sessions. Their front ends learn that a moment
+/// later. Each read therefore checks the branch, so that no client mixes old and new content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReadTarget {
+    /// The id of a volume or snapshot.
+    pub(crate) id: VolumeId,
+    /// `None` if the session had already ended when it attached.
+    pub(crate) branch: Option<VolumeId>,
+}
+
+impl ReadTarget {
+    /// Plans a read. The plan knows its branch, so the check needs no further lock.
+    fn resolve(self, reader: &ShardReader, offset: u64, len: u64) -> Result<ReadPlan, ReadError> {
+        let plan = reader.resolve(self.id, offset, len)?;
+        if Some(plan.branch()) == self.branch { Ok(plan) } else { Err(ReadError::UnknownVolume) }
+    }
+
+    /// Whether all that was read up to now belongs to the session. A volume never returns to an
+    /// earlier branch.
+    fn is_current(self, reader: &ShardReader) -> bool {
+        self.branch.is_some_and(|branch| reader.is_on_branch(self.id, branch))
+    }
+}
+
 /// A query with everything needed to run it on any thread.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalQuery {
     pub(crate) shard: HostedShard,
-    pub(crate) volume: VolumeId,
+    pub(crate) target: ReadTarget,
     pub(crate) query: Query,
     /// Context of the leader's span, if the query is traced.
     pub(crate) trace: Option<Context>,
@@ -159,7 +185,11 @@ impl LocalQuery {
             return Err(QueryError::Failed(RequestFailure::Io));
         }
         let blocks: Vec<u64> = damaged.iter().map(|damaged| damaged.block).collect();
-        match self.shard.hosting.repair.fetch(self.volume, damaged).await {
+        match self.shard.hosting.repair.fetch(self.target.id, damaged).await {
+            // The other replicas may have answered after a rollback or a deletion.
+            _ if !self.target.is_current(self.shard.group.reader()) => {
+                Err(QueryError::Failed(RequestFailure::Gone))
+            }
             Ok(good) => {
                 for (block, good) in blocks.into_iter().zip(good) {
                     put_block(&mut bytes, offset, block, &good);
@@ -177,7 +207,7 @@ impl LocalQuery {
 
     fn failed(&self, error: &ReadError) -> QueryError {
         QueryError::Failed(match error {
-            // Not disk errors: the volume was shrunk or deleted after the client attached.
+            // Not disk errors: the volume was shrunk, deleted or rolled back after the attach.
             ReadError::PastEnd => RequestFailure::PastEnd,
             ReadError::UnknownVolume => RequestFailure::Gone,
             _ => {
@@ -192,10 +222,14 @@ impl LocalQuery {
         let _pending = self.shard.group.disk_reads().begin();
         match self.query {
             Query::Read { offset, len, holes } => {
-                read_blocking(reader, self.volume, offset, len, holes)
+                read_blocking(reader, self.target, offset, len, holes)
             }
             Query::BlockStatus { offset, len, extents_max } => {
-                let extents = reader.block_status(self.volume, offset, len, extents_max as usize);
+                let extents =
+                    reader.block_status(self.target.id, offset, len, extents_max as usize);
+                if !self.target.is_current(reader) {
+                    return Err(ReadError::UnknownVolume);
+                }
                 Ok(LocalResult::Complete(QueryData::Extents(extents?)))
             }
         }
@@ -225,12 +259,12 @@ impl CachedRead {
     /// Returns `None` without a lease, or if the range is invalid.
     pub(crate) fn plan(
         shard: &HostedShard,
-        volume: VolumeId,
+        target: ReadTarget,
         offset: u64,
         len: u64,
     ) -> Option<Self> {
         let permit = shard.group.read_permit()?;
-        let plan = shard.group.reader().resolve(volume, offset, len).ok()?;
+        let plan = target.resolve(shard.group.reader(), offset, len).ok()?;
         Some(Self { permit, plan })
     }
 
@@ -270,19 +304,19 @@ impl FinishedRead {
 /// Reads a range, waiting for the disk.
 fn read_blocking(
     reader: &ShardReader,
-    volume: VolumeId,
+    target: ReadTarget,
     offset: u64,
     len: u64,
     holes: bool,
 ) -> Result<LocalResult, ReadError> {
-    let mut plan = reader.resolve(volume, offset, len)?;
+    let mut plan = target.resolve(reader, offset, len)?;
     let mut bytes = vec![0; plan.len()];
     let damaged = match plan.read_undamaged(&mut bytes) {
         Ok(damaged) => damaged,
         Err(first) => {
             warn!(error = %first, "retrying a failed read");
             drop(plan);
-            plan = reader.resolve(volume, offset, len)?;
+            plan = target.resolve(reader, offset, len)?;
             plan.read_undamaged(&mut bytes)?
         }
     };

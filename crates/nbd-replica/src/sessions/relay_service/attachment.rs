@@ -354,7 +354,7 @@ impl<'a> RelayAttachment<'a> {
     /// Proposes a mutation once it has its share of the byte budget.
     async fn mutate(&mut self, header: CommandHeader, command: Bytes) -> Result<(), RelayEnd> {
         let mine = (header.session, header.epoch, header.volume)
-            == (self.session, self.epoch, self.local.volume);
+            == (self.session, self.epoch, self.local.target.id);
         if !mine {
             return Err(RelayEnd::closed("a mutation of another session"));
         }
@@ -430,7 +430,7 @@ impl<'a> RelayAttachment<'a> {
             query,
             buffers: self.buffers.clone(),
             shard: self.local.shard.clone(),
-            volume: self.local.volume,
+            target: self.local.target,
             budget: self.shared.query_budget.clone(),
             pieces: self.pieces_sender.clone(),
             answers: self.local.answers.clone(),
@@ -461,7 +461,7 @@ impl<'a> RelayAttachment<'a> {
             return false;
         }
         let in_flight = self.local.begin();
-        let piece = CachedRead::plan(&self.local.shard, self.local.volume, offset, len)
+        let piece = CachedRead::plan(&self.local.shard, self.local.target, offset, len)
             .and_then(|read| CachedPiece::read(read, holes, &self.buffers));
         let Some(piece) = piece else { return false };
         in_flight.read(len, clock::now());

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use nbd_front::{AttachmentEvent, BufferPool, ByteBudget, BytePermit, QueryData};
-use nbd_model::VolumeId;
 use nbd_relay::{FromLeader, PIECE_BYTES_MAX, RequestFailure};
 use nbd_service::trace::Span;
 use nbd_session::{Query, QueryId};
@@ -14,7 +13,7 @@ use super::piece::CachedPiece;
 use crate::group::attachment::InFlightRequest;
 use crate::group::clock;
 use crate::sessions::hosted::HostedShard;
-use crate::sessions::hosted::read::{CachedRead, LocalQuery, QueryError};
+use crate::sessions::hosted::read::{CachedRead, LocalQuery, QueryError, ReadTarget};
 
 /// Maximum size of one block status extent, in memory and on the wire.
 const EXTENT_BYTES: u64 = 40;
@@ -41,7 +40,7 @@ pub(super) struct QueryTask {
     pub(super) id: QueryId,
     pub(super) query: Query,
     pub(super) shard: HostedShard,
-    pub(super) volume: VolumeId,
+    pub(super) target: ReadTarget,
     pub(super) budget: ByteBudget,
     pub(super) buffers: BufferPool,
     /// Closed when the relay has ended.
@@ -82,7 +81,7 @@ impl QueryTask {
                 let piece = piece_len(at, end, CACHED_PIECE_BYTES_MAX);
                 let Some(share) = self.share(piece).await else { return Ok(()) };
                 let span = self.trace.as_ref().map(|parent| parent.child("cache"));
-                let cached = CachedRead::plan(&self.shard, self.volume, at, piece)
+                let cached = CachedRead::plan(&self.shard, self.target, at, piece)
                     .and_then(|read| CachedPiece::read(read, holes, &self.buffers));
                 in_memory = cached.is_some();
                 drop(span);
@@ -120,7 +119,7 @@ impl QueryTask {
     ) -> Result<bool, QueryError> {
         let Some(share) = self.share(bytes).await else { return Ok(false) };
         let (shard, trace) = (self.shard.clone(), self.trace.as_ref().map(Span::context));
-        let local_query = LocalQuery { shard, volume: self.volume, query, trace };
+        let local_query = LocalQuery { shard, target: self.target, query, trace };
         // Use a separate task, so that a panic fails only this query.
         let answer = AbortOnDropHandle::new(tokio::spawn(local_query.answer())).await;
         let id = self.id;

@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::app::Replica;
 use crate::config::{Config, Tuning};
-use crate::sessions::hosted::read::LocalQuery;
+use crate::sessions::hosted::read::{LocalQuery, ReadTarget};
 use crate::sessions::hosted::{Attachments, HostedShard};
 use crate::sessions::node_port::NodePort;
 use crate::sessions::relay_service::RelayService;
@@ -144,7 +144,8 @@ impl Leader {
     pub(super) async fn read(&self, offset: u64, len: u64) -> Vec<u8> {
         let query = Query::Read { offset, len, holes: false };
         let (shard, volume) = (self.hosted.clone(), self.volume);
-        let local_query = LocalQuery { shard, volume, query, trace: None };
+        let target = ReadTarget { id: volume, branch: Some(volume) };
+        let local_query = LocalQuery { shard, target, query, trace: None };
         match local_query.answer().await.unwrap() {
             QueryData::Bytes(data) => data.bytes.into(),
             other => panic!("{other:?}"),
