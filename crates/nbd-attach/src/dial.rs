@@ -34,6 +34,10 @@ pub struct Target {
     /// A read-only device names this ID only to the kernel.
     pub writer_id: WriterId,
     pub read_only: bool,
+    /// For a snapshot, the description of its export. A later snapshot with the same name has
+    /// another description, and must not appear below the device's cache.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<String>,
     /// Each server as `host:port`. Names are resolved for every connection.
     pub servers: Vec<String>,
     /// The TLS directory, as an absolute path. It is read for every connection.
@@ -105,7 +109,12 @@ impl Target {
         let attached = timeout(ATTACH_TIMEOUT, negotiation.attach(&self.export(claim)?)).await;
         let attached = attached.unwrap_or(Err(ConnectError::TimedOut(ATTACH_TIMEOUT)));
         let (stream, export) = attached.map_err(|error| classify(error).at(&link.server))?;
-        Ok(Session { stream, export, link })
+        let session = Session { stream, export, link };
+        if self.snapshot.is_some() && session.export.description != self.snapshot {
+            session.close().await;
+            return Err(DialError::NoVolume);
+        }
+        Ok(session)
     }
 
     /// Asks for the volume's size, without a session.

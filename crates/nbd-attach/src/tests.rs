@@ -43,6 +43,7 @@ impl Fixture {
             volume: "vol".to_owned(),
             writer_id: WriterId::random(),
             read_only: false,
+            snapshot: None,
             servers: servers.iter().map(|server| server.address.clone()).collect(),
             tls: None,
         };
@@ -168,6 +169,20 @@ async fn older_servers_are_told_from_missing_volumes() {
     fixture.answer(Answer::RefuseSession(ERR_UNSUP));
     assert!(matches!(fixture.attach().await, Err(Error::Dial(DialError::Unsupported(_)))));
     assert!(fixture.sessions().is_empty());
+}
+
+#[tokio::test]
+async fn a_device_never_gets_another_snapshot_with_the_same_name() {
+    let mut fixture = Fixture::new();
+    (fixture.target.read_only, fixture.target.snapshot) = (true, Some("snapshot 7".to_owned()));
+    fixture.answer(Answer::Snapshot("snapshot 7"));
+    assert_eq!(fixture.attach().await.unwrap(), DEVICE);
+    let _manager = fixture.manage(SETTINGS).await;
+    fixture.cut();
+    fixture.wait_for_sockets(2).await;
+    fixture.answer(Answer::Snapshot("snapshot 8"));
+    fixture.cut();
+    wait_until("the end", || matches!(fixture.state(), Some(State::Failed { .. }))).await;
 }
 
 #[tokio::test]

@@ -25,6 +25,6 @@ mod start_tls;
 pub use address::Address;
 pub use connection::{Connection, Options};
 pub use error::{ConnectError, ConnectionLost, Error};
-pub use listing::{canonical_name, lacks_export};
+pub use listing::{canonical_name, describe, lacks_export};
 pub use negotiation::Negotiation;
 pub use start_tls::begin_handshake;

@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use nbd_net::Connector;
 use nbd_proto::constants::option_reply;
 use nbd_proto::option::InfoRequests;
-use nbd_proto::{ClientEvent, ClientGoal, ClientOptions, ExportName, ReplyStyle};
+use nbd_proto::{ClientEvent, ClientGoal, ClientOptions, ExportName, RemoteExport, ReplyStyle};
 use nbd_tls::Tls;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
@@ -42,12 +42,25 @@ pub async fn canonical_name(
     export: &ExportName,
     max: Duration,
 ) -> Result<Option<ExportName>, ConnectError> {
+    Ok(describe(address, tls, export, max).await?.name)
+}
+
+/// What the server at `address` reports about `export`. Attaches nothing.
+///
+/// # Errors
+/// The server does not answer within `max`, or refuses the export.
+pub async fn describe(
+    address: &str,
+    tls: Option<&Tls>,
+    export: &ExportName,
+    max: Duration,
+) -> Result<RemoteExport, ConnectError> {
     let describe = async {
         let tcp = Connector::fresh_only().connect(address).await?;
         let mut negotiation = Negotiation::new(tcp, address, tls.cloned());
         let described = negotiation.describe(export).await;
         negotiation.abort().await;
-        Ok(described?.name)
+        described
     };
     timeout(max, describe).await.map_err(|_| ConnectError::TimedOut(max))?
 }

@@ -1,4 +1,4 @@
-//! Reads the volumes in the data directory of a stopped node, without a cluster.
+//! Reads the volumes and snapshots in the data directory of a stopped node, without a cluster.
 //!
 //! The store opens as at a node's start, but on a [`CopyOnWriteDisk`]. The directory never changes.
 //!
@@ -21,7 +21,8 @@ use nbd_log::log::pool::LOG_DIR;
 use nbd_log::log::recovery::is_segment_file;
 use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX, to_usize};
 use nbd_model::{
-    ClusterId, Extent, FormatLevel, LogIndex, MembershipChange, ShardId, Term, VolumeInfo,
+    ClusterId, Extent, FormatLevel, LogIndex, MembershipChange, ShardId, SnapshotName, Term,
+    VolumeInfo,
 };
 use parking_lot::Mutex;
 
@@ -181,6 +182,15 @@ impl OfflineStore {
             let (info, reader) = (shard.reader.volume_by_name(name)?, shard.reader.clone());
             Some((shard, OfflineVolume { info, reader, damaged: Mutex::default() }))
         })
+    }
+
+    /// The snapshot with this name, and its shard. It reads like a volume with the full name.
+    #[must_use]
+    pub fn snapshot(&self, name: SnapshotName<'_>) -> Option<(&OfflineShard, OfflineVolume)> {
+        let (shard, mut volume) = self.volume(name.volume)?;
+        let snapshot = shard.reader.snapshot_by_name(volume.info.id, name.snapshot)?;
+        volume.info = VolumeInfo::new(snapshot.id, &name.to_string(), snapshot.size, "");
+        Some((shard, volume))
     }
 }
 

@@ -57,10 +57,11 @@ partition table usually need 512.
 Examples:
   sudo nbdctl attach vol1 --nbd lb1:10809,lb2:10809
   sudo nbdctl attach vol2 --create --size 10GiB --block-size 4096
+  sudo nbdctl attach vol1@monday
   sudo nbdctl attach --grow /dev/nbd0
   nbdctl attach vol1 --device /dev/nbd3 --print")]
 pub(crate) struct AttachArgs {
-    /// The name of the volume.
+    /// The name of the volume, or VOLUME@SNAPSHOT for a read-only device with a snapshot.
     #[arg(required_unless_present = "grow")]
     volume: Option<ExportName>,
 
@@ -173,15 +174,19 @@ async fn attach_volume(
     let tls = Settings::load(&api_flags)?.tls.map(std::path::absolute).transpose();
     let tls = tls.context("find the TLS directory")?;
     let nbd = first_server(args).await;
-    let command = || ClientCommand::attach(args, volume, nbd, tls.as_deref());
+    let command = |read_only| ClientCommand::attach(args, volume, read_only, nbd, tls.as_deref());
     let is_direct = !args.print && args.connections.unwrap_or(1) == 1 && kernel_blocker().is_none();
-    let attaches = is_direct || (!args.print && command().can_run());
-    check_size(args, volume, find(args, volume, nbd, &api_flags, attaches).await?)?;
-    let direct = if is_direct { attach_directly(args, volume, tls.clone()).await? } else { None };
+    let attaches = is_direct || (!args.print && command(args.read_only).can_run());
+    let known = find(args, volume, nbd, &api_flags, attaches).await?;
+    check_size(args, volume, known.as_ref().map(VolumeRef::size))?;
+    let snapshot = known.as_ref().filter(|known| known.is_snapshot());
+    let read_only = args.read_only || snapshot.is_some();
+    let direct =
+        if is_direct { attach_directly(args, volume, snapshot, tls.clone()).await? } else { None };
     let device = match direct {
         Some(device) => device,
         None => {
-            let command = command();
+            let command = command(read_only);
             if !command.run(args.print)? {
                 return Ok(());
             }
@@ -190,7 +195,10 @@ async fn attach_volume(
     };
     risks::warnings(Path::new(risks::PROC)).iter().for_each(|warning| warn(warning));
     println!("{volume} is {device}");
-    if !args.read_only {
+    if snapshot.is_some() {
+        println!("to mount an ext4 file system in it: mount -o ro,noload {device} /mnt");
+    }
+    if !read_only {
         println!("for a new file system: mkfs.ext4 {device} && mount {device} /mnt");
     }
     println!("to detach it: umount /mnt && nbdctl detach {device}");
@@ -213,13 +221,15 @@ async fn first_server(args: &AttachArgs) -> &HostPort {
 async fn attach_directly(
     args: &AttachArgs,
     volume: &ExportName,
+    snapshot: Option<&VolumeRef>,
     tls: Option<PathBuf>,
 ) -> Result<Option<Device>, Failure> {
     let stored_id = args.writer_file.as_deref().map(WriterId::from_file).transpose()?;
     let target = Target {
-        volume: volume_ref::volume_name(volume).to_owned(),
+        volume: snapshot.map_or(volume_ref::volume_name(volume), VolumeRef::name).to_owned(),
         writer_id: stored_id.unwrap_or_else(WriterId::random),
-        read_only: args.read_only,
+        read_only: args.read_only || snapshot.is_some(),
+        snapshot: snapshot.map(|snapshot| snapshot.id().to_owned()),
         servers: args.nbd.iter().map(ToString::to_string).collect(),
         tls,
     };
@@ -274,16 +284,16 @@ fn check_size(args: &AttachArgs, volume: &ExportName, size: Option<u64>) -> Resu
 }
 
 /// Checks that the volume exists, because attaching to a mistyped name may create a volume. Returns
-/// the size, if known. Creates nothing unless `attaches` is set.
+/// the volume or snapshot, if known. Creates nothing unless `attaches` is set.
 async fn find(
     args: &AttachArgs,
     volume: &ExportName,
     nbd: &HostPort,
     api_flags: &ApiFlags,
     attaches: bool,
-) -> Result<Option<u64>, Failure> {
+) -> Result<Option<VolumeRef>, Failure> {
     let why = match volume_ref::find(api_flags, nbd, volume, args.leader_timeout()).await? {
-        Existence::Exists(known) => return Ok(Some(known.size())),
+        Existence::Exists(known) => return Ok(Some(known)),
         Existence::Missing(_) if args.create && !attaches => return Ok(None),
         Existence::Missing(_) if args.create => {
             let volume = CreateVolume {
@@ -292,12 +302,10 @@ async fn find(
                 description: String::new(),
                 labels: Labels::default(),
             };
-            return VolumeRef::create(api_flags, nbd, Duration::ZERO, volume, None)
-                .await
-                .map(|known| Some(known.size()));
+            return VolumeRef::create(api_flags, nbd, Duration::ZERO, volume, None).await.map(Some);
         }
         Existence::Missing(missing) => {
-            return Err(missing.hint("use --create to create the volume"));
+            return Err(volume_ref::suggest_create(missing, volume));
         }
         Existence::Unlisted(_, missing) if attaches && !args.create => return Err(missing),
         Existence::Unlisted(why, _) | Existence::Unknown(why) => why,

@@ -1,7 +1,10 @@
 //! Checks that a volume exists, and that it has not been replaced.
 //!
 //! NBD cannot check either. Attaching may create a missing volume, and a replacement has the same
-//! name and often the same size. So commands ask the control API first.
+//! name and often the same size. So commands ask the control API first. [`snapshot`] does the same
+//! for snapshots.
+
+mod snapshot;
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
@@ -10,12 +13,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use nbd_api::{CreateVolume, Volume};
+use nbd_model::SnapshotName;
 use nbd_net::Connector;
 use nbd_proto::ExportName;
 use nbd_service::HostPort;
 use nbd_tls::Tls;
 use tokio::io::AsyncReadExt as _;
 
+pub(crate) use self::snapshot::SnapshotQuery;
 use crate::api::{ApiFlags, Client, Settings, Url, VolumeLookup};
 use crate::failure::{CONFLICT, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 
@@ -31,13 +36,22 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between attempts while a shard or an NBD server is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A reference to a volume by name and id, obtained from the control API.
+/// A reference to a volume or snapshot by name and id.
 #[derive(Debug, Clone)]
 pub(crate) struct VolumeRef {
-    client: Arc<Client>,
+    authority: Authority,
     name: String,
     id: String,
     size: u64,
+}
+
+/// Who knows the id that belongs to a name.
+#[derive(Debug, Clone)]
+enum Authority {
+    /// For a volume.
+    ControlApi(Arc<Client>),
+    /// For a snapshot.
+    NbdServer(Box<SnapshotQuery>),
 }
 
 /// Whether a volume with a given name exists.
@@ -93,7 +107,16 @@ impl VolumeRef {
     /// A reference to a volume that `client` has reported.
     pub(crate) fn new(client: Arc<Client>, volume: Volume) -> Self {
         let Volume { name, id, size, .. } = volume;
-        Self { client, name, id, size }
+        Self { authority: Authority::ControlApi(client), name, id, size }
+    }
+
+    pub(crate) const fn is_snapshot(&self) -> bool {
+        matches!(self.authority, Authority::NbdServer(_))
+    }
+
+    /// The name that the NBD server reports.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
     }
 
     /// The volume's size in bytes when it was found.
@@ -109,7 +132,11 @@ impl VolumeRef {
     /// Fails unless the name still refers to this volume.
     pub(crate) async fn confirm(&self) -> Result<(), ConfirmError> {
         let name = &self.name;
-        match look_up(&self.client, name).await {
+        let client = match &self.authority {
+            Authority::ControlApi(client) => client,
+            Authority::NbdServer(query) => return query.confirm(&self.id).await,
+        };
+        match look_up(client, name).await {
             VolumeLookup::Found(volume) if volume.id == self.id => Ok(()),
             VolumeLookup::Found(_) => {
                 let message = format!("volume {name:?} was deleted and recreated");
@@ -126,8 +153,8 @@ impl VolumeRef {
     }
 }
 
-/// Looks up the volume for `export` at the server `nbd`, without creating it. Waits up to
-/// `leader_timeout` for the shard to elect a leader.
+/// Looks up the volume or snapshot for `export` at the server `nbd`, without creating it. Waits up
+/// to `leader_timeout` for the shard to elect a leader.
 ///
 /// # Errors
 /// The settings are invalid, or the shard stays without a leader.
@@ -138,10 +165,28 @@ pub(crate) async fn find(
     leader_timeout: Duration,
 ) -> Result<Existence, Failure> {
     let settings = Settings::load(api_flags)?;
+    let tls = crate::nbd_address::certificates(&settings)?;
+    let volume = find_volume(settings, nbd, tls.as_ref(), export, leader_timeout).await?;
+    let query = SnapshotQuery::new(nbd, tls.as_ref(), export);
+    let Some(query) = query.filter(|_| !matches!(volume, Existence::Exists(_))) else {
+        return Ok(volume);
+    };
+    match query.find(leader_timeout).await {
+        Ok(snapshot) => Ok(snapshot.map_or(volume, Existence::Exists)),
+        Err(_) if matches!(volume, Existence::Unknown(_)) => Ok(volume),
+        Err(failure) => Err(failure),
+    }
+}
+
+async fn find_volume(
+    settings: Settings,
+    nbd: &HostPort,
+    tls: Option<&Tls>,
+    export: &ExportName,
+    leader_timeout: Duration,
+) -> Result<Existence, Failure> {
     let (server, is_explicit) = (settings.server.to_string(), settings.is_explicit);
     let name = volume_name(export);
-    let tls = crate::nbd_address::certificates(&settings)?;
-    let tls = tls.as_ref();
     // The default control API is local, so it does not manage a remote cluster.
     if !is_explicit && !is_local(nbd.host()) {
         let why = format!("no control API is configured for {nbd}; use --server");
@@ -239,9 +284,20 @@ async fn receive_greeting(nbd: &HostPort) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Recommends `--create` for the missing `export`, unless the user may have meant a snapshot.
+pub(crate) fn suggest_create(missing: Failure, export: &ExportName) -> Failure {
+    match SnapshotName::parse(export.as_str()) {
+        Some(_) => missing,
+        None => missing.hint("use --create to create the volume"),
+    }
+}
+
 fn missing(name: &str) -> Failure {
     let hint = if name.starts_with("nbd://") || name.starts_with("nbds://") {
         "give only the name of the volume, and set the server with --nbd"
+    } else if SnapshotName::parse(name).is_some() {
+        return Failure::new(NOT_FOUND, format!("there is no volume or snapshot {name:?}"))
+            .hint("`nbdctl snapshot list` shows all snapshots");
     } else {
         "`nbdctl volume list` shows all volumes"
     };

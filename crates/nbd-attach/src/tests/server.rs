@@ -15,6 +15,8 @@ use super::SIZE;
 pub(super) enum Answer {
     /// Offers the volume with this size.
     Serve(u64),
+    /// Offers an export with this description.
+    Snapshot(&'static str),
     Refuse(u32),
     /// Describes the volume, but refuses `NBD_OPT_GO`.
     RefuseSession(u32),
@@ -90,16 +92,19 @@ async fn negotiate(mut stream: TcpStream, state: Arc<Mutex<State>>) -> io::Resul
         let answer = state.lock().unwrap().answer;
         let offer = match answer {
             Answer::Serve(size) => Ok(("vol", size)),
+            Answer::Snapshot(_) => Ok(("vol", SIZE)),
             Answer::RefuseSession(_) if asked == option::INFO => Ok(("vol", SIZE)),
             Answer::Refuse(error) | Answer::RefuseSession(error) => Err(error),
             Answer::Old { creates } if creates || name == "vol" => Ok((name, SIZE)),
             Answer::Old { .. } => Err(ERR_UNKNOWN),
             Answer::Silent => continue,
         };
+        let description = if let Answer::Snapshot(text) = answer { text } else { "" };
         let replies = match offer {
             Ok((canonical, size)) => [
                 reply(asked, INFO, &[&[0, 0], &size.to_be_bytes()[..], &[0, 1]].concat()),
                 reply(asked, INFO, &[&[0, 1], canonical.as_bytes()].concat()),
+                reply(asked, INFO, &[&[0, 2], description.as_bytes()].concat()),
                 reply(asked, ACK, &[]),
             ]
             .concat(),

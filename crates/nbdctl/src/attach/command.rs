@@ -41,6 +41,7 @@ impl ClientCommand {
     pub(super) fn attach(
         args: &AttachArgs,
         volume: &ExportName,
+        read_only: bool,
         nbd: &HostPort,
         tls: Option<&Path>,
     ) -> Self {
@@ -52,7 +53,7 @@ impl ClientCommand {
         let (block_size, timeout) = (args.block_size.to_string(), TIMEOUT_S.to_string());
         let mut options = vec!["-name", volume.as_str(), "-block-size", &block_size];
         options.extend(["-connections", &connections, "-timeout", &timeout, "-persist"]);
-        options.extend(args.read_only.then_some("-readonly"));
+        options.extend(read_only.then_some("-readonly"));
         let file = |name| tls.map(|dir| dir.join(name).display().to_string());
         let files = [CA_CERT, CLIENT_CERT, CLIENT_KEY].map(file);
         if let [Some(ca), Some(certificate), Some(key)] = &files {

@@ -1,4 +1,4 @@
-//! `nbdctl export`: copies a volume into an image.
+//! `nbdctl export`: copies a volume or snapshot into an image.
 
 use std::fs::{self, File};
 use std::io::IsTerminal as _;
@@ -32,8 +32,8 @@ use crate::volume_ref::volume_name;
 /// Flags of `nbdctl export`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The image is written to FILE.part, and renamed when it is complete. Export only volumes that no
-client writes to. Otherwise the image may mix old and new data.
+The image is written to FILE.part, and renamed when it is complete. While clients write to a
+volume, export a snapshot of it. Otherwise the image may mix old and new data.
 
 Repeat the command to resume an interrupted export. Resuming compares only samples (up to 64 pieces
 of 1 MiB), so it can miss changes to the volume. Use --verify to compare all data, or --restart to
@@ -44,11 +44,12 @@ cluster. The image lacks the writes that only other replicas have stored.
 
 Examples:
   nbdctl export vol1 disk.img
+  nbdctl export vol1@monday disk.img
   nbdctl export vol1 disk.qcow2 --format qcow2
   nbdctl export vol1 - | zstd > disk.img.zst
   nbdctl export --data-dir /var/lib/cinderblock/nbd-1-1 vol1 disk.img")]
 pub(crate) struct Args {
-    /// The name of the volume.
+    /// The name of the volume, or VOLUME@SNAPSHOT.
     volume: ExportName,
 
     /// The image file, or - to write a raw image to standard output.
@@ -76,7 +77,7 @@ pub(crate) struct Args {
 /// The volume to export.
 pub(super) struct Source {
     pub(super) endpoint: Endpoint,
-    /// The id of the volume, if a control API reports it.
+    /// The id of the snapshot, or of the volume if a control API reports it.
     pub(super) id: Option<String>,
     /// The server or data directory. An export resumes only from the same origin.
     pub(super) origin: String,

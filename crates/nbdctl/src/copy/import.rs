@@ -27,7 +27,7 @@ use super::{
 use crate::api::ApiFlags;
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
-use crate::volume_ref::{self, VolumeRef};
+use crate::volume_ref::{self, SnapshotQuery, VolumeRef};
 
 /// Flags of `nbdctl import`.
 #[derive(Debug, clap::Args)]
@@ -217,23 +217,34 @@ async fn from_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>)
     Ok(())
 }
 
-/// Looks up the volume in the control API, unless `--create` is set.
+/// Looks up the volume in the control API, unless `--create` is set. Refuses a snapshot.
 async fn find(
     args: &Args,
     api_flags: &ApiFlags,
     progress: &Progress,
 ) -> Result<Option<VolumeRef>, Failure> {
+    let Args { volume, common, .. } = args;
     if args.create {
+        // The new volume would hide the snapshot. Creating it reports an unreachable server.
+        if let Some(query) = SnapshotQuery::new(&common.nbd, common.certificates.as_ref(), volume)
+            && let Ok(Some(_)) = query.find(common.retry_for.get()).await
+        {
+            return Err(refuse_snapshot(volume));
+        }
         return Ok(None);
     }
-    match args.common.find(&args.volume, api_flags, progress).await {
+    match common.find(volume, api_flags, progress).await {
+        Ok(Some(known)) if known.is_snapshot() => Err(refuse_snapshot(volume)),
         Ok(known) => Ok(known),
-        Err(MissingVolume::Confirmed(failure)) => {
-            Err(failure.hint("use --create to create the volume"))
-        }
+        Err(MissingVolume::Confirmed(failure)) => Err(volume_ref::suggest_create(failure, volume)),
         // Without a control API, only attaching creates volumes.
         Err(MissingVolume::Unlisted(_)) => Ok(None),
     }
+}
+
+fn refuse_snapshot(name: &ExportName) -> Failure {
+    Failure::new(CONFLICT, format!("cannot import into {name}: a snapshot is read-only"))
+        .hint("import into a volume, and take a snapshot with `nbdctl snapshot create`")
 }
 
 /// Opens the image. Also returns its format, from `--format` or from the content.

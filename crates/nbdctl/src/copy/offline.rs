@@ -1,10 +1,11 @@
-//! A volume in the data directory of a stopped node, as the source of an export.
+//! A volume or snapshot in the data directory of a stopped node, as the source of an export.
 
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use nbd_model::SnapshotName;
 use nbd_store::offline::{OfflineStore, OfflineVolume};
 use tokio::task::spawn_blocking;
 
@@ -39,7 +40,7 @@ pub(super) struct StoredVolume {
 }
 
 impl StoredVolume {
-    /// Finds the volume `name` in `store`, and tells the user what its content covers.
+    /// Finds the volume or snapshot `name` in `store`, and tells the user what its content covers.
     pub(super) fn new(
         store: OfflineStore,
         dir: &Path,
@@ -48,15 +49,8 @@ impl StoredVolume {
         zero_damaged: bool,
         progress: &Progress,
     ) -> Result<Self> {
-        let Some((shard, volume)) = store.volume(name) else {
-            let shards: Vec<String> = store.shards.iter().map(|it| it.shard.to_string()).collect();
-            let (dir, shards) = (dir.display().to_string(), shards.join(", "));
-            let message =
-                format!("there is no volume {name:?} in {dir}, which holds shards [{shards}]");
-            let hint =
-                format!("`nbdctl volume list --data-dir {}` shows its volumes", shell::word(&dir));
-            bail!(Failure::new(NOT_FOUND, message).hint(hint));
-        };
+        let found = store.volume(name).or_else(|| store.snapshot(SnapshotName::parse(name)?));
+        let Some((shard, volume)) = found else { bail!(missing(&store, dir, name)) };
         for Remark { text, is_warning } in flags.report(&store, shard) {
             if is_warning { progress.warn(&text) } else { progress.info(&text) }
         }
@@ -135,6 +129,22 @@ impl StoredVolume {
              zeroes and list all of them",
         )
     }
+}
+
+fn missing(store: &OfflineStore, dir: &Path, name: &str) -> Failure {
+    let dir = dir.display().to_string();
+    let parent = SnapshotName::parse(name).and_then(|name| store.volume(name.volume));
+    if let Some((shard, volume)) = parent {
+        let snapshots = shard.reader.snapshots_of(volume.info().id);
+        let names: Vec<&str> = snapshots.iter().map(|snapshot| &*snapshot.name).collect();
+        return Failure::new(NOT_FOUND, format!("there is no snapshot {name:?} in {dir}"))
+            .note(format!("the volume has the snapshots [{}]", names.join(", ")));
+    }
+    let shards: Vec<String> = store.shards.iter().map(|it| it.shard.to_string()).collect();
+    let shards = shards.join(", ");
+    let message = format!("there is no volume {name:?} in {dir}, which holds shards [{shards}]");
+    let hint = format!("`nbdctl volume list --data-dir {}` shows its volumes", shell::word(&dir));
+    Failure::new(NOT_FOUND, message).hint(hint)
 }
 
 fn describe(range: &Range<u64>) -> String {

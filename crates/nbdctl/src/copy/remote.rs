@@ -46,7 +46,7 @@ pub(super) struct RemoteConfig {
     pub(super) name: String,
     /// How long to keep reconnecting.
     pub(super) retry_for: Duration,
-    /// The volume, if the control API knows it.
+    /// The snapshot, or the volume if the control API knows it.
     pub(super) known: Option<VolumeRef>,
 }
 
@@ -91,6 +91,10 @@ impl RemoteConfig {
     /// create an empty volume in the wrong cluster.
     pub(super) async fn check_cluster(&self) -> Result<(), Failure> {
         let Self { address, name, known: Some(known), .. } = self else { return Ok(()) };
+        // The server lists no snapshots, and it has reported this one itself.
+        if known.is_snapshot() {
+            return Ok(());
+        }
         if matches!(self.is_unlisted().await, Ok(true)) && known.confirm().await.is_ok() {
             let message = format!("volume {name:?} exists, but {address} serves another cluster");
             let hint = "--nbd and --server must name the same cluster";
