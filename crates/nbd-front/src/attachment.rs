@@ -1,6 +1,6 @@
 //! The events and data that local and remote attachments deliver to a session.
 
-use std::fmt;
+use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Instant;
@@ -18,7 +18,7 @@ pub type BudgetShare = Option<Arc<BytePermit>>;
 
 /// A space reservation on the leader's disk, released on drop. The type is opaque, so that the
 /// front end does not depend on the store.
-pub type SpaceGuard = Box<dyn fmt::Debug + Send + Sync>;
+pub type SpaceGuard = Box<dyn Any + Send + Sync>;
 
 /// A mutation that has its space reservation and is ready to be proposed.
 ///

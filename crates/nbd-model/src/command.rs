@@ -34,7 +34,7 @@
 //! | 9 RegisterReplica | 0 | 0 | length = id | u128 directory, node name, addresses |
 //! | 10 UpdateVolume | 0 | yes | offset = now in ms | see `catalogue` |
 //! | 11 ResizeVolume (flag 2: FORCE) | seq = expected size or 0 | yes | now in ms, new size | |
-//! | 12 DeleteVolume (flag 2: FORCE) | 0 | yes | 0 | |
+//! | 12 DeleteVolume (flags 2: FORCE, 4: WITH_SNAPSHOTS) | 0 | yes | 0 | |
 //! | 13 CordonNode | 0 | 0 | length = 1, or 0 to uncordon | name of the node |
 //! | 14 SetReplacement | 0 | 0 | old replica, new replica or 0 | |
 //! | 15 NewVolume | 0 | 0 | length = size | see `catalogue` |
@@ -44,7 +44,9 @@
 //! | 19 OpenReader | session | yes | owner: node, incarnation | |
 //! | 20 OpenWriter | session, seq = 1 to resume | yes | owner: node, incarnation | see `writer` |
 //! | 21 HoldRight | session | yes | length = 1, or 0 to admit other writers | |
-//! | 24 CreateSnapshot | 0 | 0 | offset = now in ms | see `snapshot` |
+//! | 22 UpdateSnapshot | 0 | the snapshot | 0 | see `snapshot` |
+//! | 23 ConfigureVolume | 0 | yes | offset = now in ms | see `schedule` |
+//! | 24 CreateSnapshot | 0 | 0 | now in ms, 1 if automatic | see `snapshot` |
 //! | 25 DeleteSnapshot (flag 2: FORCE) | 0 | the snapshot | 0 | |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
@@ -53,6 +55,7 @@
 mod catalogue;
 mod identity;
 mod level;
+mod schedule;
 mod snapshot;
 mod typed;
 mod writer;
@@ -68,8 +71,11 @@ pub use self::catalogue::{
 };
 pub use self::identity::{encode_bar_node, encode_set_cluster_id};
 pub use self::level::{encode_set_format_level, needs_own_entry};
+pub use self::schedule::encode_configure_volume;
 pub use self::snapshot::{
-    CreateSnapshotBody, NewSnapshot, encode_create_snapshot, encode_delete_snapshot,
+    CreateSnapshotBody, NewSnapshot, UpdateSnapshotBody, encode_automatic_snapshot,
+    encode_create_snapshot, encode_delete_snapshot, encode_delete_volume_with_snapshots,
+    encode_update_snapshot,
 };
 pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
 pub use self::writer::{WriterClaim, encode_hold_right, encode_open_reader, encode_open_writer};
@@ -87,6 +93,8 @@ const FLAG_NO_HOLE: u8 = 1;
 /// Flag of [`CommandKind::ResizeVolume`] and of deletions: allows shrinking, or deleting a volume
 /// or snapshot that has sessions.
 const FLAG_FORCE: u8 = 2;
+/// Flag of [`CommandKind::DeleteVolume`]: the volume's snapshots are deleted too.
+const FLAG_WITH_SNAPSHOTS: u8 = 4;
 
 /// What a command does. The numbers are stored in logs and never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,6 +146,10 @@ pub enum CommandKind {
     OpenWriter = 20,
     /// Lets other writers replace a single writer, or refuses them again. Needs format level 3.
     HoldRight = 21,
+    /// Changes the labels of a snapshot. Needs [`FormatLevel::SNAPSHOTS`].
+    UpdateSnapshot = 22,
+    /// Sets the schedule of a volume. Needs [`FormatLevel::SNAPSHOTS`].
+    ConfigureVolume = 23,
     /// Takes snapshots of volumes. Needs [`FormatLevel::SNAPSHOTS`].
     CreateSnapshot = 24,
     /// Deletes a snapshot. Needs [`FormatLevel::SNAPSHOTS`].
@@ -168,30 +180,20 @@ impl CommandKind {
             19 => Self::OpenReader,
             20 => Self::OpenWriter,
             21 => Self::HoldRight,
+            22 => Self::UpdateSnapshot,
+            23 => Self::ConfigureVolume,
             24 => Self::CreateSnapshot,
             25 => Self::DeleteSnapshot,
             _ => return None,
         })
     }
 
-    /// Checks that a program with the maximum `level_max` may store and apply this kind. The code
-    /// of a command can be present before a release supports its level.
-    ///
-    /// # Errors
-    /// [`CommandError::UnknownKind`], as in a release that lacks the code.
-    pub const fn check_supported(self, level_max: FormatLevel) -> Result<(), CommandError> {
-        let is_of_snapshots = matches!(self, Self::CreateSnapshot | Self::DeleteSnapshot);
-        if is_of_snapshots && FormatLevel::SNAPSHOTS.check(level_max).is_err() {
-            return Err(CommandError::UnknownKind(self as u8));
-        }
-        Ok(())
-    }
-
     /// The flags that are valid for this kind.
     const fn flags(self) -> u8 {
         match self {
             Self::WriteZeroes => FLAG_NO_HOLE,
-            Self::ResizeVolume | Self::DeleteVolume | Self::DeleteSnapshot => FLAG_FORCE,
+            Self::DeleteVolume => FLAG_FORCE | FLAG_WITH_SNAPSHOTS,
+            Self::ResizeVolume | Self::DeleteSnapshot => FLAG_FORCE,
             _ => 0,
         }
     }
@@ -204,6 +206,8 @@ impl CommandKind {
                 | Self::NewVolume
                 | Self::RegisterReplica
                 | Self::UpdateVolume
+                | Self::UpdateSnapshot
+                | Self::ConfigureVolume
                 | Self::CreateSnapshot
                 | Self::CordonNode
                 | Self::SetFormatLevel
@@ -224,6 +228,8 @@ pub struct CommandHeader {
     pub no_hole: bool,
     /// `ResizeVolume` may shrink the volume, and a deletion may end sessions.
     pub force: bool,
+    /// `DeleteVolume` deletes the volume's snapshots too.
+    pub with_snapshots: bool,
     /// The session that sent the command.
     pub session: SessionId,
     /// The epoch in which the command was sent.
@@ -236,6 +242,18 @@ pub struct CommandHeader {
     pub offset: u64,
     /// For a mutation, the length of the range in bytes.
     pub length: u64,
+}
+
+impl CommandHeader {
+    /// Whether a shard or program at `level` has this command.
+    ///
+    /// The releases of levels 2 and 3 apply their commands at any level, and only their leaders
+    /// check it. Replay must give the same result, so the check starts with level 4.
+    #[must_use]
+    pub const fn is_allowed_at(&self, level: FormatLevel) -> bool {
+        let is_of_snapshots = self.kind as u8 > CommandKind::HoldRight as u8 || self.with_snapshots;
+        !is_of_snapshots || FormatLevel::SNAPSHOTS.check(level).is_ok()
+    }
 }
 
 /// The header of a command, and the location of its other parts within the entry.
@@ -348,9 +366,7 @@ impl Iterator for CommandIter<'_> {
 /// The defect of the first invalid command.
 pub fn verify_entry(data: &[u8]) -> Result<(), EntryDefect> {
     decode_all(data).try_for_each(|command| match command {
-        Ok(command) if checksums_match(data, &command) => {
-            command.header.kind.check_supported(FormatLevel::LATEST).map_err(EntryDefect::Unknown)
-        }
+        Ok(command) if checksums_match(data, &command) => Ok(()),
         Err(error) if error.is_unknown() => Err(EntryDefect::Unknown(error)),
         Ok(_) | Err(_) => Err(EntryDefect::Damaged),
     })
@@ -404,6 +420,7 @@ fn decode_one(data: &[u8], start: usize) -> Result<DecodedCommand, CommandError>
         kind,
         no_hole: flags & FLAG_NO_HOLE != 0,
         force: flags & FLAG_FORCE != 0,
+        with_snapshots: flags & FLAG_WITH_SNAPSHOTS != 0,
         session: SessionId(u128::from_le_bytes(rest[8..24].try_into().expect("16 bytes"))),
         epoch: Epoch(u32_at(rest, 24)),
         seq: u64_at(rest, 32),
@@ -412,9 +429,7 @@ fn decode_one(data: &[u8], start: usize) -> Result<DecodedCommand, CommandError>
         length: u64_at(rest, 56),
     };
     let body = (total - COMMAND_HEADER_BYTES) as u64;
-    // A later release may define other lengths for a kind that no level of this release enables.
-    check_lengths(&header, fragments, body)
-        .or_else(|error| kind.check_supported(FormatLevel::LATEST).and(Err(error)))?;
+    check_lengths(&header, fragments, body)?;
     let checksums_start = start + COMMAND_HEADER_BYTES;
     let payload_start = checksums_start + 4 * to_usize(fragments);
     Ok(DecodedCommand {
@@ -489,6 +504,7 @@ impl WriteBuilder {
                 kind: CommandKind::Write,
                 no_hole: false,
                 force: false,
+                with_snapshots: false,
                 session,
                 epoch,
                 seq,
@@ -530,7 +546,8 @@ fn put_header(mut out: &mut [u8], header: &CommandHeader, fragments: u64, total:
     out.put_u32_le(u32::try_from(total).expect("a command is far shorter than 4 GiB"));
     out.put_u8(header.kind as u8);
     let no_hole = if header.no_hole { FLAG_NO_HOLE } else { 0 };
-    out.put_u8(no_hole | if header.force { FLAG_FORCE } else { 0 });
+    let with_snapshots = if header.with_snapshots { FLAG_WITH_SNAPSHOTS } else { 0 };
+    out.put_u8(no_hole | with_snapshots | if header.force { FLAG_FORCE } else { 0 });
     out.put_u16_le(u16::try_from(fragments).expect("a mutation has at most 257 fragments"));
     out.put_u128_le(header.session.0);
     out.put_u32_le(header.epoch.0);
@@ -583,9 +600,19 @@ pub fn encode_trim(
     length: u64,
 ) -> Bytes {
     let kind = CommandKind::Trim;
-    let (no_hole, force) = (false, false);
-    let header =
-        CommandHeader { kind, no_hole, force, session, epoch, seq, volume, offset, length };
+    let (no_hole, force, with_snapshots) = (false, false, false);
+    let header = CommandHeader {
+        kind,
+        no_hole,
+        force,
+        with_snapshots,
+        session,
+        epoch,
+        seq,
+        volume,
+        offset,
+        length,
+    };
     encode_header_only(&header)
 }
 
@@ -601,9 +628,19 @@ pub fn encode_write_zeroes(
     no_hole: bool,
 ) -> Bytes {
     let kind = CommandKind::WriteZeroes;
-    let force = false;
-    let header =
-        CommandHeader { kind, no_hole, force, session, epoch, seq, volume, offset, length };
+    let (force, with_snapshots) = (false, false);
+    let header = CommandHeader {
+        kind,
+        no_hole,
+        force,
+        with_snapshots,
+        session,
+        epoch,
+        seq,
+        volume,
+        offset,
+        length,
+    };
     encode_header_only(&header)
 }
 
@@ -619,6 +656,7 @@ pub fn encode_open_session(
         kind: CommandKind::OpenSession,
         no_hole: false,
         force: false,
+        with_snapshots: false,
         session,
         epoch,
         seq: 0,
@@ -635,6 +673,7 @@ pub fn encode_close_session(session: SessionId, epoch: Epoch) -> Bytes {
         kind: CommandKind::CloseSession,
         no_hole: false,
         force: false,
+        with_snapshots: false,
         session,
         epoch,
         seq: 0,
@@ -682,6 +721,7 @@ const fn metadata_header(kind: CommandKind, length: u64) -> CommandHeader {
         kind,
         no_hole: false,
         force: false,
+        with_snapshots: false,
         session: SessionId::NONE,
         epoch: Epoch(0),
         seq: 0,

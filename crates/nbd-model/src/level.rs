@@ -21,16 +21,15 @@ impl FormatLevel {
     /// Adds readers and single writers: `meta.redb` 5, shard snapshot 4, and the commands 19 to 21.
     pub const WRITERS: Self = Self(3);
 
-    /// The highest level that this release supports.
-    pub const LATEST: Self = Self::WRITERS;
-
-    /// A level for tests of upgrades, which no release supports. It has the number of
-    /// [`Self::SNAPSHOTS`], but those tests propose no command of that level.
-    pub const TRIAL: Self = Self::LATEST.next();
-
-    /// Adds snapshots: the commands 24 and 25, and their tables in `meta.redb`. The level is not
-    /// complete, and no release supports it.
+    /// Adds snapshots, schedules and clones: `meta.redb` 6, shard snapshot 5, and the commands from
+    /// 22 on.
     pub const SNAPSHOTS: Self = Self(4);
+
+    /// The highest level that this release supports.
+    pub const LATEST: Self = Self::SNAPSHOTS;
+
+    /// A level for tests of upgrades, which no release supports.
+    pub const TRIAL: Self = Self::LATEST.next();
 
     /// Returns `None` for 0.
     #[must_use]

@@ -9,6 +9,7 @@
 //! - [`writer`]: who may write to a volume.
 //! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
 //! - [`snapshot`]: the metadata and names of snapshots. [`snapshot_name`]: `VOLUME@SNAPSHOT`.
+//! - [`schedule`]: when automatic snapshots are taken, and how many are kept.
 //! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
 //! - [`placement`][]: maps a volume name to its shard; [`shard_map`]: the nodes of each shard.
 //! - [`level`]: which formats a shard may use; [`limits`]: the sizes and limits of the format.
@@ -33,6 +34,7 @@ pub mod outcome;
 pub mod placement;
 pub mod range;
 mod recovery;
+pub mod schedule;
 pub mod shard_map;
 pub mod snapshot;
 pub mod snapshot_name;
@@ -50,7 +52,10 @@ pub use command::{
     encode_set_replacement, encode_trim, encode_update_volume, encode_write, encode_write_zeroes,
     is_intact, verify_entry, write_command_prefix_len,
 };
-pub use command::{NewSnapshot, encode_create_snapshot, encode_delete_snapshot};
+pub use command::{
+    NewSnapshot, encode_automatic_snapshot, encode_configure_volume, encode_create_snapshot,
+    encode_delete_snapshot, encode_delete_volume_with_snapshots, encode_update_snapshot,
+};
 pub use extent::{BlockStatus, Extent};
 pub use ids::{
     ChunkIndex, ClusterName, Epoch, InvalidName, LogIndex, NodeName, Owner, ReplicaId, SessionId,
@@ -62,7 +67,8 @@ pub use membership::{Membership, MembershipChange};
 pub use outcome::{Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
 pub use placement::{DEFAULT_VOLUME_NAME, shard_of, volume_name};
 pub use range::ByteRange;
+pub use schedule::{InvalidSchedule, Period, Schedule};
 pub use shard_map::{ShardMap, ShardMapError};
-pub use snapshot::{SnapshotInfo, is_snapshot_name};
+pub use snapshot::{SnapshotInfo, is_new_volume_name, is_snapshot_name};
 pub use snapshot_name::SnapshotName;
 pub use writer::{Access, InvalidWriterId, WriteRight, WriterId};

@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use crate::ids::{Epoch, Owner, SessionId, VolumeId};
 use crate::members::ReplicaInfo;
+use crate::schedule::Schedule;
 use crate::snapshot::SnapshotInfo;
 use crate::writer::{Access, WriteRight};
 
@@ -27,7 +28,7 @@ pub struct VolumeInfo {
     /// The creation time by the requester's clock, in milliseconds since the Unix epoch; 0 if
     /// unknown.
     pub created_ms: u64,
-    /// The time of the last change to the size, description or labels.
+    /// The time of the last change to the size, description, labels or schedule.
     pub modified_ms: u64,
     /// XXH3-128 of the idempotency key of the create request, or 0 without a key.
     pub key: u128,
@@ -35,6 +36,8 @@ pub struct VolumeInfo {
     pub fingerprint: u64,
     /// The last single writer.
     pub right: WriteRight,
+    /// When the leader takes and deletes automatic snapshots.
+    pub schedule: Schedule,
 }
 
 impl VolumeInfo {
@@ -52,6 +55,7 @@ impl VolumeInfo {
             key: 0,
             fingerprint: 0,
             right: WriteRight::NONE,
+            schedule: Schedule::NONE,
         }
     }
 }
@@ -107,6 +111,8 @@ pub enum Outcome {
     SnapshotsRepeated(Vec<SnapshotInfo>),
     /// One of the volumes already has this snapshot of that name. No snapshot was taken.
     SnapshotExists(SnapshotInfo),
+    /// The snapshot's labels were changed. Contains its new state.
+    SnapshotChanged(SnapshotInfo),
     /// The snapshot was deleted.
     SnapshotDeleted {
         /// The number of sessions that the deletion closed.
@@ -185,6 +191,12 @@ pub enum Rejection {
     /// The volume cannot be deleted, because it has snapshots.
     #[error("the volume has snapshots")]
     HasSnapshots = 20,
+    /// The shard's format level does not have the command.
+    #[error("snapshots and clones need format level 4: run `nbdctl cluster upgrade`")]
+    LevelTooLow = 30,
+    /// The name breaks the rule of [`crate::is_new_volume_name`].
+    #[error("the name of a new volume must not contain '@', which starts the name of a snapshot")]
+    ReservedName = 31,
 }
 
 impl Rejection {
@@ -207,6 +219,8 @@ impl Rejection {
             13 => Self::RightLost,
             14 => Self::RightChanged,
             20 => Self::HasSnapshots,
+            30 => Self::LevelTooLow,
+            31 => Self::ReservedName,
             _ => return None,
         })
     }

@@ -1,8 +1,9 @@
-//! Snapshots: read-only states of volumes. No format level of this release enables them.
+//! Snapshots: read-only states of volumes. They need [`FormatLevel::SNAPSHOTS`].
 
 use std::sync::Arc;
 
 use crate::ids::{LogIndex, VolumeId};
+use crate::level::FormatLevel;
 use crate::limits::SNAPSHOT_NAME_BYTES_MAX;
 use crate::outcome::Labels;
 
@@ -30,6 +31,15 @@ pub struct SnapshotInfo {
     pub key: u128,
     /// A hash of the volumes, name and labels of the create request, or 0 without a key.
     pub fingerprint: u64,
+    /// Whether a schedule took the snapshot. Only then may the leader delete it by itself.
+    pub is_automatic: bool,
+}
+
+/// Whether a shard at `level` may give this name to a new volume. With snapshots, `@` separates the
+/// names of a volume and its snapshot. Older volumes keep their names.
+#[must_use]
+pub fn is_new_volume_name(name: &str, level: FormatLevel) -> bool {
+    level < FormatLevel::SNAPSHOTS || !name.contains('@')
 }
 
 /// Whether a snapshot may have this name: 1 to 128 characters of `A-Z a-z 0-9 . _ : -`.

@@ -79,6 +79,12 @@ faults! {
         FrontEndDecides = "front-end-decides",
     }
 
+    /// The faults that the unit tests of `nbd-replica` find, with their names.
+    OF_LEADER {
+        /// A write that was counted as an overwrite is proposed after a snapshot, without a slot.
+        CountOutlivesSnapshot = "count-outlives-snapshot",
+    }
+
     /// The faults that the tests of `nbd-ca` find, with their names.
     OF_CA {
         /// A renewed certificate gets the name that the request states.

@@ -18,6 +18,7 @@
 //! - [`attached`]: the branch and the name of what a session has attached.
 //! - [`layers`]: finds the newest unflushed content of a block.
 //! - [`volume_snapshots`]: takes, deletes and lists the snapshots of volumes.
+//! - [`schedules`]: stores and lists the schedules of volumes.
 //! - [`plan`]: [`plan::ReadPlan`], which fetches and verifies without the lock.
 //! - [`list`]: volumes, page by page.
 //! - [`status`]: which ranges are holes or zeroes.
@@ -34,6 +35,7 @@ pub(crate) mod list;
 pub(crate) mod pins;
 pub(crate) mod plan;
 pub(crate) mod reader;
+mod schedules;
 pub(crate) mod snapshot;
 mod source;
 pub(crate) mod state;

@@ -271,10 +271,32 @@ impl SpaceGauge {
         len: u64,
         kind: ReservationKind,
     ) -> Option<SpaceReservation> {
+        self.try_reserve_chunks(offset, len, kind, self.has_snapshots.load(Ordering::Relaxed))
+    }
+
+    /// Like [`Self::try_reserve`], but the space suffices even if a snapshot of the volume is taken
+    /// before the mutation is applied.
+    #[must_use]
+    pub fn try_reserve_shared(
+        self: &Arc<Self>,
+        offset: u64,
+        len: u64,
+        kind: ReservationKind,
+    ) -> Option<SpaceReservation> {
+        self.try_reserve_chunks(offset, len, kind, true)
+    }
+
+    fn try_reserve_chunks(
+        self: &Arc<Self>,
+        offset: u64,
+        len: u64,
+        kind: ReservationKind,
+        is_shared: bool,
+    ) -> Option<SpaceReservation> {
         if self.log_is_for_trims_only(kind) {
             return None;
         }
-        let chunks = kind.chunks(offset, len, self.has_snapshots.load(Ordering::Relaxed));
+        let chunks = kind.chunks(offset, len, is_shared);
         let needed = chunks.map(|range| range.end - range.start).sum();
         self.reserve_slots(needed, 0)
     }

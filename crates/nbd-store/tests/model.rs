@@ -7,6 +7,8 @@
 )]
 
 mod common;
+#[path = "model/schedules.rs"]
+mod schedules;
 #[path = "model/snapshots.rs"]
 mod snapshots;
 

@@ -373,6 +373,8 @@ impl Model {
                 | CommandKind::SetClusterId
                 | CommandKind::CreateSnapshot
                 | CommandKind::DeleteSnapshot
+                | CommandKind::UpdateSnapshot
+                | CommandKind::ConfigureVolume
                 | CommandKind::OpenReader
                 | CommandKind::BarNode => {}
             }

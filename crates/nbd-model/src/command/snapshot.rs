@@ -1,7 +1,8 @@
-//! The commands that take and delete snapshots. They need [`crate::FormatLevel::SNAPSHOTS`].
+//! The commands that take, label and delete snapshots. They need format level 4.
 //!
 //! ```text
 //! CreateSnapshot: | key u128 | count u8 | count x volume u64 | name bytes u8 | name | labels |
+//! UpdateSnapshot: | labels to set | names of labels to remove |
 //! ```
 //!
 //! The volumes ascend. Labels are as in [`crate::labels`].
@@ -14,8 +15,10 @@ use super::{
 };
 use crate::ids::VolumeId;
 use crate::input::Input;
-use crate::labels::{check_labels, put_labels, take_labels};
-use crate::limits::SNAPSHOT_VOLUMES_MAX;
+use crate::labels::{
+    check_labels, is_label_name, put_label_names, put_labels, take_label_names, take_labels,
+};
+use crate::limits::{LABELS_MAX, SNAPSHOT_VOLUMES_MAX};
 use crate::outcome::Labels;
 use crate::snapshot::is_snapshot_name;
 
@@ -47,6 +50,26 @@ pub struct CreateSnapshotBody<'a> {
     pub key: u128,
     /// A hash of the other fields, or 0 without a key. A retry has the same key and fingerprint.
     pub fingerprint: u64,
+    /// Whether a schedule takes the snapshots.
+    pub is_automatic: bool,
+}
+
+/// The decoded body of an `UpdateSnapshot` command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UpdateSnapshotBody {
+    /// Labels to add or overwrite.
+    pub set_labels: Labels,
+    /// Names of labels to remove before `set_labels` is applied.
+    pub remove_labels: Vec<String>,
+}
+
+impl UpdateSnapshotBody {
+    /// Returns `None` if the body is malformed.
+    pub(super) fn decode(body: &[u8]) -> Option<Self> {
+        let mut rest = Input(body);
+        let (set_labels, remove_labels) = (take_labels(&mut rest)?, take_label_names(&mut rest)?);
+        rest.0.is_empty().then_some(Self { set_labels, remove_labels })
+    }
 }
 
 impl<'a> CreateSnapshotBody<'a> {
@@ -62,7 +85,7 @@ impl<'a> CreateSnapshotBody<'a> {
         let name = std::str::from_utf8(rest.take(name_len)?).ok()?;
         let labels = take_labels(&mut rest)?;
         let is_valid = rest.0.is_empty() && is_volume_list(&volumes) && is_snapshot_name(name);
-        is_valid.then_some(Self { volumes, name, labels, key, fingerprint })
+        is_valid.then_some(Self { volumes, name, labels, key, fingerprint, is_automatic: false })
     }
 }
 
@@ -73,6 +96,18 @@ impl<'a> CreateSnapshotBody<'a> {
 /// [`CommandError::BadSnapshotName`], [`CommandError::BadVolumeList`] or
 /// [`CommandError::BadLabels`].
 pub fn encode_create_snapshot(new: &NewSnapshot<'_>) -> Result<Bytes, CommandError> {
+    encode_new_snapshot(new, false)
+}
+
+/// Like [`encode_create_snapshot`], but the schedules of the volumes may delete these snapshots.
+///
+/// # Errors
+/// As [`encode_create_snapshot`].
+pub fn encode_automatic_snapshot(new: &NewSnapshot<'_>) -> Result<Bytes, CommandError> {
+    encode_new_snapshot(new, true)
+}
+
+fn encode_new_snapshot(new: &NewSnapshot<'_>, is_automatic: bool) -> Result<Bytes, CommandError> {
     check_labels(new.labels)?;
     let mut volumes = new.volumes.to_vec();
     volumes.sort_unstable();
@@ -84,7 +119,7 @@ pub fn encode_create_snapshot(new: &NewSnapshot<'_>) -> Result<Bytes, CommandErr
     body.push(name_len.ok_or(CommandError::BadSnapshotName)?);
     body.extend(new.name.as_bytes());
     put_labels(&mut body, new.labels);
-    let header = metadata_header(CommandKind::CreateSnapshot, 0);
+    let header = metadata_header(CommandKind::CreateSnapshot, is_automatic.into());
     Ok(encode_with_body(&CommandHeader { offset: new.now_ms, ..header }, &body))
 }
 
@@ -95,6 +130,33 @@ pub fn encode_delete_snapshot(snapshot: VolumeId, force: bool) -> Bytes {
     encode_header_only(&CommandHeader { volume: snapshot, force, ..header })
 }
 
+/// Removes the labels in `remove` from `snapshot`, and then sets those in `set`.
+///
+/// # Errors
+/// [`CommandError::BadLabels`].
+pub fn encode_update_snapshot(
+    snapshot: VolumeId,
+    set: &Labels,
+    remove: &[String],
+) -> Result<Bytes, CommandError> {
+    check_labels(set)?;
+    if remove.len() > LABELS_MAX || !remove.iter().all(|name| is_label_name(name)) {
+        return Err(CommandError::BadLabels);
+    }
+    let mut body = Vec::new();
+    put_labels(&mut body, set);
+    put_label_names(&mut body, remove);
+    let header = metadata_header(CommandKind::UpdateSnapshot, 0);
+    Ok(encode_with_body(&CommandHeader { volume: snapshot, ..header }, &body))
+}
+
+/// Deletes `volume` and all its snapshots, or nothing. Sessions on any of them require `force`.
+#[must_use]
+pub fn encode_delete_volume_with_snapshots(volume: VolumeId, force: bool) -> Bytes {
+    let header = metadata_header(CommandKind::DeleteVolume, 0);
+    encode_header_only(&CommandHeader { volume, force, with_snapshots: true, ..header })
+}
+
 fn is_volume_list(volumes: &[VolumeId]) -> bool {
     (1..=SNAPSHOT_VOLUMES_MAX).contains(&volumes.len()) && volumes.is_sorted_by(|a, b| a < b)
 }
@@ -102,7 +164,10 @@ fn is_volume_list(volumes: &[VolumeId]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, EntryDefect, decode_all, needs_own_entry, verify_entry};
+    use crate::command::{
+        Command, decode_all, encode_configure_volume, encode_delete_volume, needs_own_entry,
+    };
+    use crate::level::FormatLevel;
 
     const GOLDEN: &str = include_str!("../../tests/golden/snapshot_commands.txt");
 
@@ -120,14 +185,6 @@ mod tests {
     fn fingerprint(entry: &[u8]) -> u64 {
         let Some(Command::CreateSnapshot { body, .. }) = parse(entry) else { panic!("malformed") };
         body.fingerprint
-    }
-
-    #[test]
-    fn a_command_of_a_later_level_with_another_length_is_unknown() {
-        let mut entry = encode_delete_snapshot(VolumeId(1), false).to_vec();
-        entry[0] += 1;
-        entry.push(0);
-        assert_eq!(verify_entry(&entry), Err(EntryDefect::Unknown(CommandError::UnknownKind(25))));
     }
 
     #[test]
@@ -172,9 +229,45 @@ mod tests {
     }
 
     #[test]
-    fn this_release_accepts_no_entry_with_these_commands() {
-        let unknown = |kind| Err(EntryDefect::Unknown(CommandError::UnknownKind(kind)));
-        assert_eq!(verify_entry(&create(&[1], "a").unwrap()), unknown(24));
-        assert_eq!(verify_entry(&encode_delete_snapshot(VolumeId(1), false)), unknown(25));
+    fn labels_schedules_and_flags_keep_their_bytes() {
+        let (id, set_labels) = (VolumeId(9), Labels::from([("a".to_owned(), "b".to_owned())]));
+        let body = UpdateSnapshotBody { set_labels, remove_labels: vec!["c".to_owned()] };
+        let update = encode_update_snapshot(id, &body.set_labels, &body.remove_labels).unwrap();
+        let schedule = "hourly:24 monthly:2".parse().unwrap();
+        for (name, entry, expected) in [
+            ("update_snapshot", update, Command::UpdateSnapshot { snapshot: id, body }),
+            (
+                "configure_volume",
+                encode_configure_volume(id, schedule, 0x0a0b),
+                Command::ConfigureVolume { volume: id, schedule, now_ms: 0x0a0b },
+            ),
+            (
+                "delete_volume_with_snapshots",
+                encode_delete_volume_with_snapshots(id, false),
+                Command::DeleteVolume { volume: id, force: false, with_snapshots: true },
+            ),
+        ] {
+            assert_eq!(entry[..], crate::golden::bytes(GOLDEN, name));
+            assert_eq!(parse(&entry), Some(expected));
+        }
+    }
+
+    #[test]
+    fn the_commands_need_level_4() {
+        let is_allowed = |entry: &[u8], level| {
+            decode_all(entry).next().unwrap().unwrap().header.is_allowed_at(level)
+        };
+        let id = VolumeId(1);
+        for entry in [
+            create(&[1], "a").unwrap(),
+            encode_delete_snapshot(id, false),
+            encode_update_snapshot(id, &Labels::new(), &[]).unwrap(),
+            encode_configure_volume(id, crate::Schedule::NONE, 0),
+            encode_delete_volume_with_snapshots(id, false),
+        ] {
+            assert!(is_allowed(&entry, FormatLevel::SNAPSHOTS));
+            assert!(!is_allowed(&entry, FormatLevel::WRITERS));
+        }
+        assert!(is_allowed(&encode_delete_volume(id, true), FormatLevel::FIRST));
     }
 }

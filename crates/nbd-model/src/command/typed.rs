@@ -1,7 +1,7 @@
 //! Commands with named fields, as the state machine applies them.
 
 use super::level::decode_prepared;
-use super::snapshot::CreateSnapshotBody;
+use super::snapshot::{CreateSnapshotBody, UpdateSnapshotBody};
 use super::writer::{WriterClaim, decode_claim};
 use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody};
 use crate::cluster_id::ClusterId;
@@ -9,6 +9,7 @@ use crate::ids::{Epoch, NodeName, Owner, ReplicaId, SessionId, VolumeId};
 use crate::level::FormatLevel;
 use crate::members::{ReplicaRegistration, decode_node, decode_registration};
 use crate::range::ByteRange;
+use crate::schedule::Schedule;
 
 /// One operation on a shard. [`DecodedCommand::parse`] creates it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,6 +64,24 @@ pub enum Command<'a> {
         volume: VolumeId,
         /// Whether to close the volume's sessions instead of rejecting the command.
         force: bool,
+        /// Whether to delete the volume's snapshots too, instead of rejecting the command.
+        with_snapshots: bool,
+    },
+    /// Sets the schedule of a volume.
+    ConfigureVolume {
+        /// The volume to change.
+        volume: VolumeId,
+        /// The new schedule.
+        schedule: Schedule,
+        /// The modification time, in milliseconds since the Unix epoch.
+        now_ms: u64,
+    },
+    /// Changes the labels of a snapshot.
+    UpdateSnapshot {
+        /// The snapshot to change.
+        snapshot: VolumeId,
+        /// The changes.
+        body: UpdateSnapshotBody,
     },
     /// Takes a snapshot of each of some volumes.
     CreateSnapshot {
@@ -209,8 +228,9 @@ impl DecodedCommand {
     #[must_use]
     #[inline]
     pub fn parse<'a>(&self, data: &'a [u8]) -> Option<Command<'a>> {
-        let CommandHeader { kind, no_hole, force, session, epoch, seq, volume, offset, length } =
-            self.header;
+        let CommandHeader {
+            kind, no_hole, force, session, epoch, seq, volume, offset, length, ..
+        } = self.header;
         let body = &data[self.payload.clone()];
         let owner = || Owner { node: offset, incarnation: length };
         let mutation = |kind| {
@@ -244,9 +264,24 @@ impl DecodedCommand {
                 force,
                 now_ms: offset,
             }),
-            CommandKind::DeleteVolume => Command::DeleteVolume { volume, force },
+            CommandKind::DeleteVolume => {
+                Command::DeleteVolume { volume, force, with_snapshots: self.header.with_snapshots }
+            }
+            CommandKind::ConfigureVolume => Command::ConfigureVolume {
+                volume,
+                schedule: Schedule::from_bytes(body)?,
+                now_ms: offset,
+            },
+            CommandKind::UpdateSnapshot => Command::UpdateSnapshot {
+                snapshot: volume,
+                body: UpdateSnapshotBody::decode(body)?,
+            },
             CommandKind::CreateSnapshot => {
-                Command::CreateSnapshot { now_ms: offset, body: CreateSnapshotBody::decode(body)? }
+                let body = CreateSnapshotBody {
+                    is_automatic: length != 0,
+                    ..CreateSnapshotBody::decode(body)?
+                };
+                Command::CreateSnapshot { now_ms: offset, body }
             }
             CommandKind::DeleteSnapshot => Command::DeleteSnapshot { snapshot: volume, force },
             CommandKind::AddCounter => Command::AddCounter { addend: length.cast_signed() },

@@ -155,6 +155,9 @@ impl ControlLeader<'_> {
                 let text = "the key was used to create a volume with other settings";
                 Err(refused(v1::Conflict::KeyReused, volume.as_ref(), 0, text))
             }
+            Outcome::Rejected(reserved @ Rejection::ReservedName) => {
+                Err(Status::invalid_argument(reserved.to_string()))
+            }
             Outcome::Rejected(Rejection::LimitReached) => {
                 let text = "the shard has reached its maximum number of volumes";
                 Err(refused(v1::Conflict::LimitReached, None, 0, text))
@@ -252,6 +255,7 @@ impl ControlLeader<'_> {
         let from = (from != 0).then_some(from);
         let volume = check::volume(volume)?;
         check::size(size)?;
+        let _snapshots = self.shard.group.space().snapshots.hold_snapshots(volume).await;
         // If the new end lies inside a block, shrinking needs space like a write-zeroes.
         let _reservation = match self.reader().volume(volume) {
             Some(before) if size < before.size && force => {

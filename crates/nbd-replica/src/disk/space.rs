@@ -17,8 +17,10 @@
 //! - [`shard`]: the limit, as the leader's attachments use it.
 //! - [`ledger`]: calculates the limit.
 //! - [`keeper`]: exchanges reports and runs recounts, as part of the group task.
+//! - [`fence`]: keeps reservations valid when a snapshot is taken.
 //! - [`returns`]: decides when the space of deleted data returns to the file system.
 
+pub(crate) mod fence;
 pub(crate) mod keeper;
 pub(crate) mod ledger;
 pub(crate) mod returns;

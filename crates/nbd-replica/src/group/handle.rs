@@ -10,7 +10,8 @@ use bytes::Bytes;
 use nbd_consensus::{RaftStatus, Role, Timestamp};
 use nbd_front::{GroupStopped, Route, RunError};
 use nbd_model::{
-    Formation, LogIndex, MembershipChange, NodeName, Outcome, ReplicaId, ShardId, Term,
+    Formation, LogIndex, MembershipChange, NodeName, Outcome, Rejection, ReplicaId, ShardId, Term,
+    decode_all,
 };
 use nbd_rpc::Credentials;
 use nbd_rpc::v1::{SpaceReport, TraceNote};
@@ -202,7 +203,19 @@ impl GroupHandle {
     }
 
     /// Proposes a command here and waits for its outcome.
+    ///
+    /// A command above the shard's format level never enters the log, because it would stop the
+    /// replicas of an earlier release.
     pub(crate) async fn run(&self, command: Bytes) -> Result<Outcome, RunError> {
+        let header = decode_all(&command).next().and_then(Result::ok).map(|first| first.header);
+        let is_too_new = || header.is_some_and(|it| !it.is_allowed_at(self.reader.format_level()));
+        if is_too_new() {
+            // A new leader may not have applied the raise yet.
+            self.barrier().await?;
+            if is_too_new() {
+                return Ok(Outcome::Rejected(Rejection::LevelTooLow));
+            }
+        }
         let (reply, answer) = oneshot::channel();
         self.propose(command, Reply::Once(reply)).await?;
         match answer.await.map_err(|_| GroupStopped)? {

@@ -6,6 +6,7 @@
 //! - [`attachments`]: the registry of all attachments and their I/O totals.
 //! - [`read`]: reads under the leader's lease or after a barrier.
 //! - [`space`]: reserves disk space for mutations.
+//! - [`snapshot_command`]: proposes the commands that take snapshots.
 //! - [`expiry`]: closes sessions whose front end never returns.
 //! - [`writers`]: frees the rights of single writers that have fallen silent.
 
@@ -13,6 +14,7 @@ mod attachments;
 mod expiry;
 mod local_attachment;
 pub(crate) mod read;
+mod snapshot_command;
 mod space;
 mod writers;
 

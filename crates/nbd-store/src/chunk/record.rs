@@ -19,6 +19,7 @@
 //! +--------------+----------------------+---------+
 //! | session u128 | writer ID u128, or 0 | held u8 |
 //! +--------------+----------------------+---------+
+//! tag 2 is the schedule: | hourly u8 | daily u8 | weekly u8 | monthly u8 |
 //!
 //! shard (key: shard u32)
 //! 0             8              16       24       32         40            48               52
@@ -39,7 +40,9 @@ use nbd_model::labels::{put_labels, take_labels};
 use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_model::outcome::shared_labels;
 use nbd_model::tail::{put_field, take_field};
-use nbd_model::{LogIndex, ReplicaId, SessionId, Term, VolumeId, VolumeInfo, WriteRight, WriterId};
+use nbd_model::{
+    LogIndex, ReplicaId, Schedule, SessionId, Term, VolumeId, VolumeInfo, WriteRight, WriterId,
+};
 
 /// Bytes of a sealed value's checksum.
 pub(crate) const SEAL_BYTES: usize = 4;
@@ -47,6 +50,7 @@ pub(crate) const SEAL_BYTES: usize = 4;
 const SHARD_BYTES: usize = 72;
 
 const TAG_RIGHT: u8 = 1;
+const TAG_SCHEDULE: u8 = 2;
 
 fn seal_of(key: &[u8], body: &[u8]) -> [u8; SEAL_BYTES] {
     let mut crc = Crc32c::new();
@@ -150,7 +154,7 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     let VolumeInfo { created_ms, modified_ms, key, fingerprint, labels, .. } = info;
     let has_numbers = (*created_ms, *modified_ms, *key, *fingerprint) != (0, 0, 0, 0);
     let has_right = info.right != WriteRight::NONE;
-    if has_numbers || !labels.is_empty() || has_right {
+    if has_numbers || !labels.is_empty() || has_right || !info.schedule.is_none() {
         out.extend(created_ms.to_le_bytes());
         out.extend(modified_ms.to_le_bytes());
         out.extend(key.to_le_bytes());
@@ -159,6 +163,9 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     }
     if has_right {
         put_field(&mut out, TAG_RIGHT, &encode_right(info.right));
+    }
+    if !info.schedule.is_none() {
+        put_field(&mut out, TAG_SCHEDULE, &info.schedule.to_bytes());
     }
     out
 }
@@ -195,6 +202,9 @@ pub(crate) fn decode_volume(id: VolumeId, body: &[u8]) -> Option<VolumeInfo> {
     }
     if let Some(right) = take_field(&mut rest, TAG_RIGHT) {
         info.right = decode_right(right)?;
+    }
+    if let Some(schedule) = take_field(&mut rest, TAG_SCHEDULE) {
+        info.schedule = Schedule::from_bytes(schedule)?;
     }
     rest.0.is_empty().then_some(info)
 }
@@ -252,6 +262,14 @@ mod tests {
         for info in [VolumeInfo { created_ms: 0, ..info.clone() }, info] {
             assert_eq!(decode_volume(info.id, &encode_volume(&info)), Some(info));
         }
+    }
+
+    #[test]
+    fn the_schedule_is_a_tagged_tail() {
+        let schedule = "hourly:24 weekly:8".parse().unwrap();
+        let info = VolumeInfo { schedule, ..VolumeInfo::new(VolumeId(1), "n", 4096, "d") };
+        assert!(encode_volume(&info).ends_with(&[2, 4, 0, 24, 0, 8, 0]));
+        assert_eq!(decode_volume(info.id, &encode_volume(&info)), Some(info));
     }
 
     #[test]

@@ -11,8 +11,8 @@ use nbd_model::limits::{
 use nbd_model::outcome::shared_labels;
 use nbd_model::{
     Access, ByteRange, Command, Epoch, FormatLevel, Labels, LogIndex, Mutation, MutationKind,
-    Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term, VolumeId, VolumeInfo,
-    VolumeResize, WriteRight, decode_all,
+    Outcome, Owner, Rejection, ReplicaId, Schedule, SessionId, ShardId, Term, VolumeId, VolumeInfo,
+    VolumeResize, WriteRight, decode_all, is_new_volume_name,
 };
 
 use super::EntryContent;
@@ -114,6 +114,10 @@ impl ShardState {
         match entry {
             EntryContent::Command(data) => {
                 outcomes.extend(decode_all(data).map(|decoded| {
+                    let level = self.metadata.members.level;
+                    if decoded.as_ref().is_ok_and(|it| !it.header.is_allowed_at(level)) {
+                        return Outcome::Rejected(Rejection::LevelTooLow);
+                    }
                     match decoded.ok().and_then(|decoded| decoded.parse(data)) {
                         // No change may have the index of a snapshot.
                         Some(Command::CreateSnapshot { .. }) if decode_all(data).count() > 1 => {
@@ -155,7 +159,13 @@ impl ShardState {
                 metadata.update_volume(volume, now_ms, body)
             }
             Command::ResizeVolume(resize) => self.resize_volume(index, resize),
-            Command::DeleteVolume { volume, force } => self.delete_volume(index, volume, force),
+            Command::DeleteVolume { volume, force, with_snapshots } => {
+                self.delete_volume(index, volume, force, with_snapshots)
+            }
+            Command::ConfigureVolume { volume, schedule, now_ms } => {
+                metadata.configure_volume(volume, schedule, now_ms)
+            }
+            Command::UpdateSnapshot { snapshot, body } => metadata.update_snapshot(snapshot, body),
             Command::CreateSnapshot { now_ms, body } => self.create_snapshots(index, now_ms, body),
             Command::DeleteSnapshot { snapshot, force } => self.delete_snapshot(snapshot, force),
             Command::AddCounter { addend } => {
@@ -262,18 +272,29 @@ impl ShardState {
 
     /// Deletes a volume. The overlay records one range of holes, whatever the size. The next
     /// checkpoint frees the slots.
-    fn delete_volume(&mut self, index: LogIndex, id: VolumeId, force: bool) -> Outcome {
+    fn delete_volume(
+        &mut self,
+        index: LogIndex,
+        id: VolumeId,
+        force: bool,
+        with_snapshots: bool,
+    ) -> Outcome {
         if self.metadata.volumes.get(id).is_none() {
             return Outcome::Rejected(Rejection::UnknownVolume);
         }
-        if self.metadata.snapshots.count_of(id) > 0 {
+        let snapshots: Vec<_> = self.metadata.snapshots.of_volume(id).map(|it| it.id).collect();
+        if !snapshots.is_empty() && !with_snapshots {
             return Outcome::Rejected(Rejection::HasSnapshots);
         }
-        let is_attached = self.metadata.sessions.of_volume(id, SessionId::NONE).next().is_some();
-        if is_attached && !force {
+        let sessions = &self.metadata.sessions;
+        let is_attached = |id: &VolumeId| sessions.of_volume(*id, SessionId::NONE).next().is_some();
+        if !force && snapshots.iter().chain([&id]).any(is_attached) {
             return Outcome::Rejected(Rejection::Attached);
         }
-        let ended = self.metadata.sessions.remove_of(id);
+        let mut ended = self.metadata.sessions.remove_of(id);
+        for snapshot in snapshots {
+            ended += self.remove_snapshot(snapshot);
+        }
         self.metadata.volumes.remove(id);
         if !self.faults.keeps_deleted_chunks() {
             self.active.delete(id, index);
@@ -285,6 +306,14 @@ impl ShardState {
 
 fn done_or_rejected(result: Result<(), Rejection>) -> Outcome {
     result.map_or_else(Outcome::Rejected, |()| Outcome::Done)
+}
+
+/// Removes and then sets labels. Returns `None` if too many would remain.
+pub(super) fn changed_labels(old: &Labels, set: Labels, remove: &[String]) -> Option<Arc<Labels>> {
+    let mut labels = old.clone();
+    remove.iter().for_each(|name| _ = labels.remove(name));
+    labels.extend(set);
+    (labels.len() <= LABELS_MAX).then(|| shared_labels(labels))
 }
 
 /// Whether a volume may have this size.
@@ -447,6 +476,9 @@ impl Metadata {
         if !is_volume_size(size) {
             return Outcome::Rejected(Rejection::BadCommand);
         }
+        if !is_new_volume_name(name, self.members.level) {
+            return Outcome::Rejected(Rejection::ReservedName);
+        }
         if self.volumes.len() >= VOLUMES_MAX || self.volumes_created == u32::MAX {
             return Outcome::Rejected(Rejection::LimitReached);
         }
@@ -462,6 +494,7 @@ impl Metadata {
             key,
             fingerprint,
             right: WriteRight::NONE,
+            schedule: Schedule::NONE,
         };
         self.volumes.insert(info.clone());
         Outcome::VolumeCreated(info)
@@ -472,17 +505,14 @@ impl Metadata {
         let Some(old) = self.volumes.get(id) else {
             return Outcome::Rejected(Rejection::UnknownVolume);
         };
-        let mut labels = Labels::clone(&old.labels);
-        remove_labels.iter().for_each(|name| _ = labels.remove(name));
-        labels.extend(set_labels);
-        if labels.len() > LABELS_MAX {
+        let Some(labels) = changed_labels(&old.labels, set_labels, &remove_labels) else {
             return Outcome::Rejected(Rejection::LimitReached);
-        }
+        };
         let change = |volume: &mut VolumeInfo| {
             if let Some(description) = description {
                 volume.description = description.into();
             }
-            volume.labels = shared_labels(labels);
+            volume.labels = labels;
             volume.modified_ms = now_ms;
         };
         self.volumes

@@ -43,10 +43,10 @@ pub enum UnknownCommand {
 /// Checks all commands of the entry at `index`.
 pub(super) fn check(state: &ShardState, index: LogIndex, data: &[u8]) -> Result<(), UnknownEntry> {
     let unknown = decode_all(data).find_map(|decoded| match decoded {
-        Ok(command) => match command.header.kind.check_supported(state.level_max) {
-            Ok(()) => unsupported_level(state, &command, data).map(UnknownCommand::Level),
-            Err(error) => Some(UnknownCommand::Header(error)),
-        },
+        Ok(DecodedCommand { header, .. }) if !header.is_allowed_at(state.level_max) => {
+            Some(UnknownCommand::Header(CommandError::UnknownKind(header.kind as u8)))
+        }
+        Ok(command) => unsupported_level(state, &command, data).map(UnknownCommand::Level),
         Err(error) => error.is_unknown().then_some(UnknownCommand::Header(error)),
     });
     match unknown {

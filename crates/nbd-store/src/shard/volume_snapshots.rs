@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use nbd_model::command::CreateSnapshotBody;
+use nbd_model::command::{CreateSnapshotBody, UpdateSnapshotBody};
 use nbd_model::limits::{CHUNK_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
 use nbd_model::outcome::shared_labels;
 use nbd_model::{ChunkIndex, LogIndex, Outcome, Rejection, SessionId, SnapshotInfo, VolumeId};
@@ -12,7 +12,7 @@ use nbd_planted::{Fault, is_planted};
 use super::layers::Overlays;
 use super::plan::ReadError;
 use super::reader::ShardReader;
-use super::state::ShardState;
+use super::state::{Metadata, ShardState, changed_labels};
 use crate::chunk::Target;
 use crate::space::ReservationKind;
 
@@ -28,7 +28,7 @@ impl ShardState {
             Ok(sizes) => sizes,
             Err(outcome) => return *outcome,
         };
-        let CreateSnapshotBody { volumes, name, labels, key, fingerprint } = body;
+        let CreateSnapshotBody { volumes, name, labels, key, fingerprint, is_automatic } = body;
         let labels = shared_labels(labels);
         let create = |(volume, size)| {
             self.metadata.volumes_created += 1;
@@ -43,6 +43,7 @@ impl ShardState {
                 created_ms: now_ms,
                 key,
                 fingerprint,
+                is_automatic,
             };
             self.metadata.snapshots.insert(info.clone());
             if !is_planted(Fault::LayerLeftOpen) {
@@ -91,11 +92,15 @@ impl ShardState {
         if is_attached && !force {
             return Outcome::Rejected(Rejection::Attached);
         }
-        let ended = self.metadata.sessions.remove_of(id);
+        let sessions_ended = u32::try_from(self.remove_snapshot(id)).expect("sessions are bounded");
+        Outcome::SnapshotDeleted { sessions_ended }
+    }
+
+    /// Removes a snapshot and its sessions. Returns the number of those sessions.
+    pub(super) fn remove_snapshot(&mut self, id: VolumeId) -> usize {
         self.metadata.snapshots.remove(id);
         self.active.expect_free_slots();
-        let sessions_ended = u32::try_from(ended).expect("sessions are bounded");
-        Outcome::SnapshotDeleted { sessions_ended }
+        self.metadata.sessions.remove_of(id)
     }
 
     /// The volume or snapshot with this id, and its size.
@@ -112,6 +117,19 @@ impl ShardState {
         let frozen = self.frozen.as_ref().map(|frozen| &frozen.metadata.references);
         let both = frozen.into_iter().chain([self.metadata.snapshots.references()]);
         both.filter_map(|references| references.newest_before(branch, end)).max()
+    }
+}
+
+impl Metadata {
+    pub(super) fn update_snapshot(&mut self, id: VolumeId, body: UpdateSnapshotBody) -> Outcome {
+        let unknown = Outcome::Rejected(Rejection::UnknownVolume);
+        let Some(old) = self.snapshots.get(id) else { return unknown };
+        match changed_labels(&old.labels, body.set_labels, &body.remove_labels) {
+            Some(labels) => {
+                self.snapshots.set_labels(id, labels).map_or(unknown, Outcome::SnapshotChanged)
+            }
+            None => Outcome::Rejected(Rejection::LimitReached),
+        }
     }
 }
 
@@ -135,6 +153,23 @@ impl ShardReader {
             self.shard.state.read().metadata.snapshots.of_volume(volume).cloned().collect();
         found.sort_unstable_by_key(|info| info.index);
         found
+    }
+
+    /// At most `limit` snapshots of any volume with higher ids than `after`, oldest first, and
+    /// whether there may be more. Pass `VolumeId(0)` for the first page.
+    #[must_use]
+    pub fn snapshots_after(&self, after: VolumeId, limit: usize) -> (Vec<SnapshotInfo>, bool) {
+        let state = self.shard.state.read();
+        let found: Vec<_> =
+            state.metadata.snapshots.created_after(after).take(limit).cloned().collect();
+        let more = found.len() == limit;
+        (found, more)
+    }
+
+    /// The sum of [`Self::preserved_bytes`] over all volumes, including deleted ones.
+    #[must_use]
+    pub fn preserved_total(&self) -> u64 {
+        self.shard.base.preserved_counts().of_shard(self.shard.id) * CHUNK_BYTES
     }
 
     /// The number of snapshots of all volumes.

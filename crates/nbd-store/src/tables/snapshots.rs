@@ -9,10 +9,11 @@
 //!                       2 labels, if there are any
 //!                       3 key u128 and fingerprint u64, if the request had a key
 //!                       4 an empty value, if the snapshot is released
+//!                       5 an empty value, if a schedule took the snapshot
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
 use nbd_model::input::Input;
@@ -27,6 +28,7 @@ const TAG_NAME: u8 = 1;
 const TAG_LABELS: u8 = 2;
 const TAG_KEY: u8 = 3;
 const TAG_RELEASED: u8 = 4;
+const TAG_AUTOMATIC: u8 = 5;
 
 /// One row of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,6 +82,9 @@ impl SnapshotRecord {
         if self.is_released {
             put_field(&mut out, TAG_RELEASED, &[]);
         }
+        if info.is_automatic {
+            put_field(&mut out, TAG_AUTOMATIC, &[]);
+        }
         out
     }
 
@@ -97,9 +102,9 @@ impl SnapshotRecord {
             Some(value) => read_whole(value, |value| Some((value.u128()?, value.u64()?)))?,
             None => (0, 0),
         };
-        let released = take_field(&mut rest, TAG_RELEASED);
-        if !rest.0.is_empty() || !is_snapshot_name(name) || released.is_some_and(|it| it != [0; 0])
-        {
+        let is_released = take_mark(&mut rest, TAG_RELEASED)?;
+        let is_automatic = take_mark(&mut rest, TAG_AUTOMATIC)?;
+        if !rest.0.is_empty() || !is_snapshot_name(name) {
             return None;
         }
         let (name, labels) = (name.into(), shared_labels(labels));
@@ -114,9 +119,15 @@ impl SnapshotRecord {
             created_ms,
             key,
             fingerprint,
+            is_automatic,
         };
-        Some(Self { info, is_released: released.is_some() })
+        Some(Self { info, is_released })
     }
+}
+
+/// Whether the next field has `tag`. Returns `None` if that field has a value.
+fn take_mark(rest: &mut Input<'_>, tag: u8) -> Option<bool> {
+    take_field(rest, tag).map_or(Some(false), |value| value.is_empty().then_some(true))
 }
 
 /// Decodes a value that must have no bytes left.
@@ -164,6 +175,11 @@ impl Snapshots {
     pub(crate) fn of_volume(&self, volume: VolumeId) -> impl Iterator<Item = &SnapshotInfo> {
         let ids = self.by_name.get(&volume).into_iter().flat_map(BTreeMap::values);
         ids.filter_map(|id| self.get(*id))
+    }
+
+    /// The snapshots with higher ids than `after`, oldest first.
+    pub(crate) fn created_after(&self, after: VolumeId) -> impl Iterator<Item = &SnapshotInfo> {
+        self.by_id.range((Bound::Excluded(after), Bound::Unbounded)).map(|(_, record)| &record.info)
     }
 
     /// The newest readable snapshot of `branch` whose index is in `span`.
@@ -233,6 +249,14 @@ impl Snapshots {
         assert!(self.load(record), "ids, names and indexes of snapshots are unique");
     }
 
+    /// Replaces the labels of a snapshot, and returns its new state.
+    pub(crate) fn set_labels(&mut self, id: VolumeId, labels: Arc<Labels>) -> Option<SnapshotInfo> {
+        let record = self.by_id.get_mut(&id)?;
+        record.info.labels = labels;
+        self.changes.rows.insert(id, Some(record.clone()));
+        Some(record.info.clone())
+    }
+
     pub(crate) fn remove(&mut self, id: VolumeId) {
         let Some(SnapshotRecord { info, .. }) = self.by_id.remove(&id) else { return };
         let names = self.by_name.entry(info.volume).or_default();
@@ -271,6 +295,7 @@ mod tests {
             created_ms: 0x0a0b,
             key: 0x0102,
             fingerprint: 0x0304,
+            is_automatic: false,
         };
         SnapshotRecord { info, is_released: true }
     }
@@ -280,6 +305,10 @@ mod tests {
         let body = record().encode();
         assert_eq!(body, crate::golden::bytes(GOLDEN, "snapshot"));
         assert_eq!(SnapshotRecord::decode(VolumeId(9), &body), Some(record()));
+        let mut automatic = record();
+        automatic.info.is_automatic = true;
+        assert_eq!(automatic.encode(), [&body[..], &[5, 0, 0]].concat());
+        assert_eq!(SnapshotRecord::decode(VolumeId(9), &automatic.encode()), Some(automatic));
     }
 
     #[test]
@@ -288,7 +317,7 @@ mod tests {
         // A record may end after each of its fields.
         let decodes = |len: &usize| SnapshotRecord::decode(VolumeId(9), &body[..*len]).is_some();
         assert_eq!(Vec::from_iter((0..body.len()).filter(decodes)), [45, 54, 81]);
-        put_field(&mut body, 5, &[]);
+        put_field(&mut body, 99, &[]);
         assert_eq!(SnapshotRecord::decode(VolumeId(9), &body), None);
     }
 

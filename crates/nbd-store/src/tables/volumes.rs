@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use nbd_model::{VolumeId, VolumeInfo};
+use nbd_model::{Schedule, VolumeId, VolumeInfo};
 
 /// The new state of each changed volume, or `None` if the volume was deleted.
 pub(crate) type VolumeChanges = BTreeMap<VolumeId, Option<VolumeInfo>>;
@@ -20,6 +20,8 @@ pub(crate) struct Volumes {
     by_key: HashMap<u128, VolumeId>,
     /// The volumes whose right to write is held.
     held: BTreeSet<VolumeId>,
+    /// Only the volumes that have a schedule.
+    schedules: BTreeMap<VolumeId, Schedule>,
     /// The total size of all volumes.
     provisioned_bytes: u64,
     /// The volumes that changed since the last freeze.
@@ -59,6 +61,15 @@ impl Volumes {
         self.held.iter().filter_map(|id| self.get(*id))
     }
 
+    /// The schedules of the volumes created after `after`, oldest first.
+    pub(crate) fn schedules_after(
+        &self,
+        after: VolumeId,
+    ) -> impl Iterator<Item = (VolumeId, Schedule)> {
+        let found = self.schedules.range((Bound::Excluded(after), Bound::Unbounded));
+        found.map(|(id, schedule)| (*id, *schedule))
+    }
+
     /// The volumes created after `after`, oldest first.
     pub(crate) fn created_after(&self, after: VolumeId) -> impl Iterator<Item = &VolumeInfo> {
         self.by_id.range(after.next()..).map(|(_, info)| info)
@@ -89,6 +100,9 @@ impl Volumes {
         if info.right.is_held {
             self.held.insert(info.id);
         }
+        if !info.schedule.is_none() {
+            self.schedules.insert(info.id, info.schedule);
+        }
         self.by_id.insert(info.id, info);
         true
     }
@@ -114,6 +128,11 @@ impl Volumes {
         } else {
             self.held.remove(&id);
         }
+        if info.schedule.is_none() {
+            self.schedules.remove(&id);
+        } else {
+            self.schedules.insert(id, info.schedule);
+        }
         self.changed.insert(id);
         Some(info.clone())
     }
@@ -123,6 +142,7 @@ impl Volumes {
         self.by_name.remove(&info.name);
         self.by_key.remove(&info.key);
         self.held.remove(&id);
+        self.schedules.remove(&id);
         self.provisioned_bytes -= info.size;
         self.changed.insert(id);
         Some(info)

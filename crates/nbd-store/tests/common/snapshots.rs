@@ -20,8 +20,15 @@ pub(crate) fn options() -> StoreOptions {
     StoreOptions { level_max: FormatLevel::SNAPSHOTS, ..super::options() }
 }
 
+/// Opens a node. The first entry of a new shard raises it to the level of snapshots.
 pub(crate) fn open(disk: &MemoryDisk) -> Node {
-    Node::open_with(disk, options()).unwrap()
+    let mut node = Node::open_with(disk, options()).unwrap();
+    if node.index == LogIndex::ZERO {
+        let levels = [FormatLevel::CLUSTER_ID, FormatLevel::WRITERS, FormatLevel::SNAPSHOTS];
+        let raises = levels.map(|level| nbd_model::encode_set_format_level(level, &[]));
+        node.propose(raises.concat().into()).unwrap();
+    }
+    node
 }
 
 /// The command for snapshots without labels.
@@ -109,7 +116,7 @@ pub(crate) struct Store {
     pub(crate) disk: MemoryDisk,
     pub(crate) node: Node,
     pub(crate) expected: Expected,
-    /// The commands after the first two, which prepared the volume.
+    /// The commands after the first three entries, which prepared the shard and the volume.
     pub(crate) log: Vec<Bytes>,
     /// The state after a command that was not acknowledged.
     in_doubt: Option<Expected>,
@@ -160,7 +167,7 @@ impl Store {
     /// Applies the commands of `leader` through entry `index`. The models stay unchanged.
     pub(crate) fn follow(&mut self, leader: &Self, index: LogIndex) {
         while self.node.index < index {
-            self.node.propose(leader.log[self.node.index.0 as usize - 2].clone()).unwrap();
+            self.node.propose(leader.log[self.node.index.0 as usize - 3].clone()).unwrap();
         }
     }
 
@@ -219,7 +226,7 @@ pub(crate) fn resync_under_load(seed: u64, size: usize) -> Result<(), String> {
     source.run(&workload(seed, size, 40));
     let snapshot = source.node.reader.snapshot().unwrap();
     let upto = snapshot.applied;
-    receiver.follow(&source, LogIndex(rng.random_range(2..upto.0)));
+    receiver.follow(&source, LogIndex(rng.random_range(3..upto.0)));
     let since = receiver.node.checkpointer.run().unwrap().applied[&SHARD];
     let mut load = workload(seed + 1000, size, 60).into_iter();
     let mut advance = |source: &mut Store, receiver: &mut Store| {

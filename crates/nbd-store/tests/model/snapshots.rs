@@ -161,7 +161,11 @@ fn a_second_read_of_a_snapshot_needs_no_lookup() {
 
 #[test]
 fn a_program_without_the_level_stops_at_the_command_and_refuses_the_tables() {
-    let mut node = Node::open(&MemoryDisk::new(1)).unwrap();
+    let older = || nbd_store::StoreOptions {
+        level_max: nbd_model::FormatLevel::WRITERS,
+        ..crate::common::options()
+    };
+    let mut node = Node::open_with(&MemoryDisk::new(1), older()).unwrap();
     let volume = node.prepare("v", SIZE as u64).unwrap();
     for command in [create(&[volume], "s", None), encode_delete_snapshot(volume, false)] {
         let entry = EntryContent::Command(&command);
@@ -170,7 +174,8 @@ fn a_program_without_the_level_stops_at_the_command_and_refuses_the_tables() {
     }
     let mut store = Store::new(1, SIZE);
     store.run(&[Step::Snapshot, Step::Checkpoint]);
-    let opened = Node::open(&store.disk.after_crash_as(CrashStyle::Clean, 1)).map(drop);
+    let opened =
+        Node::open_with(&store.disk.after_crash_as(CrashStyle::Clean, 1), older()).map(drop);
     assert!(matches!(opened, Err(OpenError::Metadata(MetadataError::Newer { .. }))), "{opened:?}");
 }
 

@@ -10,6 +10,7 @@ use nbd_store::{ReservationKind, ReservationTally, SpaceReservation};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::fence::SnapshotFence;
 use super::ledger::{FullLogs, ReservationLimit};
 
 /// Timeout of a recount. The group task gives up sooner, so this applies only if it has stopped.
@@ -29,6 +30,7 @@ pub(crate) struct ShardSpace {
     pub(super) requested: AtomicU64,
     /// The latest request that a finished recount covers.
     pub(super) completed: watch::Sender<u64>,
+    pub(crate) snapshots: SnapshotFence,
 }
 
 impl Default for ShardSpace {
@@ -36,7 +38,8 @@ impl Default for ShardSpace {
         let (tally, completed) = (Arc::default(), watch::Sender::new(0));
         let (limit, trims_only) = (AtomicU64::new(u64::MAX), AtomicBool::new(false));
         let (full_logs, requested) = (Mutex::default(), AtomicU64::new(0));
-        Self { tally, limit, trims_only, full_logs, requested, completed }
+        let snapshots = SnapshotFence::default();
+        Self { tally, limit, trims_only, full_logs, requested, completed, snapshots }
     }
 }
 

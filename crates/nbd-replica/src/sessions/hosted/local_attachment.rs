@@ -7,7 +7,7 @@ use bytes::Bytes;
 use nbd_consensus::Timestamp;
 use nbd_front::{
     AttachRequest, AttachmentEvent, BoxFuture, BudgetShare, GroupStopped, LocalAttachment,
-    ReadBuffer, ReservedMutation,
+    ReadBuffer, ReservedMutation, SpaceGuard,
 };
 use nbd_model::{CommandHeader, CommandKind, decode_all, is_intact};
 use nbd_relay::RequestFailure;
@@ -20,6 +20,7 @@ use tracing::error;
 use super::HostedShard;
 use super::attachments::AttachmentGuard;
 use super::read::{CachedRead, FinishedRead, LocalQuery, QueryError, ReadTarget};
+use super::space::ExactReservation;
 use crate::group::attachment::{Attachment, InFlightRequest};
 use crate::group::clock;
 use crate::group::handle::ReadPermit;
@@ -101,7 +102,7 @@ impl HostedAttachment {
         header: &CommandHeader,
         command: Bytes,
         share: BudgetShare,
-        mut trace: Option<Span>,
+        trace: Option<Span>,
     ) -> Result<(), GroupStopped> {
         let (reservations, space) = (&self.shard.hosting.reservations, self.shard.group.space());
         let arrived_ns = clock::now().0;
@@ -109,65 +110,77 @@ impl HostedAttachment {
         let throttle = self.shard.group.write_throttle();
         let is_throttled = bytes > 0 && throttle.record_write(header.volume, header.offset, bytes);
         let reservation = if is_throttled { None } else { reservations.try_reserve(space, header) };
+        let seq = header.seq;
+        let mutation = |reservation: SpaceGuard| ReservedMutation {
+            seq,
+            command,
+            share,
+            reservation,
+            arrived_ns,
+            trace,
+        };
         if let Some(reservation) = reservation {
-            let reserved = ReservedMutation {
-                seq: header.seq,
-                command,
-                share,
-                reservation: Box::new(reservation),
-                arrived_ns,
-                trace,
-            };
-            return self.propose_reserved(bytes, reserved).await;
+            return self.propose_reserved(bytes, mutation(Box::new(reservation))).await;
         }
-        let (reservations, space) = (reservations.clone(), Arc::clone(space));
-        let (header, answers) = (*header, self.answers.clone());
+        self.reserve_later(*header, mutation(Box::new(())), is_throttled);
+        Ok(())
+    }
+
+    /// Starts a task that replaces the reservation of `mutation`, and sends the result as an event.
+    fn reserve_later(
+        &self,
+        header: CommandHeader,
+        mut mutation: ReservedMutation,
+        is_throttled: bool,
+    ) {
+        let (reservations, answers) =
+            (self.shard.hosting.reservations.clone(), self.answers.clone());
         let group = self.shard.group.clone();
         self.shard.hosting.shutdown.spawn(async move {
             if is_throttled {
-                group.write_throttle().acquire(bytes).await;
+                group.write_throttle().acquire(written_bytes(&header)).await;
             }
-            let seq = header.seq;
-            let reservation = match reservations.try_reserve(&space, &header) {
-                Some(reservation) => Ok(reservation),
+            let reservation = match reservations.try_reserve(group.space(), &header) {
+                Some(reservation) => Ok(Box::new(reservation) as SpaceGuard),
                 None => tokio::select! {
-                    result = reservations.reserve(&space, group.reader(), &header) => result,
+                    result = reservations.reserve(group.space(), group.reader(), &header) => {
+                        result.map(|reservation| Box::new(reservation) as SpaceGuard)
+                    }
                     // This wait can last as long as a disk is full. The next leader reserves again.
                     () = answers.closed() => return,
                 },
             };
             let answered = match reservation {
                 Ok(reservation) => {
-                    let reserved = ReservedMutation {
-                        seq,
-                        command,
-                        share,
-                        reservation: Box::new(reservation),
-                        arrived_ns,
-                        trace,
-                    };
-                    AttachmentEvent::Reserved(reserved)
+                    AttachmentEvent::Reserved(ReservedMutation { reservation, ..mutation })
                 }
                 Err(failed) => {
-                    if let Some(span) = &mut trace {
+                    if let Some(span) = &mut mutation.trace {
                         span.error(failed.reason());
                     }
-                    AttachmentEvent::Refused { seq, failed }
+                    AttachmentEvent::Refused { seq: header.seq, failed }
                 }
             };
             // A dropped attachment needs no reply.
             let _ = answers.try_send(answered);
         });
-        Ok(())
     }
 
-    /// Proposes a mutation whose space is reserved.
+    /// Proposes a mutation whose space is reserved. If a snapshot has made the reservation too
+    /// small, the space is reserved again, and another [`AttachmentEvent::Reserved`] follows.
     pub(crate) async fn propose(&self, reserved: ReservedMutation) -> Result<(), GroupStopped> {
         if self.refuse_if_damaged(reserved.seq, &reserved.command) {
             return Ok(());
         }
-        let bytes = written_bytes(&header_of(&reserved.command));
-        self.propose_reserved(bytes, reserved).await
+        let header = header_of(&reserved.command);
+        let exact = reserved.reservation.downcast_ref::<ExactReservation>();
+        let held = exact.map(|exact| exact.ticket.check());
+        if matches!(held, Some(None)) {
+            let unreserved = ReservedMutation { reservation: Box::new(()), ..reserved };
+            self.reserve_later(header, unreserved, false);
+            return Ok(());
+        }
+        self.propose_reserved(written_bytes(&header), reserved).await
     }
 
     /// Verifies a mutation that may have waited in memory for a long time. No follower would store

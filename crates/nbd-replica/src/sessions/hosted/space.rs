@@ -13,6 +13,7 @@ use nbd_store::{
 use tracing::error;
 
 use crate::disk::checkpoint_thread::CheckpointHandle;
+use crate::disk::space::fence::Ticket;
 use crate::disk::space::shard::ShardSpace;
 use crate::limits::{SPACE_ATTEMPTS_MAX, SPACE_RECOUNTS_MAX};
 
@@ -25,6 +26,14 @@ const BLOCKED_POLL: Duration = Duration::from_millis(200);
 pub(crate) struct SpaceReservations {
     pub(crate) space: Arc<SpaceGauge>,
     pub(crate) checkpoints: CheckpointHandle,
+}
+
+/// A reservation that omits the chunks which already have a slot.
+#[derive(Debug)]
+pub(super) struct ExactReservation {
+    _space: SpaceReservation,
+    /// Must be checked when the mutation is proposed.
+    pub(super) ticket: Ticket,
 }
 
 const fn reservation_kind(header: &CommandHeader) -> ReservationKind {
@@ -48,14 +57,15 @@ fn failed(error: &ReadError) -> RequestFailure {
 }
 
 impl SpaceReservations {
-    /// The fast path: reserves space if there is clearly enough. Never blocks.
+    /// The fast path: reserves space if there is clearly enough. Never blocks. The
+    /// reservation stays valid if a snapshot is taken.
     pub(super) fn try_reserve(
         &self,
         shard: &ShardSpace,
         header: &CommandHeader,
     ) -> Option<SpaceReservation> {
         let kind = reservation_kind(header);
-        let mut reservation = self.space.try_reserve(header.offset, header.length, kind)?;
+        let mut reservation = self.space.try_reserve_shared(header.offset, header.length, kind)?;
         shard.try_count(&mut reservation, kind).then_some(reservation)
     }
 
@@ -72,12 +82,15 @@ impl SpaceReservations {
         shard: &ShardSpace,
         reader: &ShardReader,
         header: &CommandHeader,
-    ) -> Result<SpaceReservation, RequestFailure> {
-        let (volume, offset, len) = (header.volume, header.offset, header.length);
-        self.reserve_range(shard, reader, volume, (offset, len), reservation_kind(header)).await
+    ) -> Result<ExactReservation, RequestFailure> {
+        let (volume, range) = (header.volume, (header.offset, header.length));
+        let ticket = shard.snapshots.ticket(volume).await;
+        let space = self.reserve_range(shard, reader, volume, range, reservation_kind(header));
+        Ok(ExactReservation { _space: space.await?, ticket })
     }
 
-    /// Like [`Self::reserve`], for any change of `len` bytes at `offset`.
+    /// Like [`Self::reserve`], for any change of `len` bytes at `offset`. The caller must hold back
+    /// the volume's snapshots until it has proposed the change; see [`crate::disk::space::fence`].
     pub(crate) async fn reserve_range(
         &self,
         shard: &ShardSpace,

@@ -21,6 +21,7 @@ const fn rejection_to_wire(rejection: Rejection) -> v1::CommandRejection {
         Rejection::LimitReached => v1::CommandRejection::LimitReached,
         // No command of a session deletes a volume.
         Rejection::BadCommand | Rejection::HasSnapshots => v1::CommandRejection::BadCommand,
+        Rejection::LevelTooLow | Rejection::ReservedName => v1::CommandRejection::BadCommand,
         Rejection::KeyReused => v1::CommandRejection::KeyReused,
         Rejection::Attached => v1::CommandRejection::Attached,
         Rejection::Shrinks => v1::CommandRejection::Shrinks,

@@ -102,6 +102,7 @@ fn snapshots_of_volumes_travel_and_are_validated() {
         created_ms: 5,
         key: 0,
         fingerprint: 0,
+        is_automatic: true,
     };
     let received = |info: SnapshotInfo| {
         let (id, snapshots) = (info.id, vec![SnapshotRecord { info, is_released: false }]);
