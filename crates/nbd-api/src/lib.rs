@@ -3,7 +3,8 @@
 //! The service (`nbd-control`) generates its OpenAPI document from these types, and the CLI
 //! (`nbdctl`) parses responses into them. Service, document and CLI therefore cannot drift apart.
 //!
-//! - [`volume`], [`session`], [`shard`], [`node`], [`cluster`]: resources and requests.
+//! - [`volume`], [`snapshot`], [`session`], [`shard`], [`node`], [`cluster`]: resources and
+//!   requests.
 //! - [`certificate`]: the renewal of certificates.
 //! - [`operation`]: long-running operations.
 //! - [`upgrade`]: format levels.
@@ -24,6 +25,7 @@ pub mod page;
 pub mod problem;
 pub mod session;
 pub mod shard;
+pub mod snapshot;
 pub mod text;
 pub mod time;
 pub mod tls;
@@ -45,6 +47,7 @@ pub use shard::{
     Activity, AddMember, ClusterActivity, Member, MemberRole, RecentIo, RecentRequests,
     ReplaceMember, Resync, Shard, TransferLeadership, VolumeActivity,
 };
+pub use snapshot::{CreateSnapshot, Snapshot, SnapshotUse, UpdateSnapshot};
 pub use time::Timestamp;
 pub use tls::{PlainClient, PlainConnections, ProcessKind, TlsProcess, TlsSettings, TlsStatus};
 pub use upgrade::{ShardLevel, Upgrade, UpgradeBlocker};

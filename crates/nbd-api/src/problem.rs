@@ -36,7 +36,22 @@ pub enum ProblemType {
     /// 409: the volume would shrink.
     #[serde(rename = "/problems/volume-shrinks")]
     VolumeShrinks,
-    /// 409: the shard has reached its volume limit.
+    /// 409: the volume has snapshots.
+    #[serde(rename = "/problems/volume-has-snapshots")]
+    VolumeHasSnapshots,
+    /// 409: the volume already has a snapshot with this name.
+    #[serde(rename = "/problems/snapshot-exists")]
+    SnapshotExists,
+    /// 409: clients are attached to the snapshot.
+    #[serde(rename = "/problems/snapshot-attached")]
+    SnapshotAttached,
+    /// 409: clones read from the snapshot.
+    #[serde(rename = "/problems/snapshot-has-clones")]
+    SnapshotHasClones,
+    /// 409: the request needs a higher format level.
+    #[serde(rename = "/problems/upgrade-required")]
+    UpgradeRequired,
+    /// 409: the limit on volumes or snapshots is reached.
     #[serde(rename = "/problems/limit-reached")]
     LimitReached,
     /// 409: the current state does not allow the request.

@@ -11,7 +11,7 @@ pub struct Session {
     /// The session's id: 32 hexadecimal digits.
     #[schema(example = "00000000000000000000000000000abc")]
     pub id: String,
-    /// The volume's name.
+    /// The volume's name, or `VOLUME@SNAPSHOT` if the client reads a snapshot.
     pub volume: String,
     /// The shard that holds the volume.
     pub shard: u32,

@@ -137,7 +137,7 @@ pub struct Activity {
 /// The I/O activity of a volume.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeActivity {
-    /// The volume's name.
+    /// The volume's name, or `VOLUME@SNAPSHOT` for the reads of a snapshot.
     pub name: String,
     /// The volume's I/O counters.
     pub counts: IoCounts,
@@ -146,6 +146,9 @@ pub struct VolumeActivity {
     /// The volume's recent I/O. Null if the leader runs an earlier release.
     #[serde(default)]
     pub recent: Option<RecentIo>,
+    /// The volume's snapshots.
+    #[serde(default)]
+    pub snapshots: crate::SnapshotUse,
 }
 
 /// The I/O activity of all reachable shards together.

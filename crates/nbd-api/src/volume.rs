@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::Timestamp;
+use crate::{SnapshotUse, Timestamp};
 
 /// Name-value pairs for finding volumes. A volume has at most 64 labels. A name has 1 to 63 bytes,
 /// and a value has up to 255.
@@ -31,8 +31,12 @@ pub struct Volume {
     pub labels: Labels,
     /// Creation time. Absent if an older version created the volume.
     pub created: Option<Timestamp>,
-    /// Time of the last change to the size, description or labels.
+    /// Time of the last change to the size, description, labels or schedule.
     pub modified: Option<Timestamp>,
+    /// How many automatic snapshots the volume keeps for each period. Null without a schedule.
+    #[serde(default)]
+    #[schema(example = "hourly:24 daily:14")]
+    pub snapshot_schedule: Option<String>,
 }
 
 /// A volume in a list, with its disk usage and number of clients.
@@ -48,6 +52,9 @@ pub struct ListedVolume {
     /// Number of attached client connections. Null if the shard does not report it.
     #[serde(default)]
     pub attached: Option<u32>,
+    /// The volume's snapshots. Their space is not part of `allocated`.
+    #[serde(default)]
+    pub snapshots: SnapshotUse,
 }
 
 /// A volume with its disk usage, sessions and leader.
@@ -65,13 +72,16 @@ pub struct VolumeDetails {
     pub attached: Option<u32>,
     /// The node that leads the volume's shard, if any.
     pub leader: Option<String>,
+    /// The volume's snapshots. Their space is not part of `allocated`.
+    #[serde(default)]
+    pub snapshots: SnapshotUse,
 }
 
 /// A request to create a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateVolume {
-    /// The volume's name: 1 to 4096 bytes.
+    /// The volume's name: 1 to 4096 bytes. From format level 4 on, it must not contain `@`.
     #[schema(example = "vol1", min_length = 1, max_length = 4096)]
     pub name: String,
     /// Size in bytes: a multiple of 512, from 4 KiB to 64 TiB. Default: the cluster's default size.
@@ -92,7 +102,7 @@ pub struct CreateVolume {
     pub labels: Labels,
 }
 
-/// Changes to a volume's description and labels, as a JSON merge patch (RFC 7396).
+/// Changes to a volume's description, labels and schedule, as a JSON merge patch (RFC 7396).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateVolume {
@@ -103,6 +113,10 @@ pub struct UpdateVolume {
     /// Labels to set. A null value removes the label.
     #[serde(default)]
     pub labels: BTreeMap<String, Option<String>>,
+    /// The new snapshot schedule. Null or `none` removes it. If absent, the schedule is unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "hourly:24 daily:14")]
+    pub snapshot_schedule: Option<String>,
 }
 
 /// A request to trace the next I/O requests of a volume.

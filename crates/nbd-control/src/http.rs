@@ -17,6 +17,7 @@ mod problem;
 mod reference;
 mod sessions;
 mod shards;
+mod snapshots;
 mod summary;
 mod tls;
 mod upgrade;
@@ -147,6 +148,9 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(volumes::get, volumes::update, volumes::delete))
         .routes(routes!(volumes::resize))
         .routes(routes!(volumes::trace))
+        .routes(routes!(snapshots::list_of_volume, snapshots::create))
+        .routes(routes!(snapshots::list))
+        .routes(routes!(snapshots::get, snapshots::update, snapshots::delete))
         .routes(routes!(sessions::list))
         .routes(routes!(sessions::end))
         .routes(routes!(shards::list))

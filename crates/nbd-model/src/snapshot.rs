@@ -42,6 +42,10 @@ pub fn is_new_volume_name(name: &str, level: FormatLevel) -> bool {
     level < FormatLevel::SNAPSHOTS || !name.contains('@')
 }
 
+/// The rule of [`is_snapshot_name`], for error messages.
+pub const SNAPSHOT_NAME_RULE: &str = "a snapshot's name has 1 to 128 characters of A-Z a-z 0-9 . _ \
+    : -, contains no '..', is not 'ro' or 'single', and does not start with 'single:'";
+
 /// Whether a snapshot may have this name: 1 to 128 characters of `A-Z a-z 0-9 . _ : -`.
 ///
 /// A name must not be ambiguous after the `@` of an export name. It therefore contains no `..`, is

@@ -3,11 +3,12 @@
 //! The leader of a shard answers calls about that shard. Other replicas forward a call at most
 //! once, and mark it with [`FORWARDED_KEY`].
 //!
-//! This file routes the calls. [`leader`] executes them, [`check`] validates their arguments, and
-//! [`wire`] converts their results.
+//! This file routes the calls. [`leader`] and [`snapshots`] execute them, [`check`] validates their
+//! arguments, and [`wire`] converts their results.
 
 mod check;
 mod leader;
+mod snapshots;
 mod wire;
 
 use std::collections::HashMap;
@@ -248,6 +249,60 @@ impl Control for ControlService {
     ) -> Result<Response<v1::DeleteVolumeReply>, Status> {
         at_leader!(self, request, delete_volume, |leader, message, _shard| {
             leader.delete(&message).await?
+        })
+    }
+
+    async fn configure_volume(
+        &self,
+        request: Request<v1::ConfigureVolumeRequest>,
+    ) -> Result<Response<v1::ConfigureVolumeReply>, Status> {
+        at_leader!(self, request, configure_volume, |leader, message, _shard| {
+            leader.configure_volume(&message).await?
+        })
+    }
+
+    async fn create_snapshot(
+        &self,
+        request: Request<v1::CreateSnapshotRequest>,
+    ) -> Result<Response<v1::CreateSnapshotReply>, Status> {
+        at_leader!(self, request, create_snapshot, |leader, message, _shard| {
+            leader.create_snapshot(message).await?
+        })
+    }
+
+    async fn get_snapshot(
+        &self,
+        request: Request<v1::GetSnapshotRequest>,
+    ) -> Result<Response<v1::GetSnapshotReply>, Status> {
+        at_leader!(self, request, get_snapshot, |leader, message, _shard| {
+            leader.get_snapshot(&message).await?
+        })
+    }
+
+    async fn list_snapshots(
+        &self,
+        request: Request<v1::ListSnapshotsRequest>,
+    ) -> Result<Response<v1::ListSnapshotsReply>, Status> {
+        at_leader!(self, request, list_snapshots, |leader, message, _shard| {
+            leader.list_snapshots(message).await?
+        })
+    }
+
+    async fn update_snapshot(
+        &self,
+        request: Request<v1::UpdateSnapshotRequest>,
+    ) -> Result<Response<v1::UpdateSnapshotReply>, Status> {
+        at_leader!(self, request, update_snapshot, |leader, message, _shard| {
+            leader.update_snapshot(message).await?
+        })
+    }
+
+    async fn delete_snapshot(
+        &self,
+        request: Request<v1::DeleteSnapshotRequest>,
+    ) -> Result<Response<v1::DeleteSnapshotReply>, Status> {
+        at_leader!(self, request, delete_snapshot, |leader, message, _shard| {
+            leader.delete_snapshot(&message).await?
         })
     }
 

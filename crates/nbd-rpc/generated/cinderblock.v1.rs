@@ -1930,6 +1930,175 @@ pub mod session_server {
         }
     }
 }
+/// The read-only state of a volume at one entry of the log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeSnapshot {
+    /// From the same counter as the ids of volumes. Never reused.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Unique among the snapshots of the volume.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub volume: u64,
+    #[prost(string, tag = "4")]
+    pub volume_name: ::prost::alloc::string::String,
+    /// The size that the volume had, in bytes.
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
+    #[prost(map = "string, string", tag = "6")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Creation time; 0 if unknown.
+    #[prost(uint64, tag = "7")]
+    pub created_ms: u64,
+    /// The volume's schedule took the snapshot, and will delete it.
+    #[prost(bool, tag = "8")]
+    pub automatic: bool,
+    /// Number of sessions, attached or not.
+    #[prost(uint32, tag = "9")]
+    pub sessions: u32,
+    /// The names of the first volumes that read from the snapshot, sorted. At most 10.
+    #[prost(string, repeated, tag = "10")]
+    pub clones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Number of all such volumes.
+    #[prost(uint32, tag = "11")]
+    pub clone_count: u32,
+}
+/// What the snapshots of a volume amount to.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotUse {
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// Bytes in the data file that only the snapshots occupy, as of the last checkpoint.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateSnapshotRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// 1 to 128 characters of A-Z a-z 0-9 . _ : -
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The user has chosen no name. If `name` is in use, the snapshot gets a suffix such as "-2". A
+    /// retry with the same key may propose another name.
+    #[prost(bool, tag = "4")]
+    pub name_is_proposal: bool,
+    #[prost(map = "string, string", tag = "5")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Idempotency key of 1 to 255 bytes, which identifies retries. Empty means no key.
+    #[prost(string, tag = "6")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub now_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateSnapshotReply {
+    #[prost(message, optional, tag = "1")]
+    pub snapshot: ::core::option::Option<VolumeSnapshot>,
+    /// An earlier call with the same key took the snapshot.
+    #[prost(bool, tag = "2")]
+    pub repeated: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetSnapshotRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub snapshot: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetSnapshotReply {
+    #[prost(message, optional, tag = "1")]
+    pub snapshot: ::core::option::Option<VolumeSnapshot>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListSnapshotsRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// Only snapshots of this volume; 0 means all volumes.
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// If not empty, only snapshots with this name.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// Only snapshots with all of these labels.
+    #[prost(map = "string, string", tag = "4")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The page starts after this position. Absent for the first page.
+    #[prost(message, optional, tag = "5")]
+    pub after: ::core::option::Option<SnapshotPosition>,
+    /// Maximum number of snapshots in the page, 1 to 1000. A page of large records has fewer.
+    #[prost(uint32, tag = "6")]
+    pub limit: u32,
+}
+/// A position in a list of snapshots. No snapshot needs to exist at the position.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotPosition {
+    #[prost(string, tag = "1")]
+    pub volume_name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub snapshot: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListSnapshotsReply {
+    #[prost(message, repeated, tag = "1")]
+    pub snapshots: ::prost::alloc::vec::Vec<VolumeSnapshot>,
+    /// More snapshots follow this page.
+    #[prost(bool, tag = "2")]
+    pub more: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateSnapshotRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub snapshot: u64,
+    /// Labels to be set.
+    #[prost(map = "string, string", tag = "3")]
+    pub set_labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Labels to remove. Unknown names are ignored.
+    #[prost(string, repeated, tag = "4")]
+    pub remove_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateSnapshotReply {
+    #[prost(message, optional, tag = "1")]
+    pub snapshot: ::core::option::Option<VolumeSnapshot>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteSnapshotRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub snapshot: u64,
+    /// Deletes the snapshot even if clients are attached.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
+    /// If clones need the snapshot, hides it now and frees it with the last of them.
+    #[prost(bool, tag = "4")]
+    pub when_unused: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteSnapshotReply {
+    /// Number of sessions that the deletion ended.
+    #[prost(uint32, tag = "1")]
+    pub sessions_ended: u32,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportTlsRequest {
     /// Name of the cluster, or "NAME/ID".
@@ -2116,9 +2285,12 @@ pub struct Volume {
     /// Creation time; 0 if unknown.
     #[prost(uint64, tag = "6")]
     pub created_ms: u64,
-    /// Time of the last change to size, description or labels.
+    /// Time of the last change to size, description, labels or schedule.
     #[prost(uint64, tag = "7")]
     pub modified_ms: u64,
+    /// The snapshot schedule, such as "hourly:24 daily:14". Empty if there is none.
+    #[prost(string, tag = "20")]
+    pub snapshot_schedule: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateVolumeRequest {
@@ -2170,6 +2342,9 @@ pub struct GetVolumeReply {
     /// Sessions that are attached to the leader. Earlier versions do not send this.
     #[prost(uint32, optional, tag = "4")]
     pub attached: ::core::option::Option<u32>,
+    /// Earlier releases do not send this.
+    #[prost(message, optional, tag = "20")]
+    pub snapshots: ::core::option::Option<SnapshotUse>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListVolumesRequest {
@@ -2230,6 +2405,9 @@ pub struct VolumeUse {
     /// Sessions that are attached to the leader.
     #[prost(uint32, tag = "2")]
     pub attached: u32,
+    /// Earlier releases do not send this.
+    #[prost(message, optional, tag = "20")]
+    pub snapshots: ::core::option::Option<SnapshotUse>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateVolumeRequest {
@@ -2254,6 +2432,23 @@ pub struct UpdateVolumeRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateVolumeReply {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<Volume>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigureVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// As in `Volume`. "none" or an empty text removes the schedule.
+    #[prost(string, tag = "3")]
+    pub snapshot_schedule: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub now_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConfigureVolumeReply {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<Volume>,
 }
@@ -2289,6 +2484,9 @@ pub struct DeleteVolumeRequest {
     /// Deletes the volume even if clients are attached.
     #[prost(bool, tag = "3")]
     pub force: bool,
+    /// Also deletes the volume's snapshots. Otherwise a volume with snapshots is not deleted.
+    #[prost(bool, tag = "20")]
+    pub with_snapshots: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteVolumeReply {
@@ -2300,7 +2498,7 @@ pub struct DeleteVolumeReply {
 pub struct ListSessionsRequest {
     #[prost(message, optional, tag = "1")]
     pub target: ::core::option::Option<ShardTarget>,
-    /// Only sessions of this volume; 0 means all volumes.
+    /// Only sessions of this snapshot, or of this volume and its snapshots; 0 means all sessions.
     #[prost(uint64, tag = "2")]
     pub volume: u64,
     /// Id of the last session of the previous page, 16 bytes. Empty for the first page.
@@ -2327,7 +2525,7 @@ pub struct SessionView {
     pub epoch: u32,
     #[prost(uint64, tag = "3")]
     pub volume: u64,
-    /// The volume's name.
+    /// The volume's name, or VOLUME@SNAPSHOT for a session of a snapshot.
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
     /// Absent while no client is attached. The session then waits to be resumed or to expire.
@@ -2490,6 +2688,9 @@ pub struct VolumeActivity {
     /// Absent if the volume had no recent request.
     #[prost(message, optional, tag = "5")]
     pub recent: ::core::option::Option<RecentIo>,
+    /// Earlier releases do not send this.
+    #[prost(message, optional, tag = "20")]
+    pub snapshots: ::core::option::Option<SnapshotUse>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetShardRequest {
@@ -2710,6 +2911,16 @@ pub enum Conflict {
     LimitReached = 5,
     /// The volume's current size is not the size that the caller expected.
     Changed = 6,
+    /// The volume has a snapshot of that name, taken by another call.
+    SnapshotExists = 20,
+    /// Clients are attached to the snapshot, and the call is not forced.
+    SnapshotAttached = 21,
+    /// The volume has snapshots, and the call does not delete them.
+    HasSnapshots = 22,
+    /// Clones read from the snapshot. The message names them.
+    HasClones = 23,
+    /// The call needs a higher format level than the shard has.
+    UpgradeRequired = 24,
 }
 impl Conflict {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2725,6 +2936,11 @@ impl Conflict {
             Self::Shrinks => "CONFLICT_SHRINKS",
             Self::LimitReached => "CONFLICT_LIMIT_REACHED",
             Self::Changed => "CONFLICT_CHANGED",
+            Self::SnapshotExists => "CONFLICT_SNAPSHOT_EXISTS",
+            Self::SnapshotAttached => "CONFLICT_SNAPSHOT_ATTACHED",
+            Self::HasSnapshots => "CONFLICT_HAS_SNAPSHOTS",
+            Self::HasClones => "CONFLICT_HAS_CLONES",
+            Self::UpgradeRequired => "CONFLICT_UPGRADE_REQUIRED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2737,6 +2953,11 @@ impl Conflict {
             "CONFLICT_SHRINKS" => Some(Self::Shrinks),
             "CONFLICT_LIMIT_REACHED" => Some(Self::LimitReached),
             "CONFLICT_CHANGED" => Some(Self::Changed),
+            "CONFLICT_SNAPSHOT_EXISTS" => Some(Self::SnapshotExists),
+            "CONFLICT_SNAPSHOT_ATTACHED" => Some(Self::SnapshotAttached),
+            "CONFLICT_HAS_SNAPSHOTS" => Some(Self::HasSnapshots),
+            "CONFLICT_HAS_CLONES" => Some(Self::HasClones),
+            "CONFLICT_UPGRADE_REQUIRED" => Some(Self::UpgradeRequired),
             _ => None,
         }
     }
@@ -2892,6 +3113,86 @@ pub mod control_client {
             request: Request<super::DeleteVolumeRequest>,
         ) -> BoxFuture<'_, Result<Response<super::DeleteVolumeReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/DeleteVolume", request)
+        }
+        /// Sets or removes a volume's snapshot schedule. Earlier releases answer UNIMPLEMENTED to this
+        /// call and to the calls about snapshots.
+        pub fn configure_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ConfigureVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ConfigureVolumeReply>, Status>> {
+            self.call_configure_volume(request.into_request())
+        }
+        fn call_configure_volume(
+            &mut self,
+            request: Request<super::ConfigureVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ConfigureVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/ConfigureVolume", request)
+        }
+        /// Takes a snapshot of a volume. A retry with the same key gets the same snapshot.
+        pub fn create_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CreateSnapshotReply>, Status>> {
+            self.call_create_snapshot(request.into_request())
+        }
+        fn call_create_snapshot(
+            &mut self,
+            request: Request<super::CreateSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CreateSnapshotReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/CreateSnapshot", request)
+        }
+        /// Looks up a snapshot by id.
+        pub fn get_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetSnapshotReply>, Status>> {
+            self.call_get_snapshot(request.into_request())
+        }
+        fn call_get_snapshot(
+            &mut self,
+            request: Request<super::GetSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetSnapshotReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/GetSnapshot", request)
+        }
+        /// Lists one page of a shard's snapshots, by the name of the volume and then oldest first.
+        pub fn list_snapshots(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListSnapshotsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListSnapshotsReply>, Status>> {
+            self.call_list_snapshots(request.into_request())
+        }
+        fn call_list_snapshots(
+            &mut self,
+            request: Request<super::ListSnapshotsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListSnapshotsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/ListSnapshots", request)
+        }
+        /// Changes a snapshot's labels.
+        pub fn update_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::UpdateSnapshotReply>, Status>> {
+            self.call_update_snapshot(request.into_request())
+        }
+        fn call_update_snapshot(
+            &mut self,
+            request: Request<super::UpdateSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::UpdateSnapshotReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/UpdateSnapshot", request)
+        }
+        /// Deletes a snapshot. Its name is free at once, and its space soon after. Fails with NOT_FOUND if
+        /// the snapshot does not exist.
+        pub fn delete_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::DeleteSnapshotReply>, Status>> {
+            self.call_delete_snapshot(request.into_request())
+        }
+        fn call_delete_snapshot(
+            &mut self,
+            request: Request<super::DeleteSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::DeleteSnapshotReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/DeleteSnapshot", request)
         }
         /// Lists one page of a shard's sessions, ordered by id.
         pub fn list_sessions(
@@ -3056,6 +3357,38 @@ pub mod control_server {
             &self,
             request: Request<super::DeleteVolumeRequest>,
         ) -> Result<Response<super::DeleteVolumeReply>, Status>;
+        /// Sets or removes a volume's snapshot schedule. Earlier releases answer UNIMPLEMENTED to this
+        /// call and to the calls about snapshots.
+        async fn configure_volume(
+            &self,
+            request: Request<super::ConfigureVolumeRequest>,
+        ) -> Result<Response<super::ConfigureVolumeReply>, Status>;
+        /// Takes a snapshot of a volume. A retry with the same key gets the same snapshot.
+        async fn create_snapshot(
+            &self,
+            request: Request<super::CreateSnapshotRequest>,
+        ) -> Result<Response<super::CreateSnapshotReply>, Status>;
+        /// Looks up a snapshot by id.
+        async fn get_snapshot(
+            &self,
+            request: Request<super::GetSnapshotRequest>,
+        ) -> Result<Response<super::GetSnapshotReply>, Status>;
+        /// Lists one page of a shard's snapshots, by the name of the volume and then oldest first.
+        async fn list_snapshots(
+            &self,
+            request: Request<super::ListSnapshotsRequest>,
+        ) -> Result<Response<super::ListSnapshotsReply>, Status>;
+        /// Changes a snapshot's labels.
+        async fn update_snapshot(
+            &self,
+            request: Request<super::UpdateSnapshotRequest>,
+        ) -> Result<Response<super::UpdateSnapshotReply>, Status>;
+        /// Deletes a snapshot. Its name is free at once, and its space soon after. Fails with NOT_FOUND if
+        /// the snapshot does not exist.
+        async fn delete_snapshot(
+            &self,
+            request: Request<super::DeleteSnapshotRequest>,
+        ) -> Result<Response<super::DeleteSnapshotReply>, Status>;
         /// Lists one page of a shard's sessions, ordered by id.
         async fn list_sessions(
             &self,
@@ -3163,6 +3496,45 @@ pub mod control_server {
                         .unary(
                             request,
                             |service, request| service.delete_volume(request),
+                        )
+                }
+                "/cinderblock.v1.Control/ConfigureVolume" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.configure_volume(request),
+                        )
+                }
+                "/cinderblock.v1.Control/CreateSnapshot" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.create_snapshot(request),
+                        )
+                }
+                "/cinderblock.v1.Control/GetSnapshot" => {
+                    self.0
+                        .unary(request, |service, request| service.get_snapshot(request))
+                }
+                "/cinderblock.v1.Control/ListSnapshots" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.list_snapshots(request),
+                        )
+                }
+                "/cinderblock.v1.Control/UpdateSnapshot" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.update_snapshot(request),
+                        )
+                }
+                "/cinderblock.v1.Control/DeleteSnapshot" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.delete_snapshot(request),
                         )
                 }
                 "/cinderblock.v1.Control/ListSessions" => {

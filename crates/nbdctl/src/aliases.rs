@@ -14,7 +14,7 @@ const SINGLE_KIND_VERBS: [(&str, &str); 6] = [
 ];
 
 /// The kinds of object.
-const KINDS: [&str; 5] = ["volume", "session", "shard", "node", "operation"];
+const KINDS: [&str; 6] = ["volume", "snapshot", "session", "shard", "node", "operation"];
 
 /// Verbs that need no name after the kind.
 const LISTING: [&str; 3] = ["list", "ls", "get"];
@@ -114,6 +114,7 @@ mod tests {
             ("ls", "volume ls"),
             ("rm vol1", "volume rm vol1"),
             ("rm vol", "volume rm vol"),
+            ("get snapshots vol1 -q", "snapshots get vol1 --output=name"),
             ("get nodes", "nodes get"),
             ("delete volume vol1 vol2", "volume delete vol1 vol2"),
             ("drain nbd-1-1 --wait", "node drain nbd-1-1 --wait"),

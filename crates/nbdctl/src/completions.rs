@@ -44,8 +44,8 @@ Examples:
   nbdctl completions zsh > ~/.zfunc/_nbdctl                  # must be in fpath
   nbdctl completions fish > ~/.config/fish/completions/nbdctl.fish
 
-bash, zsh and fish also complete the names of volumes, nodes and shards. They ask the control API,
-and offer no names if it does not answer within half a second.";
+bash, zsh and fish also complete the names of volumes, snapshots, nodes and shards. They ask the
+control API, and offer no names if it does not answer within half a second.";
 
 /// First line of the function that completes commands and flags, as `clap_complete` writes it for
 /// bash and zsh.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use nbd_api::time::from_millis;
-use nbd_api::{ListedVolume, Volume};
+use nbd_api::{ListedVolume, SnapshotUse, Volume};
 use nbd_store::offline::{OfflineError, OfflineShard, OfflineStore, ReplayLimit};
 use nbd_store::{Damage, OpenError};
 
@@ -151,10 +151,13 @@ pub(crate) fn volumes(store: &OfflineStore) -> Vec<ListedVolume> {
                 labels: (*info.labels).clone(),
                 created: from_millis(info.created_ms),
                 modified: from_millis(info.modified_ms),
+                snapshot_schedule: (!info.schedule.is_none()).then(|| info.schedule.to_string()),
             };
             // Damaged metadata of one volume must not hide the others.
             let allocated = reader.allocated_bytes(info.id).ok();
-            listed.push(ListedVolume { volume, allocated, attached: None });
+            let count = u32::try_from(reader.snapshots_of(info.id).len()).unwrap_or(u32::MAX);
+            let snapshots = SnapshotUse { count, allocated: reader.preserved_bytes(info.id) };
+            listed.push(ListedVolume { volume, allocated, attached: None, snapshots });
         }
     }
     listed

@@ -3,8 +3,8 @@
 //! Commands:
 //! - `up` runs a whole cluster on this machine.
 //! - `service` (in `program`) runs one service, as does a link with the name of the service.
-//! - `volume`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top` use the
-//!   control API.
+//! - `volume`, `snapshot`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top`
+//!   use the control API.
 //! - `copy` (import, export, backup and restore) and `attach` access volumes over NBD.
 //! - `tls` shows which processes and clients use TLS.
 //! - `support_bundle` collects what the control API knows in an archive.
@@ -21,6 +21,8 @@
 //!
 //! Helpers:
 //! - `volume_ref` checks that a volume exists and has not been replaced.
+//! - `labels` parses and formats labels.
+//! - `once` makes a request safe to repeat after a lost response.
 //! - `data_dir` opens the data directory of a stopped node.
 //! - `aliases` accepts the argument order of other tools.
 //! - `nbd_address` parses `--nbd`.
@@ -39,8 +41,10 @@ mod describe;
 mod failure;
 mod health;
 mod human;
+mod labels;
 mod nbd_address;
 mod node;
+mod once;
 mod operation;
 mod output;
 mod probe;
@@ -50,6 +54,7 @@ mod replica;
 mod session;
 mod shard;
 mod shell;
+mod snapshot;
 mod support_bundle;
 mod tls;
 mod top;
@@ -91,6 +96,9 @@ enum Command {
     /// Create, show, grow and delete volumes.
     #[command(after_help = volume::HELP, aliases = ["volumes", "vol", "vols"])]
     Volume(volume::Args),
+    /// Take, list and delete snapshots of volumes.
+    #[command(after_help = snapshot::HELP, aliases = ["snapshots", "snap"])]
+    Snapshot(snapshot::Args),
     /// Show the clients of volumes, and disconnect clients.
     #[command(after_help = session::HELP, alias = "sessions")]
     Session(session::Args),
@@ -254,6 +262,7 @@ fn main() -> ExitCode {
         }
         Command::DescribeCommands => describe::run(),
         Command::Volume(args) => volume::run(args, &api_flags),
+        Command::Snapshot(args) => snapshot::run(args, &api_flags),
         Command::Session(args) => session::run(args, &api_flags),
         Command::Shard(args) => shard::run(args, &api_flags),
         Command::Node(args) => node::run(args, &api_flags),

@@ -20,7 +20,7 @@ enum Command {
     /// List the clients of volumes, with their addresses and the bytes read and written.
     #[command(after_help = LIST_HELP, aliases = ["ls", "get", "ps"])]
     List {
-        /// List only the clients of this volume.
+        /// List only the clients of this volume and its snapshots, or of VOLUME@SNAPSHOT.
         #[arg(long, value_name = "VOLUME")]
         volume: Option<String>,
         /// List only the clients of volumes on this shard.

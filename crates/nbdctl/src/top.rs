@@ -57,7 +57,8 @@ Keys: i, b, l, s, n  sort by IOPS, bandwidth, latency, sessions, name
 
 IOPS are reads and writes per second. LAT is the mean time of a request at the leader, including
 waits within the shard. P50 and P99 are percentiles of this time over the last 10 to 20 seconds. LAG
-is the number of log entries that the slowest live replica is behind.";
+is the number of log entries that the slowest live replica is behind. SNAP-USED is the space that
+only the snapshots of a volume take up. The reads of a snapshot have a row VOLUME@NAME.";
 
 fn interval(text: &str) -> Result<HumanDuration, String> {
     let interval: HumanDuration = text.parse().map_err(|error| format!("{error}"))?;

@@ -2,16 +2,17 @@
 //!
 //! - `grow`: makes growing by `+SIZE` safe to retry.
 //! - `offline`: lists the volumes in a data directory.
+//! - `set`: changes one volume, or all volumes with a label.
 
 mod grow;
 mod offline;
+mod set;
 
-use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use clap::{Subcommand, ValueEnum};
 use nbd_api::{
-    CreateVolume, Labels, ListedVolume, ResizeVolume, TraceVolume, Traced, UpdateVolume, Volume,
+    CreateVolume, ListedVolume, ResizeVolume, SnapshotUse, TraceVolume, Traced, Volume,
     VolumeDetails,
 };
 use nbd_service::ByteSize;
@@ -20,6 +21,7 @@ use crate::api::{ApiFlags, ApiResponse, Url};
 use crate::data_dir::DataDirFlags;
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
+use crate::labels::{self, Label};
 use crate::output::{Cell, Column, CommandContext, Output, terminal};
 
 /// Flags of `nbdctl volume`.
@@ -105,23 +107,9 @@ enum Command {
         #[arg(long, hide = true)]
         allow_shrink: bool,
     },
-    /// Change the description and the labels of a volume.
-    #[command(after_help = SET_HELP, alias = "update")]
-    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true)
-              .args(["description", "labels", "unlabel"]))]
-    Set {
-        /// The name of the volume.
-        name: String,
-        /// A description of the volume.
-        #[arg(long, value_name = "TEXT")]
-        description: Option<String>,
-        /// A label to set. Repeat the option for several labels.
-        #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
-        labels: Vec<Label>,
-        /// A label to remove. Repeat the option for several labels.
-        #[arg(long, value_name = "KEY")]
-        unlabel: Vec<String>,
-    },
+    /// Change the description, the labels and the snapshot schedule of volumes.
+    #[command(after_help = set::HELP, alias = "update")]
+    Set(set::Args),
     /// Trace the next requests of a volume, from the clients to every replica.
     #[command(after_help = TRACE_HELP)]
     Trace {
@@ -141,6 +129,9 @@ enum Command {
         /// Disconnect attached clients, and delete the volumes.
         #[arg(long, short)]
         force: bool,
+        /// Also delete the snapshots of the volumes.
+        #[arg(long)]
+        with_snapshots: bool,
         /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
@@ -172,7 +163,7 @@ Examples:
   nbdctl volume list --data-dir /var/lib/cinderblock/nbd-1-1     # a stopped node
 
 USED is the space that the volume takes up on each replica. ATTACHED is the number of connections
-of its clients.
+of its clients. SNAP-USED is the further space that only its snapshots take up.
 
 If a shard does not answer, its volumes are missing, and the exit code is 4.";
 
@@ -183,11 +174,6 @@ Examples:
   nbdctl volume grow vol1 1GiB --shrink-and-lose-data
 
 If a command with +SIZE gets no response, repeat it. The volume grows only once.";
-
-const SET_HELP: &str = "\
-Examples:
-  nbdctl volume set vol1 --description 'backups'
-  nbdctl volume set vol1 --label tier=gold --unlabel team";
 
 const TRACE_HELP: &str = "\
 Examples:
@@ -202,9 +188,11 @@ Examples:
   nbdctl volume rm vol1
   nbdctl volume rm scratch1 scratch2 --yes
   nbdctl volume rm vol1 --force                  # disconnects its clients
+  nbdctl volume rm vol1 --with-snapshots
 
-Without --force, a volume with attached clients is not deleted, and the exit code is 3. The space of
-a deleted volume becomes free soon after.";
+Without --force, a volume with attached clients is not deleted, and the exit code is 3. The same
+holds for a volume with snapshots, without --with-snapshots. The space of a deleted volume becomes
+free soon after.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Sort {
@@ -212,26 +200,6 @@ enum Sort {
     Size,
     Created,
     Modified,
-}
-
-/// A label, as `key=value`.
-#[derive(Debug, Clone)]
-struct Label {
-    key: String,
-    value: String,
-}
-
-impl FromStr for Label {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text.split_once('=') {
-            Some((key, value)) if !key.is_empty() => {
-                Ok(Self { key: key.to_owned(), value: value.to_owned() })
-            }
-            _ => Err("expected KEY=VALUE".to_owned()),
-        }
-    }
 }
 
 /// An absolute size, or an amount to add to the current size.
@@ -258,7 +226,7 @@ impl FromStr for NewSize {
 }
 
 /// Parses an idempotency key, which must be valid in an HTTP header.
-fn key(text: &str) -> Result<String, String> {
+pub(crate) fn key(text: &str) -> Result<String, String> {
     let fits = (1..=255).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
     if fits {
         Ok(text.to_owned())
@@ -288,11 +256,8 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             }
             let minus = if reverse { "-" } else { "" };
             let sort = sort.to_possible_value().map(|sort| format!("{minus}{}", sort.get_name()));
-            let mut url = Url::new("/volumes").with_some("prefix", prefix).with_some("sort", sort);
-            for Label { key, value } in labels {
-                url = url.with("label", format!("{key}={value}"));
-            }
-            list(context, &url, limit)
+            let url = Url::new("/volumes").with_some("prefix", prefix).with_some("sort", sort);
+            list(context, &labels::select(url, &labels), limit)
         }
         Command::Show { name } | Command::Get { name: Some(name) } => show(context, &name),
         Command::Get { name: None } => list(context, &Url::new("/volumes"), None),
@@ -311,14 +276,12 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
                 None => Err(Failure::usage("specify the new size, for example 20GiB")),
             }
         }
-        Command::Set { name, description, labels, unlabel } => {
-            let mut changes: BTreeMap<String, Option<String>> =
-                unlabel.into_iter().map(|key| (key, None)).collect();
-            changes.extend(labels.into_iter().map(|label| (label.key, Some(label.value))));
-            set(context, &name, &UpdateVolume { description, labels: changes })
-        }
+        Command::Set(args) => set::run(context, args),
         Command::Trace { name, requests } => trace(context, &name, requests),
-        Command::Rm { names, force, yes } => remove(context, &names, force, yes),
+        Command::Rm { names, force, with_snapshots, yes } => {
+            confirm_removal(&names, with_snapshots, yes)?;
+            remove(context, &names, force, with_snapshots)
+        }
     }
 }
 
@@ -364,12 +327,14 @@ fn list_columns() -> Vec<Column> {
         Column::right("ATTACHED"),
         Column::right("SHARD"),
         Column::right("AGE"),
+        Column::right("SNAPSHOTS"),
+        Column::right("SNAP-USED"),
         Column::left("LABELS"),
     ]
 }
 
 fn list_row(out: &Output, listed: &ListedVolume) -> Vec<Cell> {
-    let ListedVolume { volume, allocated, attached } = listed;
+    let ListedVolume { volume, allocated, attached, snapshots } = listed;
     let age = volume.created.map_or_else(Cell::none, |then| human::age(out.now, then).into());
     vec![
         human::name(&volume.name).into(),
@@ -378,16 +343,10 @@ fn list_row(out: &Output, listed: &ListedVolume) -> Vec<Cell> {
         attached.map_or_else(Cell::none, |count| Cell::number(count.into())),
         Cell::number(volume.shard.into()),
         age,
-        labels(&volume.labels).join(",").into(),
+        Cell::number(snapshots.count.into()),
+        human::amount(snapshots.allocated).into(),
+        labels::texts(&volume.labels).join(",").into(),
     ]
-}
-
-/// Formats each label as `key=value`.
-fn labels(labels: &Labels) -> Vec<String> {
-    let pair = |(key, value): (&String, &String)| {
-        format!("{}={}", human::visible(key), human::visible(value))
-    };
-    labels.iter().map(pair).collect()
 }
 
 fn show(mut context: CommandContext, name: &str) -> Result<(), Failure> {
@@ -404,14 +363,24 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
         ("Name", vec![human::name(&volume.name).into()]),
         ("Size", vec![human::size(volume.size).into()]),
         ("Allocated", vec![human::amount(*allocated).into()]),
+        ("Snapshots", vec![snapshots_text(details.snapshots).into()]),
+        ("Schedule", volume.snapshot_schedule.iter().map(|it| human::visible(it).into()).collect()),
         ("Shard", vec![format!("{}, {leader}", volume.shard).into()]),
         ("Sessions", vec![Cell::number((*sessions).into())]),
         ("Created", vec![human::moment(out.now, volume.created).into()]),
         ("Modified", vec![human::moment(out.now, volume.modified).into()]),
         ("Id", vec![human::visible(&volume.id).into()]),
         ("Description", volume.description.lines().map(|l| human::visible(l).into()).collect()),
-        ("Labels", labels(&volume.labels).into_iter().map(Into::into).collect()),
+        ("Labels", labels::texts(&volume.labels).into_iter().map(Into::into).collect()),
     ])
+}
+
+/// Deleted snapshots occupy space until they are reclaimed.
+fn snapshots_text(SnapshotUse { count, allocated }: SnapshotUse) -> String {
+    match (count, allocated) {
+        (0, 0) => "0".to_owned(),
+        _ => format!("{count}, using {}", human::amount(allocated)),
+    }
 }
 
 fn resize(mut context: CommandContext, name: &str, size: u64, force: bool) -> Result<(), Failure> {
@@ -448,15 +417,6 @@ fn size_line(volume: &Volume) -> String {
     format!("{} has {}\n", human::name(&volume.name), human::size(volume.size))
 }
 
-fn set(mut context: CommandContext, name: &str, update: &UpdateVolume) -> Result<(), Failure> {
-    let response = context.client.patch(&url(name), update)?;
-    context.out.print_response(&response, |_, volume: &Volume| {
-        let labels = labels(&volume.labels);
-        let labels = if labels.is_empty() { "none".to_owned() } else { labels.join(",") };
-        format!("{} changed; its labels: {labels}\n", human::name(&volume.name))
-    })
-}
-
 fn trace(mut context: CommandContext, name: &str, requests: u32) -> Result<(), Failure> {
     let response = context.client.post(&url(name).then("trace"), &TraceVolume { requests })?;
     context.out.print_response(&response, |_, traced: &Traced| {
@@ -476,24 +436,26 @@ fn trace(mut context: CommandContext, name: &str, requests: u32) -> Result<(), F
     })
 }
 
+fn confirm_removal(names: &[String], with_snapshots: bool, yes: bool) -> Result<(), Failure> {
+    let shown: Vec<String> = names.iter().map(|name| human::name(name)).collect();
+    let what = if with_snapshots { "data and snapshots" } else { "data" };
+    let question = match shown.as_slice() {
+        [one] => format!("Delete {one} and all its {what}?"),
+        many => format!("Delete {} volumes and all their {what}: {}?", many.len(), many.join(" ")),
+    };
+    terminal::confirm(&question, yes)
+}
+
 /// Deletes each volume, and continues after a failure.
 fn remove(
     mut context: CommandContext,
     names: &[String],
     force: bool,
-    yes: bool,
+    with_snapshots: bool,
 ) -> Result<(), Failure> {
-    let shown: Vec<String> = names.iter().map(|name| human::name(name)).collect();
-    let question = match shown.as_slice() {
-        [one] => format!("Delete {one} and all its data?"),
-        many => {
-            format!("Delete {} volumes and all their data: {}?", many.len(), many.join(" "))
-        }
-    };
-    terminal::confirm(&question, yes)?;
     Failure::for_each_name(names, |name| {
         let url = url(name).with_some("force", force.then_some(true));
-        context.client.delete(&url)?;
+        context.client.delete(&url.with_some("with_snapshots", with_snapshots.then_some(true)))?;
         context.out.print_message(&format!("{} deleted", human::name(name)))
     })
 }

@@ -1,5 +1,6 @@
 //! One method of [`Cluster`] for each gRPC call.
 
+use std::convert::identity;
 use std::time::Duration;
 
 use nbd_model::ShardId;
@@ -12,6 +13,7 @@ use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
+use super::error::require_upgrade;
 use super::retry::RetryPolicy;
 use super::{CallError, Cluster};
 use crate::limits::{DIAGNOSTICS_DEADLINE, NODE_DEADLINE};
@@ -56,9 +58,9 @@ impl CallSpan {
 }
 
 /// Generates methods that send `message` to a shard through the `Control` or `Admin` service. Each
-/// entry starts with its [`RetryPolicy`].
+/// entry starts with its [`RetryPolicy`]. `on_error` converts the status of each failed attempt.
 macro_rules! calls {
-    ($service:ident, $client:ident, $field:ident, $address:ident: $(
+    ($service:ident, $client:ident, $field:ident, $address:ident, $on_error:ident: $(
         $(#[$doc:meta])* $policy:ident $name:ident($request:ident) -> $reply:ident;
     )*) => {
         impl Cluster {$(
@@ -76,7 +78,7 @@ macro_rules! calls {
                 let answer = self.call_shard(RetryPolicy::$policy, shard, time, |channel, left| {
                     let request = traced.request(left, message.clone());
                     async move {
-                        let reply = $client(channel).$name(request).await?;
+                        let reply = $client(channel).$name(request).await.map_err($on_error)?;
                         Ok(reply.into_inner())
                     }
                 })
@@ -87,7 +89,7 @@ macro_rules! calls {
     };
 }
 
-calls! { Control, control, target, target:
+calls! { Control, control, target, target, identity:
     Idempotent create_volume(CreateVolumeRequest) -> CreateVolumeReply;
     ReadOnly get_volume(GetVolumeRequest) -> GetVolumeReply;
     ReadOnly list_volumes(ListVolumesRequest) -> ListVolumesReply;
@@ -102,7 +104,16 @@ calls! { Control, control, target, target:
     Idempotent cordon_node(CordonNodeRequest) -> CordonNodeReply;
 }
 
-calls! { Admin, admin, to, address:
+calls! { Control, control, target, target, require_upgrade:
+    Idempotent configure_volume(ConfigureVolumeRequest) -> ConfigureVolumeReply;
+    Idempotent create_snapshot(CreateSnapshotRequest) -> CreateSnapshotReply;
+    ReadOnly get_snapshot(GetSnapshotRequest) -> GetSnapshotReply;
+    ReadOnly list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
+    Idempotent update_snapshot(UpdateSnapshotRequest) -> UpdateSnapshotReply;
+    Idempotent delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotReply;
+}
+
+calls! { Admin, admin, to, address, identity:
     Idempotent add_replica(AddReplicaRequest) -> AddReplicaReply;
     Idempotent remove_replica(RemoveReplicaRequest) -> RemoveReplicaReply;
     Idempotent replace_replica(ReplaceReplicaRequest) -> ReplaceReplicaReply;

@@ -33,6 +33,12 @@ pub(crate) enum Conflict {
     /// Holds the volume's current size.
     Shrinks(u64),
     LimitReached,
+    SnapshotExists,
+    SnapshotAttached,
+    HasSnapshots,
+    HasClones,
+    /// The shard's format level, or the release of its node, is too old for the call.
+    UpgradeRequired,
     /// Only the error message has the reason.
     Other,
 }
@@ -59,6 +65,18 @@ impl CallError {
     }
 }
 
+/// Makes the answer of an earlier release to an unknown call final. Retries would only end in a
+/// timeout that hides the cause.
+pub(super) fn require_upgrade(status: Status) -> Status {
+    if status.code() != Code::Unimplemented {
+        return status;
+    }
+    let conflict = v1::Conflict::UpgradeRequired.into();
+    let text = "a node of the shard runs a release without snapshots: upgrade all processes, then \
+                run `nbdctl cluster upgrade`";
+    nbd_rpc::conflict(&v1::ConflictDetail { conflict, ..Default::default() }, text)
+}
+
 fn conflict(status: &Status) -> Conflict {
     let detail = v1::ConflictDetail::decode(status.details()).unwrap_or_default();
     match detail.conflict() {
@@ -68,6 +86,11 @@ fn conflict(status: &Status) -> Conflict {
         v1::Conflict::Attached => Conflict::Attached(detail.sessions),
         v1::Conflict::Shrinks => Conflict::Shrinks(detail.volume.map_or(0, |volume| volume.size)),
         v1::Conflict::LimitReached => Conflict::LimitReached,
+        v1::Conflict::SnapshotExists => Conflict::SnapshotExists,
+        v1::Conflict::SnapshotAttached => Conflict::SnapshotAttached,
+        v1::Conflict::HasSnapshots => Conflict::HasSnapshots,
+        v1::Conflict::HasClones => Conflict::HasClones,
+        v1::Conflict::UpgradeRequired => Conflict::UpgradeRequired,
     }
 }
 

@@ -15,6 +15,7 @@ use nbd_rpc::v1;
 use super::input::{self, Params, Segments};
 use super::problem::ErrorResponse;
 use super::sessions::counts;
+use super::snapshots::usage;
 use super::{Api, require_any_shard};
 use crate::cluster::{CallError, Cluster};
 use crate::overview::{fan_out, members};
@@ -123,6 +124,7 @@ async fn of_shard(
         counts: counts(volume.counts.unwrap_or_default()),
         sessions: volume.sessions,
         recent: recent(reply.recent_ms, volume.recent.as_ref()),
+        snapshots: usage(volume.snapshots),
     });
     Ok(Activity {
         shard: shard.0,

@@ -23,6 +23,7 @@ use crate::limits::RETRY_AFTER_S;
     tags(
         (name = "cluster", description = "The cluster as a whole."),
         (name = "volumes", description = "Named block devices."),
+        (name = "snapshots", description = "Read-only states of volumes."),
         (name = "sessions", description = "The clients of volumes."),
         (name = "shards", description = "Parts of the cluster, and their replicas."),
         (name = "nodes", description = "The processes that hold replicas."),
@@ -66,7 +67,7 @@ pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> Value {
 
 /// Adds the label constraints that utoipa's attributes cannot express.
 fn add_label_constraints(document: &mut Value) {
-    for schema in ["CreateVolume", "UpdateVolume"] {
+    for schema in ["CreateVolume", "UpdateVolume", "CreateSnapshot", "UpdateSnapshot"] {
         let labels = &mut document["components"]["schemas"][schema]["properties"]["labels"];
         labels["propertyNames"] = json!({"pattern": "^[A-Za-z0-9._/-]{1,63}$"});
         labels["maxProperties"] = json!(nbd_model::limits::LABELS_MAX);
@@ -84,7 +85,7 @@ fn name_of(kind: nbd_api::ProblemType) -> String {
 /// One response for each error status, with an example for each problem type.
 fn responses() -> Value {
     let mut responses = Map::new();
-    for kind in problem::ALL {
+    for &kind in problem::ALL {
         let (status, title) = problem::status_and_title(kind);
         let response =
             responses.entry(format!("problem{}", status.as_u16())).or_insert_with(|| {

@@ -120,7 +120,38 @@ fn volume() -> Volume {
         labels: labels(),
         created: timestamp(),
         modified: timestamp(),
+        snapshot_schedule: Some("hourly:24 daily:14".to_owned()),
     }
+}
+
+const SNAPSHOTS: SnapshotUse = SnapshotUse { count: 2, allocated: 8 << 20 };
+
+fn snapshot_examples() -> [Example; 6] {
+    let snapshot = Snapshot {
+        id: "0000000000000002".to_owned(),
+        name: "monday".to_owned(),
+        volume: "vol1".to_owned(),
+        export: "vol1@monday".to_owned(),
+        shard: 0,
+        size: 1 << 30,
+        labels: labels(),
+        created: timestamp(),
+        automatic: false,
+        sessions: 0,
+        clone_count: 0,
+        clones: Vec::new(),
+    };
+    let create = CreateSnapshot { name: Some(snapshot.name.clone()), labels: labels() };
+    let update = json!({"labels": {"tier": "gold", "old": null}});
+    let by_id = |operation| example(operation).with("id", snapshot.id.clone());
+    [
+        example("listSnapshots").with("limit", 100).gets(&page(&snapshot)),
+        example("listVolumeSnapshots").with("name", "vol1").gets(&page(&snapshot)),
+        example("createSnapshot").with("name", "vol1").sends(&create).gets(&snapshot),
+        by_id("getSnapshot").gets(&snapshot),
+        by_id("updateSnapshot").sends(&update).gets(&snapshot),
+        by_id("deleteSnapshot").with("force", false),
+    ]
 }
 
 const fn counts() -> IoCounts {
@@ -228,7 +259,13 @@ fn activity() -> Activity {
         lag: 2,
         total: counts(),
         recent: recent(),
-        volumes: vec![VolumeActivity { name, counts: counts(), sessions: 1, recent: recent() }],
+        volumes: vec![VolumeActivity {
+            name,
+            counts: counts(),
+            sessions: 1,
+            recent: recent(),
+            snapshots: SNAPSHOTS,
+        }],
     }
 }
 
@@ -295,8 +332,14 @@ pub(super) fn examples() -> Vec<Example> {
         sessions: 1,
         attached: Some(1),
         leader: shard().leader,
+        snapshots: SNAPSHOTS,
     };
-    let listed = ListedVolume { volume: volume(), allocated: Some(64 << 20), attached: Some(1) };
+    let listed = ListedVolume {
+        volume: volume(),
+        allocated: Some(64 << 20),
+        attached: Some(1),
+        snapshots: SNAPSHOTS,
+    };
     let create = CreateVolume {
         name: "vol1".to_owned(),
         size: Some(1 << 30),
@@ -353,7 +396,7 @@ pub(super) fn examples() -> Vec<Example> {
     let shards = |operation| example(operation).with("shard", 0);
     let nodes = |operation| example(operation).with("node", "nbd-1-1");
     let operations = |operation| example(operation).with("id", "add-0-4");
-    vec![
+    let mut examples = vec![
         example("getCluster").gets(&summary),
         example("getClusterHealth").gets(&health),
         example("getNodeDiagnostics").with("node", "nbd-1-1").gets(&diagnostics()),
@@ -389,5 +432,7 @@ pub(super) fn examples() -> Vec<Example> {
         operations("getOperation").gets(&adding()),
         operations("cancelOperation").gets(&cancelled()),
         operations("watchOperation").gets(&event()),
-    ]
+    ];
+    examples.extend(snapshot_examples());
+    examples
 }

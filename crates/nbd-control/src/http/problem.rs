@@ -10,7 +10,7 @@ use crate::cluster::{CallError, Conflict};
 use crate::limits::RETRY_AFTER_S;
 
 /// All problem types that the API sends.
-pub(crate) const ALL: [ProblemType; 17] = [
+pub(crate) const ALL: &[ProblemType] = &[
     ProblemType::Malformed,
     ProblemType::Unauthorized,
     ProblemType::Forbidden,
@@ -20,6 +20,11 @@ pub(crate) const ALL: [ProblemType; 17] = [
     ProblemType::VolumeExists,
     ProblemType::VolumeAttached,
     ProblemType::VolumeShrinks,
+    ProblemType::VolumeHasSnapshots,
+    ProblemType::SnapshotExists,
+    ProblemType::SnapshotAttached,
+    ProblemType::SnapshotHasClones,
+    ProblemType::UpgradeRequired,
     ProblemType::LimitReached,
     ProblemType::Conflict,
     ProblemType::TooLarge,
@@ -42,6 +47,11 @@ pub(crate) const fn status_and_title(kind: ProblemType) -> (StatusCode, &'static
         ProblemType::VolumeExists => (StatusCode::CONFLICT, "The volume exists already"),
         ProblemType::VolumeAttached => (StatusCode::CONFLICT, "The volume is attached"),
         ProblemType::VolumeShrinks => (StatusCode::CONFLICT, "The volume would become smaller"),
+        ProblemType::VolumeHasSnapshots => (StatusCode::CONFLICT, "The volume has snapshots"),
+        ProblemType::SnapshotExists => (StatusCode::CONFLICT, "The snapshot exists already"),
+        ProblemType::SnapshotAttached => (StatusCode::CONFLICT, "The snapshot is attached"),
+        ProblemType::SnapshotHasClones => (StatusCode::CONFLICT, "Clones need the snapshot"),
+        ProblemType::UpgradeRequired => (StatusCode::CONFLICT, "The cluster needs an upgrade"),
         ProblemType::LimitReached => (StatusCode::CONFLICT, "A limit is reached"),
         ProblemType::Conflict => (StatusCode::CONFLICT, "The current state does not allow this"),
         ProblemType::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "The request is too large"),
@@ -147,6 +157,17 @@ impl From<CallError> for ErrorResponse {
                     let force = "true shrinks the volume; data beyond the new size is lost";
                     return Self::forcible(ProblemType::VolumeShrinks, detail, "/force", force);
                 }
+                Conflict::HasSnapshots => {
+                    let (kind, effect) = (ProblemType::VolumeHasSnapshots, "true deletes them too");
+                    return Self::forcible(kind, detail, "with_snapshots", effect);
+                }
+                Conflict::SnapshotAttached => {
+                    let force = "true ends the sessions";
+                    return Self::forcible(ProblemType::SnapshotAttached, detail, "force", force);
+                }
+                Conflict::SnapshotExists => ProblemType::SnapshotExists,
+                Conflict::HasClones => ProblemType::SnapshotHasClones,
+                Conflict::UpgradeRequired => ProblemType::UpgradeRequired,
                 Conflict::LimitReached => ProblemType::LimitReached,
                 Conflict::Other => ProblemType::Conflict,
             },

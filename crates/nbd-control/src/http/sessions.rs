@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::input::{Params, Segments};
 use super::problem::ErrorResponse;
-use super::volumes::id_of;
+use super::snapshots::id_of_export;
 use super::{Api, require_any_shard};
 use crate::cluster::CallError;
 use crate::overview::fan_out;
@@ -78,7 +78,8 @@ fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
 #[utoipa::path(
     get, path = "/sessions", tag = "sessions", operation_id = "listSessions",
     params(
-        ("volume" = Option<String>, Query, description = "Only sessions of this volume."),
+        ("volume" = Option<String>, Query, description =
+            "Only sessions of this volume and its snapshots, or of `VOLUME@SNAPSHOT`."),
         ("shard" = Option<u32>, Query, description = "Only sessions of this shard."),
         ("limit" = Option<u32>, Query, description = "Maximum sessions per page.",
             minimum = 1, maximum = 1000),
@@ -101,7 +102,7 @@ pub(super) async fn list(
     let after = after.transpose()?;
     let (mut shards, mut volume) = (api.cluster.shards().collect::<Vec<_>>(), 0);
     if let Some(name) = params.one("volume") {
-        let (shard, id) = id_of(&api, name, api.deadline()).await?;
+        let (shard, id) = id_of_export(&api, name, api.deadline()).await?;
         (shards, volume) = (vec![shard], id);
     }
     if let Some(wanted) = wanted {

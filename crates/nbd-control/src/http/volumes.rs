@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::input::{Body, Fields, Params, Segments};
 use super::problem::ErrorResponse;
+use super::snapshots::usage;
 use super::{Api, Deadline, now_ms, percent_encode, require_any_shard, with_location};
 use crate::cluster::{CallError, Conflict};
 use crate::limits::{KEY_MAX, TRACED_MAX};
@@ -29,7 +30,16 @@ use crate::paging::{cursor, merge};
 
 /// Converts a volume from gRPC to the API type.
 pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
-    let v1::Volume { id, name, size, description, labels, created_ms, modified_ms } = volume;
+    let v1::Volume {
+        id,
+        name,
+        size,
+        description,
+        labels,
+        created_ms,
+        modified_ms,
+        snapshot_schedule,
+    } = volume;
     Volume {
         name,
         id: id_text(id),
@@ -39,6 +49,7 @@ pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
         labels: labels.into_iter().collect(),
         created: from_millis(created_ms),
         modified: from_millis(modified_ms),
+        snapshot_schedule: Some(snapshot_schedule).filter(|text| !text.is_empty()),
     }
 }
 
@@ -62,6 +73,7 @@ fn listed_view((shard, volume, used): Listed) -> ListedVolume {
         volume: view(shard, volume),
         allocated: used.and_then(|used| used.allocated),
         attached: used.map(|used| used.attached),
+        snapshots: usage(used.and_then(|used| used.snapshots)),
     }
 }
 
@@ -139,7 +151,7 @@ impl DirectedKey {
 }
 
 /// Parses the label filters. Returns `None` if they contradict each other.
-fn labels_of(params: &Params) -> Result<Option<HashMap<String, String>>, ErrorResponse> {
+pub(super) fn labels_of(params: &Params) -> Result<Option<HashMap<String, String>>, ErrorResponse> {
     let mut labels = HashMap::<String, String>::new();
     let mut possible = true;
     for text in params.all("label") {
@@ -227,8 +239,8 @@ pub(super) async fn list(
 }
 
 /// Returns the client's idempotency key, or a random key if there is none. The key makes internal
-/// retries create the volume only once.
-fn idempotency_key(headers: &HeaderMap) -> Result<String, ErrorResponse> {
+/// retries take effect only once.
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<String, ErrorResponse> {
     let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
         return Ok(format!("{:032x}", rand::random::<u128>()));
     };
@@ -345,13 +357,14 @@ pub(super) async fn get(
     let volume = view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
     let (allocated, sessions, attached) = (reply.allocated, reply.sessions, reply.attached);
     let leader = status.ok().as_ref().and_then(leader);
-    Ok(Json(VolumeDetails { volume, allocated, sessions, attached, leader }))
+    let snapshots = usage(reply.snapshots);
+    Ok(Json(VolumeDetails { volume, allocated, sessions, attached, leader, snapshots }))
 }
 
-/// Change a volume's description and labels
+/// Change a volume's description, labels and snapshot schedule
 ///
 /// The body is a JSON merge patch (RFC 7396). Absent fields are unchanged, and null removes a
-/// label.
+/// label or the schedule.
 #[utoipa::path(
     patch, path = "/volumes/{name}", tag = "volumes", operation_id = "updateVolume",
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
@@ -367,9 +380,23 @@ pub(super) async fn update(
 ) -> Result<Json<Volume>, ErrorResponse> {
     params.none()?;
     let (description, labels) = (fields.description(), fields.label_changes());
+    let schedule = fields.snapshot_schedule();
     fields.finish()?;
     let deadline = api.deadline();
     let (shard, volume) = id_of(&api, &name, deadline).await?;
+    // The schedule comes first, so that a shard that is too old for it changes nothing.
+    if let Some(snapshot_schedule) = schedule.map(|schedule| schedule.to_string()) {
+        let request = v1::ConfigureVolumeRequest {
+            target: None,
+            volume,
+            snapshot_schedule,
+            now_ms: now_ms(),
+        };
+        let reply = api.cluster.configure_volume(shard, deadline.left(), request).await?;
+        if description.is_none() && labels.is_empty() {
+            return Ok(Json(view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)));
+        }
+    }
     let mut request = v1::UpdateVolumeRequest {
         volume,
         description,
@@ -485,12 +512,13 @@ pub(super) async fn trace(
 /// Delete a volume
 ///
 /// Permanently deletes the volume's data. Fails while clients are attached, unless `force` is set.
-/// A forced delete disconnects the clients.
+/// A forced delete disconnects the clients. A volume with snapshots needs `with_snapshots`.
 #[utoipa::path(
     delete, path = "/volumes/{name}", tag = "volumes", operation_id = "deleteVolume",
     params(
         ("name" = String, Path, description = "The volume's name, percent-encoded."),
         ("force" = Option<bool>, Query, description = "Delete even if clients are attached."),
+        ("with_snapshots" = Option<bool>, Query, description = "Delete the snapshots too."),
     ),
     responses((status = 204, description = "The volume was deleted."))
 )]
@@ -499,22 +527,21 @@ pub(super) async fn delete(
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<StatusCode, ErrorResponse> {
-    params.only(&["force"], &[])?;
-    let force = params.flag("force")?;
+    params.only(&["force", "with_snapshots"], &[])?;
+    let (force, with_snapshots) = (params.flag("force")?, params.flag("with_snapshots")?);
     let deadline = api.deadline();
     let (shard, volume) = id_of(&api, &name, deadline).await?;
-    delete_by_id(&api, shard, volume, force, deadline).await?;
+    let request = v1::DeleteVolumeRequest { target: None, volume, force, with_snapshots };
+    delete_by_id(&api, shard, request, deadline).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) async fn delete_by_id(
     api: &Api,
     shard: ShardId,
-    volume: u64,
-    force: bool,
+    request: v1::DeleteVolumeRequest,
     deadline: Deadline,
 ) -> Result<(), ErrorResponse> {
-    let request = v1::DeleteVolumeRequest { target: None, volume, force };
     match api.cluster.delete_volume(shard, deadline.left(), request).await {
         // Ids are never reused, so "not found" after a retry means that the volume was deleted.
         Ok(_) | Err(CallError::NotFound { repeated: true, .. }) => Ok(()),
@@ -529,7 +556,7 @@ mod tests {
     #[test]
     fn older_leaders_report_no_usage() {
         let volumes = vec![v1::Volume::default(); 2];
-        let used = v1::VolumeUse { allocated: Some(65536), attached: 3 };
+        let used = v1::VolumeUse { allocated: Some(65536), attached: 3, snapshots: None };
         for (uses, expected) in [(vec![], None), (vec![used; 2], Some((65536, 3)))] {
             let reply =
                 v1::ListVolumesReply { volumes: volumes.clone(), uses, ..Default::default() };

@@ -11,6 +11,7 @@ mod reload;
 mod resources;
 mod schemathesis;
 mod shard_count;
+mod snapshots;
 mod warnings;
 
 use nbd_testkit::{Cluster, ServerProcess};

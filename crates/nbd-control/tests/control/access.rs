@@ -31,6 +31,16 @@ fn tokens_control_access() {
     let header = reader.header("www-authenticate").map(str::to_owned);
     assert_eq!((reader.status, header), (403, Some(challenge("insufficient_scope"))));
     assert_eq!(send("POST", "touch", body).status, 201);
+    let as_reader = [("Authorization", "Bearer look")];
+    for (method, path, status) in [
+        ("GET", "volumes/x/snapshots", 200),
+        ("POST", "volumes/x/snapshots", 403),
+        ("PATCH", "snapshots/0000000000000002", 403),
+        ("DELETE", "snapshots/0000000000000002", 403),
+    ] {
+        let answer = fixture.send(method, &format!("/api/v1/{path}"), &as_reader, "");
+        assert_eq!(answer.status, status, "{method} {path}");
+    }
     for open in ["/livez", "/readyz", "/health", "/metrics", "/openapi.json", "/docs/"] {
         assert_eq!(fixture.get(open).status, 200, "{open}");
     }

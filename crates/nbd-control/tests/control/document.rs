@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::fake::Fixture;
 
 /// The complete list of operations in the API's contract.
-const OPERATIONS: [&str; 35] = [
+const OPERATIONS: &[&str] = &[
     "GET /api/v1/activity",
     "POST /api/v1/certificates/renew",
     "GET /api/v1/cluster",
@@ -36,12 +36,18 @@ const OPERATIONS: [&str; 35] = [
     "DELETE /api/v1/shards/{shard}/members/{replica}",
     "POST /api/v1/shards/{shard}/members/{replica}/replace",
     "POST /api/v1/shards/{shard}/transfer",
+    "GET /api/v1/snapshots",
+    "DELETE /api/v1/snapshots/{id}",
+    "GET /api/v1/snapshots/{id}",
+    "PATCH /api/v1/snapshots/{id}",
     "GET /api/v1/volumes",
     "POST /api/v1/volumes",
     "DELETE /api/v1/volumes/{name}",
     "GET /api/v1/volumes/{name}",
     "PATCH /api/v1/volumes/{name}",
     "POST /api/v1/volumes/{name}/resize",
+    "GET /api/v1/volumes/{name}/snapshots",
+    "POST /api/v1/volumes/{name}/snapshots",
     "POST /api/v1/volumes/{name}/trace",
 ];
 
@@ -66,7 +72,7 @@ fn the_document_has_every_route_and_the_server_every_operation() {
         spec.insert(format!("{method} {path}"));
         methods.entry(path).or_default().insert(method);
     }
-    assert_eq!(spec, OPERATIONS.map(str::to_owned).into());
+    assert_eq!(spec, OPERATIONS.iter().map(ToString::to_string).collect());
     for (path, mut methods) in methods {
         let concrete = path.replace("{shard}", "0").replace("{replica}", "1");
         let concrete = concrete.replace("{name}", "x").replace("{node}", "a").replace("{id}", "x");

@@ -269,8 +269,16 @@ impl Control for Node {
             shard.next_volume += 1;
             let id = shard.next_volume;
             let (created_ms, modified_ms) = (now_ms, now_ms);
-            let volume =
-                v1::Volume { id, name, size, description, labels, created_ms, modified_ms };
+            let volume = v1::Volume {
+                id,
+                name,
+                size,
+                description,
+                labels,
+                created_ms,
+                modified_ms,
+                ..Default::default()
+            };
             shard.keys.insert(volume.name.clone(), (key, size));
             shard.volumes.insert(volume.name.clone(), volume.clone());
             Ok(v1::CreateVolumeReply { volume: Some(volume), repeated: false })
@@ -286,7 +294,12 @@ impl Control for Node {
         self.at(target(to)?, |shard| {
             let volume = shard.volumes.get(&name).cloned();
             let volume = Some(volume.ok_or_else(|| Status::not_found("no such volume"))?);
-            Ok(v1::GetVolumeReply { volume, allocated: 65536, sessions: 0, attached: Some(0) })
+            Ok(v1::GetVolumeReply {
+                volume,
+                allocated: 65536,
+                attached: Some(0),
+                ..Default::default()
+            })
         })
         .await
     }
@@ -333,6 +346,7 @@ impl Control for Node {
             let used = |volume: &v1::Volume| v1::VolumeUse {
                 allocated: Some(volume.size / 2),
                 attached: attached(volume),
+                snapshots: None,
             };
             let uses = volumes.iter().map(used).collect();
             Ok(v1::ListVolumesReply { volumes, more, total: 0, total_bytes: 0, uses })
@@ -401,6 +415,48 @@ impl Control for Node {
             Ok(v1::DeleteVolumeReply { sessions_ended: 0 })
         })
         .await
+    }
+
+    async fn configure_volume(
+        &self,
+        _: Request<v1::ConfigureVolumeRequest>,
+    ) -> Result<GrpcResponse<v1::ConfigureVolumeReply>, Status> {
+        unimplemented()
+    }
+
+    async fn create_snapshot(
+        &self,
+        _: Request<v1::CreateSnapshotRequest>,
+    ) -> Result<GrpcResponse<v1::CreateSnapshotReply>, Status> {
+        unimplemented()
+    }
+
+    async fn get_snapshot(
+        &self,
+        _: Request<v1::GetSnapshotRequest>,
+    ) -> Result<GrpcResponse<v1::GetSnapshotReply>, Status> {
+        unimplemented()
+    }
+
+    async fn list_snapshots(
+        &self,
+        _: Request<v1::ListSnapshotsRequest>,
+    ) -> Result<GrpcResponse<v1::ListSnapshotsReply>, Status> {
+        unimplemented()
+    }
+
+    async fn update_snapshot(
+        &self,
+        _: Request<v1::UpdateSnapshotRequest>,
+    ) -> Result<GrpcResponse<v1::UpdateSnapshotReply>, Status> {
+        unimplemented()
+    }
+
+    async fn delete_snapshot(
+        &self,
+        _: Request<v1::DeleteSnapshotRequest>,
+    ) -> Result<GrpcResponse<v1::DeleteSnapshotReply>, Status> {
+        unimplemented()
     }
 
     async fn list_sessions(
@@ -524,7 +580,7 @@ impl Control for Node {
     }
 }
 
-/// The reply to calls that the control API never makes.
+/// The reply to calls that an earlier release lacks, or that the control API never makes.
 fn unimplemented<T>() -> Result<GrpcResponse<T>, Status> {
     Err(Status::unimplemented("not in tests"))
 }

@@ -12,5 +12,6 @@ mod lists;
 mod operations;
 mod problems;
 mod schemathesis;
+mod snapshots;
 mod volumes;
 mod warnings;

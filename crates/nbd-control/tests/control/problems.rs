@@ -9,7 +9,7 @@ use crate::fake::{Fixture, Mode};
 
 /// Checks that an answer is a problem of this kind.
 #[track_caller]
-fn assert_problem(answer: &Response, status: u16, kind: &str) {
+pub(crate) fn assert_problem(answer: &Response, status: u16, kind: &str) {
     assert_eq!(answer.status, status, "{answer:?}");
     assert_eq!(answer.header("content-type"), Some("application/problem+json"), "{answer:?}");
     let problem = answer.json();

@@ -8,7 +8,9 @@ use nbd_model::limits::{
     DESCRIPTION_BYTES_MAX, LABEL_NAME_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_MAX,
     VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_NAME_BYTES_MAX, VOLUME_SIZE_MULTIPLE,
 };
-use nbd_model::{Labels, SessionId, VolumeId};
+use nbd_model::schedule::InvalidSchedule;
+use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
+use nbd_model::{Labels, SessionId, VolumeId, is_snapshot_name};
 use nbd_proto::ExportName;
 use tonic::Status;
 
@@ -46,6 +48,12 @@ pub(super) enum InvalidArgument {
     Order(i32),
     #[error("the volume would have more than {LABELS_MAX} labels: remove some first")]
     TooManyLabels,
+    #[error("the snapshot would have more than {LABELS_MAX} labels: remove some first")]
+    TooManySnapshotLabels,
+    #[error("name is not valid: {SNAPSHOT_NAME_RULE}")]
+    SnapshotName,
+    #[error("snapshot_schedule: {0}")]
+    Schedule(InvalidSchedule),
 }
 
 impl From<InvalidArgument> for Status {
@@ -66,6 +74,10 @@ fn length(field: &'static str, text: &str, min: usize, max: usize) -> Result<(),
 pub(super) fn name(name: &str) -> Result<(), InvalidArgument> {
     length("name", name, 1, VOLUME_NAME_BYTES_MAX)?;
     ExportName::from_bytes(name.as_bytes()).map(|_| ()).map_err(|_| InvalidArgument::NameWithNul)
+}
+
+pub(super) fn snapshot_name(name: &str) -> Result<(), InvalidArgument> {
+    if is_snapshot_name(name) { Ok(()) } else { Err(InvalidArgument::SnapshotName) }
 }
 
 /// Validates the name prefix of a list call.

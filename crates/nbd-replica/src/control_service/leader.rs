@@ -15,6 +15,7 @@ use tracing::info;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::check::{self, InvalidArgument};
+use super::snapshots::{snapshot_use, with_snapshots};
 use super::wire;
 use crate::group::{clock, recent};
 use crate::members::admin_service::{AdminService, not_leader};
@@ -22,13 +23,13 @@ use crate::sessions::hosted::{HostedShard, ShardIoTotals};
 
 /// Size limit of a page of volumes. Session lists and activity reports may be twice as large. Both
 /// stay well below the gRPC message limit.
-const PAGE_BYTES_MAX: usize = 1 << 20;
+pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of volumes in an activity report.
 const ACTIVE_MAX: usize = 10_000;
 
 /// Size of one volume in an activity report, excluding its name.
-const ACTIVITY_BYTES: usize = 80;
+const ACTIVITY_BYTES: usize = 100;
 
 /// Size of the recent requests of one volume in an activity report.
 const RECENT_BYTES: usize = 60;
@@ -41,7 +42,7 @@ pub(super) struct ControlLeader<'a> {
     pub(super) incarnation: u64,
 }
 
-fn run_error(error: &RunError) -> Status {
+pub(super) fn run_error(error: &RunError) -> Status {
     match error {
         RunError::NotLeader => not_leader(),
         RunError::Lost => Status::unavailable("leadership was lost meanwhile: ask again"),
@@ -49,39 +50,47 @@ fn run_error(error: &RunError) -> Status {
     }
 }
 
-fn unknown_volume() -> Status {
+pub(super) fn unknown_volume() -> Status {
     Status::not_found("there is no such volume")
 }
 
-fn unexpected(outcome: &Outcome) -> Status {
+pub(super) fn unexpected(outcome: &Outcome) -> Status {
     Status::internal(format!("unexpected outcome of a command: {outcome:?}"))
 }
 
 /// Converts an encoder error. Validated arguments should never cause one.
-fn encode_error(error: CommandError) -> Status {
+pub(super) fn encode_error(error: CommandError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn refused(kind: v1::Conflict, volume: Option<&VolumeInfo>, sessions: u32, text: &str) -> Status {
+pub(super) fn refused(
+    kind: v1::Conflict,
+    volume: Option<&VolumeInfo>,
+    sessions: u32,
+    text: &str,
+) -> Status {
     let volume = volume.map(wire::volume);
     conflict(&v1::ConflictDetail { conflict: kind.into(), volume, sessions }, text)
 }
 
-fn count(count: usize) -> u32 {
+pub(super) fn count(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 impl ControlLeader<'_> {
-    fn reader(&self) -> &ShardReader {
+    pub(super) fn reader(&self) -> &ShardReader {
         self.shard.group.reader()
     }
 
-    async fn run(&self, command: Bytes) -> Result<Outcome, Status> {
+    pub(super) async fn run(&self, command: Bytes) -> Result<Outcome, Status> {
         self.shard.group.run(command).await.map_err(|error| run_error(&error))
     }
 
     /// Reads the shard's state, and confirms that this replica still leads.
-    async fn read_as_leader<T>(&self, read: impl Fn(&ShardReader) -> T) -> Result<T, Status> {
+    pub(super) async fn read_as_leader<T>(
+        &self,
+        read: impl Fn(&ShardReader) -> T,
+    ) -> Result<T, Status> {
         self.shard.read_as_leader(|| read(self.reader())).await.map_err(|error| run_error(&error))
     }
 
@@ -94,7 +103,7 @@ impl ControlLeader<'_> {
         result.map_err(|error| Status::internal(error.to_string()))
     }
 
-    async fn read_blocking<T: Send + 'static>(
+    pub(super) async fn read_blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce(&ShardReader) -> T + Send + 'static,
     ) -> T {
@@ -109,6 +118,7 @@ impl ControlLeader<'_> {
             let used = |id: VolumeId| v1::VolumeUse {
                 allocated: reader.allocated_bytes(id).ok(),
                 attached: attached.get(&id).copied().unwrap_or(0),
+                snapshots: Some(snapshot_use(reader, id)),
             };
             volumes.into_iter().map(used).collect()
         })
@@ -182,7 +192,14 @@ impl ControlLeader<'_> {
         let id = info.id;
         let allocated = self.allocated(move |reader| reader.allocated_bytes(id)).await?;
         let attached = Some(self.shard.attached.count_of(id));
-        Ok(v1::GetVolumeReply { volume: Some(wire::volume(&info)), allocated, sessions, attached })
+        let snapshots = Some(snapshot_use(self.reader(), id));
+        Ok(v1::GetVolumeReply {
+            volume: Some(wire::volume(&info)),
+            allocated,
+            sessions,
+            attached,
+            snapshots,
+        })
     }
 
     pub(super) async fn list(
@@ -299,10 +316,19 @@ impl ControlLeader<'_> {
         request: &v1::DeleteVolumeRequest,
     ) -> Result<v1::DeleteVolumeReply, Status> {
         let volume = check::volume(request.volume)?;
+        // Below their level, a shard has no snapshots, and its log must not contain the flag.
+        let has_level = self.reader().format_level() >= FormatLevel::SNAPSHOTS;
+        let command = if request.with_snapshots && has_level {
+            command::encode_delete_volume_with_snapshots(volume, request.force)
+        } else {
+            command::encode_delete_volume(volume, request.force)
+        };
         if !request.force {
-            self.close_lost(volume).await?;
+            let ids = with_snapshots(self.reader(), volume).into_iter();
+            for id in ids.filter(|id| request.with_snapshots || *id == volume) {
+                self.close_lost(id).await?;
+            }
         }
-        let command = command::encode_delete_volume(volume, request.force);
         match self.run(command).await? {
             Outcome::VolumeDeleted { sessions_ended } => {
                 info!(volume = %volume.0, sessions_ended, "deleted a volume");
@@ -311,16 +337,18 @@ impl ControlLeader<'_> {
             Outcome::Rejected(Rejection::UnknownVolume) => Err(unknown_volume()),
             Outcome::Rejected(Rejection::Attached) => {
                 let info = self.reader().volume(volume);
-                let sessions = count(self.reader().sessions_of(volume));
+                let ids = with_snapshots(self.reader(), volume).into_iter();
+                let sessions = count(ids.map(|id| self.reader().sessions_of(id)).sum());
                 let text = format!("the volume has {sessions} sessions");
                 Err(refused(v1::Conflict::Attached, info.as_ref(), sessions, &text))
             }
+            Outcome::Rejected(Rejection::HasSnapshots) => Err(self.has_snapshots(volume)),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// Closes the sessions of a volume if all of them are lost.
-    async fn close_lost(&self, volume: VolumeId) -> Result<(), Status> {
+    /// Closes the sessions of a volume or snapshot if all of them are lost.
+    pub(super) async fn close_lost(&self, volume: VolumeId) -> Result<(), Status> {
         let (sessions, _) = self.reader().sessions_after(Some(volume), SessionId::NONE, usize::MAX);
         let lost: Option<Vec<_>> = sessions
             .iter()
@@ -345,8 +373,13 @@ impl ControlLeader<'_> {
         };
         let limit = check::limit(request.limit)?;
         // The extra session shows whether there is a next page.
-        let (mut found, _) =
-            self.read_as_leader(|reader| reader.sessions_after(volume, after, limit + 1)).await?;
+        let read = |reader: &ShardReader| {
+            let page = |id| reader.sessions_after(id, after, limit + 1).0;
+            let Some(volume) = volume else { return page(None) };
+            with_snapshots(reader, volume).into_iter().flat_map(|id| page(Some(id))).collect()
+        };
+        let mut found = self.read_as_leader(read).await?;
+        found.sort_unstable_by_key(|session| session.id);
         let mut more = found.len() > limit;
         found.truncate(limit);
         let mut bytes = 0;
@@ -437,8 +470,9 @@ impl ControlLeader<'_> {
             if activity.len() >= ACTIVE_MAX || bytes > 2 * PAGE_BYTES_MAX {
                 break;
             }
-            let counts = Some(wire::counts(&totals));
-            activity.push(v1::VolumeActivity { volume: id.0, name, counts, sessions, recent });
+            let (volume, counts) = (id.0, Some(wire::counts(&totals)));
+            let snapshots = Some(snapshot_use(self.reader(), id));
+            activity.push(v1::VolumeActivity { volume, name, counts, sessions, recent, snapshots });
         }
         let (incarnation, total) = (self.incarnation, Some(wire::counts(&total)));
         let (recent, recent_ms) = (Some(wire::recent(&recent.total, true)), recent::span_ms(now));

@@ -11,8 +11,8 @@ use super::check::InvalidArgument;
 use crate::group::attachment::{Attachment, IoTotals};
 use crate::group::recent::{RecentTotals, Requests};
 
-/// Upper bound for the encoded size of a volume and its usage, excluding strings.
-const VOLUME_BYTES: usize = 80;
+/// Upper bound for the encoded size of a volume and its usage, without name, description or labels.
+const VOLUME_BYTES: usize = 200;
 
 /// Encoded size of a label, excluding its name and value.
 const LABEL_BYTES: usize = 8;
@@ -27,7 +27,12 @@ pub(super) fn volume(info: &VolumeInfo) -> v1::Volume {
         labels: labels.collect(),
         created_ms: info.created_ms,
         modified_ms: info.modified_ms,
+        snapshot_schedule: schedule(info),
     }
+}
+
+fn schedule(info: &VolumeInfo) -> String {
+    if info.schedule.is_none() { String::new() } else { info.schedule.to_string() }
 }
 
 /// Upper bound for the encoded size of a volume.

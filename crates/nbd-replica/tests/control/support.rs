@@ -179,7 +179,8 @@ impl Caller {
     }
 
     pub(crate) fn delete(&self, volume: u64, force: bool) -> Result<u32, Status> {
-        let request = v1::DeleteVolumeRequest { target: target(), volume, force };
+        let request =
+            v1::DeleteVolumeRequest { target: target(), volume, force, ..Default::default() };
         let reply = self.call(|mut client| {
             let request = request.clone();
             async move { client.delete_volume(request).await }

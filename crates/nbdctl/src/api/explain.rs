@@ -79,6 +79,17 @@ fn explain_problem(
         (ProblemType::VolumeAttached, _) => failure.hint(
             "`nbdctl session list --volume NAME` shows the clients; --force disconnects them",
         ),
+        (ProblemType::VolumeHasSnapshots, _) => failure.hint(
+            "`nbdctl snapshot list NAME` shows them; `nbdctl volume rm NAME --with-snapshots` \
+             deletes them too",
+        ),
+        (ProblemType::SnapshotAttached, _) => failure.hint(
+            "`nbdctl session list --volume VOLUME@NAME` shows the clients; --force disconnects them",
+        ),
+        (ProblemType::SnapshotHasClones, _) => failure.hint(
+            "delete or flatten the clones first; `nbdctl snapshot rm --when-unused` frees the \
+             snapshot with its last clone",
+        ),
         (ProblemType::VolumeShrinks, _) => {
             failure.hint("--shrink-and-lose-data allows this, and discards data past the new end")
         }
@@ -97,6 +108,7 @@ fn option(field: &str) -> String {
     match (name, rest) {
         ("labels", Some(label)) => format!("--label {}", human::name(&label)),
         ("labels" | "label", None) => "--label".to_owned(),
+        ("snapshot_schedule", _) => "--snapshots".to_owned(),
         (IDEMPOTENCY_KEY, _) => "--key".to_owned(),
         (
             "size" | "description" | "force" | "requests" | "grpc" | "prefix" | "sort" | "limit"

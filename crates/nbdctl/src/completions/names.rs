@@ -1,4 +1,4 @@
-//! Completes the names of volumes, nodes and shards.
+//! Completes the names of volumes, snapshots, nodes and shards.
 
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use super::typed::{CursorWord, typed};
 use crate::aliases;
 use crate::api::{ApiFlags, Client, ListScope, Settings, Url};
 use crate::failure::{Failure, UNAVAILABLE};
-use crate::human;
+use crate::{human, snapshot};
 
 /// Timeout for the control API. Short, because the user is waiting at the prompt.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -22,6 +22,8 @@ const VOLUMES_MAX: u64 = 1000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ObjectKind {
     Volume,
+    /// `VOLUME@NAME`.
+    Snapshot,
     Node,
     Shard,
 }
@@ -33,6 +35,7 @@ impl ObjectKind {
         match arg.get_value_names()?.first()?.as_str() {
             "VOLUME" => Some(Self::Volume),
             "NAME" if arg.is_positional() && command != "create" => Some(Self::Volume),
+            "VOLUME@NAME" => Some(Self::Snapshot),
             "NODE" => Some(Self::Node),
             "SHARD" => Some(Self::Shard),
             _ => None,
@@ -47,10 +50,11 @@ struct Flags {
     api_flags: ApiFlags,
 }
 
-/// The identifying field of a listed volume, node or shard.
+/// The identifying field of a listed volume, snapshot, node or shard.
 #[derive(Debug, Deserialize)]
 struct Item {
     name: Option<String>,
+    export: Option<String>,
     node: Option<String>,
     shard: Option<u32>,
 }
@@ -66,9 +70,14 @@ pub(super) fn complete(words: &[String]) -> Vec<String> {
         return Vec::new();
     };
     let Some(kind) = ObjectKind::of(command, arg) else { return Vec::new() };
+    // These commands also take a snapshot in place of a volume.
+    let takes_snapshot = matches!(command, "attach" | "export" | "clone") && value.contains('@');
     let mut names = Vec::new();
     // Names received before a failure are still useful.
     let _ = fetch_names(kind, value, &global, &mut names);
+    if takes_snapshot && names.is_empty() {
+        let _ = fetch_names(ObjectKind::Snapshot, value, &global, &mut names);
+    }
     // Omit names with control characters or invisible characters.
     names.retain(|name| name.starts_with(value) && human::visible(name) == *name);
     names.into_iter().map(|name| format!("{flag}{name}")).collect()
@@ -89,11 +98,16 @@ fn fetch_names(
         ObjectKind::Volume => {
             (Url::new("/volumes").with("prefix", value), ListScope::First(VOLUMES_MAX))
         }
+        ObjectKind::Snapshot => {
+            let url = |(volume, _)| snapshot::url_of_volume(volume);
+            (value.rsplit_once('@').map_or_else(|| Url::new("/snapshots"), url), ListScope::All)
+        }
         ObjectKind::Node => (Url::new("/nodes"), ListScope::Unpaged),
         ObjectKind::Shard => (Url::new("/shards"), ListScope::Unpaged),
     };
     let name = |item: Item| match kind {
         ObjectKind::Volume => item.name,
+        ObjectKind::Snapshot => item.export,
         ObjectKind::Node => item.node,
         ObjectKind::Shard => item.shard.map(|shard| shard.to_string()),
     };
@@ -123,6 +137,11 @@ mod tests {
             ("volume trace", Some(ObjectKind::Volume)),
             ("volume rm", Some(ObjectKind::Volume)),
             ("volume create", None),
+            ("snapshot create", Some(ObjectKind::Volume)),
+            ("snapshot create vol1", None),
+            ("snapshot list", Some(ObjectKind::Volume)),
+            ("snapshot show", Some(ObjectKind::Snapshot)),
+            ("snapshot rm a@b", Some(ObjectKind::Snapshot)),
             ("attach", Some(ObjectKind::Volume)),
             ("export", Some(ObjectKind::Volume)),
             ("import disk.img", Some(ObjectKind::Volume)),

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use clap::ValueEnum;
-use nbd_api::{Activity, HealthStatus, IoCounts, RecentIo, Shard};
+use nbd_api::{Activity, HealthStatus, IoCounts, RecentIo, Shard, SnapshotUse};
 
 /// The counters and shard states at one instant.
 #[derive(Debug)]
@@ -63,6 +63,7 @@ pub(super) struct VolumeRate {
     pub(super) sessions: u32,
     pub(super) rate: Option<Rate>,
     pub(super) recent: Option<RecentIo>,
+    pub(super) snapshots: SnapshotUse,
 }
 
 /// A row of the shard table.
@@ -170,6 +171,7 @@ impl Rates {
                     sessions: volume.sessions,
                     rate: before.map(|_| Rate::between(old, &volume.counts, seconds)),
                     recent: volume.recent,
+                    snapshots: volume.snapshots,
                 }
             }));
         }

@@ -215,6 +215,7 @@ pub(super) fn tables(rates: &Rates) -> (Content, Content) {
         row
     });
     let volumes = [Column::left("VOLUME"), Column::right("SHARD"), Column::right("SESSIONS")];
+    let snapshots = [Column::right("SNAPSHOTS"), Column::right("SNAP-USED")];
     let volume_rows = rates.volumes.iter().map(|volume| {
         let mut row = vec![
             human::name(&volume.name).into(),
@@ -223,11 +224,13 @@ pub(super) fn tables(rates: &Rates) -> (Content, Content) {
         ];
         row.extend(cells(volume.rate));
         row.extend(percentiles(volume.recent).map(|text| text.map_or_else(Cell::none, Cell::from)));
+        row.push(Cell::number(volume.snapshots.count.into()));
+        row.push(human::amount(volume.snapshots.allocated).into());
         row
     });
     (
         (shards.into_iter().chain(flows.clone()).collect(), shard_rows.collect()),
-        (volumes.into_iter().chain(flows).collect(), volume_rows.collect()),
+        (volumes.into_iter().chain(flows).chain(snapshots).collect(), volume_rows.collect()),
     )
 }
 

@@ -440,7 +440,7 @@ fn top_prints_one_table_without_a_terminal() {
 }
 
 /// The completions that bash offers for the last word of `line`. The line must have no quotes.
-fn completed(server: &str, line: &str) -> Vec<String> {
+pub(crate) fn completed(server: &str, line: &str) -> Vec<String> {
     let script = run(&mut nbdctl(&["completions", "bash"])).succeeds();
     let mut bash = Command::new("bash")
         .args(["--norc", "-eu"])

@@ -77,7 +77,7 @@ fn json_output_is_the_api_response() {
     let none = run_against(&fake, &["volume", "list", "--prefix=none", "--output=json"]).succeeds();
     assert_eq!(none, "[]\n");
     let none = run_against(&fake, &["volume", "list", "--prefix=none"]).succeeds();
-    assert_eq!(none, "NAME  SIZE  USED  ATTACHED  SHARD  AGE  LABELS\n");
+    assert_eq!(none, "NAME  SIZE  USED  ATTACHED  SHARD  AGE  SNAPSHOTS  SNAP-USED  LABELS\n");
 }
 
 #[test]
@@ -92,6 +92,12 @@ fn help_has_examples() {
         "volume grow",
         "volume set",
         "volume rm",
+        "snapshot",
+        "snapshot create",
+        "snapshot list",
+        "snapshot show",
+        "snapshot label",
+        "snapshot rm",
         "session",
         "session list",
         "session end",

@@ -7,5 +7,6 @@ mod errors;
 mod fake;
 mod golden;
 mod settings;
+mod snapshots;
 mod support;
 mod terminal;

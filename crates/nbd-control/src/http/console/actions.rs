@@ -149,7 +149,9 @@ async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), 
             if volumes::id_text(volume) != id {
                 return Err(replaced());
             }
-            volumes::delete_by_id(api, shard, volume, values.force, deadline).await
+            let force = values.force;
+            let request = nbd_rpc::v1::DeleteVolumeRequest { volume, force, ..Default::default() };
+            volumes::delete_by_id(api, shard, request, deadline).await
         }
         Action::EndSession { id, shard } => {
             sessions::end(state, Segments(id), params(&[("shard", &shard)])).await.map(drop)

@@ -8,6 +8,8 @@ use nbd_model::limits::{
     DESCRIPTION_BYTES_MAX, LABEL_NAME_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_MAX,
     VOLUME_NAME_BYTES_MAX,
 };
+use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
+use nbd_model::{Schedule, is_snapshot_name};
 use nbd_service::ByteSize;
 use serde_json::{Map, Value};
 
@@ -97,6 +99,26 @@ impl Fields {
             self.reject("/name", "must not contain NUL, which NBD export names do not allow");
         }
         self.required("name", name)
+    }
+
+    /// Takes the optional name of a snapshot.
+    pub(crate) fn snapshot_name(&mut self) -> Option<String> {
+        let name = self.text("name", 0..=usize::MAX)?;
+        if !is_snapshot_name(&name) {
+            self.reject("/name", SNAPSHOT_NAME_RULE);
+        }
+        Some(name)
+    }
+
+    /// Takes the optional snapshot schedule. Null becomes [`Schedule::NONE`].
+    pub(crate) fn snapshot_schedule(&mut self) -> Option<Schedule> {
+        let is_null = self.left.get("snapshot_schedule").is_some_and(Value::is_null);
+        let text = self.text("snapshot_schedule", 0..=usize::MAX);
+        if is_null {
+            return Some(Schedule::NONE);
+        }
+        let schedule = text?.parse::<Schedule>();
+        schedule.map_err(|error| self.reject("/snapshot_schedule", error.to_string())).ok()
     }
 
     /// Takes the optional volume size.

@@ -21,6 +21,7 @@ fn sample(at: Instant, origin: &str, volumes: &[(&str, IoCounts)]) -> Sample {
         counts: *counts,
         sessions: 1,
         recent: None,
+        snapshots: SnapshotUse::default(),
     });
     let volumes: Vec<VolumeActivity> = volumes.collect();
     let total = volumes.iter().fold(IoCounts::default(), |sum, volume| IoCounts {

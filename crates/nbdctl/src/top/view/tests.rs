@@ -1,4 +1,4 @@
-use nbd_api::{HealthStatus, RecentRequests};
+use nbd_api::{HealthStatus, RecentRequests, SnapshotUse};
 
 use super::super::sample::{ShardRate, VolumeRate};
 use super::*;
@@ -17,7 +17,9 @@ fn view(volumes: usize) -> View {
         rate,
         recent,
     };
-    let volume = |n| VolumeRate { name: format!("v{n:02}"), shard: 0, sessions: 1, rate, recent };
+    let snapshots = SnapshotUse { count: 3, allocated: 1 << 20 };
+    let volume =
+        |n| VolumeRate { name: format!("v{n:02}"), shard: 0, sessions: 1, rate, recent, snapshots };
     let mut view = View::new("http://x".to_owned(), VolumeSort::Iops);
     let rates =
         Rates { shards: vec![shard], volumes: (0..volumes).map(volume).collect(), cluster: recent };
@@ -53,12 +55,14 @@ fn the_view_fits_any_screen_size() {
 fn percentiles_are_shown_for_the_cluster_for_shards_and_for_volumes() {
     let text = screen(&mut view(1), 140, 24);
     assert!(text.contains("all shards: read p50 190us, p99 3.40ms; write p50 -, p99 -"), "{text}");
-    let ending = |end: [&str; 4]| {
+    let lines_with = |cells: &[&str]| {
         let words = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-        words.filter(|words| words.ends_with(&end)).count()
+        words.filter(|words| words.windows(cells.len()).any(|part| part == cells)).count()
     };
-    assert_eq!(ending(["R-P50", "R-P99", "W-P50", "W-P99"]), 2, "{text}");
-    assert_eq!(ending(["190us", "3.40ms", "-", "-"]), 2, "{text}");
+    assert_eq!(lines_with(&["R-P50", "R-P99", "W-P50", "W-P99"]), 2, "{text}");
+    assert_eq!(lines_with(&["190us", "3.40ms", "-", "-"]), 2, "{text}");
+    assert_eq!(lines_with(&["W-P99", "SNAPSHOTS", "SNAP-USED"]), 1, "{text}");
+    assert_eq!(lines_with(&["-", "3", "1MiB"]), 1, "{text}");
 }
 
 #[test]

@@ -1,0 +1,349 @@
+//! Handlers for `/snapshots` and `/volumes/{name}/snapshots`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use nbd_api::time::from_millis;
+use nbd_api::{
+    CreateSnapshot, IDEMPOTENCY_KEY, PREFIX, Page, ProblemType, Snapshot, SnapshotUse, Timestamp,
+    UpdateSnapshot,
+};
+use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
+use nbd_model::{FormatLevel, ShardId, VolumeId, is_snapshot_name};
+use nbd_rpc::v1;
+use serde::{Deserialize, Serialize};
+
+use super::input::{Body, OptionalBody, Params, Segments};
+use super::problem::ErrorResponse;
+use super::volumes::{id_of, id_text, idempotency_key, incomplete, labels_of};
+use super::{Api, Deadline, now_ms, require_any_shard, with_location};
+use crate::cluster::{CallError, Cluster, Conflict};
+use crate::paging::{cursor, merge};
+
+/// A position in a list of snapshots, and the content of a cursor. Ids grow with time.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Position {
+    volume: String,
+    snapshot: u64,
+}
+
+impl Position {
+    fn of(snapshot: &v1::VolumeSnapshot) -> Self {
+        Self { volume: snapshot.volume_name.clone(), snapshot: snapshot.id }
+    }
+}
+
+fn view(snapshot: v1::VolumeSnapshot) -> Snapshot {
+    Snapshot {
+        id: id_text(snapshot.id),
+        export: format!("{}@{}", snapshot.volume_name, snapshot.name),
+        name: snapshot.name,
+        volume: snapshot.volume_name,
+        shard: VolumeId(snapshot.id).shard().0,
+        size: snapshot.size,
+        labels: snapshot.labels.into_iter().collect(),
+        created: from_millis(snapshot.created_ms),
+        automatic: snapshot.automatic,
+        sessions: snapshot.sessions,
+        clone_count: snapshot.clone_count,
+        clones: snapshot.clones,
+    }
+}
+
+/// Converts what a volume's snapshots amount to. Earlier releases report nothing, and have none.
+pub(super) fn usage(used: Option<v1::SnapshotUse>) -> SnapshotUse {
+    let v1::SnapshotUse { count, bytes } = used.unwrap_or_default();
+    SnapshotUse { count, allocated: bytes }
+}
+
+fn unknown(id: &str) -> ErrorResponse {
+    ErrorResponse::not_found(format!("there is no snapshot with the id {id:?}"))
+}
+
+/// Parses a snapshot's id: exactly 16 lowercase hexadecimal digits. The id contains its shard.
+fn parse_id(api: &Api, text: &str) -> Result<(ShardId, u64), ErrorResponse> {
+    let id = u64::from_str_radix(text, 16).ok().filter(|id| id_text(*id) == text);
+    let found = id.map(|id| (VolumeId(id).shard(), id));
+    found.filter(|(shard, _)| shard.0 < api.shard_count()).ok_or_else(|| unknown(text))
+}
+
+/// Accepts `error` if it only says that the shard is too old to have snapshots. A read then finds
+/// none.
+async fn confirm_old_level(
+    cluster: &Cluster,
+    shard: ShardId,
+    time: Duration,
+    error: CallError,
+) -> Result<(), CallError> {
+    // The error can also come from an outdated node that is no member of the shard.
+    let CallError::Conflict { conflict: Conflict::UpgradeRequired, message } = error else {
+        return Err(error);
+    };
+    let level = FormatLevel::reported(cluster.shard(shard, time).await?.format_level);
+    if level >= FormatLevel::SNAPSHOTS {
+        return Err(CallError::Unavailable { shard, reason: message });
+    }
+    Ok(())
+}
+
+/// Fetches one page of a shard's snapshots, and whether more follow.
+async fn fetch(
+    cluster: Cluster,
+    shard: ShardId,
+    time: Duration,
+    request: v1::ListSnapshotsRequest,
+) -> Result<(Vec<v1::VolumeSnapshot>, bool), CallError> {
+    match cluster.list_snapshots(shard, time, request).await {
+        Ok(reply) => Ok((reply.snapshots, reply.more)),
+        Err(error) => {
+            confirm_old_level(&cluster, shard, time, error).await?;
+            Ok((Vec::new(), false))
+        }
+    }
+}
+
+/// Finds the id of a volume, or of the snapshot `VOLUME@NAME`. A volume with the whole name comes
+/// first, as for NBD clients.
+pub(super) async fn id_of_export(
+    api: &Api,
+    export: &str,
+    deadline: Deadline,
+) -> Result<(ShardId, u64), ErrorResponse> {
+    let whole = id_of(api, export, deadline).await;
+    let is_missing = whole.as_ref().is_err_and(|it| it.problem().kind == ProblemType::NotFound);
+    let parts = export.rsplit_once('@').filter(|(_, name)| is_missing && is_snapshot_name(name));
+    let Some((volume_name, name)) = parts else { return whole };
+    let (shard, volume) = id_of(api, volume_name, deadline).await?;
+    let request =
+        v1::ListSnapshotsRequest { volume, name: name.to_owned(), limit: 1, ..Default::default() };
+    let (found, _) = fetch(api.cluster.clone(), shard, deadline.left(), request).await?;
+    let missing = || ErrorResponse::not_found(format!("there is no snapshot {export:?}"));
+    found.first().map(|snapshot| (shard, snapshot.id)).ok_or_else(missing)
+}
+
+/// Lists one page of the snapshots of the volume with this name, or of all volumes.
+async fn page(
+    api: &Api,
+    volume: Option<&str>,
+    params: &Params,
+) -> Result<Page<Snapshot>, ErrorResponse> {
+    params.only(&["snapshot", "limit", "cursor"], &["label"])?;
+    let (limit, after, labels) = (params.limit()?, params.cursor()?, labels_of(params)?);
+    let name = params.one("snapshot");
+    if name.is_some_and(|name| !is_snapshot_name(name)) {
+        return Err(ErrorResponse::malformed("snapshot", SNAPSHOT_NAME_RULE));
+    }
+    let (shards, id, time) = match volume {
+        None => (api.cluster.shards().collect(), 0, api.list_deadline()),
+        Some(volume) => {
+            let deadline = api.deadline();
+            let (shard, id) = id_of(api, volume, deadline).await?;
+            (vec![shard], id, deadline.left())
+        }
+    };
+    let Some(labels) = labels else {
+        return Ok(Page { items: Vec::new(), next: None, missing_shards: Vec::new() });
+    };
+    let name = name.unwrap_or_default().to_owned();
+    let request = v1::ListSnapshotsRequest { volume: id, name, labels, ..Default::default() };
+    let asked = shards.len();
+    let page = merge(shards, limit as usize, after, Position::of, |shard, after, limit| {
+        let after = after.map(|Position { volume, snapshot }| v1::SnapshotPosition {
+            volume_name: volume,
+            snapshot,
+        });
+        let request = v1::ListSnapshotsRequest { after, limit, ..request.clone() };
+        fetch(api.cluster.clone(), shard, time, request)
+    })
+    .await?;
+    require_any_shard(asked, &page.missing)?;
+    let next = page.items.last().filter(|_| page.more).map(|last| cursor(&Position::of(last)));
+    let items = page.items.into_iter().map(view).collect();
+    Ok(Page { items, next, missing_shards: page.missing })
+}
+
+/// List snapshots
+///
+/// Lists the snapshots of all volumes in pages: by the name of the volume, and then oldest first.
+#[utoipa::path(
+    get, path = "/snapshots", tag = "snapshots", operation_id = "listSnapshots",
+    params(
+        ("snapshot" = Option<String>, Query, description = "Only snapshots with this name."),
+        ("label" = Option<Vec<String>>, Query, description =
+            "Only snapshots with this label, as `name=value`. Repeat to require several labels."),
+        ("limit" = Option<u32>, Query, description = "Maximum snapshots per page.",
+            minimum = 1, maximum = 1000),
+        ("cursor" = Option<String>, Query, description = "`next` of the previous page."),
+    ),
+    responses((status = 200, description = "A page of snapshots.", body = Page<Snapshot>))
+)]
+pub(super) async fn list(
+    State(api): State<Arc<Api>>,
+    params: Params,
+) -> Result<Json<Page<Snapshot>>, ErrorResponse> {
+    page(&api, None, &params).await.map(Json)
+}
+
+/// List the snapshots of a volume
+///
+/// Lists them in pages, oldest first.
+#[utoipa::path(
+    get, path = "/volumes/{name}/snapshots", tag = "snapshots",
+    operation_id = "listVolumeSnapshots",
+    params(
+        ("name" = String, Path, description = "The volume's name, percent-encoded."),
+        ("snapshot" = Option<String>, Query, description = "Only the snapshot with this name."),
+        ("label" = Option<Vec<String>>, Query, description =
+            "Only snapshots with this label, as `name=value`. Repeat to require several labels."),
+        ("limit" = Option<u32>, Query, description = "Maximum snapshots per page.",
+            minimum = 1, maximum = 1000),
+        ("cursor" = Option<String>, Query, description = "`next` of the previous page."),
+    ),
+    responses((status = 200, description = "A page of snapshots.", body = Page<Snapshot>))
+)]
+pub(super) async fn list_of_volume(
+    State(api): State<Arc<Api>>,
+    Segments(name): Segments<String>,
+    params: Params,
+) -> Result<Json<Page<Snapshot>>, ErrorResponse> {
+    page(&api, Some(&name), &params).await.map(Json)
+}
+
+/// Take a snapshot
+///
+/// The snapshot contains every write that was acknowledged before this request. Nothing is copied.
+/// A retry with the same `Idempotency-Key` returns 200 and takes no second snapshot.
+#[utoipa::path(
+    post, path = "/volumes/{name}/snapshots", tag = "snapshots", operation_id = "createSnapshot",
+    params(
+        ("name" = String, Path, description = "The volume's name, percent-encoded."),
+        ("Idempotency-Key" = Option<String>, Header, description =
+            "A unique key that makes the request safe to retry: 1 to 255 visible characters.",
+            max_length = 255, pattern = "^[!-~]+$"),
+    ),
+    request_body(content = Option<CreateSnapshot>, description = "The name and the labels."),
+    responses(
+        (status = 201, description = "The snapshot was taken.", body = Snapshot,
+            headers(("Location" = String, description = "The snapshot's URL."))),
+        (status = 200, description = "An earlier request with the same key took the snapshot.",
+            body = Snapshot, headers(("Location" = String, description = "The snapshot's URL."))),
+    )
+)]
+pub(super) async fn create(
+    State(api): State<Arc<Api>>,
+    Segments(volume): Segments<String>,
+    params: Params,
+    headers: HeaderMap,
+    OptionalBody(mut fields): OptionalBody,
+) -> Result<Response, ErrorResponse> {
+    params.none()?;
+    let key = idempotency_key(&headers)?;
+    let (name, labels) = (fields.snapshot_name(), fields.labels());
+    fields.finish()?;
+    let deadline = api.deadline();
+    let (shard, volume) = id_of(&api, &volume, deadline).await?;
+    let request = v1::CreateSnapshotRequest {
+        target: None,
+        volume,
+        name_is_proposal: name.is_none(),
+        name: name.unwrap_or_else(|| format!("{:.0}", Timestamp::now())),
+        labels: labels.into_iter().collect(),
+        key,
+        now_ms: now_ms(),
+    };
+    let reply = api.cluster.create_snapshot(shard, deadline.left(), request).await?;
+    let snapshot = view(reply.snapshot.ok_or_else(|| incomplete(shard))?);
+    // With a generated key, a repeat is always an internal retry, so the client gets 201.
+    let repeated = reply.repeated && headers.contains_key(IDEMPOTENCY_KEY);
+    let status = if repeated { StatusCode::OK } else { StatusCode::CREATED };
+    Ok(with_location(status, format!("{PREFIX}/snapshots/{}", snapshot.id), snapshot))
+}
+
+/// Show a snapshot
+#[utoipa::path(
+    get, path = "/snapshots/{id}", tag = "snapshots", operation_id = "getSnapshot",
+    params(("id" = String, Path, description = "The snapshot's id: 16 hexadecimal digits.")),
+    responses((status = 200, description = "The snapshot.", body = Snapshot))
+)]
+pub(super) async fn get(
+    State(api): State<Arc<Api>>,
+    Segments(id): Segments<String>,
+    params: Params,
+) -> Result<Json<Snapshot>, ErrorResponse> {
+    params.none()?;
+    let (shard, snapshot) = parse_id(&api, &id)?;
+    let (request, deadline) = (v1::GetSnapshotRequest { target: None, snapshot }, api.deadline());
+    match api.cluster.get_snapshot(shard, deadline.left(), request).await {
+        Ok(reply) => Ok(Json(view(reply.snapshot.ok_or_else(|| incomplete(shard))?))),
+        Err(error) => {
+            confirm_old_level(&api.cluster, shard, deadline.left(), error).await?;
+            Err(unknown(&id))
+        }
+    }
+}
+
+/// Change a snapshot's labels
+///
+/// The body is a JSON merge patch (RFC 7396). Absent labels are unchanged, and null removes one.
+#[utoipa::path(
+    patch, path = "/snapshots/{id}", tag = "snapshots", operation_id = "updateSnapshot",
+    params(("id" = String, Path, description = "The snapshot's id: 16 hexadecimal digits.")),
+    request_body(content(
+        (UpdateSnapshot = "application/merge-patch+json"), (UpdateSnapshot = "application/json"))),
+    responses((status = 200, description = "The updated snapshot.", body = Snapshot))
+)]
+pub(super) async fn update(
+    State(api): State<Arc<Api>>,
+    Segments(id): Segments<String>,
+    params: Params,
+    Body(mut fields): Body,
+) -> Result<Json<Snapshot>, ErrorResponse> {
+    params.none()?;
+    let labels = fields.label_changes();
+    fields.finish()?;
+    let (shard, snapshot) = parse_id(&api, &id)?;
+    let mut request = v1::UpdateSnapshotRequest { snapshot, ..Default::default() };
+    for (name, value) in labels {
+        match value {
+            Some(value) => _ = request.set_labels.insert(name, value),
+            None => request.remove_labels.push(name),
+        }
+    }
+    let reply = api.cluster.update_snapshot(shard, api.cluster.deadline(), request).await?;
+    Ok(Json(view(reply.snapshot.ok_or_else(|| incomplete(shard))?)))
+}
+
+/// Delete a snapshot
+///
+/// The name is free at once, and the space soon after. Fails while clients are attached, unless
+/// `force` is set. Fails while clones need the snapshot, unless `when_unused` is set.
+#[utoipa::path(
+    delete, path = "/snapshots/{id}", tag = "snapshots", operation_id = "deleteSnapshot",
+    params(
+        ("id" = String, Path, description = "The snapshot's id: 16 hexadecimal digits."),
+        ("force" = Option<bool>, Query, description = "Delete even if clients are attached."),
+        ("when_unused" = Option<bool>, Query, description =
+            "If clones need the snapshot, hide it now and free it with the last of them."),
+    ),
+    responses((status = 204, description = "The snapshot was deleted."))
+)]
+pub(super) async fn delete(
+    State(api): State<Arc<Api>>,
+    Segments(id): Segments<String>,
+    params: Params,
+) -> Result<StatusCode, ErrorResponse> {
+    params.only(&["force", "when_unused"], &[])?;
+    let (force, when_unused) = (params.flag("force")?, params.flag("when_unused")?);
+    let (shard, snapshot) = parse_id(&api, &id)?;
+    let request = v1::DeleteSnapshotRequest { target: None, snapshot, force, when_unused };
+    match api.cluster.delete_snapshot(shard, api.cluster.deadline(), request).await {
+        // Ids are never reused, so "not found" after a retry means that the snapshot was deleted.
+        Ok(_) | Err(CallError::NotFound { repeated: true, .. }) => Ok(StatusCode::NO_CONTENT),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,318 @@
+//! `nbdctl snapshot`: take, list, show, label and delete snapshots.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use nbd_api::{CreateSnapshot, Page, Snapshot, UpdateSnapshot};
+use nbd_model::is_snapshot_name;
+use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
+
+use crate::api::{ApiFlags, Client, Url, VolumeLookup};
+use crate::failure::{Failure, NOT_FOUND};
+use crate::labels::{self, Label};
+use crate::output::{Cell, Column, CommandContext, Output, terminal};
+use crate::{human, once, shell, volume};
+
+/// After a lost response, the same command counts as a retry for this long. A later command wants
+/// the later content of the volume.
+const REPEATED_WITHIN: Duration = Duration::from_secs(10 * 60);
+
+/// Flags of `nbdctl snapshot`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Take a snapshot of a volume.
+    #[command(after_help = CREATE_HELP, aliases = ["new", "take"])]
+    Create {
+        /// The name of the volume.
+        #[arg(value_name = "VOLUME")]
+        volume: String,
+        /// The name of the snapshot. Default: the time in UTC.
+        name: Option<String>,
+        /// A label of the snapshot. Repeat the option for several labels.
+        #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
+        labels: Vec<Label>,
+        /// An idempotency key, unique to this snapshot. Repeating the command with the same key
+        /// takes only one snapshot.
+        #[arg(long, value_name = "WORD", value_parser = volume::key)]
+        key: Option<String>,
+    },
+    /// List snapshots: by volume, and then oldest first.
+    #[command(after_help = LIST_HELP, aliases = ["ls", "get"])]
+    List {
+        /// List only the snapshots of this volume.
+        #[arg(value_name = "VOLUME")]
+        volume: Option<String>,
+        /// List only snapshots with this label. Repeat the option to require several labels.
+        #[arg(long = "label", short = 'l', alias = "selector", value_name = "KEY=VALUE")]
+        labels: Vec<Label>,
+        /// List at most this number of snapshots. Default: all.
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+        limit: Option<u64>,
+    },
+    /// Show the details of a snapshot, and how to read it.
+    #[command(after_help = SHOW_HELP, aliases = ["inspect", "info", "describe"])]
+    Show {
+        /// The snapshot.
+        #[arg(value_name = "VOLUME@NAME", value_parser = export_name)]
+        snapshot: String,
+    },
+    /// Change the labels of a snapshot.
+    #[command(after_help = LABEL_HELP, aliases = ["set", "update"])]
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true)
+              .args(["pairs", "labels", "unlabel"]))]
+    #[command(override_usage = "nbdctl snapshot label [OPTIONS] <VOLUME@NAME> [KEY=VALUE]...")]
+    Label {
+        /// The snapshot.
+        #[arg(value_name = "VOLUME@NAME", value_parser = export_name)]
+        snapshot: String,
+        /// The labels to set.
+        #[arg(value_name = "KEY=VALUE")]
+        pairs: Vec<Label>,
+        /// A label to set, as for `nbdctl volume set`.
+        #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
+        labels: Vec<Label>,
+        /// A label to remove. Repeat the option for several labels.
+        #[arg(long, value_name = "KEY")]
+        unlabel: Vec<String>,
+    },
+    /// Delete snapshots. On a terminal, nbdctl asks for confirmation.
+    #[command(after_help = RM_HELP, aliases = ["remove", "delete", "del"])]
+    Rm {
+        /// The snapshots.
+        #[arg(required = true, value_name = "VOLUME@NAME", value_parser = export_name)]
+        snapshots: Vec<String>,
+        /// Disconnect attached clients, and delete the snapshots.
+        #[arg(long, short)]
+        force: bool,
+        /// If clones need a snapshot, hide it now and free it with the last of them.
+        #[arg(long)]
+        when_unused: bool,
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+pub(crate) const HELP: &str = "\
+Examples:
+  nbdctl snapshot create vol1 monday
+  nbdctl snapshot list vol1
+  nbdctl export vol1@monday monday.img
+  nbdctl snapshot rm vol1@monday
+
+Any NBD client can read a snapshot under the export name VOLUME@NAME.
+`nbdctl volume set VOLUME --snapshots SCHEDULE` takes and deletes snapshots automatically.";
+
+const CREATE_HELP: &str = "\
+Examples:
+  nbdctl snapshot create vol1 monday
+  nbdctl snapshot create vol1 --label reason=upgrade     # named after the time
+  nbdctl snapshot create vol1 --key job-4711             # safe to retry from any machine
+
+A name has 1 to 128 characters of A-Z a-z 0-9 . _ : -. If it is in use, the exit code is 3.
+If the command gets no response, repeat it within 10 minutes. It takes only one snapshot.
+
+A file system in the snapshot is as after a power failure. For a clean one, run
+`fsfreeze --freeze DIR` before this command and `fsfreeze --unfreeze DIR` after it.";
+
+const LIST_HELP: &str = "\
+Examples:
+  nbdctl snapshot list vol1
+  nbdctl snapshot list --label reason=upgrade
+  nbdctl snapshot list vol1 --output name | xargs nbdctl snapshot rm
+
+SIZE is the size that the volume had. `nbdctl volume list` shows the space that snapshots take up.
+KIND is `auto` if a schedule took the snapshot, and will delete it.
+
+If a shard does not answer, its snapshots are missing, and the exit code is 4.";
+
+const SHOW_HELP: &str = "\
+Examples:
+  nbdctl snapshot show vol1@monday
+  nbdctl snapshot show vol1@monday --output json | jq -r .id";
+
+const LABEL_HELP: &str = "\
+Examples:
+  nbdctl snapshot label vol1@monday checked=yes
+  nbdctl snapshot label vol1@monday --unlabel checked";
+
+const RM_HELP: &str = "\
+Examples:
+  nbdctl snapshot rm vol1@monday
+  nbdctl snapshot rm vol1@monday vol1@tuesday --yes
+  nbdctl snapshot rm vol1@monday --force         # disconnects its clients
+  nbdctl snapshot rm base@v1 --when-unused       # although it has clones
+
+Without these options, a snapshot with attached clients or with clones is not deleted, and the exit
+code is 3. The space of a deleted snapshot becomes free soon after.";
+
+/// Splits `VOLUME@NAME`. The names of old volumes can contain `@`, so the last one counts.
+fn split(text: &str) -> Result<(&str, &str), String> {
+    match text.rsplit_once('@').filter(|(volume, _)| !volume.is_empty()) {
+        Some((volume, name)) if is_snapshot_name(name) => Ok((volume, name)),
+        Some(_) => Err(SNAPSHOT_NAME_RULE.to_owned()),
+        None => Err("expected VOLUME@NAME, as `nbdctl snapshot list` prints it".to_owned()),
+    }
+}
+
+fn export_name(text: &str) -> Result<String, String> {
+    split(text).map(|_| text.to_owned())
+}
+
+/// The list of a volume's snapshots.
+pub(crate) fn url_of_volume(volume: &str) -> Url {
+    Url::new("/volumes").then(volume).then("snapshots")
+}
+
+/// Finds the URL of the snapshot `VOLUME@NAME`.
+fn find(client: &Client, export: &str) -> Result<Url, Failure> {
+    let (volume, name) = split(export).map_err(Failure::usage)?;
+    let page: Page<Snapshot> = client.fetch(&url_of_volume(volume).with("snapshot", name))?;
+    let Some(snapshot) = page.items.iter().find(|snapshot| snapshot.name == name) else {
+        let list = format!("`nbdctl snapshot list {}` shows its snapshots", shell::word(volume));
+        let message = format!("volume {volume:?} has no snapshot {name:?}");
+        return Err(Failure::new(NOT_FOUND, message).hint(list));
+    };
+    Ok(Url::new("/snapshots").then(&snapshot.id))
+}
+
+pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let mut context = CommandContext::new(api_flags)?;
+    match args.command {
+        Command::Create { volume, name, labels, key } => {
+            let labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
+            // Users of ZFS and rbd write VOLUME@NAME. A volume with the whole name comes first.
+            let is_volume = || matches!(context.client.look_up(&volume), VolumeLookup::Found(_));
+            let (volume, name) = match (name, volume.rsplit_once('@')) {
+                (None, Some((volume, name))) if !is_volume() => (volume, Some(name.to_owned())),
+                (name, _) => (volume.as_str(), name),
+            };
+            create(context, volume, &CreateSnapshot { name, labels }, key.as_deref())
+        }
+        Command::List { volume, labels, limit } => {
+            let url = volume.as_deref().map_or_else(|| Url::new("/snapshots"), url_of_volume);
+            context.list(&labels::select(url, &labels), limit.into(), list_columns(), list_row)
+        }
+        Command::Show { snapshot } => {
+            let url = find(&context.client, &snapshot)?;
+            context.show(&url, details_of)
+        }
+        Command::Label { snapshot, pairs, labels, unlabel } => {
+            let labels = labels::changes([pairs, labels].concat(), unlabel);
+            label(context, &snapshot, &UpdateSnapshot { labels })
+        }
+        Command::Rm { snapshots, force, when_unused, yes } => {
+            confirm_removal(&snapshots, yes)?;
+            remove(context, &snapshots, force, when_unused)
+        }
+    }
+}
+
+fn create(
+    mut context: CommandContext,
+    volume: &str,
+    request: &CreateSnapshot,
+    key: Option<&str>,
+) -> Result<(), Failure> {
+    if volume.is_empty() {
+        return Err(Failure::usage("the name of the volume is empty"));
+    }
+    let url = url_of_volume(volume);
+    let response = once::post(&context.client, &url, request, key, REPEATED_WITHIN)?;
+    context.out.print_response(&response, |out, snapshot: &Snapshot| {
+        let (export, size) = (human::name(&snapshot.export), human::size(snapshot.size));
+        if response.status != 200 {
+            return format!("{export} created: {size}, read-only\n");
+        }
+        let moment = human::moment(out.now, snapshot.created);
+        format!("{export} already exists: an earlier attempt took it at {moment}\n")
+    })
+}
+
+fn list_columns() -> Vec<Column> {
+    vec![
+        Column::left("SNAPSHOT"),
+        Column::right("SIZE"),
+        Column::right("AGE"),
+        Column::left("KIND"),
+        Column::right("SESSIONS"),
+        Column::right("CLONES"),
+        Column::left("LABELS"),
+    ]
+}
+
+fn list_row(out: &Output, snapshot: &Snapshot) -> Vec<Cell> {
+    vec![
+        human::name(&snapshot.export).into(),
+        human::size(snapshot.size).into(),
+        snapshot.created.map_or_else(Cell::none, |then| human::age(out.now, then).into()),
+        if snapshot.automatic { "auto" } else { "manual" }.to_owned().into(),
+        Cell::number(snapshot.sessions.into()),
+        Cell::number(snapshot.clone_count.into()),
+        labels::texts(&snapshot.labels).join(",").into(),
+    ]
+}
+
+fn details_of(out: &Output, snapshot: &Snapshot) -> String {
+    let word = human::visible(&shell::word(&snapshot.export));
+    let kind = if snapshot.automatic { "auto: the schedule will delete it" } else { "manual" };
+    let mut clones: Vec<String> = snapshot.clones.iter().map(|name| human::name(name)).collect();
+    let unnamed = (snapshot.clone_count as usize).saturating_sub(clones.len());
+    clones.extend((unnamed > 0).then(|| format!("and {unnamed} more")));
+    out.details(&[
+        ("Name", vec![human::name(&snapshot.name).into()]),
+        ("Volume", vec![human::name(&snapshot.volume).into()]),
+        ("Size", vec![human::size(snapshot.size).into()]),
+        ("Created", vec![human::moment(out.now, snapshot.created).into()]),
+        ("Kind", vec![kind.to_owned().into()]),
+        ("Shard", vec![Cell::number(snapshot.shard.into())]),
+        ("Sessions", vec![Cell::number(snapshot.sessions.into())]),
+        ("Clones", clones.into_iter().map(Into::into).collect()),
+        ("Id", vec![human::visible(&snapshot.id).into()]),
+        ("Labels", labels::texts(&snapshot.labels).into_iter().map(Into::into).collect()),
+        ("Export", vec![format!("{}, read-only", human::name(&snapshot.export)).into()]),
+        ("Attach", vec![format!("sudo nbdctl attach {word}").into()]),
+        ("Copy", vec![format!("nbdctl export {word} FILE").into()]),
+    ])
+}
+
+fn label(
+    mut context: CommandContext,
+    export: &str,
+    update: &UpdateSnapshot,
+) -> Result<(), Failure> {
+    let response = context.client.patch(&find(&context.client, export)?, update)?;
+    context.out.print_response(&response, |_, snapshot: &Snapshot| {
+        let labels = labels::summary(&snapshot.labels);
+        format!("{} changed; its labels: {labels}\n", human::name(&snapshot.export))
+    })
+}
+
+fn confirm_removal(exports: &[String], yes: bool) -> Result<(), Failure> {
+    let shown: Vec<String> = exports.iter().map(|export| human::name(export)).collect();
+    let question = match shown.as_slice() {
+        [one] => format!("Delete the snapshot {one}?"),
+        many => format!("Delete {} snapshots: {}?", many.len(), many.join(" ")),
+    };
+    terminal::confirm(&question, yes)
+}
+
+/// Deletes each snapshot, and continues after a failure.
+fn remove(
+    mut context: CommandContext,
+    exports: &[String],
+    force: bool,
+    when_unused: bool,
+) -> Result<(), Failure> {
+    Failure::for_each_name(exports, |export| {
+        let url = find(&context.client, export)?.with_some("force", force.then_some(true));
+        context.client.delete(&url.with_some("when_unused", when_unused.then_some(true)))?;
+        context.out.print_message(&format!("{} deleted", human::name(export)))
+    })
+}
