@@ -34,7 +34,7 @@
 //! | 9 RegisterReplica | 0 | 0 | length = id | u128 directory, node name, addresses |
 //! | 10 UpdateVolume | 0 | yes | offset = now in ms | see `catalogue` |
 //! | 11 ResizeVolume (flag 2: FORCE) | seq = expected size or 0 | yes | now in ms, new size | |
-//! | 12 DeleteVolume (flags 2: FORCE, 4: WITH_SNAPSHOTS) | 0 | yes | 0 | |
+//! | 12 DeleteVolume (flags 2: FORCE, 4: WITH_SNAPSHOTS) | 0 | yes | length = 1 to accept clones | |
 //! | 13 CordonNode | 0 | 0 | length = 1, or 0 to uncordon | name of the node |
 //! | 14 SetReplacement | 0 | 0 | old replica, new replica or 0 | |
 //! | 15 NewVolume | 0 | 0 | length = size | see `catalogue` |
@@ -47,11 +47,16 @@
 //! | 22 UpdateSnapshot | 0 | the snapshot | 0 | see `snapshot` |
 //! | 23 ConfigureVolume | 0 | yes | offset = now in ms | see `schedule` |
 //! | 24 CreateSnapshot | 0 | 0 | now in ms, 1 if automatic | see `snapshot` |
-//! | 25 DeleteSnapshot (flag 2: FORCE) | 0 | the snapshot | 0 | |
+//! | 25 DeleteSnapshot (flag 2: FORCE) | 0 | the snapshot | length = 1 to accept clones | |
+//! | 26 CloneVolume | 0 | the source | length = 1 if it needs a redirect | see `branch` |
+//! | 27 RollbackVolume (flag 2: FORCE) | 0 | yes | now in ms, the snapshot | see `branch` |
+//! | 28 CopyInherited | seq = branch | yes | first chunk, end chunk | see `branch` |
+//! | 29 FlattenVolume | 0 | yes | 0 | |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
 
+mod branch;
 mod catalogue;
 mod identity;
 mod level;
@@ -64,6 +69,11 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+pub use self::branch::{
+    FlattenStep, NewClone, Rollback, encode_clone_volume, encode_copy_inherited,
+    encode_delete_snapshot_when_unused, encode_delete_volume_when_unused, encode_flatten_volume,
+    encode_rollback_volume,
+};
 pub use self::catalogue::{
     CreateVolumeBody, NewVolume, UpdateVolumeBody, VolumeUpdate, encode_cordon_node,
     encode_create_volume, encode_delete_volume, encode_new_volume, encode_resize_volume,
@@ -154,6 +164,14 @@ pub enum CommandKind {
     CreateSnapshot = 24,
     /// Deletes a snapshot. Needs [`FormatLevel::SNAPSHOTS`].
     DeleteSnapshot = 25,
+    /// Creates a volume with the content of a snapshot. Needs [`FormatLevel::SNAPSHOTS`].
+    CloneVolume = 26,
+    /// Gives a volume the content of one of its snapshots. Needs [`FormatLevel::SNAPSHOTS`].
+    RollbackVolume = 27,
+    /// Takes one step of a flatten. Needs [`FormatLevel::SNAPSHOTS`].
+    CopyInherited = 28,
+    /// Begins a flatten. Needs [`FormatLevel::SNAPSHOTS`].
+    FlattenVolume = 29,
 }
 
 impl CommandKind {
@@ -184,8 +202,18 @@ impl CommandKind {
             23 => Self::ConfigureVolume,
             24 => Self::CreateSnapshot,
             25 => Self::DeleteSnapshot,
+            26 => Self::CloneVolume,
+            27 => Self::RollbackVolume,
+            28 => Self::CopyInherited,
+            29 => Self::FlattenVolume,
             _ => return None,
         })
+    }
+
+    /// Whether a command of this kind is rejected if it shares its entry.
+    #[must_use]
+    pub const fn may_take_snapshot(self) -> bool {
+        matches!(self, Self::CreateSnapshot | Self::CloneVolume | Self::RollbackVolume)
     }
 
     /// The flags that are valid for this kind.
@@ -193,7 +221,7 @@ impl CommandKind {
         match self {
             Self::WriteZeroes => FLAG_NO_HOLE,
             Self::DeleteVolume => FLAG_FORCE | FLAG_WITH_SNAPSHOTS,
-            Self::ResizeVolume | Self::DeleteSnapshot => FLAG_FORCE,
+            Self::ResizeVolume | Self::DeleteSnapshot | Self::RollbackVolume => FLAG_FORCE,
             _ => 0,
         }
     }
@@ -209,6 +237,9 @@ impl CommandKind {
                 | Self::UpdateSnapshot
                 | Self::ConfigureVolume
                 | Self::CreateSnapshot
+                | Self::CloneVolume
+                | Self::RollbackVolume
+                | Self::CopyInherited
                 | Self::CordonNode
                 | Self::SetFormatLevel
                 | Self::SetClusterId
@@ -226,7 +257,7 @@ pub struct CommandHeader {
     pub kind: CommandKind,
     /// `WriteZeroes` must leave the range allocated.
     pub no_hole: bool,
-    /// `ResizeVolume` may shrink the volume, and a deletion may end sessions.
+    /// `ResizeVolume` may shrink the volume, and a deletion or rollback may end sessions.
     pub force: bool,
     /// `DeleteVolume` deletes the volume's snapshots too.
     pub with_snapshots: bool,

@@ -53,6 +53,11 @@ pub use command::{
     is_intact, verify_entry, write_command_prefix_len,
 };
 pub use command::{
+    FlattenStep, NewClone, Rollback, encode_clone_volume, encode_copy_inherited,
+    encode_delete_snapshot_when_unused, encode_delete_volume_when_unused, encode_flatten_volume,
+    encode_rollback_volume,
+};
+pub use command::{
     NewSnapshot, encode_automatic_snapshot, encode_configure_volume, encode_create_snapshot,
     encode_delete_snapshot, encode_delete_volume_with_snapshots, encode_update_snapshot,
 };

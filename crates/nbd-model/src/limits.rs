@@ -52,11 +52,15 @@ pub const SNAPSHOT_NAME_BYTES_MAX: usize = 128;
 /// Maximum number of volumes of which one command takes snapshots.
 pub const SNAPSHOT_VOLUMES_MAX: usize = 64;
 
-/// Maximum number of snapshots of one volume. Bounds the preserved versions of a chunk.
+/// Maximum number of snapshots of one volume, including hidden ones. Bounds the preserved versions
+/// of a chunk.
 pub const SNAPSHOTS_PER_VOLUME_MAX: usize = 256;
 
 /// Maximum number of snapshots in a shard. All of them are kept in memory.
 pub const SNAPSHOTS_MAX: usize = 65_536;
+
+/// Maximum number of branches that a read searches: the volume's own, and those of its ancestors.
+pub const CHAIN_BRANCHES_MAX: usize = 16;
 
 /// Maximum number of open sessions in a shard. Each takes about 150 bytes of memory.
 pub const SESSIONS_MAX: usize = 65_536;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use crate::ids::{Epoch, Owner, SessionId, VolumeId};
+use crate::ids::{ChunkIndex, Epoch, Owner, SessionId, VolumeId};
 use crate::members::ReplicaInfo;
 use crate::schedule::Schedule;
 use crate::snapshot::SnapshotInfo;
@@ -38,6 +38,16 @@ pub struct VolumeInfo {
     pub right: WriteRight,
     /// When the leader takes and deletes automatic snapshots.
     pub schedule: Schedule,
+    /// The id under which the chunks are stored. Equals `id` until the first rollback.
+    pub branch: VolumeId,
+    /// The snapshot from which the volume inherits the chunks that it has not changed.
+    pub parent: Option<VolumeId>,
+    /// Whether the branch began with a parent. Stays set after a flatten.
+    pub has_inherited: bool,
+    /// The chunk at which a running flatten continues.
+    pub flatten_next: Option<ChunkIndex>,
+    /// The key and the snapshot of the last rollback, if that request had a key.
+    pub last_rollback: Option<(u128, VolumeId)>,
 }
 
 impl VolumeInfo {
@@ -56,6 +66,11 @@ impl VolumeInfo {
             fingerprint: 0,
             right: WriteRight::NONE,
             schedule: Schedule::NONE,
+            branch: id,
+            parent: None,
+            has_inherited: false,
+            flatten_next: None,
+            last_rollback: None,
         }
     }
 }
@@ -94,12 +109,21 @@ pub enum Outcome {
     Done,
     /// The volume was created.
     VolumeCreated(VolumeInfo),
-    /// An earlier command with the same key created the volume. Contains its current state.
+    /// An earlier command with the same key created the volume, or rolled it back. Contains its
+    /// current state.
     VolumeRepeated(VolumeInfo),
     /// A volume of that name already exists, and stays unchanged.
     VolumeExists(VolumeInfo),
-    /// The volume was updated or resized. Contains its new state.
+    /// The volume was updated or resized, or its flatten has begun or advanced. Contains its new
+    /// state.
     VolumeChanged(VolumeInfo),
+    /// The volume was rolled back.
+    VolumeRolledBack {
+        /// The new state.
+        volume: VolumeInfo,
+        /// The number of sessions that the rollback closed.
+        sessions_ended: u32,
+    },
     /// The volume was deleted.
     VolumeDeleted {
         /// The number of sessions that the deletion closed.
@@ -157,7 +181,7 @@ pub enum Rejection {
     /// - a malformed command, or a size or name out of bounds,
     /// - a mutation of a volume other than the session's,
     /// - a sequence number older than the session's window,
-    /// - a `CreateSnapshot` that shares its entry with other commands,
+    /// - a command that may take a snapshot, and shares its entry with other commands,
     /// - a replica id that was assigned before,
     /// - a replacement that names an unknown replica,
     /// - a format level that skips a level, or for which a member is not prepared,
@@ -191,6 +215,15 @@ pub enum Rejection {
     /// The volume cannot be deleted, because it has snapshots.
     #[error("the volume has snapshots")]
     HasSnapshots = 20,
+    /// Clones need the snapshot, or a snapshot of the volume.
+    #[error("clones need the snapshot: delete or flatten them first")]
+    HasClones = 21,
+    /// The new branch would exceed [`crate::limits::CHAIN_BRANCHES_MAX`].
+    #[error("the source has too many ancestors: flatten its volume, and take a new snapshot")]
+    ChainTooLong = 22,
+    /// The step does not continue a running flatten.
+    #[error("the flatten has advanced or ended meanwhile")]
+    FlattenMoved = 23,
     /// The shard's format level does not have the command.
     #[error("snapshots and clones need format level 4: run `nbdctl cluster upgrade`")]
     LevelTooLow = 30,
@@ -219,6 +252,9 @@ impl Rejection {
             13 => Self::RightLost,
             14 => Self::RightChanged,
             20 => Self::HasSnapshots,
+            21 => Self::HasClones,
+            22 => Self::ChainTooLong,
+            23 => Self::FlattenMoved,
             30 => Self::LevelTooLow,
             31 => Self::ReservedName,
             _ => return None,

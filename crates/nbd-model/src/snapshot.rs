@@ -33,6 +33,11 @@ pub struct SnapshotInfo {
     pub fingerprint: u64,
     /// Whether a schedule took the snapshot. Only then may the leader delete it by itself.
     pub is_automatic: bool,
+    /// The snapshot from which the volume inherited chunks at `index`.
+    pub parent: Option<VolumeId>,
+    /// Whether the snapshot exists only as a parent. Clients cannot list or read it, its name is
+    /// free, and its volume may be deleted.
+    pub is_hidden: bool,
 }
 
 /// Whether a shard at `level` may give this name to a new volume. With snapshots, `@` separates the

@@ -175,6 +175,10 @@ faults! {
         EarlyReclaim = "early-reclaim",
         /// A resync stores a chunk without its oldest preserved version.
         PartialHistory = "partial-history",
+        /// A deleted parent is freed before a checkpoint has copied what its clones inherit.
+        ParentFreed = "parent-freed",
+        /// A page of a manifest spans a parent and its child, so a flatten can overtake a resync.
+        ReverseWalk = "reverse-walk",
     }
 }
 

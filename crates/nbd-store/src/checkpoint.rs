@@ -26,10 +26,12 @@
 //! Snapshots divide the frozen changes of a volume into layers. Steps 4 to 7 then run in passes,
 //! one layer of each volume at a time, oldest first. After a pass, the stored chunks are thus the
 //! state at a snapshot index. The next pass preserves those that it replaces; see `versions.rs`.
+//! A branch with a parent starts after the passes that store its parent; see `inherit.rs`.
 //!
 //! # Invariants
 //!
 //! - A slot that a snapshot needs is neither overwritten nor retired.
+//! - A deleted parent is released only by the transaction that covers all changes that need it.
 //! - Data of the last durable transaction is overwritten only by blocks whose whole new content is
 //!   in the log, after that transaction's applied index.
 //! - A retired slot is reused only after its transaction is durable and all older read plans are
@@ -41,6 +43,7 @@ mod allocate;
 mod batch;
 mod error;
 mod histories;
+mod inherit;
 mod prepare;
 mod receive;
 mod reclaim;
@@ -66,7 +69,7 @@ pub use self::error::{CheckpointError, FormError, ReceiveError};
 use self::receive::ResyncState;
 use self::work::{WorkItem, WorkList};
 use crate::chunk::Base;
-use crate::chunk::database::snapshots::{self, ReclaimProgress, VersionTable};
+use crate::chunk::database::snapshots::{self, ReclaimProgress, VersionCounts, VersionTable};
 use crate::chunk::database::{self, ChunkTable, CountChanges, MetadataError};
 use crate::chunk::history::KnownReferences;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, Slot};
@@ -158,7 +161,7 @@ pub struct Checkpointer {
     /// The open transaction's changes to the chunk count of each volume.
     counts: CountChanges,
     /// The open transaction's changes to the number of preserved versions of each branch.
-    preserved_counts: CountChanges,
+    preserved_counts: VersionCounts,
     /// Each shard's referenced indexes as of the last step 3.
     references: BTreeMap<ShardId, KnownReferences>,
     /// The branches whose reclaim is not finished, as of the last durable transaction.
@@ -265,7 +268,7 @@ impl Checkpointer {
             gauge,
             batch,
             counts,
-            preserved_counts: CountChanges::new(),
+            preserved_counts: VersionCounts::default(),
             references: parts.references,
             reclaims: parts.reclaims,
             receiving,
@@ -353,7 +356,7 @@ impl Checkpointer {
             self.failed = error.is_fatal();
             self.slots.aborted();
             self.counts.clear();
-            self.preserved_counts.clear();
+            self.preserved_counts = VersionCounts::default();
             self.batch.clear();
             // The data file may have grown. A second error must not hide the first.
             _ = self.gauge.space.measure(self.slots.free());
@@ -425,7 +428,7 @@ impl Checkpointer {
                 }
             };
             let before = overlay.pending_chunks();
-            overlay.join_layers(&metadata.references);
+            state.metadata.prepare_flush(&mut overlay, &mut metadata);
             space.pending_changed(before, overlay.pending_chunks());
             let frozen = Arc::new(FrozenState { overlay, metadata });
             state.frozen = Some(Arc::clone(&frozen));
@@ -511,12 +514,14 @@ impl Checkpointer {
             self.sync_data()?;
             self.write_allocation_tables(&txn)?;
             let metadata = if is_last { Some(self.put_metadata(&txn, freeze)?) } else { None };
+            let queued = if is_last { self.queue_parents(&txn, freeze)? } else { BTreeMap::new() };
             txn.commit().map_err(MetadataError::from)?;
             if let Some((records, stored)) = metadata {
                 self.records = records;
                 let members = freeze.shards.iter().map(|(s, f)| (s.id, &f.metadata.members));
                 self.members.extend(members.map(|(id, members)| (id, Arc::clone(members))));
                 self.publish(freeze, progress, true)?;
+                self.release_parents(freeze, queued);
                 return Ok(stored);
             }
             self.publish(freeze, progress, false)?;
@@ -595,15 +600,18 @@ impl Checkpointer {
             self.sync_data()?;
         }
         database::put_regions(txn, &self.slots)?;
-        let preserved = self.base.preserved_counts().after(&self.preserved_counts);
-        snapshots::put_preserved_counts(txn, preserved)?;
+        let rows = self.base.preserved_counts().after(&self.preserved_counts.rows);
+        let holes = self.base.preserved_holes().after(&self.preserved_counts.holes);
+        snapshots::put_preserved_counts(txn, rows.collect(), holes.collect())?;
         Ok(database::put_counts(txn, self.base.counts().after(&self.counts))?)
     }
 
     /// Updates the in-memory allocation state after a commit. Returns the retired slots.
     fn allocation_committed(&mut self) -> Vec<Slot> {
         self.base.counts().apply(&std::mem::take(&mut self.counts));
-        self.base.preserved_counts().apply(&std::mem::take(&mut self.preserved_counts));
+        let VersionCounts { rows, holes } = std::mem::take(&mut self.preserved_counts);
+        self.base.preserved_counts().apply(&rows);
+        self.base.preserved_holes().apply(&holes);
         self.slots.committed()
     }
 

@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 
 use nbd_log::io::DiskFile;
 use nbd_model::limits::to_usize;
-use nbd_model::{ChunkIndex, LogIndex, VolumeId};
+use nbd_model::{ChunkIndex, LogIndex, SnapshotInfo, VolumeId, VolumeInfo};
 use parking_lot::RwLock;
 use quick_cache::sync::Cache;
 
@@ -45,11 +45,22 @@ pub(crate) struct Target {
     pub(crate) branch: VolumeId,
     /// The snapshot index, or `None` for a volume.
     pub(crate) index: Option<LogIndex>,
+    /// `false` spares reads the search for a parent.
+    pub(crate) may_inherit: bool,
 }
 
 impl Target {
-    pub(crate) const fn volume(id: VolumeId) -> Self {
-        Self { id, branch: id, index: None }
+    pub(crate) const fn volume(info: &VolumeInfo) -> Self {
+        Self { id: info.id, branch: info.branch, index: None, may_inherit: info.has_inherited }
+    }
+
+    pub(crate) const fn snapshot(info: &SnapshotInfo) -> Self {
+        Self { id: info.id, branch: info.branch, index: Some(info.index), may_inherit: true }
+    }
+
+    /// The current versions of a branch, which need not belong to a volume.
+    pub(crate) const fn branch(branch: VolumeId) -> Self {
+        Self { id: branch, branch, index: None, may_inherit: true }
     }
 }
 
@@ -67,6 +78,7 @@ pub(crate) struct Base {
     generation: RwLock<u64>,
     counts: Counts,
     preserved_counts: Counts,
+    preserved_holes: Counts,
 }
 
 impl fmt::Debug for Base {
@@ -88,8 +100,18 @@ impl Base {
         let cache = Cache::new((cache_bytes / CACHED_CHUNK_BYTES).max(64));
         let counts = Counts::new(database.counts()?);
         let preserved_counts = Counts::new(database.preserved_counts()?);
+        let preserved_holes = Counts::new(database.preserved_holes()?);
         let (generation, snapshot_cache) = (RwLock::new(0), OnceLock::new());
-        Ok(Self { database, data, cache, snapshot_cache, generation, counts, preserved_counts })
+        Ok(Self {
+            database,
+            data,
+            cache,
+            snapshot_cache,
+            generation,
+            counts,
+            preserved_counts,
+            preserved_holes,
+        })
     }
 
     /// The number of allocated chunks in each volume.
@@ -100,6 +122,11 @@ impl Base {
     /// The number of preserved versions in each branch.
     pub(crate) const fn preserved_counts(&self) -> &Counts {
         &self.preserved_counts
+    }
+
+    /// The number of preserved versions in each branch that are hole rows, and thus have no slot.
+    pub(crate) const fn preserved_holes(&self) -> &Counts {
+        &self.preserved_holes
     }
 
     pub(crate) const fn database(&self) -> &Database {

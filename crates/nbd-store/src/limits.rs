@@ -75,6 +75,10 @@ pub const META_DB_CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// Chunks that one `block_status` call scans before it returns a partial result.
 pub const STATUS_CHUNKS_MAX: u64 = 65_536;
 
+/// Chunks that the plan of one step of a flatten scans, unless the step may copy more. Each
+/// ancestor costs one of them, even if it has no chunk.
+pub const FLATTEN_SCAN_MIN: u64 = 1024;
+
 /// Maximum number of slots in the data file (4 PiB). A higher slot number indicates corruption.
 pub const SLOTS_MAX: u64 = 1 << 36;
 

@@ -5,10 +5,12 @@
 //! [`OverlayChunk`] takes precedence over a cleared range that contains it. A chunk that is written
 //! inside a cleared range starts out as cleared, so readers never need both.
 //!
-//! Snapshots divide the changes of a volume into [`layers`].
+//! Snapshots divide the changes of a volume into [`layers`]. A volume's changes are kept under the
+//! id of its branch, which may need [`parents`].
 
 mod chunk;
 mod layers;
+mod parents;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,7 +26,8 @@ pub(crate) use self::chunk::{
 };
 pub(crate) use self::layers::LayerStack;
 use self::layers::VolumeLayers;
-use crate::chunk::history::References;
+pub(crate) use self::parents::CopiedRange;
+use self::parents::Parents;
 
 /// A run of whole chunks that became zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,6 +88,12 @@ pub(crate) struct VolumeOverlay {
     cleared: BTreeMap<ChunkIndex, ClearedRange>,
     /// Chunks in ranges of [`ZeroKind::Zero`].
     zero_chunks: u64,
+    /// The steps of a flatten. They change no content, so readers ignore them.
+    copies: Vec<CopiedRange>,
+    /// The slots that `copies` need.
+    copied_chunks: u64,
+    /// The layer ends its branch, and clears all of it.
+    is_retired: bool,
 }
 
 /// Changes of all volumes of a shard.
@@ -97,7 +106,8 @@ pub(crate) struct Overlay {
     has_cleared: bool,
     /// The changes of deleted volumes. They are dropped with the overlay, because freeing them at
     /// once would stall the thread that applies entries.
-    discarded: Vec<VolumeLayers>,
+    discarded: Vec<VolumeOverlay>,
+    parents: Parents,
 }
 
 /// Splits a range of blocks by chunk. Yields (chunk, first block, end block).
@@ -126,7 +136,27 @@ impl VolumeOverlay {
 
     /// Whether nothing changed.
     fn is_empty(&self) -> bool {
-        self.chunks.is_empty() && self.cleared.is_empty()
+        self.chunks.is_empty() && self.cleared.is_empty() && self.copies.is_empty()
+    }
+
+    /// Whether the layer ends its branch.
+    pub(crate) const fn is_retired(&self) -> bool {
+        self.is_retired
+    }
+
+    /// The steps of a flatten, in order.
+    pub(crate) fn copies(&self) -> &[CopiedRange] {
+        &self.copies
+    }
+
+    /// The slots that the steps of a flatten need.
+    pub(crate) const fn copied_chunks(&self) -> u64 {
+        self.copied_chunks
+    }
+
+    fn add_copy(&mut self, range: CopiedRange) {
+        self.copied_chunks += range.slots;
+        self.copies.push(range);
     }
 
     /// The chunks of the range that have an [`OverlayChunk`], in order.
@@ -192,7 +222,7 @@ impl VolumeOverlay {
 
     /// Upper bound of the chunks that may need a new slot.
     fn pending_chunks(&self) -> u64 {
-        self.chunks.len() as u64 + self.zero_chunks
+        self.chunks.len() as u64 + self.zero_chunks + self.copied_chunks
     }
 
     fn chunk_mut(&mut self, chunk: ChunkIndex, index: LogIndex) -> &mut OverlayChunk {
@@ -319,6 +349,11 @@ impl VolumeOverlay {
     }
 
     fn merge(&mut self, newer: &Self) {
+        if newer.is_retired {
+            *self = newer.clone();
+            return;
+        }
+        newer.copies.iter().for_each(|range| self.add_copy(range.clone()));
         for (start, range) in newer.cleared() {
             self.chunks.extract_if(start..range.end, |_, _| true).for_each(drop);
             self.insert_cleared(start, range);
@@ -354,13 +389,15 @@ impl Overlay {
 
     /// The number of passes that flush this overlay. A pass takes one layer of each volume.
     pub(crate) fn passes(&self) -> usize {
-        self.volumes.values().map(|layers| layers.stack().changed().count()).max().unwrap_or(0)
+        let end_of = |layers: &VolumeLayers| layers.first_pass + layers.stack().changed().count();
+        self.volumes.values().map(end_of).max().unwrap_or(0)
     }
 
     /// The layers that belong to a pass, counted from 0.
     pub(crate) fn pass(&self, pass: usize) -> impl Iterator<Item = (VolumeId, &VolumeOverlay)> {
-        let volumes = self.volumes.iter();
-        volumes.filter_map(move |(id, layers)| Some((*id, layers.stack().changed().nth(pass)?)))
+        self.volumes.iter().filter_map(move |(id, layers)| {
+            Some((*id, layers.stack().changed().nth(pass.checked_sub(layers.first_pass)?)?))
+        })
     }
 
     /// The chunks in each volume's open layer that have an [`OverlayChunk`]. Cleared ranges are not
@@ -401,19 +438,6 @@ impl Overlay {
     /// Records that the next checkpoint may free slots, although no block was cleared.
     pub(crate) const fn expect_free_slots(&mut self) {
         self.has_cleared = true;
-    }
-
-    /// Joins the layers that only deleted snapshots separate. A trim in the newer layer can then
-    /// free its slots before the older layer needs any.
-    pub(crate) fn join_layers(&mut self, references: &References) {
-        if self.closed_max == 0 {
-            return;
-        }
-        for (id, layers) in &mut self.volumes {
-            self.pending_chunks -= layers.pending_chunks();
-            layers.join(|index| references.contains(*id, index));
-            self.pending_chunks += layers.pending_chunks();
-        }
     }
 
     /// Applies a write; see [`VolumeOverlay::write`].
@@ -474,21 +498,26 @@ impl Overlay {
         });
     }
 
-    /// Turns all of a deleted volume into holes. The time does not depend on the number of changed
-    /// chunks.
+    /// Ends a branch, and turns all of it into holes. Closed layers stay for their snapshots. The
+    /// time does not depend on the number of changed chunks.
     pub(crate) fn delete(&mut self, volume: VolumeId, index: LogIndex) {
         self.has_cleared = true;
-        if let Some(old) = self.volumes.remove(&volume) {
+        if let Some(layers) = self.volumes.get_mut(&volume) {
+            let old = std::mem::take(&mut layers.open);
             self.pending_chunks -= old.pending_chunks();
             self.discarded.push(old);
         }
         let blocks = CHUNKS_PER_VOLUME_MAX * BLOCKS_PER_CHUNK as u64;
-        self.change(volume, |v| v.clear(index, 0, blocks, ZeroKind::Hole));
+        self.change(volume, |v| {
+            v.clear(index, 0, blocks, ZeroKind::Hole);
+            v.is_retired = true;
+        });
     }
 
     /// Merges `newer` into this overlay.
     pub(crate) fn merge(&mut self, newer: &Self) {
         self.has_cleared |= newer.has_cleared;
+        self.parents.merge(&newer.parents);
         for (id, newer) in &newer.volumes {
             let layers = self.volumes.entry(*id).or_default();
             self.pending_chunks -= layers.pending_chunks();

@@ -19,6 +19,8 @@
 //! - [`layers`]: finds the newest unflushed content of a block.
 //! - [`volume_snapshots`]: takes, deletes and lists the snapshots of volumes.
 //! - [`schedules`]: stores and lists the schedules of volumes.
+//! - [`branches`]: clones, rollback and flatten; [`flatten`]: plans the steps of a flatten.
+//! - [`ancestry`]: finds the content that a volume or snapshot inherits.
 //! - [`plan`]: [`plan::ReadPlan`], which fetches and verifies without the lock.
 //! - [`list`]: volumes, page by page.
 //! - [`status`]: which ranges are holes or zeroes.
@@ -28,7 +30,10 @@
 //! **Invariant.** The lock is never held across I/O, and only the writer and the checkpointer take
 //! it for writing.
 
+mod ancestry;
 mod attached;
+mod branches;
+mod flatten;
 mod histories;
 mod layers;
 pub(crate) mod list;

@@ -10,3 +10,15 @@ pub(crate) mod session;
 pub(crate) mod sessions;
 pub(crate) mod snapshots;
 pub(crate) mod volumes;
+
+use std::collections::BTreeSet;
+
+use nbd_model::VolumeId;
+
+/// The second ids of the pairs that begin with `first`, in order.
+fn paired_with(
+    pairs: &BTreeSet<(VolumeId, VolumeId)>,
+    first: VolumeId,
+) -> impl Iterator<Item = VolumeId> {
+    pairs.range((first, VolumeId(0))..=(first, VolumeId(u64::MAX))).map(|(_, second)| *second)
+}

@@ -119,7 +119,8 @@ pub struct ChunkHistory {
     pub volume: VolumeId,
     /// The index of the chunk in its volume.
     pub chunk: ChunkIndex,
-    /// The current version, or `None` if the chunk is a hole.
+    /// The current version, or `None` if the chunk is a hole or inherited. Any version of a history
+    /// may be a [hole row](ChunkImage::is_hole).
     pub current: Option<ChunkImage>,
     /// The preserved versions, oldest first.
     pub preserved: Vec<PreservedImage>,
@@ -240,7 +241,7 @@ impl ChunkHistory {
         self.preserved.len() <= Self::VERSIONS_MAX
             && self.preserved.is_sorted_by(|older, newer| older.until < newer.until)
             && self.preserved.iter().all(|version| version.image.last_index < version.until)
-            && images.all(|image| is_of_chunk(image) && image.is_consistent())
+            && images.all(|image| is_of_chunk(image) && (image.is_consistent() || image.is_hole()))
     }
 }
 
@@ -256,6 +257,20 @@ impl ChunkImage {
     /// The metadata of the image, once it is stored in `slot` as the version `last_index`.
     pub(crate) const fn meta(&self, slot: Slot, last_index: LogIndex) -> ChunkMeta {
         ChunkMeta { slot, last_index, present: self.present, zero: self.zero, crcs: self.crcs }
+    }
+
+    /// The image of a hole row.
+    pub(crate) fn hole((volume, chunk): ChunkKey, last_index: LogIndex) -> Self {
+        let (crcs, data) = ([0; BLOCKS_PER_CHUNK], Bytes::new());
+        Self { volume, chunk, last_index, present: 0, zero: 0, damaged: 0, crcs, data }
+    }
+
+    /// Whether this is a valid image of a hole row, which hides the chunk of a parent. Only a
+    /// [`ChunkHistory`] may contain such an image.
+    #[must_use]
+    pub fn is_hole(&self) -> bool {
+        self.chunk.0 < CHUNKS_PER_VOLUME_MAX
+            && *self == Self::hole((self.volume, self.chunk), self.last_index)
     }
 
     /// Whether the image has the version or the content of `stored`.

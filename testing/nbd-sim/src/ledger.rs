@@ -373,6 +373,10 @@ impl Model {
                 | CommandKind::SetClusterId
                 | CommandKind::CreateSnapshot
                 | CommandKind::DeleteSnapshot
+                | CommandKind::CloneVolume
+                | CommandKind::RollbackVolume
+                | CommandKind::CopyInherited
+                | CommandKind::FlattenVolume
                 | CommandKind::UpdateSnapshot
                 | CommandKind::ConfigureVolume
                 | CommandKind::OpenReader

@@ -206,6 +206,12 @@ pub fn encode_create_volume(
 /// [`CommandError::BadName`] or [`CommandError::BadLabels`]. The size is validated when the command
 /// is applied.
 pub fn encode_new_volume(new: &NewVolume<'_>) -> Result<Bytes, CommandError> {
+    let header = metadata_header(CommandKind::NewVolume, new.size);
+    Ok(encode_with_body(&header, &new_volume_body(new)?))
+}
+
+/// Encodes the body of `NewVolume` and `CloneVolume`.
+pub(super) fn new_volume_body(new: &NewVolume<'_>) -> Result<Vec<u8>, CommandError> {
     check_labels(new.labels)?;
     let mut body = create_body(new.name, new.description)?;
     body.extend(new.now_ms.to_le_bytes());
@@ -213,7 +219,7 @@ pub fn encode_new_volume(new: &NewVolume<'_>) -> Result<Bytes, CommandError> {
     let fingerprint = new.key.map_or(0, |_| new.fingerprint());
     body.extend(fingerprint.to_le_bytes());
     put_labels(&mut body, new.labels);
-    Ok(encode_with_body(&metadata_header(CommandKind::NewVolume, new.size), &body))
+    Ok(body)
 }
 
 /// Changes the description and labels of `volume`.

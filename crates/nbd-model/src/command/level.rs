@@ -25,11 +25,12 @@ pub fn encode_set_format_level(level: FormatLevel, prepared: &[ReplicaId]) -> By
 /// A rejected raise stays in the log of a shard at level 1. Releases without format levels skip the
 /// rest of an entry after a command that they do not know.
 ///
-/// A snapshot is identified with a log index, so no change may have the same index.
+/// A snapshot is identified with a log index, so no change may have the same index. A clone and a
+/// rollback can take a snapshot too.
 #[must_use]
 pub fn needs_own_entry(command: &[u8]) -> bool {
     let kind = command.get(KIND_OFFSET).copied().and_then(CommandKind::from_u8);
-    matches!(kind, Some(CommandKind::SetFormatLevel | CommandKind::CreateSnapshot))
+    kind.is_some_and(|kind| kind == CommandKind::SetFormatLevel || kind.may_take_snapshot())
 }
 
 /// Returns `None` if the body is malformed.

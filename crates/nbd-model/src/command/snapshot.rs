@@ -200,7 +200,8 @@ mod tests {
 
         let entry = encode_delete_snapshot(VolumeId(9), true);
         assert_eq!(entry[..], crate::golden::bytes(GOLDEN, "delete_snapshot"));
-        let expected = Command::DeleteSnapshot { snapshot: VolumeId(9), force: true };
+        let expected =
+            Command::DeleteSnapshot { snapshot: VolumeId(9), force: true, when_unused: false };
         assert_eq!(parse(&entry), Some(expected));
     }
 
@@ -244,7 +245,12 @@ mod tests {
             (
                 "delete_volume_with_snapshots",
                 encode_delete_volume_with_snapshots(id, false),
-                Command::DeleteVolume { volume: id, force: false, with_snapshots: true },
+                Command::DeleteVolume {
+                    volume: id,
+                    force: false,
+                    with_snapshots: true,
+                    when_unused: false,
+                },
             ),
         ] {
             assert_eq!(entry[..], crate::golden::bytes(GOLDEN, name));

@@ -1,5 +1,6 @@
 //! Commands with named fields, as the state machine applies them.
 
+use super::branch::{FlattenStep, Rollback, decode_rollback, decode_step};
 use super::level::decode_prepared;
 use super::snapshot::{CreateSnapshotBody, UpdateSnapshotBody};
 use super::writer::{WriterClaim, decode_claim};
@@ -66,6 +67,8 @@ pub enum Command<'a> {
         force: bool,
         /// Whether to delete the volume's snapshots too, instead of rejecting the command.
         with_snapshots: bool,
+        /// Whether to hide snapshots that clones need, instead of rejecting the command.
+        when_unused: bool,
     },
     /// Sets the schedule of a volume.
     ConfigureVolume {
@@ -96,7 +99,27 @@ pub enum Command<'a> {
         snapshot: VolumeId,
         /// Whether to close the snapshot's sessions instead of rejecting the command.
         force: bool,
+        /// Whether to hide the snapshot if clones need it, instead of rejecting the command.
+        when_unused: bool,
     },
+    /// Creates a clone, or returns the existing volume of that name.
+    CloneVolume {
+        /// The snapshot or volume whose size and content the clone gets.
+        source: VolumeId,
+        /// Whether the name belongs to another shard.
+        needs_redirect: bool,
+        /// The name and the other properties.
+        body: CreateVolumeBody<'a>,
+    },
+    /// Gives a volume the size and the content of one of its snapshots.
+    RollbackVolume(Rollback<'a>),
+    /// Begins a flatten.
+    FlattenVolume {
+        /// The volume that shall no longer need its parent.
+        volume: VolumeId,
+    },
+    /// Takes one step of a flatten.
+    CopyInherited(FlattenStep),
     /// Adds to the shard's counter.
     AddCounter {
         /// The number to add. The counter wraps on overflow.
@@ -265,7 +288,9 @@ impl DecodedCommand {
                 now_ms: offset,
             }),
             CommandKind::DeleteVolume => {
-                Command::DeleteVolume { volume, force, with_snapshots: self.header.with_snapshots }
+                let with_snapshots = self.header.with_snapshots;
+                let when_unused = with_snapshots && length != 0;
+                Command::DeleteVolume { volume, force, with_snapshots, when_unused }
             }
             CommandKind::ConfigureVolume => Command::ConfigureVolume {
                 volume,
@@ -283,7 +308,19 @@ impl DecodedCommand {
                 };
                 Command::CreateSnapshot { now_ms: offset, body }
             }
-            CommandKind::DeleteSnapshot => Command::DeleteSnapshot { snapshot: volume, force },
+            CommandKind::DeleteSnapshot => {
+                Command::DeleteSnapshot { snapshot: volume, force, when_unused: length != 0 }
+            }
+            CommandKind::CloneVolume => Command::CloneVolume {
+                source: volume,
+                needs_redirect: length != 0,
+                body: CreateVolumeBody::decode(body).ok()?,
+            },
+            CommandKind::RollbackVolume => {
+                Command::RollbackVolume(decode_rollback(&self.header, body)?)
+            }
+            CommandKind::CopyInherited => Command::CopyInherited(decode_step(&self.header, body)?),
+            CommandKind::FlattenVolume => Command::FlattenVolume { volume },
             CommandKind::AddCounter => Command::AddCounter { addend: length.cast_signed() },
             CommandKind::RegisterReplica => Command::RegisterReplica {
                 id: ReplicaId::new(length)?,

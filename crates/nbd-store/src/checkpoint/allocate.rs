@@ -5,8 +5,10 @@ use nbd_model::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES};
 use nbd_planted::{Fault, is_planted};
 
 use super::batch::BlockOrigin;
+use super::inherit::or_inherited;
 use super::work::WorkItem;
 use super::{CheckpointError, CheckpointReport, Checkpointer, TransactionState, data_error};
+use crate::chunk::Target;
 use crate::chunk::database::snapshots::VersionTable;
 use crate::chunk::database::{self, ChunkTable};
 use crate::chunk::meta::{ChunkKey, ChunkMeta, Slot, StoredBlock};
@@ -17,7 +19,7 @@ use crate::space::log_growth;
 /// The result of [`Checkpointer::place`] for one work item.
 pub(super) enum PlacementResult<'a> {
     Placed,
-    /// The transaction is full. This remainder goes into the next one.
+    /// This remainder comes next, perhaps in the next transaction.
     Partly(WorkItem<'a>),
     /// The item needs a slot, and none is free.
     OutOfSlots,
@@ -74,7 +76,12 @@ impl Checkpointer {
                     return Ok(PlacementResult::Placed);
                 }
                 let slot = match old {
-                    Some(old) if self.needed_version(*volume, &old, *index).is_none() => old.slot,
+                    Some(old)
+                        if !old.is_hole()
+                            && self.needed_version(*volume, &old, *index).is_none() =>
+                    {
+                        old.slot
+                    }
                     _ => {
                         let Some(slot) = self.take_slot(progress)? else {
                             return Ok(PlacementResult::OutOfSlots);
@@ -93,9 +100,11 @@ impl Checkpointer {
                 report.chunks += 1;
                 Ok(PlacementResult::Placed)
             }
-            WorkItem::Change { volume, chunk, change } => {
-                self.place_change(table, versions, (*volume, *chunk), change, progress, report)
+            WorkItem::Change { volume, chunk, change, ancestors } => {
+                let (key, change) = ((*volume, *chunk), (*change, *ancestors));
+                self.place_change(table, versions, key, change, progress, report)
             }
+            WorkItem::Range(range) => self.place_range(table, versions, range, progress, report),
         }
     }
 
@@ -104,7 +113,7 @@ impl Checkpointer {
         table: &mut ChunkTable<'_>,
         versions: &mut VersionTable<'_>,
         key: ChunkKey,
-        change: &OverlayChunk,
+        (change, ancestors): (&OverlayChunk, Option<&[Target]>),
         progress: &mut TransactionState,
         report: &mut CheckpointReport,
     ) -> Result<PlacementResult<'a>, CheckpointError> {
@@ -112,10 +121,14 @@ impl Checkpointer {
         if self.contains_change(versions, key, old.as_ref(), index)? {
             return Ok(PlacementResult::Placed);
         }
-        let mut meta = old.unwrap_or_else(|| ChunkMeta::new(Slot(0)));
+        let below = or_inherited(old, table, versions, ancestors.unwrap_or_default(), key.1)?;
+        let mut meta = below.unwrap_or_else(|| ChunkMeta::new(Slot(0)));
         apply_change(&mut meta, change);
         if meta.is_hole() {
-            if let Some(old) = old {
+            if ancestors.is_some() {
+                self.put_hole(table, versions, key, old, index, progress)?;
+                report.chunks += 1;
+            } else if let Some(old) = old {
                 self.give_up_slot(versions, key, &old, index, progress)?;
                 database::put_chunk(table, key, None)?;
                 progress.changed.push((key, None));
@@ -127,7 +140,7 @@ impl Checkpointer {
         let is_shared = old.is_some_and(|old| self.needed_version(key.0, &old, index).is_some())
             && !is_planted(Fault::OverwriteFirst);
         let is_split = change.is_split() && !self.faults.splits_in_place();
-        let moves = old.is_none() || is_shared || is_split;
+        let moves = old.is_none_or(|old| old.is_hole()) || is_shared || is_split;
         if moves {
             let Some(slot) = self.take_slot(progress)? else {
                 return Ok(PlacementResult::OutOfSlots);
@@ -141,7 +154,7 @@ impl Checkpointer {
             self.track_created(key);
         }
         self.batch.add_chunk(key, meta);
-        let old_block = |block| old.map_or(StoredBlock::Hole, |old| old.block(block));
+        let old_block = |block| below.map_or(StoredBlock::Hole, |below| below.block(block));
         for block in (0..BLOCKS_PER_CHUNK).filter(|block| meta.present & (1 << block) != 0) {
             let fragments = change.fragments(block);
             let origin = match change.base(block) {

@@ -88,6 +88,9 @@ impl Checkpointer {
         buffer: &mut ImageBuffer,
         progress: &mut TransactionState,
     ) -> Result<ChunkMeta, CheckpointError> {
+        if image.is_hole() {
+            return Ok(ChunkMeta::hole(image.last_index));
+        }
         let own = old.iter().position(|meta| meta.last_index == image.last_index);
         if let Some(own) = own.filter(|_| image.damaged != 0) {
             return Ok(old.swap_remove(own));

@@ -376,8 +376,8 @@ impl Checkpointer {
     ) -> Result<bool, ReceiveError> {
         let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
         check_image(shard, image)?;
-        let found = target.state.read().target(image.volume);
-        if let Some((Target { branch, index: Some(index), .. }, _)) = found {
+        let found = target.state.read().stored_target(image.volume);
+        if let Target { branch, index: Some(index), .. } = found {
             return Ok(self.attempt(|this| this.repair_version(branch, index, image))?);
         }
         let images = std::slice::from_ref(image);

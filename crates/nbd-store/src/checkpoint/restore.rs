@@ -6,7 +6,6 @@ use nbd_model::{LogIndex, ShardId};
 
 use super::receive::check_image;
 use super::{Checkpointer, ReceiveError};
-use crate::chunk::Target;
 use crate::transfer::ChunkImage;
 
 impl Checkpointer {
@@ -41,11 +40,12 @@ impl Checkpointer {
         if image.last_index > target.state.read().metadata.applied {
             return Ok(false);
         }
-        let (found, snapshot) = {
-            let state = target.state.read();
-            (state.target(image.volume), state.newest_reference(image.volume, image.last_index))
+        let (found, is_live, snapshot) = {
+            let (state, id) = (target.state.read(), image.volume);
+            let is_live = state.metadata.volumes.has_branch(id);
+            (state.stored_target(id), is_live, state.newest_reference(id, image.last_index))
         };
-        if let Some((Target { index: Some(_), .. }, _)) = found {
+        if found.index.is_some() {
             return self.replace_chunk(shard, image);
         }
         // A restart can bring back a snapshot whose deletion no checkpoint covers.
@@ -53,8 +53,8 @@ impl Checkpointer {
         let snapshot = snapshot.max(known.newest_before(image.volume, image.last_index));
         let checkpointed = self.records[&shard].applied;
         let is_covered = checkpointed <= upto;
-        // Nothing would ever remove a chunk that is stored under the id of a deleted snapshot.
-        let may_create = is_covered && found.is_some() && snapshot <= Some(checkpointed);
+        // Nothing would ever remove a chunk that is stored under a deleted snapshot or branch.
+        let may_create = is_covered && is_live && snapshot <= Some(checkpointed);
         let was_missing = Cell::new(false);
         let restored = self.attempt(|this| {
             this.put_images(std::slice::from_ref(image), |stored, image| {

@@ -9,8 +9,9 @@
 //!
 //! Older read plans are dropped before the release, and every restart replays the deletion after
 //! it. Reclaim therefore need not wait for the end of that checkpoint, which may lack space.
+//! Only a parent that the frozen changes need is kept until that end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use nbd_model::{ChunkIndex, LogIndex, ShardId, VolumeId};
 use nbd_planted::{Fault, is_planted};
@@ -128,22 +129,59 @@ impl Checkpointer {
     ) -> Result<ReclaimChanges, MetadataError> {
         let mut changes = ReclaimChanges::new();
         for (_, frozen) in &freeze.shards {
-            for id in frozen.metadata.snapshots.deleted() {
+            let parents = frozen.metadata.deleted_parents.iter();
+            let kept: BTreeSet<_> = parents.map(|parent| parent.id).collect();
+            for id in frozen.metadata.snapshots.deleted().filter(|id| !kept.contains(id)) {
                 snapshots::release_snapshot(txn, id)?;
             }
             for &branch in &frozen.metadata.snapshots.released {
-                if self.base.preserved_counts().of(branch) == 0 || is_planted(Fault::NeverReclaimed)
-                {
-                    continue;
-                }
-                let progress = self.reclaims.get(&branch).copied();
-                let next = progress.unwrap_or(ReclaimProgress::START).next;
-                let progress = Some(ReclaimProgress { next, repeats: next != ChunkIndex(0) });
-                snapshots::put_reclaim(txn, branch, progress)?;
-                changes.insert(branch, progress);
+                self.queue(txn, branch, &mut changes)?;
             }
         }
         Ok(changes)
+    }
+
+    /// Queues the branches of the deleted parents that the checkpoint has kept. `txn` must be its
+    /// last transaction. The caller must then call [`Self::release_parents`].
+    pub(super) fn queue_parents(
+        &self,
+        txn: &WriteTransaction,
+        freeze: &Freeze,
+    ) -> Result<ReclaimChanges, MetadataError> {
+        let mut changes = ReclaimChanges::new();
+        for parent in freeze.shards.iter().flat_map(|(_, it)| &it.metadata.deleted_parents) {
+            self.queue(txn, parent.branch, &mut changes)?;
+        }
+        Ok(changes)
+    }
+
+    /// Lets reclaim free the deleted parents. Older read plans must be dropped.
+    pub(super) fn release_parents(&mut self, freeze: &Freeze, queued: ReclaimChanges) {
+        for parent in freeze.shards.iter().flat_map(|(_, it)| &it.metadata.deleted_parents) {
+            let known = self.references.get_mut(&parent.branch.shard());
+            if let Some((known, index)) = known.zip(parent.index) {
+                known.references.remove(parent.branch, index);
+            }
+        }
+        self.reclaims_changed(queued);
+    }
+
+    /// Asks for one more whole scan of `branch`, if it has preserved versions.
+    fn queue(
+        &self,
+        txn: &WriteTransaction,
+        branch: VolumeId,
+        changes: &mut ReclaimChanges,
+    ) -> Result<(), MetadataError> {
+        let has_versions = self.base.preserved_counts().of(branch) > 0
+            || self.preserved_counts.rows.contains_key(&branch);
+        if has_versions && !is_planted(Fault::NeverReclaimed) {
+            let next = self.reclaims.get(&branch).unwrap_or(&ReclaimProgress::START).next;
+            let progress = Some(ReclaimProgress { next, repeats: next != ChunkIndex(0) });
+            snapshots::put_reclaim(txn, branch, progress)?;
+            changes.insert(branch, progress);
+        }
+        Ok(())
     }
 
     /// Makes the frozen references decide what is preserved and freed from now on.
@@ -227,9 +265,7 @@ impl Checkpointer {
 
     /// Closes the table of versions and collects its changes to their counts.
     pub(super) fn close_versions(&mut self, table: VersionTable<'_>) {
-        for (branch, change) in table.close() {
-            *self.preserved_counts.entry(branch).or_default() += change;
-        }
+        self.preserved_counts.add(table.close());
     }
 
     /// Replaces the version that the snapshot at `index` of `branch` reads with a good copy.

@@ -5,7 +5,8 @@ use std::ops::Range;
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use nbd_planted::{Fault, is_planted};
 
-use crate::overlay::{OverlayChunk, ZeroKind};
+use crate::chunk::Target;
+use crate::overlay::{OverlayChunk, VolumeOverlay, ZeroKind};
 use crate::shard::state::FrozenState;
 
 /// One work item of a checkpoint.
@@ -17,12 +18,45 @@ pub(super) enum WorkItem<'a> {
     Remove { volume: VolumeId, chunks: Range<ChunkIndex>, index: LogIndex },
     /// The whole chunk becomes allocated zeroes.
     Zero { volume: VolumeId, chunk: ChunkIndex, index: LogIndex },
-    /// Individual blocks of the chunk changed.
-    Change { volume: VolumeId, chunk: ChunkIndex, change: &'a OverlayChunk },
+    /// Individual blocks of the chunk changed. Only a branch that began with a parent has
+    /// `ancestors`.
+    Change {
+        volume: VolumeId,
+        chunk: ChunkIndex,
+        change: &'a OverlayChunk,
+        ancestors: Option<&'a [Target]>,
+    },
+    /// A trim or a step of a flatten, in a branch that began with a parent.
+    Range(BranchRange<'a>),
+}
+
+/// Whole chunks of a branch that began with a parent; see `inherit.rs`.
+#[derive(Debug, Clone)]
+pub(super) struct BranchRange<'a> {
+    pub(super) branch: VolumeId,
+    pub(super) chunks: Range<ChunkIndex>,
+    /// The entry of the action.
+    pub(super) index: LogIndex,
+    pub(super) action: RangeAction,
+    /// The layer that has the range.
+    pub(super) layer: &'a VolumeOverlay,
+    /// The parent comes first. Empty after a flatten.
+    pub(super) ancestors: &'a [Target],
+}
+
+/// What happens to the chunks of a [`BranchRange`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RangeAction {
+    /// Own and inherited chunks become hole rows.
+    Trim,
+    /// Inherited chunks are copied.
+    Copy,
 }
 
 /// The remaining work items.
 pub(super) struct WorkList<'a> {
+    /// The rest of an item that was begun.
+    begun: Option<WorkItem<'a>>,
     next: Option<WorkItem<'a>>,
     rest: Box<dyn Iterator<Item = WorkItem<'a>> + 'a>,
 }
@@ -30,25 +64,20 @@ pub(super) struct WorkList<'a> {
 impl<'a> WorkList<'a> {
     pub(super) fn new(work: impl Iterator<Item = WorkItem<'a>> + 'a) -> Self {
         let mut rest: Box<dyn Iterator<Item = WorkItem<'a>> + 'a> = Box::new(work);
-        Self { next: rest.next(), rest }
+        Self { begun: None, next: rest.next(), rest }
     }
 
     pub(super) const fn is_empty(&self) -> bool {
-        self.next.is_none()
+        self.begun.is_none() && self.next.is_none()
     }
 
     pub(super) fn next(&mut self) -> Option<WorkItem<'a>> {
-        let next = self.next.take();
-        self.next = self.rest.next();
-        next
+        self.begun.take().or_else(|| std::mem::replace(&mut self.next, self.rest.next()))
     }
 
-    /// Puts `work` at the front of the list.
-    pub(super) fn put_back(&mut self, work: WorkItem<'a>) {
-        if let Some(after) = self.next.replace(work) {
-            let rest = std::mem::replace(&mut self.rest, Box::new(std::iter::empty()));
-            self.rest = Box::new(std::iter::once(after).chain(rest));
-        }
+    /// Puts the rest of the last item at the front of the list.
+    pub(super) const fn put_back(&mut self, work: WorkItem<'a>) {
+        self.begun = Some(work);
     }
 }
 
@@ -60,30 +89,48 @@ pub(super) fn all<'a, 'f>(
     let freeing = frozen.iter().copied().flat_map(move |frozen| freeing(frozen, pass));
     let changes = frozen.iter().copied().flat_map(move |frozen| changes(frozen, pass));
     let zeroes = frozen.iter().copied().flat_map(move |frozen| zeroes(frozen, pass));
-    freeing.chain(changes).chain(zeroes)
+    let copies = frozen.iter().copied().flat_map(move |frozen| copies(frozen, pass));
+    freeing.chain(changes).chain(zeroes).chain(copies)
 }
 
 /// The work items for chunks that have become holes, for example through a trim.
 fn freeing(frozen: &FrozenState, pass: usize) -> impl Iterator<Item = WorkItem<'_>> {
-    frozen.overlay.pass(pass).flat_map(|(volume, changes)| {
-        let ranges = changes.cleared().filter(|(_, range)| range.kind == ZeroKind::Hole);
+    frozen.overlay.pass(pass).flat_map(|(volume, layer)| {
+        let ancestors = frozen.overlay.ancestors(volume).filter(|_| !layer.is_retired());
+        let ranges = layer.cleared().filter(|(_, range)| range.kind == ZeroKind::Hole);
         let ranges = ranges.flat_map(move |(start, range)| {
-            let pieces = changes.pieces(start, range);
-            pieces.map(move |(chunks, own)| {
+            layer.pieces(start, range).map(move |(chunks, own)| {
                 let index =
                     if is_planted(Fault::CopiedChunkDeleted) { range.last_index } else { own };
-                WorkItem::Remove { volume, chunks, index }
+                let Some(ancestors) = ancestors else {
+                    return WorkItem::Remove { volume, chunks, index };
+                };
+                let (branch, action) = (volume, RangeAction::Trim);
+                WorkItem::Range(BranchRange { branch, chunks, index, action, layer, ancestors })
             })
         });
-        let holes = changes.chunks().filter(|(_, change)| change.is_hole());
-        ranges.chain(holes.map(move |(chunk, change)| WorkItem::Change { volume, chunk, change }))
+        let holes = layer.chunks().filter(|(_, change)| change.is_hole());
+        let item = move |(chunk, change)| WorkItem::Change { volume, chunk, change, ancestors };
+        ranges.chain(holes.map(item))
     })
 }
 
 fn changes(frozen: &FrozenState, pass: usize) -> impl Iterator<Item = WorkItem<'_>> {
     frozen.overlay.pass(pass).flat_map(|(volume, changes)| {
+        let ancestors = frozen.overlay.ancestors(volume);
         let chunks = changes.chunks().filter(|(_, change)| !change.is_hole());
-        chunks.map(move |(chunk, change)| WorkItem::Change { volume, chunk, change })
+        chunks.map(move |(chunk, change)| WorkItem::Change { volume, chunk, change, ancestors })
+    })
+}
+
+/// The work items for the steps of flattens.
+fn copies(frozen: &FrozenState, pass: usize) -> impl Iterator<Item = WorkItem<'_>> {
+    frozen.overlay.pass(pass).flat_map(move |(branch, layer)| {
+        layer.copies().iter().map(move |copy| {
+            let ancestors = frozen.overlay.ancestors(branch).unwrap_or_default();
+            let (chunks, index, action) = (copy.chunks.clone(), copy.index, RangeAction::Copy);
+            WorkItem::Range(BranchRange { branch, chunks, index, action, layer, ancestors })
+        })
     })
 }
 

@@ -8,7 +8,7 @@
 //! | `volumes` | volume u64 | see [`super::record`] |
 //! | `sessions` | (shard u32, session u128) | see [`crate::tables::session`] |
 //! | `chunks` | (volume u64, chunk u64) | see [`super::meta`] |
-//! | `counts` | volume u64 | number of rows in `chunks`, u64, sealed; no row if 0 |
+//! | `counts` | volume u64 | number of rows in `chunks` with a slot, u64, sealed; no row if 0 |
 //! | `slots` | region u32 | see [`super::slots`] |
 //! | `unbacked` | region u32 | see [`super::unbacked`]; created when space is first returned |
 //!
@@ -35,7 +35,7 @@ use redb::{
 };
 
 use super::backend::Backend;
-use super::meta::{CHUNK_META_BYTES, ChunkKey, ChunkMeta};
+use super::meta::{CHUNK_META_BYTES, ChunkKey, ChunkMeta, Slot};
 use super::record::{SEAL_BYTES, ShardRecord, decode_volume, encode_volume, seal, unseal};
 use super::slots::{REGION_BYTES, SlotMap};
 use crate::limits::META_DB_CACHE_BYTES;
@@ -61,7 +61,7 @@ const UNBACKED: TableDefinition<u32, &[u8]> = TableDefinition::new("unbacked");
 /// The change in the number of allocated chunks, for each volume.
 pub(crate) type CountChanges = BTreeMap<VolumeId, i64>;
 
-/// The chunk table, open for writing. Counts the inserted and removed rows.
+/// The chunk table, open for writing. Counts the inserted and removed rows that have a slot.
 pub(crate) struct ChunkTable<'txn> {
     rows: Table<'txn, (u64, u64), &'static [u8; CHUNK_META_BYTES]>,
     counts: CountChanges,
@@ -71,6 +71,16 @@ impl ChunkTable<'_> {
     /// Closes the table and returns the changes to the chunk counts.
     pub(crate) fn close(self) -> CountChanges {
         self.counts
+    }
+
+    /// The first chunk of the range that has a row.
+    pub(crate) fn first_within(
+        &self,
+        branch: VolumeId,
+        chunks: &Range<ChunkIndex>,
+    ) -> Result<Option<ChunkIndex>, MetadataError> {
+        let first = self.rows.range(chunk_bounds(branch, chunks))?.next().transpose()?;
+        Ok(first.map(|(key, _)| ChunkIndex(key.value().1)))
     }
 
     fn count(&mut self, volume: VolumeId, change: i64) {
@@ -465,11 +475,13 @@ pub(crate) fn put_chunk(
     meta: Option<&ChunkMeta>,
 ) -> Result<(), MetadataError> {
     let row = (key.0.0, key.1.0);
-    let existed = match meta {
-        Some(meta) => table.rows.insert(row, &meta.encode(key))?.is_some(),
-        None => table.rows.remove(row)?.is_some(),
+    let old = match meta {
+        Some(meta) => table.rows.insert(row, &meta.encode(key))?,
+        None => table.rows.remove(row)?,
     };
-    table.count(key.0, i64::from(meta.is_some()) - i64::from(existed));
+    let had_slot = old.is_some_and(|old| ChunkMeta::has_slot(old.value()));
+    let has_slot = meta.is_some_and(|meta| meta.slot != Slot::NONE);
+    table.count(key.0, i64::from(has_slot) - i64::from(had_slot));
     Ok(())
 }
 
@@ -488,14 +500,15 @@ pub(crate) fn remove_chunks(
         let meta = ChunkMeta::decode((volume, ChunkIndex(chunk)), value);
         meta.is_none_or(|meta| meta.last_index < index)
     };
-    let (mut count, mut last) = (0, None);
+    let (mut count, mut slots, mut last) = (0, 0, None);
     for row in table.rows.extract_from_if(chunk_bounds(volume, chunks), is_older)?.take(max) {
         let (key, value) = row?;
         let chunk = ChunkIndex(key.value().1);
         removed(chunk, decode_chunk((volume, chunk), value.value())?);
+        slots += i64::from(ChunkMeta::has_slot(value.value()));
         (count, last) = (count + 1, Some(chunk));
     }
-    table.count(volume, -i64::try_from(count).expect("bounded by `max`"));
+    table.count(volume, -slots);
     Ok(last.filter(|_| count == max).map(ChunkIndex::next))
 }
 
@@ -518,7 +531,7 @@ pub(crate) fn remove_absent(
         let (at, value) = row?;
         let key = key(at.value());
         removed(key, decode_chunk(key, value.value())?);
-        *counts.entry(key.0).or_default() -= 1;
+        *counts.entry(key.0).or_default() -= i64::from(ChunkMeta::has_slot(value.value()));
     }
     Ok(())
 }
@@ -672,7 +685,6 @@ fn put_bitmaps(
 mod tests {
     use nbd_log::io::MemoryDisk;
 
-    use super::super::meta::Slot;
     use super::*;
 
     const SHARD: ShardId = ShardId(2);

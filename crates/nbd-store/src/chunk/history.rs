@@ -10,7 +10,7 @@
 //!
 //! A version is a whole chunk in a slot of its own. It is the content of the chunk at each snapshot
 //! index from its `last_index` through `until`. The current version has no upper limit. Where no
-//! version covers a snapshot index, the chunk was a hole.
+//! version covers a snapshot index, the chunk was a hole, or was inherited from a parent.
 //!
 //! # Why whole chunks
 //!
@@ -89,6 +89,12 @@ impl References {
         found.map(|(_, index)| *index)
     }
 
+    /// Whether a referenced index of `branch` reads `version`.
+    pub(crate) fn covers(&self, branch: VolumeId, version: &Version) -> bool {
+        let newest = self.newest_before(branch, version.until.next());
+        newest.is_some_and(|index| version.span().contains(&index))
+    }
+
     /// The version that must be preserved before entry `change` replaces `current`. Returns `None`
     /// if no snapshot has this content, so that the slot may be overwritten or freed.
     pub(crate) fn preserve(
@@ -114,8 +120,7 @@ impl KnownReferences {
         if is_planted(Fault::SharedFreed) {
             return self.references.contains(branch, version.until);
         }
-        let newest = self.references.newest_before(branch, version.until.next());
-        newest.is_some_and(|index| version.span().contains(&index))
+        self.references.covers(branch, version)
     }
 }
 

@@ -13,7 +13,8 @@
 //!
 //! If bit `b` of `present` is set, the slot holds block `b`, and checksum `b` covers it. If bit `b`
 //! of `zero` is set, the block is allocated and reads as zero. Otherwise the block is a hole. A
-//! chunk that has only holes has no row and no slot.
+//! chunk that has only holes has no slot. It has no row either, unless its branch began with a
+//! parent. The slot of such a *hole row* is `u64::MAX`.
 
 use nbd_model::checksum::Crc32c;
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES};
@@ -29,6 +30,9 @@ pub(crate) const CHUNK_META_BYTES: usize = 88;
 pub(crate) struct Slot(pub(crate) u64);
 
 impl Slot {
+    /// The slot of a hole row.
+    pub(crate) const NONE: Self = Self(u64::MAX);
+
     /// Byte offset of `block` of this slot in the data file.
     pub(crate) const fn block_offset(self, block: usize) -> u64 {
         self.0 * CHUNK_BYTES + block as u64 * BLOCK_BYTES
@@ -72,6 +76,16 @@ impl ChunkMeta {
     /// A chunk of holes at `slot`.
     pub(crate) const fn new(slot: Slot) -> Self {
         Self { slot, last_index: LogIndex::ZERO, present: 0, zero: 0, crcs: [0; BLOCKS_PER_CHUNK] }
+    }
+
+    /// A hole row, which hides the chunk of a parent from entry `last_index` on.
+    pub(crate) const fn hole(last_index: LogIndex) -> Self {
+        Self { last_index, ..Self::new(Slot::NONE) }
+    }
+
+    /// Whether an encoded value has a slot.
+    pub(super) fn has_slot(value: &[u8; CHUNK_META_BYTES]) -> bool {
+        value[..8] != Slot::NONE.0.to_le_bytes()
     }
 
     pub(crate) const fn block(&self, block: usize) -> StoredBlock {
@@ -149,7 +163,8 @@ impl ChunkMeta {
             zero: u16_at(18),
             crcs: std::array::from_fn(|n| u32::from_le_bytes(value[24..].as_chunks().0[n])),
         };
-        (meta.slot.0 < SLOTS_MAX && meta.present & meta.zero == 0).then_some(meta)
+        let is_slot = meta.slot.0 < SLOTS_MAX || meta.slot == Slot::NONE && meta.is_hole();
+        (is_slot && meta.present & meta.zero == 0).then_some(meta)
     }
 }
 

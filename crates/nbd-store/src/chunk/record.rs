@@ -20,6 +20,9 @@
 //! | session u128 | writer ID u128, or 0 | held u8 |
 //! +--------------+----------------------+---------+
 //! tag 2 is the schedule: | hourly u8 | daily u8 | weekly u8 | monthly u8 |
+//! tag 3, if the branch began with a parent:
+//!     | branch u64 | parent u64, or 0 | next chunk of a flatten u64, if one is running |
+//! tag 4 is the last rollback, if it had a key: | key u128 | snapshot u64 |
 //!
 //! shard (key: shard u32)
 //! 0             8              16       24       32         40            48               52
@@ -41,7 +44,8 @@ use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_model::outcome::shared_labels;
 use nbd_model::tail::{put_field, take_field};
 use nbd_model::{
-    LogIndex, ReplicaId, Schedule, SessionId, Term, VolumeId, VolumeInfo, WriteRight, WriterId,
+    ChunkIndex, LogIndex, ReplicaId, Schedule, SessionId, Term, VolumeId, VolumeInfo, WriteRight,
+    WriterId,
 };
 
 /// Bytes of a sealed value's checksum.
@@ -51,6 +55,8 @@ const SHARD_BYTES: usize = 72;
 
 const TAG_RIGHT: u8 = 1;
 const TAG_SCHEDULE: u8 = 2;
+const TAG_BRANCH: u8 = 3;
+const TAG_ROLLBACK: u8 = 4;
 
 fn seal_of(key: &[u8], body: &[u8]) -> [u8; SEAL_BYTES] {
     let mut crc = Crc32c::new();
@@ -154,7 +160,12 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     let VolumeInfo { created_ms, modified_ms, key, fingerprint, labels, .. } = info;
     let has_numbers = (*created_ms, *modified_ms, *key, *fingerprint) != (0, 0, 0, 0);
     let has_right = info.right != WriteRight::NONE;
-    if has_numbers || !labels.is_empty() || has_right || !info.schedule.is_none() {
+    if has_numbers
+        || !labels.is_empty()
+        || has_right
+        || !info.schedule.is_none()
+        || info.has_inherited
+    {
         out.extend(created_ms.to_le_bytes());
         out.extend(modified_ms.to_le_bytes());
         out.extend(key.to_le_bytes());
@@ -167,7 +178,32 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     if !info.schedule.is_none() {
         put_field(&mut out, TAG_SCHEDULE, &info.schedule.to_bytes());
     }
+    if info.has_inherited {
+        let fields = [info.branch.0, info.parent.map_or(0, |parent| parent.0)];
+        let fields = fields.into_iter().chain(info.flatten_next.map(|next| next.0));
+        put_field(&mut out, TAG_BRANCH, &Vec::from_iter(fields.flat_map(u64::to_le_bytes)));
+    }
+    if let Some((key, snapshot)) = info.last_rollback {
+        let value = [&key.to_le_bytes()[..], &snapshot.0.to_le_bytes()].concat();
+        put_field(&mut out, TAG_ROLLBACK, &value);
+    }
     out
+}
+
+/// Reads the fields about the volume's branch into `info`. Returns `None` if they are malformed.
+fn decode_branch(rest: &mut Input<'_>, info: &mut VolumeInfo) -> Option<()> {
+    let Some(mut value) = take_field(rest, TAG_BRANCH).map(Input) else { return Some(()) };
+    (info.has_inherited, info.branch) = (true, VolumeId(value.u64()?));
+    info.parent = Some(VolumeId(value.u64()?)).filter(|parent| parent.0 != 0);
+    if info.parent.is_some() && !value.0.is_empty() {
+        info.flatten_next = Some(ChunkIndex(value.u64()?));
+    }
+    if let Some(rollback) = take_field(rest, TAG_ROLLBACK) {
+        let (key, snapshot) = rollback.split_first_chunk()?;
+        let snapshot = VolumeId(u64::from_le_bytes(snapshot.try_into().ok()?));
+        info.last_rollback = Some((u128::from_le_bytes(*key), snapshot));
+    }
+    value.0.is_empty().then_some(())
 }
 
 fn encode_right(right: WriteRight) -> Vec<u8> {
@@ -206,6 +242,7 @@ pub(crate) fn decode_volume(id: VolumeId, body: &[u8]) -> Option<VolumeInfo> {
     if let Some(schedule) = take_field(&mut rest, TAG_SCHEDULE) {
         info.schedule = Schedule::from_bytes(schedule)?;
     }
+    decode_branch(&mut rest, &mut info)?;
     rest.0.is_empty().then_some(info)
 }
 
@@ -270,6 +307,24 @@ mod tests {
         let info = VolumeInfo { schedule, ..VolumeInfo::new(VolumeId(1), "n", 4096, "d") };
         assert!(encode_volume(&info).ends_with(&[2, 4, 0, 24, 0, 8, 0]));
         assert_eq!(decode_volume(info.id, &encode_volume(&info)), Some(info));
+    }
+
+    #[test]
+    fn the_branch_is_a_tagged_tail() {
+        let info = VolumeInfo {
+            branch: VolumeId(3),
+            parent: Some(VolumeId(2)),
+            has_inherited: true,
+            flatten_next: Some(ChunkIndex(9)),
+            last_rollback: Some((7, VolumeId(2))),
+            ..VolumeInfo::new(VolumeId(1), "n", 4096, "d")
+        };
+        let words = |words: [u64; 3]| words.map(u64::to_le_bytes).concat();
+        let tail = [&[3, 24, 0][..], &words([3, 2, 9]), &[4, 24, 0], &words([7, 0, 2])].concat();
+        assert!(encode_volume(&info).ends_with(&tail));
+        for info in [VolumeInfo { parent: None, flatten_next: None, ..info.clone() }, info] {
+            assert_eq!(decode_volume(info.id, &encode_volume(&info)), Some(info));
+        }
     }
 
     #[test]

@@ -226,6 +226,9 @@ impl SlotMap {
 
     /// Records that the open transaction no longer uses `slot`.
     pub(crate) fn retire(&mut self, slot: Slot) {
+        if slot == Slot::NONE {
+            return;
+        }
         assert!(self.is_used(slot), "slot {} is retired but not in use", slot.0);
         self.mark_dirty(slot);
         if self.reuses_early {

@@ -23,6 +23,8 @@ pub(super) struct VolumeLayers {
     closed: Vec<ClosedLayer>,
     /// The changes after the last closed layer.
     pub(super) open: VolumeOverlay,
+    /// The pass of a checkpoint that flushes the oldest layer.
+    pub(super) first_pass: usize,
 }
 
 /// The layers of one volume that a reader sees.
@@ -58,7 +60,7 @@ impl VolumeLayers {
 
     /// Joins each layer whose snapshot is not referenced with the next layer.
     pub(super) fn join(&mut self, is_referenced: impl Fn(LogIndex) -> bool) {
-        let Self { closed, open } = std::mem::take(self);
+        let Self { closed, open, .. } = std::mem::take(self);
         for ClosedLayer { until, changes } in closed {
             self.append(changes);
             if is_referenced(until) {

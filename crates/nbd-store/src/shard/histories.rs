@@ -49,7 +49,16 @@ impl ShardReader {
         if let Some(meta) = current {
             history.current = self.read_stored(&pin, key, meta)?;
             if history.current.as_ref().is_some_and(|image| image.damaged != 0) {
-                history.current = self.read_overwritten(key, meta.last_index)?;
+                // The newer state lacks hole rows and the content of deleted parents. The receiver
+                // then gets the torn blocks, and replays the writes that replace them.
+                let newer = self.read_overwritten(key, meta.last_index)?;
+                let state = self.shard.state.read();
+                let all = Version { until: state.metadata.applied, meta };
+                let may_inherit = state.metadata.volumes.by_branch(volume).is_some()
+                    || state.overlays().any(|overlay| overlay.parent_of(volume).is_some());
+                if !state.is_inherited(volume, &all) && (newer.is_some() || !may_inherit) {
+                    history.current = newer;
+                }
             }
         }
         Ok(history)
@@ -62,9 +71,12 @@ impl ShardReader {
         key: ChunkKey,
         meta: ChunkMeta,
     ) -> Result<Option<ChunkImage>, ReadError> {
+        if meta.is_hole() {
+            return Ok(Some(ChunkImage::hole(key, meta.last_index)));
+        }
         let sources = (0..BLOCKS_PER_CHUNK).map(|block| BlockSource::in_base(Some(meta), block));
         let (shard, pin, target) =
-            (Arc::clone(&self.shard), Arc::clone(pin), Target::volume(key.0));
+            (Arc::clone(&self.shard), Arc::clone(pin), Target::branch(key.0));
         let offset = key.1.0 * CHUNK_BYTES;
         let plan = ReadPlan::new(shard, pin, target, offset, CHUNK_BYTES, sources.collect());
         read_whole(key, ChunkView { plan, last_index: meta.last_index, is_changing: false })
@@ -172,8 +184,9 @@ impl ShardReader {
         key: ChunkKey,
     ) -> Result<Vec<Version>, MetadataError> {
         let mut versions = reader.versions_of(key)?;
-        let known = self.shard.state.read().metadata.known_references();
-        versions.retain(|version| known.needs(key.0, version));
+        let state = self.shard.state.read();
+        let known = state.metadata.known_references();
+        versions.retain(|it| known.needs(key.0, it) || state.is_inherited(key.0, it));
         Ok(versions)
     }
 }

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use nbd_log::log::{LogPosition, LogReadError};
 use nbd_model::checksum::{ZERO_BLOCK_CRC, crc32c, crc32c_concat};
-use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, to_usize};
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
 use nbd_model::{ChunkIndex, VolumeId};
 
 use super::Shard;
+use super::ancestry::{Ancestry, stored_chunk};
 use super::pins::Pin;
 use crate::chunk::Target;
 use crate::chunk::database::MetadataError;
@@ -88,7 +89,7 @@ pub enum ReadError {
 }
 
 /// The source of one block's content.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) enum BlockSource {
     /// Not allocated.
     Hole,
@@ -110,7 +111,7 @@ pub(super) enum BlockSource {
 }
 
 /// A block with newer fragments.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct SplitSource {
     /// The content below the fragments. Never [`BlockSource::Split`].
     under: BlockSource,
@@ -133,15 +134,24 @@ impl BlockSource {
         }
     }
 
-    /// Replaces the unresolved part, if any, with the result of `stored`.
-    pub(super) fn resolve_base<E>(
-        &mut self,
-        stored: impl FnOnce() -> Result<Self, E>,
-    ) -> Result<(), E> {
-        if let Some(unresolved) = self.unresolved_mut() {
-            *unresolved = stored()?;
+    /// Whether this source still needs the chunk's metadata.
+    pub(super) fn is_unresolved(&mut self) -> bool {
+        self.unresolved_mut().is_some()
+    }
+
+    /// Replaces the unresolved part, if any, with `below`.
+    pub(super) fn put_on(&mut self, below: Self) {
+        match (self, below) {
+            (this @ Self::Unresolved, below) => *this = below,
+            (Self::Split(split), Self::Split(mut below))
+                if matches!(split.under, Self::Unresolved) =>
+            {
+                below.fragments.append(&mut split.fragments);
+                *split = below;
+            }
+            (Self::Split(split), below) => split.under.put_on(below),
+            _ => {}
         }
-        Ok(())
     }
 
     const fn kind(&self) -> BlockKind {
@@ -208,6 +218,8 @@ pub struct ReadPlan {
     len: usize,
     /// One source per block, starting with the block that contains `offset`.
     sources: Vec<BlockSource>,
+    /// Only for a target with ancestors.
+    ancestry: Option<Box<Ancestry>>,
 }
 
 /// Whether a fetch may wait for the disk.
@@ -241,7 +253,31 @@ impl ReadPlan {
         len: u64,
         sources: Vec<BlockSource>,
     ) -> Self {
-        Self { shard, _pin: pin, target, offset, len: to_usize(len), sources }
+        Self { shard, _pin: pin, target, offset, len: to_usize(len), sources, ancestry: None }
+    }
+
+    /// Lets the unresolved blocks inherit their content.
+    pub(super) fn inheriting(self, ancestry: Option<Box<Ancestry>>) -> Self {
+        Self { ancestry, ..self }
+    }
+
+    /// Resolves the blocks of a target with ancestors, as far as `mode` allows.
+    fn inherit(&mut self, mode: FetchMode) -> Result<(), ReadError> {
+        let Some(ancestry) = &self.ancestry else { return Ok(()) };
+        let base = &self.shard.base;
+        let stored = |target, chunk| match mode {
+            FetchMode::Cached => Ok(base.cached_in(target, chunk)),
+            _ => stored_chunk(base, target, chunk).map(Some),
+        };
+        let mut chunk = ChunkIndex(self.offset / CHUNK_BYTES);
+        let mut first = to_usize(self.offset % CHUNK_BYTES / BLOCK_BYTES);
+        let mut rest = &mut self.sources[..];
+        while !rest.is_empty() {
+            let (sources, after) = rest.split_at_mut(rest.len().min(BLOCKS_PER_CHUNK - first));
+            ancestry.resolve((self.target, chunk), first, sources, stored)?;
+            (chunk, first, rest) = (chunk.next(), 0, after);
+        }
+        Ok(())
     }
 
     /// The branch of the volume or snapshot at the time of planning.
@@ -265,7 +301,8 @@ impl ReadPlan {
     /// # Panics
     /// If `buf` is not as long as the plan.
     pub fn try_read_cached(&mut self, buf: &mut [u8]) -> Result<bool, ReadError> {
-        if self.sources.iter_mut().any(|source| source.unresolved_mut().is_some()) {
+        self.inherit(FetchMode::Cached)?;
+        if self.sources.iter_mut().any(BlockSource::is_unresolved) {
             return Ok(false);
         }
         // The blocking read checks damaged blocks again.
@@ -355,7 +392,8 @@ impl ReadPlan {
     }
 
     /// Loads the chunk metadata that was not cached.
-    fn load_metadata(&mut self) -> Result<(), ReadError> {
+    pub(super) fn load_metadata(&mut self) -> Result<(), ReadError> {
+        self.inherit(FetchMode::Blocking)?;
         let first = self.first_block();
         let per_chunk = BLOCKS_PER_CHUNK as u64;
         let mut unresolved = Vec::new();

@@ -11,6 +11,7 @@ use nbd_model::{
 };
 
 use super::Shard;
+use super::ancestry::Ancestry;
 use super::layers::Overlays;
 use super::plan::{BlockSource, ReadError, ReadPlan};
 use super::state::ShardState;
@@ -18,7 +19,7 @@ use super::status;
 use crate::chunk::Target;
 use crate::chunk::database::{ChunkReader, MetadataError};
 use crate::chunk::meta::{ChunkMeta, StoredBlock};
-use crate::limits::SCANNED_PER_LOCK;
+use crate::limits::{SCANNED_PER_LOCK, STATUS_CHUNKS_MAX};
 use crate::overlay::ZeroKind;
 use crate::space::{ReservationKind, ReservationResult};
 
@@ -145,13 +146,15 @@ impl ShardReader {
 
     /// The bytes that `volume` occupies in the data file, a multiple of 64 KiB. Includes new chunks
     /// that are not flushed yet. Trims and deletions count only after the next checkpoint.
+    /// Inherited chunks do not count.
     /// **Blocks** to look up each changed chunk.
     ///
     /// # Errors
     /// A failure of the database.
     pub fn allocated_bytes(&self, volume: VolumeId) -> Result<u64, ReadError> {
-        let new = self.unallocated_in_overlays(Some(volume))?;
-        Ok((self.shard.base.counts().of(volume) + new) * CHUNK_BYTES)
+        let branch = self.branch_of(volume);
+        let new = self.unallocated_in_overlays(Some(branch))?;
+        Ok((self.shard.base.counts().of(branch) + new) * CHUNK_BYTES)
     }
 
     /// The sum of [`Self::allocated_bytes`] and [`Self::preserved_bytes`] over all volumes.
@@ -160,14 +163,15 @@ impl ShardReader {
     /// A failure of the database.
     pub fn allocated_total(&self) -> Result<u64, ReadError> {
         let new = self.unallocated_in_overlays(None)?;
-        let (base, id) = (&self.shard.base, self.shard.id);
-        Ok((base.counts().of_shard(id) + base.preserved_counts().of_shard(id) + new) * CHUNK_BYTES)
+        let stored = self.shard.base.counts().of_shard(self.shard.id);
+        Ok((stored + new) * CHUNK_BYTES + self.preserved_total())
     }
 
     /// Counts the chunks that have content in the overlays but no slot, in one volume or in all.
     fn unallocated_in_overlays(&self, only: Option<VolumeId>) -> Result<u64, ReadError> {
         let mut found: Vec<(VolumeId, ChunkIndex)> = Vec::new();
         let mut zeroed: Vec<(VolumeId, Range<u64>)> = Vec::new();
+        let mut unallocated = 0;
         {
             let state = self.shard.state.read();
             let frozen = state.frozen.as_ref().map(|frozen| &frozen.overlay);
@@ -181,6 +185,7 @@ impl ShardReader {
                     zeroed.extend(ranges.map(|(start, range)| (id, start.0..range.end.0)));
                     let chunks = volume.chunks().filter(|(_, chunk)| !chunk.is_hole());
                     found.extend(chunks.map(|(at, _)| (id, at)));
+                    unallocated += volume.copied_chunks();
                 }
             }
         }
@@ -189,7 +194,6 @@ impl ShardReader {
         for (id, at) in found {
             changed.entry(id).or_default().insert(at);
         }
-        let mut unallocated = 0;
         for (volume, mut chunks) in changed {
             for (_, range) in zeroed.iter().filter(|(of, _)| *of == volume) {
                 chunks
@@ -197,7 +201,8 @@ impl ShardReader {
                     .for_each(drop);
             }
             let metas = self.shard.base.load(volume, chunks)?;
-            unallocated += metas.iter().filter(|(_, stored)| stored.is_none()).count() as u64;
+            unallocated +=
+                metas.iter().filter(|(_, stored)| lacks_slot(stored.as_ref())).count() as u64;
         }
         for (volume, range) in zeroed {
             unallocated += self.unallocated_chunks(volume, range)?;
@@ -331,12 +336,14 @@ impl ShardReader {
         let overlays = Overlays::seen_by(&state, target);
         let (first, end) = (offset / BLOCK_BYTES, (offset + len).div_ceil(BLOCK_BYTES));
         let per_chunk = BLOCKS_PER_CHUNK as u64;
+        let ancestry = Ancestry::of(&state, target, first / per_chunk..end.div_ceil(per_chunk))?;
         let mut sources = Vec::with_capacity(to_usize(end - first));
         let mut block = first;
         while block < end {
             let chunk = ChunkIndex(block / per_chunk);
             let layers = overlays.chunk(chunk);
-            let mut looked_up = None;
+            // The plan resolves the stored chunks of a target with ancestors.
+            let mut looked_up = ancestry.as_ref().map(|_| None);
             let mut stored =
                 || *looked_up.get_or_insert_with(|| self.shard.base.cached_in(target, chunk));
             let chunk_end = end.min((chunk.0 + 1) * per_chunk);
@@ -347,7 +354,8 @@ impl ShardReader {
         }
         let pin = Arc::clone(&state.pin);
         drop(state);
-        Ok(ReadPlan::new(Arc::clone(&self.shard), pin, target, offset, len, sources))
+        Ok(ReadPlan::new(Arc::clone(&self.shard), pin, target, offset, len, sources)
+            .inheriting(ancestry))
     }
 
     /// Reports the holes and zeroes of the range in 4 KiB units, with equal neighbours merged.
@@ -363,13 +371,20 @@ impl ShardReader {
         len: u64,
         extents_max: usize,
     ) -> Result<Vec<Extent>, ReadError> {
-        let target = check_range(&self.shard.state.read(), volume, offset, len)?;
-        let extents = status::block_status(&self.shard, target, offset, len, extents_max)?;
-        // No pin is held, so a snapshot may have been deleted and reclaimed meanwhile.
-        if target.index.is_some() && self.shard.state.read().target(volume).is_none() {
-            return Err(ReadError::UnknownVolume);
-        }
-        Ok(extents)
+        let state = self.shard.state.read();
+        let target = check_range(&state, volume, offset, len)?;
+        let chain = [vec![target], state.ancestors(target)?].concat();
+        // A flatten may end meanwhile. The pin keeps the former parent from being reclaimed.
+        let _pin = (chain.len() > 1).then(|| Arc::clone(&state.pin));
+        drop(state);
+        let bytes = offset..offset + len;
+        let extents =
+            status::block_status(&self.shard, &chain, bytes, extents_max, STATUS_CHUNKS_MAX)?;
+        // A deletion or rollback may have removed the content meanwhile.
+        let now = self.shard.state.read().target(volume);
+        now.filter(|(now, _)| now.branch == target.branch)
+            .map(|_| extents)
+            .ok_or(ReadError::UnknownVolume)
     }
 
     /// Reserves disk space for a mutation. Returns at once if space is plentiful. Otherwise
@@ -413,13 +428,14 @@ impl ShardReader {
         len: u64,
         kind: ReservationKind,
     ) -> Result<u64, ReadError> {
-        check_range(&self.shard.state.read(), volume, offset, len)?;
-        let mut needed = 0;
-        let snapshot = self.shared_until(volume);
+        let target = check_range(&self.shard.state.read(), volume, offset, len)?;
+        let (volume, mut needed) = (target.branch, 0);
+        // An inherited chunk needs a slot under the same conditions as a shared one.
+        let snapshot = self.shared_until(volume).or(target.may_inherit.then_some(LogIndex::ZERO));
         for range in kind.chunks(offset, len, snapshot.is_some()) {
             let chunks = ChunkIndex(range.start)..ChunkIndex(range.end);
             if let Some(snapshot) = snapshot {
-                needed += self.slots_needed_after(snapshot, volume, &chunks, kind)?;
+                needed += self.slots_needed_after(snapshot, target, &chunks, kind)?;
                 continue;
             }
             if range.end - range.start <= POINT_LOOKUPS_MAX {
@@ -467,7 +483,8 @@ impl ShardReader {
         for (volume, chunks) in changed {
             let metas = self.shard.base.load(volume, chunks)?;
             let snapshot = self.shared_until(volume);
-            let stored = metas.into_iter().filter_map(|(_, stored)| stored);
+            let stored =
+                metas.into_iter().filter_map(|(_, stored)| stored.filter(|it| !it.is_hole()));
             allocated += stored.filter(|meta| Some(meta.last_index) > snapshot).count() as u64;
         }
         Ok(allocated)
@@ -478,12 +495,18 @@ impl ShardReader {
         let len = range.end - range.start;
         if len <= POINT_LOOKUPS_MAX {
             let metas = self.shard.base.load(volume, range.map(ChunkIndex))?;
-            return Ok(metas.iter().filter(|(_, stored)| stored.is_none()).count() as u64);
+            return Ok(
+                metas.iter().filter(|(_, stored)| lacks_slot(stored.as_ref())).count() as u64
+            );
         }
         let chunks = ChunkIndex(range.start)..ChunkIndex(range.end);
         let reader = self.shard.base.database().read()?;
         Ok(len - count_allocated(&reader, volume, &chunks)?)
     }
+}
+
+fn lacks_slot(stored: Option<&ChunkMeta>) -> bool {
+    stored.is_none_or(ChunkMeta::is_hole)
 }
 
 /// Counts the chunks of the range that have a slot.
@@ -494,8 +517,7 @@ fn count_allocated(
 ) -> Result<u64, MetadataError> {
     let mut count = 0;
     for row in reader.range(volume, chunks)? {
-        row?;
-        count += 1;
+        count += u64::from(!row?.1.is_hole());
     }
     Ok(count)
 }
@@ -507,7 +529,7 @@ fn check_range(
     offset: u64,
     len: u64,
 ) -> Result<Target, ReadError> {
-    let (target, size) = state.target(volume).ok_or(ReadError::UnknownVolume)?;
+    let (target, size) = state.visible_target(volume).ok_or(ReadError::UnknownVolume)?;
     let end = offset.checked_add(len).filter(|end| len > 0 && *end <= size);
     end.map(|_| target).ok_or(ReadError::PastEnd)
 }

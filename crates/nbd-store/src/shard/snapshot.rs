@@ -19,7 +19,9 @@
 use bytes::Bytes;
 use nbd_model::checksum::crc32c;
 use nbd_model::input::Input;
-use nbd_model::limits::{SESSIONS_MAX, SNAPSHOTS_MAX, VOLUMES_MAX};
+use nbd_model::limits::{
+    CHAIN_BRANCHES_MAX, CHUNKS_PER_VOLUME_MAX, SESSIONS_MAX, SNAPSHOTS_MAX, VOLUMES_MAX,
+};
 use nbd_model::{
     FormatLevel, LogIndex, SessionId, ShardId, SnapshotInfo, Term, VolumeId, VolumeInfo,
 };
@@ -146,6 +148,10 @@ pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadat
         && metadata.members.membership == snapshot.membership
         && metadata.members.level == level
         && metadata.snapshots.records().all(|it| is_valid_snapshot(shard, &metadata, &it.info))
+        && metadata
+            .volumes
+            .iter()
+            .all(|it| is_valid_branch(&metadata, it.id, it.branch, it.parent))
         && metadata.sessions.len() == sessions;
     (rest.0.is_empty() && is_consistent).then_some(metadata)
 }
@@ -153,7 +159,10 @@ pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadat
 /// Whether the shard could have created such a volume.
 fn is_valid_volume(shard: ShardId, record: &ShardRecord, info: &VolumeInfo) -> bool {
     let numbers = VolumeId::new(shard, 1)..=VolumeId::new(shard, record.volumes_created);
-    numbers.contains(&info.id) && is_volume_size(info.size) && !info.name.is_empty()
+    numbers.contains(&info.id)
+        && is_volume_size(info.size)
+        && !info.name.is_empty()
+        && info.flatten_next.is_none_or(|next| next.0 < CHUNKS_PER_VOLUME_MAX)
 }
 
 /// Whether the shard could have taken such a snapshot of a volume.
@@ -161,10 +170,24 @@ fn is_valid_snapshot(shard: ShardId, metadata: &Metadata, info: &SnapshotInfo) -
     let numbers = VolumeId::new(shard, 1)..=VolumeId::new(shard, metadata.volumes_created);
     numbers.contains(&info.id)
         && metadata.volumes.get(info.id).is_none()
-        && metadata.volumes.get(info.volume).is_some()
-        && info.branch == info.volume
+        && (info.is_hidden || metadata.volumes.get(info.volume).is_some())
+        && numbers.contains(&info.volume)
+        && is_valid_branch(metadata, info.volume, info.branch, info.parent)
         && info.index <= metadata.applied
         && is_volume_size(info.size)
+}
+
+/// Whether `volume` could have had this branch and parent. Reads rely on a chain that ends.
+fn is_valid_branch(
+    metadata: &Metadata,
+    volume: VolumeId,
+    branch: VolumeId,
+    parent: Option<VolumeId>,
+) -> bool {
+    let is_older = metadata.parent(parent).is_some_and(|parent| parent.branch < branch);
+    (volume..=VolumeId::new(volume.shard(), metadata.volumes_created)).contains(&branch)
+        && (parent.is_none() || is_older)
+        && metadata.chain(parent).nth(CHAIN_BRANCHES_MAX - 1).is_none()
 }
 
 #[cfg(test)]

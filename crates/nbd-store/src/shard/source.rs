@@ -25,11 +25,11 @@ use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+use super::ancestry::Ancestry;
 use super::layers::Overlays;
 use super::plan::{BlockKind, BlockSource, DamagedBlock, ReadError, ReadPlan};
 use super::reader::ShardReader;
 use super::snapshot;
-use crate::chunk::Target;
 use crate::chunk::database::MetadataError;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::{DIGEST_CHUNKS, PAGE_CHUNKS_MAX};
@@ -348,7 +348,8 @@ impl ShardReader {
         Ok(Some((current, damaged)))
     }
 
-    /// Plans the read of a chunk. Returns `None` if no layer has the chunk.
+    /// Plans the read of a chunk. Returns `None` if no layer has the chunk, even if it is
+    /// inherited; see [`Self::owner_of`].
     pub(super) fn view(&self, key: ChunkKey, as_of: AsOf) -> Result<Option<ChunkView>, ReadError> {
         self.view_blocks(key, as_of, 0..BLOCKS_PER_CHUNK)
     }
@@ -364,11 +365,11 @@ impl ShardReader {
             return Ok(None);
         }
         // Take the pin first, so that the metadata is at least as new as the state that is pinned.
-        let (pin, target, sources, changed) = {
+        let (pin, target, mut sources, changed, ancestry) = {
             let state = self.shard.state.read();
-            // A resync stores chunks of volumes that no applied entry has created yet.
-            let target =
-                state.target(volume).map_or_else(|| Target::volume(volume), |found| found.0);
+            let target = state.stored_target(volume);
+            // The stored chunks of a branch stay readable, even if its parent is not.
+            let ancestry = Ancestry::of(&state, target, chunk.0..chunk.0 + 1).unwrap_or_default();
             let overlays = Overlays::seen_by(&state, target);
             let overlays = match as_of {
                 AsOf::Checkpoint => Overlays { active: LayerStack::default(), ..overlays },
@@ -383,7 +384,7 @@ impl ShardReader {
                     Layer::Cleared(_) => volume.cleared_at(chunk).map(|range| range.last_index),
                 });
             let changed = changed.max();
-            (Arc::clone(&state.pin), target, sources, changed)
+            (Arc::clone(&state.pin), target, sources, changed, ancestry)
         };
         let stored = self.shard.base.load_in(target, [chunk])?.pop().and_then(|(_, meta)| meta);
         let Some(last_index) = stored.map(|meta| meta.last_index).max(changed) else {
@@ -391,18 +392,19 @@ impl ShardReader {
         };
         // Ignore changes that the stored chunk already contains; see `Checkpointer::place`.
         let is_changing = changed > stored.map(|meta| meta.last_index);
-        let mut sources = sources;
+        let ancestry = ancestry.filter(|_| stored.is_none());
         for (at, source) in blocks.clone().zip(&mut sources) {
-            let from_base = || Ok::<_, ReadError>(BlockSource::in_base(stored, at));
-            if is_changing {
-                source.resolve_base(from_base)?;
-            } else {
-                *source = from_base()?;
+            if !is_changing {
+                *source = BlockSource::in_base(stored, at);
+            } else if ancestry.is_none() {
+                source.put_on(BlockSource::in_base(stored, at));
             }
         }
         let offset = chunk.0 * CHUNK_BYTES + blocks.start as u64 * BLOCK_BYTES;
         let len = blocks.len() as u64 * BLOCK_BYTES;
         let plan = ReadPlan::new(Arc::clone(&self.shard), pin, target, offset, len, sources);
+        let mut plan = plan.inheriting(ancestry);
+        plan.load_metadata()?;
         Ok(Some(ChunkView { plan, last_index, is_changing }))
     }
 }

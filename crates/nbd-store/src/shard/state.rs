@@ -11,12 +11,13 @@ use nbd_model::limits::{
 use nbd_model::outcome::shared_labels;
 use nbd_model::{
     Access, ByteRange, Command, Epoch, FormatLevel, Labels, LogIndex, Mutation, MutationKind,
-    Outcome, Owner, Rejection, ReplicaId, Schedule, SessionId, ShardId, Term, VolumeId, VolumeInfo,
-    VolumeResize, WriteRight, decode_all, is_new_volume_name,
+    Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term, VolumeId, VolumeInfo,
+    VolumeResize, decode_all, is_new_volume_name,
 };
 
 use super::EntryContent;
 use super::pins::Pin;
+use crate::chunk::Target;
 use crate::chunk::database::{DatabaseContents, MetadataError};
 use crate::chunk::history::{KnownReferences, References};
 use crate::chunk::record::ShardRecord;
@@ -37,7 +38,7 @@ pub(crate) struct Metadata {
     pub(crate) applied_term: Term,
     /// The replicated counter.
     pub(crate) counter: i64,
-    /// Number of volumes and snapshots ever created.
+    /// Number of volumes, snapshots and branches ever created.
     pub(crate) volumes_created: u32,
     pub(crate) volumes: Volumes,
     pub(crate) snapshots: Snapshots,
@@ -58,6 +59,8 @@ pub(crate) struct FrozenMetadata {
     pub(crate) snapshots: SnapshotChanges,
     /// All referenced indexes as of `applied`.
     pub(crate) references: References,
+    /// The deleted snapshots from which the frozen changes inherit. `references` includes them.
+    pub(crate) deleted_parents: Vec<Target>,
     pub(crate) sessions: SessionChanges,
     pub(crate) members: Arc<Members>,
 }
@@ -118,11 +121,11 @@ impl ShardState {
                     if decoded.as_ref().is_ok_and(|it| !it.header.is_allowed_at(level)) {
                         return Outcome::Rejected(Rejection::LevelTooLow);
                     }
-                    match decoded.ok().and_then(|decoded| decoded.parse(data)) {
-                        // No change may have the index of a snapshot.
-                        Some(Command::CreateSnapshot { .. }) if decode_all(data).count() > 1 => {
-                            Outcome::Rejected(Rejection::BadCommand)
-                        }
+                    // No change may have the index of a snapshot.
+                    let decoded = decoded.ok().filter(|it| {
+                        !it.header.kind.may_take_snapshot() || decode_all(data).count() == 1
+                    });
+                    match decoded.and_then(|decoded| decoded.parse(data)) {
                         Some(command) => self.execute(index, command, position),
                         None => Outcome::Rejected(Rejection::BadCommand),
                     }
@@ -159,7 +162,14 @@ impl ShardState {
                 metadata.update_volume(volume, now_ms, body)
             }
             Command::ResizeVolume(resize) => self.resize_volume(index, resize),
-            Command::DeleteVolume { volume, force, with_snapshots } => {
+            Command::DeleteVolume { volume, force, with_snapshots, when_unused } => {
+                let has_clones = |snapshot| !metadata.clones_of(snapshot).is_empty();
+                if with_snapshots
+                    && !when_unused
+                    && metadata.snapshots.of_volume(volume).any(has_clones)
+                {
+                    return Outcome::Rejected(Rejection::HasClones);
+                }
                 self.delete_volume(index, volume, force, with_snapshots)
             }
             Command::ConfigureVolume { volume, schedule, now_ms } => {
@@ -167,7 +177,13 @@ impl ShardState {
             }
             Command::UpdateSnapshot { snapshot, body } => metadata.update_snapshot(snapshot, body),
             Command::CreateSnapshot { now_ms, body } => self.create_snapshots(index, now_ms, body),
-            Command::DeleteSnapshot { snapshot, force } => self.delete_snapshot(snapshot, force),
+            Command::DeleteSnapshot { snapshot, force, when_unused } => {
+                self.delete_snapshot(snapshot, force, when_unused)
+            }
+            Command::CloneVolume { source, body, .. } => self.clone_volume(index, source, body),
+            Command::RollbackVolume(rollback) => self.roll_back(index, &rollback),
+            Command::FlattenVolume { volume } => self.begin_flatten(volume),
+            Command::CopyInherited(step) => self.copy_inherited(index, &step),
             Command::AddCounter { addend } => {
                 metadata.counter = metadata.counter.wrapping_add(addend);
                 Outcome::Counter(metadata.counter)
@@ -222,19 +238,19 @@ impl ShardState {
             SeqStatus::New => {}
         }
         let volume = self.metadata.volumes.get(mutation.volume);
-        let volume_size = match volume {
+        let volume = match volume {
             _ if session.volume != mutation.volume => Err(Rejection::BadCommand),
             _ if session.access == Access::ReadOnly => Err(Rejection::ReadOnly),
             None => Err(Rejection::UnknownVolume),
             Some(volume) if mutation.range.end() > volume.size => Err(Rejection::PastEnd),
-            Some(volume) => Ok(volume.size),
+            Some(volume) => Ok((volume.branch, volume.size)),
         };
         if is_new {
-            session.record(mutation.seq, volume_size.err());
+            session.record(mutation.seq, volume.err());
         }
-        match volume_size {
-            Ok(size) => {
-                mutate(&mut self.active, index, mutation, position, size);
+        match volume {
+            Ok((branch, size)) => {
+                mutate(&mut self.active, index, mutation, position, branch, size);
                 Outcome::Done
             }
             Err(rejection) => Outcome::Rejected(rejection),
@@ -243,7 +259,8 @@ impl ShardState {
 
     fn resize_volume(&mut self, index: LogIndex, resize: VolumeResize) -> Outcome {
         let VolumeResize { volume: id, expected_size, size, force, now_ms } = resize;
-        let Some(old) = self.metadata.volumes.get(id).map(|volume| volume.size) else {
+        let Some((branch, old)) = self.metadata.volumes.get(id).map(|it| (it.branch, it.size))
+        else {
             return Outcome::Rejected(Rejection::UnknownVolume);
         };
         if !is_volume_size(size) {
@@ -257,7 +274,8 @@ impl ShardState {
         }
         if size < old && !self.faults.keeps_shrunk_bytes() {
             // The removed range must read as zero if the volume grows again.
-            self.active.write_zeroes(id, index, ByteRange::between(size, old), old, ZeroKind::Hole);
+            let removed = ByteRange::between(size, old);
+            self.active.write_zeroes(branch, index, removed, old, ZeroKind::Hole);
         }
         let change = |volume: &mut VolumeInfo| {
             if size != old {
@@ -295,9 +313,8 @@ impl ShardState {
         for snapshot in snapshots {
             ended += self.remove_snapshot(snapshot);
         }
-        self.metadata.volumes.remove(id);
-        if !self.faults.keeps_deleted_chunks() {
-            self.active.delete(id, index);
+        if let Some(old) = self.metadata.volumes.remove(id) {
+            self.retire_branch(&old, index);
         }
         let sessions_ended = u32::try_from(ended).expect("sessions are bounded");
         Outcome::VolumeDeleted { sessions_ended }
@@ -328,17 +345,18 @@ fn mutate(
     index: LogIndex,
     mutation: &Mutation<'_>,
     position: LogPosition,
+    branch: VolumeId,
     volume_size: u64,
 ) {
-    let Mutation { volume, range, kind, .. } = *mutation;
+    let Mutation { range, kind, .. } = *mutation;
     match kind {
         MutationKind::Write { payload_offset, checksums } => {
-            overlay.write(volume, index, range, position.plus(payload_offset as u64), checksums);
+            overlay.write(branch, index, range, position.plus(payload_offset as u64), checksums);
         }
-        MutationKind::Trim => overlay.trim(volume, index, range, volume_size),
+        MutationKind::Trim => overlay.trim(branch, index, range, volume_size),
         MutationKind::WriteZeroes { no_hole } => {
             let kind = if no_hole { ZeroKind::Zero } else { ZeroKind::Hole };
-            overlay.write_zeroes(volume, index, range, volume_size, kind);
+            overlay.write_zeroes(branch, index, range, volume_size, kind);
         }
     }
 }
@@ -373,9 +391,18 @@ impl Metadata {
             volumes: self.volumes.take_changes(),
             snapshots: self.snapshots.take_changes(),
             references: self.snapshots.references().clone(),
+            deleted_parents: Vec::new(),
             sessions: self.sessions.take_changes(),
             members: Arc::clone(&self.members),
         }
+    }
+
+    /// Completes a freeze: finds the parents that the changes in `overlay` need.
+    pub(crate) fn prepare_flush(&self, overlay: &mut Overlay, frozen: &mut FrozenMetadata) {
+        let target = |parent| self.parent(parent).map(Target::snapshot);
+        let live = |branch| self.volumes.by_branch(branch).map(|volume| target(volume.parent));
+        let recorded = |child: Target| target(self.parent(Some(child.id))?.parent);
+        frozen.deleted_parents = overlay.prepare_flush(&mut frozen.references, live, recorded);
     }
 
     /// Groups the database's contents by shard.
@@ -459,7 +486,12 @@ impl Metadata {
         Outcome::SessionsEnded(u32::try_from(ended).expect("sessions are bounded"))
     }
 
-    fn create_volume(&mut self, shard: ShardId, size: u64, body: CreateVolumeBody<'_>) -> Outcome {
+    pub(super) fn create_volume(
+        &mut self,
+        shard: ShardId,
+        size: u64,
+        body: CreateVolumeBody<'_>,
+    ) -> Outcome {
         let CreateVolumeBody { name, description, labels, now_ms, key, fingerprint } = body;
         if let Some(volume) = self.volumes.by_name(name) {
             return if key == 0 || volume.key != key {
@@ -484,17 +516,12 @@ impl Metadata {
         }
         self.volumes_created += 1;
         let info = VolumeInfo {
-            id: VolumeId::new(shard, self.volumes_created),
-            name: name.into(),
-            size,
-            description: description.into(),
             labels: shared_labels(labels),
             created_ms: now_ms,
             modified_ms: now_ms,
             key,
             fingerprint,
-            right: WriteRight::NONE,
-            schedule: Schedule::NONE,
+            ..VolumeInfo::new(VolumeId::new(shard, self.volumes_created), name, size, description)
         };
         self.volumes.insert(info.clone());
         Outcome::VolumeCreated(info)

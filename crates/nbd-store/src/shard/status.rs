@@ -3,14 +3,14 @@
 use std::ops::Range;
 
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES};
-use nbd_model::{BlockStatus, ChunkIndex, Extent, LogIndex, VolumeId};
+use nbd_model::{BlockStatus, ChunkIndex, Extent, LogIndex};
 
 use super::Shard;
+use super::ancestry::stored_chunk;
 use super::layers::{Layers, Overlays};
 use super::plan::ReadError;
 use crate::chunk::Target;
 use crate::chunk::meta::{ChunkMeta, StoredBlock};
-use crate::limits::STATUS_CHUNKS_MAX;
 use crate::overlay::{BlockBase, VolumeOverlay, ZeroKind};
 
 impl From<ZeroKind> for BlockStatus {
@@ -22,14 +22,17 @@ impl From<ZeroKind> for BlockStatus {
     }
 }
 
+/// The status of each block in one chunk. `None` defers to the base layer.
+type BlockStates = [Option<BlockStatus>; BLOCKS_PER_CHUNK];
+
 /// The state of the next run of chunks in the overlays.
 enum OverlayRun {
     /// A run of chunks of one status.
     Cleared { end: ChunkIndex, status: BlockStatus },
     /// A run of chunks that the overlays do not change.
     Base { end: ChunkIndex },
-    /// The status of each block in one chunk. `None` defers to the base layer.
-    Chunk([Option<BlockStatus>; BLOCKS_PER_CHUNK]),
+    /// One chunk in which single blocks have changed.
+    Chunk(BlockStates),
 }
 
 /// Collects extents for a byte range, merging neighbours.
@@ -67,106 +70,158 @@ impl Extents {
     }
 }
 
-/// See [`super::reader::ShardReader::block_status`].
+/// See [`super::reader::ShardReader::block_status`]. `chain` has the target, and then its
+/// ancestors. The scan ends early after `budget` runs and chunks, always between two chunks.
 ///
 /// This function looks up each run in the overlays first, then in the base layer. A checkpoint
 /// between the two lookups is harmless: it flushes only changes that the first lookup has seen.
 pub(super) fn block_status(
     shard: &Shard,
-    target: Target,
-    offset: u64,
-    len: u64,
+    chain: &[Target],
+    bytes: Range<u64>,
     extents_max: usize,
+    budget: u64,
 ) -> Result<Vec<Extent>, ReadError> {
-    let mut out = Extents {
-        found: Vec::new(),
-        at: offset,
-        end: offset + len,
-        extents_max: extents_max.max(1),
-    };
-    let mut chunk = ChunkIndex(offset / CHUNK_BYTES);
-    let end = ChunkIndex((offset + len).div_ceil(CHUNK_BYTES));
-    // Each run costs one unit of the budget, because long and short runs take the same time.
-    let mut budget = STATUS_CHUNKS_MAX;
-    while chunk < end && budget > 0 {
-        let run = {
-            let state = shard.state.read();
-            next_run(Overlays::seen_by(&state, target), chunk, end)
+    let chunks = ChunkIndex(bytes.start / CHUNK_BYTES)..ChunkIndex(bytes.end.div_ceil(CHUNK_BYTES));
+    let extents_max = extents_max.max(1);
+    let out = Extents { found: Vec::new(), at: bytes.start, end: bytes.end, extents_max };
+    let mut scan = Scan { shard, out, budget };
+    scan.push_range(chain, chunks)?;
+    Ok(scan.out.found)
+}
+
+/// A running query. Each method returns whether the query continues after its range.
+struct Scan<'a> {
+    shard: &'a Shard,
+    out: Extents,
+    /// Each run costs one unit, because long and short runs take the same time.
+    budget: u64,
+}
+
+impl Scan<'_> {
+    /// Takes one unit of the budget. The first extent is always affordable.
+    const fn spend(&mut self) -> bool {
+        let may_continue = self.budget > 0 || self.out.found.is_empty();
+        self.budget = self.budget.saturating_sub(1);
+        may_continue
+    }
+
+    fn push_range(
+        &mut self,
+        chain: &[Target],
+        chunks: Range<ChunkIndex>,
+    ) -> Result<bool, ReadError> {
+        let Some(&target) = chain.first() else {
+            return Ok(self.out.push(chunks.end.0 * CHUNK_BYTES, BlockStatus::HOLE));
         };
-        budget -= 1;
-        let (next, more) = match run {
-            OverlayRun::Cleared { end, status } => (end, out.push(end.0 * CHUNK_BYTES, status)),
-            OverlayRun::Base { end } => match target.index {
-                None => push_base(shard, target.branch, chunk..end, &mut out, &mut budget)?,
-                Some(index) => {
-                    push_snapshot(shard, target.branch, index, chunk..end, &mut out, &mut budget)?
+        let mut chunk = chunks.start;
+        while chunk < chunks.end {
+            if !self.spend() {
+                return Ok(false);
+            }
+            let run = {
+                let state = self.shard.state.read();
+                next_run(Overlays::seen_by(&state, target), chunk, chunks.end)
+            };
+            let (next, more) = match run {
+                OverlayRun::Cleared { end, status } => {
+                    (end, self.out.push(end.0 * CHUNK_BYTES, status))
                 }
-            },
-            OverlayRun::Chunk(known) => {
-                let stored = if known.contains(&None) {
-                    shard.base.load_in(target, [chunk])?.pop().and_then(|(_, meta)| meta)
-                } else {
-                    None
-                };
-                let status = |block: usize| {
-                    known[block].unwrap_or_else(|| base_status(stored.as_ref(), block))
-                };
-                (chunk.next(), out.push_chunk(chunk, status))
+                OverlayRun::Base { end } => match target.index {
+                    None => (end, self.push_base(chain, chunk..end)?),
+                    Some(index) => (end, self.push_snapshot(chain, index, chunk..end)?),
+                },
+                OverlayRun::Chunk(known) => (chunk.next(), self.push_changed(chain, chunk, known)?),
+            };
+            if !more {
+                return Ok(false);
+            }
+            chunk = next;
+        }
+        Ok(true)
+    }
+
+    /// Adds a chunk in which the overlays decide the blocks in `known`.
+    fn push_changed(
+        &mut self,
+        chain: &[Target],
+        chunk: ChunkIndex,
+        mut known: BlockStates,
+    ) -> Result<bool, ReadError> {
+        let mut stored = None;
+        for (depth, &target) in chain.iter().enumerate() {
+            if depth > 0 {
+                let state = self.shard.state.read();
+                let below = block_states(&Overlays::seen_by(&state, target).chunk(chunk));
+                known = std::array::from_fn(|block| known[block].or(below[block]));
+            }
+            if known.contains(&None) {
+                stored = stored_chunk(&self.shard.base, target, chunk)?;
+            }
+            if stored.is_some() || !known.contains(&None) {
+                break;
+            }
+        }
+        let status =
+            |block: usize| known[block].unwrap_or_else(|| base_status(stored.as_ref(), block));
+        Ok(self.out.push_chunk(chunk, status))
+    }
+
+    /// Adds `chunks` as the base layer has them. The ancestors decide the chunks without a row.
+    fn push_base(
+        &mut self,
+        chain: &[Target],
+        chunks: Range<ChunkIndex>,
+    ) -> Result<bool, ReadError> {
+        let reader = self.shard.base.database().read()?;
+        let mut from = chunks.start;
+        for row in reader.range(chain[0].branch, &chunks)? {
+            let (chunk, meta) = row?;
+            if !self.push_stored(&chain[1..], from..chunk, Some(&meta))? {
+                return Ok(false);
+            }
+            from = chunk.next();
+        }
+        self.push_range(&chain[1..], from..chunks.end)
+    }
+
+    /// Like [`Self::push_base`], for the snapshot at `index`.
+    fn push_snapshot(
+        &mut self,
+        chain: &[Target],
+        index: LogIndex,
+        chunks: Range<ChunkIndex>,
+    ) -> Result<bool, ReadError> {
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
+        let (branch, mut from) = (chain[0].branch, chunks.start);
+        while let Some(key) = reader.next_history((branch, from))?
+            && key < (branch, chunks.end)
+        {
+            if !self.push_stored(&chain[1..], from..key.1, reader.state_at(key, index)?.as_ref())? {
+                return Ok(false);
+            }
+            from = key.1.next();
+        }
+        self.push_range(&chain[1..], from..chunks.end)
+    }
+
+    /// Adds a gap without rows, and then the chunk at its end.
+    fn push_stored(
+        &mut self,
+        ancestors: &[Target],
+        gap: Range<ChunkIndex>,
+        stored: Option<&ChunkMeta>,
+    ) -> Result<bool, ReadError> {
+        let chunk = gap.end;
+        let more = match stored {
+            None => self.push_range(ancestors, gap.start..chunk.next())?,
+            Some(_) => {
+                self.push_range(ancestors, gap)?
+                    && self.out.push_chunk(chunk, |block| base_status(stored, block))
             }
         };
-        if !more {
-            break;
-        }
-        chunk = next;
+        Ok(more && self.spend())
     }
-    Ok(out.found)
-}
-
-/// Adds the status of `chunks` in the base layer. Returns the next chunk, and whether to continue.
-fn push_base(
-    shard: &Shard,
-    volume: VolumeId,
-    chunks: Range<ChunkIndex>,
-    out: &mut Extents,
-    budget: &mut u64,
-) -> Result<(ChunkIndex, bool), ReadError> {
-    let reader = shard.base.database().read()?;
-    for row in reader.range(volume, &chunks)? {
-        let (chunk, meta) = row?;
-        let more = out.push(chunk.0 * CHUNK_BYTES, BlockStatus::HOLE)
-            && out.push_chunk(chunk, |block| base_status(Some(&meta), block));
-        *budget = budget.saturating_sub(1);
-        if !more || *budget == 0 {
-            return Ok((chunk.next(), more));
-        }
-    }
-    Ok((chunks.end, out.push(chunks.end.0 * CHUNK_BYTES, BlockStatus::HOLE)))
-}
-
-/// Like [`push_base`], for the snapshot at `index`.
-fn push_snapshot(
-    shard: &Shard,
-    branch: VolumeId,
-    index: LogIndex,
-    chunks: Range<ChunkIndex>,
-    out: &mut Extents,
-    budget: &mut u64,
-) -> Result<(ChunkIndex, bool), ReadError> {
-    let reader = shard.base.database().read_histories(shard.id)?;
-    let mut from = chunks.start;
-    while let Some(key) = reader.next_history((branch, from))?
-        && key < (branch, chunks.end)
-    {
-        let (chunk, meta) = (key.1, reader.state_at(key, index)?);
-        let more = out.push(chunk.0 * CHUNK_BYTES, BlockStatus::HOLE)
-            && out.push_chunk(chunk, |block| base_status(meta.as_ref(), block));
-        *budget = budget.saturating_sub(1);
-        from = chunk.next();
-        if !more || *budget == 0 {
-            return Ok((from, more));
-        }
-    }
-    Ok((chunks.end, out.push(chunks.end.0 * CHUNK_BYTES, BlockStatus::HOLE)))
 }
 
 const fn base_status(stored: Option<&ChunkMeta>, block: usize) -> BlockStatus {
@@ -182,7 +237,7 @@ const fn base_status(stored: Option<&ChunkMeta>, block: usize) -> BlockStatus {
 fn next_run(overlays: Overlays<'_>, chunk: ChunkIndex, mut end: ChunkIndex) -> OverlayRun {
     for layer in overlays.newest_first() {
         if layer.has_chunk(chunk) {
-            return chunk_run(&overlays.chunk(chunk));
+            return OverlayRun::Chunk(block_states(&overlays.chunk(chunk)));
         }
         end = run_end(layer, chunk, end);
         if let Some(range) = layer.cleared_at(chunk) {
@@ -192,13 +247,12 @@ fn next_run(overlays: Overlays<'_>, chunk: ChunkIndex, mut end: ChunkIndex) -> O
     OverlayRun::Base { end }
 }
 
-/// The run of one chunk in which single blocks have changed.
-fn chunk_run(layers: &Layers<'_>) -> OverlayRun {
-    OverlayRun::Chunk(std::array::from_fn(|block| match layers.base(block) {
+fn block_states(layers: &Layers<'_>) -> BlockStates {
+    std::array::from_fn(|block| match layers.base(block) {
         (_, true) | (BlockBase::Log(_), false) => Some(BlockStatus::DATA),
         (BlockBase::Cleared(kind), false) => Some(kind.into()),
         (BlockBase::Below, false) => None,
-    }))
+    })
 }
 
 /// The end of the cleared or unchanged run that starts at `chunk` in this layer.

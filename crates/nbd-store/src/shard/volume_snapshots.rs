@@ -1,12 +1,15 @@
 //! The snapshots of volumes: the effect of their commands, and queries. Reads take the id of a
 //! snapshot wherever they take the id of a volume.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use nbd_model::command::{CreateSnapshotBody, UpdateSnapshotBody};
 use nbd_model::limits::{CHUNK_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
 use nbd_model::outcome::shared_labels;
-use nbd_model::{ChunkIndex, LogIndex, Outcome, Rejection, SessionId, SnapshotInfo, VolumeId};
+use nbd_model::{
+    ChunkIndex, Labels, LogIndex, Outcome, Rejection, SessionId, SnapshotInfo, VolumeId, VolumeInfo,
+};
 use nbd_planted::{Fault, is_planted};
 
 use super::layers::Overlays;
@@ -24,38 +27,63 @@ impl ShardState {
         now_ms: u64,
         body: CreateSnapshotBody<'_>,
     ) -> Outcome {
-        let sizes = match self.check_new_snapshots(&body) {
-            Ok(sizes) => sizes,
+        let volumes = match self.check_new_snapshots(&body) {
+            Ok(volumes) => volumes,
             Err(outcome) => return *outcome,
         };
-        let CreateSnapshotBody { volumes, name, labels, key, fingerprint, is_automatic } = body;
+        let CreateSnapshotBody { name, labels, key, fingerprint, is_automatic, .. } = body;
         let labels = shared_labels(labels);
-        let create = |(volume, size)| {
-            self.metadata.volumes_created += 1;
-            let info = SnapshotInfo {
-                id: VolumeId::new(self.shard, self.metadata.volumes_created),
-                volume,
-                branch: volume,
-                index,
-                name: name.into(),
-                size,
-                labels: labels.clone(),
-                created_ms: now_ms,
-                key,
-                fingerprint,
-                is_automatic,
-            };
-            self.metadata.snapshots.insert(info.clone());
-            if !is_planted(Fault::LayerLeftOpen) {
-                self.active.close_layer(info.branch, index);
-            }
-            info
+        let create = |volume| {
+            let (plain, labels) = (self.new_snapshot(volume, index, name, now_ms), labels.clone());
+            self.add_snapshot(SnapshotInfo { labels, key, fingerprint, is_automatic, ..plain })
         };
-        Outcome::SnapshotsCreated(volumes.into_iter().zip(sizes).map(create).collect())
+        Outcome::SnapshotsCreated(volumes.iter().map(create).collect())
     }
 
-    /// Returns the size of each volume, or the outcome of a request that must have no effect.
-    fn check_new_snapshots(&self, body: &CreateSnapshotBody<'_>) -> Result<Vec<u64>, Box<Outcome>> {
+    /// Takes the next id for a snapshot or branch; see [`Metadata::check_limits`].
+    pub(super) const fn next_id(&mut self) -> VolumeId {
+        self.metadata.volumes_created += 1;
+        VolumeId::new(self.shard, self.metadata.volumes_created)
+    }
+
+    /// Describes a snapshot without labels or a key, for [`Self::add_snapshot`].
+    pub(super) fn new_snapshot(
+        &mut self,
+        volume: &VolumeInfo,
+        index: LogIndex,
+        name: &str,
+        now_ms: u64,
+    ) -> SnapshotInfo {
+        SnapshotInfo {
+            id: self.next_id(),
+            volume: volume.id,
+            branch: volume.branch,
+            index,
+            name: name.into(),
+            size: volume.size,
+            labels: shared_labels(Labels::new()),
+            created_ms: now_ms,
+            key: 0,
+            fingerprint: 0,
+            is_automatic: false,
+            parent: volume.parent,
+            is_hidden: false,
+        }
+    }
+
+    pub(super) fn add_snapshot(&mut self, info: SnapshotInfo) -> SnapshotInfo {
+        self.metadata.snapshots.insert(info.clone());
+        if !is_planted(Fault::LayerLeftOpen) {
+            self.active.close_layer(info.branch, info.index);
+        }
+        info
+    }
+
+    /// Returns the volumes, or the outcome of a request that must have no effect.
+    fn check_new_snapshots(
+        &self,
+        body: &CreateSnapshotBody<'_>,
+    ) -> Result<Vec<VolumeInfo>, Box<Outcome>> {
         let (metadata, snapshots) = (&self.metadata, &self.metadata.snapshots);
         let rejected = |rejection| Box::new(Outcome::Rejected(rejection));
         let earlier: Vec<_> = snapshots.by_key(body.key).cloned().collect();
@@ -66,27 +94,28 @@ impl ShardState {
             }
             Some(_) => return Err(rejected(Rejection::KeyReused)),
         }
-        let sizes = body.volumes.iter().map(|id| Some(metadata.volumes.get(*id)?.size));
-        let sizes: Option<Vec<u64>> = sizes.collect();
-        let sizes = sizes.ok_or_else(|| rejected(Rejection::UnknownVolume))?;
+        let volumes = body.volumes.iter().map(|id| metadata.volumes.get(*id).cloned());
+        let volumes: Option<Vec<_>> = volumes.collect();
+        let volumes = volumes.ok_or_else(|| rejected(Rejection::UnknownVolume))?;
         if let Some(info) = body.volumes.iter().find_map(|id| snapshots.by_name(*id, body.name)) {
             return Err(Box::new(Outcome::SnapshotExists(info.clone())));
         }
-        let ids_left = (u32::MAX - metadata.volumes_created) as usize;
-        let is_full = |id: &VolumeId| snapshots.count_of(*id) >= SNAPSHOTS_PER_VOLUME_MAX;
-        if sizes.len() > ids_left
-            || snapshots.len() + sizes.len() > SNAPSHOTS_MAX
-            || body.volumes.iter().any(is_full)
-        {
-            return Err(rejected(Rejection::LimitReached));
-        }
-        Ok(sizes)
+        metadata.check_limits(&body.volumes, 0).map_err(rejected)?;
+        Ok(volumes)
     }
 
     /// Deletes a snapshot. Its name is free at once, and reclaim frees its slots later.
-    pub(super) fn delete_snapshot(&mut self, id: VolumeId, force: bool) -> Outcome {
-        if self.metadata.snapshots.get(id).is_none() {
+    pub(super) fn delete_snapshot(
+        &mut self,
+        id: VolumeId,
+        force: bool,
+        when_unused: bool,
+    ) -> Outcome {
+        let Some(snapshot) = self.metadata.snapshots.get(id) else {
             return Outcome::Rejected(Rejection::UnknownVolume);
+        };
+        if !when_unused && !self.metadata.clones_of(snapshot).is_empty() {
+            return Outcome::Rejected(Rejection::HasClones);
         }
         let is_attached = self.metadata.sessions.of_volume(id, SessionId::NONE).next().is_some();
         if is_attached && !force {
@@ -96,31 +125,56 @@ impl ShardState {
         Outcome::SnapshotDeleted { sessions_ended }
     }
 
-    /// Removes a snapshot and its sessions. Returns the number of those sessions.
+    /// Removes or hides a snapshot, and ends its sessions. Returns the number of those sessions.
     pub(super) fn remove_snapshot(&mut self, id: VolumeId) -> usize {
-        self.metadata.snapshots.remove(id);
-        self.active.expect_free_slots();
+        self.hide_snapshot(id);
         self.metadata.sessions.remove_of(id)
     }
 
-    /// The volume or snapshot with this id, and its size.
+    /// The volume or snapshot with this id, and its size. The snapshot may be hidden.
     pub(crate) fn target(&self, id: VolumeId) -> Option<(Target, u64)> {
         if let Some(volume) = self.metadata.volumes.get(id) {
-            return Some((Target::volume(id), volume.size));
+            return Some((Target::volume(volume), volume.size));
         }
-        let snapshot = self.metadata.snapshots.readable(id)?;
-        Some((Target { id, branch: snapshot.branch, index: Some(snapshot.index) }, snapshot.size))
+        self.metadata.snapshots.readable(id).map(|it| (Target::snapshot(it), it.size))
+    }
+
+    /// Like [`Self::target`], but without hidden snapshots.
+    pub(super) fn visible_target(&self, id: VolumeId) -> Option<(Target, u64)> {
+        let is_visible = || self.metadata.snapshots.get(id).is_some();
+        self.target(id).filter(|(target, _)| target.index.is_none() || is_visible())
+    }
+
+    /// What the key of a chunk names: a snapshot, or else a branch. A resync stores chunks of
+    /// branches that no applied entry has created yet.
+    pub(crate) fn stored_target(&self, id: VolumeId) -> Target {
+        self.metadata.snapshots.readable(id).map_or(Target::branch(id), Target::snapshot)
     }
 
     /// The newest index below `end` whose content the running or the next checkpoint preserves.
     pub(crate) fn newest_reference(&self, branch: VolumeId, end: LogIndex) -> Option<LogIndex> {
         let frozen = self.frozen.as_ref().map(|frozen| &frozen.metadata.references);
-        let both = frozen.into_iter().chain([self.metadata.snapshots.references()]);
-        both.filter_map(|references| references.newest_before(branch, end)).max()
+        let all =
+            frozen.into_iter().chain([self.metadata.snapshots.references(), self.active.parents()]);
+        all.filter_map(|references| references.newest_before(branch, end)).max()
     }
 }
 
 impl Metadata {
+    /// Checks that each of `volumes` can get one more snapshot, and that `more_ids` ids remain.
+    pub(super) fn check_limits(
+        &self,
+        volumes: &[VolumeId],
+        more_ids: usize,
+    ) -> Result<(), Rejection> {
+        let ids_left = (u32::MAX - self.volumes_created) as usize;
+        let has_room = |id: &VolumeId| self.snapshots.count_of(*id) < SNAPSHOTS_PER_VOLUME_MAX;
+        let fits = volumes.len() + more_ids <= ids_left
+            && self.snapshots.len() + volumes.len() <= SNAPSHOTS_MAX
+            && volumes.iter().all(has_room);
+        if fits { Ok(()) } else { Err(Rejection::LimitReached) }
+    }
+
     pub(super) fn update_snapshot(&mut self, id: VolumeId, body: UpdateSnapshotBody) -> Outcome {
         let unknown = Outcome::Rejected(Rejection::UnknownVolume);
         let Some(old) = self.snapshots.get(id) else { return unknown };
@@ -169,28 +223,44 @@ impl ShardReader {
     /// The sum of [`Self::preserved_bytes`] over all volumes, including deleted ones.
     #[must_use]
     pub fn preserved_total(&self) -> u64 {
-        self.shard.base.preserved_counts().of_shard(self.shard.id) * CHUNK_BYTES
+        let (base, id) = (&self.shard.base, self.shard.id);
+        let holes = base.preserved_holes().of_shard(id);
+        base.preserved_counts().of_shard(id).saturating_sub(holes) * CHUNK_BYTES
     }
 
     /// The number of snapshots of all volumes.
     #[must_use]
     pub fn snapshot_count(&self) -> usize {
-        self.shard.state.read().metadata.snapshots.len()
+        self.shard.state.read().metadata.snapshots.visible()
     }
 
     /// The bytes in the data file that only snapshots of `volume` occupy, as of the last
-    /// checkpoint. Includes deleted snapshots until they are reclaimed.
+    /// checkpoint. Includes hidden snapshots, and usually deleted ones until they are reclaimed.
     #[must_use]
     pub fn preserved_bytes(&self, volume: VolumeId) -> u64 {
-        self.shard.base.preserved_counts().of(volume) * CHUNK_BYTES
+        let mut branches = BTreeSet::from([volume, self.branch_of(volume)]);
+        {
+            let snapshots = &self.shard.state.read().metadata.snapshots;
+            let all = snapshots.of_volume(volume).chain(snapshots.hidden_of(volume));
+            branches.extend(all.map(|snapshot| snapshot.branch));
+        }
+        let (rows, holes) = (self.shard.base.preserved_counts(), self.shard.base.preserved_holes());
+        let slots = |branch| rows.of(branch).saturating_sub(holes.of(branch));
+        branches.into_iter().map(slots).sum::<u64>() * CHUNK_BYTES
+    }
+
+    /// The branch of `volume`, or the id itself if no such volume exists.
+    pub(super) fn branch_of(&self, volume: VolumeId) -> VolumeId {
+        self.shard.state.read().metadata.volumes.get(volume).map_or(volume, |it| it.branch)
     }
 
     /// Whether so many snapshots of `volume` wait for a checkpoint that the leader should delay the
     /// next one; see [`crate::limits::LAYERS_MAX`].
     #[must_use]
     pub fn has_too_many_layers(&self, volume: VolumeId) -> bool {
+        let branch = self.branch_of(volume);
         let state = self.shard.state.read();
-        let Overlays { active, frozen } = Overlays::of(&state, volume);
+        let Overlays { active, frozen } = Overlays::of(&state, branch);
         active.closed() + frozen.closed() >= crate::limits::LAYERS_MAX
     }
 
@@ -205,29 +275,34 @@ impl ShardReader {
     pub(super) fn slots_needed_after(
         &self,
         snapshot: LogIndex,
-        volume: VolumeId,
+        target: Target,
         chunks: &Range<ChunkIndex>,
         kind: ReservationKind,
     ) -> Result<u64, ReadError> {
-        let (claimed, is_changed) = {
+        let volume = target.branch;
+        let (claimed, is_changed, has_parent) = {
             let state = self.shard.state.read();
             let overlays = Overlays::of(&state, volume);
             let open = overlays.active.open().into_iter();
             let claimed: Vec<_> = open.flat_map(|layer| layer.chunks_within(chunks)).collect();
-            (claimed, !overlays.chunk(chunks.start).is_empty())
+            (
+                claimed,
+                !overlays.chunk(chunks.start).is_empty(),
+                !state.ancestors(target)?.is_empty(),
+            )
         };
         let reader = self.shard.base.database().read()?;
         // The range of a trim is a single chunk. Trimming a part of a hole leaves a hole.
         if kind == ReservationKind::Trim
             && !is_changed
-            && reader.chunk((volume, chunks.start))?.is_none()
+            && reader.chunk((volume, chunks.start))?.map_or(!has_parent, |stored| stored.is_hole())
         {
             return Ok(0);
         }
         let mut needed = chunks.end.0 - chunks.start.0 - claimed.len() as u64;
         for row in reader.range(volume, chunks)? {
             let (chunk, stored) = row?;
-            let has_own_slot = stored.last_index > snapshot;
+            let has_own_slot = stored.last_index > snapshot && !stored.is_hole();
             needed -= u64::from(has_own_slot && claimed.binary_search(&chunk).is_err());
         }
         Ok(needed)

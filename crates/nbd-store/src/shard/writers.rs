@@ -125,7 +125,7 @@ impl Metadata {
     }
 
     /// Only a writer with an ID can come back, so only its right outlasts the session.
-    fn refuses_others(&self, right: WriteRight) -> bool {
+    pub(super) fn refuses_others(&self, right: WriteRight) -> bool {
         right.is_held && (right.writer.is_some() || self.sessions.get(right.session).is_some())
     }
 

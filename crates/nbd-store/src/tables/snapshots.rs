@@ -10,6 +10,8 @@
 //!                       3 key u128 and fingerprint u64, if the request had a key
 //!                       4 an empty value, if the snapshot is released
 //!                       5 an empty value, if a schedule took the snapshot
+//!                       6 the parent u64, if there is one
+//!                       7 an empty value, if the snapshot is hidden
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +24,7 @@ use nbd_model::outcome::shared_labels;
 use nbd_model::tail::{put_field, take_field};
 use nbd_model::{Labels, LogIndex, SnapshotInfo, VolumeId, is_snapshot_name};
 
+use super::paired_with;
 use crate::chunk::history::References;
 
 const TAG_NAME: u8 = 1;
@@ -29,6 +32,8 @@ const TAG_LABELS: u8 = 2;
 const TAG_KEY: u8 = 3;
 const TAG_RELEASED: u8 = 4;
 const TAG_AUTOMATIC: u8 = 5;
+const TAG_PARENT: u8 = 6;
+const TAG_HIDDEN: u8 = 7;
 
 /// One row of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +53,7 @@ pub(crate) struct SnapshotChanges {
     pub(crate) released: BTreeSet<VolumeId>,
 }
 
-/// The snapshot table. `by_id`, `by_name` and `by_index` contain the same snapshots.
+/// The snapshot table. Hidden snapshots have no name or key in it.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshots {
     by_id: BTreeMap<VolumeId, SnapshotRecord>,
@@ -58,6 +63,10 @@ pub(crate) struct Snapshots {
     by_index: BTreeMap<(VolumeId, LogIndex), VolumeId>,
     /// Only the snapshots that were created with an idempotency key.
     by_key: BTreeSet<(u128, VolumeId)>,
+    /// The snapshots that have a parent, after that parent.
+    children: BTreeSet<(VolumeId, VolumeId)>,
+    /// The hidden snapshots, after their volume.
+    hidden: BTreeSet<(VolumeId, VolumeId)>,
     /// The indexes of all snapshots that are not released.
     references: References,
     changes: SnapshotChanges,
@@ -85,6 +94,12 @@ impl SnapshotRecord {
         if info.is_automatic {
             put_field(&mut out, TAG_AUTOMATIC, &[]);
         }
+        if let Some(parent) = info.parent {
+            put_field(&mut out, TAG_PARENT, &parent.0.to_le_bytes());
+        }
+        if info.is_hidden {
+            put_field(&mut out, TAG_HIDDEN, &[]);
+        }
         out
     }
 
@@ -104,6 +119,11 @@ impl SnapshotRecord {
         };
         let is_released = take_mark(&mut rest, TAG_RELEASED)?;
         let is_automatic = take_mark(&mut rest, TAG_AUTOMATIC)?;
+        let parent = match take_field(&mut rest, TAG_PARENT) {
+            Some(value) => Some(VolumeId(read_whole(value, |value| value.u64())?)),
+            None => None,
+        };
+        let is_hidden = take_mark(&mut rest, TAG_HIDDEN)?;
         if !rest.0.is_empty() || !is_snapshot_name(name) {
             return None;
         }
@@ -120,6 +140,8 @@ impl SnapshotRecord {
             key,
             fingerprint,
             is_automatic,
+            parent,
+            is_hidden,
         };
         Some(Self { info, is_released })
     }
@@ -152,11 +174,32 @@ impl SnapshotChanges {
 }
 
 impl Snapshots {
+    /// The snapshot with this id, unless it is hidden.
     pub(crate) fn get(&self, id: VolumeId) -> Option<&SnapshotInfo> {
-        self.by_id.get(&id).map(|record| &record.info)
+        self.by_id.get(&id).map(|record| &record.info).filter(|info| !info.is_hidden)
     }
 
-    /// The snapshot with this id, unless it is released.
+    /// The row with this id, even if it is hidden or released.
+    pub(crate) fn record(&self, id: VolumeId) -> Option<&SnapshotRecord> {
+        self.by_id.get(&id)
+    }
+
+    /// The snapshots whose parent is `parent`.
+    pub(crate) fn children(&self, parent: VolumeId) -> impl Iterator<Item = VolumeId> {
+        paired_with(&self.children, parent)
+    }
+
+    /// The hidden snapshots of `volume`.
+    pub(crate) fn hidden_of(&self, volume: VolumeId) -> impl Iterator<Item = &SnapshotInfo> {
+        paired_with(&self.hidden, volume).filter_map(|id| Some(&self.record(id)?.info))
+    }
+
+    /// The number of snapshots that are not hidden.
+    pub(crate) fn visible(&self) -> usize {
+        self.by_id.len() - self.hidden.len()
+    }
+
+    /// The snapshot with this id, unless it is released. It may be hidden.
     pub(crate) fn readable(&self, id: VolumeId) -> Option<&SnapshotInfo> {
         self.by_id.get(&id).filter(|record| !record.is_released).map(|record| &record.info)
     }
@@ -179,7 +222,8 @@ impl Snapshots {
 
     /// The snapshots with higher ids than `after`, oldest first.
     pub(crate) fn created_after(&self, after: VolumeId) -> impl Iterator<Item = &SnapshotInfo> {
-        self.by_id.range((Bound::Excluded(after), Bound::Unbounded)).map(|(_, record)| &record.info)
+        let records = self.by_id.range((Bound::Excluded(after), Bound::Unbounded));
+        records.map(|(_, record)| &record.info).filter(|info| !info.is_hidden)
     }
 
     /// The newest readable snapshot of `branch` whose index is in `span`.
@@ -198,9 +242,9 @@ impl Snapshots {
         found.find_map(|(_, id)| self.readable(*id).filter(|info| info.index > index))
     }
 
-    /// The number of snapshots of `volume`.
+    /// The number of snapshots of `volume`, including hidden ones.
     pub(crate) fn count_of(&self, volume: VolumeId) -> usize {
-        self.by_name.get(&volume).map_or(0, BTreeMap::len)
+        self.by_name.get(&volume).map_or(0, BTreeMap::len) + self.hidden_of(volume).count()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -225,14 +269,19 @@ impl Snapshots {
     pub(crate) fn load(&mut self, record: SnapshotRecord) -> bool {
         let info = &record.info;
         let is_known = self.by_id.contains_key(&info.id)
-            || self.by_name(info.volume, &info.name).is_some()
+            || !info.is_hidden && self.by_name(info.volume, &info.name).is_some()
             || self.by_index.contains_key(&(info.branch, info.index));
         if is_known {
             return false;
         }
-        self.by_name.entry(info.volume).or_default().insert(Arc::clone(&info.name), info.id);
+        if info.is_hidden {
+            self.hidden.insert((info.volume, info.id));
+        } else {
+            self.by_name.entry(info.volume).or_default().insert(Arc::clone(&info.name), info.id);
+        }
+        self.children.extend(info.parent.map(|parent| (parent, info.id)));
         self.by_index.insert((info.branch, info.index), info.id);
-        if info.key != 0 {
+        if info.key != 0 && !info.is_hidden {
             self.by_key.insert((info.key, info.id));
         }
         if !record.is_released {
@@ -257,15 +306,27 @@ impl Snapshots {
         Some(record.info.clone())
     }
 
-    pub(crate) fn remove(&mut self, id: VolumeId) {
-        let Some(SnapshotRecord { info, .. }) = self.by_id.remove(&id) else { return };
+    /// Hides a snapshot, and frees its name and key.
+    pub(crate) fn hide(&mut self, id: VolumeId) {
+        let Some(record) = self.by_id.get_mut(&id).filter(|it| !it.info.is_hidden) else { return };
+        record.info.is_hidden = true;
+        let info = &record.info;
         let names = self.by_name.entry(info.volume).or_default();
         names.remove(&info.name);
         if names.is_empty() {
             self.by_name.remove(&info.volume);
         }
-        self.by_index.remove(&(info.branch, info.index));
         self.by_key.remove(&(info.key, id));
+        self.hidden.insert((info.volume, id));
+        self.changes.rows.insert(id, Some(record.clone()));
+    }
+
+    pub(crate) fn remove(&mut self, id: VolumeId) {
+        self.hide(id);
+        let Some(SnapshotRecord { info, .. }) = self.by_id.remove(&id) else { return };
+        self.hidden.remove(&(info.volume, id));
+        info.parent.inspect(|parent| _ = self.children.remove(&(*parent, id)));
+        self.by_index.remove(&(info.branch, info.index));
         self.references.remove(info.branch, info.index);
         self.changes.rows.insert(id, None);
         self.changes.released.insert(info.branch);
@@ -296,6 +357,8 @@ mod tests {
             key: 0x0102,
             fingerprint: 0x0304,
             is_automatic: false,
+            parent: None,
+            is_hidden: false,
         };
         SnapshotRecord { info, is_released: true }
     }
@@ -309,6 +372,15 @@ mod tests {
         automatic.info.is_automatic = true;
         assert_eq!(automatic.encode(), [&body[..], &[5, 0, 0]].concat());
         assert_eq!(SnapshotRecord::decode(VolumeId(9), &automatic.encode()), Some(automatic));
+    }
+
+    #[test]
+    fn the_parent_and_the_hidden_mark_end_the_record() {
+        let mut hidden = record();
+        (hidden.info.parent, hidden.info.is_hidden) = (Some(VolumeId(3)), true);
+        let tail = [&[6, 8, 0, 3][..], &[0; 7], &[7, 0, 0]].concat();
+        assert_eq!(hidden.encode(), [record().encode(), tail].concat());
+        assert_eq!(SnapshotRecord::decode(VolumeId(9), &hidden.encode()), Some(hidden));
     }
 
     #[test]

@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use nbd_model::{Schedule, VolumeId, VolumeInfo};
 
+use super::paired_with;
+
 /// The new state of each changed volume, or `None` if the volume was deleted.
 pub(crate) type VolumeChanges = BTreeMap<VolumeId, Option<VolumeInfo>>;
 
@@ -22,13 +24,57 @@ pub(crate) struct Volumes {
     held: BTreeSet<VolumeId>,
     /// Only the volumes that have a schedule.
     schedules: BTreeMap<VolumeId, Schedule>,
+    origins: Origins,
     /// The total size of all volumes.
     provisioned_bytes: u64,
     /// The volumes that changed since the last freeze.
     changed: BTreeSet<VolumeId>,
 }
 
+/// Indexes of the volumes whose branch began with a parent.
+#[derive(Debug, Default)]
+struct Origins {
+    by_branch: BTreeMap<VolumeId, VolumeId>,
+    /// The volumes that have a parent, after that parent.
+    children: BTreeSet<(VolumeId, VolumeId)>,
+    flattening: BTreeSet<VolumeId>,
+}
+
+impl Origins {
+    fn insert(&mut self, info: &VolumeInfo) {
+        self.by_branch.extend(info.has_inherited.then_some((info.branch, info.id)));
+        self.children.extend(info.parent.map(|parent| (parent, info.id)));
+        self.flattening.extend(info.flatten_next.map(|_| info.id));
+    }
+
+    fn remove(&mut self, info: &VolumeInfo) {
+        self.by_branch.remove(&info.branch);
+        info.parent.inspect(|parent| _ = self.children.remove(&(*parent, info.id)));
+        self.flattening.remove(&info.id);
+    }
+}
+
 impl Volumes {
+    /// The volume that uses `branch`, if that branch began with a parent.
+    pub(crate) fn by_branch(&self, branch: VolumeId) -> Option<&VolumeInfo> {
+        self.get(*self.origins.by_branch.get(&branch)?)
+    }
+
+    /// Whether a volume uses `branch`.
+    pub(crate) fn has_branch(&self, branch: VolumeId) -> bool {
+        self.by_branch(branch).or_else(|| self.get(branch)).is_some_and(|it| it.branch == branch)
+    }
+
+    /// The volumes whose parent is `parent`.
+    pub(crate) fn children(&self, parent: VolumeId) -> impl Iterator<Item = VolumeId> {
+        paired_with(&self.origins.children, parent)
+    }
+
+    /// The volumes whose flatten is running.
+    pub(crate) fn flattening(&self) -> impl Iterator<Item = &VolumeInfo> {
+        self.origins.flattening.iter().filter_map(|id| self.get(*id))
+    }
+
     pub(crate) fn get(&self, id: VolumeId) -> Option<&VolumeInfo> {
         self.by_id.get(&id)
     }
@@ -103,6 +149,7 @@ impl Volumes {
         if !info.schedule.is_none() {
             self.schedules.insert(info.id, info.schedule);
         }
+        self.origins.insert(&info);
         self.by_id.insert(info.id, info);
         true
     }
@@ -121,7 +168,9 @@ impl Volumes {
     ) -> Option<VolumeInfo> {
         let info = self.by_id.get_mut(&id)?;
         self.provisioned_bytes -= info.size;
+        self.origins.remove(info);
         change(info);
+        self.origins.insert(info);
         self.provisioned_bytes += info.size;
         if info.right.is_held {
             self.held.insert(id);
@@ -139,6 +188,7 @@ impl Volumes {
 
     pub(crate) fn remove(&mut self, id: VolumeId) -> Option<VolumeInfo> {
         let info = self.by_id.remove(&id)?;
+        self.origins.remove(&info);
         self.by_name.remove(&info.name);
         self.by_key.remove(&info.key);
         self.held.remove(&id);

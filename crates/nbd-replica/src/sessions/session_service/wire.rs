@@ -20,7 +20,11 @@ const fn rejection_to_wire(rejection: Rejection) -> v1::CommandRejection {
         Rejection::PastEnd => v1::CommandRejection::PastEnd,
         Rejection::LimitReached => v1::CommandRejection::LimitReached,
         // No command of a session deletes a volume.
-        Rejection::BadCommand | Rejection::HasSnapshots => v1::CommandRejection::BadCommand,
+        Rejection::BadCommand
+        | Rejection::HasSnapshots
+        | Rejection::HasClones
+        | Rejection::ChainTooLong
+        | Rejection::FlattenMoved => v1::CommandRejection::BadCommand,
         Rejection::LevelTooLow | Rejection::ReservedName => v1::CommandRejection::BadCommand,
         Rejection::KeyReused => v1::CommandRejection::KeyReused,
         Rejection::Attached => v1::CommandRejection::Attached,

@@ -6,10 +6,11 @@
 //! | `snapshots` | snapshot u64 | see [`crate::tables::snapshots`] |
 //! | `preserved` | (branch u64, chunk u64, until u64) | as in `chunks`; see [`crate::chunk::history`] |
 //! | `preserved_counts` | branch u64 | number of rows in `preserved`, u64, sealed; no row if 0 |
+//! | `preserved_holes` | branch u64 | how many of those are hole rows, in the same form |
 //! | `reclaim` | branch u64 | next chunk u64, then 1 if another scan must follow or 0 as u8; sealed |
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, RangeInclusive};
+use std::ops::{Bound, Range, RangeInclusive};
 
 use nbd_model::{ChunkIndex, LogIndex, ShardId, VolumeId};
 use redb::{
@@ -32,6 +33,7 @@ type VersionValue = &'static [u8; CHUNK_META_BYTES];
 const SNAPSHOTS: TableDefinition<u64, &[u8]> = TableDefinition::new("snapshots");
 const PRESERVED: TableDefinition<VersionKey, VersionValue> = TableDefinition::new("preserved");
 const PRESERVED_COUNTS: TableDefinition<u64, &[u8]> = TableDefinition::new("preserved_counts");
+const PRESERVED_HOLES: TableDefinition<u64, &[u8]> = TableDefinition::new("preserved_holes");
 const RECLAIM: TableDefinition<u64, &[u8]> = TableDefinition::new("reclaim");
 
 /// How far reclaim has scanned the versions of a branch. Only this node's own; never sent.
@@ -57,7 +59,33 @@ pub(crate) struct HistoryReader {
 pub(crate) struct VersionTable<'txn> {
     txn: &'txn WriteTransaction,
     rows: Option<Table<'txn, VersionKey, VersionValue>>,
-    counts: CountChanges,
+    counts: VersionCounts,
+}
+
+/// Changes to the number of preserved versions in each branch.
+#[derive(Debug, Default)]
+pub(crate) struct VersionCounts {
+    pub(crate) rows: CountChanges,
+    /// The rows without a slot.
+    pub(crate) holes: CountChanges,
+}
+
+impl VersionCounts {
+    /// Counts a row with this value as inserted (1) or removed (-1).
+    fn count(&mut self, branch: VolumeId, value: &[u8; CHUNK_META_BYTES], change: i64) {
+        *self.rows.entry(branch).or_default() += change;
+        if !ChunkMeta::has_slot(value) {
+            *self.holes.entry(branch).or_default() += change;
+        }
+    }
+
+    pub(crate) fn add(&mut self, other: Self) {
+        for (sums, changes) in [(&mut self.rows, other.rows), (&mut self.holes, other.holes)] {
+            changes
+                .into_iter()
+                .for_each(|(branch, change)| *sums.entry(branch).or_default() += change);
+        }
+    }
 }
 
 impl ReclaimProgress {
@@ -91,6 +119,14 @@ impl Database {
     pub(crate) fn preserved_counts(&self) -> Result<BTreeMap<VolumeId, u64>, MetadataError> {
         match open_if_present(&self.0.begin_read()?, PRESERVED_COUNTS)? {
             Some(table) => read_counts(&table, "preserved_counts"),
+            None => Ok(BTreeMap::new()),
+        }
+    }
+
+    /// The number of preserved hole rows in each branch. Omits branches that have none.
+    pub(crate) fn preserved_holes(&self) -> Result<BTreeMap<VolumeId, u64>, MetadataError> {
+        match open_if_present(&self.0.begin_read()?, PRESERVED_HOLES)? {
+            Some(table) => read_counts(&table, "preserved_holes"),
             None => Ok(BTreeMap::new()),
         }
     }
@@ -185,12 +221,12 @@ impl HistoryReader {
 }
 
 impl<'txn> VersionTable<'txn> {
-    pub(crate) const fn new(txn: &'txn WriteTransaction) -> Self {
-        Self { txn, rows: None, counts: CountChanges::new() }
+    pub(crate) fn new(txn: &'txn WriteTransaction) -> Self {
+        Self { txn, rows: None, counts: VersionCounts::default() }
     }
 
     /// Closes the table and returns the changes to the counts of versions.
-    pub(crate) fn close(self) -> CountChanges {
+    pub(crate) fn close(self) -> VersionCounts {
         self.counts
     }
 
@@ -203,11 +239,23 @@ impl<'txn> VersionTable<'txn> {
         next_version(self.rows()?, key, index)
     }
 
+    /// The first chunk of the range that has a preserved version.
+    pub(crate) fn first_within(
+        &mut self,
+        branch: VolumeId,
+        chunks: &Range<ChunkIndex>,
+    ) -> Result<Option<ChunkIndex>, MetadataError> {
+        let key_of = |chunk| row_key((branch, chunk), LogIndex::ZERO);
+        let first = self.rows()?.range(key_of(chunks.start)..key_of(chunks.end))?.next();
+        Ok(first.transpose()?.map(|(key, _)| ChunkIndex(key.value().1)))
+    }
+
     /// Stores a version. It replaces one with the same `until`.
     pub(crate) fn put(&mut self, key: ChunkKey, version: &Version) -> Result<(), MetadataError> {
         let (row, value) = (row_key(key, version.until), encode_version(key, version));
-        let is_new = self.rows()?.insert(row, &value)?.is_none();
-        *self.counts.entry(key.0).or_default() += i64::from(is_new);
+        let old = self.rows()?.insert(row, &value)?.map(|old| *old.value());
+        old.inspect(|old| self.counts.count(key.0, old, -1));
+        self.counts.count(key.0, &value, 1);
         Ok(())
     }
 
@@ -227,8 +275,8 @@ impl<'txn> VersionTable<'txn> {
     }
 
     pub(crate) fn remove(&mut self, key: ChunkKey, until: LogIndex) -> Result<(), MetadataError> {
-        let existed = self.rows()?.remove(row_key(key, until))?.is_some();
-        *self.counts.entry(key.0).or_default() -= i64::from(existed);
+        let old = self.rows()?.remove(row_key(key, until))?.map(|old| *old.value());
+        old.inspect(|old| self.counts.count(key.0, old, -1));
         Ok(())
     }
 
@@ -296,13 +344,15 @@ pub(crate) fn replace_snapshots(
     snapshots.records().try_for_each(|record| put_snapshot(&mut table, record))
 }
 
-/// Stores the number of preserved versions in each branch.
+/// Stores the number of preserved versions in each branch, and how many of them are hole rows.
 pub(crate) fn put_preserved_counts(
     txn: &WriteTransaction,
-    counts: impl Iterator<Item = (VolumeId, u64)>,
+    rows: Vec<(VolumeId, u64)>,
+    holes: Vec<(VolumeId, u64)>,
 ) -> Result<(), MetadataError> {
-    let mut counts = counts.peekable();
-    if counts.peek().is_none() { Ok(()) } else { put_counts_in(txn, PRESERVED_COUNTS, counts) }
+    let tables = [(PRESERVED_COUNTS, rows), (PRESERVED_HOLES, holes)];
+    let mut changed = tables.into_iter().filter(|(_, counts)| !counts.is_empty());
+    changed.try_for_each(|(table, counts)| put_counts_in(txn, table, counts))
 }
 
 /// Stores the progress of a reclaim. `None` means that the reclaim is finished.

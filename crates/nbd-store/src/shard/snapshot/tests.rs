@@ -103,6 +103,8 @@ fn snapshots_of_volumes_travel_and_are_validated() {
         key: 0,
         fingerprint: 0,
         is_automatic: true,
+        parent: None,
+        is_hidden: false,
     };
     let received = |info: SnapshotInfo| {
         let (id, snapshots) = (info.id, vec![SnapshotRecord { info, is_released: false }]);

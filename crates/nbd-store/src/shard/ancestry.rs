@@ -1,0 +1,162 @@
+//! Finds the content that a volume or snapshot inherits.
+//!
+//! ```text
+//!   own unflushed changes ─▶ own stored chunk ─▶ the parent's unflushed changes ─▶ its stored …
+//! ```
+//!
+//! A stored chunk is whole, so the search ends at the first one. After a flatten, the search still
+//! reaches the former parent until a checkpoint has made the copies.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use nbd_model::limits::BLOCKS_PER_CHUNK;
+use nbd_model::{ChunkIndex, VolumeId};
+
+use super::layers::Overlays;
+use super::plan::{BlockSource, ReadError};
+use super::reader::ShardReader;
+use super::state::ShardState;
+use crate::chunk::history::Version;
+use crate::chunk::meta::{ChunkKey, ChunkMeta};
+use crate::chunk::{Base, Target};
+use crate::overlay::Overlay;
+
+/// What a read needs from the ancestors of its target. Valid while the read holds its pin.
+#[derive(Debug)]
+pub(super) struct Ancestry {
+    /// The parent comes first.
+    ancestors: Vec<Target>,
+    /// The blocks of chunks with unflushed changes, by chunk and position in `ancestors`.
+    unflushed: BTreeMap<(ChunkIndex, usize), [BlockSource; BLOCKS_PER_CHUNK]>,
+}
+
+impl ShardState {
+    /// The snapshots from which `target` inherits, its parent first.
+    ///
+    /// # Errors
+    /// [`ReadError::UnknownVolume`] if one of them is released, which only a lost log makes last.
+    pub(super) fn ancestors(&self, target: Target) -> Result<Vec<Target>, ReadError> {
+        let (mut found, mut child) = (Vec::new(), target);
+        while child.may_inherit {
+            let recorded = match child.index {
+                None => self.metadata.volumes.by_branch(child.branch).and_then(|it| it.parent),
+                Some(_) => self.metadata.parent(Some(child.id)).and_then(|it| it.parent),
+            };
+            let parent = match recorded {
+                Some(id) => Some(self.target(id).ok_or(ReadError::UnknownVolume)?.0),
+                None => self.overlays().find_map(|overlay| overlay.parent_of(child.branch)),
+            };
+            let Some(parent) = parent else { break };
+            found.push(parent);
+            child = parent;
+        }
+        Ok(found)
+    }
+
+    /// Whether unflushed changes may need this version of a former or present parent.
+    pub(super) fn is_inherited(&self, branch: VolumeId, version: &Version) -> bool {
+        self.overlays().any(|overlay| overlay.parents().covers(branch, version))
+    }
+
+    /// The active overlay, and the frozen one if a checkpoint has begun.
+    pub(super) fn overlays(&self) -> impl Iterator<Item = &Overlay> {
+        std::iter::once(&self.active).chain(self.frozen.as_ref().map(|frozen| &frozen.overlay))
+    }
+}
+
+impl Ancestry {
+    /// Returns `None` if `target` has no parent.
+    pub(super) fn of(
+        state: &ShardState,
+        target: Target,
+        chunks: Range<u64>,
+    ) -> Result<Option<Box<Self>>, ReadError> {
+        let ancestors = state.ancestors(target)?;
+        if ancestors.is_empty() {
+            return Ok(None);
+        }
+        let mut unflushed = BTreeMap::new();
+        for (depth, ancestor) in ancestors.iter().enumerate() {
+            let overlays = Overlays::seen_by(state, *ancestor);
+            for chunk in chunks.clone().map(ChunkIndex) {
+                let layers = overlays.chunk(chunk);
+                if !layers.is_empty() {
+                    let sources = std::array::from_fn(|block| layers.source(block, &mut || None));
+                    unflushed.insert((chunk, depth), sources);
+                }
+            }
+        }
+        Ok(Some(Box::new(Self { ancestors, unflushed })))
+    }
+
+    /// Completes `sources`, which are the blocks of one chunk from `first` on. Changes nothing if
+    /// `stored` reports a cache miss.
+    pub(super) fn resolve(
+        &self,
+        (target, chunk): (Target, ChunkIndex),
+        first: usize,
+        sources: &mut [BlockSource],
+        stored: impl Fn(Target, ChunkIndex) -> Result<Option<Option<ChunkMeta>>, ReadError>,
+    ) -> Result<(), ReadError> {
+        if !sources.iter_mut().any(BlockSource::is_unresolved) {
+            return Ok(());
+        }
+        let (mut depth, mut meta) = (0, None);
+        for level in std::iter::once(&target).chain(&self.ancestors) {
+            let Some(found) = stored(*level, chunk)? else { return Ok(()) };
+            meta = found;
+            if meta.is_some() {
+                break;
+            }
+            depth += 1;
+        }
+        for (block, source) in (first..).zip(sources) {
+            for (_, below) in self.unflushed.range((chunk, 0)..(chunk, depth)) {
+                source.put_on(below[block].clone());
+            }
+            source.put_on(BlockSource::in_base(meta, block));
+        }
+        Ok(())
+    }
+}
+
+/// The stored chunk of `target` itself, from the cache if possible; may block.
+pub(super) fn stored_chunk(
+    base: &Base,
+    target: Target,
+    chunk: ChunkIndex,
+) -> Result<Option<ChunkMeta>, ReadError> {
+    match base.cached_in(target, chunk) {
+        Some(meta) => Ok(meta),
+        None => Ok(base.load_in(target, [chunk])?.pop().and_then(|(_, meta)| meta)),
+    }
+}
+
+impl ShardReader {
+    /// The id under which scrub and repair address a chunk of a volume or snapshot. That is the
+    /// volume's branch, the snapshot itself, or the ancestor that has the chunk. **Blocks** on the
+    /// metadata database.
+    ///
+    /// # Errors
+    /// [`ReadError::UnknownVolume`], or a failure of the database.
+    pub fn owner_of(&self, (id, chunk): ChunkKey) -> Result<VolumeId, ReadError> {
+        let (target, ancestors) = {
+            let state = self.shard.state.read();
+            let (target, _) = state.target(id).ok_or(ReadError::UnknownVolume)?;
+            (target, state.ancestors(target)?)
+        };
+        let key_of = |target: Target| target.index.map_or(target.branch, |_| target.id);
+        for level in std::iter::once(target).chain(ancestors) {
+            if self.chunk_last_index((key_of(level), chunk))?.is_some() {
+                return Ok(key_of(level));
+            }
+        }
+        Ok(key_of(target))
+    }
+
+    /// Whether the chunk of a branch has unflushed changes.
+    pub(super) fn has_changed(&self, (branch, chunk): ChunkKey) -> bool {
+        !Overlays::of(&self.shard.state.read(), branch).chunk(chunk).is_empty()
+    }
+}
