@@ -5,6 +5,7 @@
 //!
 //! - [`volume`], [`snapshot`], [`session`], [`shard`], [`node`], [`cluster`]: resources and
 //!   requests.
+//! - [`clone`]: the parents of volumes, and rollback.
 //! - [`certificate`]: the renewal of certificates.
 //! - [`operation`]: long-running operations.
 //! - [`upgrade`]: format levels.
@@ -18,6 +19,7 @@
 //! rejects unknown fields in requests.
 
 pub mod certificate;
+pub mod clone;
 pub mod cluster;
 pub mod node;
 pub mod operation;
@@ -33,6 +35,7 @@ pub mod upgrade;
 pub mod volume;
 
 pub use certificate::{RenewCertificate, RenewedCertificate};
+pub use clone::{Parent, RollbackVolume, RolledBack};
 pub use cluster::{
     Cluster, ClusterHealth, HealthStatus, HealthWarning, ShardHealth, StopBlocker, StopCheck,
 };

@@ -18,6 +18,8 @@ pub enum OperationKind {
     Resync,
     /// Moves leadership away from a node.
     Drain,
+    /// Copies the data that a volume inherits from its parent.
+    Flatten,
 }
 
 /// The state of an operation.

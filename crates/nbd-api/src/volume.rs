@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{SnapshotUse, Timestamp};
+use crate::{Parent, SnapshotUse, Timestamp};
 
 /// Name-value pairs for finding volumes. A volume has at most 64 labels. A name has 1 to 63 bytes,
 /// and a value has up to 255.
@@ -20,6 +20,10 @@ pub struct Volume {
     /// The volume's id: 16 hexadecimal digits. Ids are never reused.
     #[schema(example = "0000000000000001")]
     pub id: String,
+    /// An id that changes with each rollback. Absent before the first one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "0000000000000004")]
+    pub branch: Option<String>,
     /// The shard that holds the volume.
     pub shard: u32,
     /// Size in bytes: a multiple of 512, from 4 KiB to 64 TiB.
@@ -65,6 +69,10 @@ pub struct VolumeDetails {
     pub volume: Volume,
     /// Disk space used on each replica, in bytes: a multiple of 64 KiB.
     pub allocated: u64,
+    /// The snapshot from which the volume inherits data. Absent if there is none. `allocated` does
+    /// not include inherited data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<Parent>,
     /// Number of sessions.
     pub sessions: u32,
     /// Number of attached sessions. Null if the shard does not report it.
@@ -100,6 +108,11 @@ pub struct CreateVolume {
     /// Name-value pairs for finding the volume.
     #[serde(default)]
     pub labels: Labels,
+    /// Makes the volume a clone of `VOLUME@SNAPSHOT`, or of the current content of `VOLUME`. A
+    /// clone has the size of its source, so `size` must be absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "vol1@monday", min_length = 1, max_length = 4225)]
+    pub source: Option<String>,
 }
 
 /// Changes to a volume's description, labels and schedule, as a JSON merge patch (RFC 7396).

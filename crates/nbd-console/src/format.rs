@@ -89,6 +89,7 @@ impl Words for OperationKind {
             Self::Replace => "Replace a replica",
             Self::Resync => "Resync a replica",
             Self::Drain => "Drain a node",
+            Self::Flatten => "Flatten a volume",
         };
         words.to_owned()
     }

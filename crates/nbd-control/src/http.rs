@@ -6,6 +6,7 @@
 
 mod activity;
 mod certificates;
+mod clones;
 mod console;
 mod document;
 mod examples;
@@ -146,6 +147,8 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(tls::get))
         .routes(routes!(volumes::list, volumes::create))
         .routes(routes!(volumes::get, volumes::update, volumes::delete))
+        .routes(routes!(clones::rollback))
+        .routes(routes!(clones::flatten))
         .routes(routes!(volumes::resize))
         .routes(routes!(volumes::trace))
         .routes(routes!(snapshots::list_of_volume, snapshots::create))

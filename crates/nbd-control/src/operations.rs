@@ -3,6 +3,8 @@
 //! An operation's id describes its goal. Nothing is stored, so all control API processes report the
 //! same state.
 
+pub(crate) mod flatten;
+
 use std::fmt;
 use std::str::FromStr;
 
@@ -25,6 +27,8 @@ pub(crate) enum OperationId {
     Resync { shard: ShardId, replica: u64 },
     /// `drain-{node}`
     Drain { node: String },
+    /// `flatten-{volume}`
+    Flatten { volume: String },
 }
 
 impl fmt::Display for OperationId {
@@ -34,6 +38,7 @@ impl fmt::Display for OperationId {
             Self::Replace { shard, old, new } => write!(f, "replace-{shard}-{old}-{new}"),
             Self::Resync { shard, replica } => write!(f, "resync-{shard}-{replica}"),
             Self::Drain { node } => write!(f, "drain-{node}"),
+            Self::Flatten { volume } => write!(f, "flatten-{volume}"),
         }
     }
 }
@@ -49,6 +54,9 @@ impl FromStr for OperationId {
         let (kind, rest) = id.split_once('-').ok_or(InvalidOperationId)?;
         if kind == "drain" && !rest.is_empty() {
             return Ok(Self::Drain { node: rest.to_owned() });
+        }
+        if kind == "flatten" && !rest.is_empty() {
+            return Ok(Self::Flatten { volume: rest.to_owned() });
         }
         let numbers: Result<Vec<u64>, _> = rest.split('-').map(str::parse).collect();
         let numbers = numbers.map_err(|_| InvalidOperationId)?;
@@ -66,13 +74,13 @@ impl FromStr for OperationId {
 }
 
 impl OperationId {
-    /// The affected shard, if any.
+    /// The shard that the id names, if any.
     pub(crate) const fn shard(&self) -> Option<ShardId> {
         match self {
             Self::Add { shard, .. } | Self::Replace { shard, .. } | Self::Resync { shard, .. } => {
                 Some(*shard)
             }
-            Self::Drain { .. } => None,
+            Self::Drain { .. } | Self::Flatten { .. } => None,
         }
     }
 }
@@ -95,7 +103,7 @@ impl Overview {
             OperationId::Add { replica, .. } => self.add(*shard, reply, replica),
             OperationId::Replace { old, new, .. } => self.replace(*shard, reply, old, new),
             OperationId::Resync { replica, .. } => self.resyncing(*shard, reply, replica),
-            OperationId::Drain { .. } => return Ok(None),
+            OperationId::Drain { .. } | OperationId::Flatten { .. } => return Ok(None),
         }))
     }
 
@@ -120,7 +128,11 @@ impl Overview {
         ids.extend(self.nodes.keys().map(|node| OperationId::Drain { node: node.clone() }));
         ids.sort();
         let operations = ids.iter().filter_map(|id| self.operation(id).ok()?);
-        operations.filter(|operation| operation.state == OperationState::Running).collect()
+        let running = operations.filter(|operation| operation.state == OperationState::Running);
+        let flattens = self.answering().flat_map(|(shard, reply)| {
+            reply.flattens.iter().map(move |it| flatten::running(shard, it))
+        });
+        running.chain(flattens).collect()
     }
 
     fn add(&self, shard: ShardId, reply: &v1::GetShardReply, replica: u64) -> Operation {

@@ -108,6 +108,15 @@ pub struct Tuning {
     )]
     pub resync_bytes_per_second: ByteSize,
 
+    /// Rate at which the shards that this node leads copy data to flatten volumes.
+    #[arg(
+        long,
+        env = "NBD_FLATTEN_BYTES_PER_SECOND",
+        default_value = "64MiB",
+        value_name = "SIZE"
+    )]
+    pub flatten_bytes_per_second: ByteSize,
+
     /// Rate at which the background scrub verifies stored data; 0 disables the scrub.
     #[arg(long, env = "NBD_SCRUB_BYTES_PER_SECOND", default_value = "8MiB", value_name = "SIZE")]
     pub scrub_bytes_per_second: ByteSize,
@@ -162,7 +171,7 @@ impl Tuning {
     }
 
     /// Returns the name and the command-line value of each flag.
-    fn settings(&self) -> [(&'static str, String); 16] {
+    fn settings(&self) -> [(&'static str, String); 17] {
         [
             ("connections-max", self.connections_max.to_string()),
             ("request-bytes-max", self.request_bytes_max.to_string()),
@@ -174,6 +183,7 @@ impl Tuning {
             ("log-retention-bytes", self.log_retention_bytes.to_string()),
             ("read-mode", self.read_mode.to_string()),
             ("resync-bytes-per-second", self.resync_bytes_per_second.to_string()),
+            ("flatten-bytes-per-second", self.flatten_bytes_per_second.to_string()),
             ("scrub-bytes-per-second", self.scrub_bytes_per_second.to_string()),
             ("scrub-interval", self.scrub_interval.to_string()),
             ("session-expiry", self.session_expiry.to_string()),
@@ -401,6 +411,8 @@ fn check_sizes(tuning: &Tuning) -> Result<(), InvalidConfig> {
     let checkpoint = tuning.checkpoint_log_bytes;
     let half = log.bytes() / 2;
     in_range("--checkpoint-log-bytes", checkpoint, MIB, half, "1MiB to half of --log-bytes-max")?;
+    let flatten = tuning.flatten_bytes_per_second;
+    in_range("--flatten-bytes-per-second", flatten, MIB, u64::MAX, "at least 1MiB")?;
     let resync = tuning.resync_bytes_per_second;
     in_range("--resync-bytes-per-second", resync, MIB, u64::MAX, "at least 1MiB")
 }

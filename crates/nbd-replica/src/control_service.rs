@@ -3,10 +3,11 @@
 //! The leader of a shard answers calls about that shard. Other replicas forward a call at most
 //! once, and mark it with [`FORWARDED_KEY`].
 //!
-//! This file routes the calls. [`leader`] and [`snapshots`] execute them, [`check`] validates their
-//! arguments, and [`wire`] converts their results.
+//! This file routes the calls. [`leader`], [`snapshots`] and [`clones`] execute them, [`check`]
+//! validates their arguments, and [`wire`] converts their results.
 
 mod check;
+mod clones;
 mod leader;
 mod snapshots;
 mod wire;
@@ -204,6 +205,33 @@ impl Control for ControlService {
     ) -> Result<Response<v1::CreateVolumeReply>, Status> {
         at_leader!(self, request, create_volume, |leader, message, _shard| {
             leader.create(message).await?
+        })
+    }
+
+    async fn clone_volume(
+        &self,
+        request: Request<v1::CloneVolumeRequest>,
+    ) -> Result<Response<v1::CreateVolumeReply>, Status> {
+        at_leader!(self, request, clone_volume, |leader, message, _shard| {
+            leader.clone_volume(&message).await?
+        })
+    }
+
+    async fn rollback_volume(
+        &self,
+        request: Request<v1::RollbackVolumeRequest>,
+    ) -> Result<Response<v1::RollbackVolumeReply>, Status> {
+        at_leader!(self, request, rollback_volume, |leader, message, _shard| {
+            leader.rollback_volume(&message).await?
+        })
+    }
+
+    async fn flatten_volume(
+        &self,
+        request: Request<v1::FlattenVolumeRequest>,
+    ) -> Result<Response<v1::FlattenVolumeReply>, Status> {
+        at_leader!(self, request, flatten_volume, |leader, message, _shard| {
+            leader.flatten_volume(&message).await?
         })
     }
 

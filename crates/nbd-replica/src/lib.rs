@@ -22,6 +22,7 @@
 //! | [`transport`] | Raft messages between nodes |
 //! | `members` | formation, membership changes, leadership transfers, exit of isolated nodes |
 //! | `repair` | resync, scrub, repair of damaged blocks |
+//! | `flatten` | the leader's task that copies inherited data into volumes |
 //! | `control_service` | the gRPC service behind the control API |
 //! | `diagnostics` | measurements for health warnings, and the content of support bundles |
 //! | `tls_reports` | keeps the TLS state of load balancers for the control API |
@@ -33,6 +34,7 @@ pub mod config;
 mod control_service;
 mod diagnostics;
 mod disk;
+mod flatten;
 mod group;
 mod http;
 mod limits;

@@ -1930,6 +1930,138 @@ pub mod session_server {
         }
     }
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CloneVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// The id of the volume to clone.
+    #[prost(uint64, tag = "2")]
+    pub source: u64,
+    /// The name of a snapshot of that volume. Empty for the volume's current content.
+    #[prost(string, tag = "3")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// The name of the clone.
+    #[prost(string, tag = "4")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub description: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "6")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Idempotency key of 1 to 255 bytes, which identifies retries. Empty means no key.
+    #[prost(string, tag = "7")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "8")]
+    pub now_ms: u64,
+    /// The name belongs to another shard, and the caller has reserved it there.
+    #[prost(bool, tag = "9")]
+    pub needs_redirect: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RollbackVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    /// The name of a snapshot of the volume.
+    #[prost(string, tag = "3")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// Rolls back even if clients are attached, and ends their sessions.
+    #[prost(bool, tag = "4")]
+    pub force: bool,
+    /// The name of a snapshot that keeps the current content. If the name is taken, the leader appends
+    /// a number. Empty discards the current content.
+    #[prost(string, tag = "5")]
+    pub keep_as: ::prost::alloc::string::String,
+    /// Idempotency key of 1 to 255 bytes, which identifies retries.
+    #[prost(string, tag = "6")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub now_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FlattenVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FlattenVolumeReply {
+    /// Absent if the volume has no parent.
+    #[prost(message, optional, tag = "1")]
+    pub flatten: ::core::option::Option<Flatten>,
+}
+/// The snapshot from which a volume reads the blocks that it has not written itself.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeParent {
+    /// The id of the snapshot.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The name of the snapshot's volume. Empty if that volume was deleted.
+    #[prost(string, tag = "2")]
+    pub volume: ::prost::alloc::string::String,
+    /// The name of the snapshot. Empty if it was deleted, or was taken only for a clone.
+    #[prost(string, tag = "3")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// Absent unless the volume is being flattened.
+    #[prost(message, optional, tag = "4")]
+    pub flatten: ::core::option::Option<Flatten>,
+}
+/// A flatten that has not ended.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Flatten {
+    /// The name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Bytes that this leader has copied.
+    #[prost(uint64, tag = "2")]
+    pub bytes_done: u64,
+    /// Bytes that were left when this leader began. Absent until it has counted them.
+    #[prost(uint64, optional, tag = "3")]
+    pub bytes_total: ::core::option::Option<u64>,
+    #[prost(enumeration = "FlattenWait", tag = "4")]
+    pub wait: i32,
+}
+/// Why a flatten does not advance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FlattenWait {
+    /// The flatten advances.
+    Unspecified = 0,
+    /// A voter lacks disk space.
+    Space = 1,
+    /// A replica is copying the shard from the leader.
+    Resync = 2,
+    /// The leader cannot read the metadata of the parent.
+    Metadata = 3,
+}
+impl FlattenWait {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FLATTEN_WAIT_UNSPECIFIED",
+            Self::Space => "FLATTEN_WAIT_SPACE",
+            Self::Resync => "FLATTEN_WAIT_RESYNC",
+            Self::Metadata => "FLATTEN_WAIT_METADATA",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FLATTEN_WAIT_UNSPECIFIED" => Some(Self::Unspecified),
+            "FLATTEN_WAIT_SPACE" => Some(Self::Space),
+            "FLATTEN_WAIT_RESYNC" => Some(Self::Resync),
+            "FLATTEN_WAIT_METADATA" => Some(Self::Metadata),
+            _ => None,
+        }
+    }
+}
 /// The read-only state of a volume at one entry of the log.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeSnapshot {
@@ -2291,6 +2423,9 @@ pub struct Volume {
     /// The snapshot schedule, such as "hourly:24 daily:14". Empty if there is none.
     #[prost(string, tag = "20")]
     pub snapshot_schedule: ::prost::alloc::string::String,
+    /// The id under which the content is stored since the last rollback; 0 before the first one.
+    #[prost(uint64, tag = "25")]
+    pub branch: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateVolumeRequest {
@@ -2321,6 +2456,17 @@ pub struct CreateVolumeReply {
     #[prost(bool, tag = "2")]
     pub repeated: bool,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RollbackVolumeReply {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<Volume>,
+    /// The name of the snapshot with the content from before the rollback. Empty if there is none.
+    #[prost(string, tag = "2")]
+    pub saved_as: ::prost::alloc::string::String,
+    /// An earlier call with the same key did the rollback.
+    #[prost(bool, tag = "3")]
+    pub repeated: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetVolumeRequest {
     #[prost(message, optional, tag = "1")]
@@ -2345,6 +2491,9 @@ pub struct GetVolumeReply {
     /// Earlier releases do not send this.
     #[prost(message, optional, tag = "20")]
     pub snapshots: ::core::option::Option<SnapshotUse>,
+    /// Absent if the volume has no parent.
+    #[prost(message, optional, tag = "25")]
+    pub parent: ::core::option::Option<VolumeParent>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListVolumesRequest {
@@ -2723,6 +2872,9 @@ pub struct GetShardReply {
     /// The front ends with attached clients whose highest format level is below the leader's.
     #[prost(message, repeated, tag = "9")]
     pub older_front_ends: ::prost::alloc::vec::Vec<FrontEnd>,
+    /// The flattens that have not ended, at most 100.
+    #[prost(message, repeated, tag = "25")]
+    pub flattens: ::prost::alloc::vec::Vec<Flatten>,
 }
 /// A load balancer or node that serves clients of a shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3086,6 +3238,48 @@ pub mod control_client {
         ) -> BoxFuture<'_, Result<Response<super::UpdateVolumeReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/UpdateVolume", request)
         }
+        /// Creates a volume with the content of a snapshot or of another volume, in the same shard. A retry
+        /// with the same key gets the same reply and creates nothing.
+        pub fn clone_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CloneVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CreateVolumeReply>, Status>> {
+            self.call_clone_volume(request.into_request())
+        }
+        fn call_clone_volume(
+            &mut self,
+            request: Request<super::CloneVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CreateVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/CloneVolume", request)
+        }
+        /// Gives a volume the content and the size of one of its snapshots. A retry with the same key
+        /// changes nothing.
+        pub fn rollback_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RollbackVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::RollbackVolumeReply>, Status>> {
+            self.call_rollback_volume(request.into_request())
+        }
+        fn call_rollback_volume(
+            &mut self,
+            request: Request<super::RollbackVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::RollbackVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/RollbackVolume", request)
+        }
+        /// Begins to copy the data that a volume inherits from its parent. `GetVolume` reports the
+        /// progress.
+        pub fn flatten_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FlattenVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FlattenVolumeReply>, Status>> {
+            self.call_flatten_volume(request.into_request())
+        }
+        fn call_flatten_volume(
+            &mut self,
+            request: Request<super::FlattenVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FlattenVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/FlattenVolume", request)
+        }
         /// Changes a volume's size. Unwritten ranges read as zeroes, and so do ranges that were removed by
         /// shrinking and added again.
         pub fn resize_volume(
@@ -3345,6 +3539,24 @@ pub mod control_server {
             &self,
             request: Request<super::UpdateVolumeRequest>,
         ) -> Result<Response<super::UpdateVolumeReply>, Status>;
+        /// Creates a volume with the content of a snapshot or of another volume, in the same shard. A retry
+        /// with the same key gets the same reply and creates nothing.
+        async fn clone_volume(
+            &self,
+            request: Request<super::CloneVolumeRequest>,
+        ) -> Result<Response<super::CreateVolumeReply>, Status>;
+        /// Gives a volume the content and the size of one of its snapshots. A retry with the same key
+        /// changes nothing.
+        async fn rollback_volume(
+            &self,
+            request: Request<super::RollbackVolumeRequest>,
+        ) -> Result<Response<super::RollbackVolumeReply>, Status>;
+        /// Begins to copy the data that a volume inherits from its parent. `GetVolume` reports the
+        /// progress.
+        async fn flatten_volume(
+            &self,
+            request: Request<super::FlattenVolumeRequest>,
+        ) -> Result<Response<super::FlattenVolumeReply>, Status>;
         /// Changes a volume's size. Unwritten ranges read as zeroes, and so do ranges that were removed by
         /// shrinking and added again.
         async fn resize_volume(
@@ -3482,6 +3694,24 @@ pub mod control_server {
                         .unary(
                             request,
                             |service, request| service.update_volume(request),
+                        )
+                }
+                "/cinderblock.v1.Control/CloneVolume" => {
+                    self.0
+                        .unary(request, |service, request| service.clone_volume(request))
+                }
+                "/cinderblock.v1.Control/RollbackVolume" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.rollback_volume(request),
+                        )
+                }
+                "/cinderblock.v1.Control/FlattenVolume" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.flatten_volume(request),
                         )
                 }
                 "/cinderblock.v1.Control/ResizeVolume" => {

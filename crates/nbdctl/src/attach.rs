@@ -301,6 +301,7 @@ async fn find(
                 size: args.size.map(ByteSize::bytes),
                 description: String::new(),
                 labels: Labels::default(),
+                source: None,
             };
             return VolumeRef::create(api_flags, nbd, Duration::ZERO, volume, None).await.map(Some);
         }

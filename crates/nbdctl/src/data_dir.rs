@@ -145,6 +145,7 @@ pub(crate) fn volumes(store: &OfflineStore) -> Vec<ListedVolume> {
             let volume = Volume {
                 name: info.name.to_string(),
                 id: format!("{:016x}", info.id.0),
+                branch: (info.branch != info.id).then(|| format!("{:016x}", info.branch.0)),
                 shard: shard.0,
                 size: info.size,
                 description: info.description.to_string(),

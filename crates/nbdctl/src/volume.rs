@@ -1,9 +1,11 @@
 //! `nbdctl volume`: create, show, grow and delete volumes.
 //!
+//! - `clones`: clones, rolls back and flattens volumes.
 //! - `grow`: makes growing by `+SIZE` safe to retry.
 //! - `offline`: lists the volumes in a data directory.
 //! - `set`: changes one volume, or all volumes with a label.
 
+mod clones;
 mod grow;
 mod offline;
 mod set;
@@ -110,6 +112,8 @@ enum Command {
     /// Change the description, the labels and the snapshot schedule of volumes.
     #[command(after_help = set::HELP, alias = "update")]
     Set(set::Args),
+    #[command(flatten)]
+    Clones(clones::Command),
     /// Trace the next requests of a volume, from the clients to every replica.
     #[command(after_help = TRACE_HELP)]
     Trace {
@@ -245,7 +249,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Create { name, size, description, labels, key } => {
             let labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
             let size = size.map(ByteSize::bytes);
-            let volume = CreateVolume { name, size, description, labels };
+            let volume = CreateVolume { name, size, description, labels, source: None };
             create(context, &volume, key.as_deref())
         }
         Command::List { prefix, labels, sort, reverse, limit, source } => {
@@ -277,6 +281,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             }
         }
         Command::Set(args) => set::run(context, args),
+        Command::Clones(command) => clones::run(context, command),
         Command::Trace { name, requests } => trace(context, &name, requests),
         Command::Rm { names, force, with_snapshots, yes } => {
             confirm_removal(&names, with_snapshots, yes)?;
@@ -307,8 +312,9 @@ fn create(
 /// Returns the existing volume if it matches the request and is unused.
 fn find_unused_match(context: &CommandContext, request: &CreateVolume) -> Option<ApiResponse> {
     let details: VolumeDetails = context.client.fetch(&url(&request.name)).ok()?;
-    let VolumeDetails { volume, allocated, sessions, .. } = details;
-    let is_match = request.size.is_none_or(|size| size == volume.size)
+    let VolumeDetails { volume, allocated, parent, sessions, .. } = details;
+    let is_match = parent.is_none()
+        && request.size.is_none_or(|size| size == volume.size)
         && request.description == volume.description
         && request.labels == volume.labels;
     let text = serde_json::to_string(&volume).ok()?;
@@ -359,7 +365,7 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
         Some(leader) => format!("led by {leader}"),
         None => "without a leader".to_owned(),
     };
-    out.details(&[
+    let mut rows = vec![
         ("Name", vec![human::name(&volume.name).into()]),
         ("Size", vec![human::size(volume.size).into()]),
         ("Allocated", vec![human::amount(*allocated).into()]),
@@ -372,7 +378,9 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
         ("Id", vec![human::visible(&volume.id).into()]),
         ("Description", volume.description.lines().map(|l| human::visible(l).into()).collect()),
         ("Labels", labels::texts(&volume.labels).into_iter().map(Into::into).collect()),
-    ])
+    ];
+    rows.extend(details.parent.as_ref().map(|it| ("Parent", vec![clones::parent_text(it).into()])));
+    out.details(&rows)
 }
 
 /// Deleted snapshots occupy space until they are reclaimed.

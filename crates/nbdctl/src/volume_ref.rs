@@ -42,6 +42,8 @@ pub(crate) struct VolumeRef {
     authority: Authority,
     name: String,
     id: String,
+    /// Changes with each rollback.
+    branch: Option<String>,
     size: u64,
 }
 
@@ -69,7 +71,7 @@ pub(crate) enum Existence {
 /// Why the identity of a volume could not be confirmed.
 #[derive(Debug)]
 pub(crate) enum ConfirmError {
-    /// The volume was deleted or replaced.
+    /// The volume was deleted, replaced or rolled back.
     Gone(Failure),
     /// The lookup failed. A retry may succeed.
     Unavailable(Failure),
@@ -106,8 +108,8 @@ impl VolumeRef {
 
     /// A reference to a volume that `client` has reported.
     pub(crate) fn new(client: Arc<Client>, volume: Volume) -> Self {
-        let Volume { name, id, size, .. } = volume;
-        Self { authority: Authority::ControlApi(client), name, id, size }
+        let Volume { name, id, branch, size, .. } = volume;
+        Self { authority: Authority::ControlApi(client), name, id, branch, size }
     }
 
     pub(crate) const fn is_snapshot(&self) -> bool {
@@ -124,12 +126,12 @@ impl VolumeRef {
         self.size
     }
 
-    /// The id of the volume. Ids are never reused.
+    /// An id that changes when the volume is replaced or rolled back. Ids are never reused.
     pub(crate) fn id(&self) -> &str {
-        &self.id
+        self.branch.as_ref().unwrap_or(&self.id)
     }
 
-    /// Fails unless the name still refers to this volume.
+    /// Fails unless the name still refers to this volume, and nobody has rolled it back.
     pub(crate) async fn confirm(&self) -> Result<(), ConfirmError> {
         let name = &self.name;
         let client = match &self.authority {
@@ -137,9 +139,10 @@ impl VolumeRef {
             Authority::NbdServer(query) => return query.confirm(&self.id).await,
         };
         match look_up(client, name).await {
-            VolumeLookup::Found(volume) if volume.id == self.id => Ok(()),
-            VolumeLookup::Found(_) => {
-                let message = format!("volume {name:?} was deleted and recreated");
+            VolumeLookup::Found(now) if now.id == self.id && now.branch == self.branch => Ok(()),
+            VolumeLookup::Found(now) => {
+                let what = if now.id == self.id { "rolled back" } else { "deleted and recreated" };
+                let message = format!("volume {name:?} was {what}");
                 Err(ConfirmError::Gone(Failure::new(CONFLICT, message)))
             }
             VolumeLookup::Missing => Err(ConfirmError::Gone(Failure::new(

@@ -91,6 +91,9 @@ macro_rules! calls {
 
 calls! { Control, control, target, target, identity:
     Idempotent create_volume(CreateVolumeRequest) -> CreateVolumeReply;
+    Idempotent clone_volume(CloneVolumeRequest) -> CreateVolumeReply;
+    Idempotent rollback_volume(RollbackVolumeRequest) -> RollbackVolumeReply;
+    Idempotent flatten_volume(FlattenVolumeRequest) -> FlattenVolumeReply;
     ReadOnly get_volume(GetVolumeRequest) -> GetVolumeReply;
     ReadOnly list_volumes(ListVolumesRequest) -> ListVolumesReply;
     Idempotent update_volume(UpdateVolumeRequest) -> UpdateVolumeReply;

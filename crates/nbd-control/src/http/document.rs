@@ -111,8 +111,11 @@ fn responses() -> Value {
 fn declare_problems(method: &str, operation: &mut Value) {
     let has_path = operation["parameters"].as_array().into_iter().flatten();
     let has_path = has_path.clone().any(|parameter| parameter["in"] == "path");
-    // These operations return 404 if a query parameter names an unknown volume or node.
-    let has_name = matches!(operation["operationId"].as_str(), Some("listSessions" | "checkStop"));
+    // These operations return 404 if a parameter or a field names an unknown volume or node.
+    let has_name = matches!(
+        operation["operationId"].as_str(),
+        Some("listSessions" | "checkStop" | "createVolume")
+    );
     let may_be_missing = has_path || has_name;
     let changes = method != "get";
     let body = operation.get("requestBody").is_some();

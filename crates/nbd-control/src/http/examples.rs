@@ -114,6 +114,7 @@ fn volume() -> Volume {
     Volume {
         name: "vol1".to_owned(),
         id: "0000000000000001".to_owned(),
+        branch: None,
         shard: 0,
         size: 1 << 30,
         description: "Scratch space".to_owned(),
@@ -306,6 +307,27 @@ fn draining() -> Operation {
     }
 }
 
+fn flattening() -> Operation {
+    Operation {
+        id: "flatten-vol1".to_owned(),
+        kind: OperationKind::Flatten,
+        message: "copying the inherited data".to_owned(),
+        node: None,
+        cancellable: false,
+        ..adding()
+    }
+}
+
+fn rollback() -> Example {
+    let snapshot = "monday".to_owned();
+    let volume = Volume { branch: Some("0000000000000004".to_owned()), ..volume() };
+    let saved_as = Some("before-rollback-2026-01-31T12:00:00Z".to_owned());
+    example("rollbackVolume")
+        .with("name", "vol1")
+        .sends(&RollbackVolume { snapshot, force: false, discard_current: false })
+        .gets(&RolledBack { volume, saved_as, repeated: false })
+}
+
 fn cancelled() -> Operation {
     Operation {
         state: OperationState::Ended,
@@ -329,6 +351,7 @@ pub(super) fn examples() -> Vec<Example> {
     let details = VolumeDetails {
         volume: volume(),
         allocated: 64 << 20,
+        parent: None,
         sessions: 1,
         attached: Some(1),
         leader: shard().leader,
@@ -345,6 +368,7 @@ pub(super) fn examples() -> Vec<Example> {
         size: Some(1 << 30),
         description: "Scratch space".to_owned(),
         labels: labels(),
+        source: None,
     };
     let update = json!({"description": "Ours", "labels": {"tier": "silver", "old": null}});
     let resize = ResizeVolume { size: 2 << 30, force: false };
@@ -409,6 +433,8 @@ pub(super) fn examples() -> Vec<Example> {
         example("createVolume").with("Idempotency-Key", "7f2c1f0e").sends(&create).gets(&volume()),
         volumes("getVolume").gets(&details),
         volumes("updateVolume").sends(&update).gets(&volume()),
+        rollback(),
+        volumes("flattenVolume").gets(&flattening()),
         volumes("resizeVolume").sends(&resize).gets(&larger),
         volumes("traceVolume").sends(&TraceVolume { requests: 10 }).gets(&traced),
         volumes("deleteVolume").with("force", false),

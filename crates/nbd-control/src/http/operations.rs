@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::Api;
+use super::clones::flatten_operation;
 use super::input::{Params, Segments};
 use super::nodes::clear_cordon;
 use super::problem::ErrorResponse;
@@ -26,6 +27,10 @@ use crate::overview::Overview;
 async fn fetch_operation(api: &Api, id: &str) -> Result<(OperationId, Operation), ErrorResponse> {
     let unknown = || ErrorResponse::not_found(format!("there is no operation {id:?}"));
     let parsed: OperationId = id.parse().map_err(|_| unknown())?;
+    if let OperationId::Flatten { volume } = &parsed {
+        let operation = flatten_operation(api, volume).await?;
+        return Ok((parsed, operation));
+    }
     let overview = match parsed.shard() {
         Some(shard) if shard.0 >= api.shard_count() => return Err(unknown()),
         Some(shard) => Overview::of(&api.cluster, [shard], api.cluster.deadline()).await,
@@ -94,8 +99,8 @@ pub(super) async fn cancel(
         OperationId::Add { shard, replica } => remove(&api.cluster, *shard, *replica, time).await?,
         OperationId::Replace { shard, new, .. } => remove(&api.cluster, *shard, *new, time).await?,
         OperationId::Drain { node } => clear_cordon(&api, node).await?,
-        OperationId::Resync { .. } => {
-            return Err(ErrorResponse::conflict("a resync cannot be cancelled"));
+        OperationId::Resync { .. } | OperationId::Flatten { .. } => {
+            return Err(ErrorResponse::conflict("a resync or a flatten cannot be cancelled"));
         }
     }
     Ok(Json(fetch_operation(&api, &text).await?.1))

@@ -111,6 +111,14 @@ impl ErrorResponse {
         Self::of_fields(kind, detail, errors)
     }
 
+    /// Points to `force` in the body, for a request that has no such parameter.
+    pub(crate) fn with_force_in_body(mut self) -> Self {
+        for error in self.0.errors.iter_mut().filter(|error| error.field == "force") {
+            error.field.insert(0, '/');
+        }
+        self
+    }
+
     /// A 400 response for one malformed parameter.
     pub(crate) fn malformed(field: &str, detail: impl Into<String>) -> Self {
         let detail = detail.into();
@@ -147,7 +155,10 @@ impl From<CallError> for ErrorResponse {
                 Conflict::KeyReused => ProblemType::KeyReused,
                 Conflict::Attached(sessions) => {
                     let s = if sessions == 1 { "" } else { "s" };
-                    let detail = format!("the volume has {sessions} session{s} of clients");
+                    let detail = match sessions {
+                        0 => "a single writer holds the volume".to_owned(),
+                        _ => format!("the volume has {sessions} session{s} of clients"),
+                    };
                     let force = "true ends the sessions";
                     return Self::forcible(ProblemType::VolumeAttached, detail, "force", force);
                 }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::input::{Body, Fields, Params, Segments};
 use super::problem::ErrorResponse;
 use super::snapshots::usage;
-use super::{Api, Deadline, now_ms, percent_encode, require_any_shard, with_location};
+use super::{Api, Deadline, clones, now_ms, percent_encode, require_any_shard, with_location};
 use crate::cluster::{CallError, Conflict};
 use crate::limits::{KEY_MAX, TRACED_MAX};
 use crate::overview::leader;
@@ -39,10 +39,12 @@ pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
         created_ms,
         modified_ms,
         snapshot_schedule,
+        branch,
     } = volume;
     Volume {
         name,
         id: id_text(id),
+        branch: (branch != 0).then(|| id_text(branch)),
         shard: shard.0,
         size,
         description,
@@ -253,8 +255,9 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<String, ErrorRespon
 
 /// Create a volume
 ///
-/// Only written data uses disk space. A retry with the same `Idempotency-Key` returns 200 and
-/// creates nothing.
+/// Only written data uses disk space. With `source`, the volume is a clone that shares the data of
+/// a snapshot or of another volume. A retry with the same `Idempotency-Key` returns 200 and creates
+/// nothing.
 #[utoipa::path(
     post, path = "/volumes", tag = "volumes", operation_id = "createVolume",
     params(("Idempotency-Key" = Option<String>, Header, description =
@@ -276,19 +279,22 @@ pub(super) async fn create(
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
     let key = idempotency_key(&headers)?;
-    let CreateVolume { name, size, description, labels } = {
+    let CreateVolume { name, size, description, labels, source } = {
         let name = fields.volume_name();
         let size = fields.size();
         let description = fields.text("description", 0..=DESCRIPTION_BYTES_MAX).unwrap_or_default();
         let labels = fields.labels();
+        let source = fields.text("source", 1..=clones::SOURCE_BYTES_MAX);
+        if source.is_some() && size.is_some() {
+            fields.reject("/size", "a clone has the size of its source: resize it afterwards");
+        }
         fields.finish()?;
-        CreateVolume { name, size, description, labels }
+        CreateVolume { name, size, description, labels, source }
     };
     // The nodes may have started after the last round of questions.
     let checked = api.cluster.shard_count_check().ask().await;
     checked.map_err(|error| ErrorResponse::unavailable(error.to_string()))?;
     let default_size = api.cluster.config().volumes().default_size.bytes();
-    let shard = api.cluster.shard_of(&name);
     let request = v1::CreateVolumeRequest {
         target: None,
         name,
@@ -299,7 +305,13 @@ pub(super) async fn create(
         now_ms: now_ms(),
     };
     let given = headers.contains_key(IDEMPOTENCY_KEY);
-    let reply = api.cluster.create_volume(shard, api.cluster.deadline(), request).await?;
+    let (shard, reply) = match source {
+        Some(source) => clones::create(&api, &source, request).await?,
+        None => {
+            let shard = api.cluster.shard_of(&request.name);
+            (shard, api.cluster.create_volume(shard, api.cluster.deadline(), request).await?)
+        }
+    };
     let volume = view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
     // With a generated key, a repeat is always an internal retry, so the client gets 201.
     let repeated = reply.repeated && given;
@@ -308,7 +320,7 @@ pub(super) async fn create(
 }
 
 /// Finds a volume by its name.
-async fn find(
+pub(super) async fn find(
     api: &Api,
     name: &str,
     deadline: Deadline,
@@ -357,8 +369,9 @@ pub(super) async fn get(
     let volume = view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
     let (allocated, sessions, attached) = (reply.allocated, reply.sessions, reply.attached);
     let leader = status.ok().as_ref().and_then(leader);
+    let parent = reply.parent.map(clones::parent_view);
     let snapshots = usage(reply.snapshots);
-    Ok(Json(VolumeDetails { volume, allocated, sessions, attached, leader, snapshots }))
+    Ok(Json(VolumeDetails { volume, allocated, parent, sessions, attached, leader, snapshots }))
 }
 
 /// Change a volume's description, labels and snapshot schedule

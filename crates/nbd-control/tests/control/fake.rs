@@ -286,6 +286,27 @@ impl Control for Node {
         .await
     }
 
+    async fn clone_volume(
+        &self,
+        _: Request<v1::CloneVolumeRequest>,
+    ) -> Result<GrpcResponse<v1::CreateVolumeReply>, Status> {
+        unimplemented()
+    }
+
+    async fn rollback_volume(
+        &self,
+        _: Request<v1::RollbackVolumeRequest>,
+    ) -> Result<GrpcResponse<v1::RollbackVolumeReply>, Status> {
+        unimplemented()
+    }
+
+    async fn flatten_volume(
+        &self,
+        _: Request<v1::FlattenVolumeRequest>,
+    ) -> Result<GrpcResponse<v1::FlattenVolumeReply>, Status> {
+        unimplemented()
+    }
+
     async fn get_volume(
         &self,
         request: Request<v1::GetVolumeRequest>,
@@ -511,6 +532,7 @@ impl Control for Node {
             let (members, leader) = (shard.members.clone(), shard.leader);
             let members = v1::MembersReply { members, leader, term: 3, committed: 9 };
             Ok(v1::GetShardReply {
+                flattens: Vec::new(),
                 format_level: 1,
                 older_front_ends: Vec::new(),
                 members: Some(members),

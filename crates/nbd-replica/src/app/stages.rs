@@ -34,6 +34,7 @@ use crate::disk::failure::Failure;
 use crate::disk::log_thread;
 use crate::disk::space::{NodeSpace, disk_id};
 use crate::disk::write_times::WriteTimes;
+use crate::flatten::{self, Flattens};
 use crate::group::handle::{self, GroupHandle, GroupKeeper};
 use crate::group::peers::Addresses;
 use crate::http::{Health, ShardProbe};
@@ -284,6 +285,7 @@ impl<'a> NodeContext<'a> {
                 space: Arc::clone(space),
                 checkpoints: checkpoints.clone(),
             },
+            flattens: Flattens::new(config.tuning.flatten_bytes_per_second.bytes()),
             repair: services.repair(),
             shutdown: shutdown.clone(),
             corrupt: CorruptReads::new(),
@@ -303,6 +305,7 @@ impl<'a> NodeContext<'a> {
             hosted.iter().map(|(id, shard)| (*id, client(shard))).collect();
         for (id, shard) in &hosted {
             shutdown.spawn(end_earlier_sessions(clients[id].clone()));
+            shutdown.spawn(flatten::run(shard.clone()));
             shutdown.spawn(expire_sessions(shard.clone()));
             shutdown.spawn(free_silent_writers(shard.clone()));
             shutdown.spawn(end_attachments(shard.clone()));

@@ -13,6 +13,7 @@ use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
 use nbd_model::{Labels, SessionId, VolumeId, is_snapshot_name};
 use nbd_proto::ExportName;
 use tonic::Status;
+use xxhash_rust::xxh3::xxh3_128;
 
 /// Maximum length of an idempotency key.
 const KEY_BYTES_MAX: usize = 255;
@@ -96,9 +97,10 @@ pub(super) const fn size(size: u64) -> Result<(), InvalidArgument> {
     if fits { Ok(()) } else { Err(InvalidArgument::Size(size)) }
 }
 
-/// Validates an idempotency key.
-pub(super) fn key(key: &str) -> Result<(), InvalidArgument> {
-    length("key", key, 0, KEY_BYTES_MAX)
+/// Validates an idempotency key, and returns the hash that the log stores. An empty key has none.
+pub(super) fn key(key: &str) -> Result<Option<u128>, InvalidArgument> {
+    length("key", key, 0, KEY_BYTES_MAX)?;
+    Ok((!key.is_empty()).then(|| xxh3_128(key.as_bytes()).max(1)))
 }
 
 fn label_name(field: &'static str, name: &str) -> Result<(), InvalidArgument> {
@@ -177,7 +179,7 @@ mod tests {
         assert_eq!(text(name(&long(4097))), "name has 4097 bytes: must have 1 to 4096");
         assert!(text(name("a\0b")).contains("NUL"));
         assert!(text(description(&long(4097))).starts_with("description has 4097 bytes"));
-        assert!(text(key(&long(256))).starts_with("key has 256 bytes"));
+        assert!(text(key(&long(256)).map(drop)).starts_with("key has 256 bytes"));
         for bytes in [0, 4095, 4097, (64 << 40) + 512, u64::MAX] {
             let text = text(size(bytes));
             assert!(text.starts_with(&format!("size is {bytes}")), "{text}");

@@ -12,7 +12,6 @@ use nbd_service::workers::run_blocking;
 use nbd_store::{ListQuery, ReadError, ReservationKind, ShardReader};
 use tonic::Status;
 use tracing::info;
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::check::{self, InvalidArgument};
 use super::snapshots::{snapshot_use, with_snapshots};
@@ -133,11 +132,10 @@ impl ControlLeader<'_> {
         check::name(&name)?;
         check::size(size)?;
         check::description(&description)?;
-        check::key(&key)?;
+        let key = check::key(&key)?;
         let admitted = self.shard.admit_volume(&name);
         admitted.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let labels = check::labels("labels", labels)?;
-        let key = (!key.is_empty()).then(|| xxh3_128(key.as_bytes()).max(1));
         let new = NewVolume {
             name: &name,
             size,
@@ -147,12 +145,22 @@ impl ControlLeader<'_> {
             now_ms,
         };
         let command = command::encode_new_volume(&new).map_err(encode_error)?;
+        self.new_volume_reply(&name, self.run(command).await?)
+    }
+
+    /// Converts the outcome of a command that creates or clones the volume `name`.
+    pub(super) fn new_volume_reply(
+        &self,
+        name: &str,
+        outcome: Outcome,
+    ) -> Result<v1::CreateVolumeReply, Status> {
         let found = |volume, repeated| {
             Ok(v1::CreateVolumeReply { volume: Some(wire::volume(&volume)), repeated })
         };
-        match self.run(command).await? {
+        match outcome {
             Outcome::VolumeCreated(volume) => {
-                info!(volume = %volume.id.0, name, size, "created a volume");
+                let (size, parent) = (volume.size, volume.parent.map(|parent| parent.0));
+                info!(volume = %volume.id.0, name, size, parent, "created a volume");
                 found(volume, false)
             }
             Outcome::VolumeRepeated(volume) => found(volume, true),
@@ -161,7 +169,7 @@ impl ControlLeader<'_> {
                 Err(refused(v1::Conflict::VolumeExists, Some(&volume), 0, text))
             }
             Outcome::Rejected(Rejection::KeyReused) => {
-                let volume = self.reader().volume_by_name(&name);
+                let volume = self.reader().volume_by_name(name);
                 let text = "the key was used to create a volume with other settings";
                 Err(refused(v1::Conflict::KeyReused, volume.as_ref(), 0, text))
             }
@@ -196,6 +204,7 @@ impl ControlLeader<'_> {
         Ok(v1::GetVolumeReply {
             volume: Some(wire::volume(&info)),
             allocated,
+            parent: self.parent(id),
             sessions,
             attached,
             snapshots,
@@ -499,6 +508,7 @@ impl ControlLeader<'_> {
             format_level: reader.format_level().get(),
             older_front_ends: older_front_ends.into_iter().map(front_end).collect(),
             members: Some(members),
+            flattens: self.flattens(),
             volumes: reader.volume_count() as u64,
             provisioned: reader.provisioned_bytes(),
             allocated,

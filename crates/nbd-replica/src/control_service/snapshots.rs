@@ -8,7 +8,6 @@ use nbd_store::{ListPosition, ListQuery, ShardReader};
 use prost::Message as _;
 use tonic::Status;
 use tracing::info;
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::check::{self, InvalidArgument};
 use super::leader::{
@@ -68,7 +67,7 @@ fn view(reader: &ShardReader, volume: &VolumeInfo, info: &SnapshotInfo) -> v1::V
 /// Chooses the name of a snapshot for which the user gave none.
 ///
 /// The log recognizes a retry only by the same name, so a known `key` keeps its name.
-fn choose_name(existing: &[SnapshotInfo], key: Option<u128>, proposal: &str) -> String {
+pub(super) fn choose_name(existing: &[SnapshotInfo], key: Option<u128>, proposal: &str) -> String {
     if let Some(earlier) = existing.iter().find(|snapshot| Some(snapshot.key) == key) {
         return earlier.name.to_string();
     }
@@ -175,10 +174,9 @@ impl ControlLeader<'_> {
         } = request;
         let volume = check::volume(volume)?;
         check::snapshot_name(&name)?;
-        check::key(&key)?;
+        let key = check::key(&key)?;
         let labels = &check::labels("labels", labels)?;
         self.require_snapshots().await?;
-        let key = (!key.is_empty()).then(|| xxh3_128(key.as_bytes()).max(1));
         let choose = || match name_is_proposal {
             true => choose_name(&self.reader().snapshots_of(volume), key, &name),
             false => name.clone(),

@@ -27,6 +27,7 @@ pub(super) fn volume(info: &VolumeInfo) -> v1::Volume {
         labels: labels.collect(),
         created_ms: info.created_ms,
         modified_ms: info.modified_ms,
+        branch: if info.branch == info.id { 0 } else { info.branch.0 },
         snapshot_schedule: schedule(info),
     }
 }

@@ -37,6 +37,7 @@ use nbd_service::trace::Tracer;
 use tokio::sync::mpsc;
 use tracing::warn;
 
+use crate::flatten::Flattens;
 use crate::group::handle::GroupHandle;
 use crate::metrics::ReplyMetrics;
 
@@ -53,6 +54,7 @@ pub(crate) struct HostingContext {
     /// The number of shards in the whole cluster.
     pub(crate) shard_count: NonZeroU32,
     pub(crate) reservations: SpaceReservations,
+    pub(crate) flattens: Flattens,
     pub(crate) repair: Arc<dyn BlockRepair>,
     pub(crate) shutdown: Shutdown,
     pub(crate) corrupt: CorruptReads,

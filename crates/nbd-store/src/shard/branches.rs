@@ -242,6 +242,28 @@ impl ShardReader {
         clones.into_iter().flatten().filter_map(|id| metadata.volumes.get(id).cloned()).collect()
     }
 
+    /// The snapshot that the last rollback of `volume` took, unless it was deleted. The caller must
+    /// know that this rollback took one.
+    #[must_use]
+    pub fn snapshot_before_rollback(&self, volume: VolumeId) -> Option<SnapshotInfo> {
+        let metadata = &self.shard.state.read().metadata;
+        // A rollback numbers its snapshot first, and then its branch.
+        let id = VolumeId(metadata.volumes.get(volume)?.branch.0 - 1);
+        metadata.snapshots.get(id).filter(|snapshot| snapshot.volume == volume).cloned()
+    }
+
+    /// The volumes whose parent is a deleted snapshot of their own that no clone needs. Omits
+    /// volumes that are being flattened.
+    #[must_use]
+    pub fn rolled_back_to_deleted(&self) -> Vec<VolumeId> {
+        let metadata = &self.shard.state.read().metadata;
+        let is_last_user = |volume: &&VolumeInfo| {
+            let parent = metadata.parent(volume.parent).filter(|_| volume.flatten_next.is_none());
+            parent.is_some_and(|parent| parent.is_hidden && metadata.clones_of(parent).is_empty())
+        };
+        metadata.volumes.rolled_back().filter(is_last_user).map(|volume| volume.id).collect()
+    }
+
     /// The volumes whose flatten has begun and not ended, oldest first.
     #[must_use]
     pub fn flattening(&self) -> Vec<VolumeInfo> {

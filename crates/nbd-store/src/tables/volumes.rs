@@ -70,6 +70,12 @@ impl Volumes {
         paired_with(&self.origins.children, parent)
     }
 
+    /// The volumes that were ever rolled back.
+    pub(crate) fn rolled_back(&self) -> impl Iterator<Item = &VolumeInfo> {
+        let changed = self.origins.by_branch.iter().filter(|(branch, id)| branch != id);
+        changed.filter_map(|(_, id)| self.get(*id))
+    }
+
     /// The volumes whose flatten is running.
     pub(crate) fn flattening(&self) -> impl Iterator<Item = &VolumeInfo> {
         self.origins.flattening.iter().filter_map(|id| self.get(*id))

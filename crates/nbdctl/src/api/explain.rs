@@ -115,7 +115,7 @@ fn option(field: &str) -> String {
             | "shard" | "volume",
             _,
         ) => format!("--{name}"),
-        ("name" | "node", _) => format!("the {name}"),
+        ("name" | "node" | "source" | "snapshot", _) => format!("the {name}"),
         (other, _) => human::visible(other),
     }
 }

@@ -303,6 +303,7 @@ async fn create(
         size: Some(size),
         description: String::new(),
         labels: Labels::default(),
+        source: None,
     };
     Ok(VolumeRef::create(api_flags, &args.common.nbd, args.common.retry_for.get(), volume, key)
         .await?)

@@ -283,6 +283,7 @@ impl Restore<'_> {
             size: Some(saved.size),
             description: unfinished_description(saved),
             labels: saved.labels.clone(),
+            source: None,
         };
         let create = move |client: &Client| client.create(&Url::new("/volumes"), &request, None);
         let volume: Volume = self.cluster.call(Box::new(create)).await?.parse()?;

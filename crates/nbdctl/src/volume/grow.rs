@@ -19,7 +19,7 @@ use crate::output::CommandContext;
 use crate::shell;
 
 /// After this time, an identical command counts as a new request.
-const REPEATED_WITHIN: Duration = Duration::from_secs(24 * 3600);
+pub(super) const REPEATED_WITHIN: Duration = Duration::from_secs(24 * 3600);
 
 /// A resize request whose outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -79,6 +79,7 @@ impl SnapshotQuery {
         let named = found.name.zip(found.description).filter(|_| is_snapshot);
         Ok(named.map(|(name, id)| VolumeRef {
             authority: Authority::NbdServer(Box::new(self.clone())),
+            branch: None,
             name: name.to_string(),
             id,
             size: found.size,

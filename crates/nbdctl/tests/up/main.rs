@@ -4,6 +4,7 @@
 
 mod backup;
 mod ca;
+mod clones;
 mod cluster_id;
 mod data_dir;
 mod https;

@@ -19,7 +19,7 @@ fn run(up: &Up, command: &str) -> Output {
 }
 
 #[track_caller]
-fn succeeds(up: &Up, command: &str) -> String {
+pub(crate) fn succeeds(up: &Up, command: &str) -> String {
     let output = run(up, command);
     let printed = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{command}: {printed}\n{}", up.errors());
@@ -27,13 +27,13 @@ fn succeeds(up: &Up, command: &str) -> String {
 }
 
 #[track_caller]
-fn json(up: &Up, command: &str) -> Value {
+pub(crate) fn json(up: &Up, command: &str) -> Value {
     serde_json::from_str(&succeeds(up, &format!("{command} --output json"))).unwrap()
 }
 
 /// Runs a command that must fail, and returns its exit code and standard error.
 #[track_caller]
-fn fails(up: &Up, command: &str) -> (Option<i32>, String) {
+pub(crate) fn fails(up: &Up, command: &str) -> (Option<i32>, String) {
     let output = run(up, command);
     assert!(!output.status.success(), "{command}");
     (output.status.code(), String::from_utf8(output.stderr).unwrap())

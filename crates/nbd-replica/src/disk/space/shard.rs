@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use nbd_model::ReplicaId;
+use nbd_model::limits::CHUNK_BYTES;
 use nbd_rpc::v1::SpaceReport;
 use nbd_store::{ReservationKind, ReservationTally, SpaceReservation};
 use parking_lot::Mutex;
@@ -56,6 +57,12 @@ impl ShardSpace {
         }
         reservation.slots() == 0
             || reservation.count_in(&self.tally, self.limit.load(Ordering::Relaxed))
+    }
+
+    /// The bytes that the leader may still reserve. Unlimited for a sole voter.
+    pub(crate) fn available_bytes(&self) -> u64 {
+        let slots = self.limit.load(Ordering::Relaxed).saturating_sub(self.tally.reserved());
+        slots.saturating_mul(CHUNK_BYTES)
     }
 
     /// Requests a recount from all replicas, and waits for the new limit.

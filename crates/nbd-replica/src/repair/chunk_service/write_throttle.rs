@@ -296,6 +296,11 @@ impl WriteThrottle {
         send_changed(&self.limit, limit);
     }
 
+    /// Whether a replica is resyncing from this one, or did so a moment ago.
+    pub(crate) fn has_resync(&self) -> bool {
+        !self.resyncs.lock().is_empty()
+    }
+
     fn limits_writes(&self) -> bool {
         self.limit.borrow().is_some()
     }

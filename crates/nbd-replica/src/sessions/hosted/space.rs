@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_model::limits::CHUNK_BYTES;
 use nbd_model::{CommandHeader, CommandKind, VolumeId};
 use nbd_relay::RequestFailure;
 use nbd_service::workers::run_blocking;
@@ -124,6 +125,26 @@ impl SpaceReservations {
             }
             shard.recount().await;
         }
+    }
+
+    /// Reserves `slots` new slots on all voters. Returns `None` if they do not fit, even after a
+    /// checkpoint and a recount.
+    pub(crate) async fn reserve_slots(
+        &self,
+        shard: &ShardSpace,
+        slots: u64,
+    ) -> Option<SpaceReservation> {
+        let reserve = || {
+            let kind = ReservationKind::Write;
+            let mut reservation = self.space.try_reserve(0, slots * CHUNK_BYTES, kind)?;
+            shard.try_count(&mut reservation, kind).then_some(reservation)
+        };
+        if let Some(reservation) = reserve() {
+            return Some(reservation);
+        }
+        self.checkpoints.complete().await;
+        shard.recount().await;
+        reserve()
     }
 
     /// Reserves space on this node's disk.

@@ -1,0 +1,198 @@
+//! Handlers that clone, roll back and flatten volumes.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use nbd_api::{
+    IDEMPOTENCY_KEY, Operation, PREFIX, Parent, ProblemType, RollbackVolume, RolledBack,
+};
+use nbd_model::ShardId;
+use nbd_model::limits::{SNAPSHOT_NAME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
+use nbd_rpc::v1;
+
+use super::input::{Body, Fields, Params, Segments};
+use super::problem::ErrorResponse;
+use super::volumes::{find, id_of, id_text, idempotency_key, incomplete, view};
+use super::{Api, Deadline, now_ms, percent_encode, with_location};
+use crate::cluster::CallError;
+use crate::operations::flatten;
+
+/// The maximum length of `VOLUME@SNAPSHOT`.
+pub(super) const SOURCE_BYTES_MAX: usize = VOLUME_NAME_BYTES_MAX + 1 + SNAPSHOT_NAME_BYTES_MAX;
+
+/// The volume or snapshot from which a clone gets its content.
+#[derive(Debug, Clone)]
+pub(super) struct Source {
+    /// The shard of the source, and therefore of the clone.
+    pub(super) shard: ShardId,
+    /// The id of the volume.
+    pub(super) volume: u64,
+    /// `None` for the volume's current content.
+    pub(super) snapshot: Option<String>,
+}
+
+/// Converts a parent from gRPC to the API type.
+pub(super) fn parent_view(parent: v1::VolumeParent) -> Parent {
+    let v1::VolumeParent { id, volume, snapshot, flatten } = parent;
+    let unless_empty = |name: String| (!name.is_empty()).then_some(name);
+    Parent {
+        id: id_text(id),
+        volume: unless_empty(volume),
+        snapshot: unless_empty(snapshot),
+        flattening: flatten.is_some(),
+    }
+}
+
+fn is_not_found(error: &ErrorResponse) -> bool {
+    error.problem().kind == ProblemType::NotFound
+}
+
+/// Finds the volume of `VOLUME` or `VOLUME@SNAPSHOT`. A volume with exactly this name comes first,
+/// because earlier releases allowed `@` in names.
+async fn find_source(api: &Api, text: &str, deadline: Deadline) -> Result<Source, ErrorResponse> {
+    let whole = id_of(api, text, deadline).await;
+    let ((shard, volume), snapshot) = match (whole, text.rsplit_once('@')) {
+        (Err(error), Some((name, snapshot))) if is_not_found(&error) => {
+            if snapshot.is_empty() {
+                return Err(ErrorResponse::invalid("/source", "has no snapshot name after the @"));
+            }
+            (id_of(api, name, deadline).await?, Some(snapshot.to_owned()))
+        }
+        (whole, _) => (whole?, None),
+    };
+    Ok(Source { shard, volume, snapshot })
+}
+
+/// Creates the volume `new` as a clone of `source`. Returns the clone's shard, too.
+pub(super) async fn create(
+    api: &Api,
+    source: &str,
+    new: v1::CreateVolumeRequest,
+) -> Result<(ShardId, v1::CreateVolumeReply), ErrorResponse> {
+    let deadline = api.deadline();
+    let source = find_source(api, source, deadline).await?;
+    let reply = clone_in_shard(api, &source, new, false, deadline).await?;
+    Ok((source.shard, reply))
+}
+
+/// Creates the volume `new` in the shard of `source`, with the size of `source`. `needs_redirect`
+/// says that the name belongs to another shard, which has reserved it for the key of `new`.
+pub(super) async fn clone_in_shard(
+    api: &Api,
+    source: &Source,
+    new: v1::CreateVolumeRequest,
+    needs_redirect: bool,
+    deadline: Deadline,
+) -> Result<v1::CreateVolumeReply, CallError> {
+    let v1::CreateVolumeRequest { name, description, labels, key, now_ms, .. } = new;
+    let request = v1::CloneVolumeRequest {
+        target: None,
+        source: source.volume,
+        snapshot: source.snapshot.clone().unwrap_or_default(),
+        name,
+        description,
+        labels,
+        key,
+        now_ms,
+        needs_redirect,
+    };
+    api.cluster.clone_volume(source.shard, deadline.left(), request).await
+}
+
+/// Validates the body of a rollback request.
+fn parse_rollback(mut fields: Fields) -> Result<RollbackVolume, ErrorResponse> {
+    let snapshot = fields.text("snapshot", 1..=SNAPSHOT_NAME_BYTES_MAX);
+    let snapshot = fields.required("snapshot", snapshot);
+    let (force, discard_current) = (fields.flag("force"), fields.flag("discard_current"));
+    fields.finish()?;
+    Ok(RollbackVolume { snapshot, force, discard_current })
+}
+
+/// Roll a volume back to a snapshot
+///
+/// Gives the volume the content and the size of one of its snapshots, at once. The current content
+/// becomes the snapshot `before-rollback-TIME`, unless `discard_current` is set. Fails while
+/// clients are attached, unless `force` is set. A retry with the same `Idempotency-Key` changes
+/// nothing.
+#[utoipa::path(
+    post, path = "/volumes/{name}/rollback", tag = "volumes", operation_id = "rollbackVolume",
+    params(
+        ("name" = String, Path, description = "The volume's name, percent-encoded."),
+        ("Idempotency-Key" = Option<String>, Header, description =
+            "A unique key that makes the request safe to retry: 1 to 255 visible characters.",
+            max_length = 255, pattern = "^[!-~]+$"),
+    ),
+    request_body(content = RollbackVolume, description = "The snapshot."),
+    responses((status = 200, description = "The volume was rolled back.", body = RolledBack))
+)]
+pub(super) async fn rollback(
+    State(api): State<Arc<Api>>,
+    Segments(name): Segments<String>,
+    params: Params,
+    headers: HeaderMap,
+    Body(fields): Body,
+) -> Result<Json<RolledBack>, ErrorResponse> {
+    params.none()?;
+    let key = idempotency_key(&headers)?;
+    let RollbackVolume { snapshot, force, discard_current } = parse_rollback(fields)?;
+    let deadline = api.deadline();
+    let (shard, volume) = id_of(&api, &name, deadline).await?;
+    let saved = jiff::Timestamp::now().strftime("before-rollback-%Y-%m-%dT%H:%M:%SZ").to_string();
+    let request = v1::RollbackVolumeRequest {
+        target: None,
+        volume,
+        snapshot,
+        force,
+        keep_as: if discard_current { String::new() } else { saved },
+        key,
+        now_ms: now_ms(),
+    };
+    let reply = api.cluster.rollback_volume(shard, deadline.left(), request).await;
+    let reply = reply.map_err(|error| ErrorResponse::from(error).with_force_in_body())?;
+    Ok(Json(RolledBack {
+        volume: view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
+        saved_as: Some(reply.saved_as).filter(|name| !name.is_empty()),
+        // With a generated key, a repeat is always an internal retry.
+        repeated: reply.repeated && headers.contains_key(IDEMPOTENCY_KEY),
+    }))
+}
+
+/// Flatten a volume
+///
+/// Copies the data that the volume inherits, so that it no longer needs its parent. Clients can use
+/// the volume meanwhile. Fails if the replicas lack the disk space. The request is safe to repeat.
+#[utoipa::path(
+    post, path = "/volumes/{name}/flatten", tag = "volumes", operation_id = "flattenVolume",
+    params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
+    responses((status = 202, description = "The flatten has begun.", body = Operation,
+        headers(("Location" = String, description = "The operation's URL."))))
+)]
+pub(super) async fn flatten(
+    State(api): State<Arc<Api>>,
+    Segments(name): Segments<String>,
+    params: Params,
+) -> Result<Response, ErrorResponse> {
+    params.none()?;
+    let deadline = api.deadline();
+    let (shard, volume) = id_of(&api, &name, deadline).await?;
+    let request = v1::FlattenVolumeRequest { target: None, volume };
+    let operation = match api.cluster.flatten_volume(shard, deadline.left(), request).await?.flatten
+    {
+        Some(begun) => flatten::running(shard, &begun),
+        None => flatten::of_volume(shard, &name, None),
+    };
+    let location = format!("{PREFIX}/operations/{}", percent_encode(&operation.id));
+    Ok(with_location(StatusCode::ACCEPTED, location, operation))
+}
+
+/// Derives the state of the operation that flattens the volume `name`.
+pub(super) async fn flatten_operation(api: &Api, name: &str) -> Result<Operation, ErrorResponse> {
+    match find(api, name, api.deadline()).await {
+        Ok((shard, reply)) => Ok(flatten::of_volume(shard, name, reply.parent.as_ref())),
+        Err(error) if is_not_found(&error) => Ok(flatten::of_missing_volume(name)),
+        Err(error) => Err(error),
+    }
+}

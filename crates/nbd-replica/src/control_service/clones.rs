@@ -1,0 +1,223 @@
+//! Executes the calls that clone, roll back and flatten volumes at the shard's leader.
+
+use nbd_model::command::{self, NewClone};
+use nbd_model::limits::{CHAIN_BRANCHES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
+use nbd_model::{Outcome, Rejection, Rollback, SnapshotInfo, VolumeId, VolumeInfo};
+use nbd_rpc::v1;
+use nbd_service::ByteSize;
+use nbd_store::ShardReader;
+use tonic::Status;
+use tracing::info;
+
+use super::leader::{
+    ControlLeader, count, encode_error, refused, run_error, unexpected, unknown_volume,
+};
+use super::snapshots::choose_name;
+use super::{check, wire};
+use crate::flatten::{Shortfall, check_room};
+
+/// Maximum number of flattens in the status of a shard.
+const FLATTENS_LISTED_MAX: usize = 100;
+
+fn no_snapshot(volume: &VolumeInfo, name: &str) -> Status {
+    Status::not_found(format!("volume {:?} has no snapshot {name:?}", volume.name))
+}
+
+fn source_deleted() -> Status {
+    Status::not_found("the volume or its snapshot was deleted meanwhile")
+}
+
+fn chain_too_long() -> Status {
+    let text = format!(
+        "a chain of clones and rollbacks has at most {CHAIN_BRANCHES_MAX} members: run `nbdctl \
+         volume flatten` on the source's volume, and use a new snapshot of it"
+    );
+    refused(v1::Conflict::LimitReached, None, 0, &text)
+}
+
+/// Finds the id of the volume or snapshot to clone.
+fn find_source(reader: &ShardReader, request: &v1::CloneVolumeRequest) -> Result<VolumeId, Status> {
+    let volume = reader.volume(check::volume(request.source)?).ok_or_else(unknown_volume)?;
+    let name = request.snapshot.as_str();
+    if name.is_empty() {
+        return Ok(volume.id);
+    }
+    // A retry must find its clone, even if the snapshot was deleted since.
+    let earlier = || reader.parent_of(reader.volume_by_name(&request.name)?.id);
+    let is_named = |parent: &SnapshotInfo| parent.volume == volume.id && *parent.name == *name;
+    let snapshot = reader.snapshot_by_name(volume.id, name).or_else(|| earlier().filter(is_named));
+    snapshot.map(|snapshot| snapshot.id).ok_or_else(|| no_snapshot(&volume, name))
+}
+
+/// Finds the id of the snapshot to which a volume goes back.
+fn find_snapshot(
+    reader: &ShardReader,
+    volume: VolumeId,
+    name: &str,
+    key: Option<u128>,
+) -> Result<VolumeId, Status> {
+    let volume = reader.volume(volume).ok_or_else(unknown_volume)?;
+    let named = reader.snapshot_by_name(volume.id, name).map(|snapshot| snapshot.id);
+    // A retry must succeed, even if the snapshot was deleted since.
+    let earlier = volume.last_rollback.filter(|(last, _)| Some(*last) == key);
+    let earlier = earlier.map(|(_, id)| id).filter(|id| reader.volume_snapshot(*id).is_none());
+    earlier.or(named).ok_or_else(|| no_snapshot(&volume, name))
+}
+
+impl ControlLeader<'_> {
+    pub(super) async fn clone_volume(
+        &self,
+        request: &v1::CloneVolumeRequest,
+    ) -> Result<v1::CreateVolumeReply, Status> {
+        let v1::CloneVolumeRequest { name, description, now_ms, needs_redirect, .. } = request;
+        check::name(name)?;
+        check::description(description)?;
+        let key = check::key(&request.key)?;
+        let labels = &check::labels("labels", request.labels.clone())?;
+        if !needs_redirect {
+            let admitted = self.shard.admit_volume(name);
+            admitted.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        }
+        self.require_snapshots().await?;
+        let source = self.read_as_leader(|reader| find_source(reader, request)).await??;
+        let (now_ms, needs_redirect) = (*now_ms, *needs_redirect);
+        let new = NewClone { source, name, description, labels, key, now_ms, needs_redirect };
+        let command = command::encode_clone_volume(&new).map_err(encode_error)?;
+        // Only the clone of a volume takes a snapshot.
+        let volume = request.snapshot.is_empty().then_some(source);
+        let outcome = self.shard.run_snapshot_command(volume.as_slice(), command).await;
+        match outcome.map_err(|error| run_error(&error))? {
+            Outcome::Rejected(Rejection::UnknownVolume) => Err(source_deleted()),
+            Outcome::Rejected(Rejection::ChainTooLong) => Err(chain_too_long()),
+            Outcome::Rejected(Rejection::LimitReached) if volume.is_some() => {
+                let text = format!(
+                    "the shard has its maximum number of volumes or snapshots, or the source has \
+                     {SNAPSHOTS_PER_VOLUME_MAX} snapshots. Each clone of a volume takes a hidden \
+                     one: clone a snapshot instead"
+                );
+                Err(refused(v1::Conflict::LimitReached, None, 0, &text))
+            }
+            outcome => self.new_volume_reply(name, outcome),
+        }
+    }
+
+    pub(super) async fn rollback_volume(
+        &self,
+        request: &v1::RollbackVolumeRequest,
+    ) -> Result<v1::RollbackVolumeReply, Status> {
+        let volume = check::volume(request.volume)?;
+        let key = check::key(&request.key)?;
+        let proposal = Some(request.keep_as.as_str()).filter(|name| !name.is_empty());
+        proposal.map(check::snapshot_name).transpose()?;
+        self.require_snapshots().await?;
+        let find = |reader: &ShardReader| find_snapshot(reader, volume, &request.snapshot, key);
+        let snapshot = self.read_as_leader(find).await??;
+        let (force, now_ms) = (request.force, request.now_ms);
+        if !force {
+            self.close_lost(volume).await?;
+        }
+        loop {
+            let existing = self.reader().snapshots_of(volume);
+            let name = proposal.map(|proposal| choose_name(&existing, None, proposal));
+            let keep_as = name.as_deref();
+            let rollback = Rollback { volume, snapshot, keep_as, force, key, now_ms };
+            let command = command::encode_rollback_volume(&rollback).map_err(encode_error)?;
+            let outcome = self.shard.run_snapshot_command(&[volume], command).await;
+            match outcome.map_err(|error| run_error(&error))? {
+                // Another call has taken the name after the choice.
+                Outcome::SnapshotExists(_) => {}
+                outcome => return self.rollback_reply(&rollback, outcome),
+            }
+        }
+    }
+
+    fn rollback_reply(
+        &self,
+        rollback: &Rollback<'_>,
+        outcome: Outcome,
+    ) -> Result<v1::RollbackVolumeReply, Status> {
+        let reply = |volume, saved_as: Option<&str>, repeated| {
+            let (volume, saved_as) = (Some(wire::volume(&volume)), saved_as.unwrap_or_default());
+            Ok(v1::RollbackVolumeReply { volume, saved_as: saved_as.to_owned(), repeated })
+        };
+        let Rollback { volume: id, snapshot, keep_as, .. } = *rollback;
+        match outcome {
+            Outcome::VolumeRolledBack { volume, sessions_ended } => {
+                info!(
+                    volume = id.0, name = %volume.name, snapshot = snapshot.0, keep_as,
+                    sessions_ended, "rolled a volume back"
+                );
+                reply(volume, keep_as, false)
+            }
+            Outcome::VolumeRepeated(volume) => {
+                let saved = keep_as.and_then(|_| self.reader().snapshot_before_rollback(id));
+                reply(volume, saved.as_ref().map(|saved| &*saved.name), true)
+            }
+            Outcome::Rejected(Rejection::UnknownVolume) => Err(source_deleted()),
+            Outcome::Rejected(Rejection::ChainTooLong) => Err(chain_too_long()),
+            Outcome::Rejected(Rejection::Attached) => {
+                let sessions = count(self.reader().sessions_of(id));
+                Err(refused(v1::Conflict::Attached, None, sessions, "the volume is attached"))
+            }
+            Outcome::Rejected(Rejection::KeyReused) => {
+                let text = "the key was used for a rollback to another snapshot";
+                Err(refused(v1::Conflict::KeyReused, None, 0, text))
+            }
+            Outcome::Rejected(Rejection::LimitReached) => {
+                let text = format!(
+                    "cannot take a snapshot of the current content: a volume has at most \
+                     {SNAPSHOTS_PER_VOLUME_MAX} snapshots, and a shard {SNAPSHOTS_MAX}. Delete one \
+                     first"
+                );
+                Err(refused(v1::Conflict::LimitReached, None, 0, &text))
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(super) async fn flatten_volume(
+        &self,
+        request: &v1::FlattenVolumeRequest,
+    ) -> Result<v1::FlattenVolumeReply, Status> {
+        let id = check::volume(request.volume)?;
+        self.require_snapshots().await?;
+        let volume = self.read_as_leader(|reader| reader.volume(id)).await?;
+        let mut volume = volume.ok_or_else(unknown_volume)?;
+        if volume.parent.is_some() && volume.flatten_next.is_none() {
+            check_room(self.shard, id).await.map_err(|Shortfall { needed, free }| {
+                let (needed, free) = (ByteSize::new(needed), ByteSize::new(free));
+                Status::failed_precondition(format!(
+                    "the flatten needs {needed:#} on each replica, but one has only {free:#} free: \
+                     delete volumes or snapshots, or enlarge the disks"
+                ))
+            })?;
+            volume = match self.run(command::encode_flatten_volume(id)).await? {
+                Outcome::VolumeChanged(volume) => volume,
+                Outcome::Rejected(Rejection::UnknownVolume) => return Err(unknown_volume()),
+                other => return Err(unexpected(&other)),
+            };
+            info!(volume = id.0, name = %volume.name, "began to flatten a volume");
+        }
+        Ok(v1::FlattenVolumeReply { flatten: self.shard.hosting.flattens.view(&volume) })
+    }
+
+    /// Describes the parent of `volume`, if it has one.
+    pub(super) fn parent(&self, volume: VolumeId) -> Option<v1::VolumeParent> {
+        // Read the volume first. A flatten that ends in between then counts as done.
+        let info = self.reader().volume(volume)?;
+        let parent = self.reader().parent_of(volume)?;
+        let owner = self.reader().volume(parent.volume);
+        Some(v1::VolumeParent {
+            id: parent.id.0,
+            volume: owner.map(|owner| owner.name.to_string()).unwrap_or_default(),
+            snapshot: if parent.is_hidden { String::new() } else { parent.name.to_string() },
+            flatten: self.shard.hosting.flattens.view(&info),
+        })
+    }
+
+    /// Describes the shard's running flattens.
+    pub(super) fn flattens(&self) -> Vec<v1::Flatten> {
+        let (running, flattens) = (self.reader().flattening(), &self.shard.hosting.flattens);
+        running.iter().take(FLATTENS_LISTED_MAX).filter_map(|it| flattens.view(it)).collect()
+    }
+}

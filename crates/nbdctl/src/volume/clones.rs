@@ -1,0 +1,161 @@
+//! `nbdctl volume clone`, `rollback` and `flatten`.
+
+use clap::Subcommand;
+use nbd_api::{CreateVolume, Parent, RollbackVolume, RolledBack, Volume};
+
+use super::grow::REPEATED_WITHIN;
+use super::{key, url};
+use crate::api::Url;
+use crate::failure::Failure;
+use crate::labels::Label;
+use crate::output::{CommandContext, terminal};
+use crate::{human, once, operation, shell};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Create a writable copy of a snapshot or a volume, at once.
+    #[command(after_help = CLONE_HELP)]
+    Clone {
+        /// The snapshot to copy, as VOLUME@SNAPSHOT, or the volume.
+        #[arg(value_name = "VOLUME")]
+        source: String,
+        /// The name of the clone.
+        #[arg(value_name = "NEW")]
+        name: String,
+        /// A description of the clone.
+        #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
+        description: String,
+        /// A label of the clone. Repeat the option for several labels.
+        #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
+        labels: Vec<Label>,
+        /// An idempotency key, unique to this clone. Repeating the command with the same key
+        /// creates the clone only once.
+        #[arg(long, value_name = "WORD", value_parser = key)]
+        key: Option<String>,
+    },
+    /// Give a volume the content of one of its snapshots. On a terminal, nbdctl asks for
+    /// confirmation.
+    #[command(after_help = ROLLBACK_HELP, alias = "revert")]
+    Rollback {
+        /// The name of the volume.
+        name: String,
+        /// The name of the snapshot.
+        snapshot: String,
+        /// Disconnect attached clients, and roll back.
+        #[arg(long, short)]
+        force: bool,
+        /// Take no snapshot of the current content. The rollback cannot be undone.
+        #[arg(long)]
+        discard_current: bool,
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+        /// An idempotency key, unique to this rollback. Repeating the command with the same key
+        /// rolls back only once.
+        #[arg(long, value_name = "WORD", value_parser = key)]
+        key: Option<String>,
+    },
+    /// Copy the data that a volume inherits, so that it no longer needs its parent.
+    #[command(after_help = FLATTEN_HELP)]
+    Flatten {
+        /// The name of the volume.
+        name: String,
+        /// Return as soon as the copy has begun.
+        #[arg(long)]
+        no_wait: bool,
+    },
+}
+
+const CLONE_HELP: &str = "\
+Examples:
+  nbdctl volume clone vol1@monday test1
+  nbdctl volume clone vol1 test2 --label team=a     # the current content
+
+A clone shares the data of its source, and needs space only for its own writes. If the name is in
+use, the exit code is 3. If the command gets no response, repeat it.";
+
+const ROLLBACK_HELP: &str = "\
+Examples:
+  nbdctl volume rollback vol1 monday
+  nbdctl volume rollback vol1 monday --force --yes     # disconnects its clients
+
+The current content becomes the snapshot before-rollback-TIME, and all other snapshots stay. Without
+--force, a volume with attached clients is not changed, and the exit code is 3. If the command gets
+no response, repeat it. The volume is rolled back only once.";
+
+const FLATTEN_HELP: &str = "\
+Examples:
+  nbdctl volume flatten test1
+  nbdctl volume flatten test1 --no-wait
+
+Clients can use the volume meanwhile. The copy continues if you interrupt nbdctl. If the replicas
+lack the disk space, the exit code is 3.";
+
+pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Clone { source, name, description, labels, key } => {
+            let labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
+            let request =
+                CreateVolume { name, size: None, description, labels, source: Some(source) };
+            clone(context, &request, key.as_deref())
+        }
+        Command::Rollback { name, snapshot, force, discard_current, yes, key } => {
+            let request = RollbackVolume { snapshot, force, discard_current };
+            terminal::confirm(&rollback_question(&name, &request), yes)?;
+            rollback(context, &name, &request, key.as_deref())
+        }
+        Command::Flatten { name, no_wait } => {
+            let response = context.client.post_empty(&url(&name).then("flatten"))?;
+            operation::report_started(&mut context, &response, !no_wait)
+        }
+    }
+}
+
+fn clone(
+    mut context: CommandContext,
+    request: &CreateVolume,
+    key: Option<&str>,
+) -> Result<(), Failure> {
+    let source = request.source.as_deref().unwrap_or_default();
+    let url = Url::new("/volumes");
+    let response = once::post(&context.client, &url, request, key, REPEATED_WITHIN)?;
+    let verb = if response.status == 200 { "was already cloned" } else { "cloned" };
+    context.out.print_response(&response, |_, volume: &Volume| {
+        let (name, size) = (human::name(&volume.name), human::size(volume.size));
+        format!("{name} {verb} from {}: {size}, on shard {}\n", human::name(source), volume.shard)
+    })
+}
+
+fn rollback_question(name: &str, request: &RollbackVolume) -> String {
+    let (name, snapshot) = (human::name(name), human::name(&request.snapshot));
+    let current = if request.discard_current { "lose" } else { "take a snapshot of" };
+    format!("Roll {name} back to {snapshot}, and {current} its current content?")
+}
+
+fn rollback(
+    mut context: CommandContext,
+    name: &str,
+    request: &RollbackVolume,
+    key: Option<&str>,
+) -> Result<(), Failure> {
+    let url = url(name).then("rollback");
+    let response = once::post(&context.client, &url, request, key, REPEATED_WITHIN)?;
+    context.out.print_response(&response, |_, done: &RolledBack| {
+        let verb = if done.repeated { "was already rolled back" } else { "rolled back" };
+        let result =
+            format!("{} {verb} to {}\n", human::name(name), human::name(&request.snapshot));
+        let Some(saved) = &done.saved_as else { return result };
+        let undo = ["nbdctl", "volume", "rollback", name, saved].map(human::visible);
+        format!("{result}To undo it: {}\n", shell::line(&undo))
+    })
+}
+
+/// Describes a parent for `nbdctl volume show`.
+pub(super) fn parent_text(parent: &Parent) -> String {
+    let source = match (&parent.volume, &parent.snapshot) {
+        (Some(volume), Some(snapshot)) => human::name(&format!("{volume}@{snapshot}")),
+        (Some(volume), None) => format!("a hidden snapshot of {}", human::name(volume)),
+        (None, _) => "a hidden snapshot of a deleted volume".to_owned(),
+    };
+    if parent.flattening { format!("{source}; being flattened") } else { source }
+}
