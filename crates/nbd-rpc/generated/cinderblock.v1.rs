@@ -754,7 +754,8 @@ pub struct ChunksAddress {
     #[prost(uint64, tag = "4")]
     pub to: u64,
 }
-/// Identifies a chunk of a shard. Keys sort by volume, then by chunk index.
+/// Identifies a chunk of a shard. Keys sort by volume, then by chunk index. In this service,
+/// `volume` is the branch under which the chunk is stored. A repair may name a snapshot instead.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChunkKey {
     #[prost(uint64, tag = "1")]
@@ -866,7 +867,7 @@ pub struct ChunkStamp {
     /// The entry that last changed the chunk.
     #[prost(uint64, tag = "3")]
     pub last_index: u64,
-    /// Bytes of data in the chunk.
+    /// Bytes of data in all versions of the chunk. Only an estimate of the work.
     #[prost(uint32, tag = "4")]
     pub bytes: u32,
 }
@@ -890,11 +891,25 @@ pub struct FetchRequest {
     /// such a chunk ends the stream with DATA_LOSS.
     #[prost(bool, tag = "3")]
     pub with_damaged: bool,
+    /// Also send the preserved versions that snapshots need. Only valid with `with_damaged`. Without
+    /// this flag, such a request fails for a volume that has snapshots.
+    #[prost(bool, tag = "4")]
+    pub with_histories: bool,
 }
+/// Each 16 requested chunks take one message, even if they do not exist. Only preserved versions can
+/// require more.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FetchReply {
+    /// At most 16. The versions of one chunk follow each other, oldest first.
     #[prost(message, repeated, tag = "1")]
     pub chunks: ::prost::alloc::vec::Vec<ChunkImage>,
+    /// The next message covers the same 16 requested chunks, and may continue the last history.
+    #[prost(bool, tag = "2")]
+    pub continues: bool,
+    /// The last entry that the source had applied after reading. The histories omit the snapshots that
+    /// are deleted by then. Releases without histories send 0.
+    #[prost(uint64, tag = "3")]
+    pub applied: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChunkImage {
@@ -919,6 +934,9 @@ pub struct ChunkImage {
     /// Bit n: block n is present but damaged. Its checksum is the right one, and its data is filler.
     #[prost(uint32, tag = "8")]
     pub damaged: u32,
+    /// For a preserved version, the index of the newest snapshot that had it. 0 for the current one.
+    #[prost(uint64, tag = "9")]
+    pub until: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DigestsRequest {
@@ -961,9 +979,13 @@ pub struct ChunkDigestsRequest {
     pub start: u64,
     #[prost(uint64, tag = "4")]
     pub end: u64,
+    /// Also hash what the snapshots up to this entry read.
+    #[prost(uint64, tag = "5")]
+    pub snapshots_upto: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChunkDigestsReply {
+    /// The current versions.
     #[prost(message, repeated, tag = "1")]
     pub chunks: ::prost::alloc::vec::Vec<ChunkDigest>,
     /// Lower bound for the index of the source's last checkpoint during the lookup.
@@ -972,6 +994,12 @@ pub struct ChunkDigestsReply {
     /// Upper bound for the index of the source's last checkpoint during the lookup.
     #[prost(uint64, tag = "3")]
     pub applied_after: u64,
+    /// The indexes of the snapshots that `snapshot_chunks` covers, in ascending order.
+    #[prost(uint64, repeated, tag = "4")]
+    pub snapshot_indexes: ::prost::alloc::vec::Vec<u64>,
+    /// One digest for each chunk that has content in any of these snapshots.
+    #[prost(message, repeated, tag = "5")]
+    pub snapshot_chunks: ::prost::alloc::vec::Vec<ChunkDigest>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChunkDigest {
@@ -1132,7 +1160,7 @@ pub mod chunks_client {
         ) -> BoxFuture<'_, Result<Response<super::ChunkDigestsReply>, Status>> {
             self.0.unary("/cinderblock.v1.Chunks/ChunkDigests", request)
         }
-        /// Returns the current content of single blocks, if it matches the requested checksum.
+        /// Returns single blocks of the current or a preserved version, if they match the checksum.
         pub fn blocks(
             &mut self,
             request: impl tonic::IntoRequest<super::BlocksRequest>,
@@ -1188,7 +1216,7 @@ pub mod chunks_server {
             &self,
             request: Request<super::ChunkDigestsRequest>,
         ) -> Result<Response<super::ChunkDigestsReply>, Status>;
-        /// Returns the current content of single blocks, if it matches the requested checksum.
+        /// Returns single blocks of the current or a preserved version, if they match the checksum.
         async fn blocks(
             &self,
             request: Request<super::BlocksRequest>,

@@ -12,7 +12,8 @@
 //!
 //! A requested chunk that does not arrive no longer exists at the source. `Discard` removes the
 //! receiver's copy before the next step, because an older version must not survive the
-//! installation. It also removes the chunks that a comparison finds only at the receiver.
+//! installation. A chunk that a comparison finds only at the receiver is requested first, because
+//! the source may have trimmed it after a snapshot that needs the content.
 //!
 //! A resync keeps no state outside the store. After an interruption, the next resync reads the
 //! manifest again and skips the chunks that the store already has.
@@ -29,7 +30,9 @@ use nbd_model::LogIndex;
 use nbd_planted::{Fault, is_planted};
 use nbd_store::{ChunkKey, ChunkRun, ChunkVersion, ShardSnapshot};
 
-pub use self::compare::{ChunkDifferences, compare_chunks, digest_range_from, unequal_ranges};
+pub use self::compare::{
+    ChunkDifferences, compare_chunks, compare_snapshots, digest_range_from, unequal_ranges,
+};
 use self::passes::PassTracker;
 pub use self::passes::is_shorter;
 
@@ -77,7 +80,7 @@ pub enum ResyncStep {
     },
     /// Fetch and store these chunks, regardless of the local versions.
     Refetch {
-        /// The chunks whose digests did not match.
+        /// The chunks whose digests did not match, or that the source has trimmed.
         chunks: Vec<ChunkKey>,
         /// The last entry that the source's snapshot covers.
         upto: LogIndex,
@@ -86,7 +89,7 @@ pub enum ResyncStep {
     Remove(SourceChunks),
     /// Remove these chunks, because the source no longer has them.
     Discard {
-        /// The chunks that a fetch or a comparison did not find at the source.
+        /// The chunks that a fetch did not find at the source.
         chunks: Vec<ChunkKey>,
         /// The last entry that the source's snapshot covers.
         upto: LogIndex,
@@ -141,9 +144,9 @@ pub enum ResyncStepResult {
     LogSuffices,
     /// A page was compared.
     Compared {
-        /// Chunks that differ from the source.
+        /// Chunks that differ from the source, in the current version or for a snapshot.
         differing: Vec<ChunkKey>,
-        /// The receiver's chunks that the source does not have.
+        /// The receiver's chunks of which the source has no current version.
         gone: Vec<ChunkKey>,
         /// Whether the receiver has flushed entries that may have overwritten fetched chunks.
         stale: bool,
@@ -178,6 +181,8 @@ pub struct Resync {
     state: Phase,
     /// Chunks to be removed before the next step: the source no longer has them.
     gone: Vec<ChunkKey>,
+    /// Chunks to be requested before the comparison continues: the source has no current version.
+    trimmed: Vec<ChunkKey>,
     passes: PassTracker,
     round: u32,
     failures: u32,
@@ -230,6 +235,7 @@ impl Resync {
         Self {
             state: Phase::Start,
             gone: Vec::new(),
+            trimmed: Vec::new(),
             passes: PassTracker::new(pass_bytes_max),
             round: 0,
             failures: 0,
@@ -266,6 +272,11 @@ impl Resync {
             ResyncStepResult::Paused => return self.next_step(),
             ResyncStepResult::Removed if !self.gone.is_empty() => {
                 (self.failures, self.gone) = (0, Vec::new());
+                return self.next_step();
+            }
+            ResyncStepResult::Stored { gone } if !self.trimmed.is_empty() => {
+                self.trimmed.drain(..self.trimmed.len().min(FETCH_CHUNKS_MAX));
+                (self.failures, self.gone) = (0, gone);
                 return self.next_step();
             }
             _ => self.failures = 0,
@@ -338,7 +349,7 @@ impl Resync {
                 // waiting for a comparison without such chunks could take forever. If another pass
                 // follows anyway, it removes them.
                 if matches!(phase, Phase::Comparing(_)) {
-                    self.gone = gone;
+                    self.trimmed = gone;
                 }
                 phase
             }
@@ -396,6 +407,11 @@ impl Resync {
     fn next_step(&self) -> ResyncStep {
         if let (false, Some(upto)) = (self.gone.is_empty(), self.upto()) {
             return ResyncStep::Discard { chunks: self.gone.clone(), upto };
+        }
+        if let (Some(chunks), Some(upto)) =
+            (self.trimmed.chunks(FETCH_CHUNKS_MAX).next(), self.upto())
+        {
+            return ResyncStep::Refetch { chunks: chunks.to_vec(), upto };
         }
         match &self.state {
             Phase::Start => ResyncStep::Checkpoint,

@@ -9,7 +9,7 @@
 //! see [`Base::update_cache`].
 
 mod backend;
-mod counts;
+pub(crate) mod counts;
 pub(crate) mod database;
 pub(crate) mod history;
 pub(crate) mod meta;

@@ -8,6 +8,8 @@
 //! | `discard-all` | delete all contents, write an identity with a new id, delete `discard-all` |
 //! | `discard-log` | reset each shard to its checkpoint, delete the log, restore the old name |
 
+mod rewind;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -278,6 +280,7 @@ fn finish_discarding_log(
     let database = open_database(disk, level_max)?;
     let contents = database.contents(None)?;
     let (txn, rollbacks) = (database.write()?, checkpoints(&contents));
+    rewind::rewind_chunks(disk, &database, &txn, &contents.shards)?;
     for (shard, mut record) in contents.shards {
         // The lost log had the newest votes. The replica must not act in their terms again.
         let skipped = if record.replica.is_some() { TERMS_SKIPPED } else { 0 };

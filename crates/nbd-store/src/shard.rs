@@ -25,6 +25,7 @@
 //! - [`list`]: volumes, page by page.
 //! - [`status`]: which ranges are holes or zeroes.
 //! - [`source`], [`histories`], [`snapshot`]: data for the resync, scrub and repair of replicas.
+//! - [`digests`]: hashes by which replicas compare their chunks.
 //! - [`pins`]: keeps slots and log segments unchanged while reads use them.
 //!
 //! **Invariant.** The lock is never held across I/O, and only the writer and the checkpointer take
@@ -33,6 +34,7 @@
 mod ancestry;
 mod attached;
 mod branches;
+mod digests;
 mod flatten;
 mod histories;
 mod layers;

@@ -19,7 +19,7 @@
 //!
 //! A snapshot of a volume that is taken after A must not show the later writes in a fetched chunk.
 //! A source with such snapshots therefore sends whole histories, with `ShardReader::read_history`
-//! and `Checkpointer::write_histories`. Digests cover only the current versions.
+//! and `Checkpointer::write_histories`. `SnapshotDigests` verify the preserved versions.
 
 use std::ops::Range;
 
@@ -62,7 +62,8 @@ pub struct ChunkVersion {
     /// The newest entry that changed the chunk. If only preserved versions remain, the index of the
     /// newest snapshot that had one of them.
     pub last_index: LogIndex,
-    /// The size of the data of all versions in bytes, without metadata.
+    /// The size of the data of all versions in bytes, without metadata. 0 for a chunk that is only
+    /// listed because its trim may be recent.
     pub bytes: u64,
 }
 
@@ -156,7 +157,7 @@ pub struct RangeDigest {
     pub volume: VolumeId,
     /// The range's first chunk.
     pub first: ChunkIndex,
-    /// Covers the index, version and content of each allocated chunk.
+    /// Covers the index, version and content of each allocated chunk, and its needed versions.
     pub digest: u64,
     /// The newest entry that changed a chunk in the range.
     pub newest: LogIndex,
@@ -171,6 +172,16 @@ pub struct ChunkDigest {
     pub last_index: LogIndex,
     /// Covers the state and checksum of each block.
     pub digest: u64,
+}
+
+/// Hashes of what some snapshots read in a range of chunks. Two replicas that use the same indexes
+/// get the same hashes, however far their checkpoints and their reclaim are.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SnapshotDigests {
+    /// The snapshot indexes, oldest first.
+    pub indexes: Vec<LogIndex>,
+    /// Each chunk that has content at any of the indexes. `last_index` is of the newest content.
+    pub chunks: Vec<ChunkDigest>,
 }
 
 impl ChunkDigest {
@@ -232,16 +243,62 @@ impl ChunkHistory {
     /// for the snapshots that it knows, and for as many later ones.
     pub const VERSIONS_MAX: usize = 2 * SNAPSHOTS_PER_VOLUME_MAX;
 
+    /// A chunk without any version.
+    #[must_use]
+    pub const fn empty((volume, chunk): ChunkKey) -> Self {
+        Self { volume, chunk, current: None, preserved: Vec::new() }
+    }
+
+    /// The branch and the index of the chunk.
+    #[must_use]
+    pub const fn key(&self) -> ChunkKey {
+        (self.volume, self.chunk)
+    }
+
+    /// Whether the chunk has no version.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.current.is_none() && self.preserved.is_empty()
+    }
+
+    /// The images of all versions, oldest first.
+    pub fn images(&self) -> impl Iterator<Item = &ChunkImage> {
+        self.preserved.iter().map(|version| &version.image).chain(&self.current)
+    }
+
+    /// Like [`Self::images`], for a repair.
+    pub fn images_mut(&mut self) -> impl Iterator<Item = &mut ChunkImage> {
+        self.preserved.iter_mut().map(|version| &mut version.image).chain(&mut self.current)
+    }
+
+    /// The size of the data of all versions in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.images().map(|image| image.data.len() as u64).sum()
+    }
+
+    /// Whether any version has a damaged block.
+    #[must_use]
+    pub fn is_damaged(&self) -> bool {
+        self.images().any(|image| image.damaged != 0)
+    }
+
+    /// The newest entry that the history shows: a change or a snapshot.
+    #[must_use]
+    pub fn newest_index(&self) -> LogIndex {
+        let until = self.preserved.last().map(|version| version.until);
+        until.max(self.current.as_ref().map(|image| image.last_index)).unwrap_or_default()
+    }
+
     /// Whether the versions are in order, and all images are consistent and of this chunk.
     #[must_use]
     pub fn is_consistent(&self) -> bool {
         let is_of_chunk =
             |image: &ChunkImage| (image.volume, image.chunk) == (self.volume, self.chunk);
-        let mut images = self.preserved.iter().map(|version| &version.image).chain(&self.current);
         self.preserved.len() <= Self::VERSIONS_MAX
             && self.preserved.is_sorted_by(|older, newer| older.until < newer.until)
             && self.preserved.iter().all(|version| version.image.last_index < version.until)
-            && images.all(|image| is_of_chunk(image) && (image.is_consistent() || image.is_hole()))
+            && self.images().all(|image| is_of_chunk(image) && (image.is_consistent() || image.is_hole()))
     }
 }
 

@@ -7,6 +7,8 @@
 )]
 
 mod common;
+#[path = "replicas/histories.rs"]
+mod histories;
 #[path = "replicas/levels.rs"]
 mod levels;
 #[path = "replicas/snapshots.rs"]

@@ -11,6 +11,8 @@ mod common;
 mod damaged;
 #[path = "reset/forced.rs"]
 mod forced;
+#[path = "reset/snapshots.rs"]
+mod snapshots;
 
 use std::sync::Arc;
 

@@ -23,8 +23,8 @@ use nbd_service::workers::{Wakeup, Worker, pause};
 use nbd_shard::resync::SourceChunks;
 use nbd_shard::{Checkpointed, InstallPlan};
 use nbd_store::{
-    CheckpointError, CheckpointReport, Checkpointer, ChunkImage, ChunkKey, DamagedChunk, FormError,
-    PartialDamagePolicy, ReceiveError, RecoveredShard, SpaceGauge,
+    CheckpointError, CheckpointReport, Checkpointer, ChunkHistory, ChunkImage, ChunkKey,
+    DamagedChunk, FormError, PartialDamagePolicy, ReceiveError, RecoveredShard, SpaceGauge,
 };
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
@@ -52,8 +52,8 @@ const RESTORE_MAX: Duration = Duration::from_secs(30);
 /// Delay before retrying a checkpoint whose damaged chunks are still not restored.
 const RESTORE_POLL: Duration = Duration::from_secs(5);
 
-/// Capacity of the job queue. A job holds up to 8 MiB, so the queue holds up to 64 MiB. Callers
-/// wait while the queue is full.
+/// Capacity of the job queue. A job holds up to 8 MiB, and one long history of a chunk at most.
+/// Callers wait while the queue is full.
 const JOBS_MAX: usize = 8;
 
 /// Jobs to run before the thread checks whether a checkpoint is due.
@@ -79,11 +79,12 @@ enum StoreOperation {
     Form(ShardId, Box<Formation>, JobReply<(), FormError>),
     Reset(ShardId, Box<Formation>, JobReply<Box<RecoveredShard>, FormError>),
     Prepare(FormatLevel, JobReply<(), FormError>),
-    WriteChunks(ShardId, LogIndex, Vec<ChunkImage>, JobReply<(), ReceiveError>),
+    WriteChunks(ShardId, LogIndex, Vec<ChunkHistory>, JobReply<(), ReceiveError>),
     RemoveAbsent(ShardId, SourceChunks, JobReply<u64, ReceiveError>),
     Discard(ShardId, LogIndex, Vec<ChunkKey>, JobReply<(), ReceiveError>),
     Install(ShardId, Box<InstallPlan>, JobReply<(), ReceiveError>),
     Restore(ShardId, LogIndex, Box<ChunkImage>, JobReply<bool, ReceiveError>),
+    RestoreHistory(ShardId, LogIndex, Box<ChunkHistory>, JobReply<bool, ReceiveError>),
 }
 
 struct Job {
@@ -218,9 +219,9 @@ impl CheckpointHandle {
         &self,
         shard: ShardId,
         upto: LogIndex,
-        images: Vec<ChunkImage>,
+        histories: Vec<ChunkHistory>,
     ) -> Result<(), JobError<ReceiveError>> {
-        self.run(|reply| StoreOperation::WriteChunks(shard, upto, images, reply)).await
+        self.run(|reply| StoreOperation::WriteChunks(shard, upto, histories, reply)).await
     }
 
     /// Removes chunks that a peer does not have. Returns how many.
@@ -261,6 +262,17 @@ impl CheckpointHandle {
         image: ChunkImage,
     ) -> Result<bool, JobError<ReceiveError>> {
         self.run(|reply| StoreOperation::Restore(shard, upto, Box::new(image), reply)).await
+    }
+
+    /// Like [`Self::restore`], for all versions of a chunk.
+    pub(crate) async fn restore_history(
+        &self,
+        shard: ShardId,
+        upto: LogIndex,
+        history: ChunkHistory,
+    ) -> Result<bool, JobError<ReceiveError>> {
+        self.run(|reply| StoreOperation::RestoreHistory(shard, upto, Box::new(history), reply))
+            .await
     }
 
     async fn run<T, E: fmt::Debug + fmt::Display>(
@@ -466,8 +478,8 @@ impl CheckpointThread {
                 }
                 let _ = reply.send(done);
             }
-            StoreOperation::WriteChunks(shard, upto, images, reply) => {
-                let done = store.write_chunks(shard, upto, images);
+            StoreOperation::WriteChunks(shard, upto, histories, reply) => {
+                let done = store.write_fetched(shard, upto, histories);
                 self.send_result(done, reply, "storing chunks from a peer");
             }
             StoreOperation::RemoveAbsent(
@@ -492,6 +504,13 @@ impl CheckpointThread {
                 let is_restored = matches!(done, Ok(true));
                 self.send_result(done, reply, "restoring a chunk");
                 return is_restored.then_some((image.volume, image.chunk));
+            }
+            StoreOperation::RestoreHistory(shard, upto, history, reply) => {
+                let key = history.key();
+                let done = store.restore_history(shard, upto, *history);
+                let is_restored = matches!(done, Ok(true));
+                self.send_result(done, reply, "restoring the versions of a chunk");
+                return is_restored.then_some(key);
             }
         }
         None

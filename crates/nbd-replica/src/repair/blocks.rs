@@ -2,7 +2,9 @@
 //!
 //! A read that finds damaged blocks fetches them from other members of the shard. A background task
 //! then restores the affected chunks. The task also restores damaged chunks that checkpoints and
-//! peers find. The scrub calls the repair directly.
+//! peers find. The scrub calls the repair directly. `histories` has the parts for snapshots.
+
+mod histories;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -193,17 +195,6 @@ impl Repairer {
         found
     }
 
-    /// Replaces the damaged blocks of images by copies from other replicas, as far as these answer.
-    pub(crate) async fn repair_images(&self, shard: ShardId, images: &mut [ChunkImage]) {
-        let wanted = images.iter().flat_map(ChunkImage::wanted_blocks).collect();
-        for (wanted, copy) in self.fetch_by_checksum(shard, wanted).await {
-            let key = (wanted.volume, chunk_of(wanted.block));
-            for image in images.iter_mut().filter(|image| (image.volume, image.chunk) == key) {
-                image.repair_block(wanted.block, &copy.data);
-            }
-        }
-    }
-
     /// Queues a chunk for background repair. If the queue is full, the scrub finds the chunk later.
     pub(crate) fn queue(&self, chunk: ChunkKey) {
         let _ = self.parts.damaged.try_send(chunk);
@@ -243,12 +234,20 @@ impl Repairer {
         }
     }
 
-    /// Restores a damaged chunk from another replica. Returns whether the chunk is intact
-    /// afterwards.
+    /// Restores a damaged chunk and its preserved versions from other replicas. The key of a
+    /// snapshot restores only what that snapshot reads. Returns whether all is intact afterwards.
     pub(crate) async fn repair(&self, chunk: ChunkKey) -> bool {
-        let shard = chunk.0.shard();
-        let Some(reader) = self.parts.readers.get(&shard) else { return false };
-        let (volume, at) = chunk;
+        let Some(reader) = self.parts.readers.get(&chunk.0.shard()) else { return false };
+        let mut is_intact = self.repair_version(reader, chunk).await;
+        for snapshot in histories::snapshots_reading(reader, chunk).await {
+            is_intact &= self.repair_version(reader, (snapshot, chunk.1)).await;
+        }
+        is_intact
+    }
+
+    /// Restores the version of a chunk that one volume or snapshot reads.
+    async fn repair_version(&self, reader: &ShardReader, chunk: ChunkKey) -> bool {
+        let (shard, (volume, at)) = (reader.shard(), chunk);
         if self.is_undamaged(reader, chunk).await {
             return true;
         }
@@ -311,7 +310,12 @@ impl Repairer {
             return Ok(self.restore(LogIndex::ZERO, image).await);
         }
         let Some(image) = source.fetch_one(chunk).await? else { return Ok(false) };
-        Ok(wait_until_applied(reader, image.last_index).await && self.restore(upto, image).await)
+        if wait_until_applied(reader, image.last_index).await && self.restore(upto, image).await {
+            return Ok(true);
+        }
+        // A newer copy alone would replace the content of a snapshot.
+        Ok(reader.has_snapshot_after(chunk.0, LogIndex::ZERO)
+            && self.restore_history(reader, source, chunk, upto).await?)
     }
 
     /// Replaces the local chunk with a peer's copy. The peer's checkpoint must have covered `upto`

@@ -5,6 +5,7 @@
 
 pub(crate) mod convert;
 mod fetch;
+pub(crate) mod histories;
 pub(crate) mod snapshot;
 pub(crate) mod write_throttle;
 
@@ -29,7 +30,7 @@ use self::convert::{
     digest_range, digest_to_wire, key_from_wire, key_to_wire, range_to_wire, run_to_wire,
     stamp_to_wire,
 };
-use self::fetch::send_chunks;
+use self::fetch::{FetchKind, send_chunks};
 use self::snapshot::SnapshotMessages;
 use self::write_throttle::Pass;
 use crate::disk::checkpoint_thread::CheckpointHandle;
@@ -41,7 +42,7 @@ const CALLS_MAX: usize = 16;
 
 /// Requested chunks that one fetch message covers: up to 1 MiB. This number must never change.
 /// Peers count the messages, including empty ones, to distinguish removed chunks from a truncated
-/// stream.
+/// stream. A long history adds messages that do not count; see [`histories`].
 pub(crate) const MESSAGE_CHUNKS_MAX: usize = 16;
 
 /// Messages that a fetch reads ahead of the peer.
@@ -183,6 +184,7 @@ fn read_error(error: &ReadError) -> Status {
     match error {
         ReadError::Corrupt { .. } => Status::data_loss(error.to_string()),
         ReadError::UnknownVolume => Status::not_found(error.to_string()),
+        ReadError::HasSnapshots => Status::failed_precondition(error.to_string()),
         _ => Status::internal(nbd_rpc::reason(error)),
     }
 }
@@ -260,15 +262,23 @@ impl Chunks for ChunkService {
         &self,
         request: Request<v1::FetchRequest>,
     ) -> Result<Response<nbd_rpc::Replies<v1::FetchReply>>, Status> {
-        let v1::FetchRequest { to, chunks, with_damaged } = request.into_inner();
+        let v1::FetchRequest { to, chunks, with_damaged, with_histories } = request.into_inner();
         let call = self.admit(to)?;
         if chunks.len() > FETCH_CHUNKS_MAX {
             return Err(CallRefusal::Malformed("too many chunks at a time").into());
         }
+        let kind = match (with_damaged, with_histories) {
+            (false, false) => FetchKind::Intact,
+            (true, false) => FetchKind::Current,
+            (true, true) => FetchKind::History,
+            (false, true) => {
+                return Err(CallRefusal::Malformed("histories require `with_damaged`").into());
+            }
+        };
         let (messages, stream) = mpsc::channel(MESSAGES_AHEAD);
         let repairer = self.parts.repairer.clone();
         let keys = chunks.into_iter().map(key_from_wire).collect();
-        tasks::spawn(send_chunks(call, keys, with_damaged, messages, repairer));
+        tasks::spawn(send_chunks(call, keys, kind, messages, repairer));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
@@ -300,15 +310,22 @@ impl Chunks for ChunkService {
         &self,
         request: Request<v1::ChunkDigestsRequest>,
     ) -> Result<Response<v1::ChunkDigestsReply>, Status> {
-        let v1::ChunkDigestsRequest { to, volume, start, end } = request.into_inner();
+        let v1::ChunkDigestsRequest { to, volume, start, end, snapshots_upto } =
+            request.into_inner();
         let call = self.admit(to)?;
         let range = digest_range(start, end)?;
-        let found =
-            call.read(move |reader| DigestsAt::read(reader, VolumeId(volume), range)).await?;
+        let (branch, upto) = (VolumeId(volume), LogIndex(snapshots_upto));
+        let read = move |reader: &ShardReader| {
+            let current = DigestsAt::read(reader, branch, range.clone())?;
+            Ok((current, reader.snapshot_digests(branch, range, upto)?))
+        };
+        let (found, snapshots) = call.read(read).await?;
         Ok(Response::new(v1::ChunkDigestsReply {
             chunks: found.chunks.iter().map(digest_to_wire).collect(),
             applied_before: found.before.0,
             applied_after: found.after.0,
+            snapshot_indexes: snapshots.indexes.iter().map(|index| index.0).collect(),
+            snapshot_chunks: snapshots.chunks.iter().map(digest_to_wire).collect(),
         }))
     }
 

@@ -4,8 +4,12 @@
 //! another replica: a follower with its leader, and a leader with one follower. Equal versions of a
 //! chunk must have equal content. Damaged chunks are restored from other replicas. If two intact
 //! copies differ, or a chunk is missing, a third replica decides.
+//!
+//! Both parts include the versions that snapshots need; see [`snapshots`].
 
-use std::collections::HashMap;
+pub(crate) mod snapshots;
+
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -22,11 +26,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tracing::{debug, error, info, warn};
 
+use self::snapshots::Verdict;
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::group::handle::GroupHandle;
 use crate::repair::blocks::Repairer;
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
-use crate::repair::resync::compare::mismatches;
+use crate::repair::resync::compare::{mismatches, snapshot_mismatches};
 use crate::repair::resync::source::{ChunkSource, SourceError};
 use crate::repair::resync::{ChunkPeers, ResyncProgress, Throttle};
 
@@ -53,6 +58,15 @@ pub(crate) enum CompareError {
     NotFormed,
 }
 
+/// The chunks that should be equal on two replicas, but differ.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Differences {
+    /// The current version differs.
+    pub(crate) current: Vec<ChunkKey>,
+    /// A snapshot reads other content.
+    pub(crate) snapshots: Vec<ChunkKey>,
+}
+
 /// Compares this node's replicas with others.
 #[derive(Debug, Clone)]
 pub(crate) struct Comparer {
@@ -74,12 +88,14 @@ impl Comparer {
 
     /// Returns the chunks that should equal the source's but differ. Compares everything that the
     /// checkpoints of both replicas cover.
-    async fn differing(
+    pub(crate) async fn differing(
         &self,
         reader: &ShardReader,
         source: &ChunkSource,
-    ) -> Result<Vec<ChunkKey>, CompareError> {
-        let (mut differing, mut after) = (Vec::new(), None);
+    ) -> Result<Differences, CompareError> {
+        let (mut differing, mut after) = (Differences::default(), None);
+        let local = reader.clone();
+        let upto = run_blocking(move || local.checkpointed()).await?;
         loop {
             let theirs = source.digests(after).await?;
             let local = reader.clone();
@@ -87,12 +103,18 @@ impl Comparer {
             let (ranges, next) = unequal_ranges(&theirs, &mine);
             for (volume, first) in ranges {
                 let range = digest_range_from(first);
-                let theirs = source.chunk_digests(volume, range.clone()).await?;
+                let (theirs, snapshots) = source.chunk_digests(volume, range.clone(), upto).await?;
+                let wrong = snapshot_mismatches(reader, volume, range.clone(), &snapshots).await?;
+                differing.snapshots.extend(wrong.unwrap_or_default());
                 let local = reader.clone();
                 let mine = run_blocking(move || DigestsAt::read(&local, volume, range)).await?;
-                differing.extend(mismatches(&theirs, &mine).into_iter().map(|c| (volume, c)));
+                differing
+                    .current
+                    .extend(mismatches(&theirs, &mine).into_iter().map(|c| (volume, c)));
             }
-            if next.is_none() || differing.len() >= DIFFERING_MAX {
+            if next.is_none()
+                || differing.current.len() + differing.snapshots.len() >= DIFFERING_MAX
+            {
                 return Ok(differing);
             }
             after = next;
@@ -112,17 +134,17 @@ impl Comparer {
         let source = self.source(reader, leader, node, grpc)?;
         self.checkpoints.attempt().await;
         covered_by_both(reader, &source).await?;
-        let differing = self.differing(reader, &source).await?;
+        let Differences { current, snapshots } = self.differing(reader, &source).await?;
+        let differing: BTreeSet<ChunkKey> = current.into_iter().chain(snapshots).collect();
         let mut count = differing.len();
         for &key in &differing {
             // Repeat for each chunk, because the store rejects copies older than its checkpoint.
             let upto = covered_by_both(reader, &source).await?;
-            let images = source.fetch_with_damaged(&[key]).await?.next().await?;
-            let mut images = images.into_iter().flatten();
-            if let Some(image) = images.find(|image| (image.volume, image.chunk) == key) {
+            let (history, _) = source.fetch_history(key).await?;
+            if !history.is_empty() {
                 // The learner may keep a better copy, which would differ in every comparison.
-                count -= usize::from(image.damaged != 0);
-                self.checkpoints.write_chunks(reader.shard(), upto, vec![image]).await?;
+                count -= usize::from(history.is_damaged());
+                self.checkpoints.write_chunks(reader.shard(), upto, vec![history]).await?;
             }
         }
         Ok(count)
@@ -371,7 +393,14 @@ impl Scrubber {
         let Some((with, source)) = sources.first().cloned() else { return Ok(()) };
         let others: Vec<ChunkSource> = sources.into_iter().skip(1).map(|(_, s)| s).collect();
         let differing = self.parts.comparer.differing(group.reader(), &source).await?;
-        for (volume, chunk) in differing {
+        // Whole histories come first, because they also repair the current versions.
+        for key in differing.snapshots {
+            if self.is_resyncing(shard) {
+                return Ok(());
+            }
+            self.resolve_history(group.reader(), key, with.node.as_str(), &source, &others).await?;
+        }
+        for (volume, chunk) in differing.current {
             if self.is_resyncing(shard) {
                 return Ok(());
             }
@@ -379,6 +408,46 @@ impl Scrubber {
             self.resolve_mismatch(group.reader(), volume, chunk, node, &source, &others).await;
         }
         Ok(())
+    }
+
+    /// Compares what snapshots read of a chunk, and repairs the local history if it is wrong.
+    async fn resolve_history(
+        &self,
+        reader: &ShardReader,
+        key: ChunkKey,
+        with: &str,
+        source: &ChunkSource,
+        others: &[ChunkSource],
+    ) -> Result<(), CompareError> {
+        let (shard, (volume, chunk)) = (reader.shard(), key);
+        match snapshots::vote(reader, key, source, others).await? {
+            Verdict::Fine => return Ok(()),
+            Verdict::MineIsWrong(upto) => {
+                error!(%shard, %volume, %chunk, %with, "a snapshot's chunk is wrong or missing here");
+                self.restore_history(reader, source, key, upto).await;
+            }
+            Verdict::TheirsIsWrong => {
+                error!(%shard, %volume, %chunk, %with, "a snapshot's chunk is wrong on another replica");
+            }
+            Verdict::Undecided => {
+                error!(%shard, %volume, %chunk, %with, "copies of a snapshot's chunk all differ");
+            }
+        }
+        self.count_mismatch();
+        Ok(())
+    }
+
+    /// Takes all versions of a chunk from `source`. After a failure, the next pass tries again.
+    async fn restore_history(
+        &self,
+        reader: &ShardReader,
+        source: &ChunkSource,
+        key: ChunkKey,
+        upto: LogIndex,
+    ) {
+        if let Ok(true) = self.parts.repairer.restore_history(reader, source, key, upto).await {
+            self.parts.state.counts.repaired.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Compares all copies of a chunk, and repairs the local copy if it is wrong.
@@ -413,6 +482,9 @@ impl Scrubber {
                 error!(%shard, %volume, %chunk, %with, "this copy of a chunk is wrong or missing");
                 if self.parts.repairer.restore(upto, *image).await {
                     self.parts.state.counts.repaired.fetch_add(1, Ordering::Relaxed);
+                } else if reader.has_snapshot_after(volume, LogIndex::ZERO) {
+                    // The copy alone would replace the content of a snapshot.
+                    self.restore_history(reader, source, (volume, chunk), upto).await;
                 }
             }
             ScrubResult::TheirsIsWrong => {

@@ -1,11 +1,11 @@
 //! Compares the digests of a resync's source and receiver.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use nbd_store::limits::DIGEST_CHUNKS;
-use nbd_store::{ChunkDigest, ChunkKey, RangeDigest};
+use nbd_store::{ChunkDigest, ChunkKey, RangeDigest, SnapshotDigests};
 
 /// The chunk indexes of the digest range that starts at `first`.
 #[must_use]
@@ -48,7 +48,7 @@ pub fn unequal_ranges(
 pub struct ChunkDifferences {
     /// Chunks that are missing or differ from the source.
     pub differing: Vec<ChunkKey>,
-    /// The receiver's chunks that the source does not have.
+    /// The receiver's chunks of which the source has no current version.
     pub gone: Vec<ChunkKey>,
 }
 
@@ -61,9 +61,6 @@ pub fn compare_chunks(
     mine: &[ChunkDigest],
     upto: LogIndex,
 ) -> ChunkDifferences {
-    let by_chunk = |digests: &[ChunkDigest]| -> BTreeMap<ChunkIndex, ChunkDigest> {
-        digests.iter().map(|digest| (digest.chunk, *digest)).collect()
-    };
     let (theirs, mine) = (by_chunk(theirs), by_chunk(mine));
     let is_consistent = |their: &ChunkDigest| {
         their.last_index > upto
@@ -76,6 +73,26 @@ pub fn compare_chunks(
     let gone = mine.values().filter(|my| my.last_index <= upto && !theirs.contains_key(&my.chunk));
     let gone = gone.map(|my| (volume, my.chunk)).collect();
     ChunkDifferences { differing, gone }
+}
+
+/// Returns the chunks that a snapshot reads differently on two replicas, in order. Both digests
+/// must be of the same indexes. No lag explains such a difference.
+#[must_use]
+pub fn compare_snapshots(
+    branch: VolumeId,
+    theirs: &SnapshotDigests,
+    mine: &SnapshotDigests,
+) -> Vec<ChunkKey> {
+    let (theirs, mine) = (by_chunk(&theirs.chunks), by_chunk(&mine.chunks));
+    let agrees = |chunk: &&ChunkIndex| {
+        theirs.get(chunk).zip(mine.get(chunk)).is_some_and(|(their, my)| my.agrees_with(their))
+    };
+    let all: BTreeSet<_> = theirs.keys().chain(mine.keys()).collect();
+    all.into_iter().filter(|chunk| !agrees(chunk)).map(|chunk| (branch, *chunk)).collect()
+}
+
+fn by_chunk(digests: &[ChunkDigest]) -> BTreeMap<ChunkIndex, ChunkDigest> {
+    digests.iter().map(|digest| (digest.chunk, *digest)).collect()
 }
 
 #[cfg(test)]
@@ -105,6 +122,18 @@ mod tests {
         assert_eq!(unequal_ranges(&[], &mine), (vec![key(0), key(1024)], Some(key(1024))));
         assert_eq!(unequal_ranges(&theirs[..1], &mine[1..]), (vec![key(0)], Some(key(0))));
         assert_eq!(unequal_ranges(&[], &[]), (vec![], None));
+    }
+
+    #[test]
+    fn a_snapshot_must_read_the_same_chunks_on_both_sides() {
+        let of = |chunks: &[ChunkDigest]| SnapshotDigests {
+            indexes: vec![LogIndex(9)],
+            chunks: chunks.to_vec(),
+        };
+        let theirs = of(&[digest(0, 3, 1), digest(1, 4, 2), digest(2, 5, 3), digest(3, 6, 0)]);
+        let mine = of(&[digest(0, 3, 1), digest(1, 4, 7), digest(3, 6, 4), digest(4, 6, 5)]);
+        assert_eq!(compare_snapshots(VOLUME, &theirs, &mine), [1, 2, 4].map(key));
+        assert_eq!(compare_snapshots(VOLUME, &mine, &mine), []);
     }
 
     #[test]

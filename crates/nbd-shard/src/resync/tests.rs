@@ -301,6 +301,7 @@ fn a_resync_finishes_while_clients_trim() {
                 mine.clone_from(&theirs);
                 ResyncStepResult::Removed
             }
+            ResyncStep::Refetch { chunks, .. } => ResyncStepResult::Stored { gone: chunks },
             ResyncStep::Discard { chunks, .. } => {
                 mine.retain(|my| !chunks.contains(&(VOLUME, my.chunk)));
                 ResyncStepResult::Removed
@@ -318,4 +319,23 @@ fn a_resync_finishes_while_clients_trim() {
         next_step = resync.step(SECOND, result);
     }
     panic!("the resync does not finish");
+}
+
+// Goal: the source has trimmed two chunks, and a snapshot still needs one of them. Discarding that
+// one would lose the content over which the log takes the snapshot.
+#[test]
+fn a_trimmed_chunk_is_discarded_only_if_the_source_has_no_version() {
+    let (mut resync, upto, gone) = (after_copy_pass(), LogIndex(100), vec![key(1), key(2)]);
+    let found = ResyncStepResult::Compared {
+        differing: vec![],
+        gone: gone.clone(),
+        stale: false,
+        next: None,
+    };
+    assert_eq!(resync.step(SECOND, found), ResyncStep::Refetch { chunks: gone, upto });
+    assert_eq!(
+        resync.step(SECOND, stored(&[2])),
+        ResyncStep::Discard { chunks: vec![key(2)], upto }
+    );
+    assert_eq!(resync.step(SECOND, ResyncStepResult::Removed), ResyncStep::Ready(snapshot(100)));
 }

@@ -3,6 +3,7 @@
 //! Invariant: one transaction replaces or removes all versions of a chunk. Replay skips the changes
 //! that the newest version contains, so a history with a missing version would stay wrong.
 
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, to_usize};
 use nbd_model::{FormatLevel, LogIndex, ShardId};
 use nbd_planted::{Fault, is_planted};
 use redb::WriteTransaction;
@@ -12,11 +13,28 @@ use super::{CheckpointError, Checkpointer, ReceiveError, TransactionState};
 use crate::chunk::database::snapshots::VersionTable;
 use crate::chunk::database::{self, MetadataError};
 use crate::chunk::history::Version;
-use crate::chunk::meta::{ChunkKey, ChunkMeta};
+use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
 use crate::limits::VERSIONS_PER_CHANGE;
 use crate::transfer::{ChunkHistory, ChunkImage};
 
 impl Checkpointer {
+    /// Stores what a resync has fetched: with [`Self::write_chunks`] if each history is only a
+    /// current version, and with [`Self::write_histories`] otherwise.
+    ///
+    /// # Errors
+    /// As these functions.
+    pub fn write_fetched(
+        &mut self,
+        shard: ShardId,
+        upto: LogIndex,
+        histories: Vec<ChunkHistory>,
+    ) -> Result<(), ReceiveError> {
+        if histories.iter().any(|it| it.current.is_none() || !it.preserved.is_empty()) {
+            return self.write_histories(shard, upto, &histories);
+        }
+        self.write_chunks(shard, upto, histories.into_iter().filter_map(|it| it.current).collect())
+    }
+
     /// Replaces the histories of chunks with those of another replica. An empty history removes the
     /// chunk. Atomic, and durable on return. `upto` is as for [`Self::write_chunks`].
     ///
@@ -30,6 +48,20 @@ impl Checkpointer {
         histories: &[ChunkHistory],
     ) -> Result<(), ReceiveError> {
         self.reject_stale_source(shard, upto)?;
+        self.admit_histories(shard, histories)?;
+        self.receiving.entry(shard).or_default();
+        self.attempt(|this| this.put_histories(histories))?;
+        let receiving = self.receiving.entry(shard).or_default();
+        histories.iter().for_each(|history| receiving.received_history(history));
+        Ok(())
+    }
+
+    /// Validates histories from a peer, and prepares the database for their versions.
+    pub(super) fn admit_histories(
+        &mut self,
+        shard: ShardId,
+        histories: &[ChunkHistory],
+    ) -> Result<(), ReceiveError> {
         if let Some(bad) =
             histories.iter().find(|it| it.volume.shard() != shard || !it.is_consistent())
         {
@@ -38,14 +70,13 @@ impl Checkpointer {
         if histories.iter().any(|history| !history.preserved.is_empty()) {
             self.require_level::<ReceiveError>(FormatLevel::SNAPSHOTS)?;
         }
-        self.receiving.entry(shard).or_default();
-        self.attempt(|this| this.put_histories(histories))?;
-        let receiving = self.receiving.entry(shard).or_default();
-        histories.iter().for_each(|history| receiving.received_history(history));
         Ok(())
     }
 
-    fn put_histories(&mut self, histories: &[ChunkHistory]) -> Result<(), CheckpointError> {
+    pub(super) fn put_histories(
+        &mut self,
+        histories: &[ChunkHistory],
+    ) -> Result<(), CheckpointError> {
         let changes =
             histories.iter().map(|it| 1 + it.preserved.len().div_ceil(VERSIONS_PER_CHANGE));
         if self.changes_max()? < changes.sum() {
@@ -79,8 +110,9 @@ impl Checkpointer {
         self.commit_chunks(txn, progress.changed)
     }
 
-    /// Adds an image to `buffer` for a fresh slot. For an image with damaged blocks, prefers a copy
-    /// of the same version in `old`, which may be intact, and takes that copy out of the list.
+    /// Adds an image to `buffer` for a fresh slot, unless a copy of the same version in `old` is as
+    /// good. Takes such a copy out of the list. A replica that was away for a short time thus needs
+    /// space only for the new versions.
     fn store_image(
         &mut self,
         image: &ChunkImage,
@@ -92,7 +124,7 @@ impl Checkpointer {
             return Ok(ChunkMeta::hole(image.last_index));
         }
         let own = old.iter().position(|meta| meta.last_index == image.last_index);
-        if let Some(own) = own.filter(|_| image.damaged != 0) {
+        if let Some(own) = own.filter(|own| image.damaged != 0 || self.holds(&old[*own], image)) {
             return Ok(old.swap_remove(own));
         }
         let slot = self.take_slot(progress)?.ok_or(CheckpointError::NoSpace)?;
@@ -102,6 +134,18 @@ impl Checkpointer {
             buffer.write(self)?;
         }
         Ok(meta)
+    }
+
+    /// Whether the stored version equals the image, also in the data file.
+    fn holds(&self, stored: &ChunkMeta, image: &ChunkImage) -> bool {
+        let mut block = vec![0; to_usize(BLOCK_BYTES)];
+        let is_equal = |at| match stored.block(at) {
+            StoredBlock::Data { offset, .. } => {
+                self.base.read_data(&mut block, offset).is_ok() && image.block(at) == block
+            }
+            StoredBlock::Hole | StoredBlock::Zero => true,
+        };
+        *stored == image.meta(stored.slot, image.last_index) && (0..BLOCKS_PER_CHUNK).all(is_equal)
     }
 
     /// Like [`Self::remove_some`], for a shard with preserved versions.

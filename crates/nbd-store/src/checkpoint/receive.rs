@@ -69,8 +69,8 @@ impl ResyncState {
     }
 
     pub(super) fn received_history(&mut self, history: &ChunkHistory) {
-        self.created.remove(&(history.volume, history.chunk));
-        history.current.iter().for_each(|image| self.received(image));
+        self.created.remove(&history.key());
+        history.images().for_each(|image| self.received(image));
     }
 
     fn note(&mut self, key: ChunkKey) {

@@ -6,7 +6,9 @@ use nbd_model::{LogIndex, ShardId};
 
 use super::receive::check_image;
 use super::{Checkpointer, ReceiveError};
-use crate::transfer::ChunkImage;
+use crate::chunk::history::Version;
+use crate::chunk::meta::Slot;
+use crate::transfer::{ChunkHistory, ChunkImage, PreservedImage};
 
 impl Checkpointer {
     /// Replaces a damaged, diverged or missing chunk with another replica's copy. Durable on
@@ -72,5 +74,45 @@ impl Checkpointer {
             self.track_created((image.volume, image.chunk));
         }
         Ok(restored > 0)
+    }
+
+    /// Replaces all versions of a chunk with those of another replica. Durable on return. This
+    /// repairs what single copies cannot: a missing version, or one that the source has replaced.
+    ///
+    /// `upto` is as for [`Self::restore_chunk`]. The history omits the snapshots that its source
+    /// has deleted, so this replica must first apply all entries that the source had applied.
+    ///
+    /// Returns `false` and stores nothing if the history is ahead of this replica, or if the local
+    /// checkpoint is beyond `upto`.
+    ///
+    /// # Errors
+    /// [`ReceiveError::BadChunk`], [`ReceiveError::Level`] or [`ReceiveError::Store`].
+    pub fn restore_history(
+        &mut self,
+        shard: ShardId,
+        upto: LogIndex,
+        mut history: ChunkHistory,
+    ) -> Result<bool, ReceiveError> {
+        let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
+        self.admit_histories(shard, std::slice::from_ref(&history))?;
+        let is_ahead = history.newest_index() > target.state.read().metadata.applied;
+        if is_ahead || self.records[&shard].applied > upto {
+            return Ok(false);
+        }
+        // No reclaim would come back for a version that it has freed already.
+        let (key, known) = (history.key(), &self.references[&shard]);
+        history.preserved.retain(|PreservedImage { until, image }| {
+            known.needs(
+                key.0,
+                &Version { until: *until, meta: image.meta(Slot(0), image.last_index) },
+            )
+        });
+        let was_missing = self.attempt(|this| this.base.database().read()?.chunk(key))?.is_none();
+        let is_created = was_missing && history.current.is_some();
+        self.attempt(|this| this.put_histories(&[history]))?;
+        if is_created {
+            self.track_created(key);
+        }
+        Ok(true)
     }
 }

@@ -78,6 +78,15 @@ impl References {
         self.0.contains(&(branch, index))
     }
 
+    /// The referenced indexes of `branch` through `last`, oldest first.
+    pub(crate) fn through(
+        &self,
+        branch: VolumeId,
+        last: LogIndex,
+    ) -> impl Iterator<Item = LogIndex> {
+        self.0.range((branch, LogIndex::ZERO)..=(branch, last)).map(|(_, index)| *index)
+    }
+
     /// The newest referenced index of `branch`.
     pub(crate) fn newest(&self, branch: VolumeId) -> Option<LogIndex> {
         self.newest_before(branch, LogIndex(u64::MAX))

@@ -33,7 +33,7 @@ impl ShardReader {
         chunk: ChunkIndex,
     ) -> Result<ChunkHistory, ReadError> {
         let key = (volume, chunk);
-        let mut history = ChunkHistory { volume, chunk, current: None, preserved: Vec::new() };
+        let mut history = ChunkHistory::empty(key);
         if !self.is_valid_key(volume, chunk) {
             return Ok(history);
         }
@@ -62,6 +62,61 @@ impl ShardReader {
             }
         }
         Ok(history)
+    }
+
+    /// Reads a chunk for a resync. Uses [`Self::read_history`] only where snapshots require it.
+    ///
+    /// # Errors
+    /// A failure of the disk or the database.
+    pub fn read_for_resync(&self, key: ChunkKey) -> Result<ChunkHistory, ReadError> {
+        match self.read_chunk_with_damaged(key.0, key.1) {
+            Ok(current) => Ok(ChunkHistory { current, ..ChunkHistory::empty(key) }),
+            Err(ReadError::HasSnapshots) => self.read_history(key.0, key.1),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// One snapshot for each stored version of a chunk that snapshots read, oldest first. A repair
+    /// addresses the versions by these ids.
+    ///
+    /// # Errors
+    /// A failure of the database.
+    pub fn snapshots_reading(&self, key: ChunkKey) -> Result<Vec<VolumeId>, ReadError> {
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
+        let mut versions = reader.versions_of(key)?;
+        let current = reader.current.chunk(key)?;
+        versions.extend(current.map(|meta| Version { until: LogIndex(u64::MAX), meta }));
+        Ok(self.snapshots_within(key.0, &versions))
+    }
+
+    /// Whether a snapshot of `branch` is newer than entry `index`. A later version of a chunk is
+    /// then no substitute for the version of that entry.
+    #[must_use]
+    pub fn has_snapshot_after(&self, branch: VolumeId, index: LogIndex) -> bool {
+        self.shared_until(branch) > Some(index)
+    }
+
+    fn snapshots_within(&self, branch: VolumeId, versions: &[Version]) -> Vec<VolumeId> {
+        let state = self.shard.state.read();
+        let newest = |it: &Version| state.metadata.snapshots.newest_within(branch, &it.span());
+        versions.iter().filter_map(newest).map(|snapshot| snapshot.id).collect()
+    }
+
+    /// Reads the preserved version that entry `last_index` has written, if it is stored.
+    pub(super) fn read_version(
+        &self,
+        key: ChunkKey,
+        last_index: LogIndex,
+    ) -> Result<Option<ChunkImage>, ReadError> {
+        if !self.is_valid_key(key.0, key.1) || self.shard.base.preserved_counts().of(key.0) == 0 {
+            return Ok(None);
+        }
+        let pin = Arc::clone(&self.shard.state.read().pin);
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
+        let version = reader.next_version(key, last_index)?;
+        drop(reader);
+        let found = version.filter(|version| version.meta.last_index == last_index);
+        found.map_or(Ok(None), |version| self.read_stored(&pin, key, version.meta))
     }
 
     /// Reads exactly this version, without any overlay.
@@ -121,10 +176,12 @@ impl ShardReader {
                 (reader.current.chunk(key)?, self.needed_versions(reader, key)?);
             (page.next, seen) = (Some(key), seen + 1 + versions.len());
             let Some(stamp) = stamp_of(current, versions.last()) else { continue };
-            // Nothing records when a trim removed the current version, so that may be recent.
+            // Nothing records when a trim removed the current version, so that may be recent. Most
+            // trims are old, and their bytes would keep the passes of a resync from shrinking.
             let is_changed = stamp > since || current.is_none();
             let all = versions.iter().map(|version| &version.meta).chain(&current);
-            let blocks = all.map(|meta| meta.present.count_ones()).sum();
+            let blocks =
+                if stamp > since { all.map(|it| it.present.count_ones()).sum() } else { 0 };
             page.add(key, is_changed.then_some((stamp, blocks)));
         }
         page.next = None;
@@ -143,9 +200,26 @@ impl ShardReader {
         Ok(stamp_of(reader.current.chunk(key)?, self.needed_versions(&reader, key)?.last()))
     }
 
-    /// Whether a snapshot needs a preserved version of the chunk. After a crash or a resync, that
-    /// may be a snapshot that this replica has not applied yet.
-    pub(super) fn has_needed_versions(&self, key: ChunkKey) -> Result<bool, MetadataError> {
+    /// The newest entry that the data file shows: a change, or a snapshot with a preserved version.
+    /// Scans all chunks of the shard, including those of volumes that no applied entry has created.
+    pub(crate) fn newest_stored_change(&self) -> Result<LogIndex, ReadError> {
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
+        let mut newest = LogIndex::ZERO;
+        for row in reader.current.shard_chunks(self.shard.id, None)? {
+            newest = newest.max(row?.1.last_index);
+        }
+        for row in reader.shard_versions(self.shard.id)? {
+            newest = newest.max(row?.1.until);
+        }
+        Ok(newest)
+    }
+
+    /// Whether the current version is not enough for a resync. After a crash or a resync, a version
+    /// may belong to a snapshot that this replica has not applied yet.
+    pub(super) fn needs_history(&self, key: ChunkKey) -> Result<bool, MetadataError> {
+        if self.has_snapshot_after(key.0, LogIndex::ZERO) {
+            return Ok(true);
+        }
         if self.shard.base.preserved_counts().of(key.0) == 0 {
             return Ok(false);
         }
@@ -167,11 +241,7 @@ impl ShardReader {
             let Some(key) = reader.next_in_shard(self.shard.id, after)? else { return Ok(None) };
             let versions = reader.versions_of(key)?;
             keys.push(key);
-            let state = self.shard.state.read();
-            for version in &versions {
-                let snapshot = state.metadata.snapshots.newest_within(key.0, &version.span());
-                keys.extend(snapshot.map(|snapshot| (snapshot.id, key.1)));
-            }
+            keys.extend(self.snapshots_within(key.0, &versions).into_iter().map(|id| (id, key.1)));
             (after, seen) = (Some(key), seen + 1 + versions.len());
         }
         Ok(after)

@@ -210,16 +210,6 @@ impl ShardReader {
         Ok(unallocated)
     }
 
-    /// The newest entry that changed a chunk in the data file. **Blocks** to scan all chunks of the
-    /// shard, including those of volumes that no applied entry has created.
-    pub(crate) fn newest_stored_change(&self) -> Result<LogIndex, ReadError> {
-        let mut newest = LogIndex::ZERO;
-        for row in self.shard.base.database().read()?.shard_chunks(self.shard.id, None)? {
-            newest = newest.max(row?.1.last_index);
-        }
-        Ok(newest)
-    }
-
     /// All open sessions.
     #[must_use]
     pub fn sessions(&self) -> Vec<SessionInfo> {

@@ -23,7 +23,6 @@ use nbd_model::limits::{
 };
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use nbd_planted::{Fault, is_planted};
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::ancestry::Ancestry;
 use super::layers::Overlays;
@@ -32,11 +31,11 @@ use super::reader::ShardReader;
 use super::snapshot;
 use crate::chunk::database::MetadataError;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
-use crate::limits::{DIGEST_CHUNKS, PAGE_CHUNKS_MAX};
+use crate::limits::PAGE_CHUNKS_MAX;
 use crate::overlay::{Layer, LayerStack, OverlayChunk};
 use crate::transfer::{
-    ChunkDigest, ChunkImage, DamagedChunk, LOST_BLOCK_CRC, ManifestPage, RangeDigest, ScrubPage,
-    ShardSnapshot, WantedBlock, ensure_mismatch,
+    ChunkImage, DamagedChunk, LOST_BLOCK_CRC, ManifestPage, ScrubPage, ShardSnapshot, WantedBlock,
+    ensure_mismatch,
 };
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
@@ -135,14 +134,13 @@ impl ShardReader {
         volume: VolumeId,
         chunk: ChunkIndex,
     ) -> Result<Option<ChunkImage>, ReadError> {
-        let image = self.read_image((volume, chunk), !is_planted(Fault::LostBlockStopsResync))?;
-        // Check afterwards, because the image may be newer than a snapshot that is taken meanwhile.
-        let has_snapshots = self.shard.state.read().metadata.snapshots.count_of(volume) > 0;
-        if has_snapshots || self.has_needed_versions((volume, chunk))? {
-            Err(ReadError::HasSnapshots)
-        } else {
-            Ok(image)
+        let key = (volume, chunk);
+        if self.needs_history(key)? {
+            return Err(ReadError::HasSnapshots);
         }
+        let image = self.read_image(key, !is_planted(Fault::LostBlockStopsResync))?;
+        // Check again, because the image may be newer than a snapshot that is taken meanwhile.
+        if self.needs_history(key)? { Err(ReadError::HasSnapshots) } else { Ok(image) }
     }
 
     fn read_image(
@@ -198,77 +196,22 @@ impl ShardReader {
         Ok(stamp == Some(last_index))
     }
 
-    /// Returns up to `max` digests of non-empty ranges, starting after the range that contains
-    /// `after`. An empty result marks the end.
-    ///
-    /// # Errors
-    /// A failure of the database.
-    pub fn digests(
-        &self,
-        after: Option<ChunkKey>,
-        max: usize,
-    ) -> Result<Vec<RangeDigest>, ReadError> {
-        let range_of = |chunk: ChunkIndex| ChunkIndex(chunk.0 / DIGEST_CHUNKS * DIGEST_CHUNKS);
-        let last_of = |chunk: ChunkIndex| ChunkIndex(range_of(chunk).0 | (DIGEST_CHUNKS - 1));
-        let after = after.map(|(volume, chunk)| (volume, last_of(chunk)));
-        let reader = self.shard.base.database().read()?;
-        let mut found: Vec<RangeDigest> = Vec::new();
-        let mut hash = Xxh3::new();
-        for (seen, row) in reader.shard_chunks(self.shard.id, after)?.enumerate() {
-            let ((volume, chunk), meta) = row?;
-            let first = range_of(chunk);
-            let is_same_range =
-                found.last().is_some_and(|last| last.volume == volume && last.first == first);
-            if !is_same_range {
-                if found.len() >= max || seen >= PAGE_CHUNKS_MAX {
-                    break;
-                }
-                hash.reset();
-                found.push(RangeDigest { volume, first, digest: 0, newest: LogIndex::ZERO });
-            }
-            for part in [chunk.0, meta.last_index.0, digest_of(&meta)] {
-                hash.update(&part.to_le_bytes());
-            }
-            if let Some(range) = found.last_mut() {
-                range.digest = hash.digest();
-                range.newest = range.newest.max(meta.last_index);
-            }
-        }
-        Ok(found)
-    }
-
-    /// The digests of the stored chunks in a range. The range is cut to [`DIGEST_CHUNKS`] chunks.
-    ///
-    /// # Errors
-    /// A failure of the database.
-    pub fn chunk_digests(
-        &self,
-        volume: VolumeId,
-        chunks: Range<ChunkIndex>,
-    ) -> Result<Vec<ChunkDigest>, ReadError> {
-        let end = chunks.end.0.min(chunks.start.0.saturating_add(DIGEST_CHUNKS));
-        if volume.shard() != self.shard.id || chunks.start.0 >= end {
-            return Ok(Vec::new());
-        }
-        let reader = self.shard.base.database().read()?;
-        let mut found = Vec::new();
-        for row in reader.range(volume, &(chunks.start..ChunkIndex(end)))? {
-            let (chunk, meta) = row?;
-            let (last_index, digest) = (meta.last_index, digest_of(&meta));
-            found.push(ChunkDigest { chunk, last_index, digest });
-        }
-        Ok(found)
-    }
-
-    /// Reads a block for a replica whose own copy is damaged. Returns the current or the
-    /// checkpointed version, whichever is new enough and matches the checksum. The result also
-    /// has the newest entry that changed the chunk in that version.
+    /// Reads a block for a replica whose own copy is damaged. Prefers a preserved version of
+    /// exactly the wanted entry. Otherwise returns the current or the checkpointed version,
+    /// whichever is new enough and matches the checksum. The result also has the newest entry that
+    /// changed the chunk in that version.
     ///
     /// # Errors
     /// A failure of the disk or the database. A damaged local copy gives `None`, not an error.
     pub fn read_block(&self, wanted: WantedBlock) -> Result<Option<(Bytes, LogIndex)>, ReadError> {
         let WantedBlock { volume, block, crc, min_last_index } = wanted;
         let (key, at) = ((volume, ChunkIndex(block / PER_CHUNK)), to_usize(block % PER_CHUNK));
+        if let Some(image) = self.read_version(key, min_last_index)?
+            && image.damaged & (1 << at) == 0
+            && crc32c(&image.block(at)) == crc
+        {
+            return Ok(Some((Bytes::copy_from_slice(&image.block(at)), min_last_index)));
+        }
         for as_of in [AsOf::Now, AsOf::Checkpoint] {
             let view = self.view_blocks(key, as_of, at..at + 1)?;
             let Some(mut view) = view.filter(|view| view.last_index >= min_last_index) else {
@@ -445,18 +388,4 @@ pub(super) fn image_of(
     let (last_index, data) = (view.last_index, data.freeze());
     let image = ChunkImage { volume, chunk, last_index, present, zero, damaged, crcs, data };
     (present | zero != 0).then_some(image)
-}
-
-/// Hashes the block states and checksums. Omits the slot, which differs between replicas.
-fn digest_of(meta: &ChunkMeta) -> u64 {
-    if meta.crcs.contains(&LOST_BLOCK_CRC) {
-        return ChunkDigest::UNKNOWN;
-    }
-    let mut bytes = [0; 4 + 4 * BLOCKS_PER_CHUNK];
-    bytes[..2].copy_from_slice(&meta.present.to_le_bytes());
-    bytes[2..4].copy_from_slice(&meta.zero.to_le_bytes());
-    for (out, crc) in bytes[4..].as_chunks_mut().0.iter_mut().zip(meta.crcs) {
-        *out = crc.to_le_bytes();
-    }
-    xxh3_64(&bytes)
 }

@@ -125,7 +125,11 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) fn new(seed: u64, size: usize) -> Self {
-        let disk = MemoryDisk::new(seed);
+        Self::on(MemoryDisk::new(seed), size)
+    }
+
+    /// Like [`Self::new`], on a disk whose shard may be formed already.
+    pub(crate) fn on(disk: MemoryDisk, size: usize) -> Self {
         let mut node = open(&disk);
         let volume = node.prepare("v", size as u64).unwrap();
         let (live, snapshots) = (Model::new(size), BTreeMap::new());

@@ -9,7 +9,9 @@ use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::v1;
 use nbd_store::limits::DIGEST_CHUNKS;
-use nbd_store::{ChunkDigest, ChunkImage, ChunkKey, ChunkRun, ChunkVersion, RangeDigest};
+use nbd_store::{
+    ChunkDigest, ChunkImage, ChunkKey, ChunkRun, ChunkVersion, RangeDigest, SnapshotDigests,
+};
 
 pub(crate) const fn key_to_wire(key: ChunkKey) -> v1::ChunkKey {
     v1::ChunkKey { volume: key.0.0, chunk: key.1.0 }
@@ -60,6 +62,7 @@ pub(crate) fn image_to_wire(image: ChunkImage) -> v1::ChunkImage {
         damaged: u32::from(image.damaged),
         crcs: (0..BLOCKS_PER_CHUNK).filter(present).map(|at| image.crcs[at]).collect(),
         data: image.data,
+        until: 0,
     }
 }
 
@@ -121,6 +124,19 @@ pub(crate) const fn digest_from_wire(digest: v1::ChunkDigest) -> ChunkDigest {
     ChunkDigest { chunk, last_index, digest: digest.digest }
 }
 
+/// Parses the digests of snapshots in a reply. `upto` is the newest index that was asked for.
+pub(crate) fn snapshot_digests_from_wire(
+    indexes: Vec<u64>,
+    chunks: Vec<v1::ChunkDigest>,
+    upto: LogIndex,
+) -> Result<SnapshotDigests, CallRefusal> {
+    if !indexes.is_sorted_by(|older, newer| older < newer) || indexes.last() > Some(&upto.0) {
+        return Err(CallRefusal::Malformed("the snapshot indexes are out of order or too new"));
+    }
+    let indexes = indexes.into_iter().map(LogIndex).collect();
+    Ok(SnapshotDigests { indexes, chunks: chunks.into_iter().map(digest_from_wire).collect() })
+}
+
 /// Validates the chunk range of a digest request.
 pub(crate) fn digest_range(start: u64, end: u64) -> Result<Range<ChunkIndex>, CallRefusal> {
     if start > end || end - start > DIGEST_CHUNKS {
@@ -161,6 +177,14 @@ mod tests {
         let wire = image_to_wire(image());
         assert_eq!(wire.crcs.len(), 2);
         assert_eq!(image_from_wire(wire).unwrap(), image());
+    }
+
+    #[test]
+    fn snapshot_indexes_must_ascend_up_to_the_requested_one() {
+        let parse =
+            |indexes: &[u64]| snapshot_digests_from_wire(indexes.into(), vec![], LogIndex(9));
+        assert!(parse(&[]).is_ok() && parse(&[3, 9]).is_ok());
+        assert!(parse(&[3, 3]).is_err() && parse(&[4, 3]).is_err() && parse(&[10]).is_err());
     }
 
     #[test]

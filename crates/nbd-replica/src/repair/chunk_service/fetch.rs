@@ -4,31 +4,43 @@ use std::time::Instant;
 
 use nbd_rpc::v1;
 use nbd_service::workers::spawn_blocking;
-use nbd_store::{ChunkImage, ChunkKey, ReadError, ShardReader};
+use nbd_store::{ChunkHistory, ChunkKey, ReadError, ShardReader};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::convert::image_to_wire;
+use super::histories::to_messages;
 use super::{AdmittedCall, MESSAGE_CHUNKS_MAX, read_error};
 use crate::repair::blocks::Repairer;
 
+/// What a peer wants of each chunk.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum FetchKind {
+    /// One version without damaged blocks, for a repair.
+    Intact,
+    /// The current version, for the resync of a release without snapshots.
+    Current,
+    /// All versions that snapshots need, for a resync.
+    History,
+}
+
 /// Reads and sends chunks. Stops early if the peer disconnects or the disk fails.
 ///
-/// With `with_damaged`, the function fetches damaged blocks from other replicas, and marks those
-/// that it cannot get. Otherwise it leaves damaged chunks out, and ends the stream with an error
-/// after all other chunks. Both ways queue the local copies for repair.
+/// [`FetchKind::Intact`] leaves damaged chunks out, and ends the stream with an error after all
+/// other chunks. The other kinds fetch damaged blocks from other replicas, and mark those that they
+/// cannot get. All kinds queue the local copies for repair.
 pub(super) async fn send_chunks(
     call: AdmittedCall,
     keys: Vec<ChunkKey>,
-    with_damaged: bool,
+    kind: FetchKind,
     messages: mpsc::Sender<Result<v1::FetchReply, Status>>,
     repairer: Repairer,
 ) {
-    let mut failed = None;
-    for keys in keys.chunks(MESSAGE_CHUNKS_MAX) {
-        let (reader, keys) = (call.reader.clone(), keys.to_vec());
-        let read = spawn_blocking(move || read_chunks(&reader, &keys, with_damaged)).await;
-        let Ok(ChunksRead { mut images, damaged, error, disk_failed }) = read else {
+    let (mut failed, mut done) = (None, 0);
+    while done < keys.len() {
+        let end = (done + 1).next_multiple_of(MESSAGE_CHUNKS_MAX).min(keys.len());
+        let (reader, some) = (call.reader.clone(), keys[done..end].to_vec());
+        let read = spawn_blocking(move || read_chunks(&reader, &some, kind)).await;
+        let Ok(ChunksRead { mut histories, covered, damaged, error, disk_failed }) = read else {
             failed = Some(Status::internal("reading chunks panicked"));
             break;
         };
@@ -38,16 +50,18 @@ pub(super) async fn send_chunks(
         }
         if !damaged.is_empty() {
             damaged.into_iter().for_each(|chunk| repairer.queue(chunk));
-            repairer.repair_images(call.reader.shard(), &mut images).await;
+            repairer.repair_histories(&call.reader, &mut histories).await;
         }
-        failed = error.or(failed);
-        let bytes = images.iter().map(|image| image.data.len() as u64).sum();
-        let chunks = images.into_iter().map(image_to_wire).collect();
-        if messages.send(Ok(v1::FetchReply { chunks })).await.is_err() {
-            return;
-        }
-        if let Some(group) = &call.group {
-            group.write_throttle().record_sent(Instant::now(), call.from, bytes);
+        (failed, done) = (error.or(failed), done + covered);
+        let continues = done < end && !disk_failed;
+        for message in to_messages(histories, call.reader.applied(), continues) {
+            let bytes = message.chunks.iter().map(|image| image.data.len() as u64).sum();
+            if messages.send(Ok(message)).await.is_err() {
+                return;
+            }
+            if let Some(group) = &call.group {
+                group.write_throttle().record_sent(Instant::now(), call.from, bytes);
+            }
         }
         if disk_failed {
             break;
@@ -58,11 +72,13 @@ pub(super) async fn send_chunks(
     }
 }
 
-/// The chunks of one message.
+/// The result of [`read_chunks`].
 #[derive(Default)]
 struct ChunksRead {
-    images: Vec<ChunkImage>,
-    /// The chunks that need a repair, whether they are in `images` or not.
+    histories: Vec<ChunkHistory>,
+    /// The number of keys that were handled.
+    covered: usize,
+    /// The chunks that need a repair, whether they are in `histories` or not.
     damaged: Vec<ChunkKey>,
     /// The error of the last chunk that was left out.
     error: Option<Status>,
@@ -70,19 +86,26 @@ struct ChunksRead {
     disk_failed: bool,
 }
 
-/// Reads the chunks of one message. **Blocks.**
-fn read_chunks(reader: &ShardReader, keys: &[ChunkKey], with_damaged: bool) -> ChunksRead {
-    let read_chunk =
-        if with_damaged { ShardReader::read_chunk_with_damaged } else { ShardReader::read_chunk };
-    let mut read = ChunksRead::default();
-    for &(volume, chunk) in keys {
-        match read_chunk(reader, volume, chunk) {
-            Ok(None) => {}
-            Ok(Some(image)) => {
-                if image.damaged != 0 {
-                    read.damaged.push((volume, chunk));
-                }
-                read.images.push(image);
+/// Reads chunks until they fill a message, so that at most one long history is in memory.
+/// **Blocks.**
+fn read_chunks(reader: &ShardReader, keys: &[ChunkKey], kind: FetchKind) -> ChunksRead {
+    let (mut read, mut images) = (ChunksRead::default(), 0);
+    for &key in keys {
+        if images >= MESSAGE_CHUNKS_MAX {
+            break;
+        }
+        read.covered += 1;
+        let alone = |current| ChunkHistory { current, ..ChunkHistory::empty(key) };
+        let found = match kind {
+            FetchKind::Intact => reader.read_chunk(key.0, key.1).map(alone),
+            FetchKind::Current => reader.read_chunk_with_damaged(key.0, key.1).map(alone),
+            FetchKind::History => reader.read_for_resync(key),
+        };
+        match found {
+            Ok(history) => {
+                images += history.images().count();
+                read.damaged.extend(history.is_damaged().then_some(key));
+                read.histories.push(history);
             }
             Err(error) => {
                 read.error = Some(read_error(&error));
@@ -90,7 +113,7 @@ fn read_chunks(reader: &ShardReader, keys: &[ChunkKey], with_damaged: bool) -> C
                     read.disk_failed = true;
                     break;
                 }
-                read.damaged.push((volume, chunk));
+                read.damaged.push(key);
             }
         }
     }

@@ -11,7 +11,7 @@ use nbd_model::ids::NAME_BYTES_MAX;
 use nbd_model::limits::{
     ADDRESS_BYTES_MAX, CORDONED_MAX, DESCRIPTION_BYTES_MAX, LABEL_NAME_BYTES_MAX,
     LABEL_VALUE_BYTES_MAX, LABELS_MAX, REPLICAS_KNOWN_MAX, SESSION_WINDOW, SESSIONS_MAX,
-    VOLUME_NAME_BYTES_MAX, VOLUMES_MAX,
+    SNAPSHOTS_MAX, VOLUME_NAME_BYTES_MAX, VOLUMES_MAX,
 };
 use nbd_model::{LogIndex, Membership, ReplicaId, Term};
 use nbd_rpc::error::CallRefusal;
@@ -38,6 +38,10 @@ const LABELS_BYTES_MAX: usize = 2 + LABELS_MAX * (2 + LABEL_NAME_BYTES_MAX + LAB
 /// Maximum size of a session record: id and length, fixed fields, and a window full of rejections.
 pub(crate) const SESSION_RECORD_BYTES_MAX: usize = 20 + 72 + 16 * WINDOW;
 
+/// Upper bound for a snapshot's record without its labels, and for the tagged fields of a volume.
+/// These have a few numbers and short names.
+const SMALL_FIELDS_BYTES_MAX: usize = 1024;
+
 /// Maximum size of the members, known replicas, cordoned nodes and replacements.
 const MEMBERS_BYTES_MAX: usize =
     28 + REPLICAS_KNOWN_MAX * (8 + REPLICA_BYTES_MAX + 16) + CORDONED_MAX * (2 + NAME_BYTES_MAX);
@@ -45,11 +49,12 @@ const MEMBERS_BYTES_MAX: usize =
 /// Maximum size of a replica record: ids, lengths, node name and three addresses.
 const REPLICA_BYTES_MAX: usize = 8 + 16 + 8 + NAME_BYTES_MAX + 3 * ADDRESS_BYTES_MAX;
 
-/// Body size of a shard at all its limits, about 2 GiB. For comparison, 50,000 volumes with a few
+/// Body size of a shard at all its limits, about 3.5 GiB. For comparison, 50,000 volumes with a few
 /// labels each take about 15 MiB.
 pub(crate) const BODY_BYTES_MAX: usize = FRAME_BYTES
     + MEMBERS_BYTES_MAX
-    + VOLUMES_MAX * VOLUME_RECORD_BYTES_MAX
+    + VOLUMES_MAX * (VOLUME_RECORD_BYTES_MAX + SMALL_FIELDS_BYTES_MAX)
+    + SNAPSHOTS_MAX * (LABELS_BYTES_MAX + SMALL_FIELDS_BYTES_MAX)
     + SESSIONS_MAX * SESSION_RECORD_BYTES_MAX;
 
 #[expect(clippy::cast_possible_truncation, reason = "a window has 256 places")]

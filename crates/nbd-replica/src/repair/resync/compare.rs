@@ -1,9 +1,12 @@
 //! Compares the digests of two replicas whose checkpoints may cover different entries.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use nbd_model::ChunkIndex;
-use nbd_store::ChunkDigest;
+use nbd_model::{ChunkIndex, VolumeId};
+use nbd_service::workers::run_blocking;
+use nbd_shard::resync::compare_snapshots;
+use nbd_store::{ChunkDigest, ChunkKey, ReadError, ShardReader, SnapshotDigests};
 
 use crate::repair::chunk_service::DigestsAt;
 
@@ -32,6 +35,22 @@ pub(crate) fn mismatches(theirs: &DigestsAt, mine: &DigestsAt) -> Vec<ChunkIndex
     wrong.sort_unstable();
     wrong.dedup();
     wrong
+}
+
+/// Returns the chunks of a range that the snapshots in `theirs` read differently here. Returns
+/// `None` if this replica has deleted one of these snapshots meanwhile.
+pub(crate) async fn snapshot_mismatches(
+    reader: &ShardReader,
+    branch: VolumeId,
+    range: Range<ChunkIndex>,
+    theirs: &SnapshotDigests,
+) -> Result<Option<Vec<ChunkKey>>, ReadError> {
+    if theirs.indexes.is_empty() {
+        return Ok(Some(Vec::new()));
+    }
+    let (reader, indexes) = (reader.clone(), theirs.indexes.clone());
+    let mine = run_blocking(move || reader.snapshot_digests_at(branch, range, &indexes)).await?;
+    Ok(mine.map(|mine| compare_snapshots(branch, theirs, &mine)))
 }
 
 /// Whether the replica `without` should have the chunk. That is so if it has applied the chunk's

@@ -14,15 +14,16 @@ use nbd_shard::resync::{
     Resync, ResyncStep, ResyncStepResult, compare_chunks, digest_range_from, unequal_ranges,
 };
 use nbd_store::{
-    CheckpointError, ChunkImage, ChunkKey, ChunkVersion, ReadError, ReceiveError, ShardReader,
-    ShardSnapshot,
+    CheckpointError, ChunkHistory, ChunkImage, ChunkKey, ChunkVersion, ReadError, ReceiveError,
+    ShardReader, ShardSnapshot,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use super::compare::snapshot_mismatches;
 use super::progress::{ProgressMeter, ResyncProgress, ResyncTotals};
-use super::source::{ChunkPeers, ChunkSource, ChunkStream, SourceError};
+use super::source::{ChunkPeers, ChunkSource, HistoryStream, SourceError};
 use super::throttle::Throttle;
 use super::{GroupMessage, Offer, ResyncGroup, ResyncInbox};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
@@ -30,8 +31,11 @@ use crate::disk::failure::Failure;
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
 
 /// Size of a batch of chunks to store. Such a job takes about 10 ms, and may delay a checkpoint for
-/// that long.
+/// that long. A history is never split, so the last one may exceed this size.
 const STORE_BYTES: usize = 4 << 20;
+
+/// Number of versions at which a batch ends. Allocated zeroes have no data, but each needs a row.
+const STORE_VERSIONS: usize = 1024;
 
 /// Delay before retrying an installation that ran out of space.
 const INSTALL_PAUSE: Duration = Duration::from_secs(1);
@@ -334,7 +338,6 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 Ok(ResyncStepResult::Stored { gone })
             }
             ResyncStep::Refetch { chunks, upto } => {
-                warn!(shard = %self.shard, chunks = chunks.len(), "refetching differing chunks");
                 // The pass has already counted these chunks.
                 self.meter.begin_step();
                 let gone = self.fetch(&source, upto, chunks).await?;
@@ -410,7 +413,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         if chunks.is_empty() {
             return Ok(Vec::new());
         }
-        let mut fetching = source.fetch_with_damaged(&chunks).await?;
+        let mut fetching = source.fetch_histories(&chunks).await?;
         let mut wanted: HashSet<ChunkKey> = chunks.into_iter().collect();
         let mut batch = self.receive_batch(&mut fetching, &mut wanted).await?;
         while !batch.is_empty() {
@@ -428,32 +431,34 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     /// the end of the stream.
     async fn receive_batch(
         &self,
-        fetching: &mut ChunkStream,
+        fetching: &mut HistoryStream,
         wanted: &mut HashSet<ChunkKey>,
-    ) -> Result<Vec<ChunkImage>, SourceError> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while bytes < STORE_BYTES
-            && let Some(images) = fetching.next().await?
+    ) -> Result<Vec<ChunkHistory>, SourceError> {
+        let (mut batch, mut bytes, mut versions) = (Vec::new(), 0, 0);
+        while bytes < STORE_BYTES as u64
+            && versions < STORE_VERSIONS
+            && let Some(histories) = fetching.next().await?
         {
-            for image in images {
+            for history in histories {
                 // Ignore unrequested and duplicate chunks.
-                if wanted.remove(&(image.volume, image.chunk)) {
-                    bytes += image.data.len();
-                    batch.push(image);
+                if wanted.remove(&history.key()) {
+                    bytes += history.bytes();
+                    versions += history.images().count();
+                    batch.push(history);
                 }
             }
         }
         if !batch.is_empty() {
-            self.parts.throttle.take(bytes as u64).await;
+            self.parts.throttle.take(bytes).await;
         }
         Ok(batch)
     }
 
-    async fn store(&self, upto: LogIndex, batch: Vec<ChunkImage>) -> Result<(), StepError> {
-        let bytes = batch.iter().map(|image| image.data.len() as u64).sum();
-        self.meter.stored(batch.len(), bytes);
-        if let Some(first) = batch.iter().find_map(|image| image.wanted_blocks().next()) {
-            let blocks: u32 = batch.iter().map(|image| image.damaged.count_ones()).sum();
+    async fn store(&self, upto: LogIndex, batch: Vec<ChunkHistory>) -> Result<(), StepError> {
+        self.meter.stored(batch.len(), batch.iter().map(ChunkHistory::bytes).sum());
+        let images = || batch.iter().flat_map(ChunkHistory::images);
+        if let Some(first) = images().flat_map(ChunkImage::wanted_blocks).next() {
+            let blocks: u32 = images().map(|image| image.damaged.count_ones()).sum();
             warn!(
                 shard = %self.shard, blocks, volume = %first.volume, first_block = first.block,
                 "the resync copies damaged blocks: reads of them fail until a client overwrites \
@@ -477,12 +482,19 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         let (mut differing, mut gone) = (Vec::new(), Vec::new());
         for (volume, first) in ranges {
             let range = digest_range_from(first);
-            let theirs = source.chunk_digests(volume, range.clone()).await?;
+            let (theirs, snapshots) = source.chunk_digests(volume, range.clone(), upto).await?;
+            let wrong =
+                snapshot_mismatches(&self.reader, volume, range.clone(), &snapshots).await?;
             let reader = self.reader.clone();
             let mine = run_blocking(move || DigestsAt::read(&reader, volume, range)).await?;
             let found = compare_chunks(volume, &theirs.chunks, &mine.chunks, upto);
-            differing.extend(found.differing);
+            differing.extend(found.differing.into_iter().chain(wrong.unwrap_or_default()));
             gone.extend(found.gone);
+        }
+        if !differing.is_empty() {
+            differing.sort_unstable();
+            differing.dedup();
+            warn!(shard = %self.shard, chunks = differing.len(), "refetching differing chunks");
         }
         let stale = next.is_none() && self.checkpointed().await? != self.reader.applied();
         if stale {

@@ -8,7 +8,10 @@ use nbd_model::{ChunkIndex, LogIndex, NodeName, ReplicaId, ShardId, VolumeId};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::v1::chunks_client::ChunksClient;
 use nbd_rpc::{Channels, KnownCluster, MESSAGE_BYTES_MAX, v1, with_timeout};
-use nbd_store::{ChunkImage, ChunkKey, ManifestPage, RangeDigest, ShardSnapshot, WantedBlock};
+use nbd_store::{
+    ChunkHistory, ChunkImage, ChunkKey, ManifestPage, RangeDigest, ShardSnapshot, SnapshotDigests,
+    WantedBlock,
+};
 use tokio_stream::adapters::Fuse;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Channel;
@@ -16,8 +19,9 @@ use tonic::{Status, Streaming};
 
 use crate::repair::chunk_service::convert::{
     digest_from_wire, image_from_wire, is_block, key_from_wire, key_to_wire, range_from_wire,
-    run_from_wire, stamp_from_wire,
+    run_from_wire, snapshot_digests_from_wire, stamp_from_wire,
 };
+use crate::repair::chunk_service::histories::ArrivingHistories;
 use crate::repair::chunk_service::snapshot::ArrivingSnapshot;
 use crate::repair::chunk_service::{
     BLOCKS_MAX, DIGEST_RANGES_MAX, DigestsAt, MANIFEST_CHUNKS_MAX, MESSAGE_CHUNKS_MAX,
@@ -155,27 +159,48 @@ impl ChunkSource {
         self.start_fetch(chunks, false).await
     }
 
-    /// Starts to fetch chunks, including those with blocks that the source cannot repair.
-    pub(crate) async fn fetch_with_damaged(
+    /// Starts to fetch chunks with their preserved versions, including blocks that the source
+    /// cannot repair. A source of an earlier release has no snapshots, and sends current versions.
+    pub(crate) async fn fetch_histories(
         &self,
         chunks: &[ChunkKey],
-    ) -> Result<ChunkStream, SourceError> {
-        self.start_fetch(chunks, true).await
+    ) -> Result<HistoryStream, SourceError> {
+        let messages = self.start_fetch(chunks, true).await?;
+        Ok(HistoryStream {
+            messages,
+            arriving: ArrivingHistories::default(),
+            applied: LogIndex::ZERO,
+        })
+    }
+
+    /// Fetches one history, which may be empty. Also returns the last entry that the source had
+    /// applied when it read the history.
+    pub(crate) async fn fetch_history(
+        &self,
+        key: ChunkKey,
+    ) -> Result<(ChunkHistory, LogIndex), SourceError> {
+        let mut fetching = self.fetch_histories(&[key]).await?;
+        let mut found = ChunkHistory::empty(key);
+        while let Some(histories) = fetching.next().await? {
+            found = histories.into_iter().find(|history| history.key() == key).unwrap_or(found);
+        }
+        Ok((found, fetching.applied))
     }
 
     async fn start_fetch(
         &self,
         chunks: &[ChunkKey],
-        with_damaged: bool,
+        with_histories: bool,
     ) -> Result<ChunkStream, SourceError> {
         // Each message covers a fixed number of requested chunks, even if they do not exist.
         let messages_left = chunks.len().div_ceil(MESSAGE_CHUNKS_MAX);
         let chunks = chunks.iter().copied().map(key_to_wire).collect();
-        let request = v1::FetchRequest { to: self.address(), chunks, with_damaged };
+        let (to, with_damaged) = (self.address(), with_histories);
+        let request = v1::FetchRequest { to, chunks, with_damaged, with_histories };
         let mut client = self.client.clone();
         let call = tokio::time::timeout(FETCH_STALL, client.fetch(request));
         let stream = call.await.map_err(|_| stalled())??.into_inner().fuse();
-        Ok(ChunkStream { stream, messages_left, with_damaged })
+        Ok(ChunkStream { stream, messages_left })
     }
 
     /// Ends the pass for the snapshot at `upto`. Returns whether the source's log can replace
@@ -213,21 +238,27 @@ impl ChunkSource {
         Ok(reply.ranges.into_iter().map(range_from_wire).collect())
     }
 
+    /// Fetches the digests of a range: of its current versions, and of what the snapshots through
+    /// entry `upto` read.
     pub(crate) async fn chunk_digests(
         &self,
         volume: VolumeId,
         range: Range<ChunkIndex>,
-    ) -> Result<DigestsAt, SourceError> {
+        upto: LogIndex,
+    ) -> Result<(DigestsAt, SnapshotDigests), SourceError> {
+        let (to, volume, snapshots_upto) = (self.address(), volume.0, upto.0);
         let (start, end) = (range.start.0, range.end.0);
-        let volume = volume.0;
-        let request = v1::ChunkDigestsRequest { to: self.address(), volume, start, end };
+        let request = v1::ChunkDigestsRequest { to, volume, start, end, snapshots_upto };
         let request = with_timeout(CALL_DEADLINE, request);
         let reply = self.client.clone().chunk_digests(request).await?.into_inner();
-        Ok(DigestsAt {
+        let current = DigestsAt {
             before: LogIndex(reply.applied_before),
             after: LogIndex(reply.applied_after),
             chunks: reply.chunks.into_iter().map(digest_from_wire).collect(),
-        })
+        };
+        let snapshots =
+            snapshot_digests_from_wire(reply.snapshot_indexes, reply.snapshot_chunks, upto)?;
+        Ok((current, snapshots))
     }
 
     /// Fetches single blocks. An element is `None` if the source has no matching block.
@@ -290,13 +321,29 @@ pub(crate) struct ChunkStream<S = Fuse<Streaming<v1::FetchReply>>> {
     /// Messages still expected. A stopping source ends the stream early without an error, and the
     /// remaining chunks must not be mistaken for removed ones.
     pub(super) messages_left: usize,
-    /// Whether the caller has asked for chunks with damaged blocks too.
-    pub(super) with_damaged: bool,
+}
+
+/// A stream of fetched histories.
+#[derive(Debug)]
+pub(crate) struct HistoryStream {
+    messages: ChunkStream,
+    arriving: ArrivingHistories,
+    /// The last entry that the source had applied at its last read.
+    applied: LogIndex,
 }
 
 impl<S: Stream<Item = Result<v1::FetchReply, Status>> + Unpin> ChunkStream<S> {
-    /// Receives and verifies up to 1 MiB of chunks. Returns `None` at the end.
+    /// Receives and verifies up to 1 MiB of intact chunks. Returns `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<ChunkImage>>, SourceError> {
+        let Some(reply) = self.next_message().await? else { return Ok(None) };
+        if reply.continues || reply.chunks.iter().any(|it| it.damaged != 0 || it.until != 0) {
+            return Err(CallRefusal::Content("a chunk").into());
+        }
+        let images = reply.chunks.into_iter().map(image_from_wire).collect::<Result<_, _>>()?;
+        Ok(Some(images))
+    }
+
+    async fn next_message(&mut self) -> Result<Option<v1::FetchReply>, SourceError> {
         let message = tokio::time::timeout(FETCH_STALL, self.stream.next());
         let Some(reply) = message.await.map_err(|_| stalled())?.transpose()? else {
             return match self.messages_left {
@@ -304,11 +351,16 @@ impl<S: Stream<Item = Result<v1::FetchReply, Status>> + Unpin> ChunkStream<S> {
                 _ => Err(Status::unavailable("the source stopped before the last chunk").into()),
             };
         };
-        self.messages_left = self.messages_left.saturating_sub(1);
-        if !self.with_damaged && reply.chunks.iter().any(|image| image.damaged != 0) {
-            return Err(CallRefusal::Content("a chunk").into());
-        }
-        let images = reply.chunks.into_iter().map(image_from_wire).collect::<Result<_, _>>()?;
-        Ok(Some(images))
+        self.messages_left = self.messages_left.saturating_sub(usize::from(!reply.continues));
+        Ok(Some(reply))
+    }
+}
+
+impl HistoryStream {
+    /// Receives one message, and returns the histories that it finishes. Returns `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<ChunkHistory>>, SourceError> {
+        let Some(reply) = self.messages.next_message().await? else { return Ok(None) };
+        self.applied = LogIndex(reply.applied);
+        Ok(Some(self.arriving.take(reply)?))
     }
 }

@@ -3,6 +3,7 @@
 mod damaged_source;
 mod rejoin;
 mod repair;
+mod snapshots;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -453,10 +454,10 @@ async fn a_chunk_that_the_source_lost_after_it_was_listed_is_removed() {
 // Goal: chunks missing from a truncated stream are not mistaken for removed chunks.
 #[tokio::test]
 async fn a_truncated_fetch_is_an_error() {
-    let nothing = || Ok(v1::FetchReply { chunks: Vec::new() });
+    let nothing = || Ok(v1::FetchReply::default());
     let fetched = async |messages: usize| {
         let stream = tokio_stream::iter((0..messages).map(|_| nothing()));
-        let mut fetching = ChunkStream { stream, messages_left: 3, with_damaged: false };
+        let mut fetching = ChunkStream { stream, messages_left: 3 };
         loop {
             match fetching.next().await {
                 Ok(Some(_)) => {}

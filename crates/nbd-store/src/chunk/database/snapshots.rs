@@ -188,6 +188,16 @@ impl HistoryReader {
         }))
     }
 
+    /// All preserved versions of a shard, in order.
+    pub(crate) fn shard_versions(
+        &self,
+        shard: ShardId,
+    ) -> Result<impl Iterator<Item = Result<(ChunkKey, Version), MetadataError>>, MetadataError>
+    {
+        let (first, last) = shard_volumes(shard).into_inner();
+        self.versions((first, ChunkIndex(0)), (last, ChunkIndex(u64::MAX)))
+    }
+
     /// The preserved versions of one chunk, oldest first.
     pub(crate) fn versions_of(&self, key: ChunkKey) -> Result<Vec<Version>, MetadataError> {
         self.versions(key, key)?.map(|row| Ok(row?.1)).collect()

@@ -66,7 +66,8 @@ async fn a_fetch_fails_if_its_source_rejoins() {
     let to = Some(v1::ChunksAddress { cluster: "test".to_owned(), shard: 0, from: 2, to: 1 });
     // These chunks take five messages. The source reads at most three before one is received.
     let chunks = (0..80).map(|chunk| v1::ChunkKey { volume: volume.0, chunk }).collect();
-    let request = tonic::Request::new(v1::FetchRequest { to, chunks, with_damaged: true });
+    let request = v1::FetchRequest { to, chunks, with_damaged: true, with_histories: true };
+    let request = tonic::Request::new(request);
     let stream = source.chunk_service().fetch(request).await.unwrap().into_inner();
     rejoin(&mut source).await;
     let counts = stream.map(|message| message.map(|message| message.chunks.len()));

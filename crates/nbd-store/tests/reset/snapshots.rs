@@ -1,0 +1,96 @@
+//! A replica loses the log whose snapshots its chunks already show.
+
+use nbd_log::io::{CrashStyle, Disk as _, MemoryDisk, OpenMode};
+use nbd_model::{ChunkIndex, FormatLevel, Formation};
+use nbd_store::discard_log;
+use nbd_store::forced::{ConfirmedShard, Fitness, RecoverError, recover};
+
+use crate::common::snapshots::{Step, Store, options, whole};
+use crate::common::{CHUNK, CloneDisk as _, Node, Op, SHARD, decode_change};
+use crate::formation;
+
+const SIZE: usize = 4 * CHUNK;
+const TRIM: Step = Step::Change(Op::Trim { offset: CHUNK as u64, len: CHUNK as u64 });
+const PART: Step = Step::Change(Op::Write { offset: 5, len: 9, fill: 7 });
+
+const CHECKPOINTED: [Step; 5] =
+    [whole(0, 1), Step::Snapshot, whole(1, 1), whole(3, 1), Step::Checkpoint];
+const LOST: [Step; 8] = [
+    Step::Snapshot,
+    whole(0, 2),
+    TRIM,
+    whole(2, 2),
+    Step::Snapshot,
+    PART,
+    Step::Snapshot,
+    whole(3, 3),
+];
+
+/// Damages the log of a stopped node, and discards it.
+fn without_log(disk: &MemoryDisk) -> MemoryDisk {
+    let disk = disk.after_crash_as(CrashStyle::Kept, 0);
+    disk.open("log/000000.seg", OpenMode::Existing).unwrap().set_len(8192).unwrap();
+    discard_log(&disk.dyn_disk(), &options().node, options().level_max, decode_change).unwrap();
+    disk
+}
+
+/// Crashes at each sync of the checkpoint for [`LOST`], and discards the log. Then runs `resume`.
+fn after_each_crash(resume: impl Fn(&mut Store)) {
+    let mut preserved_max = 0;
+    for sync in 1.. {
+        let mut store = Store::new(1, SIZE);
+        store.run(&CHECKPOINTED);
+        let (expected, index) = (store.expected.clone(), store.node.index);
+        store.run(&LOST);
+        store.disk.crash_at(store.disk.sync_points() + sync);
+        _ = store.try_run(&[Step::Checkpoint]);
+        let preserved = store.preserved();
+        let mut store = store.restart(without_log);
+        if store.node.index > index {
+            break;
+        }
+        (preserved_max, store.expected) = (preserved_max.max(preserved), expected);
+        assert_eq!(store.check(), Ok(()), "sync {sync}");
+        resume(&mut store);
+        store.run(&[Step::Checkpoint]);
+        assert_eq!(store.check(), Ok(()), "sync {sync}");
+        assert_eq!(store.check_all_is_freed(), Ok(()), "sync {sync}");
+    }
+    assert!(preserved_max >= 3, "no crash left versions of lost snapshots");
+}
+
+// Bug: a checkpoint skipped new writes, and new snapshots read the versions of lost ones.
+#[test]
+fn new_entries_can_reuse_the_indexes_of_a_discarded_log() {
+    let steps = [whole(1, 4), PART, Step::Snapshot, whole(2, 5), whole(0, 6), Step::Snapshot];
+    after_each_crash(|store| store.run(&steps));
+}
+
+#[test]
+fn a_peer_can_send_the_entries_of_a_discarded_log_again() {
+    after_each_crash(|store| store.run(&LOST));
+}
+
+// Goal: a trimmed chunk has no current version that could show how far ahead it is.
+#[test]
+fn a_replica_with_a_version_of_a_future_snapshot_is_not_recovered() {
+    let [mut store, mut source] = [1, 2].map(|seed| {
+        let disk = MemoryDisk::new(seed);
+        let formed = Formation { level: FormatLevel::SNAPSHOTS, ..formation(3) };
+        Node::open_with(&disk, options()).unwrap().checkpointer.form(SHARD, &formed).unwrap();
+        let mut store = Store::on(disk, SIZE);
+        store.run(&CHECKPOINTED);
+        store
+    });
+    source.run(&[Step::Snapshot, TRIM, Step::Checkpoint]);
+    let history = source.node.reader.read_for_resync((source.expected.volume, ChunkIndex(1)));
+    store
+        .node
+        .checkpointer
+        .write_fetched(SHARD, source.node.index, vec![history.unwrap()])
+        .unwrap();
+    let shards = [ConfirmedShard { shard: SHARD, last: (store.node.term, store.node.index) }];
+    let disk = store.disk.after_crash_as(CrashStyle::Kept, 0).dyn_disk();
+    let refused = recover(&disk, &shards, options().level_max, decode_change);
+    assert!(matches!(refused, Err(RecoverError::Unfit(SHARD, Fitness::Resyncing))), "{refused:?}");
+}
