@@ -911,6 +911,8 @@ pub struct FetchReply {
     #[prost(uint64, tag = "3")]
     pub applied: u64,
 }
+/// An image without any block is a hole row, which hides the chunk of a parent. Only histories have
+/// such images.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChunkImage {
     #[prost(uint64, tag = "1")]

@@ -298,7 +298,9 @@ impl ChunkHistory {
         self.preserved.len() <= Self::VERSIONS_MAX
             && self.preserved.is_sorted_by(|older, newer| older.until < newer.until)
             && self.preserved.iter().all(|version| version.image.last_index < version.until)
-            && self.images().all(|image| is_of_chunk(image) && (image.is_consistent() || image.is_hole()))
+            && self
+                .images()
+                .all(|image| is_of_chunk(image) && (image.is_consistent() || image.is_hole()))
     }
 }
 

@@ -96,7 +96,7 @@ fn is_damaged_too(error: &SourceError) -> bool {
 }
 
 /// Waits until this replica has applied `index`. Returns `false` on timeout.
-async fn wait_until_applied(reader: &ShardReader, index: LogIndex) -> bool {
+pub(crate) async fn wait_until_applied(reader: &ShardReader, index: LogIndex) -> bool {
     let started = Instant::now();
     while reader.applied() < index {
         if started.elapsed() >= APPLY_MAX {
@@ -116,7 +116,7 @@ impl Repairer {
         Self { parts: Arc::new(parts), metrics }
     }
 
-    /// Fetches the content of damaged blocks from other replicas, in block order.
+    /// Fetches the damaged blocks of a volume or snapshot from other replicas, in block order.
     pub(crate) async fn fetch(
         &self,
         volume: VolumeId,
@@ -128,7 +128,7 @@ impl Repairer {
         };
         // A usable copy must include all changes up to this entry.
         let applied = reader.applied();
-        let wanted = wanted_blocks(reader, volume, damaged).await;
+        let (chunks, wanted) = locate(reader, volume, damaged).await;
         let copies = self.fetch_by_checksum(shard, wanted).await;
         // A copy must not be ahead of this replica, or a later read could return older data.
         let newest = copies.iter().map(|(_, copy)| copy.last_index).max();
@@ -143,7 +143,7 @@ impl Repairer {
             if missing.is_empty() || is_planted(Fault::PartialBlockUnrepaired) {
                 break;
             }
-            let fetching = fetch_as_of(reader, source, volume, applied, &missing, &mut found);
+            let fetching = fetch_as_of(reader, source, &chunks, applied, &missing, &mut found);
             match within(CHUNKS_DEADLINE, fetching).await {
                 Ok(()) => may_retry = true,
                 Err(error) => {
@@ -154,7 +154,7 @@ impl Repairer {
             }
         }
         let missing = missing(damaged, &found);
-        self.schedule(volume, damaged);
+        chunks.into_iter().for_each(|chunk| self.queue(chunk));
         if missing.is_empty() {
             let blocks = damaged.len();
             warn!(%shard, %volume, blocks, "read damaged blocks from other replicas");
@@ -198,15 +198,6 @@ impl Repairer {
     /// Queues a chunk for background repair. If the queue is full, the scrub finds the chunk later.
     pub(crate) fn queue(&self, chunk: ChunkKey) {
         let _ = self.parts.damaged.try_send(chunk);
-    }
-
-    /// Queues the chunks of these blocks for background repair.
-    fn schedule(&self, volume: VolumeId, damaged: &[DamagedBlock]) {
-        let mut chunks: Vec<_> = damaged.iter().map(|found| chunk_of(found.block)).collect();
-        chunks.dedup();
-        for chunk in chunks {
-            self.queue((volume, chunk));
-        }
     }
 
     /// Repairs queued chunks until the node stops.
@@ -383,20 +374,30 @@ fn missing(damaged: &[DamagedBlock], found: &IntactBlocks) -> Vec<u64> {
     damaged.iter().map(|damaged| damaged.block).filter(|block| !found.contains_key(block)).collect()
 }
 
-/// Returns the requests for the damaged blocks whose checksums are known.
-async fn wanted_blocks(
+/// Returns the keys under which the damaged blocks are stored, and the requests for those blocks
+/// whose checksums are known. The key of an inherited block names an ancestor of `volume`.
+async fn locate(
     reader: &ShardReader,
     volume: VolumeId,
     damaged: &[DamagedBlock],
-) -> Vec<WantedBlock> {
+) -> (Vec<ChunkKey>, Vec<WantedBlock>) {
     let (reader, damaged) = (reader.clone(), damaged.to_vec());
-    let wanted = move |DamagedBlock { block, crc, .. }| {
-        let min_last_index = reader.chunk_last_index((volume, chunk_of(block))).ok()??;
-        Some(WantedBlock { volume, block, crc: crc?, min_last_index })
-    };
-    spawn_blocking(move || damaged.into_iter().filter_map(wanted).collect())
-        .await
-        .unwrap_or_default()
+    let located = spawn_blocking(move || {
+        let (mut chunks, mut wanted) = (Vec::new(), Vec::new());
+        for blocks in damaged.chunk_by(|one, next| chunk_of(one.block) == chunk_of(next.block)) {
+            let chunk = chunk_of(blocks[0].block);
+            let Ok(volume) = reader.owner_of((volume, chunk)) else { continue };
+            chunks.push((volume, chunk));
+            let Ok(Some(min_last_index)) = reader.chunk_last_index((volume, chunk)) else {
+                continue;
+            };
+            wanted.extend(blocks.iter().filter_map(|&DamagedBlock { block, crc, .. }| {
+                Some(WantedBlock { volume, block, crc: crc?, min_last_index })
+            }));
+        }
+        (chunks, wanted)
+    });
+    located.await.unwrap_or_default()
 }
 
 /// Extracts blocks from whole chunks, as of the entry `applied` or later. This handles partly
@@ -404,19 +405,21 @@ async fn wanted_blocks(
 async fn fetch_as_of(
     reader: &ShardReader,
     source: &ChunkSource,
-    volume: VolumeId,
+    chunks: &[ChunkKey],
     applied: LogIndex,
     missing: &[u64],
     found: &mut IntactBlocks,
 ) -> Result<(), SourceError> {
     source.cover(applied).await?;
-    let mut chunks: Vec<_> = missing.iter().map(|block| (volume, chunk_of(*block))).collect();
-    chunks.dedup();
+    let is_needed = |key: &ChunkKey| missing.iter().any(|block| chunk_of(*block) == key.1);
+    let chunks: Vec<_> = chunks.iter().copied().filter(is_needed).collect();
     let mut fetching = source.fetch(&chunks).await?;
     while let Some(images) = fetching.next().await? {
         for image in images {
             // The copy must not be ahead of this replica, or a later read could return older data.
-            if image.volume != volume || !wait_until_applied(reader, image.last_index).await {
+            if !chunks.contains(&(image.volume, image.chunk))
+                || !wait_until_applied(reader, image.last_index).await
+            {
                 continue;
             }
             for &block in missing.iter().filter(|block| chunk_of(**block) == image.chunk) {

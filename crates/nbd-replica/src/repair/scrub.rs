@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{Counter, counter};
-use nbd_model::{ChunkIndex, LogIndex, NodeName, ReplicaId, ShardId, VolumeId};
+use nbd_model::{ChunkIndex, FormatLevel, LogIndex, NodeName, ReplicaId, ShardId, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1;
 use nbd_service::workers::run_blocking;
@@ -29,7 +29,7 @@ use tracing::{debug, error, info, warn};
 use self::snapshots::Verdict;
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::group::handle::GroupHandle;
-use crate::repair::blocks::Repairer;
+use crate::repair::blocks::{Repairer, wait_until_applied};
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
 use crate::repair::resync::compare::{mismatches, snapshot_mismatches};
 use crate::repair::resync::source::{ChunkSource, SourceError};
@@ -140,12 +140,21 @@ impl Comparer {
         for &key in &differing {
             // Repeat for each chunk, because the store rejects copies older than its checkpoint.
             let upto = covered_by_both(reader, &source).await?;
-            let (history, _) = source.fetch_history(key).await?;
-            if !history.is_empty() {
-                // The learner may keep a better copy, which would differ in every comparison.
-                count -= usize::from(history.is_damaged());
-                self.checkpoints.write_chunks(reader.shard(), upto, vec![history]).await?;
+            let (history, applied) = source.fetch_history(key).await?;
+            if history.is_empty() {
+                continue;
             }
+            let (shard, is_damaged) = (reader.shard(), history.is_damaged());
+            let is_stored =
+                if reader.format_level() < FormatLevel::SNAPSHOTS && history.preserved.is_empty() {
+                    self.checkpoints.write_chunks(shard, upto, vec![history]).await?;
+                    true
+                } else {
+                    wait_until_applied(reader, applied).await
+                        && self.checkpoints.restore_history(shard, upto, history).await?
+                };
+            // The learner may keep a better copy, which would differ in every comparison.
+            count -= usize::from(is_stored && is_damaged);
         }
         Ok(count)
     }

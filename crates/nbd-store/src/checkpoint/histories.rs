@@ -29,7 +29,8 @@ impl Checkpointer {
         upto: LogIndex,
         histories: Vec<ChunkHistory>,
     ) -> Result<(), ReceiveError> {
-        if histories.iter().any(|it| it.current.is_none() || !it.preserved.is_empty()) {
+        let has_content = |it: &ChunkHistory| it.current.as_ref().is_some_and(|it| !it.is_hole());
+        if histories.iter().any(|it| !has_content(it) || !it.preserved.is_empty()) {
             return self.write_histories(shard, upto, &histories);
         }
         self.write_chunks(shard, upto, histories.into_iter().filter_map(|it| it.current).collect())
@@ -67,7 +68,8 @@ impl Checkpointer {
         {
             return Err(ReceiveError::BadChunk { volume: bad.volume, chunk: bad.chunk });
         }
-        if histories.iter().any(|history| !history.preserved.is_empty()) {
+        let has_hole_row = |history: &ChunkHistory| history.images().any(ChunkImage::is_hole);
+        if histories.iter().any(|history| !history.preserved.is_empty() || has_hole_row(history)) {
             self.require_level::<ReceiveError>(FormatLevel::SNAPSHOTS)?;
         }
         Ok(())

@@ -83,7 +83,7 @@ impl Checkpointer {
     /// has deleted, so this replica must first apply all entries that the source had applied.
     ///
     /// Returns `false` and stores nothing if the history is ahead of this replica, or if the local
-    /// checkpoint is beyond `upto`.
+    /// checkpoint is beyond `upto`. The same holds until a checkpoint has released a deleted parent.
     ///
     /// # Errors
     /// [`ReceiveError::BadChunk`], [`ReceiveError::Level`] or [`ReceiveError::Store`].
@@ -95,8 +95,12 @@ impl Checkpointer {
     ) -> Result<bool, ReceiveError> {
         let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
         self.admit_histories(shard, std::slice::from_ref(&history))?;
-        let is_ahead = history.newest_index() > target.state.read().metadata.applied;
-        if is_ahead || self.records[&shard].applied > upto {
+        let lacks_needed = {
+            let state = target.state.read();
+            history.newest_index() > state.metadata.applied
+                || state.keeps_deleted_parent(history.volume)
+        };
+        if lacks_needed || self.records[&shard].applied > upto {
             return Ok(false);
         }
         // No reclaim would come back for a version that it has freed already.

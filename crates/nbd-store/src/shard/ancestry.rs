@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use nbd_model::limits::BLOCKS_PER_CHUNK;
-use nbd_model::{ChunkIndex, VolumeId};
+use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 
 use super::layers::Overlays;
 use super::plan::{BlockSource, ReadError};
@@ -57,6 +57,14 @@ impl ShardState {
     /// Whether unflushed changes may need this version of a former or present parent.
     pub(super) fn is_inherited(&self, branch: VolumeId, version: &Version) -> bool {
         self.overlays().any(|overlay| overlay.parents().covers(branch, version))
+    }
+
+    /// Whether unflushed changes may need a deleted snapshot of `branch`. A replica that has flushed
+    /// them has dropped its versions.
+    pub(crate) fn keeps_deleted_parent(&self, branch: VolumeId) -> bool {
+        let mut kept =
+            self.overlays().flat_map(|it| it.parents().through(branch, LogIndex(u64::MAX)));
+        kept.any(|index| !self.metadata.snapshots.references().contains(branch, index))
     }
 
     /// The active overlay, and the frozen one if a checkpoint has begun.

@@ -2,7 +2,8 @@
 //!
 //! Replicas with the same log store different rows for their snapshots. They reclaim at different
 //! times, and a version's `until` depends on when its checkpoint ran. The digests therefore
-//! describe what the referenced indexes read, which only the log decides.
+//! describe what the referenced indexes read, which only the log decides. They omit hole rows,
+//! because a checkpoint that joins a write and its trim may store none, or one of another index.
 //!
 //! | digests | cover | a difference means |
 //! | --- | --- | --- |
@@ -74,7 +75,7 @@ impl ShardReader {
         for row in reader.range(branch, &chunks)? {
             let (chunk, meta) = row?;
             let (last_index, digest) = (meta.last_index, digest_of(&meta));
-            found.push(ChunkDigest { chunk, last_index, digest });
+            found.extend((!meta.is_hole()).then_some(ChunkDigest { chunk, last_index, digest }));
         }
         Ok(found)
     }
@@ -140,7 +141,7 @@ impl ShardReader {
             let mut add = |chunk, version: Version| {
                 let first = indexes.partition_point(|index| *index <= version.meta.last_index);
                 let end = indexes.partition_point(|index| *index <= version.until);
-                if first < end {
+                if first < end && !version.meta.is_hole() {
                     hashes.entry(chunk).or_default().add(&version.meta, indexes[end - 1]);
                 }
             };
@@ -181,7 +182,7 @@ const fn last_in_range(chunk: ChunkIndex) -> ChunkIndex {
 }
 
 /// Hashes the range that contains a chunk, and adds the number of its rows to `rows`. Returns
-/// `None` if all rows wait for reclaim. Without versions, earlier releases get the same digest.
+/// `None` if no row counts. Without versions, earlier releases get the same digest.
 fn range_digest(
     reader: &HistoryReader,
     known: &KnownReferences,
@@ -191,8 +192,10 @@ fn range_digest(
     let (first, last) = (ChunkIndex(chunk.0 / DIGEST_CHUNKS * DIGEST_CHUNKS), last_in_range(chunk));
     let (mut hash, mut newest) = (Xxh3::new(), None);
     let mut add = |parts: &[u64], meta: &ChunkMeta| {
-        parts.iter().for_each(|part| hash.update(&part.to_le_bytes()));
-        newest = newest.max(Some(meta.last_index));
+        if !meta.is_hole() {
+            parts.iter().for_each(|part| hash.update(&part.to_le_bytes()));
+            newest = newest.max(Some(meta.last_index));
+        }
     };
     for row in reader.current.range(branch, &(first..last.next()))? {
         let (chunk, meta) = row?;

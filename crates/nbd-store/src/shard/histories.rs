@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use nbd_model::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
-use nbd_model::{ChunkIndex, LogIndex, VolumeId};
+use nbd_model::{ChunkIndex, FormatLevel, LogIndex, VolumeId};
 
 use super::pins::Pin;
 use super::plan::{BlockSource, ReadError, ReadPlan};
@@ -64,7 +64,8 @@ impl ShardReader {
         Ok(history)
     }
 
-    /// Reads a chunk for a resync. Uses [`Self::read_history`] only where snapshots require it.
+    /// Reads a chunk for a resync. Uses [`Self::read_history`] only where snapshots or parents
+    /// require it.
     ///
     /// # Errors
     /// A failure of the disk or the database.
@@ -217,7 +218,12 @@ impl ShardReader {
     /// Whether the current version is not enough for a resync. After a crash or a resync, a version
     /// may belong to a snapshot that this replica has not applied yet.
     pub(super) fn needs_history(&self, key: ChunkKey) -> Result<bool, MetadataError> {
-        if self.has_snapshot_after(key.0, LogIndex::ZERO) {
+        let may_have_hole_rows = {
+            let metadata = &self.shard.state.read().metadata;
+            metadata.members.level >= FormatLevel::SNAPSHOTS
+                && metadata.volumes.by_branch(key.0).is_none_or(|volume| volume.has_inherited)
+        };
+        if may_have_hole_rows || self.has_snapshot_after(key.0, LogIndex::ZERO) {
             return Ok(true);
         }
         if self.shard.base.preserved_counts().of(key.0) == 0 {

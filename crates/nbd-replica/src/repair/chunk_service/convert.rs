@@ -90,7 +90,7 @@ pub(crate) fn image_from_wire(image: v1::ChunkImage) -> Result<ChunkImage, CallR
         crcs,
         data: image.data,
     };
-    if !image.is_consistent() {
+    if !image.is_consistent() && !image.is_hole() {
         return Err(CallRefusal::Content("a chunk"));
     }
     Ok(image)

@@ -336,7 +336,9 @@ impl<S: Stream<Item = Result<v1::FetchReply, Status>> + Unpin> ChunkStream<S> {
     /// Receives and verifies up to 1 MiB of intact chunks. Returns `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<ChunkImage>>, SourceError> {
         let Some(reply) = self.next_message().await? else { return Ok(None) };
-        if reply.continues || reply.chunks.iter().any(|it| it.damaged != 0 || it.until != 0) {
+        let is_plain =
+            |it: &v1::ChunkImage| it.damaged == 0 && it.until == 0 && it.present | it.zero != 0;
+        if reply.continues || !reply.chunks.iter().all(is_plain) {
             return Err(CallRefusal::Content("a chunk").into());
         }
         let images = reply.chunks.into_iter().map(image_from_wire).collect::<Result<_, _>>()?;

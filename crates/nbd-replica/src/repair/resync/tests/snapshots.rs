@@ -1,8 +1,9 @@
-//! Resync, comparison and repair of volumes with snapshots.
+//! Resync, comparison and repair of volumes with snapshots or parents.
 
 use nbd_model::{
-    ChunkIndex, Labels, NewSnapshot, encode_create_snapshot, encode_delete_snapshot,
-    encode_set_format_level,
+    ChunkIndex, Labels, NewClone, NewSnapshot, Rollback, encode_clone_volume,
+    encode_copy_inherited, encode_create_snapshot, encode_delete_snapshot, encode_flatten_volume,
+    encode_rollback_volume, encode_set_format_level,
 };
 use nbd_rpc::v1::chunks_server::Chunks;
 use nbd_store::ChunkKey;
@@ -18,7 +19,9 @@ const CHUNKS: u64 = 4;
 /// A source that records its log, so that other nodes can follow it.
 struct Leader {
     node: Node,
+    /// The volume that the methods change, and its session.
     volume: VolumeId,
+    session: SessionId,
     /// The entries after the first two, which prepared the volume.
     log: Vec<Bytes>,
     /// The ids of the snapshots that exist.
@@ -29,7 +32,7 @@ impl Leader {
     fn new() -> Self {
         let mut node = Node::new(1);
         let volume = node.create_volume();
-        Self { node, volume, log: Vec::new(), snapshots: Vec::new() }
+        Self { node, volume, session: SESSION, log: Vec::new(), snapshots: Vec::new() }
     }
 
     /// A leader whose first chunk has two preserved versions, in the first two slots.
@@ -62,12 +65,26 @@ impl Leader {
     /// Fills one block of a chunk. The number of the block depends on `fill`.
     fn write(&mut self, chunk: u64, fill: u8) {
         let (seq, offset) = (self.next_seq(), chunk * CHUNK + u64::from(fill % 2) * 4096);
-        self.propose(encode_write(SESSION, Epoch::FIRST, seq, self.volume, offset, &[fill; 4096]));
+        self.propose(encode_write(
+            self.session,
+            Epoch::FIRST,
+            seq,
+            self.volume,
+            offset,
+            &[fill; 4096],
+        ));
     }
 
     fn trim(&mut self, chunk: u64) {
         let seq = self.next_seq();
-        self.propose(encode_trim(SESSION, Epoch::FIRST, seq, self.volume, chunk * CHUNK, CHUNK));
+        self.propose(encode_trim(
+            self.session,
+            Epoch::FIRST,
+            seq,
+            self.volume,
+            chunk * CHUNK,
+            CHUNK,
+        ));
     }
 
     const fn next_seq(&mut self) -> u64 {
@@ -86,6 +103,38 @@ impl Leader {
     fn delete_oldest(&mut self) {
         let oldest = self.snapshots.remove(0);
         self.propose(encode_delete_snapshot(oldest, false));
+    }
+
+    /// Continues on a clone of the oldest snapshot.
+    fn clone_oldest(&mut self) {
+        let (source, labels) = (self.snapshots[0], &Labels::new());
+        let (name, description, needs_redirect) = ("clone", "", false);
+        let new =
+            NewClone { source, name, description, labels, key: None, now_ms: 5, needs_redirect };
+        let outcome = self.propose(encode_clone_volume(&new).unwrap());
+        let Outcome::VolumeCreated(clone) = outcome else { panic!("{outcome:?}") };
+        self.attach(clone.id);
+    }
+
+    fn roll_back_to_oldest(&mut self) {
+        let (volume, snapshot) = (self.volume, self.snapshots[0]);
+        let rollback =
+            Rollback { volume, snapshot, keep_as: None, force: true, key: None, now_ms: 5 };
+        self.propose(encode_rollback_volume(&rollback).unwrap());
+        self.attach(volume);
+    }
+
+    fn attach(&mut self, volume: VolumeId) {
+        (self.volume, self.session, self.node.seq) = (volume, SessionId(self.session.0 + 1), 0);
+        let owner = Owner { node: 1, incarnation: 1 };
+        self.propose(encode_open_session(self.session, Epoch::FIRST, volume, owner));
+    }
+
+    fn flatten(&mut self) {
+        self.propose(encode_flatten_volume(self.volume));
+        while let Some(step) = self.node.reader.next_flatten_step(self.volume, 64).unwrap() {
+            self.propose(encode_copy_inherited(&step));
+        }
     }
 
     const fn key(&self, chunk: u64) -> ChunkKey {
@@ -126,6 +175,12 @@ fn read(node: &Node, id: VolumeId) -> Result<Vec<u8>, nbd_store::ReadError> {
     plan.read_blocking(&mut bytes).map(|()| bytes)
 }
 
+/// The damaged blocks in the first chunk.
+fn damaged(node: &Node, id: VolumeId) -> Vec<nbd_store::DamagedBlock> {
+    let mut plan = node.reader.resolve(id, 0, CHUNK).unwrap();
+    plan.read_undamaged(&mut vec![0; plan.len()]).unwrap()
+}
+
 /// Damages the oldest version of [`Leader::with_versions`].
 fn damage_oldest(node: &Node) {
     node.disk.flip_bit("data", 4096 + 5);
@@ -149,15 +204,16 @@ async fn resync_around(
     let mut plan = Resync::new(u64::MAX);
     let (mut step, mut steps) = (plan.begin(), 0);
     let snapshot = loop {
-        if let ResyncStep::Ready(snapshot) = step {
-            break *snapshot;
-        }
         if steps == at {
             work(leader);
             leader.node.checkpoints.attempt().await;
         }
-        step = plan.step(Duration::ZERO, driver.execute(&offer, step, false).await.unwrap());
+        let result = driver.execute(&offer, step.clone(), false).await.unwrap();
         steps += 1;
+        if let (ResyncStep::Ready(snapshot), ResyncStepResult::Notified) = (step, &result) {
+            break *snapshot;
+        }
+        step = plan.step(Duration::ZERO, result);
         assert!(steps < 50, "the resync does not finish");
     };
     let hard_state = HardState { term: TERM, vote: 0, commit: snapshot.applied };
@@ -207,6 +263,68 @@ async fn a_snapshot_is_deleted_and_reclaimed_during_a_resync() {
         leader.write(2, 2);
     };
     at_each_step(prepare, Leader::delete_oldest).await;
+}
+
+/// A volume whose snapshot has only preserved versions.
+fn overwritten_snapshot(leader: &mut Leader) {
+    leader.raise_level();
+    (0..3).for_each(|chunk| leader.write(chunk, 1));
+    leader.snapshot();
+    (0..3).for_each(|chunk| leader.write(chunk, 3));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_volume_is_rolled_back_before_and_during_a_resync() {
+    let prepare = |leader: &mut Leader| {
+        overwritten_snapshot(leader);
+        leader.roll_back_to_oldest();
+        leader.trim(0);
+        leader.write(1, 4);
+        leader.snapshot();
+        leader.write(0, 5);
+    };
+    at_each_step(prepare, |leader| {
+        leader.roll_back_to_oldest();
+        leader.trim(1);
+        leader.write(2, 6);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_inherited_block_is_repaired_in_its_ancestor() {
+    let mut leader = Leader::with_versions().await;
+    leader.roll_back_to_oldest();
+    let mut node = leader.follower(2).await;
+    let repairer = node.repairer(addresses("n1", leader.node.serve().await.0));
+    damage_oldest(&node);
+    assert_eq!(
+        repairer.fetch(leader.volume, &damaged(&node, leader.volume)).await.unwrap(),
+        [vec![1; 4096]]
+    );
+    let queued = node.damaged.1.take().unwrap().try_recv().unwrap();
+    assert!(queued.0 == leader.snapshots[0] && repairer.repair(queued).await);
+    leader.assert_equal(&node);
+}
+
+// Goal: a replica that has flushed the flatten sends the parent's chunk without its version.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_history_keeps_the_parent_of_an_unflushed_flatten() {
+    let mut leader = Leader::new();
+    overwritten_snapshot(&mut leader);
+    let key = leader.key(0);
+    leader.clone_oldest();
+    let (mut node, flushed) = (leader.follower(2).await, leader.log.len());
+    leader.flatten();
+    leader.delete_oldest();
+    leader.node.checkpoints.attempt().await;
+    leader.log[flushed..].iter().for_each(|command| _ = node.apply(command));
+    let (source, repairer) = (client(&leader.node, 1).await, node.repairer(node.addresses.clone()));
+    let upto = node.reader.applied();
+    assert!(!repairer.restore_history(&node.reader, &source, key, upto).await.unwrap());
+    node.checkpoints.attempt().await;
+    assert!(repairer.restore_history(&node.reader, &source, key, upto).await.unwrap());
+    leader.assert_equal(&node);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -285,10 +403,7 @@ async fn a_read_of_a_damaged_version_gets_the_block_from_a_peer() {
     let (mut node, oldest) = (leader.follower(2).await, leader.snapshots[0]);
     let repairer = node.repairer(addresses("n1", leader.node.serve().await.0));
     damage_oldest(&node);
-    let mut plan = node.reader.resolve(oldest, 0, CHUNK).unwrap();
-    let damaged = plan.read_undamaged(&mut vec![0; plan.len()]).unwrap();
-    drop(plan);
-    assert_eq!(repairer.fetch(oldest, &damaged).await.unwrap(), [vec![1; 4096]]);
+    assert_eq!(repairer.fetch(oldest, &damaged(&node, oldest)).await.unwrap(), [vec![1; 4096]]);
     assert!(repairer.repair(node.damaged.1.take().unwrap().try_recv().unwrap()).await);
     leader.assert_equal(&node);
 }
