@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use crate::process::{cargo, run as run_command};
 use crate::test::{Job, Totals};
-use crate::{deps, drawings, test, tidy, tools};
+use crate::{deps, drawings, test, tidy};
 
 /// Runs all checks and tests, even after a failure. Each check counts as one test. The slow checks
 /// run beside the tests.
@@ -15,8 +15,7 @@ pub(crate) fn run(root: &Path, no_install: bool) -> Totals {
     totals += check("deps", || deps::check(root));
     totals += check("tidy", || tidy::check(root).and_then(|()| drawings::check(root)));
     let started = start("tests");
-    tools::ensure(root, !no_install);
-    let tests = test::run_all(root, vec![clippy(root), docs(root)]);
+    let tests = test::run_all(root, !no_install, vec![clippy(root), docs(root)]);
     end("tests", tests.is_success(), started);
     totals += tests;
     totals

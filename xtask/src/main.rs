@@ -122,10 +122,9 @@ fn run(command: Command) -> anyhow::Result<bool> {
     let root = process::workspace_root();
     match command {
         Command::Test { no_install, args } => {
-            tools::ensure(&root, !no_install);
             let totals = match args.as_slice() {
-                [] => test::run_all(&root, Vec::new()),
-                args => test::run_selected(&root, args),
+                [] => test::run_all(&root, !no_install, Vec::new()),
+                args => test::run_selected(&root, !no_install, args),
             };
             Ok(totals.report())
         }

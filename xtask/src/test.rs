@@ -3,8 +3,8 @@
 //! Each test binary prints a summary, and this module adds them up. A binary that dies without a
 //! summary counts as a failure, and so does a compile error.
 //!
-//! Tests with real processes mostly wait. They run one binary after the other, while work without
-//! deadlines uses the idle time at the lowest priority.
+//! Tests with real processes mostly wait. They run one binary after the other, while simulations
+//! and work without deadlines use the idle time at a lower priority.
 //!
 //! A test that lacks a tool writes its name to the file in [`SKIP_LOG`]
 //! (`nbd_testkit::require_tools!`). The harness reports such a test as passed, but the totals count
@@ -24,9 +24,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use self::binaries::TestBinary;
+use self::binaries::{Deadlines, TestBinary};
 pub(crate) use self::job::Job;
-use crate::{compose, process};
+use crate::{compose, process, tools};
 
 /// The variable with the path of the skip log. Each skipped test appends a line with the reason.
 pub(crate) const SKIP_LOG: &str = "CINDERBLOCK_SKIP_LOG";
@@ -49,6 +49,10 @@ const SILENCE_MAX: Duration = Duration::from_mins(15);
 
 /// Like [`SILENCE_MAX`], for background jobs. They may get no processor for most of the suite.
 const BACKGROUND_SILENCE_MAX: Duration = Duration::from_mins(45);
+
+/// A simulation gets a quarter of a processor that a test with real deadlines also wants.
+const SIMULATION_NICENESS: u8 = 5;
+const BACKGROUND_NICENESS: u8 = 19;
 
 /// Numbers of tests, by result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -83,17 +87,27 @@ impl AddAssign for Totals {
 }
 
 /// Builds and runs all tests, and runs `checks` in the background.
-pub(crate) fn run_all(root: &Path, checks: Vec<Job>) -> Totals {
-    build_and_count(root, |suite| suite.run_all(checks))
+pub(crate) fn run_all(root: &Path, may_install: bool, checks: Vec<Job>) -> Totals {
+    build_and_count(root, may_install, |suite| suite.run_all(checks))
 }
 
 /// Builds all tests, and runs `cargo test` with `args`.
-pub(crate) fn run_selected(root: &Path, args: &[String]) -> Totals {
-    build_and_count(root, |suite| Ok(suite.cargo_test(args).run(&mut std::io::stdout())))
+pub(crate) fn run_selected(root: &Path, may_install: bool, args: &[String]) -> Totals {
+    let run = |suite: &Suite| Ok(suite.cargo_test(args).run(&mut std::io::stdout()));
+    build_and_count(root, may_install, run)
 }
 
-fn build_and_count(root: &Path, run: impl FnOnce(&Suite) -> anyhow::Result<Totals>) -> Totals {
-    try_build_and_count(root, run).unwrap_or_else(|error| {
+fn build_and_count(
+    root: &Path,
+    may_install: bool,
+    run: impl FnOnce(&Suite) -> anyhow::Result<Totals>,
+) -> Totals {
+    // The installation mostly waits for the network and the disk, and the build needs no tool.
+    let built = std::thread::scope(|scope| {
+        scope.spawn(|| tools::ensure(root, may_install));
+        build(root)
+    });
+    built.and_then(|target| count(root, &target, run)).unwrap_or_else(|error| {
         println!("error: {error:#}");
         Totals::ONE_FAILED
     })
@@ -106,14 +120,14 @@ pub(crate) fn build(root: &Path) -> anyhow::Result<PathBuf> {
     target_directory(root)
 }
 
-fn try_build_and_count(
+fn count(
     root: &Path,
+    target: &Path,
     run: impl FnOnce(&Suite) -> anyhow::Result<Totals>,
 ) -> anyhow::Result<Totals> {
-    let target = build(root)?;
     let skip_log = target.join(format!("skipped-tests-{}.log", std::process::id()));
     std::fs::write(&skip_log, "").with_context(|| format!("create {}", skip_log.display()))?;
-    let result = run(&Suite { root, target: &target, skip_log: &skip_log });
+    let result = run(&Suite { root, target, skip_log: &skip_log });
     let log =
         std::fs::read_to_string(&skip_log).with_context(|| format!("read {}", skip_log.display()));
     let _ = std::fs::remove_file(&skip_log);
@@ -135,25 +149,30 @@ struct Suite<'a> {
 
 impl Suite<'_> {
     fn run_all(&self, checks: Vec<Job>) -> anyhow::Result<Totals> {
-        let (mut foreground, mut background) = (Vec::new(), checks);
+        let (mut foreground, mut simulations, mut background) = (Vec::new(), Vec::new(), checks);
         for binary in TestBinary::all(self.root, &WORKSPACE)? {
-            let jobs = if binary.has_deadlines() { &mut foreground } else { &mut background };
+            let jobs = match binary.deadlines() {
+                Deadlines::Real => &mut foreground,
+                Deadlines::Simulated => &mut simulations,
+                Deadlines::None => &mut background,
+            };
             jobs.push(self.job(binary.command()));
         }
         background.push(self.cargo_test(&["--doc".to_owned()]));
 
         Ok(std::thread::scope(|scope| {
-            let containers =
-                scope.spawn(|| compose::as_one_test(self.root, self.target, self.skip_log));
-            let background = scope.spawn(|| {
-                let mut output = Vec::new();
-                let jobs = background.into_iter().map(Job::in_background);
-                let totals = run_each(jobs, BACKGROUND_SILENCE_MAX, &mut output);
-                (totals, String::from_utf8_lossy(&output).into_owned())
+            // The containers have real deadlines too, so the simulations wait for them.
+            let second = scope.spawn(|| {
+                let (mut totals, output) =
+                    compose::as_one_test(self.root, self.target, self.skip_log);
+                let (simulated, more) = run_captured(simulations, SIMULATION_NICENESS);
+                totals += simulated;
+                (totals, output + &more)
             });
+            let background = scope.spawn(|| run_captured(background, BACKGROUND_NICENESS));
             let mut totals = run_each(foreground, SILENCE_MAX, &mut std::io::stdout());
             totals += join_and_print(background);
-            totals += join_and_print(containers);
+            totals += join_and_print(second);
             totals
         }))
     }
@@ -180,6 +199,14 @@ fn run_each(
         totals += job.with_silence_max(silence_max).run(output);
     }
     totals
+}
+
+/// Runs jobs beside the foreground, and returns their output.
+fn run_captured(jobs: Vec<Job>, niceness: u8) -> (Totals, String) {
+    let mut output = Vec::new();
+    let jobs = jobs.into_iter().map(|job| job.with_niceness(niceness));
+    let totals = run_each(jobs, BACKGROUND_SILENCE_MAX, &mut output);
+    (totals, String::from_utf8_lossy(&output).into_owned())
 }
 
 /// Waits for a thread that has captured the output of its tests, and prints this output.

@@ -1,4 +1,4 @@
-//! The test binaries of the workspace, and which of them may run in the background.
+//! The test binaries of the workspace, and the priority with which each one runs.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -25,6 +25,21 @@ const WITHOUT_DEADLINES: [&str; 10] = [
 /// Test binaries of [`WITHOUT_DEADLINES`] that measure time after all: (package, target).
 const TIMED: [(&str, &str); 3] =
     [("nbd-store", "concurrent"), ("nbd-store", "large"), ("nbd-store", "nbd_store")];
+
+/// The deadlines of this package are in simulated time. Only its watchdog and its connection
+/// attempts use the real clock, so its tests must not starve.
+const IN_SIMULATED_TIME: &str = "nbd-sim-services";
+
+/// How much a test binary depends on the processors' time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Deadlines {
+    /// The tests can fail if other programs take most of the time.
+    Real,
+    /// The tests need some time regularly, but may be slow.
+    Simulated,
+    /// The tests only compute.
+    None,
+}
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TestBinary {
@@ -59,11 +74,17 @@ impl TestBinary {
         })
     }
 
-    /// Whether the tests can fail if other programs take most of the processors' time.
-    pub(super) fn has_deadlines(&self) -> bool {
+    pub(super) fn deadlines(&self) -> Deadlines {
         let is_in = |package: &str| self.directory.ends_with(package);
-        !WITHOUT_DEADLINES.into_iter().any(is_in)
-            || TIMED.into_iter().any(|(package, target)| is_in(package) && target == self.target)
+        let is_timed =
+            TIMED.iter().any(|(package, target)| is_in(package) && *target == self.target);
+        if is_in(IN_SIMULATED_TIME) {
+            Deadlines::Simulated
+        } else if WITHOUT_DEADLINES.into_iter().any(is_in) && !is_timed {
+            Deadlines::None
+        } else {
+            Deadlines::Real
+        }
     }
 
     /// Runs the binary in the directory of its package, as cargo does.
@@ -101,12 +122,11 @@ mod tests {
 
     #[test]
     fn tests_have_deadlines_unless_they_are_listed() {
-        let has_deadlines =
-            |package, target| binary(package, target, true).unwrap().has_deadlines();
-        assert!(!has_deadlines("testing/nbd-sim", "seeds"));
-        assert!(!has_deadlines("crates/nbd-store", "crash"));
-        assert!(has_deadlines("testing/nbd-sim-services", "seeds"));
-        assert!(has_deadlines("crates/nbd-replica", "crash"));
-        assert!(has_deadlines("crates/nbd-store", "large"));
+        let deadlines = |package, target| binary(package, target, true).unwrap().deadlines();
+        assert_eq!(deadlines("testing/nbd-sim", "seeds"), Deadlines::None);
+        assert_eq!(deadlines("crates/nbd-store", "crash"), Deadlines::None);
+        assert_eq!(deadlines("testing/nbd-sim-services", "seeds"), Deadlines::Simulated);
+        assert_eq!(deadlines("crates/nbd-replica", "crash"), Deadlines::Real);
+        assert_eq!(deadlines("crates/nbd-store", "large"), Deadlines::Real);
     }
 }

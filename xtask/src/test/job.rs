@@ -34,10 +34,11 @@ impl Job {
         Self { silence_max, ..self }
     }
 
-    /// Gives the job the lowest priority, so that it gets only the time that other jobs leave.
-    pub(super) fn in_background(self) -> Self {
+    /// Lowers the job's priority. With 19, the job gets only the time that other jobs leave.
+    pub(super) fn with_niceness(self, niceness: u8) -> Self {
         let mut nice = Command::new("nice");
-        nice.args(["-n", "19"]).arg(self.command.get_program()).args(self.command.get_args());
+        nice.arg("-n").arg(niceness.to_string());
+        nice.arg(self.command.get_program()).args(self.command.get_args());
         if let Some(directory) = self.command.get_current_dir() {
             nice.current_dir(directory);
         }
@@ -137,7 +138,7 @@ mod tests {
     #[test]
     fn a_test_binary_that_is_killed_fails() {
         let script = "echo running 2 tests; echo test a ... ok; kill -9 $$";
-        assert_eq!(run(Job::tests(shell(script)).in_background()).0, (1, 1));
+        assert_eq!(run(Job::tests(shell(script)).with_niceness(19)).0, (1, 1));
     }
 
     #[test]
@@ -154,7 +155,7 @@ mod tests {
     fn a_background_job_keeps_its_directory_and_variables() {
         let mut command = shell("echo $(nice) $(pwd) $ADDED ${HOME:-removed} >&2");
         command.current_dir("/usr").env("ADDED", "added").env_remove("HOME");
-        let (totals, output) = run(Job::check(command).in_background());
+        let (totals, output) = run(Job::check(command).with_niceness(19));
         assert_eq!(totals, (1, 0));
         assert!(output.contains("\n19 /usr added removed\n"), "{output}");
     }
