@@ -2,11 +2,11 @@
 //
 // The server renders all text. The script only fetches the page again and copies the differences.
 
-const REFRESH_MS = 2000;
+const REFRESH_MS = Number(document.body.dataset.refreshMs);
 // Longer than a page can take while shards do not answer.
 const TIMEOUT_MS = 25000;
 // A line shows at most this many refreshes: three minutes.
-const POINTS_MAX = 90;
+const POINTS_MAX = 180000 / REFRESH_MS;
 const TYPING_PAUSE_MS = 120;
 const PAUSED = "Updates are paused.";
 

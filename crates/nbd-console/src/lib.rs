@@ -26,9 +26,14 @@ mod format;
 mod frame;
 mod verdict;
 
+use std::time::Duration;
+
 pub use action::Action;
 pub use form::{FormPage, FormValues};
 pub use frame::Frame;
 
 /// The number of rows on a page of a list. A page of volumes then has about 25 KB.
 pub const PAGE_ROWS: usize = 50;
+
+/// How often the script fetches a visible page again.
+pub const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

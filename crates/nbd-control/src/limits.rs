@@ -30,6 +30,9 @@ pub const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// others' results. A failover takes less time.
 pub const LIST_DEADLINE: Duration = Duration::from_secs(2);
 
+/// How long the console's start page waits for one shard. An election takes less time.
+pub const OVERVIEW_DEADLINE: Duration = Duration::from_secs(1);
+
 /// Timeout for fetching a node's status.
 pub const NODE_DEADLINE: Duration = Duration::from_secs(1);
 
@@ -105,3 +108,10 @@ pub const TRACED_MAX: u32 = 1000;
 
 const _: () = assert!(ATTEMPT_TIMEOUT.as_millis() > HEDGE_DELAY.as_millis());
 const _: () = assert!(STREAM_KEEPALIVE.as_secs() < nbd_service::http::HTTP_IDLE_TIMEOUT.as_secs());
+// The console shows a lost majority within 3 s, also if the lost nodes are silent.
+const _: () = assert!(
+    nbd_console::REFRESH_INTERVAL.as_millis()
+        + OVERVIEW_DEADLINE.as_millis()
+        + NODE_DEADLINE.as_millis()
+        <= 3000
+);

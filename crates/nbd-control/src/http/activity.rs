@@ -78,7 +78,14 @@ pub(super) async fn cluster(
     params: Params,
 ) -> Result<Json<ClusterActivity>, ErrorResponse> {
     params.none()?;
-    let time = api.list_deadline();
+    Ok(Json(of_cluster(&api, api.list_deadline()).await?))
+}
+
+/// The sum of all shards that answer within `time`.
+pub(super) async fn of_cluster(
+    api: &Api,
+    time: Duration,
+) -> Result<ClusterActivity, ErrorResponse> {
     let replies = fan_out(api.cluster.shards(), |shard| {
         let cluster = api.cluster.clone();
         let request = v1::ActivityRequest { without_volumes: true, ..Default::default() };
@@ -93,7 +100,7 @@ pub(super) async fn cluster(
         }
     }
     require_any_shard(api.cluster.shards().count(), &missing_shards)?;
-    Ok(Json(sum(&answers, missing_shards)))
+    Ok(sum(&answers, missing_shards))
 }
 
 /// The activity of one volume, in the form of a cluster's activity.

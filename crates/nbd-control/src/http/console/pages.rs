@@ -16,6 +16,7 @@ use super::{html, params};
 use crate::http::input::{Params, Segments};
 use crate::http::problem::{ErrorResponse, status_and_title};
 use crate::http::{self, Api};
+use crate::limits::OVERVIEW_DEADLINE;
 use crate::overview::Overview;
 
 type Answer = Result<Response, ErrorResponse>;
@@ -26,10 +27,9 @@ pub(super) async fn start(
     State(api): State<Arc<Api>>,
     Extension(frame): Extension<Frame>,
 ) -> Response {
-    let (overview, activity) = tokio::join!(
-        Overview::of_all(&api.cluster, api.list_deadline()),
-        http::activity::cluster(State(Arc::clone(&api)), params(&[])),
-    );
+    let time = api.list_deadline().min(OVERVIEW_DEADLINE);
+    let (overview, activity) =
+        tokio::join!(Overview::of_all(&api.cluster, time), http::activity::of_cluster(&api, time),);
     let overview = overview.with_own_certificate(api.tls.as_ref());
     html(&StartPage {
         frame,
@@ -38,7 +38,7 @@ pub(super) async fn start(
         shards: answering(&overview),
         nodes: overview.nodes.keys().filter_map(|name| overview.node(name)).collect(),
         operations: overview.running(),
-        activity: activity.ok().map(|Json(activity)| activity),
+        activity: activity.ok(),
     })
 }
 
