@@ -9,6 +9,8 @@ use crate::link;
 const CREATE: &str = "/console/volumes/create";
 const GROW: &str = "/console/volumes/grow";
 const DELETE: &str = "/console/volumes/delete";
+const SNAPSHOT: &str = "/console/volumes/snapshots/create";
+const DELETE_SNAPSHOT: &str = "/console/volumes/snapshots/delete";
 const END: &str = "/console/clients/end";
 const REPLACE: &str = "/console/shards/replace";
 const DRAIN: &str = "/console/nodes/drain";
@@ -23,6 +25,8 @@ pub enum Action {
     GrowVolume { name: String },
     // The id keeps an old form from deleting a newer volume with the same name.
     DeleteVolume { name: String, id: String },
+    TakeSnapshot { volume: String },
+    DeleteSnapshot { volume: String, name: String, id: String },
     EndSession { id: String, shard: String },
     ReplaceReplica { shard: String, replica: String },
     DrainNode { node: String },
@@ -32,7 +36,8 @@ pub enum Action {
 
 impl Action {
     /// The paths of all actions.
-    pub const PATHS: [&str; 8] = [CREATE, GROW, DELETE, END, REPLACE, DRAIN, UNCORDON, CANCEL];
+    pub const PATHS: [&str; 10] =
+        [CREATE, GROW, DELETE, SNAPSHOT, DELETE_SNAPSHOT, END, REPLACE, DRAIN, UNCORDON, CANCEL];
 
     /// The action at `path`. Returns `None` if the path is unknown or a parameter is missing.
     pub fn parse<'a>(path: &str, parameter: impl Fn(&str) -> Option<&'a str>) -> Option<Self> {
@@ -41,6 +46,10 @@ impl Action {
             CREATE => Self::CreateVolume,
             GROW => Self::GrowVolume { name: get("name")? },
             DELETE => Self::DeleteVolume { name: get("name")?, id: get("id")? },
+            SNAPSHOT => Self::TakeSnapshot { volume: get("volume")? },
+            DELETE_SNAPSHOT => {
+                Self::DeleteSnapshot { volume: get("volume")?, name: get("name")?, id: get("id")? }
+            }
             END => Self::EndSession { id: get("id")?, shard: get("shard")? },
             REPLACE => Self::ReplaceReplica { shard: get("shard")?, replica: get("replica")? },
             DRAIN => Self::DrainNode { node: get("node")? },
@@ -57,6 +66,8 @@ impl Action {
             Self::CreateVolume => create_link(),
             Self::GrowVolume { name } => grow_link(name),
             Self::DeleteVolume { name, id } => delete_link(name, id),
+            Self::TakeSnapshot { volume } => snapshot_link(volume),
+            Self::DeleteSnapshot { volume, name, id } => delete_snapshot_link(volume, name, id),
             Self::EndSession { id, shard } => end_link(id, shard),
             Self::ReplaceReplica { shard, replica } => replace_link(shard, replica),
             Self::DrainNode { node } => drain_link(node),
@@ -72,6 +83,8 @@ impl Action {
             Self::CreateVolume => (link::volume(&values.name), "created"),
             Self::GrowVolume { name } => (link::volume(name), "grown"),
             Self::DeleteVolume { .. } => (link::VOLUMES.to_owned(), "deleted"),
+            Self::TakeSnapshot { volume } => (link::volume(volume), "snapshot-taken"),
+            Self::DeleteSnapshot { volume, .. } => (link::volume(volume), "snapshot-deleted"),
             Self::EndSession { .. } => (link::CLIENTS.to_owned(), "ended"),
             Self::ReplaceReplica { .. } => (link::OPERATIONS.to_owned(), "replacing"),
             Self::DrainNode { .. } => (link::NODES.to_owned(), "draining"),
@@ -89,6 +102,8 @@ impl Action {
             "created" => "The volume was created.",
             "grown" => "The volume has its new size.",
             "deleted" => "The volume was deleted.",
+            "snapshot-taken" => "The snapshot was taken.",
+            "snapshot-deleted" => "The snapshot was deleted.",
             "ended" => "The session was ended.",
             "replacing" => "The replacement has started. It leaves this list when it is complete.",
             "draining" => "The node is cordoned, and its shards are moving to other leaders.",
@@ -102,6 +117,9 @@ impl Action {
     pub(crate) fn back_link(&self) -> String {
         match self {
             Self::GrowVolume { name } | Self::DeleteVolume { name, .. } => link::volume(name),
+            Self::TakeSnapshot { volume } | Self::DeleteSnapshot { volume, .. } => {
+                link::volume(volume)
+            }
             Self::CreateVolume => link::VOLUMES.to_owned(),
             Self::EndSession { .. } => link::CLIENTS.to_owned(),
             Self::ReplaceReplica { .. } => link::SHARDS.to_owned(),
@@ -125,8 +143,19 @@ impl Action {
             Self::GrowVolume { name } => {
                 Command::new("volume grow", &[name, or(&values.size, "SIZE")])
             }
-            Self::DeleteVolume { name, .. } => {
-                Command::new("volume rm", &[name]).flag("--force", values.force)
+            Self::DeleteVolume { name, .. } => Command::new("volume rm", &[name])
+                .flag("--with-snapshots", values.with_snapshots)
+                .flag("--force", values.force),
+            Self::TakeSnapshot { volume } => {
+                let arguments = [volume.as_str(), &values.name];
+                let given = if values.name.is_empty() { &arguments[..1] } else { &arguments };
+                let command = Command::new("snapshot create", given);
+                values.label_lines().fold(command, |command, line| command.option("--label", line))
+            }
+            Self::DeleteSnapshot { volume, name, .. } => {
+                Command::new("snapshot rm", &[&format!("{volume}@{name}")])
+                    .flag("--when-unused", values.when_unused)
+                    .flag("--force", values.force)
             }
             Self::EndSession { id, shard } => {
                 Command::new("session end", &[id]).option("--shard", shard)
@@ -151,6 +180,14 @@ pub(crate) fn grow_link(name: &str) -> String {
 
 pub(crate) fn delete_link(name: &str, id: &str) -> String {
     link::with(DELETE, &[("name", name), ("id", id)])
+}
+
+pub(crate) fn snapshot_link(volume: &str) -> String {
+    link::with(SNAPSHOT, &[("volume", volume)])
+}
+
+pub(crate) fn delete_snapshot_link(volume: &str, name: &str, id: &str) -> String {
+    link::with(DELETE_SNAPSHOT, &[("volume", volume), ("name", name), ("id", id)])
 }
 
 pub(crate) fn end_link(id: &str, shard: impl ToString) -> String {

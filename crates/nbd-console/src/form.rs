@@ -1,7 +1,7 @@
 //! The form of an action.
 
 use askama::Template;
-use nbd_api::{Problem, ProblemType, VolumeDetails};
+use nbd_api::{Problem, ProblemType, Snapshot, VolumeDetails};
 
 use crate::format::{Number as _, Text as _};
 use crate::{Action, Frame};
@@ -9,7 +9,7 @@ use crate::{Action, Frame};
 /// What a user has entered. Each action uses some of the fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FormValues {
-    /// The name of a new volume.
+    /// The name of a new volume or snapshot.
     pub name: String,
     /// A size with its unit.
     pub size: String,
@@ -19,9 +19,13 @@ pub struct FormValues {
     pub labels: String,
     /// The node of a new replica.
     pub node: String,
-    /// Whether to delete a volume that has clients.
+    /// Whether to delete a volume or snapshot that has clients.
     pub force: bool,
-    /// The idempotency key of the form, so that a double click creates one volume and no error.
+    /// Whether to delete a volume's snapshots with it.
+    pub with_snapshots: bool,
+    /// Whether to hide a snapshot that clones need, and free it with the last of them.
+    pub when_unused: bool,
+    /// The idempotency key of the form, so that a double click makes one change and no error.
     pub key: String,
 }
 
@@ -36,6 +40,8 @@ impl FormValues {
             labels: get("labels"),
             node: get("node"),
             force: field("force") == Some("true"),
+            with_snapshots: field("with_snapshots") == Some("true"),
+            when_unused: field("when_unused") == Some("true"),
             key: get("key"),
         }
     }
@@ -58,6 +64,8 @@ pub struct FormPage {
     pub values: FormValues,
     /// The volume to which the action applies, if it is known.
     pub volume: Option<VolumeDetails>,
+    /// The snapshot to which the action applies, if it is known.
+    pub snapshot: Option<Snapshot>,
     /// The size of a new volume for which the user enters none.
     pub default_size: u64,
     /// The nodes that could take a new replica.
@@ -75,6 +83,8 @@ impl FormPage {
             Action::CreateVolume => "Create volume",
             Action::GrowVolume { .. } => "Grow volume",
             Action::DeleteVolume { .. } => "Delete volume",
+            Action::TakeSnapshot { .. } => "Take snapshot",
+            Action::DeleteSnapshot { .. } => "Delete snapshot",
             Action::EndSession { .. } => "End session",
             Action::ReplaceReplica { .. } => "Replace replica",
             Action::DrainNode { .. } => "Drain node",
@@ -87,6 +97,8 @@ impl FormPage {
         let object = match &self.action {
             Action::CreateVolume => return "Create a volume".to_owned(),
             Action::GrowVolume { name } | Action::DeleteVolume { name, .. } => name.short(),
+            Action::TakeSnapshot { volume } => format!("of {}", volume.short()),
+            Action::DeleteSnapshot { volume, name, .. } => format!("{volume}@{name}").short(),
             Action::EndSession { id, .. } | Action::CancelOperation { id } => id.short(),
             Action::DrainNode { node } | Action::UncordonNode { node } => node.short(),
             Action::ReplaceReplica { shard, replica } => {
@@ -97,7 +109,10 @@ impl FormPage {
     }
 
     const fn is_destructive(&self) -> bool {
-        matches!(self.action, Action::DeleteVolume { .. } | Action::EndSession { .. })
+        matches!(
+            self.action,
+            Action::DeleteVolume { .. } | Action::DeleteSnapshot { .. } | Action::EndSession { .. }
+        )
     }
 
     fn command(&self) -> String {
@@ -120,8 +135,13 @@ impl FormPage {
             return Some("Nothing was changed. Correct the marked fields.".to_owned());
         }
         let remedy = match problem.kind {
-            ProblemType::VolumeExists | ProblemType::KeyReused => " Choose another name.",
-            ProblemType::VolumeAttached => " Detach the clients, or choose to disconnect them.",
+            ProblemType::VolumeExists | ProblemType::SnapshotExists | ProblemType::KeyReused => {
+                " Choose another name."
+            }
+            ProblemType::VolumeAttached | ProblemType::SnapshotAttached => {
+                " Detach the clients, or choose to disconnect them."
+            }
+            ProblemType::VolumeHasSnapshots => " Choose to delete its snapshots too.",
             ProblemType::VolumeShrinks => " Enter a larger size.",
             ProblemType::Unavailable => " The change may still take effect. Check, then try again.",
             _ => "",

@@ -50,6 +50,11 @@ pub fn volume(name: &str) -> String {
     with(VOLUME, &[("name", name)])
 }
 
+/// The page of a volume, with all its snapshots.
+pub(crate) fn all_snapshots(volume: &str) -> String {
+    with(VOLUME, &[("name", volume), ("snapshots", "all")]) + "#snapshots"
+}
+
 /// The volumes that have a label.
 pub(crate) fn labelled(name: &str, value: &str) -> String {
     with(VOLUMES, &[("label", &format!("{name}={value}"))])

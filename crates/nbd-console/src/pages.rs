@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use askama::Template;
 use nbd_api::{
     Cluster, ClusterActivity, ClusterHealth, ListedVolume, Node, Operation, Page, Problem, Session,
-    Shard, ShardHealth, VolumeDetails,
+    Shard, ShardHealth, Snapshot, VolumeDetails,
 };
 
 use crate::figures::{self, Direction};
@@ -17,6 +17,9 @@ use crate::{Frame, PAGE_ROWS, action, link};
 
 /// The start page shows at most this many shards and operations, so that it stays small.
 const START_ROWS_MAX: usize = 12;
+
+/// The page of a volume shows this many snapshots, unless the user asks for all.
+const SNAPSHOT_ROWS: usize = 10;
 
 /// A row of the volume list shows at most this many labels.
 const ROW_LABELS_MAX: usize = 3;
@@ -137,7 +140,7 @@ pub struct VolumesPage {
     pub volumes: Result<Page<ListedVolume>, Problem>,
 }
 
-/// One volume with its clients.
+/// One volume with its clients and snapshots.
 #[derive(Debug, Template)]
 #[template(path = "volume.html", whitespace = "minimize")]
 pub struct VolumePage {
@@ -145,11 +148,20 @@ pub struct VolumePage {
     pub details: VolumeDetails,
     /// The first page of the volume's sessions.
     pub sessions: Page<Session>,
+    /// All snapshots of the volume, oldest first.
+    pub snapshots: Vec<Snapshot>,
+    pub shows_all_snapshots: bool,
     /// The activity of this volume alone.
     pub activity: Option<ClusterActivity>,
 }
 
 impl VolumePage {
+    /// Newest first.
+    fn shown_snapshots(&self) -> Vec<&Snapshot> {
+        let rows = if self.shows_all_snapshots { usize::MAX } else { SNAPSHOT_ROWS };
+        self.snapshots.iter().rev().take(rows).collect()
+    }
+
     fn directions(&self) -> [Direction; 2] {
         figures::of(self.activity.as_ref())
     }

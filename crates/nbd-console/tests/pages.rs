@@ -21,7 +21,15 @@ fn list(items: Value) -> Value {
 fn volume(text: &str) -> Value {
     json!({"name": text, "id": "0000000000000001", "shard": 0, "size": 10_u64 << 30,
         "description": text, "labels": {"team": text}, "created": "2026-01-30T08:15:00Z",
+        "snapshots": {"count": 1, "allocated": 1 << 29}, "snapshot_schedule": text,
         "allocated": 1 << 30, "sessions": 1, "attached": 1, "leader": text})
+}
+
+fn snapshot(text: &str) -> nbd_api::Snapshot {
+    let value = json!({"id": "0000000000000002", "name": text, "volume": text, "export": text,
+        "shard": 0, "size": 1 << 30, "labels": {}, "automatic": false, "sessions": 1,
+        "clone_count": 1, "clones": [text]});
+    from_value(value).unwrap()
 }
 
 fn session(text: &str) -> Value {
@@ -94,6 +102,8 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             frame: frame(),
             details: from_value(volume(text)).unwrap(),
             sessions: sessions(),
+            snapshots: vec![snapshot(text)],
+            shows_all_snapshots: false,
             activity: None,
         },
         &ClientsPage {
@@ -125,6 +135,7 @@ fn form(path: &str, text: &str) -> FormPage {
         action: Action::parse(path, |_| Some(text)).unwrap(),
         values: FormValues::parse(|_| Some(text)),
         volume: from_value(volume(text)).unwrap(),
+        snapshot: Some(snapshot(text)),
         default_size: 1 << 30,
         nodes: vec![text.to_owned()],
         cautions: vec![text.to_owned()],
@@ -221,6 +232,8 @@ fn each_form_shows_its_command() {
             "nbdctl volume create 'a b' --size 'a b' --description 'a b' --label 'a b'",
             "nbdctl volume grow 'a b' 'a b'",
             "nbdctl volume rm 'a b'",
+            "nbdctl snapshot create 'a b' 'a b' --label 'a b'",
+            "nbdctl snapshot rm 'a b@a b'",
             "nbdctl session end 'a b' --shard 'a b'",
             "nbdctl shard replace 'a b' 'a b' 'a b'",
             "nbdctl node drain 'a b'",
@@ -240,6 +253,22 @@ fn each_action_leads_to_a_notice() {
         let result = action.result_link(&values);
         assert!(Action::notice(result.split_once("done=").unwrap().1).is_some(), "{result}");
     }
+}
+
+#[test]
+fn a_volume_shows_its_newest_snapshots_or_all() {
+    let page = |shows_all_snapshots| VolumePage {
+        frame: frame(true),
+        details: from_value(volume("v")).unwrap(),
+        sessions: from_value(list(json!([]))).unwrap(),
+        snapshots: (0..11).map(|number| snapshot(&format!("s{number:02}"))).collect(),
+        shows_all_snapshots,
+        activity: None,
+    };
+    let (newest, all) = (page(false).to_string(), page(true).to_string());
+    assert!(newest.find("s10").unwrap() < newest.find("s01").unwrap() && !newest.contains("s00"));
+    assert!(newest.contains("snapshots=all") && newest.contains("GiB with snapshots"), "{newest}");
+    assert!(all.contains("s00") && !all.contains("snapshots=all"), "{all}");
 }
 
 #[test]

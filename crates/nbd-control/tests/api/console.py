@@ -161,6 +161,23 @@ def grow():
     wait_for("#size", "1.5 GiB")
 
 
+def take_and_delete_snapshots():
+    follow("Take snapshot", "Take snapshot of")
+    fill("#name", "a b" + Keys.ENTER)
+    wait_for("#failure", "Correct the marked fields.")
+    inspect()
+    fill("#name", "monday" + Keys.ENTER)
+    wait_for("#notice", "The snapshot was taken.")
+    follow("Take snapshot", "Take snapshot of")
+    find("#name").send_keys(Keys.ENTER)
+    wait_for("#snapshot-list tbody tr:nth-child(2)", "monday")
+    follow("Delete snapshot", "Delete snapshot")
+    wait_for("#command", "snapshot rm")
+    find("button.danger").click()
+    wait_for("#notice", "The snapshot was deleted.")
+    wait_for("#snapshot-list tbody tr:only-child", "monday")
+
+
 def watch_a_client():
     delete = browser.find_element(By.LINK_TEXT, "Delete")
     if HAS_JAVASCRIPT:
@@ -184,6 +201,7 @@ def search_and_delete():
     find("tbody th a").click()
     wait_for("h1", "<b>it's</b>")
     follow("Delete", "Delete volume")
+    find("[name=with_snapshots]").click()
     find("button.danger").click()
     wait_for("#failure", "Detach the clients")
     inspect()
@@ -220,6 +238,7 @@ try:
     log_in()
     create_by_keyboard()
     grow()
+    take_and_delete_snapshots()
     watch_a_client()
     search_and_delete()
     lose_nodes()

@@ -6,16 +6,16 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Json};
-use nbd_api::{IDEMPOTENCY_KEY, ProblemType, VolumeDetails};
+use nbd_api::{IDEMPOTENCY_KEY, ProblemType, Snapshot, VolumeDetails};
 use nbd_console::{Action, FormPage, FormValues, Frame};
 use nbd_service::ByteSize;
 use serde_json::{Map, Value};
 
 use super::{Submitted, fields, html, params};
 use crate::http::guard::AuditBody;
-use crate::http::input::{self, Body, Fields, Params, Segments};
+use crate::http::input::{self, Body, Fields, OptionalBody, Params, Segments};
 use crate::http::problem::{AuditOutcome, ErrorResponse, status_and_title};
-use crate::http::{Api, nodes, operations, sessions, shards, volumes};
+use crate::http::{Api, nodes, operations, sessions, shards, snapshots, volumes};
 use crate::overview::{members, node_of};
 
 /// Shows a form. The query can fill its fields, which the script uses to update the command.
@@ -77,6 +77,7 @@ fn blank_page(api: &Api, frame: Frame, action: Action, values: FormValues) -> Fo
         action,
         values,
         volume: None,
+        snapshot: None,
         default_size: api.cluster.config().volumes().default_size.bytes(),
         nodes: Vec::new(),
         cautions: Vec::new(),
@@ -87,7 +88,12 @@ fn blank_page(api: &Api, frame: Frame, action: Action, values: FormValues) -> Fo
 /// Adds what the user should know before the change.
 async fn add_facts(api: &Arc<Api>, page: &mut FormPage) -> Result<(), ErrorResponse> {
     match &page.action {
-        Action::GrowVolume { name } => page.volume = Some(volume(api, name, None).await?),
+        Action::DeleteSnapshot { volume, name, id } => {
+            page.snapshot = Some(snapshot(api, volume, name, id).await?)
+        }
+        Action::GrowVolume { name } | Action::TakeSnapshot { volume: name } => {
+            page.volume = Some(volume(api, name, None).await?)
+        }
         Action::DeleteVolume { name, id } => page.volume = Some(volume(api, name, Some(id)).await?),
         Action::ReplaceReplica { shard, .. } => {
             let shard = input::shard(shard, api.shard_count())?;
@@ -125,6 +131,23 @@ async fn volume(
     }
 }
 
+/// Finds a snapshot by its id. The names must match, because the form shows them to the user.
+async fn snapshot(
+    api: &Arc<Api>,
+    volume: &str,
+    name: &str,
+    id: &str,
+) -> Result<Snapshot, ErrorResponse> {
+    let Json(found) =
+        snapshots::get(State(Arc::clone(api)), Segments(id.to_owned()), params(&[])).await?;
+    if found.volume == volume && found.name == name {
+        return Ok(found);
+    }
+    Err(ErrorResponse::not_found(
+        "the address names another snapshot: use the buttons of the console",
+    ))
+}
+
 fn replaced() -> ErrorResponse {
     ErrorResponse::not_found("the volume was deleted, and another volume has its name now")
 }
@@ -133,11 +156,19 @@ async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), 
     let (state, none) = (State(Arc::clone(api)), params(&[]));
     match action {
         Action::CreateVolume => {
-            let mut headers = HeaderMap::new();
-            if let Some(key) = values.key.parse().ok().filter(|_| !values.key.is_empty()) {
-                headers.insert(IDEMPOTENCY_KEY, key);
-            }
-            volumes::create(state, none, headers, new_volume(values)).await.map(drop)
+            volumes::create(state, none, key_header(values), new_volume(values)).await.map(drop)
+        }
+        Action::TakeSnapshot { volume } => {
+            let body = new_snapshot(values);
+            snapshots::create(state, Segments(volume), none, key_header(values), body)
+                .await
+                .map(drop)
+        }
+        Action::DeleteSnapshot { volume, name, id } => {
+            snapshot(api, &volume, &name, &id).await?;
+            let [force, when_unused] = [values.force, values.when_unused].map(|it| it.to_string());
+            let flags = params(&[("force", &force), ("when_unused", &when_unused)]);
+            snapshots::delete(state, Segments(id), flags).await.map(drop)
         }
         Action::GrowVolume { name } => {
             let body = Body(with_size(Map::new(), &values.size));
@@ -149,8 +180,13 @@ async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), 
             if volumes::id_text(volume) != id {
                 return Err(replaced());
             }
-            let force = values.force;
-            let request = nbd_rpc::v1::DeleteVolumeRequest { volume, force, ..Default::default() };
+            let (force, with_snapshots) = (values.force, values.with_snapshots);
+            let request = nbd_rpc::v1::DeleteVolumeRequest {
+                volume,
+                force,
+                with_snapshots,
+                ..Default::default()
+            };
             volumes::delete_by_id(api, shard, request, deadline).await
         }
         Action::EndSession { id, shard } => {
@@ -169,18 +205,41 @@ async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), 
     }
 }
 
+fn key_header(values: &FormValues) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    if let Some(key) = values.key.parse().ok().filter(|_| !values.key.is_empty()) {
+        headers.insert(IDEMPOTENCY_KEY, key);
+    }
+    headers
+}
+
 fn new_volume(values: &FormValues) -> Body {
-    let pairs = values.label_lines().filter_map(|line| line.split_once('='));
-    let labels = pairs.map(|(name, value)| (name.to_owned(), value.into())).collect();
-    let mut object = Map::new();
+    let mut object = labelled(values);
     object.insert("name".to_owned(), values.name.clone().into());
     object.insert("description".to_owned(), values.description.clone().into());
-    object.insert("labels".to_owned(), Value::Object(labels));
-    let mut fields = with_size(object, &values.size);
+    Body(reject_bad_label(with_size(object, &values.size), values))
+}
+
+fn new_snapshot(values: &FormValues) -> OptionalBody {
+    let mut object = labelled(values);
+    if !values.name.is_empty() {
+        object.insert("name".to_owned(), values.name.clone().into());
+    }
+    OptionalBody(reject_bad_label(Fields::new(object), values))
+}
+
+/// An object with the field `labels`.
+fn labelled(values: &FormValues) -> Map<String, Value> {
+    let pairs = values.label_lines().filter_map(|line| line.split_once('='));
+    let labels = pairs.map(|(name, value)| (name.to_owned(), value.into())).collect();
+    Map::from_iter([("labels".to_owned(), Value::Object(labels))])
+}
+
+fn reject_bad_label(mut fields: Fields, values: &FormValues) -> Fields {
     if let Some(line) = values.label_lines().find(|line| !line.contains('=')) {
         fields.reject("/labels", format!("{line:?} is not key=value"));
     }
-    Body(fields)
+    fields
 }
 
 /// Adds the size, unless it is empty. People write sizes with units, and the API takes bytes.
@@ -198,7 +257,17 @@ fn with_size(mut object: Map<String, Value>, size: &str) -> Fields {
 
 /// The values that the user has set, for the audit line.
 fn audited(values: &FormValues) -> Value {
-    let FormValues { name, size, description, labels, node, force, key: _ } = values;
+    let FormValues {
+        name,
+        size,
+        description,
+        labels,
+        node,
+        force,
+        with_snapshots,
+        when_unused,
+        key: _,
+    } = values;
     let texts = [
         ("name", name),
         ("size", size),
@@ -208,5 +277,8 @@ fn audited(values: &FormValues) -> Value {
     ];
     let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
     let texts = texts.map(|(field, text)| (field, Value::from(text.as_str())));
-    texts.chain(force.then_some(("force", Value::Bool(true)))).collect()
+    let flags =
+        [("force", force), ("with_snapshots", with_snapshots), ("when_unused", when_unused)];
+    let flags = flags.into_iter().filter(|(_, is_set)| **is_set);
+    texts.chain(flags.map(|(field, _)| (field, Value::Bool(true)))).collect()
 }

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Json};
-use nbd_api::{Page, ProblemType, Session, Shard};
+use nbd_api::{Page, ProblemType, Session, Shard, Snapshot};
 use nbd_console::pages::{
     ClientsPage, NodesPage, OperationsPage, ShardsPage, StartPage, VolumePage, VolumeQuery,
     VolumesPage,
 };
-use nbd_console::{Frame, PAGE_ROWS};
+use nbd_console::{Frame, PAGE_ROWS, link};
+use nbd_model::limits::SNAPSHOTS_PER_VOLUME_MAX;
 
 use super::{html, params};
 use crate::http::input::{Params, Segments};
@@ -78,10 +79,20 @@ pub(super) async fn volume(
         sessions(&api, name, ""),
         http::activity::of_volume(&api, name),
     );
+    let details = match (details, name.rsplit_once('@')) {
+        // Lists of sessions link to the export name, which may name a snapshot.
+        (Err(failure), Some((volume, _))) if failure.problem().kind == ProblemType::NotFound => {
+            return Ok(Redirect::to(&link::volume(volume)).into_response());
+        }
+        (details, _) => details?.0,
+    };
+    let has_snapshots = details.snapshots.count > 0;
     Ok(html(&VolumePage {
         frame,
-        details: details?.0,
+        details,
         sessions: sessions?,
+        snapshots: if has_snapshots { snapshots(&api, name).await? } else { Vec::new() },
+        shows_all_snapshots: given.one("snapshots") == Some("all"),
         activity: activity.ok(),
     }))
 }
@@ -130,6 +141,12 @@ async fn sessions(
     let limit = PAGE_ROWS.to_string();
     let asked = params(&[("volume", volume), ("cursor", cursor), ("limit", &limit)]);
     Ok(http::sessions::list(State(Arc::clone(api)), asked).await?.0)
+}
+
+async fn snapshots(api: &Arc<Api>, volume: &str) -> Result<Vec<Snapshot>, ErrorResponse> {
+    let all = params(&[("limit", &SNAPSHOTS_PER_VOLUME_MAX.to_string())]);
+    let (api, volume) = (State(Arc::clone(api)), Segments(volume.to_owned()));
+    Ok(http::snapshots::list_of_volume(api, volume, all).await?.0.items)
 }
 
 fn answering(overview: &Overview) -> Vec<Shard> {
