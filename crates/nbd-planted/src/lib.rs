@@ -161,7 +161,7 @@ faults! {
         AbandonedRelayDelivers = "abandoned-relay-delivers",
     }
 
-    /// The faults that the tests of `nbd-store` find, with their names.
+    /// The faults of snapshots and clones, with their names. `nbd-sim` finds them too.
     OF_SNAPSHOTS {
         /// A snapshot leaves the overlay's layer open, so old and new writes are mixed.
         LayerLeftOpen = "layer-left-open",
@@ -177,8 +177,10 @@ faults! {
         PartialHistory = "partial-history",
         /// A deleted parent is freed before a checkpoint has copied what its clones inherit.
         ParentFreed = "parent-freed",
-        /// A page of a manifest spans a parent and its child, so a flatten can overtake a resync.
+        /// A resync copies a former parent before the branch that was flattened.
         ReverseWalk = "reverse-walk",
+        /// A resync stores chunks that the source has read after a later flatten.
+        FlattenUnnoticed = "flatten-unnoticed",
     }
 }
 

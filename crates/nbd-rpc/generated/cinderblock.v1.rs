@@ -857,6 +857,9 @@ pub struct ManifestReply {
     /// Cursor for the next page. Absent on the last page.
     #[prost(message, optional, tag = "3")]
     pub next: ::core::option::Option<ChunkKey>,
+    /// No later entry had ended a flatten after reading. 0 below format level 4.
+    #[prost(uint64, tag = "4")]
+    pub last_flatten: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChunkStamp {
@@ -910,6 +913,9 @@ pub struct FetchReply {
     /// are deleted by then. Releases without histories send 0.
     #[prost(uint64, tag = "3")]
     pub applied: u64,
+    /// As in `ManifestReply`.
+    #[prost(uint64, tag = "4")]
+    pub last_flatten: u64,
 }
 /// An image without any block is a hole row, which hides the chunk of a parent. Only histories have
 /// such images.

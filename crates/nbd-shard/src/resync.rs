@@ -19,20 +19,24 @@
 //! manifest again and skips the chunks that the store already has.
 //!
 //! - `compare`: compares the digests of source and receiver.
+//! - `flattens`: the order of a pass, and when it must start again, if volumes were flattened.
 //! - `passes`: decides whether to copy the latest changes in another pass.
 
 mod compare;
+mod flattens;
 mod passes;
 
 use std::time::Duration;
 
-use nbd_model::LogIndex;
+use nbd_model::{LogIndex, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use nbd_store::{ChunkKey, ChunkRun, ChunkVersion, ShardSnapshot};
 
 pub use self::compare::{
     ChunkDifferences, compare_chunks, compare_snapshots, digest_range_from, unequal_ranges,
 };
+use self::flattens::FlattenedBranches;
+pub use self::flattens::is_outdated;
 use self::passes::PassTracker;
 pub use self::passes::is_shorter;
 
@@ -122,6 +126,8 @@ pub enum ResyncStepResult {
         snapshot: Box<ShardSnapshot>,
         /// The total size of the chunks that changed after the requested index.
         bytes: u64,
+        /// See [`ShardSnapshot::flattened_branches`].
+        flattened: Vec<VolumeId>,
     },
     /// A page of the manifest.
     Page {
@@ -131,7 +137,11 @@ pub enum ResyncStepResult {
         present: Vec<ChunkRun>,
         /// The last chunk of the page, or `None` on the last page.
         next: Option<ChunkKey>,
+        /// See [`nbd_store::ManifestPage::last_flatten`].
+        last_flatten: LogIndex,
     },
+    /// Replaces `Stored` if the source has sent chunks that must not be stored; see [`is_outdated`].
+    Outdated,
     /// The chunks that the source sent are in the store.
     Stored {
         /// Requested chunks that the source no longer has.
@@ -202,6 +212,7 @@ enum Phase {
 struct CopyPass {
     snapshot: Box<ShardSnapshot>,
     since: LogIndex,
+    flattened: FlattenedBranches,
     after: Option<ChunkKey>,
     /// The current page: the chunks still to fetch, and the range to prune afterwards.
     page: Option<(Vec<ChunkVersion>, SourceChunks)>,
@@ -286,9 +297,14 @@ impl Resync {
             (Phase::Start, ResyncStepResult::Checkpoint { applied }) => {
                 Phase::AwaitingSnapshot { since: applied }
             }
-            (Phase::AwaitingSnapshot { since }, ResyncStepResult::Snapshot { snapshot, bytes }) => {
+            (
+                Phase::AwaitingSnapshot { since },
+                ResyncStepResult::Snapshot { snapshot, bytes, flattened },
+            ) => {
                 self.passes.begin(now, bytes);
-                Phase::Copying(CopyPass { snapshot, since, after: None, page: None })
+                let flattened = FlattenedBranches::new(flattened);
+                let after = flattened.start();
+                Phase::Copying(CopyPass { snapshot, since, flattened, after, page: None })
             }
             (Phase::Copying(copy_pass), result) => self.copy_pass(now, copy_pass, result),
             (Phase::Comparing(comparison), result) => self.compare(comparison, result),
@@ -306,8 +322,21 @@ impl Resync {
         result: ResyncStepResult,
     ) -> Phase {
         match result {
-            ResyncStepResult::Page { chunks, present, next } => {
+            ResyncStepResult::Outdated => Phase::AwaitingSnapshot { since: copy_pass.since },
+            ResyncStepResult::Page { mut chunks, present, mut next, last_flatten } => {
                 let upto = copy_pass.snapshot.applied;
+                if is_outdated(last_flatten, upto) {
+                    return Phase::AwaitingSnapshot { since: copy_pass.since };
+                }
+                if let Some(end) = copy_pass.flattened.end() {
+                    if last_flatten <= copy_pass.since {
+                        // The stored chunks already include all flattens.
+                        let flattened = FlattenedBranches::default();
+                        return Phase::Copying(CopyPass { flattened, after: None, ..copy_pass });
+                    }
+                    chunks.retain(|chunk| chunk.volume == end.0);
+                    next = Some(next.map_or(end, |next| next.min(end)));
+                }
                 let source_chunks = SourceChunks { upto, after: copy_pass.after, next, present };
                 copy_pass.page = Some((chunks, source_chunks));
                 Phase::Copying(copy_pass)
@@ -323,6 +352,10 @@ impl Resync {
                 let next = copy_pass.page.take().and_then(|(_, source_chunks)| source_chunks.next);
                 copy_pass.after = next;
                 if next.is_some() {
+                    if next == copy_pass.flattened.end() {
+                        copy_pass.flattened.finish_branch();
+                        copy_pass.after = copy_pass.flattened.start();
+                    }
                     return Phase::Copying(copy_pass);
                 }
                 if result != ResyncStepResult::LogSuffices && self.passes.need_another(now) {
@@ -357,6 +390,10 @@ impl Resync {
                 self.gone = gone;
                 comparison.refetch.drain(..comparison.refetch.len().min(FETCH_CHUNKS_MAX));
                 Phase::Comparing(comparison)
+            }
+            ResyncStepResult::Outdated => {
+                self.trimmed.clear();
+                Phase::AwaitingSnapshot { since: comparison.snapshot.applied }
             }
             ResyncStepResult::Notified => Phase::Notified,
             _ => Phase::Comparing(comparison),

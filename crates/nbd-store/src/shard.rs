@@ -36,6 +36,7 @@ mod attached;
 mod branches;
 mod digests;
 mod flatten;
+mod flattened;
 mod histories;
 mod layers;
 pub(crate) mod list;

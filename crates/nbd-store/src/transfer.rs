@@ -89,6 +89,8 @@ pub struct ManifestPage {
     pub present: Vec<ChunkRun>,
     /// The last key of this page, after which the next page starts. `None` on the last page.
     pub next: Option<ChunkKey>,
+    /// [`crate::ShardReader::last_flatten`] after the page was read.
+    pub last_flatten: LogIndex,
 }
 
 /// A chunk to be sent to another replica.
@@ -221,7 +223,13 @@ pub struct ScrubPage {
 
 impl ManifestPage {
     pub(crate) const fn empty(applied: LogIndex) -> Self {
-        Self { applied, chunks: Vec::new(), present: Vec::new(), next: None }
+        Self {
+            applied,
+            chunks: Vec::new(),
+            present: Vec::new(),
+            next: None,
+            last_flatten: LogIndex::ZERO,
+        }
     }
 
     /// Appends a chunk. `changed` has its version and its number of blocks, if it has changed.

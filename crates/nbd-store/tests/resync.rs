@@ -207,11 +207,16 @@ impl<'a> ResyncPass<'a> {
                 ResyncStep::Snapshot { .. } => {
                     let snapshot = self.source.reader.snapshot().unwrap();
                     taken = Some(snapshot.clone());
-                    ResyncStepResult::Snapshot { snapshot: Box::new(snapshot), bytes: 0 }
+                    ResyncStepResult::Snapshot {
+                        snapshot: Box::new(snapshot),
+                        bytes: 0,
+                        flattened: Vec::new(),
+                    }
                 }
                 ResyncStep::Page { since, after } => {
                     let page = self.source.reader.manifest(since, after, 3).unwrap();
                     ResyncStepResult::Page {
+                        last_flatten: page.last_flatten,
                         chunks: page.chunks,
                         present: page.present,
                         next: page.next,

@@ -15,19 +15,21 @@ pub struct CorruptSector {
     pub sector: u64,
 }
 
-fn pattern(value: Value, volume: VolumeId, sector: u64, word: usize) -> u64 {
-    match word % 3 {
-        0 => value.0,
-        1 => volume.0,
-        _ => sector,
-    }
+/// A sector repeats three words: the value, the volume and the sector number.
+const PERIOD: usize = 24;
+
+fn pattern(value: Value, volume: VolumeId, sector: u64) -> [[u8; 8]; 3] {
+    [value.0.to_le_bytes(), volume.0.to_le_bytes(), sector.to_le_bytes()]
 }
 
 /// Fills whole sectors with `value`, starting at the sector number `first`.
 pub fn fill(buffer: &mut [u8], value: Value, volume: VolumeId, first: u64) {
     for (sector, bytes) in (first..).zip(buffer.chunks_exact_mut(SECTOR)) {
-        for (n, word) in bytes.as_chunks_mut::<8>().0.iter_mut().enumerate() {
-            *word = pattern(value, volume, sector, n).to_le_bytes();
+        bytes[..PERIOD].copy_from_slice(pattern(value, volume, sector).as_flattened());
+        let mut filled = PERIOD;
+        while filled < SECTOR {
+            bytes.copy_within(..filled.min(SECTOR - filled), filled);
+            filled *= 2;
         }
     }
 }
@@ -42,12 +44,10 @@ pub fn values(buffer: &[u8], volume: VolumeId, first: u64) -> Result<Vec<Value>,
 }
 
 fn value_of(bytes: &[u8], volume: VolumeId, sector: u64) -> Result<Value, CorruptSector> {
-    let words = bytes.as_chunks::<8>().0;
-    let value = Value(u64::from_le_bytes(words[0]));
-    let valid = words.iter().enumerate().all(|(n, word)| {
-        let expected = if value == Value::ZERO { 0 } else { pattern(value, volume, sector, n) };
-        u64::from_le_bytes(*word) == expected
-    });
+    let value = Value(u64::from_le_bytes(bytes.as_chunks().0[0]));
+    let start = if value == Value::ZERO { [[0; 8]; 3] } else { pattern(value, volume, sector) };
+    let valid =
+        bytes[..PERIOD] == *start.as_flattened() && bytes[PERIOD..] == bytes[..SECTOR - PERIOD];
     if valid { Ok(value) } else { Err(CorruptSector { volume, sector }) }
 }
 

@@ -57,7 +57,7 @@ pub enum FailureKind {
     /// A session disappeared although it was never closed.
     #[error("the session of client {0} is gone")]
     SessionLost(u32),
-    /// A replica's data differs from the committed data.
+    /// A replica's data differs from the committed data. The volume may be a snapshot.
     #[error("node {node} holds {found:?} in sector {sector} of volume {volume}, not {expected:?}")]
     ReplicaDiffers { node: usize, volume: VolumeId, sector: u64, expected: Value, found: Value },
     /// A replica's list of volumes differs from the committed list.
@@ -72,6 +72,10 @@ pub enum FailureKind {
     RightDiffers { node: usize, volume: VolumeId },
     #[error("node {node} keeps chunks of volume {volume}, which was deleted")]
     ChunksKept { node: usize, volume: VolumeId },
+    #[error("node {node} has the snapshots {found:?}, not {expected:?}")]
+    SnapshotsDiffer { node: usize, expected: Vec<VolumeId>, found: Vec<VolumeId> },
+    #[error("node {node} occupies {used} slots, but {needed} are needed")]
+    SlotsLeaked { node: usize, used: u64, needed: u64 },
     /// A replica's volume cannot be read, or holds data that was never written.
     #[error("node {node}: {reason}")]
     Unreadable { node: usize, reason: String },

@@ -1,6 +1,9 @@
 //! The history of client requests and replies.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
+
+use nbd_model::limits::to_usize;
 
 /// Size of a sector. Each sector is checked as one register.
 pub const SECTOR_BYTES: u64 = 512;
@@ -72,6 +75,17 @@ pub struct Operation {
 pub struct History {
     operations: Vec<Operation>,
     moment: u64,
+    /// The last restoration of each volume that is a clone or was rolled back.
+    restorations: BTreeMap<usize, Restoration>,
+}
+
+/// Content that a volume got from a snapshot. Each value must have one write in the history, so the
+/// restored values count as new ones.
+#[derive(Debug)]
+struct Restoration {
+    at: Moment,
+    /// For each sector: the value in the snapshot, and the value that stands for it.
+    values: Vec<(Value, Value)>,
 }
 
 /// The index of an operation in its history.
@@ -111,10 +125,24 @@ impl History {
     ///
     /// # Panics
     /// If the operation was already answered.
-    pub fn complete(&mut self, id: OperationId, found: Vec<Value>) {
+    pub fn complete(&mut self, id: OperationId, mut found: Vec<Value>) {
         let now = self.moment();
         let operation = &mut self.operations[id.0];
         assert!(matches!(operation.end, End::Unknown(_)), "{id:?} is answered twice");
+        if let Action::Read(range, _) = &operation.action
+            && let Some(restoration) = self.restorations.get(&operation.volume)
+        {
+            if operation.asked < restoration.at {
+                // The rollback has ended the session of this read, so it promises nothing.
+                return;
+            }
+            let restored = &restoration.values[to_usize(range.start)..];
+            for (value, (old, new)) in found.iter_mut().zip(restored) {
+                if value == old {
+                    *value = *new;
+                }
+            }
+        }
         operation.end = End::Answered(now);
         if let Action::Read(_, values) = &mut operation.action {
             *values = found;
@@ -123,9 +151,33 @@ impl History {
 
     /// Records that a volume shrank. The removed sectors count as zeroes from now on.
     pub fn shrunk(&mut self, volume: usize, sectors: Range<u64>) {
-        let (asked, end) = (self.moment(), End::Answered(self.moment()));
-        let action = Action::Zero(sectors);
-        self.operations.push(Operation { volume, client: u32::MAX, action, asked, end });
+        self.take_effect(volume, Action::Zero(sectors));
+    }
+
+    /// Records that a clone or a rollback gave a volume this content, and ended its sessions.
+    /// `content` must cover every sector that clients read.
+    pub fn restored(&mut self, volume: usize, content: &[Value]) {
+        self.deleted(volume);
+        let mut values = Vec::new();
+        for run in content.chunk_by(|a, b| (*a == Value::ZERO) == (*b == Value::ZERO)) {
+            let sectors = values.len() as u64..(values.len() + run.len()) as u64;
+            let new = if run[0] == Value::ZERO {
+                self.take_effect(volume, Action::Zero(sectors));
+                Value::ZERO
+            } else {
+                self.take_effect(volume, Action::Write(sectors)).value()
+            };
+            values.extend(run.iter().map(|old| (*old, new)));
+        }
+        let at = self.moment();
+        self.restorations.insert(volume, Restoration { at, values });
+    }
+
+    /// Records a change that no client sent, and that takes effect now.
+    fn take_effect(&mut self, volume: usize, action: Action) -> OperationId {
+        let id = self.invoke(u32::MAX, volume, action);
+        self.complete(id, Vec::new());
+        id
     }
 
     /// Corrects the sectors of a trim, once its entry is applied and the volume's size is known.

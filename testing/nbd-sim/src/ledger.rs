@@ -3,19 +3,25 @@
 //! The ledger observes each replica's log writes and commit index, and checks that replicas agree.
 //! It also applies each committed entry to a simple reference model.
 
+mod snapshots;
+mod timeline;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
 use nbd_consensus::{EntryKind, HardState, Role};
 use nbd_model::command::CreateVolumeBody;
+use nbd_model::limits::to_usize;
 use nbd_model::{
-    Command, CommandHeader, CommandKind, Epoch, LogIndex, Owner, ReplicaId, SessionId, ShardId,
-    Term, VolumeId, WriteRight, WriterClaim,
+    Access, Command, CommandHeader, CommandKind, Epoch, LogIndex, Owner, ReplicaId, SessionId,
+    ShardId, Term, VolumeId, WriteRight, WriterClaim,
 };
 use nbd_shard::{LogWrite, ShardReplica};
 use nbd_store::RaftRecovered;
 
+use self::snapshots::Snapshot;
+use self::timeline::{Change, Timeline};
 use crate::content;
 use crate::failure::FailureKind;
 use crate::history::{self, SECTOR_BYTES, Value};
@@ -137,7 +143,7 @@ struct Session {
     epoch: Epoch,
     volume: VolumeId,
     owner: Owner,
-    is_single: bool,
+    access: Access,
     /// Sequence numbers of the session's mutations, and whether each was accepted.
     applied: BTreeMap<u64, bool>,
 }
@@ -152,6 +158,12 @@ pub enum VolumeChange {
         sectors: Range<u64>,
     },
     Deleted(VolumeId),
+    /// A clone was created, or a volume was rolled back.
+    Restored {
+        volume: VolumeId,
+        /// The new value of each sector.
+        content: Vec<Value>,
+    },
     /// A trim cleared these sectors. They depend on the volume's size when the entry is applied.
     Trimmed {
         /// The session that sent the trim.
@@ -169,14 +181,19 @@ struct Model {
     sessions: BTreeMap<SessionId, Session>,
     /// The last single writer of each volume that had one.
     rights: BTreeMap<VolumeId, WriteRight>,
-    /// The sessions that another writer has ended.
+    /// The sessions that another writer, a rollback or the deletion of a snapshot has ended.
     replaced: BTreeSet<SessionId>,
     /// Every mutation that took effect, including those of closed sessions.
     effects: BTreeSet<(SessionId, u64)>,
-    sectors: BTreeMap<(VolumeId, u64), Value>,
+    /// The content of each volume and snapshot, including deleted ones.
+    timelines: BTreeMap<VolumeId, Timeline>,
     /// Name and size in sectors of each existing volume.
     volumes: BTreeMap<VolumeId, (String, u64)>,
-    /// Number of volumes ever created.
+    /// The existing snapshots.
+    snapshots: BTreeMap<VolumeId, Snapshot>,
+    /// See [`Ledger::generation`].
+    generations: BTreeMap<VolumeId, usize>,
+    /// Number of ids that volumes, snapshots and branches have taken.
     created: u64,
     /// Changes that `take_changes` has not returned yet, each with the index of its entry.
     changes: Vec<(LogIndex, VolumeChange)>,
@@ -252,7 +269,7 @@ impl Ledger {
         shard.is_some_and(|shard| shard.model.effects.contains(&(session, seq)))
     }
 
-    /// Whether another writer has ended the session.
+    /// Whether the log has ended the session against the will of its client.
     #[must_use]
     pub fn is_replaced(&self, shard: ShardId, session: SessionId) -> bool {
         self.shards.get(&shard).is_some_and(|shard| shard.model.replaced.contains(&session))
@@ -290,12 +307,34 @@ impl Ledger {
         self.shards.values_mut().flat_map(seen).collect()
     }
 
-    /// The expected values of a volume's sectors once all committed entries are applied.
+    /// The sectors of a volume or snapshot after the entry at `index`, if it exists then.
     #[must_use]
-    pub fn content(&self, shard: ShardId, volume: VolumeId, sectors: u64) -> Vec<Value> {
-        let known = self.shards.get(&shard).map(|shard| &shard.model.sectors);
-        let value = |sector| known.and_then(|known| known.get(&(volume, sector)).copied());
-        (0..sectors).map(|sector| value(sector).unwrap_or(Value::ZERO)).collect()
+    pub fn content(&self, id: VolumeId, index: LogIndex) -> Option<Vec<Value>> {
+        self.timeline(id)?.at(index)
+    }
+
+    /// The sectors of each volume and snapshot that exists after the entry at `index`.
+    #[must_use]
+    pub fn contents(&self, shard: ShardId, index: LogIndex) -> Vec<(VolumeId, Vec<Value>)> {
+        let timelines = self.shards.get(&shard).into_iter().flat_map(|of| &of.model.timelines);
+        timelines.filter_map(|(id, timeline)| Some((*id, timeline.at(index)?))).collect()
+    }
+
+    /// The sectors with which a volume or snapshot was created.
+    #[must_use]
+    pub fn first_content(&self, id: VolumeId) -> Vec<Value> {
+        self.timeline(id).and_then(|of| of.at(of.created())).unwrap_or_default()
+    }
+
+    /// The volume whose id is in the sectors of `id`. Snapshots and clones keep that of their
+    /// source.
+    #[must_use]
+    pub fn origin(&self, id: VolumeId) -> VolumeId {
+        self.timeline(id).map_or(id, |timeline| timeline.origin)
+    }
+
+    fn timeline(&self, id: VolumeId) -> Option<&Timeline> {
+        self.shards.get(&id.shard())?.model.timelines.get(&id)
     }
 }
 
@@ -360,10 +399,18 @@ impl Model {
                     of.node != owner.node || of.incarnation >= owner.incarnation
                 }),
                 CommandKind::CreateVolume | CommandKind::NewVolume => {
-                    self.create(shard, &header, &data[command.payload.clone()]);
+                    self.create(shard, index, &header, &data[command.payload.clone()]);
                 }
                 CommandKind::ResizeVolume => self.resize(index, &header),
                 CommandKind::DeleteVolume => self.delete(index, &header),
+                CommandKind::CreateSnapshot
+                | CommandKind::DeleteSnapshot
+                | CommandKind::CloneVolume
+                | CommandKind::RollbackVolume
+                | CommandKind::OpenReader => {
+                    let command = command.parse(data).expect("the user sends valid commands");
+                    self.apply_to_snapshots(shard, index, command);
+                }
                 CommandKind::AddCounter
                 | CommandKind::RegisterReplica
                 | CommandKind::UpdateVolume
@@ -371,15 +418,10 @@ impl Model {
                 | CommandKind::SetReplacement
                 | CommandKind::SetFormatLevel
                 | CommandKind::SetClusterId
-                | CommandKind::CreateSnapshot
-                | CommandKind::DeleteSnapshot
-                | CommandKind::CloneVolume
-                | CommandKind::RollbackVolume
                 | CommandKind::CopyInherited
                 | CommandKind::FlattenVolume
                 | CommandKind::UpdateSnapshot
                 | CommandKind::ConfigureVolume
-                | CommandKind::OpenReader
                 | CommandKind::BarNode => {}
             }
         }
@@ -394,7 +436,7 @@ impl Model {
         } else if header.epoch == Epoch::FIRST && self.admits_others(header.volume) {
             let right = WriteRight { writer: None, is_held: false, ..self.right(header.volume) };
             self.rights.insert(header.volume, right);
-            self.admit(header.session, header.volume, owner, false);
+            self.admit(header.session, header.volume, owner, Access::Shared);
         }
     }
 
@@ -402,13 +444,14 @@ impl Model {
         let WriterClaim { session, volume, owner, writer, resumes, replaces } = *claim;
         let right = self.right(volume);
         let returns = writer.is_some() && writer == right.writer;
-        let is_shared = self.sessions.values().any(|of| of.volume == volume && !of.is_single);
+        let is_shared =
+            self.sessions.values().any(|of| of.volume == volume && of.access == Access::Shared);
         if (returns || !resumes && self.admits_others(volume))
             && !is_shared
             && replaces == right.session
         {
             self.rights.insert(volume, WriteRight { session, writer, is_held: true });
-            self.admit(session, volume, owner, true);
+            self.admit(session, volume, owner, Access::Single(writer));
         }
     }
 
@@ -433,41 +476,59 @@ impl Model {
     }
 
     /// Opens a session. No earlier single writer of the volume may remain.
-    fn admit(&mut self, id: SessionId, volume: VolumeId, owner: Owner, is_single: bool) {
-        let ended = self.sessions.extract_if(.., |_, of| of.volume == volume && of.is_single);
-        self.replaced.extend(ended.map(|(id, _)| id));
+    fn admit(&mut self, id: SessionId, volume: VolumeId, owner: Owner, access: Access) {
+        if access != Access::ReadOnly {
+            self.end_sessions(|of| of.volume == volume && matches!(of.access, Access::Single(_)));
+        }
         let (epoch, applied) = (Epoch::FIRST, BTreeMap::new());
-        self.sessions.insert(id, Session { epoch, volume, owner, is_single, applied });
+        self.sessions.insert(id, Session { epoch, volume, owner, access, applied });
+    }
+
+    fn end_sessions(&mut self, ends: impl Fn(&Session) -> bool) {
+        let ended = self.sessions.extract_if(.., |_, session| ends(session));
+        self.replaced.extend(ended.map(|(id, _)| id));
+    }
+
+    fn next_id(&mut self, shard: ShardId) -> VolumeId {
+        self.created += 1;
+        VolumeId(u64::from(shard.0) << 32 | self.created)
+    }
+
+    fn change(&mut self, id: VolumeId, index: LogIndex, change: Change) {
+        self.timelines.get_mut(&id).expect("each id has a timeline").push(index, change);
     }
 
     /// Ignores limits and idempotency keys, because no run reaches a limit or reuses a key.
-    fn create(&mut self, shard: ShardId, header: &CommandHeader, body: &[u8]) {
+    fn create(&mut self, shard: ShardId, index: LogIndex, header: &CommandHeader, body: &[u8]) {
         let Ok(body) = CreateVolumeBody::decode(body) else { return };
         if self.volumes.values().any(|(name, _)| name == body.name) {
             return;
         }
-        self.created += 1;
-        let id = VolumeId(u64::from(shard.0) << 32 | self.created);
-        self.volumes.insert(id, (body.name.to_owned(), header.length / SECTOR_BYTES));
+        let (id, sectors) = (self.next_id(shard), header.length / SECTOR_BYTES);
+        self.volumes.insert(id, (body.name.to_owned(), sectors));
+        self.timelines.insert(id, Timeline::new(id, index, vec![Value::ZERO; to_usize(sectors)]));
     }
 
     fn resize(&mut self, index: LogIndex, header: &CommandHeader) {
         let volume = header.volume;
         let Some((_, size)) = self.volumes.get_mut(&volume) else { return };
-        let old = std::mem::replace(size, header.length / SECTOR_BYTES);
-        if *size < old {
-            let sectors = *size..old;
-            for sector in sectors.clone() {
-                self.sectors.insert((volume, sector), Value::ZERO);
-            }
-            self.changes.push((index, VolumeChange::Shrunk { volume, sectors }));
+        let new = header.length / SECTOR_BYTES;
+        let old = std::mem::replace(size, new);
+        self.change(volume, index, Change::Resize(new));
+        if new < old {
+            self.changes.push((index, VolumeChange::Shrunk { volume, sectors: new..old }));
         }
     }
 
     fn delete(&mut self, index: LogIndex, header: &CommandHeader) {
-        if self.volumes.remove(&header.volume).is_some() {
+        let is_allowed = header.with_snapshots || self.snapshots_of(header.volume).is_empty();
+        if is_allowed && self.volumes.remove(&header.volume).is_some() {
             self.sessions.retain(|_, session| session.volume != header.volume);
             self.rights.remove(&header.volume);
+            for snapshot in self.snapshots_of(header.volume) {
+                self.delete_snapshot(index, snapshot, true);
+            }
+            self.change(header.volume, index, Change::Delete);
             self.changes.push((index, VolumeChange::Deleted(header.volume)));
         }
     }
@@ -492,10 +553,12 @@ impl Model {
         let first = header.offset / SECTOR_BYTES;
         let end = (header.offset + header.length) / SECTOR_BYTES;
         let written = match header.kind {
-            CommandKind::Write => content::values(payload, header.volume, first),
-            _ => Ok(vec![Value::ZERO; payload.len()]),
+            CommandKind::Write => {
+                content::values(payload, self.timelines[&header.volume].origin, first)
+            }
+            _ => Ok(Vec::new()),
         };
-        let written = written.unwrap_or_default();
+        let mut values = written.unwrap_or_default();
         let range = match header.kind {
             CommandKind::Trim => {
                 let sectors = history::trimmed(&(first..end), size / SECTOR_BYTES);
@@ -506,9 +569,9 @@ impl Model {
             }
             _ => first..end,
         };
-        for (at, sector) in range.enumerate() {
-            let value = written.get(at).copied().unwrap_or(Value::ZERO);
-            self.sectors.insert((header.volume, sector), value);
+        if !range.is_empty() {
+            values.resize(to_usize(range.end - range.start), Value::ZERO);
+            self.change(header.volume, index, Change::Write { first: range.start, values });
         }
     }
 }

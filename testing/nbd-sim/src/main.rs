@@ -32,6 +32,9 @@ struct Arguments {
     /// Use this named profile instead of a random one.
     #[arg(long, value_parser = Profile::NAMES)]
     profile: Option<String>,
+    /// Take no snapshots, whatever the seed draws.
+    #[arg(long)]
+    no_snapshots: bool,
     /// Print every event.
     #[arg(long, requires = "seed")]
     trace: bool,
@@ -50,7 +53,9 @@ struct Arguments {
 impl Arguments {
     fn profile_for(&self, seed: u64) -> Profile {
         let name = self.profile.as_deref();
-        name.and_then(|name| Profile::named(name, seed)).unwrap_or_else(|| Profile::draw(seed))
+        let named = name.and_then(|name| Profile::named(name, seed));
+        let profile = named.unwrap_or_else(|| Profile::draw(seed));
+        if self.no_snapshots { profile.without_snapshots() } else { profile }
     }
 
     #[cfg(feature = "planted-faults")]
@@ -67,7 +72,8 @@ impl Arguments {
 
     fn replay(&self, seed: u64) -> String {
         let profile = self.profile.as_ref().map(|name| format!(" --profile {name}"));
-        let flags = format!("--seed {seed}{} --trace", profile.unwrap_or_default());
+        let snapshots = if self.no_snapshots { " --no-snapshots" } else { "" };
+        let flags = format!("--seed {seed}{}{snapshots} --trace", profile.unwrap_or_default());
         #[cfg(feature = "planted-faults")]
         if let Some(plant) = &self.plant {
             // `cargo xtask sim` builds without planted faults.

@@ -26,7 +26,8 @@ pub enum Plant {
 impl Plant {
     /// All planted faults with their names: broken safety rules, and defects of earlier versions.
     pub fn all() -> impl Iterator<Item = (&'static str, Self)> {
-        let earlier = nbd_planted::Fault::OF_STATE_MACHINES.iter();
+        let earlier =
+            nbd_planted::Fault::OF_STATE_MACHINES.iter().chain(nbd_planted::Fault::OF_SNAPSHOTS);
         let earlier = earlier.map(|(name, fault)| (*name, Self::Earlier(*fault)));
         Self::RULES.into_iter().chain(earlier)
     }

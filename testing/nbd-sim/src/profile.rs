@@ -1,6 +1,7 @@
 //! The parameters of a run: cluster size, workload, and the kinds and rates of faults.
 
 mod situations;
+mod snapshots;
 
 use std::collections::BTreeMap;
 
@@ -8,6 +9,7 @@ use nbd_consensus::ReadMode;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+pub use self::snapshots::SnapshotProfile;
 use crate::random::{Draw, Purpose, Streams};
 use crate::time::{MILLISECOND, Nanos, SECOND};
 
@@ -245,6 +247,8 @@ pub struct Profile {
     pub transfer_delay_max: Nanos,
     /// Chunks in one manifest page of a resync.
     pub page_chunks: usize,
+    /// `None` in runs that take no snapshots.
+    pub snapshots: Option<SnapshotProfile>,
     pub network: NetworkProfile,
     pub disk: DiskProfile,
     /// The enabled faults, each with its mean interval.
@@ -279,6 +283,7 @@ impl Profile {
             profile.split_reads(&mut rng);
         }
         profile.maybe_add_situation(&mut rng);
+        profile.maybe_add_snapshots(seed);
         profile
     }
 
@@ -322,6 +327,7 @@ impl Profile {
             checkpoint_interval: rng.span(30 * MILLISECOND, 2 * SECOND),
             transfer_delay_max: 3 * MILLISECOND,
             page_chunks: 2,
+            snapshots: None,
             network: NetworkProfile {
                 loss_ppm: 0,
                 duplicate_ppm: 0,
@@ -345,7 +351,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 27] = [
+    pub const NAMES: [&'static str; 30] = [
         "calm",
         "elections",
         "cut",
@@ -373,6 +379,9 @@ impl Profile {
         "queues",
         "losses",
         "writers",
+        "snapshots",
+        "histories",
+        "takeovers",
     ];
 
     /// Returns a profile that focuses on one scenario. The seed determines the other parameters.
@@ -406,6 +415,9 @@ impl Profile {
     /// | `queues` | disks hang while connections break |
     /// | `losses` | all copies of some blocks are damaged while a replica needs a resync |
     /// | `writers` | single writers compete for one volume through different front ends |
+    /// | `snapshots` | many snapshots and clones while nodes lose power in checkpoints |
+    /// | `histories` | snapshots and clones come and go while a replica copies them |
+    /// | `takeovers` | like `histories`, and the log of a new leader takes over from the resync |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {
         let mut rng = Streams::new(seed).of(Purpose::Profile);
@@ -532,9 +544,10 @@ impl Profile {
                 profile.network.damage_ppm = 100_000;
                 &[(FaultKind::Transfer, 500 * MILLISECOND)]
             }
-            _ => return profile.add_situation(name, &mut rng).then_some(profile),
+            _ => profile.add_situation(name, &mut rng).then_some(&[])?,
         };
         profile.faults.extend(faults.iter().copied());
+        profile.maybe_add_snapshots(seed);
         Some(profile)
     }
 

@@ -27,6 +27,10 @@ pub enum Purpose {
     Nodes,
     /// The content of a disk after a crash.
     Disks,
+    /// Whether and how the run takes snapshots.
+    SnapshotProfile,
+    /// Commands for snapshots and clones, and their targets.
+    Snapshots,
 }
 
 impl Streams {

@@ -16,8 +16,8 @@ pub struct Shrunk {
     pub failure: Failure,
 }
 
-/// Removes kinds of faults, then requests, while the run still fails. A smaller profile gives a
-/// different run, so the cause is usually, but not always, the same.
+/// Removes kinds of faults, snapshots and requests, while the run still fails. A smaller profile
+/// gives a different run, so the cause is usually, but not always, the same.
 #[must_use]
 pub fn shrink(seed: u64, profile: Profile, failure: Failure, plant: Plant) -> Shrunk {
     let mut best = Shrunk { profile, failure };
@@ -28,6 +28,9 @@ pub fn shrink(seed: u64, profile: Profile, failure: Failure, plant: Plant) -> Sh
             let mut profile = best.profile.clone();
             profile.faults.remove(kind);
             smaller.push(profile);
+        }
+        if best.profile.snapshots.is_some() {
+            smaller.push(best.profile.clone().without_snapshots());
         }
         for (numerator, denominator) in [(1, 2), (3, 4), (9, 10)] {
             let operations = best.profile.operations * numerator / denominator;

@@ -12,18 +12,25 @@
 //! - `node`: starts and stops nodes. `log`: the log thread and checkpoints.
 //! - `server`: handles requests from front ends. `resync`: brings a replica up to date.
 //! - `front`: sessions and leader discovery. `clients`: the workload.
-//! - `writers`: clients that compete for a volume.
+//! - `writers`: clients that compete for a volume. `guests`: clients of snapshots and clones.
+//! - `snapshots`, `branches`: take, clone and restore snapshots. `levels`: raises the format level.
 //! - `catalogue`: resizes and deletes volumes. `damage`: repairs damaged chunks.
 //! - `nemesis`, `disks`, `links`: fault injection. `operator`: removes and replaces replicas.
 //! - `phases`: healing, and the final checks. `catch_up`: the checks of replicas that lagged.
+//! - `contents`: compares replicas with the ledger. `leaks`: checks that all slots are freed.
 
+mod branches;
 mod catalogue;
 mod catch_up;
 mod clients;
+mod contents;
 mod damage;
 mod disks;
 mod event;
 mod front;
+mod guests;
+mod leaks;
+mod levels;
 mod links;
 mod log;
 mod nemesis;
@@ -32,9 +39,11 @@ mod operator;
 mod phases;
 mod resync;
 mod server;
+mod snapshots;
 mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use nbd_consensus::{OutMessage, Role, Timestamp};
@@ -52,6 +61,7 @@ use self::front::Front;
 use self::nemesis::Nemesis;
 use self::node::Node;
 use self::phases::Phase;
+use self::snapshots::User;
 use crate::failure::{Failure, FailureKind};
 use crate::history::{History, OperationId};
 use crate::ledger::Ledger;
@@ -103,8 +113,9 @@ enum ReplyTo {
     Mutation { of: MutationKey, _reservation: Option<SpaceReservation> },
     /// A read waiting for its barrier.
     Barrier(ReadJob),
-    /// A command that belongs to no attachment.
-    Run(ConnectionId),
+    /// A command that belongs to no attachment. One that may take a snapshot holds a reference to
+    /// `HostedReplica::snapshots_in_flight` until the answer.
+    Run { connection: ConnectionId, _snapshot: Option<Arc<()>> },
     /// A step in rejoining a wiped node, or the removal of a node's replica.
     Member { node: usize },
 }
@@ -146,6 +157,7 @@ struct Volume {
     /// The volume has been resized at least once.
     resized: bool,
     deleted: bool,
+    is_clone: bool,
     /// Index of the volume that was recreated under the same name.
     successor: Option<usize>,
 }
@@ -164,6 +176,7 @@ pub struct World {
     fronts: Vec<Front>,
     clients: Vec<Client>,
     workload: Workload,
+    user: User,
     volumes: Vec<Volume>,
     /// The node of each replica. Replica ids are never reused.
     replica_nodes: BTreeMap<(ShardId, ReplicaId), usize>,
@@ -206,6 +219,7 @@ impl World {
             fronts: Vec::new(),
             clients: Vec::new(),
             workload: Workload::new(streams.of(Purpose::Workload), profile.operations),
+            user: User::new(streams.of(Purpose::Snapshots)),
             volumes: Vec::new(),
             replica_nodes: BTreeMap::new(),
             paused: vec![SimTime::default(); hosts],
@@ -477,7 +491,7 @@ impl World {
             ReplyTo::Open(connection) => self.on_opened(node, connection, answer),
             ReplyTo::Mutation { of, .. } => self.on_mutated(node, of, answer),
             ReplyTo::Barrier(job) => self.on_barrier(node, job, answer),
-            ReplyTo::Run(connection) => self.on_command_done(node, connection, answer),
+            ReplyTo::Run { connection, .. } => self.on_command_done(node, connection, answer),
             ReplyTo::Member { node } => self.on_member_answer(node, answer),
         }
     }

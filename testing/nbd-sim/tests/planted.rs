@@ -49,12 +49,27 @@ const CASES: [(&str, &str, u64); 36] = [
     ("vote-before-persist", "elections", 48),
     ("vote-inside-lease", "cut", 3),
 ];
+
+/// Like [`CASES`], for the faults of snapshots. The other cases take no snapshots, so that changes
+/// of this workload do not move their seeds.
+const SNAPSHOT_CASES: [(&str, &str, u64); 9] = [
+    ("early-reclaim", "histories", 1),
+    ("flatten-unnoticed", "histories", 1),
+    ("layer-left-open", "snapshots", 1),
+    ("never-reclaimed", "snapshots", 1),
+    ("overwrite-first", "snapshots", 1),
+    ("parent-freed", "snapshots", 1),
+    ("partial-history", "histories", 1),
+    ("reverse-walk", "takeovers", 1),
+    ("shared-freed", "snapshots", 1),
+];
+
 /// At least one of this many seeds must fail.
 const SEEDS: u64 = 1000;
 
 #[test]
 fn every_planted_fault_has_a_case() {
-    let mut covered: Vec<_> = CASES.iter().map(|(name, ..)| *name).collect();
+    let mut covered: Vec<_> = CASES.iter().chain(&SNAPSHOT_CASES).map(|(name, ..)| *name).collect();
     covered.sort_unstable();
     let mut all: Vec<_> = Plant::all().map(|(name, _)| name).collect();
     all.sort_unstable();
@@ -66,9 +81,13 @@ fn every_planted_fault_is_detected() {
     // A planted fault may trigger an assertion in the product. Do not print these panics.
     std::panic::set_hook(Box::new(|_| ()));
     let mut missed = Vec::new();
-    for (name, profile, first) in CASES {
+    for (name, profile, first) in CASES.into_iter().chain(SNAPSHOT_CASES) {
         let (_, plant) = Plant::all().find(|(of, _)| *of == name).expect("the fault exists");
-        let draw = |seed| Profile::named(profile, seed).expect("the profile exists");
+        let takes_snapshots = SNAPSHOT_CASES.iter().any(|(of, ..)| *of == name);
+        let draw = |seed| {
+            let profile = Profile::named(profile, seed).expect("the profile exists");
+            if takes_snapshots { profile } else { profile.without_snapshots() }
+        };
         let Some((seed, failure)) = first_failure(plant, first, draw) else {
             missed.push(format!("{name}: not detected in {SEEDS} seeds of {profile}"));
             continue;

@@ -38,6 +38,25 @@ fn the_trace_names_events_and_nodes() {
     assert_eq!(traced.trace_hash, run(1, profile, Plant::Nothing, false).trace_hash);
 }
 
+// Goal: a run could pass because the user's commands never reach the log, or nobody checks them.
+#[test]
+fn a_run_uses_snapshots_and_clones() {
+    let profile = Profile::named("snapshots", 1).expect("the profile exists");
+    let counts = run(1, profile, Plant::Nothing, false).counts;
+    for what in [
+        "snapshots taken",
+        "snapshots deleted",
+        "reads of snapshots answered",
+        "clones created",
+        "rollbacks",
+        "steps of flattens",
+        "replicas checked after a restart",
+        "final deletions",
+    ] {
+        assert!(counts.contains_key(what), "no {what} in {counts:#?}");
+    }
+}
+
 #[test]
 fn random_profiles_pass() {
     all_clean(SEEDS, Profile::draw, "");
@@ -55,7 +74,7 @@ fn named_profiles_pass() {
 #[test]
 fn an_early_removal_is_final() {
     let seed = 20_261_227_103_432;
-    let outcome = run(seed, Profile::draw(seed), Plant::Nothing, false);
+    let outcome = run(seed, Profile::draw(seed).without_snapshots(), Plant::Nothing, false);
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 

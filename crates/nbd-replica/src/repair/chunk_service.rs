@@ -216,7 +216,9 @@ impl Chunks for ChunkService {
     ) -> Result<Response<nbd_rpc::Replies<v1::SnapshotReply>>, Status> {
         let v1::SnapshotRequest { to, at_least, since, fresh } = request.into_inner();
         let call = self.admit(to)?;
-        let snapshot = self.recent_snapshot(&call, LogIndex(at_least), fresh).await?;
+        // A snapshot before the last flatten would be outdated at once.
+        let at_least = LogIndex(at_least).max(call.reader.last_flatten());
+        let snapshot = self.recent_snapshot(&call, at_least, fresh).await?;
         let AdmittedCall { reader, group, from, permit, .. } = call;
         // With `since` at its maximum, the caller only waits for a checkpoint and copies nothing.
         let copied_to = group.filter(|_| since != u64::MAX);
@@ -255,6 +257,7 @@ impl Chunks for ChunkService {
             chunks: page.chunks.iter().map(stamp_to_wire).collect(),
             present: page.present.iter().map(run_to_wire).collect(),
             next: page.next.map(key_to_wire),
+            last_flatten: page.last_flatten.0,
         }))
     }
 

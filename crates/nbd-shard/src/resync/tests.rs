@@ -18,6 +18,10 @@ fn snapshot(applied: u64) -> Box<ShardSnapshot> {
     })
 }
 
+fn got_snapshot(applied: u64, bytes: u64) -> ResyncStepResult {
+    ResyncStepResult::Snapshot { snapshot: snapshot(applied), bytes, flattened: Vec::new() }
+}
+
 fn key(chunk: u64) -> ChunkKey {
     (VOLUME, ChunkIndex(chunk))
 }
@@ -33,7 +37,12 @@ fn stamps(chunks: &[u64]) -> Vec<ChunkVersion> {
 }
 
 fn page(chunks: &[u64], next: Option<u64>) -> ResyncStepResult {
-    ResyncStepResult::Page { chunks: stamps(chunks), present: Vec::new(), next: next.map(key) }
+    ResyncStepResult::Page {
+        chunks: stamps(chunks),
+        present: Vec::new(),
+        next: next.map(key),
+        last_flatten: LogIndex::ZERO,
+    }
 }
 
 /// All requested chunks arrived, except those in `gone`.
@@ -53,8 +62,7 @@ fn after_snapshot() -> Resync {
     let next_step =
         resync.step(Duration::ZERO, ResyncStepResult::Checkpoint { applied: LogIndex(40) });
     assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(40) });
-    let next_step = resync
-        .step(Duration::ZERO, ResyncStepResult::Snapshot { snapshot: snapshot(100), bytes: 0 });
+    let next_step = resync.step(Duration::ZERO, got_snapshot(100, 0));
     assert_eq!(next_step, ResyncStep::Page { since: LogIndex(40), after: None });
     resync
 }
@@ -207,8 +215,7 @@ fn entries_flushed_during_a_comparison_cause_another_pass() {
     let mut resync = after_copy_pass();
     let next_step = resync.step(SECOND, compared(&[3], true, None));
     assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(100) });
-    let next_step =
-        resync.step(SECOND, ResyncStepResult::Snapshot { snapshot: snapshot(120), bytes: 0 });
+    let next_step = resync.step(SECOND, got_snapshot(120, 0));
     assert_eq!(next_step, ResyncStep::Page { since: LogIndex(100), after: None });
 }
 
@@ -218,8 +225,7 @@ fn a_long_pass_is_followed_by_one_over_what_changed_meanwhile() {
     resync.step(60 * SECOND, page(&[], None));
     let next_step = resync.step(60 * SECOND, ResyncStepResult::Removed);
     assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(100) });
-    let next_step =
-        resync.step(60 * SECOND, ResyncStepResult::Snapshot { snapshot: snapshot(900), bytes: 0 });
+    let next_step = resync.step(60 * SECOND, got_snapshot(900, 0));
     assert_eq!(next_step, ResyncStep::Page { since: LogIndex(100), after: None });
     resync.step(61 * SECOND, page(&[], None));
     let next_step = resync.step(61 * SECOND, ResyncStepResult::Removed);
@@ -233,8 +239,7 @@ fn passes(took: Duration, bytes: impl IntoIterator<Item = u64>) -> usize {
     resync.step(Duration::ZERO, ResyncStepResult::Checkpoint { applied: LogIndex::ZERO });
     let mut now = Duration::ZERO;
     for (pass, bytes) in bytes.into_iter().enumerate() {
-        resync
-            .step(now, ResyncStepResult::Snapshot { snapshot: snapshot(100 + pass as u64), bytes });
+        resync.step(now, got_snapshot(100 + pass as u64, bytes));
         now += took;
         resync.step(now, page(&[], None));
         match resync.step(now, ResyncStepResult::Removed) {
@@ -293,9 +298,7 @@ fn a_resync_finishes_while_clients_trim() {
     for applied in 100..1000 {
         let result = match next_step {
             ResyncStep::Checkpoint => ResyncStepResult::Checkpoint { applied: LogIndex(40) },
-            ResyncStep::Snapshot { .. } => {
-                ResyncStepResult::Snapshot { snapshot: snapshot(applied), bytes: 0 }
-            }
+            ResyncStep::Snapshot { .. } => got_snapshot(applied, 0),
             ResyncStep::Page { .. } => page(&[], None),
             ResyncStep::Remove(_) => {
                 mine.clone_from(&theirs);
@@ -338,4 +341,55 @@ fn a_trimmed_chunk_is_discarded_only_if_the_source_has_no_version() {
         ResyncStep::Discard { chunks: vec![key(2)], upto }
     );
     assert_eq!(resync.step(SECOND, ResyncStepResult::Removed), ResyncStep::Ready(snapshot(100)));
+}
+
+/// A page with one chunk of each branch, from a source whose last flatten has this index.
+fn page_of(branches: &[u64], last_flatten: u64) -> ResyncStepResult {
+    let stamp = |branch: &u64| ChunkVersion { volume: VolumeId(*branch), ..stamps(&[0])[0] };
+    let (chunks, last_flatten) = (branches.iter().map(stamp).collect(), LogIndex(last_flatten));
+    ResyncStepResult::Page { chunks, present: Vec::new(), next: None, last_flatten }
+}
+
+/// The branches of each fetch in a pass from index 40. The branches 3 and 7 are flattened.
+fn fetched_branches(last_flatten: u64) -> Vec<Vec<u64>> {
+    let (mut resync, mut fetched) = (Resync::new(MIB), Vec::new());
+    resync.step(SECOND, ResyncStepResult::Checkpoint { applied: LogIndex(40) });
+    let flattened = vec![VolumeId(7), VolumeId(3), VolumeId(7)];
+    let mut got = ResyncStepResult::Snapshot { snapshot: snapshot(100), bytes: 0, flattened };
+    loop {
+        got = match resync.step(SECOND, got) {
+            ResyncStep::Page { after, .. } => {
+                let mut branches = vec![1, 3, 7, 8];
+                branches.retain(|branch| Some((VolumeId(*branch), ChunkIndex(0))) > after);
+                page_of(&branches, last_flatten)
+            }
+            ResyncStep::Fetch { chunks, .. } => {
+                fetched.push(chunks.iter().map(|chunk| chunk.volume.0).collect());
+                stored(&[])
+            }
+            ResyncStep::Remove(_) => ResyncStepResult::Removed,
+            _ => return fetched,
+        };
+    }
+}
+
+// Goal: the log may take over at any moment, and must then find each child before its parent.
+#[test]
+fn flattened_branches_are_copied_first_unless_the_receiver_has_all_flattens() {
+    assert_eq!(fetched_branches(41), [vec![7], vec![3], vec![1, 3, 7, 8]]);
+    assert_eq!(fetched_branches(40), [vec![1, 3, 7, 8]]);
+}
+
+#[test]
+fn a_flatten_after_the_snapshot_needs_a_newer_one() {
+    let again = |since| ResyncStep::Snapshot { since: LogIndex(since) };
+    assert_eq!(after_snapshot().step(SECOND, page_of(&[1], 101)), again(40));
+
+    let mut resync = after_snapshot();
+    assert_eq!(resync.step(SECOND, page_of(&[1], 100)), fetch(&[0]));
+    assert_eq!(resync.step(SECOND, ResyncStepResult::Outdated), again(40));
+
+    let mut resync = after_copy_pass();
+    resync.step(SECOND, compared(&[1], false, None));
+    assert_eq!(resync.step(SECOND, ResyncStepResult::Outdated), again(100));
 }

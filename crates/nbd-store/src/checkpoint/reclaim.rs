@@ -20,6 +20,12 @@ use crate::chunk::database::MetadataError;
 use crate::limits::{PUNCHED_SLOTS_MAX, RETURNED_RUNS_MAX, RETURNED_SLOTS_MAX};
 
 impl Checkpointer {
+    /// The number of slots that the allocator counts as occupied. Scans the whole bitmap.
+    #[must_use]
+    pub fn used_slots(&self) -> u64 {
+        self.slots.used()
+    }
+
     /// The minimum number of free slots since the last call. The space of that many slots can be
     /// returned. Returns 0 if the file system cannot punch holes.
     pub fn unused_slots(&mut self) -> u64 {

@@ -195,6 +195,11 @@ impl SlotMap {
         self.free
     }
 
+    /// The number of slots that are in use, taken or retired.
+    pub(crate) fn used(&self) -> u64 {
+        self.len - self.free - self.unbacked.count()
+    }
+
     /// Whether `slot` is in use, taken or retired.
     pub(crate) fn is_used(&self, slot: Slot) -> bool {
         self.is_set(slot) && !self.unbacked.contains(slot.0)

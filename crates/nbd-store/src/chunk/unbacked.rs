@@ -32,6 +32,10 @@ impl Unbacked {
         word.is_some_and(|word| word & (1 << (slot % 64)) != 0)
     }
 
+    pub(super) fn count(&self) -> u64 {
+        self.words.iter().map(|word| u64::from(word.count_ones())).sum()
+    }
+
     /// Loads one word of a stored bitmap.
     pub(super) fn load(&mut self, at: usize, word: u64) {
         if word != 0 {

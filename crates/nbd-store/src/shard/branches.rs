@@ -105,6 +105,7 @@ impl ShardState {
             volume.parent = volume.parent.filter(|_| !is_last);
         });
         if is_last {
+            self.metadata.last_flatten = index;
             self.leave_parent(old.branch, old.parent);
         }
         Outcome::VolumeChanged(volume.expect("the volume was found above"))

@@ -94,6 +94,16 @@ impl ShardReader {
         after: Option<ChunkKey>,
         max: usize,
     ) -> Result<ManifestPage, ReadError> {
+        let page = self.list_chunks(since, after, max)?;
+        Ok(ManifestPage { last_flatten: self.last_flatten(), ..page })
+    }
+
+    fn list_chunks(
+        &self,
+        since: LogIndex,
+        after: Option<ChunkKey>,
+        max: usize,
+    ) -> Result<ManifestPage, ReadError> {
         let histories = self.shard.base.database().read_histories(self.shard.id)?;
         if histories.has_versions()? {
             return Ok(self.manifest_of_histories(&histories, since, after, max)?);

@@ -40,6 +40,8 @@ pub(crate) struct Metadata {
     pub(crate) counter: i64,
     /// Number of volumes, snapshots and branches ever created.
     pub(crate) volumes_created: u32,
+    /// See [`crate::ShardReader::last_flatten`]. Not stored, so it can differ between replicas.
+    pub(crate) last_flatten: LogIndex,
     pub(crate) volumes: Volumes,
     pub(crate) snapshots: Snapshots,
     pub(crate) sessions: Sessions,
@@ -369,6 +371,7 @@ impl Metadata {
             applied_term: record.applied_term,
             counter: record.counter,
             volumes_created: record.volumes_created,
+            last_flatten: record.applied,
             volumes: Volumes::default(),
             snapshots: Snapshots::default(),
             sessions: Sessions::default(),

@@ -6,7 +6,7 @@
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::{Access, FaultKind, Profile};
+use super::{Access, FaultKind, Profile, SnapshotProfile};
 use crate::random::Draw;
 use crate::time::{MILLISECOND, Nanos, SECOND};
 
@@ -72,10 +72,40 @@ impl Profile {
                 self.faults.insert(FaultKind::BitFlip, 20 * MILLISECOND);
                 &[FaultKind::Absence]
             }
+            "snapshots" => {
+                self.stress_snapshots(rng);
+                self.checkpoint_interval = rng.span(50 * MILLISECOND, 400 * MILLISECOND);
+                self.faults.insert(FaultKind::CrashInCheckpoint, 400 * MILLISECOND);
+                &[FaultKind::Resize]
+            }
+            "histories" => {
+                self.force_resyncs(rng, 200 * MILLISECOND);
+                self.stress_snapshots(rng);
+                &[FaultKind::Absence]
+            }
+            "takeovers" => {
+                self.force_resyncs(rng, 200 * MILLISECOND);
+                self.stress_snapshots(rng);
+                self.retention_bytes = vec![0, 4 << 20, 0];
+                self.faults.insert(FaultKind::Strand, 400 * MILLISECOND);
+                &[]
+            }
             _ => return false,
         };
         self.faults.extend(kinds.iter().map(|kind| (*kind, kind.mean_interval())));
         true
+    }
+
+    /// Changes a few chunks between many commands for snapshots and clones.
+    fn stress_snapshots(&mut self, rng: &mut StdRng) {
+        self.sectors = 128 * rng.random_range(3..=8);
+        (self.hot_sectors, self.chunk_trims_ppm) = (self.sectors, 100_000);
+        self.snapshots = Some(SnapshotProfile {
+            commands_ppm: 300_000,
+            snapshots_max: rng.random_range(2..=6),
+            branches: true,
+            raises_level: false,
+        });
     }
 
     /// Spreads a few small mutations over several seconds.

@@ -4,7 +4,11 @@
 //! the change from then on. A command that is sent again can arrive late and shrink a volume once
 //! more; the end of the run restores the size.
 
-use nbd_model::{Labels, NewVolume, encode_delete_volume, encode_new_volume, encode_resize_volume};
+use bytes::Bytes;
+use nbd_model::{
+    FormatLevel, Labels, NewVolume, VolumeId, encode_delete_volume,
+    encode_delete_volume_when_unused, encode_new_volume, encode_resize_volume,
+};
 use rand::RngExt;
 
 use super::front::TaskKind;
@@ -20,10 +24,10 @@ const SECTORS_MIN: u64 = 8;
 impl Volume {
     pub(super) const fn new(shard: nbd_model::ShardId, name: String) -> Self {
         let (busy, resized, deleted) = (false, false, false);
-        Self { shard, name, id: None, busy, resized, deleted, successor: None }
+        Self { shard, name, id: None, busy, resized, deleted, is_clone: false, successor: None }
     }
 
-    const fn is_idle(&self) -> bool {
+    pub(super) const fn is_idle(&self) -> bool {
         self.id.is_some() && !self.busy && !self.deleted
     }
 }
@@ -68,16 +72,32 @@ impl World {
     pub(super) fn recreate_one(&mut self) {
         let Some(volume) = self.draw_volume() else { return };
         self.record_fault(FaultKind::Recreate, 0);
+        self.delete(volume);
+    }
+
+    /// Deletes a volume by force, with its snapshots.
+    pub(super) fn delete(&mut self, volume: usize) {
         let at = &mut self.volumes[volume];
         let Some(id) = at.id else { return };
         at.busy = true;
-        let (shard, front) = (at.shard, self.profile.nodes);
-        let command = encode_delete_volume(id, true);
-        self.add_task(front, shard, command, TaskKind::DeleteVolume(volume));
+        let (front, command) = (self.profile.nodes, self.deletion_of(id));
+        self.add_task(front, id.shard(), command, TaskKind::DeleteVolume(volume));
     }
 
-    /// Creates a new volume with the name of a deleted one.
+    /// The most forceful command that the shard's level has for deleting a volume.
+    pub(super) fn deletion_of(&self, id: VolumeId) -> Bytes {
+        if self.level_of(id.shard()) >= Some(FormatLevel::SNAPSHOTS) {
+            encode_delete_volume_when_unused(id, true)
+        } else {
+            encode_delete_volume(id, true)
+        }
+    }
+
+    /// Creates a new volume with the name of a deleted one, unless that was a clone.
     pub(super) fn create_successor(&mut self, volume: usize) {
+        if self.volumes[volume].is_clone {
+            return;
+        }
         let (new, at) = (self.volumes.len(), &mut self.volumes[volume]);
         (at.busy, at.successor) = (false, Some(new));
         let mut successor = Volume::new(at.shard, at.name.clone());
@@ -104,6 +124,10 @@ impl World {
                     }
                     continue;
                 }
+                VolumeChange::Restored { volume, content } => {
+                    self.on_restored(*volume, content.clone());
+                    continue;
+                }
                 VolumeChange::Shrunk { volume, .. } | VolumeChange::Deleted(volume) => *volume,
             };
             let Some(volume) = self.volumes.iter().position(|volume| volume.id == Some(id)) else {
@@ -114,7 +138,7 @@ impl World {
                     self.count("volumes shrunk");
                     self.history.shrunk(volume, sectors);
                 }
-                VolumeChange::Trimmed { .. } => {}
+                VolumeChange::Trimmed { .. } | VolumeChange::Restored { .. } => {}
                 VolumeChange::Deleted(_) => {
                     self.count("volumes deleted");
                     self.volumes[volume].deleted = true;
@@ -143,7 +167,8 @@ impl World {
     }
 
     pub(super) fn is_on_deleted(&self, client: usize) -> bool {
-        self.volumes[self.clients[client].volume].deleted
+        let at = &self.clients[client];
+        at.snapshot.is_none() && self.volumes[at.volume].deleted
     }
 
     /// Starts growing each shrunk volume. Returns whether all volumes already have their full size.

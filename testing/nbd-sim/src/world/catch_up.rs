@@ -4,8 +4,6 @@ use nbd_model::ShardId;
 
 use super::World;
 use super::phases::Phase;
-use crate::failure::FailureKind;
-use crate::profile::FaultKind;
 
 impl World {
     /// Whether any replica is in a resync.
@@ -42,16 +40,7 @@ impl World {
         if group.replica.applied() != self.ledger.last(shard) || group.replica.is_installing() {
             return;
         }
-        let mut volumes = self.ledger.volumes(shard).into_iter();
-        let checked = volumes.try_for_each(|(volume, (_, sectors))| {
-            self.check_volume(n, &group.reader, volume, sectors)
-        });
-        let may_fail = node.disk.crashed() || self.profile.faults.contains_key(&FaultKind::BitFlip);
         self.nodes[n].unchecked.remove(&shard);
-        match checked {
-            Ok(()) => self.count("replicas checked after a resync"),
-            Err(FailureKind::Unreadable { .. }) if may_fail => {}
-            Err(kind) => self.fail(kind),
-        }
+        self.check_during_faults(n, shard, "replicas checked after a resync");
     }
 }

@@ -6,7 +6,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use nbd_model::{
-    Outcome, Rejection, SessionId, ShardId, WriteBuilder, encode_trim, encode_write_zeroes,
+    Outcome, Rejection, SessionId, ShardId, VolumeId, WriteBuilder, encode_trim,
+    encode_write_zeroes,
 };
 use nbd_session::Query;
 use rand::RngExt;
@@ -57,6 +58,8 @@ impl Workload {
 pub(super) struct Client {
     pub(super) front: usize,
     pub(super) volume: usize,
+    /// The snapshot that a guest reads instead of its volume.
+    pub(super) snapshot: Option<VolumeId>,
     /// `None` between two sessions.
     pub(super) link: Option<FrontSession>,
     /// Incremented for each session, so that events for earlier sessions are ignored.
@@ -76,10 +79,11 @@ impl World {
     }
 
     pub(super) fn make_clients(&mut self) {
-        for client in 0..self.profile.clients {
+        for client in 0..self.guests().end {
             self.clients.push(Client {
                 front: 0,
                 volume: client % self.profile.volumes,
+                snapshot: None,
                 link: None,
                 generation: 0,
                 outstanding: BTreeMap::new(),
@@ -127,9 +131,16 @@ impl World {
         let has_work = self.workload.left > 0 || self.profile.steady_load;
         match self.phase {
             Phase::Busy | Phase::CatchingUp { .. } if has_work => {
-                if at.outstanding.len() < self.profile.depth {
-                    self.workload.left = self.workload.left.saturating_sub(1);
+                let has_room = at.outstanding.len() < self.profile.depth;
+                if self.maybe_move_on(client) {
+                    return;
+                }
+                if has_room {
                     self.start_request(client);
+                }
+                if has_room && client < self.profile.clients {
+                    self.workload.left = self.workload.left.saturating_sub(1);
+                    self.maybe_send_command();
                 }
                 let wait = self.workload.rng.span(10_000, self.profile.think_max);
                 self.schedule.after(wait, ScheduledEvent::ClientStep { client, generation });
@@ -178,7 +189,9 @@ impl World {
     fn start_request(&mut self, client: usize) {
         let mut range = self.draw_range();
         let rng = &mut self.workload.rng;
-        let only_reads = client < self.profile.readers || self.workload.quiet;
+        let only_reads = client < self.profile.readers
+            || self.workload.quiet
+            || self.clients[client].snapshot.is_some();
         if rng.chance(self.profile.reads_ppm) || only_reads {
             self.start_read(client, range);
             return;
@@ -210,7 +223,8 @@ impl World {
                 let action = Action::Write(range.clone());
                 let operation = self.history.invoke(name, volume, action);
                 let mut write = WriteBuilder::new(session, epoch, seq, id, offset, len);
-                content::fill(write.payload_mut(), operation.value(), id, range.start);
+                let origin = self.ledger.origin(id);
+                content::fill(write.payload_mut(), operation.value(), origin, range.start);
                 (operation, write.finish())
             }
             8 => {
@@ -289,6 +303,7 @@ impl World {
         bytes: Option<Bytes>,
     ) {
         let at = &self.clients[client];
+        let snapshot = at.snapshot;
         let Some(id) = self.volumes[at.volume].id else { return };
         let Action::Read(range, _) = &self.history.operations()[operation.0].action else {
             unreachable!("only reads are answered with bytes")
@@ -300,6 +315,10 @@ impl World {
                 self.leave_deleted(client);
                 return;
             }
+            if snapshot.is_some() {
+                self.move_on(client);
+                return;
+            }
             if self.phase == Phase::Reading {
                 let generation = self.clients[client].generation;
                 self.schedule
@@ -307,7 +326,12 @@ impl World {
             }
             return;
         };
-        match content::values(&bytes, id, range.start) {
+        if let Some(snapshot) = snapshot {
+            self.clients[client].outstanding.remove(&operation);
+            self.on_snapshot_read(snapshot, range.start, &bytes);
+            return;
+        }
+        match content::values(&bytes, self.ledger.origin(id), range.start) {
             Ok(values) => {
                 let checksum = values
                     .iter()

@@ -2,7 +2,7 @@
 
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, to_usize};
 use nbd_model::{ChunkIndex, ShardId, VolumeId};
-use nbd_store::{ChunkKey, DamagedBlock, DamagedChunk, ReadError, ShardReader};
+use nbd_store::{ChunkHistory, ChunkKey, DamagedBlock, DamagedChunk, ReadError, ShardReader};
 
 use super::World;
 use crate::content;
@@ -18,6 +18,28 @@ impl World {
             let shard = chunk.volume.shard();
             self.repair_chunk(n, shard, chunk.volume, chunk.chunk);
         }
+    }
+
+    /// Reads all versions of a chunk at the source of a resync, after a repair if they need one.
+    pub(super) fn read_repaired(
+        &mut self,
+        n: usize,
+        reader: &ShardReader,
+        key: ChunkKey,
+    ) -> Option<ChunkHistory> {
+        match reader.read_for_resync(key) {
+            Ok(history) if !history.is_damaged() => return Some(history),
+            _ => self.check_damage_is_expected(n, &key),
+        }
+        for id in [key.0].into_iter().chain(reader.snapshots_reading(key).unwrap_or_default()) {
+            self.repair_chunk(n, reader.shard(), id, key.1);
+        }
+        let history = reader.read_for_resync(key).ok()?;
+        if history.is_damaged() {
+            self.count("chunks copied with damaged blocks");
+            self.copied_damaged.insert(key);
+        }
+        Some(history)
     }
 
     /// Fails the run unless bit flips are enabled, because no other fault may damage data.
@@ -47,13 +69,14 @@ impl World {
                 return Err(ReadError::Corrupt { volume, block, place, crc });
             }
             let bytes = offset.max(block * BLOCK_BYTES)..end.min((block + 1) * BLOCK_BYTES);
-            let values = self.ledger.content(volume.shard(), volume, bytes.end / SECTOR_BYTES);
+            let values = self.ledger.content(volume, reader.applied());
+            let values = values.ok_or(ReadError::UnknownVolume)?;
             for sector in bytes.start / SECTOR_BYTES..bytes.end / SECTOR_BYTES {
                 let out = &mut buffer[to_usize(sector * SECTOR_BYTES - offset)..];
                 let out = &mut out[..to_usize(SECTOR_BYTES)];
                 match values[to_usize(sector)] {
                     Value::ZERO => out.fill(0),
-                    value => content::fill(out, value, volume, sector),
+                    value => content::fill(out, value, self.ledger.origin(volume), sector),
                 }
             }
         }
@@ -61,12 +84,22 @@ impl World {
     }
 
     /// Whether faults beyond the promises may have destroyed all copies of a block in this chunk.
-    fn may_be_lost(&self, chunk: ChunkKey) -> bool {
-        self.profile.flips_everywhere || self.copied_damaged.contains(&chunk)
+    fn may_be_lost(&self, (volume, chunk): ChunkKey) -> bool {
+        // Snapshots and clones read chunks that are stored under other ids.
+        let may_share = |of: VolumeId| {
+            of == volume || self.profile.snapshots.is_some() && of.shard() == volume.shard()
+        };
+        self.profile.flips_everywhere
+            || self.copied_damaged.iter().any(|(of, at)| *at == chunk && may_share(*of))
     }
 
     pub(super) fn repair_block(&mut self, n: usize, shard: ShardId, volume: VolumeId, block: u64) {
-        self.repair_chunk(n, shard, volume, ChunkIndex(block / 16));
+        let chunk = ChunkIndex(block / BLOCKS_PER_CHUNK as u64);
+        if let Some(Ok(owner)) =
+            self.reader(n, shard).map(|reader| reader.owner_of((volume, chunk)))
+        {
+            self.repair_chunk(n, shard, owner, chunk);
+        }
     }
 
     pub(super) fn repair_chunk(

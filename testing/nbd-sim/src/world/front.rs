@@ -62,7 +62,10 @@ pub(super) enum TaskKind {
     DeleteVolume(usize),
     EndSessions,
     Claim(PendingClaim),
+    OpenReader(PendingClaim),
     HoldRight,
+    /// A command that may be rejected. Its success is counted under this name.
+    OfUser(&'static str),
     /// Closing the session fences these operations.
     CloseSession(Vec<OperationId>),
 }
@@ -108,6 +111,10 @@ impl World {
 
     /// Begins a session for a client, at its front end.
     pub(super) fn begin_session(&mut self, client: usize) {
+        if self.guests().contains(&client) {
+            self.visit(client);
+            return;
+        }
         if self.profile.single_writers && self.compete(client) {
             return;
         }
@@ -145,7 +152,7 @@ impl World {
         }
         let (front, volume) = (self.clients[client].front, self.clients[client].volume);
         let (shard, id) = (self.volumes[volume].shard, self.volumes[volume].id);
-        let Some(volume) = id else {
+        let Some(volume) = self.clients[client].snapshot.or(id) else {
             self.schedule.after(5 * MILLISECOND, ScheduledEvent::Attach { client, generation });
             return;
         };
@@ -303,8 +310,8 @@ impl World {
     }
 
     /// Handles a session that the log does not know. If the session never opened, it sent nothing
-    /// and a new one replaces it. Otherwise the run fails, unless another writer
-    /// has ended the session.
+    /// and a new one replaces it. Otherwise the run fails, unless the log has ended the session
+    /// for a reason that the ledger knows.
     fn on_unknown_session(&mut self, client: usize) {
         if self.is_on_deleted(client) {
             self.leave_deleted(client);
@@ -526,6 +533,9 @@ impl World {
                 TaskKind::DeleteVolume(volume),
                 Outcome::VolumeDeleted { .. } | Outcome::Rejected(Rejection::UnknownVolume),
             ) => self.create_successor(volume),
+            (TaskKind::DeleteVolume(volume), Outcome::Rejected(Rejection::HasSnapshots)) => {
+                self.delete(volume);
+            }
             (
                 TaskKind::CloseSession(operations),
                 Outcome::SessionClosed | Outcome::Rejected(Rejection::UnknownSession),
@@ -545,7 +555,10 @@ impl World {
                 }
             }
             (TaskKind::Claim(claim), outcome) => self.on_claim_done(front, claim, &outcome),
+            (TaskKind::OpenReader(claim), outcome) => self.on_reader_opened(front, claim, &outcome),
             (TaskKind::HoldRight, _) => {}
+            (TaskKind::OfUser(_), Outcome::Rejected(_)) => self.count("commands rejected"),
+            (TaskKind::OfUser(what), _) => self.count(what),
             (kind, outcome) => {
                 let message = format!("{kind:?} had the unexpected outcome {outcome:?}");
                 self.fail(FailureKind::Panicked(message));

@@ -8,7 +8,6 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::links::{Flapping, LateMessages};
-use super::node::DISK_BYTES;
 use super::operator::OperatorStep;
 use super::phases::Phase;
 use super::{ScheduledEvent, TraceEvent, World};
@@ -362,7 +361,7 @@ impl World {
             FaultStep::Operator(step) => self.on_operator_step(step),
             FaultStep::RestoreSpace(n) => {
                 self.nodes[n].disk_full = false;
-                self.nodes[n].disk.set_capacity(DISK_BYTES);
+                self.nodes[n].disk.set_capacity(self.profile.disk_bytes());
             }
         }
     }
@@ -527,10 +526,10 @@ impl World {
             return;
         }
         self.record_fault(FaultKind::FullDisk, n);
-        let node = &mut self.nodes[n];
-        let available = node.disk.space_available().unwrap_or(DISK_BYTES);
+        let (node, capacity) = (&mut self.nodes[n], self.profile.disk_bytes());
+        let available = node.disk.space_available().unwrap_or(capacity);
         let left = self.nemesis.rng.random_range(0..6 << 20);
-        node.disk.set_capacity(DISK_BYTES - available + left);
+        node.disk.set_capacity(capacity - available + left);
         node.disk_full = true;
         let wait = self.nemesis.rng.span(50 * MILLISECOND, 3 * SECOND);
         self.schedule.after(wait, ScheduledEvent::FaultStep(FaultStep::RestoreSpace(n)));
@@ -570,7 +569,7 @@ impl World {
     pub(super) fn lose_disk(&mut self, n: usize) {
         self.stop_node(n, true);
         let disk = MemoryDisk::new(self.nemesis.rng.random());
-        disk.set_capacity(DISK_BYTES);
+        disk.set_capacity(self.profile.disk_bytes());
         self.nodes[n].disk = disk;
         self.forget_log(n);
         let wait = self.nemesis.rng.span(5 * MILLISECOND, SECOND);

@@ -34,8 +34,8 @@ const TICK: Duration = Duration::from_millis(25);
 /// Ticks without a leader before a follower starts an election.
 const ELECTION_TICKS: u32 = 12;
 
-/// Size of a node's disk. The store uses a few MiB in one run.
-pub(super) const DISK_BYTES: u64 = 24 << 20;
+/// Probability that a node takes a step of its reclaim at a tick, in parts per million.
+const RECLAIM_PPM: u32 = 300_000;
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 
@@ -57,6 +57,8 @@ pub(super) struct Node {
     pub(super) damaged: Vec<LogPosition>,
     /// The shards whose data a resync has changed since it was last checked.
     pub(super) unchecked: BTreeSet<ShardId>,
+    /// For each shard, the last entry that was committed when a resync last changed chunks.
+    pub(super) copied_upto: BTreeMap<ShardId, LogIndex>,
     /// The logs of the node's replicas at its last stop.
     mirrors: BTreeMap<ShardId, LogMirror>,
     /// Added to the election timeout of the node's replicas.
@@ -98,6 +100,8 @@ pub(super) struct HostedReplica {
     /// Commands that wait to be proposed.
     pub(super) mailbox: Vec<(Bytes, ReplyTo)>,
     pub(super) drain_scheduled: bool,
+    /// Has one more reference for each unanswered command that may take a snapshot.
+    pub(super) snapshots_in_flight: Arc<()>,
     pub(super) resync: Option<Resync>,
     /// Number of resync steps started. Results of all but the latest step are ignored.
     pub(super) resync_steps: u64,
@@ -172,7 +176,7 @@ impl World {
             };
             let clock = NodeClock::new(offset, rate_ppm);
             let disk = MemoryDisk::new(self.disks.random());
-            disk.set_capacity(DISK_BYTES);
+            disk.set_capacity(self.profile.disk_bytes());
             self.nodes.push(Node {
                 name: name(&format!("n{n}")),
                 clock,
@@ -184,6 +188,7 @@ impl World {
                 misread: None,
                 damaged: Vec::new(),
                 unchecked: BTreeSet::new(),
+                copied_upto: BTreeMap::new(),
                 mirrors: BTreeMap::new(),
                 extra_ticks: 0,
                 cached_since: None,
@@ -207,7 +212,7 @@ impl World {
             membership: Membership::of_voters(members),
             replicas: replicas.collect(),
             next_replica: self.profile.nodes as u64 + 1,
-            level: FormatLevel::FIRST,
+            level: self.profile.first_level(),
             cluster_id: None,
         };
         self.form_as(node, shard, &formation, false);
@@ -315,6 +320,7 @@ impl World {
                     }
                 }
             }
+            self.check_recovered(n, shard);
         }
         let wait = self.tick_offset(n);
         self.schedule.after(wait, ScheduledEvent::Tick { node: n, incarnation });
@@ -372,6 +378,7 @@ impl World {
             mirror,
             mailbox: Vec::new(),
             drain_scheduled: false,
+            snapshots_in_flight: Arc::default(),
             resync: None,
             resync_steps: 0,
         };
@@ -398,6 +405,9 @@ impl World {
         }
         if let Some(running) = &mut self.nodes[n].running {
             running.coarse = coarse;
+        }
+        if self.user.rng.chance(RECLAIM_PPM) {
+            self.reclaim(n);
         }
         self.schedule.after(wait, ScheduledEvent::Tick { node: n, incarnation });
     }
@@ -504,7 +514,7 @@ impl World {
         let node = &mut self.nodes[n];
         let disk = node.cached_since.take().unwrap_or_else(|| node.disk.clone());
         node.disk = disk.after_crash(self.disks.random());
-        node.disk.set_capacity(DISK_BYTES);
+        node.disk.set_capacity(self.profile.disk_bytes());
     }
 
     /// Stops a node after a fatal error, and schedules its restart.

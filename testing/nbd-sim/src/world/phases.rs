@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BytesMut;
 use nbd_model::{LogIndex, ShardId, VolumeId};
 use nbd_store::{RangeDigest, ReadError, ShardReader};
 
 use super::{ScheduledEvent, World};
-use crate::content;
 use crate::failure::FailureKind;
-use crate::history::{SECTOR_BYTES, Value};
+use crate::history::SECTOR_BYTES;
 use crate::linear::{self, Linearizability};
 use crate::time::{MILLISECOND, Nanos, SECOND, SimTime};
 
@@ -34,6 +32,8 @@ pub(super) enum Phase {
     Reading,
     /// Replicas catch up.
     Converging { since: SimTime },
+    /// The content is checked. All snapshots and volumes are deleted, which must free all slots.
+    Clearing { since: SimTime },
     /// The final checks have run.
     Over,
 }
@@ -65,9 +65,10 @@ impl World {
             // A delayed retry of a resize may still shrink a volume.
             Phase::Reading => _ = self.restore_sizes(),
             Phase::Converging { .. } if self.has_converged() => self.check_all(),
-            Phase::Converging { since } if late(since) => {
+            Phase::Converging { since } | Phase::Clearing { since } if late(since) => {
                 self.fail(FailureKind::Stuck(self.describe_pending()));
             }
+            Phase::Clearing { .. } => self.continue_clearing(),
             _ => {}
         }
         self.schedule.after(PHASE_CHECK_INTERVAL, ScheduledEvent::CheckPhase);
@@ -93,6 +94,7 @@ impl World {
 
     fn end_load(&mut self) {
         self.nemesis.busy = None;
+        self.guests().for_each(|guest| self.drop_client(guest, true));
         self.phase = Phase::Healing { since: self.schedule.now() };
     }
 
@@ -100,7 +102,7 @@ impl World {
     fn is_quiescent(&self) -> bool {
         (0..self.nodes.len()).all(|n| self.is_healthy_member(n))
             && self.fronts.iter().all(|front| front.up && front.tasks.is_empty())
-            && self.clients.iter().all(|client| {
+            && self.clients[..self.profile.clients].iter().all(|client| {
                 client.outstanding.is_empty() && client.link.as_ref().is_some_and(|l| l.opened)
             })
     }
@@ -118,7 +120,7 @@ impl World {
                 waits.push(format!("front end {at} has {} commands to run", front.tasks.len()));
             }
         }
-        for (at, client) in self.clients.iter().enumerate() {
+        for (at, client) in self.clients[..self.profile.clients].iter().enumerate() {
             let state = client.link.as_ref().map(|link| link.session.attachment());
             let waiting = client.outstanding.len();
             if waiting > 0 || client.link.as_ref().is_none_or(|link| !link.opened) {
@@ -146,7 +148,7 @@ impl World {
         self.phase = Phase::Reading;
         for volume in 0..self.volumes.len() {
             let reader = self.clients.iter().position(|client| client.volume == volume);
-            for (at, client) in self.clients.iter_mut().enumerate() {
+            for (at, client) in self.clients[..self.profile.clients].iter_mut().enumerate() {
                 if client.volume == volume {
                     let from = if Some(at) == reader { 0 } else { self.profile.sectors };
                     client.reading_from = from;
@@ -158,10 +160,11 @@ impl World {
     }
 
     fn has_read_all(&self) -> bool {
-        self.clients.iter().all(|client| client.reading_from >= self.profile.sectors)
+        let clients = &self.clients[..self.profile.clients];
+        clients.iter().all(|client| client.reading_from >= self.profile.sectors)
     }
 
-    fn has_converged(&self) -> bool {
+    pub(super) fn has_converged(&self) -> bool {
         self.nodes.iter().all(|node| {
             node.running.as_ref().is_some_and(|running| {
                 running.queue.is_empty()
@@ -176,11 +179,15 @@ impl World {
 
     /// Runs the final checks.
     fn check_all(&mut self) {
-        self.phase = Phase::Over;
+        self.phase = match self.profile.snapshots {
+            Some(_) => Phase::Clearing { since: self.schedule.now() },
+            None => Phase::Over,
+        };
         let result = self
             .check_history()
             .and_then(|()| self.check_replicas())
-            .and_then(|()| self.check_digests());
+            .and_then(|()| self.check_digests())
+            .and_then(|()| self.check_equal_slots());
         if let Err(kind) = result {
             self.fail(kind);
         }
@@ -202,7 +209,7 @@ impl World {
     fn check_replicas(&mut self) -> Result<(), FailureKind> {
         // Repair needs a copy of the same version, so all replicas must flush their data first.
         for n in 0..self.nodes.len() {
-            self.checkpoint(n);
+            self.settle(n);
         }
         for n in 0..self.nodes.len() {
             self.scrub(n);
@@ -210,8 +217,13 @@ impl World {
                 let Some(reader) = self.reader(n, shard) else { continue };
                 let expected = self.ledger.volumes(shard);
                 Self::check_catalogue(n, &reader, &expected)?;
-                for (volume, (_, sectors)) in expected {
-                    self.check_volume(n, &reader, volume, sectors)?;
+                // With snapshots, chunks outlive their volume. The count of slots finds leaks then.
+                if self.profile.snapshots.is_none() {
+                    Self::check_owners(n, &reader, &expected)?;
+                }
+                self.check_snapshot_list(n, &reader)?;
+                self.check_contents(n, &reader)?;
+                for volume in expected.into_keys() {
                     if reader.volume(volume).is_some_and(|of| of.right != self.ledger.right(volume))
                     {
                         return Err(FailureKind::RightDiffers { node: n, volume });
@@ -222,7 +234,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a replica has exactly the committed volumes, and no chunks of deleted ones.
+    /// Checks that a replica has exactly the committed volumes.
     fn check_catalogue(
         node: usize,
         reader: &ShardReader,
@@ -236,6 +248,15 @@ impl World {
             let (expected, found) = (expected.collect(), found.collect());
             return Err(FailureKind::CatalogueDiffers { node, expected, found });
         }
+        Ok(())
+    }
+
+    /// Checks that a replica has no chunks of deleted volumes.
+    fn check_owners(
+        node: usize,
+        reader: &ShardReader,
+        expected: &BTreeMap<VolumeId, (String, u64)>,
+    ) -> Result<(), FailureKind> {
         let unreadable =
             |error: ReadError| FailureKind::Unreadable { node, reason: error.to_string() };
         let mut after = None;
@@ -248,31 +269,6 @@ impl World {
             after = page.next;
             if after.is_none() {
                 return Ok(());
-            }
-        }
-    }
-
-    pub(super) fn check_volume(
-        &self,
-        n: usize,
-        reader: &ShardReader,
-        volume: VolumeId,
-        sectors: u64,
-    ) -> Result<(), FailureKind> {
-        let unreadable = |reason| FailureKind::Unreadable { node: n, reason };
-        let len = sectors * SECTOR_BYTES;
-        let mut buffer = BytesMut::zeroed(usize::try_from(len).unwrap_or_default());
-        self.read_or_fill_lost(reader, volume, 0, &mut buffer)
-            .map_err(|error| unreadable(error.to_string()))?;
-        let found = content::values(&buffer, volume, 0);
-        let found = found.map_err(|error| unreadable(error.to_string()))?;
-        let expected = self.ledger.content(volume.shard(), volume, sectors);
-        let differs = |(found, expected): &(Value, Value)| found != expected;
-        let pairs = found.into_iter().zip(expected);
-        match (0..).zip(pairs).find(|(_, pair)| differs(pair)) {
-            None => Ok(()),
-            Some((sector, (found, expected))) => {
-                Err(FailureKind::ReplicaDiffers { node: n, volume, sector, expected, found })
             }
         }
     }

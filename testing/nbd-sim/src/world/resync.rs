@@ -6,16 +6,17 @@
 
 use nbd_consensus::SnapshotOffer;
 use nbd_model::{
-    FormatLevel, Formation, LogIndex, Membership, MembershipChange, Outcome, ReplicaAddresses,
-    ReplicaId, ReplicaInfo, ReplicaRegistration, ShardId, encode_register_replica,
+    Formation, LogIndex, Membership, MembershipChange, Outcome, ReplicaAddresses, ReplicaId,
+    ReplicaInfo, ReplicaRegistration, ShardId, encode_register_replica,
 };
 use nbd_shard::resync::{
-    self, ResyncStep, ResyncStepResult, compare_chunks, digest_range_from, unequal_ranges,
+    self, ResyncStep, ResyncStepResult, compare_chunks, compare_snapshots, digest_range_from,
+    unequal_ranges,
 };
 use nbd_shard::{InstallPlan, ReplicaEvent, ReplicaReply};
 use nbd_store::{
-    ChunkDigest, ChunkImage, ChunkKey, ManifestPage, RangeDigest, ReadError, ReceiveError,
-    ShardReader, ShardSnapshot,
+    ChunkDigest, ChunkHistory, ChunkKey, ManifestPage, RangeDigest, ReadError, ReceiveError,
+    ShardSnapshot, SnapshotDigests,
 };
 
 use super::node::initial_id;
@@ -69,7 +70,10 @@ pub(super) enum SourceRequest {
         after: Option<ChunkKey>,
     },
     /// Requests the chunk digests of the ranges that start at these keys.
-    ChunkDigests(Vec<ChunkKey>),
+    ChunkDigests {
+        ranges: Vec<ChunkKey>,
+        upto: LogIndex,
+    },
 }
 
 /// A reply from the source of a resync.
@@ -78,9 +82,10 @@ pub(super) enum SourceReply {
     /// A snapshot, and the bytes of data in changed chunks.
     Snapshot(ShardSnapshot, u64),
     Page(ManifestPage),
-    Images(Vec<ChunkImage>),
+    /// Histories, and the source's last flatten.
+    Histories(Vec<ChunkHistory>, LogIndex),
     Digests(Vec<RangeDigest>),
-    ChunkDigests(Vec<(ChunkKey, Vec<ChunkDigest>)>),
+    ChunkDigests(Vec<(ChunkKey, Vec<ChunkDigest>, SnapshotDigests)>),
 }
 
 /// Sender and target of a request to a source.
@@ -334,14 +339,15 @@ impl World {
         {
             return None;
         }
-        let reader = self.reader_of(source, shard)?;
+        let reader = self.reader(source, shard)?;
         if !reader.replicas().iter().any(|known| known.id == id) {
             return None;
         }
         match request {
             SourceRequest::Snapshot { at_least, since } => {
                 let fits = |snapshot: &ShardSnapshot| {
-                    snapshot.applied >= *at_least && snapshot.membership.contains(id)
+                    snapshot.applied >= reader.last_flatten().max(*at_least)
+                        && snapshot.membership.contains(id)
                 };
                 let found = reader.snapshot().ok().filter(fits);
                 if found.is_none() {
@@ -361,38 +367,25 @@ impl World {
                 .ok()
                 .map(SourceReply::Page),
             SourceRequest::Chunks(chunks) => {
-                let mut images = Vec::new();
-                for &(volume, chunk) in chunks {
-                    if let Err(error) = reader.read_chunk(volume, chunk) {
-                        self.check_damage_is_expected(source, &error);
-                        self.repair_chunk(source, shard, volume, chunk);
-                    }
-                    let image = reader.read_chunk_with_damaged(volume, chunk).ok()?;
-                    if image.as_ref().is_some_and(|image| image.damaged != 0) {
-                        self.count("chunks copied with damaged blocks");
-                        self.copied_damaged.insert((volume, chunk));
-                    }
-                    images.extend(image);
-                }
-                Some(SourceReply::Images(images))
+                let read = |key: &ChunkKey| self.read_repaired(source, &reader, *key);
+                let mut histories: Vec<_> = chunks.iter().map(read).collect::<Option<_>>()?;
+                histories.retain(|history| !history.is_empty());
+                Some(SourceReply::Histories(histories, reader.last_flatten()))
             }
             SourceRequest::Digests { after } => {
                 reader.digests(*after, PAGE_RANGES).ok().map(SourceReply::Digests)
             }
-            SourceRequest::ChunkDigests(ranges) => {
-                let read = |&(volume, first): &ChunkKey| {
-                    let digests = reader.chunk_digests(volume, digest_range_from(first));
-                    digests.map(|digests| ((volume, first), digests))
+            SourceRequest::ChunkDigests { ranges, upto } => {
+                let read = |&(volume, first): &ChunkKey| -> Result<_, ReadError> {
+                    let current = reader.chunk_digests(volume, digest_range_from(first))?;
+                    let snapshots =
+                        reader.snapshot_digests(volume, digest_range_from(first), *upto)?;
+                    Ok(((volume, first), current, snapshots))
                 };
                 let found: Result<Vec<_>, _> = ranges.iter().map(read).collect();
                 found.ok().map(SourceReply::ChunkDigests)
             }
         }
-    }
-
-    fn reader_of(&self, n: usize, shard: ShardId) -> Option<ShardReader> {
-        let running = self.nodes[n].running.as_ref()?;
-        running.groups.get(&shard).map(|group| group.reader.clone())
     }
 
     pub(super) fn on_resync(
@@ -442,16 +435,18 @@ impl World {
         match want {
             ResyncStep::Checkpoint => {
                 self.checkpoint(n);
-                let Some(reader) = self.reader_of(n, shard) else { return Ok(None) };
+                let Some(reader) = self.reader(n, shard) else { return Ok(None) };
                 Ok(Some(ResyncStepResult::Checkpoint { applied: reader.snapshot()?.applied }))
             }
             ResyncStep::Remove(absent) => {
                 let resync::SourceChunks { upto, after, next, present } = absent;
+                self.note_copy(n, shard);
                 let Some(running) = &mut self.nodes[n].running else { return Ok(None) };
                 running.checkpointer.remove_absent(shard, upto, after, next, &present)?;
                 Ok(Some(ResyncStepResult::Removed))
             }
             ResyncStep::Discard { chunks, upto } => {
+                self.note_copy(n, shard);
                 let Some(running) = &mut self.nodes[n].running else { return Ok(None) };
                 running.checkpointer.discard_chunks(shard, upto, &chunks)?;
                 self.count("chunks that the source lost while they were copied");
@@ -475,28 +470,38 @@ impl World {
         want: ResyncStep,
         reply: SourceReply,
     ) -> Result<Option<ResyncStepResult>, StepError> {
-        let Some(reader) = self.reader_of(n, shard) else { return Ok(None) };
+        let Some(reader) = self.reader(n, shard) else { return Ok(None) };
         match (want, reply) {
             (ResyncStep::Snapshot { .. }, SourceReply::Snapshot(snapshot, bytes)) => {
-                Ok(Some(ResyncStepResult::Snapshot { snapshot: Box::new(snapshot), bytes }))
+                let flattened = snapshot.flattened_branches(shard);
+                Ok(Some(ResyncStepResult::Snapshot {
+                    snapshot: Box::new(snapshot),
+                    bytes,
+                    flattened,
+                }))
             }
             (ResyncStep::Page { .. }, SourceReply::Page(page)) => {
-                let ManifestPage { chunks, present, next, .. } = page;
-                Ok(Some(ResyncStepResult::Page { chunks, present, next }))
+                let ManifestPage { chunks, present, next, last_flatten, .. } = page;
+                Ok(Some(ResyncStepResult::Page { chunks, present, next, last_flatten }))
             }
             (
                 ResyncStep::Fetch { upto, .. } | ResyncStep::Refetch { upto, .. },
-                SourceReply::Images(images),
+                SourceReply::Histories(histories, last_flatten),
             ) => {
+                if resync::is_outdated(last_flatten, upto) {
+                    self.count("fetches outdated by a flatten");
+                    return Ok(Some(ResyncStepResult::Outdated));
+                }
                 let resync = self.hosted(n, shard).and_then(|group| group.resync.as_mut());
                 let mut gone = resync.map_or_else(Vec::new, |r| std::mem::take(&mut r.requested));
-                gone.retain(|key| images.iter().all(|image| (image.volume, image.chunk) != *key));
+                gone.retain(|key| histories.iter().all(|history| history.key() != *key));
                 self.nodes[n].unchecked.insert(shard);
+                self.note_copy(n, shard);
                 let Some(running) = &mut self.nodes[n].running else { return Ok(None) };
-                running.checkpointer.write_chunks(shard, upto, images)?;
+                running.checkpointer.write_fetched(shard, upto, histories)?;
                 Ok(Some(ResyncStepResult::Stored { gone }))
             }
-            (ResyncStep::Compare { after, .. }, SourceReply::Digests(theirs)) => {
+            (ResyncStep::Compare { after, upto }, SourceReply::Digests(theirs)) => {
                 let mine = reader.digests(after, PAGE_RANGES)?;
                 let (ranges, next) = unequal_ranges(&theirs, &mine);
                 if ranges.is_empty() {
@@ -505,17 +510,25 @@ impl World {
                 if let Some(resync) = self.hosted(n, shard).and_then(|g| g.resync.as_mut()) {
                     resync.next = next;
                 }
-                self.request_from_source(n, shard, SourceRequest::ChunkDigests(ranges));
+                self.request_from_source(n, shard, SourceRequest::ChunkDigests { ranges, upto });
                 Ok(None)
             }
             (ResyncStep::Compare { upto, .. }, SourceReply::ChunkDigests(theirs)) => {
                 let (mut differing, mut gone) = (Vec::new(), Vec::new());
-                for ((volume, first), theirs) in theirs {
-                    let mine = reader.chunk_digests(volume, digest_range_from(first))?;
+                for ((volume, first), theirs, snapshots) in theirs {
+                    let range = digest_range_from(first);
+                    let mine =
+                        reader.snapshot_digests_at(volume, range.clone(), &snapshots.indexes)?;
+                    differing.extend(
+                        mine.iter().flat_map(|mine| compare_snapshots(volume, &snapshots, mine)),
+                    );
+                    let mine = reader.chunk_digests(volume, range)?;
                     let found = compare_chunks(volume, &theirs, &mine, upto);
                     differing.extend(found.differing);
                     gone.extend(found.gone);
                 }
+                differing.sort_unstable();
+                differing.dedup();
                 let resync = self.hosted(n, shard).and_then(|group| group.resync.as_ref());
                 let next = resync.and_then(|resync| resync.next);
                 Ok(self.end_comparison(n, shard, (differing, gone), next))
@@ -531,7 +544,7 @@ impl World {
         (differing, gone): (Vec<ChunkKey>, Vec<ChunkKey>),
         next: Option<ChunkKey>,
     ) -> Option<ResyncStepResult> {
-        let reader = self.reader_of(n, shard)?;
+        let reader = self.reader(n, shard)?;
         let checkpointed = reader.snapshot().ok().map(|snapshot| snapshot.applied);
         let stale = next.is_none() && checkpointed != Some(reader.applied());
         if stale {
@@ -625,7 +638,7 @@ impl World {
     }
 
     /// The membership of a group according to its leader.
-    fn membership(&self, shard: ShardId) -> Option<Membership> {
+    pub(super) fn membership(&self, shard: ShardId) -> Option<Membership> {
         let leader = self.leader_of(shard)?;
         let group = self.nodes[leader].running.as_ref()?.groups.get(&shard)?;
         Some(group.replica.status().membership)
@@ -721,14 +734,14 @@ impl World {
         };
         let members = (0..self.profile.nodes).map(initial_id);
         // The real leader sends this list in its reply to a join request.
-        let leader = self.leader_of(shard).and_then(|leader| self.reader_of(leader, shard));
+        let leader = self.leader_of(shard).and_then(|leader| self.reader(leader, shard));
         let replicas = leader.map_or_else(|| vec![info.clone()], |reader| reader.replicas());
         let formation = Formation {
             replica: info.id,
             membership: Membership::of_voters(members),
             replicas,
             next_replica: info.id.get() + 1,
-            level: FormatLevel::FIRST,
+            level: self.level_of(shard).unwrap_or_else(|| self.profile.first_level()),
             cluster_id: None,
         };
         self.count("replicas joined");

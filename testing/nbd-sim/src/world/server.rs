@@ -1,9 +1,11 @@
 //! Handles the requests of front ends at a node: attachments, mutations and reads.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use nbd_consensus::Role;
+use nbd_model::command::needs_own_entry;
 use nbd_model::{
     CommandKind, Epoch, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, VolumeId,
     encode_open_session,
@@ -50,7 +52,9 @@ impl World {
             Message::Mutation { seq, command } => self.on_mutation(n, connection, seq, command),
             Message::Query { id, query } => self.on_query(n, connection, id, query),
             Message::Run { shard, command } => {
-                self.propose(n, shard, command, ReplyTo::Run(connection));
+                let group = self.nodes[n].group(shard).filter(|_| needs_own_entry(&command));
+                let _snapshot = group.map(|group| Arc::clone(&group.snapshots_in_flight));
+                self.propose(n, shard, command, ReplyTo::Run { connection, _snapshot });
             }
             _ => unreachable!("front ends do not answer"),
         }
@@ -157,6 +161,11 @@ impl World {
             CommandKind::WriteZeroes => ReservationKind::WriteZeroes { no_hole: header.no_hole },
             _ => ReservationKind::Trim,
         };
+        let running = self.nodes[n].running.as_ref()?;
+        if Arc::strong_count(&running.groups.get(&shard)?.snapshots_in_flight) > 1 {
+            // An exact count would miss the snapshot. The service waits, and this node refuses.
+            return running.space.try_reserve_shared(header.offset, header.length, kind);
+        }
         for is_last in [false, true] {
             let running = self.nodes[n].running.as_ref()?;
             let reader = running.groups.get(&shard)?.reader.clone();

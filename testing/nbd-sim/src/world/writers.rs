@@ -16,14 +16,14 @@ use super::front::TaskKind;
 use super::phases::Phase;
 use crate::random::Draw;
 
-/// A command that opens the session of a single writer, and who waits for it.
+/// A command that opens the session of a single writer or a reader, and who waits for it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PendingClaim {
-    client: usize,
-    generation: u32,
+    pub(super) client: usize,
+    pub(super) generation: u32,
     /// The incarnation of the client's front end.
-    incarnation: u32,
-    session: SessionId,
+    pub(super) incarnation: u32,
+    pub(super) session: SessionId,
 }
 
 impl World {
@@ -51,16 +51,21 @@ impl World {
             return true;
         }
         if is_single {
-            self.clients[client].generation += 1;
-            let generation = self.clients[client].generation;
-            let (owner, incarnation) = (self.owner(front), self.fronts[front].incarnation);
-            let replaces = right.session;
+            let (owner, replaces) = (self.owner(front), right.session);
             let claim = WriterClaim { session, volume, owner, writer, resumes, replaces };
-            let pending = PendingClaim { client, generation, incarnation, session };
+            let pending = self.begin_claim(client, session);
             let command = encode_open_writer(&claim);
             self.add_task(front, volume.shard(), command, TaskKind::Claim(pending));
         }
         is_single
+    }
+
+    /// Makes a client wait for the command that opens `session`.
+    pub(super) fn begin_claim(&mut self, client: usize, session: SessionId) -> PendingClaim {
+        let at = &mut self.clients[client];
+        at.generation += 1;
+        let (generation, incarnation) = (at.generation, self.fronts[at.front].incarnation);
+        PendingClaim { client, generation, incarnation, session }
     }
 
     pub(super) fn on_claim_done(&mut self, front: usize, claim: PendingClaim, outcome: &Outcome) {
@@ -84,7 +89,7 @@ impl World {
         }
     }
 
-    /// Whether the log has ended a client's session for another writer.
+    /// Whether the log has ended a client's session for another writer, a rollback or a deletion.
     pub(super) fn is_replaced(&self, client: usize) -> bool {
         let at = &self.clients[client];
         let shard = self.volumes[at.volume].shard;

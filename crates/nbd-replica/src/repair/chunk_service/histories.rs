@@ -22,6 +22,7 @@ use super::convert::{image_from_wire, image_to_wire};
 pub(super) fn to_messages(
     histories: Vec<ChunkHistory>,
     applied: LogIndex,
+    last_flatten: LogIndex,
     continues: bool,
 ) -> Vec<v1::FetchReply> {
     let mut images = histories.into_iter().flat_map(history_to_wire).peekable();
@@ -33,6 +34,7 @@ pub(super) fn to_messages(
             chunks,
             continues: continues || has_more,
             applied: applied.0,
+            last_flatten: last_flatten.0,
         });
         if !has_more {
             return messages;
@@ -128,7 +130,7 @@ mod tests {
     #[test]
     fn a_history_arrives_whole_or_not_at_all() {
         let sent = vec![history(0, 0, true), history(1, 256, true), history(2, 30, false)];
-        let messages = to_messages(sent.clone(), LogIndex(9), false);
+        let messages = to_messages(sent.clone(), LogIndex(9), LogIndex::ZERO, false);
         assert_eq!(messages.iter().filter(|message| !message.continues).count(), 1);
         for count in 0..messages.len() {
             assert!(sent.starts_with(&received(&messages[..count]).unwrap()), "{count} messages");
@@ -141,7 +143,9 @@ mod tests {
     fn chunks_without_versions_take_one_message() {
         for count in [0, 16] {
             let sent = (0..count).map(|chunk| history(chunk, 0, true)).collect();
-            let [message] = &to_messages(sent, LogIndex(9), false)[..] else { panic!("{count}") };
+            let [message] = &to_messages(sent, LogIndex(9), LogIndex::ZERO, false)[..] else {
+                panic!("{count}")
+            };
             assert!(!message.continues && message.chunks.iter().all(|image| image.until == 0));
         }
     }
@@ -149,7 +153,8 @@ mod tests {
     #[test]
     fn malformed_histories_are_refused() {
         let refusal = |versions, change: fn(&mut v1::FetchReply)| {
-            let mut messages = to_messages(vec![history(0, versions, true)], LogIndex(9), false);
+            let mut messages =
+                to_messages(vec![history(0, versions, true)], LogIndex(9), LogIndex::ZERO, false);
             change(&mut messages[0]);
             received(&messages).unwrap_err().to_string()
         };

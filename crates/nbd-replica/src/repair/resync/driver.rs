@@ -11,11 +11,12 @@ use nbd_planted::{Fault, is_planted};
 use nbd_service::workers::run_blocking;
 use nbd_shard::InstallPlan;
 use nbd_shard::resync::{
-    Resync, ResyncStep, ResyncStepResult, compare_chunks, digest_range_from, unequal_ranges,
+    Resync, ResyncStep, ResyncStepResult, compare_chunks, digest_range_from, is_outdated,
+    unequal_ranges,
 };
 use nbd_store::{
-    CheckpointError, ChunkHistory, ChunkImage, ChunkKey, ChunkVersion, ReadError, ReceiveError,
-    ShardReader, ShardSnapshot,
+    CheckpointError, ChunkHistory, ChunkImage, ChunkKey, ChunkVersion, ManifestPage, ReadError,
+    ReceiveError, ShardReader, ShardSnapshot,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -322,27 +323,29 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             ResyncStep::Snapshot { since } => {
                 let (snapshot, bytes) = source.snapshot(offer.snapshot.index, since, true).await?;
                 self.meter.begin_pass(bytes);
-                Ok(ResyncStepResult::Snapshot { snapshot: Box::new(snapshot), bytes })
+                let (shard, copy) = (self.shard, snapshot.clone());
+                let flattened = run_blocking(move || copy.flattened_branches(shard)).await;
+                Ok(ResyncStepResult::Snapshot { snapshot: Box::new(snapshot), bytes, flattened })
             }
             ResyncStep::Page { since, after } => {
-                let page = source.manifest(since, after).await?;
-                let (chunks, present, next) = (page.chunks, page.present, page.next);
-                Ok(ResyncStepResult::Page { chunks, present, next })
+                let ManifestPage { chunks, present, next, last_flatten, .. } =
+                    source.manifest(since, after).await?;
+                Ok(ResyncStepResult::Page { chunks, present, next, last_flatten })
             }
             ResyncStep::Fetch { chunks, upto } => {
                 let bytes = chunks.iter().map(|version| version.bytes).sum();
                 self.meter.begin_step();
                 let missing = self.missing(chunks).await?;
-                let gone = self.fetch(&source, upto, missing).await?;
+                let result = self.fetch(&source, upto, missing).await?;
                 self.meter.finish_step(bytes);
-                Ok(ResyncStepResult::Stored { gone })
+                Ok(result)
             }
             ResyncStep::Refetch { chunks, upto } => {
                 // The pass has already counted these chunks.
                 self.meter.begin_step();
-                let gone = self.fetch(&source, upto, chunks).await?;
+                let result = self.fetch(&source, upto, chunks).await?;
                 self.meter.finish_step(0);
-                Ok(ResyncStepResult::Stored { gone })
+                Ok(result)
             }
             ResyncStep::Remove(absent) => {
                 let (upto, ends_pass) = (absent.upto, absent.next.is_none());
@@ -403,20 +406,22 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     }
 
     /// Fetches and stores chunks. The next batch arrives while the previous one is being stored.
-    /// Returns the chunks that the source no longer has.
     async fn fetch(
         &self,
         source: &ChunkSource,
         upto: LogIndex,
         chunks: Vec<ChunkKey>,
-    ) -> Result<Vec<ChunkKey>, StepError> {
+    ) -> Result<ResyncStepResult, StepError> {
         if chunks.is_empty() {
-            return Ok(Vec::new());
+            return Ok(ResyncStepResult::Stored { gone: Vec::new() });
         }
         let mut fetching = source.fetch_histories(&chunks).await?;
         let mut wanted: HashSet<ChunkKey> = chunks.into_iter().collect();
         let mut batch = self.receive_batch(&mut fetching, &mut wanted).await?;
-        while !batch.is_empty() {
+        while !is_outdated(fetching.last_flatten, upto) {
+            if batch.is_empty() {
+                return Ok(ResyncStepResult::Stored { gone: wanted.into_iter().collect() });
+            }
             let (stored, next) = tokio::join!(
                 self.store(upto, batch),
                 self.receive_batch(&mut fetching, &mut wanted)
@@ -424,7 +429,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             stored?;
             batch = next?;
         }
-        Ok(wanted.into_iter().collect())
+        Ok(ResyncStepResult::Outdated)
     }
 
     /// Receives chunks within the rate limit, and removes them from `wanted`. An empty batch marks

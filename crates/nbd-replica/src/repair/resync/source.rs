@@ -151,7 +151,8 @@ impl ChunkSource {
         }
         let present = reply.present.into_iter().map(run_from_wire).collect::<Result<_, _>>()?;
         let chunks = reply.chunks.into_iter().map(stamp_from_wire).collect();
-        Ok(ManifestPage { applied: LogIndex::ZERO, chunks, present, next })
+        let last_flatten = LogIndex(reply.last_flatten);
+        Ok(ManifestPage { applied: LogIndex::ZERO, chunks, present, next, last_flatten })
     }
 
     /// Starts to fetch intact chunks.
@@ -170,6 +171,7 @@ impl ChunkSource {
             messages,
             arriving: ArrivingHistories::default(),
             applied: LogIndex::ZERO,
+            last_flatten: LogIndex::ZERO,
         })
     }
 
@@ -330,6 +332,8 @@ pub(crate) struct HistoryStream {
     arriving: ArrivingHistories,
     /// The last entry that the source had applied at its last read.
     applied: LogIndex,
+    /// The last flatten that the source had applied then.
+    pub(super) last_flatten: LogIndex,
 }
 
 impl<S: Stream<Item = Result<v1::FetchReply, Status>> + Unpin> ChunkStream<S> {
@@ -363,6 +367,7 @@ impl HistoryStream {
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<ChunkHistory>>, SourceError> {
         let Some(reply) = self.messages.next_message().await? else { return Ok(None) };
         self.applied = LogIndex(reply.applied);
+        self.last_flatten = LogIndex(reply.last_flatten);
         Ok(Some(self.arriving.take(reply)?))
     }
 }

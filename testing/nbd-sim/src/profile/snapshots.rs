@@ -1,0 +1,59 @@
+//! How a run uses snapshots, clones, rollbacks and flattens.
+
+use nbd_model::FormatLevel;
+use rand::RngExt;
+
+use super::Profile;
+use crate::random::{Draw, Purpose, Streams};
+
+/// The share of runs that take snapshots, in parts per million.
+const SNAPSHOTS_PPM: u32 = 750_000;
+
+/// The parameters of a run that takes snapshots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SnapshotProfile {
+    /// Probability that a command for snapshots or clones follows a request, in parts per million.
+    pub commands_ppm: u32,
+    /// With this many snapshots in a shard, the user deletes one before taking another.
+    pub snapshots_max: usize,
+    /// The user also clones, rolls back and flattens volumes.
+    pub branches: bool,
+    /// The shards begin below the level of snapshots, and are raised after half of the requests.
+    pub raises_level: bool,
+}
+
+impl Profile {
+    /// Adds snapshots for most seeds. The other parameters do not depend on this draw.
+    pub(super) fn maybe_add_snapshots(&mut self, seed: u64) {
+        let mut rng = Streams::new(seed).of(Purpose::SnapshotProfile);
+        let drawn = SnapshotProfile {
+            commands_ppm: rng.random_range(10..=50) * (1_000_000 / self.operations),
+            snapshots_max: rng.random_range(1..=6),
+            branches: rng.chance(700_000),
+            raises_level: rng.chance(200_000),
+        };
+        self.snapshots = self.snapshots.or(rng.chance(SNAPSHOTS_PPM).then_some(drawn));
+    }
+
+    /// The same profile without snapshots.
+    #[must_use]
+    pub fn without_snapshots(self) -> Self {
+        Self { snapshots: None, ..self }
+    }
+
+    /// The format level at which the shards are formed.
+    #[must_use]
+    pub const fn first_level(&self) -> FormatLevel {
+        match self.snapshots {
+            None => FormatLevel::FIRST,
+            Some(SnapshotProfile { raises_level: true, .. }) => FormatLevel::WRITERS,
+            Some(_) => FormatLevel::SNAPSHOTS,
+        }
+    }
+
+    /// The size of a node's disk. The store uses a few MiB, and up to 2 more for each snapshot.
+    #[must_use]
+    pub const fn disk_bytes(&self) -> u64 {
+        if self.snapshots.is_some() { 64 << 20 } else { 24 << 20 }
+    }
+}
