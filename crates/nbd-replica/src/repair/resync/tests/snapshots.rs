@@ -2,8 +2,9 @@
 
 use nbd_model::{
     ChunkIndex, Labels, NewClone, NewSnapshot, Rollback, encode_clone_volume,
-    encode_copy_inherited, encode_create_snapshot, encode_delete_snapshot, encode_flatten_volume,
-    encode_rollback_volume, encode_set_format_level,
+    encode_copy_inherited, encode_create_snapshot, encode_delete_snapshot,
+    encode_delete_snapshot_when_unused, encode_flatten_volume, encode_rollback_volume,
+    encode_set_format_level,
 };
 use nbd_rpc::v1::chunks_server::Chunks;
 use nbd_store::ChunkKey;
@@ -287,6 +288,23 @@ async fn a_volume_is_rolled_back_before_and_during_a_resync() {
         leader.roll_back_to_oldest();
         leader.trim(1);
         leader.write(2, 6);
+    })
+    .await;
+}
+
+// Goal: the pass has listed the parent's versions but not the copies, and then gets neither.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_is_flattened_and_loses_its_parent_during_a_resync() {
+    let prepare = |leader: &mut Leader| {
+        overwritten_snapshot(leader);
+        leader.clone_oldest();
+        leader.trim(0);
+        let parent = leader.snapshots.remove(0);
+        leader.propose(encode_delete_snapshot_when_unused(parent, false));
+    };
+    at_each_step(prepare, |leader| {
+        leader.write(1, 4);
+        leader.flatten();
     })
     .await;
 }
