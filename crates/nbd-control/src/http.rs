@@ -15,6 +15,7 @@ mod input;
 mod nodes;
 mod operations;
 mod problem;
+mod redirects;
 mod reference;
 mod sessions;
 mod shards;

@@ -56,8 +56,8 @@ pub use budget::{ByteBudget, BytePermit};
 pub use buffer_pool::{BufferPool, PooledBuffer, SharedBufferPool};
 pub use finder::{Finder, ShardFinder, ShardStatus};
 pub use local::{
-    AttachRequest, BoxFuture, LocalAttachment, LocalReplica, SnapshotDescription, WriterReport,
-    WriterState,
+    AttachRequest, BoxFuture, Described, LocalAttachment, LocalReplica, SnapshotDescription,
+    WriterReport, WriterState,
 };
 pub use nbd::{
     ConnectionLimit, Front, HandOffController, Listener, MalformedSnapshot, Offer, OfferError,

@@ -53,6 +53,10 @@ pub const RESOLVE_MAX: Duration = Duration::from_secs(8);
 /// failover after a crash.
 pub const EXACT_NAME_MAX: Duration = Duration::from_secs(1);
 
+/// How long a node looks in its own shards for a clone whose name belongs to another shard. The
+/// node refuses the name afterwards.
+pub const CLONE_SEARCH_MAX: Duration = Duration::from_secs(2);
+
 /// How long a handshake asks again before it reports another writer or a low format level. The
 /// session of a client that has just left may still be open. A new shard may still raise its level.
 pub const REFUSAL_DELAY: Duration = Duration::from_secs(1);

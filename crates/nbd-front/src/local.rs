@@ -32,6 +32,26 @@ pub struct AttachRequest {
     pub caller: Caller,
 }
 
+/// What a shard knows about the name of a volume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Described {
+    Volume(Box<VolumeInfo>),
+    /// The name leads to this clone in another shard. The clone may be pending, or deleted already.
+    Redirect(VolumeId),
+    Unknown,
+}
+
+impl Described {
+    /// The volume, if it is in this shard.
+    #[must_use]
+    pub fn volume(self) -> Option<Box<VolumeInfo>> {
+        match self {
+            Self::Volume(volume) => Some(volume),
+            Self::Redirect(_) | Self::Unknown => None,
+        }
+    }
+}
+
 /// What a front end must know to attach a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotDescription {
@@ -67,8 +87,7 @@ pub trait LocalReplica: fmt::Debug + Send + Sync {
     fn run(&self, command: Bytes) -> BoxFuture<'_, Result<Outcome, RunError>>;
 
     /// Looks up the current state of a volume by name.
-    fn describe<'a>(&'a self, name: &'a str)
-    -> BoxFuture<'a, Result<Option<VolumeInfo>, RunError>>;
+    fn describe<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Described, RunError>>;
 
     /// Looks up a snapshot of `volume` by name.
     fn describe_snapshot<'a>(

@@ -4,6 +4,7 @@
 //! - [`attach`]: runs the handshake and opens the session.
 //! - [`start_tls`]: the TLS handshake within it.
 //! - [`exports`]: lists, finds and creates volumes, and finds their snapshots.
+//! - [`look_up`]: finds the shard of a volume by its name.
 //! - [`export_name`]: the suffixes `@ro` and `@single`. [`open`]: opens their sessions.
 //! - [`connection`]: the transmission phase, one task per connection.
 //! - [`splice`]: the alternative, which forwards bytes to a replica's NBD server.
@@ -20,6 +21,7 @@ mod exports;
 mod handover;
 mod in_flight;
 mod listener;
+mod look_up;
 mod open;
 mod splice;
 mod start_tls;

@@ -34,7 +34,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
-use crate::local::{LocalReplica, SnapshotDescription, WriterReport, WriterState};
+use crate::local::{Described, LocalReplica, SnapshotDescription, WriterReport, WriterState};
 use crate::metrics::ShardMetrics;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
 use crate::time::{Backoff, unix_time_ms};
@@ -148,7 +148,7 @@ impl ShardClient {
     ///
     /// # Errors
     /// The process is stopping.
-    pub async fn describe(&self, name: &str) -> Result<Option<VolumeInfo>, GroupStopped> {
+    pub async fn describe(&self, name: &str) -> Result<Described, GroupStopped> {
         self.at_leader(|leader| async move {
             match self.replica_at(&leader) {
                 Some(replica) => replica.describe(name).await,

@@ -52,6 +52,8 @@
 //! | 27 RollbackVolume (flag 2: FORCE) | 0 | yes | now in ms, the snapshot | see `branch` |
 //! | 28 CopyInherited | seq = branch | yes | first chunk, end chunk | see `branch` |
 //! | 29 FlattenVolume | 0 | yes | 0 | |
+//! | 30 SetRedirect, 31 RemoveRedirect | 0 | the clone | 0 | name of the clone |
+//! | 32 ConfirmClone, 33 DiscardClone | 0 | the clone | 0 | name of the clone |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
@@ -60,6 +62,7 @@ mod branch;
 mod catalogue;
 mod identity;
 mod level;
+mod redirect;
 mod schedule;
 mod snapshot;
 mod typed;
@@ -81,6 +84,7 @@ pub use self::catalogue::{
 };
 pub use self::identity::{encode_bar_node, encode_set_cluster_id};
 pub use self::level::{encode_set_format_level, needs_own_entry};
+pub use self::redirect::encode_redirect_step;
 pub use self::schedule::encode_configure_volume;
 pub use self::snapshot::{
     CreateSnapshotBody, NewSnapshot, UpdateSnapshotBody, encode_automatic_snapshot,
@@ -172,6 +176,14 @@ pub enum CommandKind {
     CopyInherited = 28,
     /// Begins a flatten. Needs [`FormatLevel::SNAPSHOTS`].
     FlattenVolume = 29,
+    /// Leads a name to a clone in another shard. Needs [`FormatLevel::SNAPSHOTS`].
+    SetRedirect = 30,
+    /// Removes the redirect of a clone that is gone. Needs [`FormatLevel::SNAPSHOTS`].
+    RemoveRedirect = 31,
+    /// Makes a pending clone visible. Needs [`FormatLevel::SNAPSHOTS`].
+    ConfirmClone = 32,
+    /// Deletes a pending clone. Needs [`FormatLevel::SNAPSHOTS`].
+    DiscardClone = 33,
 }
 
 impl CommandKind {
@@ -206,6 +218,10 @@ impl CommandKind {
             27 => Self::RollbackVolume,
             28 => Self::CopyInherited,
             29 => Self::FlattenVolume,
+            30 => Self::SetRedirect,
+            31 => Self::RemoveRedirect,
+            32 => Self::ConfirmClone,
+            33 => Self::DiscardClone,
             _ => return None,
         })
     }
@@ -244,6 +260,10 @@ impl CommandKind {
                 | Self::SetFormatLevel
                 | Self::SetClusterId
                 | Self::BarNode
+                | Self::SetRedirect
+                | Self::RemoveRedirect
+                | Self::ConfirmClone
+                | Self::DiscardClone
                 | Self::OpenWriter
         )
     }

@@ -12,6 +12,7 @@
 //! - [`schedule`]: when automatic snapshots are taken, and how many are kept.
 //! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
 //! - [`placement`][]: maps a volume name to its shard; [`shard_map`]: the nodes of each shard.
+//! - [`redirect`]: the names of clones that live outside the shard of their name.
 //! - [`level`]: which formats a shard may use; [`limits`]: the sizes and limits of the format.
 //! - [`checksum`], [`input`], [`tail`]: helpers for encoding and decoding.
 
@@ -34,6 +35,7 @@ pub mod outcome;
 pub mod placement;
 pub mod range;
 mod recovery;
+pub mod redirect;
 pub mod schedule;
 pub mod shard_map;
 pub mod snapshot;
@@ -72,6 +74,7 @@ pub use membership::{Membership, MembershipChange};
 pub use outcome::{Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
 pub use placement::{DEFAULT_VOLUME_NAME, shard_of, volume_name};
 pub use range::ByteRange;
+pub use redirect::{NameHolder, Redirect, RedirectStep};
 pub use schedule::{InvalidSchedule, Period, Schedule};
 pub use shard_map::{ShardMap, ShardMapError};
 pub use snapshot::{SnapshotInfo, is_new_volume_name, is_snapshot_name};

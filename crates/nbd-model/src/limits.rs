@@ -46,6 +46,9 @@ pub const LABEL_VALUE_BYTES_MAX: usize = 255;
 /// Maximum number of volumes in a shard. Each takes about 400 bytes of memory, plus its strings.
 pub const VOLUMES_MAX: usize = 65_536;
 
+/// Maximum number of redirects in a shard. Each takes about 60 bytes of memory, plus its name.
+pub const REDIRECTS_MAX: usize = 65_536;
+
 /// Longest name of a snapshot, in bytes.
 pub const SNAPSHOT_NAME_BYTES_MAX: usize = 128;
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use crate::ids::{ChunkIndex, Epoch, Owner, SessionId, VolumeId};
 use crate::members::ReplicaInfo;
+use crate::redirect::NameHolder;
 use crate::schedule::Schedule;
 use crate::snapshot::SnapshotInfo;
 use crate::writer::{Access, WriteRight};
@@ -48,6 +49,8 @@ pub struct VolumeInfo {
     pub flatten_next: Option<ChunkIndex>,
     /// The key and the snapshot of the last rollback, if that request had a key.
     pub last_rollback: Option<(u128, VolumeId)>,
+    /// Whether this is a pending clone, which waits for its [`crate::Redirect`].
+    pub needs_redirect: bool,
 }
 
 impl VolumeInfo {
@@ -71,6 +74,7 @@ impl VolumeInfo {
             has_inherited: false,
             flatten_next: None,
             last_rollback: None,
+            needs_redirect: false,
         }
     }
 }
@@ -152,6 +156,8 @@ pub enum Outcome {
     SessionsEnded(u32),
     /// The replica is registered under the returned id.
     ReplicaRegistered(ReplicaInfo),
+    /// The holder of the name after a [`crate::RedirectStep`], whether the step changed it or not.
+    NameHolder(NameHolder),
     /// The counter's new value.
     Counter(i64),
     /// Nothing changed.
@@ -230,6 +236,9 @@ pub enum Rejection {
     /// The name breaks the rule of [`crate::is_new_volume_name`].
     #[error("the name of a new volume must not contain '@', which starts the name of a snapshot")]
     ReservedName = 31,
+    /// The name leads to a clone in another shard.
+    #[error("a clone in another shard has the name")]
+    Redirected = 35,
 }
 
 impl Rejection {
@@ -257,6 +266,7 @@ impl Rejection {
             23 => Self::FlattenMoved,
             30 => Self::LevelTooLow,
             31 => Self::ReservedName,
+            35 => Self::Redirected,
             _ => return None,
         })
     }

@@ -161,6 +161,12 @@ faults! {
         AbandonedRelayDelivers = "abandoned-relay-delivers",
     }
 
+    /// The faults that the test of redirects in `nbd-store` finds, with their names.
+    OF_REDIRECTS {
+        /// A deletion removes the redirect first, so the name is free while its clone still exists.
+        RedirectFirst = "redirect-first",
+    }
+
     /// The faults of snapshots and clones, with their names. `nbd-sim` finds them too.
     OF_SNAPSHOTS {
         /// A snapshot leaves the overlay's layer open, so old and new writes are mixed.

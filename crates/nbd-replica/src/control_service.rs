@@ -9,6 +9,7 @@
 mod check;
 mod clones;
 mod leader;
+mod redirects;
 mod snapshots;
 mod wire;
 
@@ -331,6 +332,24 @@ impl Control for ControlService {
     ) -> Result<Response<v1::DeleteSnapshotReply>, Status> {
         at_leader!(self, request, delete_snapshot, |leader, message, _shard| {
             leader.delete_snapshot(&message).await?
+        })
+    }
+
+    async fn look_up_names(
+        &self,
+        request: Request<v1::LookUpNamesRequest>,
+    ) -> Result<Response<v1::LookUpNamesReply>, Status> {
+        at_leader!(self, request, look_up_names, |leader, message, _shard| {
+            leader.look_up_names(&message).await?
+        })
+    }
+
+    async fn step_redirect(
+        &self,
+        request: Request<v1::StepRedirectRequest>,
+    ) -> Result<Response<v1::StepRedirectReply>, Status> {
+        at_leader!(self, request, step_redirect, |leader, message, _shard| {
+            leader.step_redirect(&message).await?
         })
     }
 

@@ -24,6 +24,7 @@
 //! | `repair` | resync, scrub, repair of damaged blocks |
 //! | `flatten` | the leader's task that copies inherited data into volumes |
 //! | `control_service` | the gRPC service behind the control API |
+//! | `redirects` | cleans up unfinished clones and the redirects of deleted ones |
 //! | `diagnostics` | measurements for health warnings, and the content of support bundles |
 //! | `tls_reports` | keeps the TLS state of load balancers for the control API |
 //! | `http`, `metrics` | `/health`, `/debug/digest` and the metrics |
@@ -41,6 +42,7 @@ mod limits;
 mod members;
 mod metrics;
 pub mod program;
+mod redirects;
 mod repair;
 mod sessions;
 mod tls_reports;

@@ -1411,7 +1411,7 @@ pub struct DescribeRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeReply {
-    #[prost(oneof = "describe_reply::Result", tags = "1, 2, 3")]
+    #[prost(oneof = "describe_reply::Result", tags = "1, 2, 3, 4")]
     pub result: ::core::option::Option<describe_reply::Result>,
 }
 /// Nested message and enum types in `DescribeReply`.
@@ -1425,6 +1425,10 @@ pub mod describe_reply {
         Unknown(super::Empty),
         #[prost(message, tag = "3")]
         NotLeader(super::NotLeader),
+        /// The id of a clone in another shard, to which the name leads. The caller asks that shard for
+        /// the name. Only format level 4 has redirects.
+        #[prost(uint64, tag = "4")]
+        Redirect(u64),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1644,6 +1648,8 @@ pub enum CommandRejection {
     RightLost = 13,
     /// Another session has got the right to write since the front end asked.
     RightChanged = 14,
+    /// The name of the new volume leads to a clone in another shard.
+    Redirected = 35,
 }
 impl CommandRejection {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1667,6 +1673,7 @@ impl CommandRejection {
             Self::SharedWriters => "COMMAND_REJECTION_SHARED_WRITERS",
             Self::RightLost => "COMMAND_REJECTION_RIGHT_LOST",
             Self::RightChanged => "COMMAND_REJECTION_RIGHT_CHANGED",
+            Self::Redirected => "COMMAND_REJECTION_REDIRECTED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1687,6 +1694,7 @@ impl CommandRejection {
             "COMMAND_REJECTION_SHARED_WRITERS" => Some(Self::SharedWriters),
             "COMMAND_REJECTION_RIGHT_LOST" => Some(Self::RightLost),
             "COMMAND_REJECTION_RIGHT_CHANGED" => Some(Self::RightChanged),
+            "COMMAND_REJECTION_REDIRECTED" => Some(Self::Redirected),
             _ => None,
         }
     }
@@ -1991,7 +1999,7 @@ pub struct CloneVolumeRequest {
     pub key: ::prost::alloc::string::String,
     #[prost(uint64, tag = "8")]
     pub now_ms: u64,
-    /// The name belongs to another shard, and the caller has reserved it there.
+    /// The name belongs to another shard. The clone stays pending until `StepRedirect` confirms it.
     #[prost(bool, tag = "9")]
     pub needs_redirect: bool,
 }
@@ -2094,6 +2102,101 @@ impl FlattenWait {
             "FLATTEN_WAIT_SPACE" => Some(Self::Space),
             "FLATTEN_WAIT_RESYNC" => Some(Self::Resync),
             "FLATTEN_WAIT_METADATA" => Some(Self::Metadata),
+            _ => None,
+        }
+    }
+}
+/// What a name means in one shard. No field is set if the shard does not know the name.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NameHolder {
+    #[prost(oneof = "name_holder::Holder", tags = "1, 2, 3")]
+    pub holder: ::core::option::Option<name_holder::Holder>,
+}
+/// Nested message and enum types in `NameHolder`.
+pub mod name_holder {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Holder {
+        /// The id of a volume in this shard.
+        #[prost(uint64, tag = "1")]
+        Volume(u64),
+        /// The id of a clone in this shard that waits for its redirect.
+        #[prost(uint64, tag = "2")]
+        Pending(u64),
+        /// The id of a clone in another shard. The clone may be pending, or deleted already.
+        #[prost(uint64, tag = "3")]
+        Redirect(u64),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LookUpNamesRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// At most 256 names of volumes.
+    #[prost(string, repeated, tag = "2")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LookUpNamesReply {
+    /// The holder of each name, in the same order.
+    #[prost(message, repeated, tag = "1")]
+    pub holders: ::prost::alloc::vec::Vec<NameHolder>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepRedirectRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(enumeration = "RedirectStep", tag = "2")]
+    pub step: i32,
+    /// The name of the clone.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The id of the clone.
+    #[prost(uint64, tag = "4")]
+    pub volume: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepRedirectReply {
+    /// The holder of the name after the step, whether the step changed it or not.
+    #[prost(message, optional, tag = "1")]
+    pub holder: ::core::option::Option<NameHolder>,
+}
+/// A change to a redirect, or to the pending clone that waits for one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RedirectStep {
+    /// Never sent.
+    Unspecified = 0,
+    /// In the home shard: stores the redirect, unless the name is taken.
+    Set = 1,
+    /// In the home shard: removes the redirect, if it still leads to this clone.
+    Remove = 2,
+    /// In the clone's shard: makes the clone visible, if it is still pending.
+    Confirm = 3,
+    /// In the clone's shard: deletes the clone, if it is still pending.
+    Discard = 4,
+}
+impl RedirectStep {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REDIRECT_STEP_UNSPECIFIED",
+            Self::Set => "REDIRECT_STEP_SET",
+            Self::Remove => "REDIRECT_STEP_REMOVE",
+            Self::Confirm => "REDIRECT_STEP_CONFIRM",
+            Self::Discard => "REDIRECT_STEP_DISCARD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REDIRECT_STEP_UNSPECIFIED" => Some(Self::Unspecified),
+            "REDIRECT_STEP_SET" => Some(Self::Set),
+            "REDIRECT_STEP_REMOVE" => Some(Self::Remove),
+            "REDIRECT_STEP_CONFIRM" => Some(Self::Confirm),
+            "REDIRECT_STEP_DISCARD" => Some(Self::Discard),
             _ => None,
         }
     }
@@ -3109,6 +3212,8 @@ pub enum Conflict {
     HasClones = 23,
     /// The call needs a higher format level than the shard has.
     UpgradeRequired = 24,
+    /// The name leads to a clone in another shard. The detail's volume has only its id and name.
+    Redirected = 30,
 }
 impl Conflict {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3129,6 +3234,7 @@ impl Conflict {
             Self::HasSnapshots => "CONFLICT_HAS_SNAPSHOTS",
             Self::HasClones => "CONFLICT_HAS_CLONES",
             Self::UpgradeRequired => "CONFLICT_UPGRADE_REQUIRED",
+            Self::Redirected => "CONFLICT_REDIRECTED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3146,6 +3252,7 @@ impl Conflict {
             "CONFLICT_HAS_SNAPSHOTS" => Some(Self::HasSnapshots),
             "CONFLICT_HAS_CLONES" => Some(Self::HasClones),
             "CONFLICT_UPGRADE_REQUIRED" => Some(Self::UpgradeRequired),
+            "CONFLICT_REDIRECTED" => Some(Self::Redirected),
             _ => None,
         }
     }
@@ -3424,6 +3531,32 @@ pub mod control_client {
         ) -> BoxFuture<'_, Result<Response<super::DeleteSnapshotReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/DeleteSnapshot", request)
         }
+        /// Returns what some names mean in a shard. Unlike other calls, this one shows pending clones.
+        pub fn look_up_names(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LookUpNamesRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::LookUpNamesReply>, Status>> {
+            self.call_look_up_names(request.into_request())
+        }
+        fn call_look_up_names(
+            &mut self,
+            request: Request<super::LookUpNamesRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::LookUpNamesReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/LookUpNames", request)
+        }
+        /// Takes one step in the life of a redirect. Needs format level 4.
+        pub fn step_redirect(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StepRedirectRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::StepRedirectReply>, Status>> {
+            self.call_step_redirect(request.into_request())
+        }
+        fn call_step_redirect(
+            &mut self,
+            request: Request<super::StepRedirectRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::StepRedirectReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/StepRedirect", request)
+        }
         /// Lists one page of a shard's sessions, ordered by id.
         pub fn list_sessions(
             &mut self,
@@ -3637,6 +3770,16 @@ pub mod control_server {
             &self,
             request: Request<super::DeleteSnapshotRequest>,
         ) -> Result<Response<super::DeleteSnapshotReply>, Status>;
+        /// Returns what some names mean in a shard. Unlike other calls, this one shows pending clones.
+        async fn look_up_names(
+            &self,
+            request: Request<super::LookUpNamesRequest>,
+        ) -> Result<Response<super::LookUpNamesReply>, Status>;
+        /// Takes one step in the life of a redirect. Needs format level 4.
+        async fn step_redirect(
+            &self,
+            request: Request<super::StepRedirectRequest>,
+        ) -> Result<Response<super::StepRedirectReply>, Status>;
         /// Lists one page of a shard's sessions, ordered by id.
         async fn list_sessions(
             &self,
@@ -3801,6 +3944,20 @@ pub mod control_server {
                         .unary(
                             request,
                             |service, request| service.delete_snapshot(request),
+                        )
+                }
+                "/cinderblock.v1.Control/LookUpNames" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.look_up_names(request),
+                        )
+                }
+                "/cinderblock.v1.Control/StepRedirect" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.step_redirect(request),
                         )
                 }
                 "/cinderblock.v1.Control/ListSessions" => {

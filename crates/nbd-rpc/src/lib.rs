@@ -16,6 +16,7 @@
 //! - [`mod@conflict`]: `Control` calls that conflict with the current state.
 //! - [`mod@not_begun`]: calls that a replica did not begin, which are safe to retry.
 //! - [`forward`]: calls that a node passes on to the leader.
+//! - [`redirect`]: the messages about clones whose names belong to another shard.
 //! - [`latency`]: the histogram from which latency percentiles are estimated.
 //! - [`outage`]: which failed attempts to log. [`RecentWarnings`]: which refusals to log.
 //! - [`shard_count`]: checks that a process has the same number of shards as the nodes.
@@ -38,6 +39,7 @@ pub mod latency;
 pub mod limits;
 pub mod not_begun;
 pub mod outage;
+pub mod redirect;
 mod repeats;
 pub mod security;
 mod server;

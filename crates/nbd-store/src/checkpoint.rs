@@ -641,6 +641,7 @@ impl Checkpointer {
                 database::put_volumes(txn, &metadata.volumes)?;
                 snapshots::put_snapshots(txn, &metadata.snapshots)?;
                 database::put_sessions(txn, id, &metadata.sessions)?;
+                database::redirects::put_redirects(txn, id, &metadata.redirects)?;
                 if metadata.members != self.members[&id] {
                     database::put_members(txn, id, &metadata.members)?;
                 }

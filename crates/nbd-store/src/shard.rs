@@ -21,6 +21,7 @@
 //! - [`schedules`]: stores and lists the schedules of volumes.
 //! - [`branches`]: clones, rollback and flatten; [`flatten`]: plans the steps of a flatten.
 //! - [`ancestry`]: finds the content that a volume or snapshot inherits.
+//! - [`redirects`]: the names of clones that live outside the shard of their name.
 //! - [`plan`]: [`plan::ReadPlan`], which fetches and verifies without the lock.
 //! - [`list`]: volumes, page by page.
 //! - [`status`]: which ranges are holes or zeroes.
@@ -43,6 +44,7 @@ pub(crate) mod list;
 pub(crate) mod pins;
 pub(crate) mod plan;
 pub(crate) mod reader;
+mod redirects;
 mod schedules;
 pub(crate) mod snapshot;
 mod source;

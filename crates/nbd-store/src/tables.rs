@@ -3,9 +3,11 @@
 //!
 //! - [`volumes`]: the volumes of the shard.
 //! - [`snapshots`]: the snapshots of the volumes.
+//! - [`redirects`]: the names that lead to clones in other shards.
 //! - [`sessions`]: the open sessions.
 //! - [`session`]: one session, with the result window that makes each mutation apply exactly once.
 
+pub(crate) mod redirects;
 pub(crate) mod session;
 pub(crate) mod sessions;
 pub(crate) mod snapshots;

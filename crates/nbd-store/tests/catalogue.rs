@@ -8,6 +8,8 @@
 )]
 
 mod common;
+#[path = "catalogue/redirects.rs"]
+mod redirects;
 #[path = "catalogue/writers.rs"]
 mod writers;
 

@@ -422,6 +422,10 @@ impl Model {
                 | CommandKind::FlattenVolume
                 | CommandKind::UpdateSnapshot
                 | CommandKind::ConfigureVolume
+                | CommandKind::SetRedirect
+                | CommandKind::RemoveRedirect
+                | CommandKind::ConfirmClone
+                | CommandKind::DiscardClone
                 | CommandKind::BarNode => {}
             }
         }

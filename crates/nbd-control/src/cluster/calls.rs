@@ -114,6 +114,8 @@ calls! { Control, control, target, target, require_upgrade:
     ReadOnly list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
     Idempotent update_snapshot(UpdateSnapshotRequest) -> UpdateSnapshotReply;
     Idempotent delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotReply;
+    ReadOnly look_up_names(LookUpNamesRequest) -> LookUpNamesReply;
+    Idempotent step_redirect(StepRedirectRequest) -> StepRedirectReply;
 }
 
 calls! { Admin, admin, to, address, identity:

@@ -1,6 +1,6 @@
 //! Classifies failed gRPC calls.
 
-use nbd_model::ShardId;
+use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::{v1, why_not_begun};
 use prost::Message as _;
 use tonic::{Code, Status};
@@ -28,6 +28,8 @@ pub(crate) enum CallError {
 pub(crate) enum Conflict {
     VolumeExists,
     KeyReused,
+    /// The name leads to this clone in another shard.
+    Redirected(VolumeId),
     /// Holds the number of sessions.
     Attached(u32),
     /// Holds the volume's current size.
@@ -83,6 +85,9 @@ fn conflict(status: &Status) -> Conflict {
         v1::Conflict::Unspecified | v1::Conflict::Changed => Conflict::Other,
         v1::Conflict::VolumeExists => Conflict::VolumeExists,
         v1::Conflict::KeyReused => Conflict::KeyReused,
+        v1::Conflict::Redirected => {
+            detail.volume.map_or(Conflict::Other, |clone| Conflict::Redirected(VolumeId(clone.id)))
+        }
         v1::Conflict::Attached => Conflict::Attached(detail.sessions),
         v1::Conflict::Shrinks => Conflict::Shrinks(detail.volume.map_or(0, |volume| volume.size)),
         v1::Conflict::LimitReached => Conflict::LimitReached,

@@ -106,8 +106,8 @@ pub(super) async fn of_cluster(
 /// The activity of one volume, in the form of a cluster's activity.
 pub(super) async fn of_volume(api: &Api, name: &str) -> Result<ClusterActivity, CallError> {
     let request = v1::ActivityRequest { only_volume: name.to_owned(), ..Default::default() };
-    let shard = api.cluster.shard_of(name);
-    let reply = api.cluster.activity(shard, api.list_deadline(), request).await?;
+    let ask = |shard| api.cluster.activity(shard, api.list_deadline(), request.clone());
+    let (_, reply) = super::redirects::by_name(api, name, ask).await?;
     // An earlier release lists all volumes. A volume without I/O is not listed.
     let volume = reply.volumes.into_iter().find(|volume| volume.name == name).unwrap_or_default();
     Ok(ClusterActivity {

@@ -16,7 +16,7 @@ use nbd_rpc::v1;
 use super::input::{Body, Fields, Params, Segments};
 use super::problem::ErrorResponse;
 use super::volumes::{find, id_of, id_text, idempotency_key, incomplete, view};
-use super::{Api, Deadline, now_ms, percent_encode, with_location};
+use super::{Api, Deadline, now_ms, percent_encode, redirects, with_location};
 use crate::cluster::CallError;
 use crate::operations::flatten;
 
@@ -74,12 +74,12 @@ pub(super) async fn create(
 ) -> Result<(ShardId, v1::CreateVolumeReply), ErrorResponse> {
     let deadline = api.deadline();
     let source = find_source(api, source, deadline).await?;
-    let reply = clone_in_shard(api, &source, new, false, deadline).await?;
+    let reply = redirects::create_clone(api, &source, new, deadline).await?;
     Ok((source.shard, reply))
 }
 
 /// Creates the volume `new` in the shard of `source`, with the size of `source`. `needs_redirect`
-/// says that the name belongs to another shard, which has reserved it for the key of `new`.
+/// says that the name belongs to another shard. The clone then stays pending and invisible.
 pub(super) async fn clone_in_shard(
     api: &Api,
     source: &Source,

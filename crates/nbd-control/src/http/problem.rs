@@ -151,7 +151,7 @@ impl From<CallError> for ErrorResponse {
             CallError::NotFound { .. } => ProblemType::NotFound,
             CallError::Invalid { .. } => ProblemType::Invalid,
             CallError::Conflict { conflict, .. } => match conflict {
-                Conflict::VolumeExists => ProblemType::VolumeExists,
+                Conflict::VolumeExists | Conflict::Redirected(_) => ProblemType::VolumeExists,
                 Conflict::KeyReused => ProblemType::KeyReused,
                 Conflict::Attached(sessions) => {
                     let s = if sessions == 1 { "" } else { "s" };

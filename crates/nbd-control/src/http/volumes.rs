@@ -13,16 +13,18 @@ use nbd_api::{
     CreateVolume, IDEMPOTENCY_KEY, ListedVolume, PREFIX, Page, ResizeVolume, TraceVolume, Traced,
     UpdateVolume, Volume, VolumeDetails,
 };
-use nbd_model::ShardId;
 use nbd_model::labels::is_label_name;
 use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
+use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
 
 use super::input::{Body, Fields, Params, Segments};
 use super::problem::ErrorResponse;
 use super::snapshots::usage;
-use super::{Api, Deadline, clones, now_ms, percent_encode, require_any_shard, with_location};
+use super::{
+    Api, Deadline, clones, now_ms, percent_encode, redirects, require_any_shard, with_location,
+};
 use crate::cluster::{CallError, Conflict};
 use crate::limits::{KEY_MAX, TRACED_MAX};
 use crate::overview::leader;
@@ -308,8 +310,9 @@ pub(super) async fn create(
     let (shard, reply) = match source {
         Some(source) => clones::create(&api, &source, request).await?,
         None => {
-            let shard = api.cluster.shard_of(&request.name);
-            (shard, api.cluster.create_volume(shard, api.cluster.deadline(), request).await?)
+            let (shard, deadline) = (api.cluster.shard_of(&request.name), api.deadline());
+            let create = || api.cluster.create_volume(shard, deadline.left(), request.clone());
+            (shard, redirects::create_at_home(&api, &request.name, deadline, create).await?)
         }
     };
     let volume = view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
@@ -325,10 +328,10 @@ pub(super) async fn find(
     name: &str,
     deadline: Deadline,
 ) -> Result<(ShardId, v1::GetVolumeReply), ErrorResponse> {
-    let shard = api.cluster.shard_of(name);
     let request = v1::GetVolumeRequest { target: None, name: name.to_owned() };
-    match api.cluster.get_volume(shard, deadline.left(), request).await {
-        Ok(reply) => Ok((shard, reply)),
+    let ask = |shard| api.cluster.get_volume(shard, deadline.left(), request.clone());
+    match redirects::by_name(api, name, ask).await {
+        Ok(found) => Ok(found),
         Err(CallError::NotFound { .. } | CallError::Invalid { .. }) => {
             Err(ErrorResponse::not_found(format!("there is no volume {name:?}")))
         }
@@ -361,11 +364,12 @@ pub(super) async fn get(
     params: Params,
 ) -> Result<Json<VolumeDetails>, ErrorResponse> {
     params.none()?;
-    let shard = api.cluster.shard_of(&name);
+    let home = api.cluster.shard_of(&name);
     // The leader is optional in the response, so a failed lookup is ignored.
-    let status = api.cluster.shard(shard, api.list_deadline());
-    let (found, status) = tokio::join!(find(&api, &name, api.deadline()), status);
-    let (_, reply) = found?;
+    let status_of = |shard| api.cluster.shard(shard, api.list_deadline());
+    let (found, status) = tokio::join!(find(&api, &name, api.deadline()), status_of(home));
+    let (shard, reply) = found?;
+    let status = if shard == home { status } else { status_of(shard).await };
     let volume = view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
     let (allocated, sessions, attached) = (reply.allocated, reply.sessions, reply.attached);
     let leader = status.ok().as_ref().and_then(leader);
@@ -515,9 +519,10 @@ pub(super) async fn trace(
 ) -> Result<Json<Traced>, ErrorResponse> {
     params.none()?;
     let TraceVolume { requests } = parse_trace(fields)?;
-    let shard = api.cluster.shard_of(&name);
     let request = v1::TraceVolumeRequest { target: None, name, requests };
-    let reply = api.cluster.trace_volume(shard, api.cluster.deadline(), request).await?;
+    let deadline = api.deadline();
+    let ask = |shard| api.cluster.trace_volume(shard, deadline.left(), request.clone());
+    let (_, reply) = redirects::by_name(&api, &request.name, ask).await?;
     let search = api.jaeger_ui.as_deref().map(|base| search(base, reply.volume));
     Ok(Json(Traced { requests, sessions: reply.sessions, search }))
 }
@@ -545,21 +550,27 @@ pub(super) async fn delete(
     let deadline = api.deadline();
     let (shard, volume) = id_of(&api, &name, deadline).await?;
     let request = v1::DeleteVolumeRequest { target: None, volume, force, with_snapshots };
-    delete_by_id(&api, shard, request, deadline).await?;
+    delete_by_id(&api, shard, &name, request, deadline).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Deletes the volume that was found under `name`, and frees the name.
 pub(super) async fn delete_by_id(
     api: &Api,
     shard: ShardId,
+    name: &str,
     request: v1::DeleteVolumeRequest,
     deadline: Deadline,
 ) -> Result<(), ErrorResponse> {
-    match api.cluster.delete_volume(shard, deadline.left(), request).await {
-        // Ids are never reused, so "not found" after a retry means that the volume was deleted.
-        Ok(_) | Err(CallError::NotFound { repeated: true, .. }) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
+    let volume = VolumeId(request.volume);
+    let deletion = async {
+        match api.cluster.delete_volume(shard, deadline.left(), request).await {
+            // Ids are never reused, so "not found" after a retry means that the volume was deleted.
+            Ok(_) | Err(CallError::NotFound { repeated: true, .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    };
+    Ok(redirects::delete(api, name, volume, deadline, deletion).await?)
 }
 
 #[cfg(test)]

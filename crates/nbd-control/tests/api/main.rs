@@ -8,6 +8,7 @@ mod console;
 mod failures;
 mod members;
 mod process;
+mod redirects;
 mod reload;
 mod resources;
 mod schemathesis;

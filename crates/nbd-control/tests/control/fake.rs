@@ -253,7 +253,8 @@ impl Control for Node {
     ) -> Result<GrpcResponse<v1::CreateVolumeReply>, Status> {
         let v1::CreateVolumeRequest { target: to, name, size, description, labels, key, now_ms } =
             request.into_inner();
-        self.at(target(to)?, |shard| {
+        let home = target(to)?;
+        self.at(home, |shard| {
             assert!(!key.is_empty(), "every creation can be repeated");
             if let Some(volume) = shard.volumes.get(&name) {
                 return match shard.keys.get(&name) {
@@ -267,7 +268,7 @@ impl Control for Node {
                 };
             }
             shard.next_volume += 1;
-            let id = shard.next_volume;
+            let id = (u64::from(home) << 32) + shard.next_volume;
             let (created_ms, modified_ms) = (now_ms, now_ms);
             let volume = v1::Volume {
                 id,
@@ -477,6 +478,20 @@ impl Control for Node {
         &self,
         _: Request<v1::DeleteSnapshotRequest>,
     ) -> Result<GrpcResponse<v1::DeleteSnapshotReply>, Status> {
+        unimplemented()
+    }
+
+    async fn look_up_names(
+        &self,
+        _: Request<v1::LookUpNamesRequest>,
+    ) -> Result<GrpcResponse<v1::LookUpNamesReply>, Status> {
+        unimplemented()
+    }
+
+    async fn step_redirect(
+        &self,
+        _: Request<v1::StepRedirectRequest>,
+    ) -> Result<GrpcResponse<v1::StepRedirectReply>, Status> {
         unimplemented()
     }
 

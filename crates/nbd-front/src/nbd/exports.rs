@@ -3,8 +3,8 @@
 //! A volume with exactly the name always comes first: before a suffix, and before a snapshot.
 
 use nbd_model::{
-    Access, FormatLevel, InvalidWriterId, Labels, NewVolume, Outcome, SnapshotName, VolumeId,
-    VolumeInfo, command, shard_of,
+    Access, FormatLevel, InvalidWriterId, Labels, NewVolume, Outcome, Rejection, SnapshotName,
+    VolumeId, VolumeInfo, command,
 };
 use nbd_proto::{ExportInfo, ExportName, ExportRefusal};
 use nbd_service::tasks::TaskSet;
@@ -13,6 +13,7 @@ use tracing::{info, warn};
 
 use super::Front;
 use super::export_name::Target;
+use super::look_up::{Lookup, OTHER_SHARD, look_up};
 use crate::limits::{EXACT_NAME_MAX, LIST_MAX};
 use crate::route::GroupStopped;
 use crate::shard_client::ShardClient;
@@ -26,8 +27,8 @@ const OTHER_SHARD_COUNT: ExportRefusal = ExportRefusal::Platform(
     "this load balancer is configured with another number of shards than the cluster has",
 );
 
-const OTHER_SHARD: ExportRefusal = ExportRefusal::Platform(
-    "this node does not host the volume's shard: attach through a load balancer",
+const NAME_IN_USE: ExportRefusal = ExportRefusal::Platform(
+    "a clone with this name is being created or deleted: try again in a few seconds",
 );
 
 const BAD_WRITER_ID: ExportRefusal = ExportRefusal::Invalid(
@@ -121,25 +122,6 @@ pub(super) async fn target<'a>(
     parsed.map_err(|InvalidWriterId| BAD_WRITER_ID)
 }
 
-/// The result of looking for a volume by its exact name.
-enum Lookup<'a> {
-    /// The volume, and the shard that holds it.
-    Found(&'a ShardClient, VolumeInfo),
-    /// No volume has the name. A new one would belong to this shard.
-    Free(&'a ShardClient),
-    /// This node cannot ask the shard.
-    NotHosted,
-}
-
-/// Every name of a volume in a handshake is resolved here.
-async fn look_up<'a>(front: &'a Front, name: &str) -> Result<Lookup<'a>, ExportRefusal> {
-    let Some(shard) = shard_client(front, name) else { return Ok(Lookup::NotHosted) };
-    Ok(match shard.describe(name).await.map_err(|GroupStopped| ExportRefusal::Shutdown)? {
-        Some(volume) => Lookup::Found(shard, volume),
-        None => Lookup::Free(shard),
-    })
-}
-
 /// Returns the client of the target's shard, and the volume or snapshot. It is `None` if an attach
 /// would create a volume.
 pub(super) async fn find<'a>(
@@ -147,7 +129,7 @@ pub(super) async fn find<'a>(
     target: &Target<'_>,
 ) -> Result<(&'a ShardClient, Option<Export>), ExportRefusal> {
     let free_in = match look_up(front, target.volume).await? {
-        Lookup::Found(shard, volume) => return Ok((shard, Some(volume.into()))),
+        Lookup::Found(shard, volume) => return Ok((shard, Some((*volume).into()))),
         Lookup::Free(shard) => Some(shard),
         Lookup::NotHosted => None,
     };
@@ -214,10 +196,6 @@ pub(super) fn export_info(
     Ok(ExportInfo { name, description, size, read_only: target.access == Access::ReadOnly })
 }
 
-fn shard_client<'a>(front: &'a Front, name: &str) -> Option<&'a ShardClient> {
-    front.shards.get(&shard_of(name.as_bytes(), front.shard_count))
-}
-
 fn may_create(front: &Front, target: &Target<'_>) -> bool {
     front.cluster.current().volumes().auto_create
         && target.may_create()
@@ -245,6 +223,7 @@ pub(super) async fn create(
             Ok(volume)
         }
         Outcome::VolumeExists(volume) | Outcome::VolumeRepeated(volume) => Ok(volume),
+        Outcome::Rejected(Rejection::Redirected) => Err(NAME_IN_USE),
         other => {
             warn!(outcome = ?other, "cannot create a volume");
             Err(ExportRefusal::Policy)

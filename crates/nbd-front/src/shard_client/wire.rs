@@ -9,7 +9,7 @@ use tonic::Code;
 use tracing::debug;
 
 use super::ClusterAccess;
-use crate::local::{SnapshotDescription, WriterReport, WriterState};
+use crate::local::{Described, SnapshotDescription, WriterReport, WriterState};
 use crate::route::{LeaderAddress, RunError};
 
 fn target(access: &ClusterAccess, shard: ShardId) -> v1::ShardTarget {
@@ -46,7 +46,7 @@ pub(super) async fn describe(
     shard: ShardId,
     leader: &LeaderAddress,
     name: &str,
-) -> Result<Option<VolumeInfo>, RunError> {
+) -> Result<Described, RunError> {
     use v1::describe_reply::Result as Reply;
     let mut client =
         access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
@@ -55,8 +55,9 @@ pub(super) async fn describe(
     let request = forward_if(leader.forwarded, request);
     let reply = client.describe(request).await.map_err(|status| failed_call(leader, &status))?;
     match reply.into_inner().result {
-        Some(Reply::Volume(volume)) => Ok(Some(volume_from(volume))),
-        Some(Reply::Unknown(_)) => Ok(None),
+        Some(Reply::Volume(volume)) => Ok(Described::Volume(volume_from(volume).into())),
+        Some(Reply::Redirect(clone)) => Ok(Described::Redirect(VolumeId(clone))),
+        Some(Reply::Unknown(_)) => Ok(Described::Unknown),
         Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
         None => Err(RunError::Lost),
     }
@@ -192,6 +193,7 @@ fn rejection_from(rejection: i32) -> Option<Rejection> {
         v1::CommandRejection::SharedWriters => Rejection::SharedWriters,
         v1::CommandRejection::RightLost => Rejection::RightLost,
         v1::CommandRejection::RightChanged => Rejection::RightChanged,
+        v1::CommandRejection::Redirected => Rejection::Redirected,
     })
 }
 

@@ -2,6 +2,7 @@
 
 use super::branch::{FlattenStep, Rollback, decode_rollback, decode_step};
 use super::level::decode_prepared;
+use super::redirect;
 use super::snapshot::{CreateSnapshotBody, UpdateSnapshotBody};
 use super::writer::{WriterClaim, decode_claim};
 use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody};
@@ -10,6 +11,7 @@ use crate::ids::{Epoch, NodeName, Owner, ReplicaId, SessionId, VolumeId};
 use crate::level::FormatLevel;
 use crate::members::{ReplicaRegistration, decode_node, decode_registration};
 use crate::range::ByteRange;
+use crate::redirect::RedirectStep;
 use crate::schedule::Schedule;
 
 /// One operation on a shard. [`DecodedCommand::parse`] creates it.
@@ -120,6 +122,15 @@ pub enum Command<'a> {
     },
     /// Takes one step of a flatten.
     CopyInherited(FlattenStep),
+    /// Changes a redirect, or the pending clone that waits for one.
+    Redirect {
+        /// The change.
+        step: RedirectStep,
+        /// The name of the clone.
+        name: &'a str,
+        /// The id of the clone.
+        volume: VolumeId,
+    },
     /// Adds to the shard's counter.
     AddCounter {
         /// The number to add. The counter wraps on overflow.
@@ -322,6 +333,10 @@ impl DecodedCommand {
             CommandKind::CopyInherited => Command::CopyInherited(decode_step(&self.header, body)?),
             CommandKind::FlattenVolume => Command::FlattenVolume { volume },
             CommandKind::AddCounter => Command::AddCounter { addend: length.cast_signed() },
+            CommandKind::SetRedirect => redirect::decode(RedirectStep::Set, volume, body)?,
+            CommandKind::RemoveRedirect => redirect::decode(RedirectStep::Remove, volume, body)?,
+            CommandKind::ConfirmClone => redirect::decode(RedirectStep::Confirm, volume, body)?,
+            CommandKind::DiscardClone => redirect::decode(RedirectStep::Discard, volume, body)?,
             CommandKind::RegisterReplica => Command::RegisterReplica {
                 id: ReplicaId::new(length)?,
                 registration: decode_registration(body)?,

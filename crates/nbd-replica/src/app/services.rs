@@ -43,6 +43,7 @@ use crate::members::preferred_leader::PreferredLeader;
 use crate::members::restart_turns::RestartTurns;
 use crate::members::supersession::SupersessionWatch;
 use crate::members::waker::ControllerWaker;
+use crate::redirects::RedirectKeeper;
 use crate::repair::blocks::{RepairParts, Repairer};
 use crate::repair::chunk_service::{ChunkService, ChunkServiceParts};
 use crate::repair::resync::{ChunkPeers, ResyncParts, ResyncProgress, Throttle};
@@ -375,6 +376,7 @@ impl Services {
             addresses: self.addresses.clone(),
             checkpoints: self.checkpoints.clone(),
         });
+        self.keep_redirects(&parts.hosted);
         let hosted = |(id, hosted): (ShardId, HostedShard)| {
             (id, ControlShard { hosted, controller: controllers[&id].clone() })
         };
@@ -458,6 +460,16 @@ impl Services {
         for group in &self.groups {
             let (group, search, failure) = (group.clone(), search.clone(), self.failure.clone());
             let keeper = IdKeeper { group, search, obstacles: self.obstacles(), failure };
+            let stop = self.stop.clone();
+            self.spawn(async move { _ = stop.run_until_cancelled(keeper.run()).await });
+        }
+    }
+
+    /// Starts the tasks that clean up unfinished clones and the redirects of deleted ones.
+    fn keep_redirects(&self, shards: &HashMap<ShardId, HostedShard>) {
+        for group in &self.groups {
+            let (shard, cluster) = (shards[&group.shard()].clone(), self.identity.cluster.clone());
+            let keeper = RedirectKeeper::new(shard, cluster, self.addresses());
             let stop = self.stop.clone();
             self.spawn(async move { _ = stop.run_until_cancelled(keeper.run()).await });
         }

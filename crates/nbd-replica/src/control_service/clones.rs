@@ -74,7 +74,9 @@ impl ControlLeader<'_> {
         check::description(description)?;
         let key = check::key(&request.key)?;
         let labels = &check::labels("labels", request.labels.clone())?;
-        if !needs_redirect {
+        if *needs_redirect {
+            self.check_foreign_name(name)?;
+        } else {
             let admitted = self.shard.admit_volume(name);
             admitted.map_err(|error| Status::failed_precondition(error.to_string()))?;
         }

@@ -164,10 +164,16 @@ impl ControlLeader<'_> {
                 found(volume, false)
             }
             Outcome::VolumeRepeated(volume) => found(volume, true),
+            Outcome::VolumeExists(volume) if volume.needs_redirect => {
+                let text = "another call is creating a clone of this name: if that call has \
+                            failed, the name is free in about 10 s";
+                Err(refused(v1::Conflict::VolumeExists, None, 0, text))
+            }
             Outcome::VolumeExists(volume) => {
                 let text = "a volume of this name exists";
                 Err(refused(v1::Conflict::VolumeExists, Some(&volume), 0, text))
             }
+            Outcome::Rejected(Rejection::Redirected) => Err(self.name_is_redirected(name)),
             Outcome::Rejected(Rejection::KeyReused) => {
                 let volume = self.reader().volume_by_name(name);
                 let text = "the key was used to create a volume with other settings";
@@ -196,7 +202,7 @@ impl ControlLeader<'_> {
                 Some((volume, sessions))
             })
             .await?;
-        let (info, sessions) = found.ok_or_else(unknown_volume)?;
+        let (info, sessions) = found.ok_or_else(|| self.not_here(&request.name))?;
         let id = info.id;
         let allocated = self.allocated(move |reader| reader.allocated_bytes(id)).await?;
         let attached = Some(self.shard.attached.count_of(id));
@@ -445,7 +451,7 @@ impl ControlLeader<'_> {
                 Some((volume, self.shard.attached.sample(volume, request.requests)))
             })
             .await?;
-        let (volume, sessions) = found.ok_or_else(unknown_volume)?;
+        let (volume, sessions) = found.ok_or_else(|| self.not_here(&request.name))?;
         Ok(v1::TraceVolumeReply { volume: volume.0, sessions: count(sessions) })
     }
 
@@ -463,6 +469,7 @@ impl ControlLeader<'_> {
             .await?;
         let ShardIoTotals { total, volumes } = totals;
         let only = Some(&request.only_volume).filter(|name| !name.is_empty());
+        only.and_then(|name| self.redirected(name)).map_or(Ok(()), Err)?;
         let only = only.map(|name| self.reader().volume_by_name(name).map(|info| info.id));
         let wanted = |id| !request.without_volumes && only.is_none_or(|only| only == Some(id));
         let now = clock::now();

@@ -26,8 +26,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use metrics::{Counter, counter};
 use nbd_front::{
-    AttachRequest, AttachmentEvent, BoxFuture, ClusterAccess, LeaderAddress, LocalAttachment,
-    LocalReplica, RunError, ShardClient, SnapshotDescription, WriterReport, WriterState,
+    AttachRequest, AttachmentEvent, BoxFuture, ClusterAccess, Described, LeaderAddress,
+    LocalAttachment, LocalReplica, RunError, ShardClient, SnapshotDescription, WriterReport,
+    WriterState,
 };
 use nbd_model::{
     Command, FormatLevel, Outcome, Rejection, ShardId, VolumeId, VolumeInfo, decode_all, shard_of,
@@ -171,8 +172,13 @@ impl HostedShard {
     }
 
     /// Looks up a volume by name. The result is never stale.
-    pub(crate) async fn describe(&self, name: &str) -> Result<Option<VolumeInfo>, RunError> {
-        self.read_as_leader(|| self.group.reader().volume_by_name(name)).await
+    pub(crate) async fn describe(&self, name: &str) -> Result<Described, RunError> {
+        let reader = self.group.reader();
+        let elsewhere = || reader.redirect(name).map_or(Described::Unknown, Described::Redirect);
+        self.read_as_leader(|| {
+            reader.volume_by_name(name).map(Box::new).map_or_else(elsewhere, Described::Volume)
+        })
+        .await
     }
 
     /// Looks up a snapshot of `volume` by name. The result is never stale.
@@ -196,10 +202,7 @@ impl LocalReplica for HostedShard {
         Box::pin(self.run(command))
     }
 
-    fn describe<'a>(
-        &'a self,
-        name: &'a str,
-    ) -> BoxFuture<'a, Result<Option<VolumeInfo>, RunError>> {
+    fn describe<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Described, RunError>> {
         Box::pin(self.describe(name))
     }
 

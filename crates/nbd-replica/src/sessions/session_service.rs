@@ -12,7 +12,7 @@ mod wire;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use nbd_front::{NodeChannels, RunError, SnapshotDescription, WriterReport};
+use nbd_front::{Described, NodeChannels, RunError, SnapshotDescription, WriterReport};
 use nbd_model::{CommandKind, SessionId, ShardId, VolumeId, VolumeInfo, decode_all};
 use nbd_rpc::v1::session_client::SessionClient;
 use nbd_rpc::v1::session_server::{Session, SessionServer};
@@ -201,8 +201,9 @@ impl Session for SessionService {
             return leader.describe(request).await.map_err(|status| forward_failed(&status));
         }
         let result = match shard.describe(&request.name).await {
-            Ok(Some(volume)) => Reply::Volume(wire::volume_to_wire(&volume)),
-            Ok(None) => Reply::Unknown(v1::Empty {}),
+            Ok(Described::Volume(volume)) => Reply::Volume(wire::volume_to_wire(&volume)),
+            Ok(Described::Redirect(clone)) => Reply::Redirect(clone.0),
+            Ok(Described::Unknown) => Reply::Unknown(v1::Empty {}),
             Err(error) => Reply::NotLeader(redirect(shard, &error)?),
         };
         Ok(Response::new(v1::DescribeReply { result: Some(result) }))

@@ -535,6 +535,7 @@ impl Checkpointer {
         snapshots::replace_snapshots(&txn, shard, &metadata.snapshots)?;
         let queued = self.queue_all(&txn, shard)?;
         database::replace_sessions(&txn, shard, &metadata.sessions)?;
+        database::redirects::replace_redirects(&txn, shard, &metadata.redirects)?;
         self.write_allocation_tables(&txn)?;
         txn.commit().map_err(MetadataError::from)?;
         let retired = self.allocation_committed();

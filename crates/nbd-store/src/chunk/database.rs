@@ -12,12 +12,14 @@
 //! | `slots` | region u32 | see [`super::slots`] |
 //! | `unbacked` | region u32 | see [`super::unbacked`]; created when space is first returned |
 //!
-//! [`snapshots`] has the tables that only a store with snapshots contains.
+//! [`snapshots`] has the tables that only a store with snapshots contains. [`redirects`] has one
+//! more.
 //!
 //! Commits have two phases and include redb's allocator state ("quick repair"). This costs one more
 //! sync per commit, but avoids a scan of the whole file after a crash.
 
 pub(crate) mod format;
+pub(crate) mod redirects;
 pub(crate) mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +29,8 @@ use std::sync::Arc;
 
 use nbd_log::io::{Disk, DiskFile, OpenMode};
 use nbd_model::{
-    ChunkIndex, FormatLevel, LogIndex, SessionId, ShardId, UnsupportedLevel, VolumeId, VolumeInfo,
+    ChunkIndex, FormatLevel, LogIndex, Redirect, SessionId, ShardId, UnsupportedLevel, VolumeId,
+    VolumeInfo,
 };
 use redb::{
     Builder, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, Table,
@@ -164,6 +167,7 @@ pub(crate) struct DatabaseContents {
     pub(crate) volumes: Vec<VolumeInfo>,
     pub(crate) snapshots: Vec<SnapshotRecord>,
     pub(crate) sessions: Vec<(ShardId, SessionId, Session)>,
+    pub(crate) redirects: Vec<(ShardId, Redirect)>,
 }
 
 /// Ids that volumes of a shard may have.
@@ -296,6 +300,7 @@ impl Database {
                 .ok_or(MetadataError::Damaged { table: "volumes" })?;
             contents.volumes.push(info);
         }
+        contents.redirects = redirects::read_redirects(&txn, &(first..=last))?;
         for row in txn.open_table(SESSIONS)?.range((first, 0)..=(last, u128::MAX))? {
             let (key, value) = row?;
             let (shard, session) = key.value();

@@ -23,6 +23,7 @@
 //! tag 3, if the branch began with a parent:
 //!     | branch u64 | parent u64, or 0 | next chunk of a flatten u64, if one is running |
 //! tag 4 is the last rollback, if it had a key: | key u128 | snapshot u64 |
+//! tag 5 is an empty value, if the volume is a clone that waits for its redirect
 //!
 //! shard (key: shard u32)
 //! 0             8              16       24       32         40            48               52
@@ -57,6 +58,7 @@ const TAG_RIGHT: u8 = 1;
 const TAG_SCHEDULE: u8 = 2;
 const TAG_BRANCH: u8 = 3;
 const TAG_ROLLBACK: u8 = 4;
+const TAG_PENDING: u8 = 5;
 
 fn seal_of(key: &[u8], body: &[u8]) -> [u8; SEAL_BYTES] {
     let mut crc = Crc32c::new();
@@ -187,6 +189,9 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
         let value = [&key.to_le_bytes()[..], &snapshot.0.to_le_bytes()].concat();
         put_field(&mut out, TAG_ROLLBACK, &value);
     }
+    if info.needs_redirect {
+        put_field(&mut out, TAG_PENDING, &[]);
+    }
     out
 }
 
@@ -203,7 +208,9 @@ fn decode_branch(rest: &mut Input<'_>, info: &mut VolumeInfo) -> Option<()> {
         let snapshot = VolumeId(u64::from_le_bytes(snapshot.try_into().ok()?));
         info.last_rollback = Some((u128::from_le_bytes(*key), snapshot));
     }
-    value.0.is_empty().then_some(())
+    let pending = take_field(rest, TAG_PENDING);
+    info.needs_redirect = pending.is_some();
+    (value.0.is_empty() && pending.is_none_or(<[u8]>::is_empty)).then_some(())
 }
 
 fn encode_right(right: WriteRight) -> Vec<u8> {

@@ -28,6 +28,7 @@ impl ShardState {
         &mut self,
         index: LogIndex,
         source: VolumeId,
+        needs_redirect: bool,
         body: CreateVolumeBody<'_>,
     ) -> Outcome {
         // A retry must find its clone, even if the source is gone.
@@ -44,8 +45,10 @@ impl ShardState {
             let snapshot = self.new_snapshot(&volume, index, CLONE_SOURCE, clone.created_ms);
             self.add_snapshot(SnapshotInfo { is_hidden: true, ..snapshot }).id
         });
-        let inherit =
-            |clone: &mut VolumeInfo| (clone.parent, clone.has_inherited) = (Some(parent), true);
+        let inherit = |clone: &mut VolumeInfo| {
+            (clone.parent, clone.has_inherited) = (Some(parent), true);
+            clone.needs_redirect = needs_redirect;
+        };
         let clone = self.metadata.volumes.change(clone.id, inherit);
         Outcome::VolumeCreated(clone.expect("the clone was created above"))
     }

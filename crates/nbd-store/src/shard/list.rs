@@ -65,7 +65,8 @@ impl VolumeOrder {
 
 impl ListQuery {
     fn matches(&self, volume: &VolumeInfo) -> bool {
-        volume.name.starts_with(&self.prefix)
+        !volume.needs_redirect
+            && volume.name.starts_with(&self.prefix)
             && self.labels.iter().all(|(name, value)| volume.labels.get(name) == Some(value))
     }
 }

@@ -103,10 +103,11 @@ impl ShardReader {
         self.shard.state.read().metadata.volumes.get(id).cloned()
     }
 
-    /// The volume with this name.
+    /// The volume with this name. Like the lists of volumes, this hides pending clones.
     #[must_use]
     pub fn volume_by_name(&self, name: &str) -> Option<VolumeInfo> {
-        self.shard.state.read().metadata.volumes.by_name(name).cloned()
+        let state = self.shard.state.read();
+        state.metadata.volumes.by_name(name).filter(|volume| !volume.needs_redirect).cloned()
     }
 
     /// All volumes, oldest first. Concurrent creations and deletions may or may not appear.
@@ -126,8 +127,8 @@ impl ShardReader {
     #[must_use]
     pub fn volumes_after(&self, after: VolumeId, limit: usize) -> (Vec<VolumeInfo>, bool) {
         let state = self.shard.state.read();
-        let found: Vec<_> =
-            state.metadata.volumes.created_after(after).take(limit).cloned().collect();
+        let volumes = state.metadata.volumes.created_after(after);
+        let found: Vec<_> = volumes.filter(|it| !it.needs_redirect).take(limit).cloned().collect();
         let more = found.len() == limit;
         (found, more)
     }

@@ -12,7 +12,9 @@
 //! 48: members
 //!     each volume:  | id u64  | bytes u32 | body |
 //!     each session: | id u128 | bytes u32 | body |
-//!     only if volumes have snapshots: their count u32, then each as a volume
+//!     only if snapshots or redirects follow: the count of snapshots u32, then each as a volume
+//!     only if there are redirects: their count u32,
+//!         then each: | name bytes u32 | name | bytes u32 | body |
 //!     CRC32C of all before, u32
 //! ```
 
@@ -20,7 +22,8 @@ use bytes::Bytes;
 use nbd_model::checksum::crc32c;
 use nbd_model::input::Input;
 use nbd_model::limits::{
-    CHAIN_BRANCHES_MAX, CHUNKS_PER_VOLUME_MAX, SESSIONS_MAX, SNAPSHOTS_MAX, VOLUMES_MAX,
+    CHAIN_BRANCHES_MAX, CHUNKS_PER_VOLUME_MAX, REDIRECTS_MAX, SESSIONS_MAX, SNAPSHOTS_MAX,
+    VOLUMES_MAX,
 };
 use nbd_model::{
     FormatLevel, LogIndex, SessionId, ShardId, SnapshotInfo, Term, VolumeId, VolumeInfo,
@@ -30,6 +33,7 @@ use super::state::{Metadata, is_volume_size};
 use crate::chunk::database::DatabaseContents;
 use crate::chunk::record::{ShardRecord, decode_volume, encode_volume};
 use crate::members::Members;
+use crate::tables::redirects::{decode_redirect, encode_redirect};
 use crate::tables::session::Session;
 use crate::tables::snapshots::SnapshotRecord;
 use crate::transfer::ShardSnapshot;
@@ -78,7 +82,7 @@ pub(crate) fn encode(contents: &DatabaseContents) -> Option<ShardSnapshot> {
         out.extend(count(body.len()));
         out.extend(body);
     }
-    if !contents.snapshots.is_empty() {
+    if !contents.snapshots.is_empty() || !contents.redirects.is_empty() {
         out.extend(count(contents.snapshots.len()));
     }
     for record in &contents.snapshots {
@@ -86,6 +90,15 @@ pub(crate) fn encode(contents: &DatabaseContents) -> Option<ShardSnapshot> {
         out.extend(record.info.id.0.to_le_bytes());
         out.extend(count(body.len()));
         out.extend(body);
+    }
+    if !contents.redirects.is_empty() {
+        out.extend(count(contents.redirects.len()));
+    }
+    for (_, redirect) in &contents.redirects {
+        for part in [redirect.name.as_bytes(), &encode_redirect(redirect.volume)] {
+            out.extend(count(part.len()));
+            out.extend(part);
+        }
     }
     let crc = crc32c(&out);
     out.extend(crc.to_le_bytes());
@@ -133,14 +146,14 @@ pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadat
         let len = rest.u32()? as usize;
         contents.sessions.push((shard, id, Session::decode(rest.take(len)?)?));
     }
-    let snapshots = if rest.0.is_empty() { 0 } else { rest.u32().filter(|count| *count > 0)? };
-    if snapshots as usize > SNAPSHOTS_MAX {
-        return None;
-    }
-    for _ in 0..snapshots {
+    for _ in 0..optional_count(&mut rest, SNAPSHOTS_MAX)? {
         let id = VolumeId(rest.u64()?);
         let len = rest.u32()? as usize;
         contents.snapshots.push(SnapshotRecord::decode(id, rest.take(len)?)?);
+    }
+    for _ in 0..optional_count(&mut rest, REDIRECTS_MAX)? {
+        let mut part = || rest.u32().and_then(|len| rest.take(len as usize));
+        contents.redirects.push((shard, decode_redirect(part()?, part()?)?));
     }
     let metadata = Metadata::by_shard(contents).ok()?.remove(&shard)?;
     let is_consistent = metadata.applied == snapshot.applied
@@ -152,8 +165,18 @@ pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadat
             .volumes
             .iter()
             .all(|it| is_valid_branch(&metadata, it.id, it.branch, it.parent))
+        && (metadata.redirects.is_empty() || level >= FormatLevel::SNAPSHOTS)
         && metadata.sessions.len() == sessions;
     (rest.0.is_empty() && is_consistent).then_some(metadata)
+}
+
+/// Reads the count of a section. Empty sections at the end must be left out.
+fn optional_count(rest: &mut Input<'_>, max: usize) -> Option<usize> {
+    if rest.0.is_empty() {
+        return Some(0);
+    }
+    let count = rest.u32()? as usize;
+    (count <= max && !rest.0.is_empty()).then_some(count)
 }
 
 /// Whether the shard could have created such a volume.

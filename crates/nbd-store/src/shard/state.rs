@@ -24,6 +24,7 @@ use crate::chunk::record::ShardRecord;
 use crate::fault::Faults;
 use crate::members::Members;
 use crate::overlay::{Overlay, ZeroKind};
+use crate::tables::redirects::{RedirectChanges, Redirects};
 use crate::tables::session::{SeqStatus, Session};
 use crate::tables::sessions::{SessionChanges, Sessions};
 use crate::tables::snapshots::{SnapshotChanges, Snapshots};
@@ -45,6 +46,7 @@ pub(crate) struct Metadata {
     pub(crate) volumes: Volumes,
     pub(crate) snapshots: Snapshots,
     pub(crate) sessions: Sessions,
+    pub(crate) redirects: Redirects,
     /// The shard's replicas. Shared with the frozen copy until the next change.
     pub(crate) members: Arc<Members>,
 }
@@ -64,6 +66,7 @@ pub(crate) struct FrozenMetadata {
     /// The deleted snapshots from which the frozen changes inherit. `references` includes them.
     pub(crate) deleted_parents: Vec<Target>,
     pub(crate) sessions: SessionChanges,
+    pub(crate) redirects: RedirectChanges,
     pub(crate) members: Arc<Members>,
 }
 
@@ -99,6 +102,9 @@ impl FrozenMetadata {
             self.volumes.entry(id).or_insert(volume);
         }
         self.snapshots.merge_older(older.snapshots);
+        for (name, volume) in older.redirects {
+            self.redirects.entry(name).or_insert(volume);
+        }
         for (id, session) in older.sessions {
             self.sessions.entry(id).or_insert(session);
         }
@@ -182,13 +188,18 @@ impl ShardState {
             Command::DeleteSnapshot { snapshot, force, when_unused } => {
                 self.delete_snapshot(snapshot, force, when_unused)
             }
-            Command::CloneVolume { source, body, .. } => self.clone_volume(index, source, body),
+            Command::CloneVolume { source, needs_redirect, body } => {
+                self.clone_volume(index, source, needs_redirect, body)
+            }
             Command::RollbackVolume(rollback) => self.roll_back(index, &rollback),
             Command::FlattenVolume { volume } => self.begin_flatten(volume),
             Command::CopyInherited(step) => self.copy_inherited(index, &step),
             Command::AddCounter { addend } => {
                 metadata.counter = metadata.counter.wrapping_add(addend);
                 Outcome::Counter(metadata.counter)
+            }
+            Command::Redirect { step, name, volume } => {
+                self.redirect_step(index, step, name, volume)
             }
             Command::RegisterReplica { id, registration } => Arc::make_mut(&mut metadata.members)
                 .register(id, registration)
@@ -292,7 +303,7 @@ impl ShardState {
 
     /// Deletes a volume. The overlay records one range of holes, whatever the size. The next
     /// checkpoint frees the slots.
-    fn delete_volume(
+    pub(super) fn delete_volume(
         &mut self,
         index: LogIndex,
         id: VolumeId,
@@ -375,6 +386,7 @@ impl Metadata {
             volumes: Volumes::default(),
             snapshots: Snapshots::default(),
             sessions: Sessions::default(),
+            redirects: Redirects::default(),
             members: Arc::default(),
         }
     }
@@ -396,6 +408,7 @@ impl Metadata {
             references: self.snapshots.references().clone(),
             deleted_parents: Vec::new(),
             sessions: self.sessions.take_changes(),
+            redirects: self.redirects.take_changes(),
             members: Arc::clone(&self.members),
         }
     }
@@ -412,7 +425,8 @@ impl Metadata {
     pub(crate) fn by_shard(
         contents: DatabaseContents,
     ) -> Result<BTreeMap<ShardId, Self>, MetadataError> {
-        let DatabaseContents { shards, members, volumes, snapshots, sessions } = contents;
+        let DatabaseContents { shards, members, volumes, snapshots, sessions, redirects } =
+            contents;
         let mut all: BTreeMap<ShardId, Self> =
             shards.iter().map(|(id, record)| (*id, Self::from_record(record))).collect();
         let stray = |table| move || MetadataError::Damaged { table };
@@ -436,6 +450,13 @@ impl Metadata {
             let metadata = all.get_mut(&shard).ok_or_else(stray("sessions"))?;
             if !metadata.sessions.load(id, session) {
                 return Err(MetadataError::Damaged { table: "sessions" });
+            }
+        }
+        for (shard, redirect) in redirects {
+            let metadata = all.get_mut(&shard).ok_or_else(stray("redirects"))?;
+            let is_taken = metadata.volumes.by_name(&redirect.name).is_some();
+            if is_taken || redirect.volume.shard() == shard || !metadata.redirects.load(redirect) {
+                return Err(MetadataError::Damaged { table: "redirects" });
             }
         }
         Ok(all)
@@ -504,6 +525,9 @@ impl Metadata {
             } else {
                 Outcome::Rejected(Rejection::KeyReused)
             };
+        }
+        if self.redirects.get(name).is_some() {
+            return Outcome::Rejected(Rejection::Redirected);
         }
         if key != 0 && self.volumes.has_key(key) {
             return Outcome::Rejected(Rejection::KeyReused);

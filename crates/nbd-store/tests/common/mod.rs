@@ -161,8 +161,9 @@ impl Node {
         for _ in 0..3 {
             let hard_state = HardState { term: self.term, vote: 1, commit: self.index };
             let kind = EntryKind::Command;
-            let entry = EntryRecord { shard: SHARD, index, term: self.term, kind, data: &data };
-            let records = [Record::HardState(SHARD, hard_state), Record::Entry(entry)];
+            let shard = self.reader.shard();
+            let entry = EntryRecord { shard, index, term: self.term, kind, data: &data };
+            let records = [Record::HardState(shard, hard_state), Record::Entry(entry)];
             match self.log.append(&records) {
                 Ok(positions) => {
                     self.index = index;

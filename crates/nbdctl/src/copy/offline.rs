@@ -140,6 +140,12 @@ fn missing(store: &OfflineStore, dir: &Path, name: &str) -> Failure {
         return Failure::new(NOT_FOUND, format!("there is no snapshot {name:?} in {dir}"))
             .note(format!("the volume has the snapshots [{}]", names.join(", ")));
     }
+    let volume = SnapshotName::parse(name).map_or(name, |name| name.volume);
+    if let Some(clone) = store.shards.iter().find_map(|it| it.reader.redirect(volume)) {
+        let shard = clone.shard();
+        return Failure::new(NOT_FOUND, format!("there is no volume {volume:?} in {dir}"))
+            .hint(format!("the name leads to a clone in shard {shard}: use a node of that shard"));
+    }
     let shards: Vec<String> = store.shards.iter().map(|it| it.shard.to_string()).collect();
     let shards = shards.join(", ");
     let message = format!("there is no volume {name:?} in {dir}, which holds shards [{shards}]");

@@ -187,7 +187,7 @@ async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), 
                 with_snapshots,
                 ..Default::default()
             };
-            volumes::delete_by_id(api, shard, request, deadline).await
+            volumes::delete_by_id(api, shard, &name, request, deadline).await
         }
         Action::EndSession { id, shard } => {
             sessions::end(state, Segments(id), params(&[("shard", &shard)])).await.map(drop)

@@ -43,7 +43,7 @@ impl Connection {
             if let Some(until) = delayed_until {
                 sleep_until(until).await;
             }
-            let found = shard.describe(name.as_str()).await?;
+            let found = shard.describe(name.as_str()).await?.volume();
             // Another volume may have the name by now.
             Ok(found.filter(|found| found.id == volume).map(|found| found.size))
         })

@@ -65,7 +65,7 @@ async fn a_process_without_replicas_is_served_like_a_node_that_follows() {
     let leader = Leader::start().await;
     let (shard, route) = without_replica(&leader);
     route.send_replace(route_to(&leader.address, 1));
-    let found = shard.describe("vol").await.unwrap().unwrap();
+    let found = shard.describe("vol").await.unwrap().volume().unwrap();
     let mut client = Client::open(&shard, found.id).await;
     let bytes = pattern(1, 2 << 20);
     let mutations = client.write(3, 4096, &bytes).await;
@@ -259,9 +259,9 @@ async fn volumes_and_commands_are_reached_through_the_leader() {
     let asked = tokio::spawn(async move { shard.describe("vol").await });
     tokio::time::sleep(Duration::from_millis(50)).await;
     follower.route.send_replace(route_to(&leader.address, 1));
-    let found = asked.await.unwrap().unwrap().unwrap();
+    let found = asked.await.unwrap().unwrap().volume().unwrap();
     assert_eq!((found.id, &*found.name, found.size), (leader.volume, "vol", 256 << 20));
-    assert_eq!(follower.shard.describe("none").await, Ok(None));
+    assert_eq!(follower.shard.describe("none").await, Ok(nbd_front::Described::Unknown));
     let long = "d".repeat(4000);
     for number in 0..400 {
         let name = format!("vol{number}");

@@ -34,6 +34,7 @@ const fn rejection_to_wire(rejection: Rejection) -> v1::CommandRejection {
         Rejection::SharedWriters => v1::CommandRejection::SharedWriters,
         Rejection::RightLost => v1::CommandRejection::RightLost,
         Rejection::RightChanged => v1::CommandRejection::RightChanged,
+        Rejection::Redirected => v1::CommandRejection::Redirected,
     }
 }
 

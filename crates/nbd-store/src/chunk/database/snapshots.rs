@@ -379,7 +379,7 @@ pub(crate) fn put_reclaim(
     Ok(())
 }
 
-fn open_if_present<K: Key + 'static, V: Value + 'static>(
+pub(super) fn open_if_present<K: Key + 'static, V: Value + 'static>(
     txn: &ReadTransaction,
     table: TableDefinition<'_, K, V>,
 ) -> Result<Option<ReadOnlyTable<K, V>>, MetadataError> {

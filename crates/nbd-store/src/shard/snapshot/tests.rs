@@ -17,6 +17,7 @@ fn contents() -> DatabaseContents {
     let session = Session::new(Epoch(4), volume, Owner { node: 1, incarnation: 2 });
     DatabaseContents {
         snapshots: Vec::new(),
+        redirects: Vec::new(),
         shards: vec![(SHARD, record)],
         members: vec![(SHARD, Members::default())],
         volumes: vec![info],
@@ -121,5 +122,24 @@ fn snapshots_of_volumes_travel_and_are_validated() {
         SnapshotInfo { size: 100, ..valid.clone() },
     ] {
         assert_eq!(received(invalid.clone()), None, "{invalid:?}");
+    }
+}
+
+#[test]
+fn redirects_travel_and_are_validated() {
+    let received = |level, rows: &[(&str, u32)]| {
+        let row = |&(name, shard): &(&str, u32)| {
+            let volume = VolumeId::new(ShardId(shard), 1);
+            (SHARD, nbd_model::Redirect { name: name.into(), volume })
+        };
+        let mut contents =
+            DatabaseContents { redirects: rows.iter().map(row).collect(), ..contents() };
+        contents.members[0].1.level = level;
+        decode(SHARD, &encode(&contents).unwrap()).map(|metadata| metadata.redirects.len())
+    };
+    assert_eq!(received(FormatLevel::SNAPSHOTS, &[("a", 1), ("b", 2)]), Some(2));
+    assert_eq!(received(FormatLevel::WRITERS, &[("a", 1)]), None);
+    for invalid in [&[("a", 1), ("a", 2)][..], &[("a", SHARD.0)], &[("vol-é", 1)], &[("", 1)]] {
+        assert_eq!(received(FormatLevel::SNAPSHOTS, invalid), None, "{invalid:?}");
     }
 }

@@ -1,0 +1,147 @@
+//! Finds, creates and deletes volumes by name, also if the name leads to another shard.
+//!
+//! A clone lives in the shard of its source. [`protocol`] gives it a name that hashes to another
+//! shard, the name's home shard. A volume in its home shard needs no additional call.
+
+use nbd_model::redirect::protocol::{self, Publication, Shards};
+use nbd_model::{NameHolder, Redirect, RedirectStep, ShardId, VolumeId};
+use nbd_rpc::redirect::{holders_of, look_up_request, step_request};
+use nbd_rpc::v1;
+
+use super::clones::{Source, clone_in_shard};
+use super::{Api, Deadline};
+use crate::cluster::{CallError, Cluster, Conflict};
+
+/// The leaders of all shards, for the duration of one request.
+struct Leaders<'a> {
+    cluster: &'a Cluster,
+    deadline: Deadline,
+}
+
+impl Shards for Leaders<'_> {
+    type Error = CallError;
+
+    fn home_of(&self, name: &str) -> ShardId {
+        self.cluster.shard_of(name)
+    }
+
+    async fn look_up(
+        &self,
+        shard: ShardId,
+        redirects: &[Redirect],
+    ) -> Result<Vec<NameHolder>, CallError> {
+        let request = look_up_request(redirects);
+        let reply = self.cluster.look_up_names(shard, self.deadline.left(), request).await?;
+        holders_of(reply, redirects.len()).ok_or_else(|| incomplete(shard))
+    }
+
+    async fn commit(
+        &self,
+        shard: ShardId,
+        step: RedirectStep,
+        redirect: &Redirect,
+    ) -> Result<NameHolder, CallError> {
+        let request = step_request(step, redirect);
+        let reply = self.cluster.step_redirect(shard, self.deadline.left(), request).await?;
+        reply.holder.map(Into::into).ok_or_else(|| incomplete(shard))
+    }
+}
+
+fn incomplete(shard: ShardId) -> CallError {
+    CallError::Unavailable { shard, reason: "the reply is incomplete".to_owned() }
+}
+
+fn name_taken() -> CallError {
+    let message = "a volume of this name exists".to_owned();
+    CallError::Conflict { message, conflict: Conflict::VolumeExists }
+}
+
+/// The clone to which the home shard has referred a call.
+fn referral<T>(answer: &Result<T, CallError>) -> Option<VolumeId> {
+    match answer {
+        Err(CallError::Conflict { conflict: Conflict::Redirected(volume), .. }) => Some(*volume),
+        _ => None,
+    }
+}
+
+/// Sends `call` to the home shard of `name`, and follows a redirect. Also returns the shard that
+/// has answered.
+pub(super) async fn by_name<T, F: Future<Output = Result<T, CallError>>>(
+    api: &Api,
+    name: &str,
+    call: impl Fn(ShardId) -> F,
+) -> Result<(ShardId, T), CallError> {
+    let home = api.cluster.shard_of(name);
+    let answer = call(home).await;
+    match referral(&answer) {
+        Some(clone) => Ok((clone.shard(), call(clone.shard()).await?)),
+        None => Ok((home, answer?)),
+    }
+}
+
+/// Runs `create`, which creates the volume `name` in its home shard. The redirect of a deleted
+/// clone is no obstacle.
+pub(super) async fn create_at_home<T, F: Future<Output = Result<T, CallError>>>(
+    api: &Api,
+    name: &str,
+    deadline: Deadline,
+    create: impl Fn() -> F,
+) -> Result<T, CallError> {
+    let answer = create().await;
+    let Some(volume) = referral(&answer) else { return answer };
+    let leaders = Leaders { cluster: &api.cluster, deadline };
+    if protocol::release(&leaders, &Redirect { name: name.into(), volume }).await? {
+        create().await
+    } else {
+        Err(name_taken())
+    }
+}
+
+/// Creates the volume `new` as a clone of `source`, whichever shard its name belongs to.
+pub(super) async fn create_clone(
+    api: &Api,
+    source: &Source,
+    new: v1::CreateVolumeRequest,
+    deadline: Deadline,
+) -> Result<v1::CreateVolumeReply, CallError> {
+    let (name, shard) = (new.name.as_str(), source.shard);
+    let create =
+        |needs_redirect| clone_in_shard(api, source, new.clone(), needs_redirect, deadline);
+    if api.cluster.shard_of(name) == shard {
+        return create_at_home(api, name, deadline, || create(false)).await;
+    }
+    let leaders = Leaders { cluster: &api.cluster, deadline };
+    check_home_shard(&leaders, name).await?;
+    let reply = create(true).await?;
+    let volume = VolumeId(reply.volume.as_ref().ok_or_else(|| incomplete(shard))?.id);
+    match protocol::publish(&leaders, &Redirect { name: name.into(), volume }).await? {
+        Publication::Done => Ok(reply),
+        Publication::NameTaken => Err(name_taken()),
+        Publication::CloneGone => {
+            let reason = "it has removed the unfinished clone: try again".to_owned();
+            Err(CallError::Unavailable { shard, reason })
+        }
+    }
+}
+
+/// Fails if the home shard is down or has a volume of this name. This only avoids a clone that
+/// would be discarded; the log decides about the name later.
+async fn check_home_shard(leaders: &Leaders<'_>, name: &str) -> Result<(), CallError> {
+    let wanted = [Redirect { name: name.into(), volume: VolumeId(0) }];
+    match leaders.look_up(leaders.home_of(name), &wanted).await?[..] {
+        [NameHolder::Volume(_)] => Err(name_taken()),
+        _ => Ok(()),
+    }
+}
+
+/// Runs `deletion`, which deletes `volume`, and frees the volume's name.
+pub(super) async fn delete(
+    api: &Api,
+    name: &str,
+    volume: VolumeId,
+    deadline: Deadline,
+    deletion: impl Future<Output = Result<(), CallError>>,
+) -> Result<(), CallError> {
+    let leaders = Leaders { cluster: &api.cluster, deadline };
+    protocol::delete(&leaders, &Redirect { name: name.into(), volume }, deletion).await
+}

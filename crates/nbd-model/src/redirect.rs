@@ -1,0 +1,55 @@
+//! Redirects, which give a clone a name that hashes to another shard.
+//!
+//! A clone lives in the shard of its parent. The shard to which a name hashes is the name's *home
+//! shard*. If the two differ, the home shard stores a redirect from the name to the clone's id.
+//!
+//! [`protocol`] keeps the two shards consistent.
+
+pub mod protocol;
+
+use std::sync::Arc;
+
+use crate::ids::VolumeId;
+
+/// A name, and the clone in another shard that has it or wants it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Redirect {
+    /// The name of the clone.
+    pub name: Arc<str>,
+    /// The id of the clone, which also tells its shard.
+    pub volume: VolumeId,
+}
+
+/// What a name means in one shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NameHolder {
+    /// The shard does not know the name.
+    Nobody,
+    /// A volume of this shard.
+    Volume(VolumeId),
+    /// A clone in this shard that waits for its redirect. Look-ups and lists do not show it.
+    Pending(VolumeId),
+    /// A redirect to a clone in another shard. The clone may be pending, or deleted already.
+    Redirect(VolumeId),
+}
+
+/// A command about a [`Redirect`]. Each can be repeated, and yields the name's new [`NameHolder`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RedirectStep {
+    /// In the home shard: stores the redirect, unless the name is taken.
+    Set,
+    /// In the home shard: removes the redirect, if it still leads to this clone.
+    Remove,
+    /// In the clone's shard: makes the clone visible, if it is still pending.
+    Confirm,
+    /// In the clone's shard: deletes the clone, if it is still pending.
+    Discard,
+}
+
+impl RedirectStep {
+    /// Whether the home shard applies this step. The clone's shard applies the others.
+    #[must_use]
+    pub const fn is_for_home_shard(self) -> bool {
+        matches!(self, Self::Set | Self::Remove)
+    }
+}

@@ -1,0 +1,157 @@
+//! The leader's task that cleans up after a process that stopped while it created or deleted a
+//! clone. It concerns only clones whose names belong to another shard.
+//!
+//! Each round checks one page of the shard's volumes, and one page of its redirects. A shard
+//! without such clones and redirects calls no other shard. [`protocol`] has the decisions, and
+//! [`leaders`] makes the calls.
+
+mod leaders;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nbd_model::redirect::protocol::{self, CloneState, Settlement, Shards as _};
+use nbd_model::{FormatLevel, NameHolder, Redirect, ShardId, VolumeId};
+use nbd_rpc::KnownCluster;
+use nbd_rpc::redirect::NAMES_MAX;
+use nbd_store::ShardReader;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info, warn};
+
+use self::leaders::{CallFailed, Leaders};
+use crate::group::peers::Addresses;
+use crate::sessions::hosted::HostedShard;
+
+/// The pause between two rounds.
+const ROUND_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a pending clone may wait for its redirect. A slower creator gets an error.
+const PENDING_MAX: Duration = Duration::from_secs(10);
+
+/// Checks the clones and redirects of one shard while this node leads it.
+#[derive(Debug)]
+pub(crate) struct RedirectKeeper {
+    shard: HostedShard,
+    leaders: Leaders,
+    /// The next page of volumes starts after this id.
+    last_volume: VolumeId,
+    /// The next page of redirects starts after this name.
+    last_name: Arc<str>,
+    /// When this task first saw each pending clone.
+    pending_since: HashMap<VolumeId, Instant>,
+    /// The clones whose lost name is in the log already.
+    nameless: HashSet<VolumeId>,
+}
+
+impl RedirectKeeper {
+    pub(crate) fn new(shard: HostedShard, cluster: KnownCluster, addresses: Addresses) -> Self {
+        Self {
+            leaders: Leaders::new(shard.clone(), cluster, addresses),
+            shard,
+            last_volume: VolumeId(0),
+            last_name: Arc::default(),
+            pending_since: HashMap::new(),
+            nameless: HashSet::new(),
+        }
+    }
+
+    /// Never returns, unless the cluster has a single shard.
+    pub(crate) async fn run(mut self) {
+        while self.shard.hosting.shard_count.get() > 1 {
+            sleep(ROUND_PAUSE).await;
+            let leads = self.shard.group.route().borrow().serving;
+            if leads && self.reader().format_level() >= FormatLevel::SNAPSHOTS {
+                self.round().await;
+            } else {
+                self.pending_since.clear();
+            }
+        }
+    }
+
+    fn reader(&self) -> &ShardReader {
+        self.shard.group.reader()
+    }
+
+    async fn round(&mut self) {
+        let (shard, reader) = (self.shard.group.shard(), self.shard.group.reader());
+        self.pending_since.retain(|id, _| reader.volume(*id).is_some_and(|it| it.needs_redirect));
+        self.nameless.retain(|id| reader.volume(*id).is_some());
+        for (other, clones) in self.next_clones() {
+            if let Err(error) = self.settle(other, clones).await {
+                debug!(%shard, %other, %error, "cannot check the names of clones");
+            }
+        }
+        for (other, redirects) in self.next_redirects() {
+            match protocol::release_all(&self.leaders, other, &redirects).await {
+                Ok(0) => {}
+                Ok(count) => {
+                    info!(%shard, %other, count, "removed the redirects of deleted clones")
+                }
+                Err(error) => debug!(%shard, %other, %error, "cannot check redirects"),
+            }
+        }
+    }
+
+    /// The volumes on the next page whose names belong to other shards, by that shard.
+    fn next_clones(&mut self) -> BTreeMap<ShardId, Vec<Redirect>> {
+        let page = self.reader().names_after(self.last_volume, NAMES_MAX);
+        self.last_volume = page.get(NAMES_MAX - 1).map_or(VolumeId(0), |last| last.volume);
+        let mut clones = by_shard(page, |volume| self.leaders.home_of(&volume.name));
+        clones.remove(&self.shard.group.shard());
+        clones
+    }
+
+    /// The next page of redirects, by the shard to which they lead.
+    fn next_redirects(&mut self) -> BTreeMap<ShardId, Vec<Redirect>> {
+        let page = self.reader().redirects_after(&self.last_name, NAMES_MAX);
+        self.last_name = page.get(NAMES_MAX - 1).map(|last| last.name.clone()).unwrap_or_default();
+        by_shard(page, |redirect| redirect.volume.shard())
+    }
+
+    /// Compares clones with what their home shard knows.
+    async fn settle(&mut self, home: ShardId, clones: Vec<Redirect>) -> Result<(), CallFailed> {
+        let with_state = |clone| Some((self.state_of(&clone)?, clone));
+        let (states, clones): (Vec<_>, Vec<_>) = clones.into_iter().filter_map(with_state).unzip();
+        let holders = self.leaders.look_up(home, &clones).await?;
+        for ((clone, state), at_home) in clones.iter().zip(states).zip(holders) {
+            let (volume, name) = (clone.volume.0, &*clone.name);
+            match protocol::settle(&self.leaders, clone, state, at_home).await? {
+                Settlement::Completed => info!(volume, name, "gave a clone its name"),
+                Settlement::Discarded => info!(volume, name, "discarded an unfinished clone"),
+                Settlement::NameLost if self.nameless.insert(clone.volume) => warn!(
+                    volume,
+                    name,
+                    "another volume took the name of this clone after a recovery: \
+                     export and delete that volume to reach the clone again"
+                ),
+                Settlement::NameLost | Settlement::Unchanged => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the clone is gone.
+    fn state_of(&mut self, clone: &Redirect) -> Option<CloneState> {
+        match self.reader().name_holder(&clone.name) {
+            NameHolder::Volume(id) if id == clone.volume => Some(CloneState::Confirmed),
+            NameHolder::Pending(id) if id == clone.volume => {
+                let since = self.pending_since.entry(id).or_insert_with(Instant::now);
+                let is_overdue = since.elapsed() >= PENDING_MAX;
+                Some(if is_overdue { CloneState::Overdue } else { CloneState::Pending })
+            }
+            _ => None,
+        }
+    }
+}
+
+fn by_shard(
+    redirects: Vec<Redirect>,
+    shard_of: impl Fn(&Redirect) -> ShardId,
+) -> BTreeMap<ShardId, Vec<Redirect>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for redirect in redirects {
+        groups.entry(shard_of(&redirect)).or_default().push(redirect);
+    }
+    groups
+}

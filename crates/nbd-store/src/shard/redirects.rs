@@ -1,0 +1,86 @@
+//! Redirects and pending clones: the effect of their commands, and queries.
+//!
+//! [`nbd_model::redirect::protocol`] explains who proposes the commands, and why they are safe.
+
+use nbd_model::limits::REDIRECTS_MAX;
+use nbd_model::{LogIndex, NameHolder, Outcome, Redirect, RedirectStep, Rejection, VolumeId};
+
+use super::reader::ShardReader;
+use super::state::{Metadata, ShardState};
+
+impl Metadata {
+    fn name_holder(&self, name: &str) -> NameHolder {
+        match self.volumes.by_name(name) {
+            Some(volume) if volume.needs_redirect => NameHolder::Pending(volume.id),
+            Some(volume) => NameHolder::Volume(volume.id),
+            None => self.redirects.get(name).map_or(NameHolder::Nobody, NameHolder::Redirect),
+        }
+    }
+}
+
+impl ShardState {
+    /// Applies a step if the name has the holder that the step expects. So a step that arrives
+    /// late or twice does no harm.
+    pub(super) fn redirect_step(
+        &mut self,
+        index: LogIndex,
+        step: RedirectStep,
+        name: &str,
+        volume: VolumeId,
+    ) -> Outcome {
+        if step.is_for_home_shard() == (volume.shard() == self.shard) {
+            return Outcome::Rejected(Rejection::BadCommand);
+        }
+        let metadata = &mut self.metadata;
+        match (step, metadata.name_holder(name)) {
+            (RedirectStep::Set, NameHolder::Nobody) => {
+                if metadata.redirects.len() >= REDIRECTS_MAX {
+                    return Outcome::Rejected(Rejection::LimitReached);
+                }
+                metadata.redirects.insert(name, volume);
+            }
+            (RedirectStep::Remove, NameHolder::Redirect(id)) if id == volume => {
+                metadata.redirects.remove(name);
+            }
+            (RedirectStep::Confirm, NameHolder::Pending(id)) if id == volume => {
+                metadata.volumes.change(id, |clone| clone.needs_redirect = false);
+            }
+            (RedirectStep::Discard, NameHolder::Pending(id)) if id == volume => {
+                if let rejected @ Outcome::Rejected(_) = self.delete_volume(index, id, true, true) {
+                    return rejected;
+                }
+            }
+            _ => {}
+        }
+        Outcome::NameHolder(self.metadata.name_holder(name))
+    }
+}
+
+impl ShardReader {
+    /// What the name means in this shard.
+    #[must_use]
+    pub fn name_holder(&self, name: &str) -> NameHolder {
+        self.shard.state.read().metadata.name_holder(name)
+    }
+
+    /// The clone in another shard to which the name leads.
+    #[must_use]
+    pub fn redirect(&self, name: &str) -> Option<VolumeId> {
+        self.shard.state.read().metadata.redirects.get(name)
+    }
+
+    /// At most `limit` redirects whose names follow `after`, in order.
+    #[must_use]
+    pub fn redirects_after(&self, after: &str, limit: usize) -> Vec<Redirect> {
+        self.shard.state.read().metadata.redirects.after(after).take(limit).collect()
+    }
+
+    /// The names of at most `limit` volumes with higher ids than `after`, oldest first. Unlike all
+    /// other lists, this one includes pending clones.
+    #[must_use]
+    pub fn names_after(&self, after: VolumeId, limit: usize) -> Vec<Redirect> {
+        let state = self.shard.state.read();
+        let volumes = state.metadata.volumes.created_after(after).take(limit);
+        volumes.map(|volume| Redirect { name: volume.name.clone(), volume: volume.id }).collect()
+    }
+}
