@@ -17,6 +17,7 @@
 //!   access.
 //! - [`read_some()`]: a socket read that retries after signals.
 //! - [`http`]: a client for probes, metrics and the control API.
+//! - [`Snapshots`]: takes snapshots, clones volumes and rolls them back.
 //! - [`schemathesis`]: requests generated from a server's OpenAPI document.
 //! - [`tools`]: finds programs, and skips tests that need a missing one ([`require_tools!`]).
 //! - [`TestCa`]: a cluster CA with the TLS directories of processes and clients.
@@ -49,6 +50,7 @@ mod read_some;
 mod seed;
 mod server;
 mod silent;
+mod snapshots;
 #[cfg(feature = "spans")]
 mod spans;
 mod started;
@@ -71,6 +73,7 @@ pub use self::read_some::read_some;
 pub use self::seed::seed;
 pub use self::server::{ServerProcess, Target};
 pub use self::silent::SilentAddress;
+pub use self::snapshots::Snapshots;
 #[cfg(feature = "spans")]
 pub use self::spans::{ReceivedSpan, SpanCollector, write_tree};
 pub use self::started::StartedProcess;

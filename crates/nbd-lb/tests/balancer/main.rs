@@ -23,6 +23,7 @@ mod process;
 mod reading;
 mod replay;
 mod sessions;
+mod snapshots;
 mod splicing;
 mod successor;
 mod support;

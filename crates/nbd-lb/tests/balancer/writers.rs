@@ -147,10 +147,6 @@ fn suffixes_select_the_access_in_both_modes() {
     assert_eq!(grown.status, 200, "{grown:?}");
     writer.write(1 << 20, &[3; 512]).unwrap();
     assert_eq!(reader.read(1 << 20, 512).unwrap(), [3; 512]);
-
-    let created = control.send("POST", "/api/v1/volumes", &[], r#"{"name":"v@ro","size":8192}"#);
-    assert_eq!(created.status, 201, "{created:?}");
-    assert_eq!(splicing.connect("v@ro").unwrap().size(), 8192, "the exact name comes first");
 }
 
 #[test]

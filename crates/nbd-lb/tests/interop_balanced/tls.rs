@@ -7,6 +7,7 @@ mod clients;
 #[path = "../../../nbd-replica/tests/interop/cases/nbdcopy.rs"]
 mod nbdcopy;
 mod openssl;
+mod snapshots;
 
 use std::path::{Path, PathBuf};
 

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use nbd_testkit::nbd_ca::{Mode, Policy, Role, Validity};
-use nbd_testkit::{Cluster, ServerProcess, TestCa, binary};
+use nbd_testkit::{Cluster, ServerProcess, Snapshots, TestCa, binary};
 
 use crate::{VOLUME, rig, run_guest};
 
@@ -66,6 +66,7 @@ impl Host {
                 let body = format!(r#"{{"size": {}}}"#, self.volume_bytes);
                 assert_eq!(self.cluster.control().send("POST", &path, &json, &body).status, 200);
             }
+            ("take", "snapshot", _) => drop(Snapshots::of(&self.cluster).create(VOLUME, "monday")),
             _ => panic!("unknown mark {mark}"),
         }
     }

@@ -31,7 +31,8 @@ use nbd_front::{
     WriterState,
 };
 use nbd_model::{
-    Command, FormatLevel, Outcome, Rejection, ShardId, VolumeId, VolumeInfo, decode_all, shard_of,
+    Command, FormatLevel, Outcome, Rejection, ShardId, VolumeId, VolumeInfo, decode_all,
+    is_new_volume_name, shard_of,
 };
 use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
@@ -127,9 +128,8 @@ impl HostedShard {
         let parsed = decode_all(&command).next().and_then(|decoded| decoded.ok()?.parse(&command));
         let has_writers = || self.group.reader().format_level() >= FormatLevel::WRITERS;
         // A front end of an earlier release takes the name of a snapshot for a new volume.
-        let may_hide_snapshot = |name: &str| {
-            name.contains('@') && self.group.reader().format_level() >= FormatLevel::SNAPSHOTS
-        };
+        let may_hide_snapshot =
+            |name: &str| !is_new_volume_name(name, self.group.reader().format_level());
         let refused = Ok(Outcome::Rejected(Rejection::BadCommand));
         match parsed {
             Some(Command::CreateVolume { body, .. }) if self.admit_volume(body.name).is_err() => {

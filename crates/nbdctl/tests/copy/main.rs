@@ -4,6 +4,7 @@
 
 mod formats;
 mod managed;
+mod snapshots;
 mod support;
 
 use std::fs;

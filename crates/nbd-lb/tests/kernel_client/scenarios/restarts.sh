@@ -15,6 +15,25 @@ for round in 1 2; do
     mark "start-$used"
 done
 
+step "read a snapshot while the volume is written"
+cp /mnt/fio /tmp/fio.monday
+# A frozen file system needs no replay of its journal.
+fsfreeze --freeze /mnt
+mark take-snapshot
+fsfreeze --unfreeze /mnt
+start_fio
+nbdctl attach "$NBD_EXPORT@monday" --device /dev/nbd1
+[ "$(blockdev --getro /dev/nbd1)" = 1 ]
+mkdir /tmp/monday
+mount -o ro,noload /dev/nbd1 /tmp/monday
+cmp /tmp/data /tmp/monday/data
+cmp /tmp/monday/fio /tmp/fio.monday
+umount /tmp/monday
+e2fsck -fn /dev/nbd1 > /tmp/e2fsck.log 2>&1 || die "e2fsck found damage in the snapshot"
+stop_fio "snapshot read"
+if cmp -s /mnt/fio /tmp/fio.monday; then die "the volume has not changed"; fi
+nbdctl detach /dev/nbd1
+
 step "kill the device manager"
 before=$(reconnects)
 start_fio

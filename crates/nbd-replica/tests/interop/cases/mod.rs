@@ -2,7 +2,7 @@
 //!
 //! - By client: [`nbdinfo`], [`nbdcopy`], [`qemu`], [`fio`], [`ext4`] (through nbdfuse and a loop
 //!   device).
-//! - Across clients: [`multi_conn`], [`restart`], [`old_clients`], [`telemetry`].
+//! - Across clients: [`multi_conn`], [`restart`], [`old_clients`], [`snapshots`], [`telemetry`].
 //! - Helpers: [`command`], [`map`], [`content`], [`mount`], [`cluster`].
 
 mod cluster;
@@ -18,6 +18,7 @@ mod nbdinfo;
 mod old_clients;
 mod qemu;
 mod restart;
+mod snapshots;
 mod telemetry;
 
 pub(crate) use self::cluster::{KIB, MIB, cluster};

@@ -58,9 +58,18 @@ impl MountedVolume {
     /// # Panics
     /// If any step fails.
     pub(crate) fn mount(uri: &str, directory: &Path) -> Self {
+        Self::mount_with(uri, directory, "rw")
+    }
+
+    /// Like [`Self::mount`], for a read-only export. The journal is not replayed.
+    pub(crate) fn mount_read_only(uri: &str, directory: &Path) -> Self {
+        Self::mount_with(uri, directory, "ro,noload")
+    }
+
+    fn mount_with(uri: &str, directory: &Path, options: &str) -> Self {
         let file = FuseFile::mount(uri, &directory.join("file"));
         let device = LoopDevice::attach(&file.path());
-        let directory = MountedDirectory::mount(&device.path, &directory.join("root"));
+        let directory = MountedDirectory::mount(&device.path, &directory.join("root"), options);
         Self { directory: Some(directory), device: Some(device), file }
     }
 
@@ -97,9 +106,9 @@ struct MountedDirectory {
 }
 
 impl MountedDirectory {
-    fn mount(device: &Path, path: &Path) -> Self {
+    fn mount(device: &Path, path: &Path, options: &str) -> Self {
         fs::create_dir_all(path).expect("create a mount point");
-        tool("mount").args(["-t", "ext4"]).arg(device).arg(path).run();
+        tool("mount").args(["-t", "ext4", "-o", options]).arg(device).arg(path).run();
         Self { path: path.to_owned(), released: false }
     }
 }

@@ -123,6 +123,10 @@ impl Leader {
         Self { hosted, shard, volume, address, relays, replica, stop, _directory: directory }
     }
 
+    pub(super) const fn nbd_address(&self) -> std::net::SocketAddr {
+        self.replica.nbd_address()
+    }
+
     pub(super) async fn stop(self) {
         self.stop.cancel();
         drop((self.hosted, self.shard));

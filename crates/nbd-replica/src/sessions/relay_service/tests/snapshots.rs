@@ -1,0 +1,81 @@
+//! What the leader does about snapshots and rollbacks, whatever a front end has noticed.
+
+use nbd_front::{AttachRequest, LocalAttachment as _, ReadBuffer};
+use nbd_model::command::{self, Rollback, encode_rollback_volume};
+use nbd_model::{FormatLevel, Labels, NewSnapshot, Outcome, Rejection, encode_create_snapshot};
+use nbd_relay::{Caller, RequestFailure};
+use nbd_session::Query;
+use nbd_testkit::NbdClient;
+use tokio::sync::mpsc;
+
+use super::support::{Client, DEADLINE, Leader};
+use crate::sessions::hosted::HostedAttachment;
+use crate::sessions::hosted::read::{LocalQuery, QueryError};
+
+async fn leader_at(level: FormatLevel) -> Leader {
+    let leader = Leader::start_at(level).await;
+    let raised = async {
+        while leader.hosted.group.reader().format_level() < level {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, raised).await.unwrap();
+    leader
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn volumes_with_an_at_sign_are_created_below_the_level_of_snapshots_and_come_first() {
+    let leader = leader_at(FormatLevel::WRITERS).await;
+    leader.shard.run(&command::encode_create_volume("vol@ro", 8192, "").unwrap()).await.unwrap();
+    let address = leader.nbd_address();
+    let attach = move || {
+        assert_eq!(NbdClient::connect(address, "vol@ro").unwrap().size(), 8192);
+        NbdClient::connect(address, "vol@monday").unwrap().write(0, &[1; 512]).unwrap();
+    };
+    nbd_service::workers::run_blocking(attach).await;
+    leader.stop().await;
+}
+
+// Goal: a load balancer of an earlier release cannot hide a snapshot behind a new volume.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_front_end_creates_a_volume_with_the_name_of_a_snapshot() {
+    let leader = leader_at(FormatLevel::SNAPSHOTS).await;
+    let create = command::encode_create_volume("vol@monday", 4096, "").unwrap();
+    assert_eq!(leader.shard.run(&create).await, Ok(Outcome::Rejected(Rejection::BadCommand)));
+    leader.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_attachment_that_outlives_a_rollback_reads_nothing() {
+    let leader = leader_at(FormatLevel::SNAPSHOTS).await;
+    let (shard, volume) = (leader.hosted.clone(), leader.volume);
+    let (volumes, labels) = (&[volume], &Labels::new());
+    let new = NewSnapshot { volumes, name: "monday", labels, key: None, now_ms: 0 };
+    shard.group.run(encode_create_snapshot(&new).unwrap()).await.unwrap();
+    let snapshot = shard.describe_snapshot(volume, "monday").await.unwrap().unwrap().id;
+    let client = Client::open(&leader.shard, volume).await;
+    let (session, epoch) = (client.session.id(), client.session.epoch());
+    let attach = || {
+        let request = AttachRequest { session, epoch, volume, caller: Caller::default() };
+        HostedAttachment::new(shard.clone(), request, mpsc::channel(2).0)
+    };
+    let early = attach();
+    let read = Query::Read { offset: 0, len: 4096, holes: false };
+    let ask = |attachment: &HostedAttachment, query| {
+        LocalQuery { shard: shard.clone(), target: attachment.target, query, trace: None }.answer()
+    };
+    ask(&early, read).await.unwrap();
+
+    let rollback = Rollback { volume, snapshot, keep_as: None, force: true, key: None, now_ms: 0 };
+    shard.group.run(encode_rollback_volume(&rollback).unwrap()).await.unwrap();
+    // The second attachment belongs to a front end that has resumed just before the rollback.
+    for attachment in [early, attach()] {
+        for query in [read, Query::BlockStatus { offset: 0, len: 4096, extents_max: 1 }] {
+            let answer = ask(&attachment, query).await;
+            assert_eq!(answer.err(), Some(QueryError::Failed(RequestFailure::Gone)), "{query:?}");
+        }
+        assert!(!attachment.try_read(0, 4096, false, &mut ReadBuffer::default()));
+    }
+    drop((client, shard));
+    leader.stop().await;
+}

@@ -1,0 +1,83 @@
+//! Snapshots, clones and rollbacks through the control API.
+
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, wait_for};
+use crate::server::ServerProcess;
+
+/// The format level that has snapshots.
+const LEVEL: u64 = 4;
+
+/// A control API of its own for one cluster. Names must be URL-safe.
+///
+/// Each call panics if the control API refuses it.
+#[derive(Debug)]
+pub struct Snapshots {
+    control: ServerProcess,
+}
+
+impl Snapshots {
+    /// Starts a control API, and waits until all shards have the format level of snapshots.
+    ///
+    /// # Panics
+    /// As [`Cluster::control`], or on timeout.
+    #[must_use]
+    pub fn of(cluster: &Cluster) -> Self {
+        let control = cluster.control();
+        wait_for("the format level of snapshots", || {
+            let levels = control.get("/api/v1/cluster/upgrade").json();
+            let has_level = |shard: &Value| shard["level"].as_u64() >= Some(LEVEL);
+            let is_ready = levels["shards"].as_array().is_some_and(|all| all.iter().all(has_level));
+            if is_ready { Ok(()) } else { Err(levels.to_string()) }
+        });
+        Self { control }
+    }
+
+    /// Gets a path below `/api/v1`.
+    #[track_caller]
+    pub fn get(&self, path: &str) -> Value {
+        self.call("GET", path, &Value::Null)
+    }
+
+    /// Creates an empty volume.
+    #[track_caller]
+    pub fn create_volume(&self, name: &str, size: u64) {
+        self.call("POST", "/volumes", &json!({"name": name, "size": size}));
+    }
+
+    /// Takes a snapshot, and returns its id.
+    #[track_caller]
+    pub fn create(&self, volume: &str, name: &str) -> String {
+        let taken =
+            self.call("POST", &format!("/volumes/{volume}/snapshots"), &json!({"name": name}));
+        taken["id"].as_str().expect("a snapshot has an id").to_owned()
+    }
+
+    /// Deletes a snapshot, and disconnects its clients.
+    #[track_caller]
+    pub fn delete(&self, id: &str) {
+        self.call("DELETE", &format!("/snapshots/{id}?force=true"), &Value::Null);
+    }
+
+    /// Creates the volume `name` from `source`, which is `VOLUME@SNAPSHOT` or a volume.
+    #[track_caller]
+    pub fn clone_volume(&self, source: &str, name: &str) {
+        self.call("POST", "/volumes", &json!({"name": name, "source": source}));
+    }
+
+    /// Rolls a volume back, and disconnects its clients.
+    #[track_caller]
+    pub fn roll_back(&self, volume: &str, snapshot: &str) {
+        let request = json!({"snapshot": snapshot, "force": true});
+        self.call("POST", &format!("/volumes/{volume}/rollback"), &request);
+    }
+
+    #[track_caller]
+    fn call(&self, method: &str, path: &str, body: &Value) -> Value {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let response = self.control.send(method, &format!("/api/v1{path}"), &[], &body);
+        let status = response.status;
+        assert!((200..300).contains(&status), "{method} {path}: {status} {}", response.body);
+        if response.body.is_empty() { Value::Null } else { response.json() }
+    }
+}
