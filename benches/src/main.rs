@@ -9,7 +9,8 @@
 //! load balancer. [`apart`] measures a load balancer that does not compete for CPU time.
 //!
 //! [`versus`] compares the I/O of two programs, and [`first_build`] the build time of two commits.
-//! [`tls`] compares encrypted connections with plain ones.
+//! [`tls`] compares encrypted connections with plain ones. [`snapshots`] checks the bounds of
+//! snapshots, clones and rollback.
 
 mod apart;
 mod away;
@@ -26,6 +27,7 @@ mod memory;
 mod rounds;
 mod secured;
 mod server;
+mod snapshots;
 mod spread;
 mod system;
 mod table;
@@ -92,6 +94,8 @@ enum Measurement {
     Tracing(tracing::Args),
     /// Overhead of TLS: rates, memory and failover.
     Tls(tls::Args),
+    /// The cost of snapshots, clones and rollback, against their bounds.
+    Snapshots(snapshots::Args),
     /// I/O rates and CPU use of two `nbdctl` programs, side by side.
     Versus(versus::Args),
     /// Wall time and CPU time of the first build of two commits.
@@ -120,6 +124,7 @@ fn main() -> Result<()> {
         Some(Measurement::Apart(args)) => apart::run(&args, &paths),
         Some(Measurement::Tracing(args)) => tracing::run(&args, &paths),
         Some(Measurement::Tls(args)) => tls::run(&args, &paths),
+        Some(Measurement::Snapshots(args)) => snapshots::run(&args, &paths),
         Some(Measurement::Versus(args)) => versus::run(&args, &paths),
         Some(Measurement::FirstBuild(args)) => first_build::run(&args, &paths),
     }

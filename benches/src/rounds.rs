@@ -148,7 +148,7 @@ impl Rounds {
 }
 
 /// Every second round is reversed, so that a drift of the machine favours no system.
-fn order(round: u32, systems: usize) -> Vec<usize> {
+pub(crate) fn order(round: u32, systems: usize) -> Vec<usize> {
     if round.is_multiple_of(2) { (0..systems).collect() } else { (0..systems).rev().collect() }
 }
 

@@ -1,0 +1,104 @@
+//! A Markdown table that is printed row by row, with the bound of each figure.
+
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use anyhow::{Result, ensure};
+
+use crate::spread::{Spread, rounded};
+
+/// What the median of a figure must reach.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Bound {
+    AtLeast(f64),
+    AtMost(f64),
+    /// A ratio may differ from 1 by this much.
+    NearOne(f64),
+}
+
+pub(super) struct Report {
+    failures: Cell<u32>,
+}
+
+impl Report {
+    /// Prints the headings.
+    pub(super) fn begin() -> Self {
+        println!(
+            "| what | median (range) | bound | met | details |\n| --- | --- | --- | --- | --- |"
+        );
+        Self { failures: Cell::new(0) }
+    }
+
+    /// Runs a measurement that prints its own rows. If it fails, prints a row with the reason.
+    pub(super) fn attempt(&self, what: &str, measure: impl FnOnce() -> Result<()>) {
+        // The test kit reports a refused call with a panic, whose message is already printed.
+        let reason = match catch_unwind(AssertUnwindSafe(measure)) {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => format!("{error:#}").replace(['\n', '|'], " "),
+            Err(_) => "see the message on standard error".to_owned(),
+        };
+        self.failures.set(self.failures.get() + 1);
+        println!("| {what} | failed | | no | {reason} |");
+    }
+
+    /// Fails if a measurement has failed.
+    pub(super) fn finish(self) -> Result<()> {
+        let failures = self.failures.get();
+        ensure!(failures == 0, "{failures} of the measurements failed");
+        Ok(())
+    }
+}
+
+/// Prints a row with one value for each round.
+pub(super) fn print_values(what: &str, values: Vec<f64>, bound: Bound, details: &str) {
+    println!("{}", row(what, values, bound, details));
+}
+
+/// Prints a row with the ratio of `values` to `references` in each round. Both have `unit`.
+pub(super) fn print_ratios(
+    what: &str,
+    values: &[f64],
+    references: &[f64],
+    unit: &str,
+    bound: Bound,
+) {
+    let ratios = values.iter().zip(references).map(|(value, reference)| value / reference);
+    let median = |values: &[f64]| crate::table::median(Spread::of(values.to_vec()));
+    let details = format!("{} against {} {unit}", median(values), median(references));
+    print_values(what, ratios.collect(), bound, &details);
+}
+
+fn row(what: &str, values: Vec<f64>, bound: Bound, details: &str) -> String {
+    let is_single = values.len() == 1;
+    let spread = Spread::of(values).expect("each measurement has a round");
+    let (limit, is_met) = match bound {
+        Bound::AtLeast(min) => (format!("at least {min}"), spread.median >= min),
+        Bound::AtMost(max) => (format!("at most {max}"), spread.median <= max),
+        Bound::NearOne(max) => (format!("1 ± {max}"), (spread.median - 1.0).abs() <= max),
+    };
+    let figure = if is_single { rounded(spread.median) } else { spread.to_string() };
+    format!("| {what} | {figure} | {limit} | {} | {details} |", if is_met { "yes" } else { "no" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_median_decides_whether_a_bound_is_met() {
+        let row = |values: &[f64], bound| row("a", values.to_vec(), bound, "b");
+        let expected = "| a | 1.10 (1.00 to 3.00) | at most 1.2 | yes | b |";
+        assert_eq!(row(&[1.0, 3.0, 1.1], Bound::AtMost(1.2)), expected);
+        assert_eq!(row(&[0.7], Bound::AtLeast(0.8)), "| a | 0.70 | at least 0.8 | no | b |");
+        assert_eq!(row(&[0.98], Bound::NearOne(0.01)), "| a | 0.98 | 1 ± 0.01 | no | b |");
+    }
+
+    #[test]
+    fn a_failed_measurement_fails_the_run_at_its_end() {
+        let report = Report::begin();
+        report.attempt("error", || anyhow::bail!("refused"));
+        report.attempt("panic", || panic!("deliberate panic"));
+        report.attempt("success", || Ok(()));
+        assert_eq!(report.finish().unwrap_err().to_string(), "2 of the measurements failed");
+    }
+}
