@@ -254,7 +254,7 @@ fn a_flatten_survives_writes_and_a_new_leader(fixture: &mut Fixture) {
     assert_eq!(begun.header("location"), Some("/api/v1/operations/flatten-vm"), "{begun:?}");
     let path = "operations/flatten-vm";
     let running = wait_for(&fixture.control, path, |it| it["progress"]["done"].as_u64() > Some(0));
-    assert_eq!(running["progress"]["total"], 4 * MIB, "{running}");
+    assert_eq!(running["progress"]["total"], 4 * MIB - (64 << 10), "one chunk is written");
     assert_eq!(get(&fixture.control, "operations")["items"][0]["id"], "flatten-vm");
     let leader = fixture.cluster.wait_leader();
     fixture.cluster.at_mut(leader).kill_9();
