@@ -37,6 +37,7 @@ use crate::diagnostics::Diagnostics;
 use crate::members::admin_service::{AdminService, find_leader};
 use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
+use crate::members::new_shard::RAISE_MAX;
 use crate::members::waker::ControllerWaker;
 use crate::sessions::hosted::HostedShard;
 use crate::tls_reports::BalancerReports;
@@ -139,7 +140,10 @@ impl ControlService {
     }
 
     fn leader<'a>(&self, shard: &'a ControlShard) -> ControlLeader<'a> {
-        ControlLeader { shard: &shard.hosted, incarnation: self.parts.incarnation }
+        let ControlParts { admin, diagnostics, identity, incarnation, .. } = &*self.parts;
+        let is_young = admin.is_new_node() && diagnostics.serving_since.elapsed() < RAISE_MAX;
+        let rising_to = is_young.then_some(identity.level_max);
+        ControlLeader { shard: &shard.hosted, incarnation: *incarnation, rising_to }
     }
 }
 

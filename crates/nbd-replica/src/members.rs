@@ -7,7 +7,7 @@ pub(crate) mod isolation;
 pub(crate) mod join;
 pub(crate) mod majority_check;
 pub(crate) mod membership_controller;
-mod new_shard;
+pub(crate) mod new_shard;
 pub(crate) mod obstacles;
 pub(crate) mod preferred_leader;
 pub(crate) mod restart_turns;

@@ -39,6 +39,8 @@ pub(super) struct ControlLeader<'a> {
     pub(super) shard: &'a HostedShard,
     /// Identifies this run of the process.
     pub(super) incarnation: u64,
+    /// The format level that the shard may still reach by itself, because it is new.
+    pub(super) rising_to: Option<FormatLevel>,
 }
 
 pub(super) fn run_error(error: &RunError) -> Status {

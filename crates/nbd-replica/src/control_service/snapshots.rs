@@ -132,6 +132,11 @@ impl ControlLeader<'_> {
             "shard {shard} has format level {level}, and snapshots need level {needed}: upgrade \
              all processes, then run `nbdctl cluster upgrade`"
         );
+        if self.rising_to >= Some(needed) {
+            // The caller retries, so that a snapshot works right after a cluster's first start.
+            let text = format!("a new shard needs some seconds to raise its level; {text}");
+            return Err(Status::unavailable(text));
+        }
         Err(refused(v1::Conflict::UpgradeRequired, None, 0, &text))
     }
 

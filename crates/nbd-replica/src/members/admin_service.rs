@@ -106,6 +106,11 @@ impl AdminService {
         Self { parts: Arc::new(parts) }
     }
 
+    /// Whether the node had no formed shard when its process started.
+    pub(crate) fn is_new_node(&self) -> bool {
+        self.parts.is_new_node
+    }
+
     fn shard(&self, to: &v1::ShardAddress) -> Result<&AdminShard, Status> {
         let shard = ShardId(to.shard);
         self.parts.identity.cluster.check(&to.cluster, shard)?;

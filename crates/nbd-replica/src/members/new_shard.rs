@@ -15,7 +15,7 @@ use tracing::info;
 use crate::members::formation::{AdminPeers, Founders, NodeIdentity, ShardFormer};
 
 /// How long a founder tries. After that, an operator may rely on the shard keeping its level.
-const RAISE_MAX: Duration = Duration::from_secs(30);
+pub(crate) const RAISE_MAX: Duration = Duration::from_secs(30);
 
 const RETRY_WAIT: Duration = Duration::from_millis(200);
 
