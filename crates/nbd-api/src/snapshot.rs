@@ -34,9 +34,9 @@ pub struct Snapshot {
     pub automatic: bool,
     /// Number of sessions.
     pub sessions: u32,
-    /// Number of volumes that read from the snapshot: clones, or its own volume after a rollback.
+    /// Number of clones that need the snapshot.
     pub clone_count: u32,
-    /// The names of the first 10 of these volumes, sorted.
+    /// The names of the 10 oldest of these clones.
     pub clones: Vec<String>,
 }
 

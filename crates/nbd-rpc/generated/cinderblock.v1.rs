@@ -2231,7 +2231,7 @@ pub struct VolumeSnapshot {
     /// Number of sessions, attached or not.
     #[prost(uint32, tag = "9")]
     pub sessions: u32,
-    /// The names of the first volumes that read from the snapshot, sorted. At most 10.
+    /// The names of the other volumes that need the snapshot, oldest first. At most 10.
     #[prost(string, repeated, tag = "10")]
     pub clones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Number of all such volumes.
@@ -2775,6 +2775,9 @@ pub struct DeleteVolumeRequest {
     /// Also deletes the volume's snapshots. Otherwise a volume with snapshots is not deleted.
     #[prost(bool, tag = "20")]
     pub with_snapshots: bool,
+    /// With `with_snapshots`: hides the snapshots that clones need, instead of refusing the call.
+    #[prost(bool, tag = "21")]
+    pub when_unused: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteVolumeReply {

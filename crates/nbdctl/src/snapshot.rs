@@ -209,7 +209,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         }
         Command::Rm { snapshots, force, when_unused, yes } => {
             confirm_removal(&snapshots, yes)?;
-            remove(context, &snapshots, force, when_unused)
+            remove(context, &snapshots, &[("force", force), ("when_unused", when_unused)])
         }
     }
 }
@@ -307,12 +307,10 @@ fn confirm_removal(exports: &[String], yes: bool) -> Result<(), Failure> {
 fn remove(
     mut context: CommandContext,
     exports: &[String],
-    force: bool,
-    when_unused: bool,
+    flags: &[(&str, bool)],
 ) -> Result<(), Failure> {
     Failure::for_each_name(exports, |export| {
-        let url = find(&context.client, export)?.with_some("force", force.then_some(true));
-        context.client.delete(&url.with_some("when_unused", when_unused.then_some(true)))?;
+        context.client.delete(&find(&context.client, export)?.with_flags(flags))?;
         context.out.print_message(&format!("{} deleted", human::name(export)))
     })
 }

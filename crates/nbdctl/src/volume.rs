@@ -136,6 +136,9 @@ enum Command {
         /// Also delete the snapshots of the volumes.
         #[arg(long)]
         with_snapshots: bool,
+        /// If clones need a snapshot, hide it now and free it with the last of them.
+        #[arg(long, requires = "with_snapshots")]
+        when_unused: bool,
         /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
@@ -283,9 +286,14 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Set(args) => set::run(context, args),
         Command::Clones(command) => clones::run(context, command),
         Command::Trace { name, requests } => trace(context, &name, requests),
-        Command::Rm { names, force, with_snapshots, yes } => {
+        Command::Rm { names, force, with_snapshots, when_unused, yes } => {
             confirm_removal(&names, with_snapshots, yes)?;
-            remove(context, &names, force, with_snapshots)
+            let flags = [
+                ("force", force),
+                ("with_snapshots", with_snapshots),
+                ("when_unused", when_unused),
+            ];
+            remove(context, &names, &flags)
         }
     }
 }
@@ -458,12 +466,10 @@ fn confirm_removal(names: &[String], with_snapshots: bool, yes: bool) -> Result<
 fn remove(
     mut context: CommandContext,
     names: &[String],
-    force: bool,
-    with_snapshots: bool,
+    flags: &[(&str, bool)],
 ) -> Result<(), Failure> {
     Failure::for_each_name(names, |name| {
-        let url = url(name).with_some("force", force.then_some(true));
-        context.client.delete(&url.with_some("with_snapshots", with_snapshots.then_some(true)))?;
+        context.client.delete(&url(name).with_flags(flags))?;
         context.out.print_message(&format!("{} deleted", human::name(name)))
     })
 }

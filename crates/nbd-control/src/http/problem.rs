@@ -176,8 +176,12 @@ impl From<CallError> for ErrorResponse {
                     let force = "true ends the sessions";
                     return Self::forcible(ProblemType::SnapshotAttached, detail, "force", force);
                 }
+                Conflict::HasClones => {
+                    let kind = ProblemType::SnapshotHasClones;
+                    let effect = "true hides a snapshot now, and frees it with its last clone";
+                    return Self::forcible(kind, detail, "when_unused", effect);
+                }
                 Conflict::SnapshotExists => ProblemType::SnapshotExists,
-                Conflict::HasClones => ProblemType::SnapshotHasClones,
                 Conflict::UpgradeRequired => ProblemType::UpgradeRequired,
                 Conflict::LimitReached => ProblemType::LimitReached,
                 Conflict::Other => ProblemType::Conflict,

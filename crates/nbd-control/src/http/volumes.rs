@@ -537,6 +537,8 @@ pub(super) async fn trace(
         ("name" = String, Path, description = "The volume's name, percent-encoded."),
         ("force" = Option<bool>, Query, description = "Delete even if clients are attached."),
         ("with_snapshots" = Option<bool>, Query, description = "Delete the snapshots too."),
+        ("when_unused" = Option<bool>, Query, description =
+            "With `with_snapshots`: hide the snapshots that clones need, and free them later."),
     ),
     responses((status = 204, description = "The volume was deleted."))
 )]
@@ -545,11 +547,13 @@ pub(super) async fn delete(
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<StatusCode, ErrorResponse> {
-    params.only(&["force", "with_snapshots"], &[])?;
+    params.only(&["force", "with_snapshots", "when_unused"], &[])?;
     let (force, with_snapshots) = (params.flag("force")?, params.flag("with_snapshots")?);
+    let when_unused = params.flag("when_unused")?;
     let deadline = api.deadline();
     let (shard, volume) = id_of(&api, &name, deadline).await?;
-    let request = v1::DeleteVolumeRequest { target: None, volume, force, with_snapshots };
+    let request =
+        v1::DeleteVolumeRequest { target: None, volume, force, with_snapshots, when_unused };
     delete_by_id(&api, shard, &name, request, deadline).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -54,6 +54,7 @@ fn snapshots_are_taken_listed_read_and_deleted() {
     lists_merge_the_shards(&control);
     retries_take_one_snapshot(&control);
     clients_keep_a_snapshot(&cluster, &control);
+    clones_keep_a_snapshot(&cluster, &control);
     a_schedule_is_set_and_removed(&control);
     let reserved = send(&control, "POST", "volumes", &json!({"name": "a@b"}));
     assert_problem(&reserved, "invalid", "'@'");
@@ -147,6 +148,28 @@ fn clients_keep_a_snapshot(cluster: &Cluster, control: &ServerProcess) {
     assert_problem(&remove("with_snapshots=true"), "volume-attached", "1 session of");
     assert_eq!(remove("with_snapshots=true&force=true").status, 204);
     assert_eq!(get(control, "snapshots?snapshot=two")["items"], json!([]));
+}
+
+fn clones_keep_a_snapshot(cluster: &Cluster, control: &ServerProcess) {
+    // A deleted volume leaves a free name in the shard of the parent.
+    let [volume, clone] = ["p", "q"].map(|prefix| name_on(control, 0, prefix));
+    cluster.at(0).connect(&volume).unwrap().write(0, &[3; 4096]).unwrap();
+    for deletes_volume in [false, true] {
+        assert_eq!(delete(control, &format!("volumes/{clone}?force=true")).status, 204);
+        let snapshot = take(control, &volume, &json!({"name": "base"}));
+        let body = json!({"name": clone, "source": snapshot["export"]});
+        assert_eq!(send(control, "POST", "volumes", &body).status, 201);
+        let shown = get(control, &path_of(&snapshot));
+        assert_eq!((&shown["clones"], &shown["clone_count"]), (&json!([clone]), &json!(1)));
+        let path = match deletes_volume {
+            true => format!("volumes/{volume}?force=true&with_snapshots=true"),
+            false => format!("{}?force=true", path_of(&snapshot)),
+        };
+        assert_problem(&delete(control, &path), "snapshot-has-clones", &format!("{clone:?}"));
+        assert_eq!(delete(control, &format!("{path}&when_unused=true")).status, 204);
+        assert_eq!(get(control, "snapshots?snapshot=base")["items"], json!([]));
+        assert_eq!(cluster.at(0).connect(&clone).unwrap().read(0, 4096).unwrap(), [3; 4096]);
+    }
 }
 
 fn a_schedule_is_set_and_removed(control: &ServerProcess) {

@@ -335,10 +335,10 @@ impl ControlLeader<'_> {
         let volume = check::volume(request.volume)?;
         // Below their level, a shard has no snapshots, and its log must not contain the flag.
         let has_level = self.reader().format_level() >= FormatLevel::SNAPSHOTS;
-        let command = if request.with_snapshots && has_level {
-            command::encode_delete_volume_with_snapshots(volume, request.force)
-        } else {
-            command::encode_delete_volume(volume, request.force)
+        let command = match (request.with_snapshots && has_level, request.when_unused) {
+            (true, true) => command::encode_delete_volume_when_unused(volume, request.force),
+            (true, false) => command::encode_delete_volume_with_snapshots(volume, request.force),
+            (false, _) => command::encode_delete_volume(volume, request.force),
         };
         if !request.force {
             let ids = with_snapshots(self.reader(), volume).into_iter();
@@ -360,6 +360,9 @@ impl ControlLeader<'_> {
                 Err(refused(v1::Conflict::Attached, info.as_ref(), sessions, &text))
             }
             Outcome::Rejected(Rejection::HasSnapshots) => Err(self.has_snapshots(volume)),
+            Outcome::Rejected(Rejection::HasClones) => {
+                Err(self.has_clones("snapshots of the volume", &self.reader().snapshots_of(volume)))
+            }
             other => Err(unexpected(&other)),
         }
     }

@@ -1,5 +1,7 @@
 //! Executes calls about snapshots and their schedules at the shard's leader.
 
+use std::collections::BTreeSet;
+
 use nbd_model::command::{self, NewSnapshot};
 use nbd_model::limits::{SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
 use nbd_model::{FormatLevel, Labels, Outcome, Rejection, SnapshotInfo, VolumeId, VolumeInfo};
@@ -18,6 +20,13 @@ use super::wire;
 
 /// Number of volumes that a list of snapshots copies from the shard's table at once.
 const VOLUMES_PER_STEP: usize = 256;
+
+/// Maximum number of clones that a snapshot or an error names.
+const CLONES_NAMED_MAX: usize = 10;
+
+/// Maximum length of a clone's name in an error. The message travels in an HTTP/2 header, which
+/// is small.
+const QUOTED_CHARS_MAX: usize = 40;
 
 /// The filters and the page of a list of snapshots.
 #[derive(Debug)]
@@ -49,6 +58,7 @@ pub(super) fn with_snapshots(reader: &ShardReader, volume: VolumeId) -> Vec<Volu
 
 fn view(reader: &ShardReader, volume: &VolumeInfo, info: &SnapshotInfo) -> v1::VolumeSnapshot {
     let labels = info.labels.iter().map(|(name, value)| (name.clone(), value.clone()));
+    let clones = reader.clones_of(info.id);
     v1::VolumeSnapshot {
         id: info.id.0,
         name: info.name.to_string(),
@@ -59,8 +69,8 @@ fn view(reader: &ShardReader, volume: &VolumeInfo, info: &SnapshotInfo) -> v1::V
         created_ms: info.created_ms,
         automatic: info.is_automatic,
         sessions: count(reader.sessions_of(info.id)),
-        clones: Vec::new(),
-        clone_count: 0,
+        clones: clones.iter().take(CLONES_NAMED_MAX).map(|it| it.name.to_string()).collect(),
+        clone_count: count(clones.len()),
     }
 }
 
@@ -146,6 +156,21 @@ impl ControlLeader<'_> {
         let s = if snapshots == 1 { "" } else { "s" };
         let text = format!("the volume has {snapshots} snapshot{s}");
         refused(v1::Conflict::HasSnapshots, self.reader().volume(volume).as_ref(), 0, &text)
+    }
+
+    /// The refusal to delete `snapshots`, which the message calls `what`.
+    pub(super) fn has_clones(&self, what: &str, snapshots: &[SnapshotInfo]) -> Status {
+        let clones = snapshots.iter().flat_map(|snapshot| self.reader().clones_of(snapshot.id));
+        let names: BTreeSet<_> = clones.map(|clone| clone.name).collect();
+        let quoted = names.iter().take(CLONES_NAMED_MAX).map(|name| {
+            let cut = if name.chars().count() > QUOTED_CHARS_MAX { "..." } else { "" };
+            format!("\"{name:.QUOTED_CHARS_MAX$}{cut}\"")
+        });
+        let mut text = format!("clones need {what}: {}", quoted.collect::<Vec<_>>().join(", "));
+        if names.len() > CLONES_NAMED_MAX {
+            text += &format!(" and {} more", names.len() - CLONES_NAMED_MAX);
+        }
+        refused(v1::Conflict::HasClones, None, 0, &text)
     }
 
     fn snapshot_view(&self, info: &SnapshotInfo) -> Result<v1::VolumeSnapshot, Status> {
@@ -290,17 +315,25 @@ impl ControlLeader<'_> {
     ) -> Result<v1::DeleteSnapshotReply, Status> {
         self.require_snapshots().await?;
         // The look-up keeps the id of a volume from closing that volume's lost sessions.
-        let SnapshotInfo { id, volume, name, .. } = self.find_snapshot(request.snapshot).await?;
+        let info = self.find_snapshot(request.snapshot).await?;
+        let id = info.id;
         if !request.force {
             self.close_lost(id).await?;
         }
-        match self.run(command::encode_delete_snapshot(id, request.force)).await? {
+        let command = match request.when_unused {
+            true => command::encode_delete_snapshot_when_unused(id, request.force),
+            false => command::encode_delete_snapshot(id, request.force),
+        };
+        match self.run(command).await? {
             Outcome::SnapshotDeleted { sessions_ended } => {
-                let (volume, snapshot) = (volume.0, id.0);
+                let (volume, snapshot, name) = (info.volume.0, id.0, info.name);
                 info!(%volume, %snapshot, %name, sessions_ended, "deleted a snapshot");
                 Ok(v1::DeleteSnapshotReply { sessions_ended })
             }
             Outcome::Rejected(Rejection::UnknownVolume) => Err(unknown_snapshot()),
+            Outcome::Rejected(Rejection::HasClones) => {
+                Err(self.has_clones("the snapshot", &[info]))
+            }
             Outcome::Rejected(Rejection::Attached) => {
                 let sessions = count(self.reader().sessions_of(id));
                 let s = if sessions == 1 { "" } else { "s" };

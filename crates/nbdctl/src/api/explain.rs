@@ -87,8 +87,7 @@ fn explain_problem(
             "`nbdctl session list --volume VOLUME@NAME` shows the clients; --force disconnects them",
         ),
         (ProblemType::SnapshotHasClones, _) => failure.hint(
-            "delete or flatten the clones first; `nbdctl snapshot rm --when-unused` frees the \
-             snapshot with its last clone",
+            "delete or flatten the clones; --when-unused frees a snapshot with its last clone",
         ),
         (ProblemType::VolumeShrinks, _) => {
             failure.hint("--shrink-and-lose-data allows this, and discards data past the new end")

@@ -50,6 +50,11 @@ impl Url {
         }
     }
 
+    /// Appends `NAME=true` for each flag that is set. Older servers refuse unknown names.
+    pub(crate) fn with_flags(self, flags: &[(&str, bool)]) -> Self {
+        flags.iter().fold(self, |url, (name, is_set)| url.with_some(name, is_set.then_some(true)))
+    }
+
     /// The encoded path and query.
     pub(crate) fn text(&self) -> String {
         format!("{}{}", self.path, self.parameters)

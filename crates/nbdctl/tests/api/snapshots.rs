@@ -53,8 +53,8 @@ fn each_command_sends_its_request() {
             json!({"labels": {}, "snapshot_schedule": "hourly:24 daily:14"}),
         ),
         (
-            "volume rm vol1 --with-snapshots --force",
-            "DELETE /volumes/vol1?force=true&with_snapshots=true",
+            "volume rm vol1 --with-snapshots --force --when-unused",
+            "DELETE /volumes/vol1?force=true&with_snapshots=true&when_unused=true",
             Value::Null,
         ),
     ] {
@@ -129,6 +129,7 @@ fn mistakes_and_refusals_are_explained() {
         ("snapshot show vol1@a..b", "1 to 128"),
         ("snapshot label vol1@monday", "KEY=VALUE"),
         ("volume set vol1 --snapshots yearly:1", "hourly:N"),
+        ("volume rm vol1 --when-unused", "--with-snapshots"),
         ("volume set --snapshots daily:1", "NAME"),
         ("volume set vol1 --selector a=b --snapshots daily:1", "--selector"),
     ] {
