@@ -432,7 +432,7 @@ fn top_prints_one_table_without_a_terminal() {
     // 1,000 reads and 10 writes in 200 ms or somewhat more.
     let iops: f64 = row[3].parse().unwrap();
     assert!((1000.0..=5000.0).contains(&iops), "{text}");
-    assert_eq!(&row[7..], ["250us", "1.50ms", "-", "-", "-", "-"]);
+    assert_eq!(&row[7..], ["250us", "1.50ms", "-", "-", "-", "-", "0", "0"]);
     let volumes: Vec<&str> =
         text.lines().filter(|l| l.contains("vol1") || l.contains("quiet")).collect();
     assert!(volumes[0].starts_with("vol1"), "the busiest is first: {text}");
