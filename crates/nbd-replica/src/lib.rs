@@ -23,6 +23,7 @@
 //! | `members` | formation, membership changes, leadership transfers, exit of isolated nodes |
 //! | `repair` | resync, scrub, repair of damaged blocks |
 //! | `flatten` | the leader's task that copies inherited data into volumes |
+//! | `schedules` | takes and deletes automatic snapshots |
 //! | `control_service` | the gRPC service behind the control API |
 //! | `redirects` | cleans up unfinished clones and the redirects of deleted ones |
 //! | `diagnostics` | measurements for health warnings, and the content of support bundles |
@@ -44,6 +45,7 @@ mod metrics;
 pub mod program;
 mod redirects;
 mod repair;
+mod schedules;
 mod sessions;
 mod tls_reports;
 pub mod transport;

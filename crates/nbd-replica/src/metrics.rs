@@ -22,6 +22,11 @@
 //! | `store_disk_bytes` | | size of the file system of the data directory |
 //! | `shard_provisioned_bytes` | `shard` | total size of all volumes |
 //! | `shard_allocated_bytes` | `shard` | space allocated to all volumes |
+//! | `shard_snapshots` | `shard` | snapshots of all volumes |
+//! | `shard_preserved_bytes` | `shard` | the part of the allocated space that only snapshots need |
+//! | `snapshots_automatic_taken_total` | `shard` | snapshots that schedules took |
+//! | `snapshots_automatic_deleted_total` | `shard`, `reason` | deleted for `retention` or `space` |
+//! | `snapshots_automatic_failed_total` | `shard` | attempts that took no snapshot |
 //! | `raft_member_alive` | `shard`, `member` | 1 if it responded within an election timeout |
 //! | `raft_member_lag_entries` | `shard`, `member` | committed entries that it may lack |
 //! | `request_stage_seconds` | `stage` | write latency by stage, see below |
@@ -89,6 +94,9 @@ pub(crate) fn describe() {
         ("scrub_passes_total", "Completed scrub passes."),
         ("scrub_mismatches_total", "Chunks found damaged or different from another replica."),
         ("shard_sessions_expired_total", "Sessions closed because no front end resumed them."),
+        ("snapshots_automatic_taken_total", "Snapshots that schedules took."),
+        ("snapshots_automatic_deleted_total", "Automatic snapshots that the leader deleted."),
+        ("snapshots_automatic_failed_total", "Failed attempts to take an automatic snapshot."),
         ("raft_dropped_messages_total", "Messages dropped because a queue was full."),
         ("raft_sent_messages_total", "Raft messages sent to a peer."),
         ("raft_sent_bytes_total", "Bytes of Raft messages sent to a peer."),
@@ -113,6 +121,8 @@ pub(crate) fn describe() {
         ("store_disk_bytes", "Size of the file system of the data directory."),
         ("shard_provisioned_bytes", "Total size of the shard's volumes."),
         ("shard_allocated_bytes", "Disk space allocated to the shard's volumes."),
+        ("shard_snapshots", "Snapshots of the shard's volumes."),
+        ("shard_preserved_bytes", "Disk space that only the shard's snapshots occupy."),
         ("shard_sessions", "Sessions that are open in the shard."),
         ("resync_done_bytes", "Bytes that the running resync has completed."),
         ("resync_size_bytes", "Total bytes of the running resync."),

@@ -4131,6 +4131,12 @@ pub struct SpaceReport {
     /// If not 0, the `question` that this report answers.
     #[prost(fixed64, tag = "9")]
     pub answered: u64,
+    /// The size of the file system in slots. 0 means unknown.
+    #[prost(uint64, tag = "10")]
+    pub total_slots: u64,
+    /// Deleted snapshots may still free slots.
+    #[prost(bool, tag = "11")]
+    pub reclaims: bool,
 }
 /// The content of `RaftMessage.traces`.
 #[derive(Clone, PartialEq, ::prost::Message)]

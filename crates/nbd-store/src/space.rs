@@ -79,6 +79,8 @@ pub struct SpaceStatus {
     pub file: u64,
     /// Slots that fit in the free disk space. Other nodes on the same disk count this space too.
     pub disk: u64,
+    /// The size of the file system, or 0 if it is unknown.
+    pub total: u64,
     /// Slots that are pending, reserved, or kept as spares.
     pub claimed: u64,
     /// Checkpoints lack space, and the rest of the log is kept for mutations that free space.
@@ -94,6 +96,8 @@ pub struct SpaceGauge {
     reserve_bytes: u64,
     /// Slots that fitted in the free disk space at the last refresh, excluding the reserve.
     disk_slots: AtomicU64,
+    /// The size of the file system at the last refresh, in slots.
+    total_slots: AtomicU64,
     /// Slots that are free for the next checkpoint, or will be during it.
     free_slots: AtomicU64,
     /// Chunks in overlays, active and frozen.
@@ -227,6 +231,7 @@ impl SpaceGauge {
             segments,
             reserve_bytes: reserve_bytes.max(META_HEADROOM_BYTES),
             disk_slots: AtomicU64::new(0),
+            total_slots: AtomicU64::new(0),
             free_slots: AtomicU64::new(0),
             pending: AtomicU64::new(0),
             reserved: AtomicU64::new(0),
@@ -249,6 +254,7 @@ impl SpaceGauge {
         let kept = self.reserve_bytes + log_growth(&self.segments);
         let bytes = self.disk.space_available()?.saturating_sub(kept);
         self.disk_slots.store(bytes / (CHUNK_BYTES + META_BYTES_PER_CHUNK), Ordering::Relaxed);
+        self.total_slots.store(self.disk.space_total()? / CHUNK_BYTES, Ordering::Relaxed);
         Ok(())
     }
 
@@ -321,6 +327,7 @@ impl SpaceGauge {
         SpaceStatus {
             file: self.free_slots.load(Ordering::Relaxed),
             disk: self.disk_slots.load(Ordering::Relaxed),
+            total: self.total_slots.load(Ordering::Relaxed),
             claimed: self.claimed().saturating_sub(allocated) + SPARE_SLOTS,
             trims_only: self.keeps_log_for_trims(),
         }
@@ -398,6 +405,16 @@ impl SpaceGauge {
     /// Records whether deleted snapshots may still occupy slots.
     pub(crate) fn set_reclaimable(&self, is_reclaimable: bool) {
         self.is_reclaimable.store(is_reclaimable, Ordering::Relaxed);
+    }
+
+    /// Whether deleted snapshots may still occupy slots.
+    pub(crate) fn is_reclaimable(&self) -> bool {
+        self.is_reclaimable.load(Ordering::Relaxed)
+    }
+
+    /// Whether the last checkpoint ran out of space.
+    pub(crate) fn checkpoint_lacks_space(&self) -> bool {
+        self.checkpoint_lacks_space.load(Ordering::Relaxed)
     }
 
     /// Upper bound of the slots that the overlays will need.

@@ -44,6 +44,11 @@ pub trait Disk: Send + Sync + Debug + 'static {
     /// Bytes that an unprivileged writer can still use.
     fn space_available(&self) -> io::Result<u64>;
 
+    /// The size of the file system in bytes, or 0 if it is unknown.
+    fn space_total(&self) -> io::Result<u64> {
+        Ok(0)
+    }
+
     /// Takes an exclusive lock on the file without waiting, or fails with `WouldBlock`. The lock is
     /// held until the guard is dropped or the process exits.
     fn lock(&self, name: &str) -> io::Result<Box<dyn DiskLock>>;

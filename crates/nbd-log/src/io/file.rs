@@ -123,6 +123,11 @@ impl Disk for FileDisk {
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
+    fn space_total(&self) -> io::Result<u64> {
+        let stat = retry_on_intr(|| rustix::fs::statvfs(&self.dir))?;
+        Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
+    }
+
     fn lock(&self, name: &str) -> io::Result<Box<dyn DiskLock>> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false);

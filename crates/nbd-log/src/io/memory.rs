@@ -400,6 +400,10 @@ impl Disk for MemoryDisk {
         })
     }
 
+    fn space_total(&self) -> io::Result<u64> {
+        self.run_nonblocking(|state| Ok(state.capacity.unwrap_or(0)))
+    }
+
     fn lock(&self, name: &str) -> io::Result<Box<dyn DiskLock>> {
         self.open(name, OpenMode::CreateOrOpen)?;
         self.run(|state| {

@@ -309,6 +309,7 @@ impl<'a> NodeContext<'a> {
             shutdown.spawn(expire_sessions(shard.clone()));
             shutdown.spawn(free_silent_writers(shard.clone()));
             shutdown.spawn(end_attachments(shard.clone()));
+            shutdown.spawn(crate::schedules::run(shard.clone()));
         }
         HostedShards { hosted, clients, access }
     }

@@ -137,6 +137,9 @@ impl ControlLeader<'_> {
         let key = check::key(&key)?;
         let admitted = self.shard.admit_volume(&name);
         admitted.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        if self.shard.is_reserved_name(&name).await.map_err(|error| run_error(&error))? {
+            return Err(Status::invalid_argument(Rejection::ReservedName.to_string()));
+        }
         let labels = check::labels("labels", labels)?;
         let new = NewVolume {
             name: &name,
@@ -180,9 +183,6 @@ impl ControlLeader<'_> {
                 let volume = self.reader().volume_by_name(name);
                 let text = "the key was used to create a volume with other settings";
                 Err(refused(v1::Conflict::KeyReused, volume.as_ref(), 0, text))
-            }
-            Outcome::Rejected(reserved @ Rejection::ReservedName) => {
-                Err(Status::invalid_argument(reserved.to_string()))
             }
             Outcome::Rejected(Rejection::LimitReached) => {
                 let text = "the shard has reached its maximum number of volumes";

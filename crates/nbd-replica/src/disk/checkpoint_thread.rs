@@ -1,12 +1,13 @@
 //! The checkpoint thread, which owns the data file and the metadata database.
 //!
 //! The thread flushes data from the log to the data file, and stores chunks from peers. It also
-//! prefills a spare log segment, measures free space, and returns unused space to the file system.
+//! prefills a spare log segment, measures free space, frees the slots of deleted snapshots, and
+//! returns unused space to the file system.
 //!
 //! A checkpoint runs when enough log has accumulated, or when dirty data reaches [`DIRTY_AGE_MAX`].
-//! A full log, a space reservation and shutdown also request one. A damaged block that was partly
-//! overwritten blocks the checkpoint (see [`BlockedCheckpoint`]). The thread then retries until it
-//! succeeds.
+//! A full log, a space reservation, a deleted snapshot and shutdown also request one. A damaged
+//! block that was partly overwritten blocks the checkpoint (see [`BlockedCheckpoint`]). The thread
+//! then retries until it succeeds.
 //!
 //! Jobs such as [`CheckpointHandle::write_chunks`] run in order between checkpoints. At most
 //! [`JOBS_PER_BATCH`] jobs run before a checkpoint that is due.
@@ -31,6 +32,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tracing::{debug, info, warn};
 
 use crate::disk::failure::Failure;
+use crate::disk::space::reclaim::ReclaimPace;
 use crate::disk::space::returns::SpaceReturns;
 use crate::group::handle::GroupHandle;
 use crate::metrics::CheckpointMetrics;
@@ -368,6 +370,7 @@ impl CheckpointThread {
         let mut dirty_since = None;
         let mut blocked: Option<BlockedCheckpoint> = None;
         let mut returns = SpaceReturns::new(Instant::now());
+        let mut reclaim = ReclaimPace::new(Instant::now());
         loop {
             let WorkBatch { requested, stop, jobs } = self.wait().await;
             if self.failure.is_set() {
@@ -389,6 +392,8 @@ impl CheckpointThread {
                 dirty_since.get_or_insert_with(Instant::now);
             }
             let aged = dirty_since.is_some_and(|since: Instant| since.elapsed() >= DIRTY_AGE_MAX);
+            let deleted = self.groups.iter().any(|group| group.reader().has_deleted_snapshots());
+            let aged = reclaim.needs_checkpoint(Instant::now(), deleted) || aged;
             // A blocked checkpoint is always due, because no log is freed until it succeeds.
             let is_due =
                 asked || stop || aged || blocked.is_some() || self.checkpointer.should_run();
@@ -399,6 +404,7 @@ impl CheckpointThread {
                 dirty_since = None;
                 let since = blocked.as_ref().map(|blocked| blocked.since);
                 let ended = self.checkpoint(&metrics, since);
+                reclaim.checkpoint_ended();
                 // Finish returning the space that a previous run left pending. Writers may need
                 // exactly this space, and the thread is never idle while they wait.
                 if !stop {
@@ -421,6 +427,7 @@ impl CheckpointThread {
                 // The caller either asks again or continues without a checkpoint.
                 self.handle.shared.done.send_replace(requested);
             } else if !is_due {
+                self.reclaim(&mut reclaim);
                 let due = returns.due(Instant::now(), || self.checkpointer.unused_slots());
                 returns.returned(self.return_space(due));
             }
@@ -429,6 +436,19 @@ impl CheckpointThread {
                 return;
             }
         }
+    }
+
+    /// Frees some slots of deleted snapshots, if there are any and the pace allows it.
+    fn reclaim(&mut self, pace: &mut ReclaimPace) {
+        let started = Instant::now();
+        if !self.checkpointer.has_reclaimable() || !pace.allows_step(started) {
+            return;
+        }
+        match self.checkpointer.reclaim() {
+            Ok(slots) => debug!(slots, "freed slots of deleted snapshots"),
+            Err(error) => self.fail_if_fatal(&error, "freeing the space of deleted snapshots"),
+        }
+        pace.step_ended(started, Instant::now());
     }
 
     /// Returns the space of at most `max` free slots to the file system, and counts those slots.

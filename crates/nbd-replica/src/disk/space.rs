@@ -18,13 +18,17 @@
 //! - [`ledger`]: calculates the limit.
 //! - [`keeper`]: exchanges reports and runs recounts, as part of the group task.
 //! - [`fence`]: keeps reservations valid when a snapshot is taken.
+//! - [`shortage`]: decides whether a voter's disk is almost full.
+//! - [`reclaim`]: decides when the slots of deleted snapshots are freed.
 //! - [`returns`]: decides when the space of deleted data returns to the file system.
 
 pub(crate) mod fence;
 pub(crate) mod keeper;
 pub(crate) mod ledger;
+pub(crate) mod reclaim;
 pub(crate) mod returns;
 pub(crate) mod shard;
+pub(crate) mod shortage;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

@@ -91,6 +91,10 @@ async fn update_usage(groups: &[GroupHandle]) {
         let (shard, reader) = (group.shard().to_string(), group.reader().clone());
         let provisioned = float(reader.provisioned_bytes());
         gauge!("shard_provisioned_bytes", "shard" => shard.clone()).set(provisioned);
+        gauge!("shard_snapshots", "shard" => shard.clone())
+            .set(float(reader.snapshot_count() as u64));
+        gauge!("shard_preserved_bytes", "shard" => shard.clone())
+            .set(float(reader.preserved_total()));
         let result = spawn_blocking(move || ShardReader::allocated_total(&reader));
         match result.await {
             Ok(Ok(bytes)) => gauge!("shard_allocated_bytes", "shard" => shard).set(float(bytes)),

@@ -140,7 +140,7 @@ impl GroupTask {
             metrics: GroupMetrics::new(shard),
             replication_timer: ReplicationTimer::default(),
             trace: GroupTrace::new(parts.tracer.clone()),
-            space: SpaceKeeper::new(shard, parts.replica_id, node, space),
+            space: SpaceKeeper::new(parts.reader.clone(), parts.replica_id, node, space),
             disk_reads: DiskReadWatch::default(),
             parts,
         };

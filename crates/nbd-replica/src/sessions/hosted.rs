@@ -122,6 +122,15 @@ impl HostedShard {
         Err(error)
     }
 
+    /// Whether `name` would create a volume that the shard's level does not allow. The log cannot
+    /// decide this, because a joining replica replays old entries at the newest level.
+    pub(crate) async fn is_reserved_name(&self, name: &str) -> Result<bool, RunError> {
+        if nbd_model::is_new_volume_name(name, self.group.reader().format_level()) {
+            return Ok(false);
+        }
+        self.read_as_leader(|| self.group.reader().volume_by_name(name).is_none()).await
+    }
+
     /// Proposes a command of a front end. A refusal is an outcome, because front ends retry after
     /// an error.
     pub(crate) async fn run(&self, command: Bytes) -> Result<Outcome, RunError> {
@@ -137,6 +146,11 @@ impl HostedShard {
             }
             Some(Command::CreateVolume { body, .. }) if may_hide_snapshot(body.name) => {
                 return refused;
+            }
+            Some(Command::CreateVolume { body, .. })
+                if self.is_reserved_name(body.name).await? =>
+            {
+                return Ok(Outcome::Rejected(Rejection::ReservedName));
             }
             Some(Command::OpenReader { .. } | Command::OpenWriter(_)) if !has_writers() => {
                 return refused;

@@ -12,7 +12,7 @@ use nbd_model::outcome::shared_labels;
 use nbd_model::{
     Access, ByteRange, Command, Epoch, FormatLevel, Labels, LogIndex, Mutation, MutationKind,
     Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term, VolumeId, VolumeInfo,
-    VolumeResize, decode_all, is_new_volume_name,
+    VolumeResize, decode_all,
 };
 
 use super::EntryContent;
@@ -534,9 +534,6 @@ impl Metadata {
         }
         if !is_volume_size(size) {
             return Outcome::Rejected(Rejection::BadCommand);
-        }
-        if !is_new_volume_name(name, self.members.level) {
-            return Outcome::Rejected(Rejection::ReservedName);
         }
         if self.volumes.len() >= VOLUMES_MAX || self.volumes_created == u32::MAX {
             return Outcome::Rejected(Rejection::LimitReached);

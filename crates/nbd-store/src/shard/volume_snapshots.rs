@@ -228,6 +228,23 @@ impl ShardReader {
         base.preserved_counts().of_shard(id).saturating_sub(holes) * CHUNK_BYTES
     }
 
+    /// Whether a snapshot was deleted since the last checkpoint began. Its slots are reclaimed only
+    /// after the next checkpoint.
+    #[must_use]
+    pub fn has_deleted_snapshots(&self) -> bool {
+        self.shard.state.read().metadata.snapshots.has_released()
+    }
+
+    /// Whether deleted snapshots may still free slots on this node.
+    #[must_use]
+    pub fn is_reclaiming(&self) -> bool {
+        let (state, space) = (self.shard.state.read(), &self.shard.space);
+        let frozen = state.frozen.as_ref().map(|frozen| &frozen.metadata.snapshots.released);
+        // A checkpoint that lacks space has freed all that it can, but its state stays frozen.
+        let is_running = frozen.is_some_and(|it| !it.is_empty()) && !space.checkpoint_lacks_space();
+        state.metadata.snapshots.has_released() || is_running || space.is_reclaimable()
+    }
+
     /// The number of snapshots of all volumes.
     #[must_use]
     pub fn snapshot_count(&self) -> usize {

@@ -332,6 +332,11 @@ impl Snapshots {
         self.changes.released.insert(info.branch);
     }
 
+    /// Whether a branch has lost a reference since the last freeze.
+    pub(crate) fn has_released(&self) -> bool {
+        !self.changes.released.is_empty()
+    }
+
     /// Returns the changes since the last call.
     pub(crate) fn take_changes(&mut self) -> SnapshotChanges {
         std::mem::take(&mut self.changes)

@@ -25,7 +25,8 @@ pub(crate) fn open(disk: &MemoryDisk) -> Node {
     let mut node = Node::open_with(disk, options()).unwrap();
     if node.index == LogIndex::ZERO {
         let levels = [FormatLevel::CLUSTER_ID, FormatLevel::WRITERS, FormatLevel::SNAPSHOTS];
-        let raises = levels.map(|level| nbd_model::encode_set_format_level(level, &[]));
+        let members: Vec<_> = node.reader.membership().all().collect();
+        let raises = levels.map(|level| nbd_model::encode_set_format_level(level, &members));
         node.propose(raises.concat().into()).unwrap();
     }
     node

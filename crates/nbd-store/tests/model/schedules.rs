@@ -22,9 +22,9 @@ fn labels(names: impl IntoIterator<Item = impl ToString>) -> Labels {
 }
 
 #[test]
-fn the_level_of_the_shard_decides_about_snapshots_and_names() {
+fn the_level_of_the_shard_decides_about_snapshots() {
     let mut node = Node::open(&MemoryDisk::new(1)).unwrap();
-    let volume = node.prepare("old@name", 4096).unwrap();
+    let volume = node.prepare("v", 4096).unwrap();
     for level in [FormatLevel::CLUSTER_ID, FormatLevel::WRITERS, FormatLevel::SNAPSHOTS] {
         for command in [
             create(&[volume], "s", None),
@@ -39,9 +39,9 @@ fn the_level_of_the_shard_decides_about_snapshots_and_names() {
     }
     let taken = propose(&mut node, create(&[volume], "s", None));
     assert!(matches!(taken, Outcome::SnapshotsCreated(_)), "{taken:?}");
-    let mut named = |name| propose(&mut node, encode_create_volume(name, 4096, "").unwrap());
-    assert!(matches!(named("old@name"), Outcome::VolumeExists(_)));
-    assert_eq!(named("new@name"), Outcome::Rejected(Rejection::ReservedName));
+    // A joining replica replays this command from an earlier level, so only the leader checks it.
+    let created = propose(&mut node, encode_create_volume("old@name", 4096, "").unwrap());
+    assert!(matches!(created, Outcome::VolumeCreated(_)), "{created:?}");
 }
 
 #[test]

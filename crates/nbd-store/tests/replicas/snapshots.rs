@@ -173,7 +173,8 @@ fn a_reset_leaves_only_whole_histories() {
         let is_finished = node.checkpointer.reset(SHARD, &formation(2)).is_ok();
         drop(node);
         let mut node = open(&disk.after_crash(n));
-        if node.reader.applied() == LogIndex::ZERO {
+        // An emptied shard has only the entry that `open` adds.
+        if node.reader.applied() == LogIndex(1) {
             assert_eq!(node.reader.snapshot_count(), 0);
             let bytes = node.reader.allocated_total().unwrap();
             assert!(bytes == 0 || !is_finished, "{bytes} bytes remain");

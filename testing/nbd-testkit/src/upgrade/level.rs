@@ -10,10 +10,10 @@ use crate::ClientError;
 /// The format level of the release's data.
 const LEVEL: u64 = 1;
 
-const TARGET_LEVEL: u64 = 3;
+const TARGET_LEVEL: u64 = 4;
 
 /// The version of the metadata database at [`TARGET_LEVEL`], which the release does not know.
-const LOCKED_FORMAT: &str = "format version 5";
+const LOCKED_FORMAT: &str = "format version 6";
 
 /// The exit code of `nbdctl` for a conflict.
 const CONFLICT: i32 = 3;

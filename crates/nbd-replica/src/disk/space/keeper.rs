@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use nbd_consensus::{OutMessage, RaftStatus, Role};
-use nbd_model::{LogIndex, ReplicaId, ShardId};
+use nbd_model::{LogIndex, ReplicaId};
 use nbd_rpc::v1::SpaceReport;
 use nbd_service::tasks;
 use nbd_service::workers::spawn_blocking;
@@ -34,7 +34,7 @@ const FULL_SLOTS: u64 = 16;
 
 /// Tracks the disk space of a shard for one replica.
 pub(crate) struct SpaceKeeper {
-    shard: ShardId,
+    reader: ShardReader,
     replica: ReplicaId,
     node: NodeSpace,
     space: Arc<ShardSpace>,
@@ -72,14 +72,14 @@ struct PendingRecount {
 
 impl SpaceKeeper {
     pub(crate) fn new(
-        shard: ShardId,
+        reader: ShardReader,
         replica: ReplicaId,
         node: NodeSpace,
         space: Arc<ShardSpace>,
     ) -> Self {
         space.allow(ReservationLimit::ALL);
         Self {
-            shard,
+            reader,
             replica,
             node,
             space,
@@ -122,7 +122,7 @@ impl SpaceKeeper {
         }
         self.sent.insert(to, SentReport { tick: self.ticks, trims_only, question });
         let answer = if answers { self.answer.take() } else { None };
-        let report = answer.unwrap_or_else(|| self.node.report(applied, 0));
+        let report = answer.unwrap_or_else(|| self.node.report(&self.reader, applied, 0));
         Some(SpaceReport { question, ..report })
     }
 
@@ -199,6 +199,7 @@ impl SpaceKeeper {
             // Release waiting mutations. Their proposals will report the leader change.
             self.space.allow(ReservationLimit::ALL);
             *self.space.full_logs.lock() = FullLogs::default();
+            *self.space.shortage.lock() = None;
             self.space.completed.send_replace(self.space.requested.load(Ordering::Relaxed));
         }
     }
@@ -220,13 +221,18 @@ impl SpaceKeeper {
         let members: Vec<MemberProgress> = others.chain([local]).collect();
         let reserved = self.space.tally.reserved();
         if self.question.is_none() || self.ticks.is_multiple_of(REPORT_TICKS) {
-            self.ledger.on_own_report(self.replica, self.node.report(status.applied, 0), reserved);
+            self.ledger.on_own_report(
+                self.replica,
+                self.node.report(&self.reader, status.applied, 0),
+                reserved,
+            );
         }
         self.ledger.retain_members(&members);
         self.sent.retain(|replica, _| members.iter().any(|member| member.replica == *replica));
         let allowance = self.ledger.allowance(&members);
         self.space.allow(allowance);
         *self.space.full_logs.lock() = self.ledger.full_logs(&members);
+        *self.space.shortage.lock() = self.ledger.shortage(&members);
         let Some(question) = &self.question else { return };
         let is_awaited = |member: &MemberProgress| {
             member.voter
@@ -249,7 +255,7 @@ impl SpaceKeeper {
             return;
         }
         self.logged_full = is_full;
-        let (shard, replica) = (self.shard, allowance.fullest.unwrap_or(self.replica));
+        let (shard, replica) = (self.reader.shard(), allowance.fullest.unwrap_or(self.replica));
         if is_full {
             warn!(
                 %shard, %replica,
@@ -291,8 +297,10 @@ fn has_plenty(report: &SpaceReport, replicas: u64) -> bool {
 impl NodeSpace {
     /// Builds a report that covers the entries up to `applied`. `allocated` is the number of
     /// changed chunks that need no new slot.
-    fn report(&self, applied: LogIndex, allocated: u64) -> SpaceReport {
-        let SpaceStatus { file, disk, claimed, trims_only } = self.gauge.status(allocated);
+    fn report(&self, reader: &ShardReader, applied: LogIndex, allocated: u64) -> SpaceReport {
+        // Read this first, so that the numbers include the slots of a finished reclaim.
+        let reclaims = reader.is_reclaiming();
+        let SpaceStatus { file, disk, total, claimed, trims_only } = self.gauge.status(allocated);
         SpaceReport {
             applied: applied.0,
             disk: self.disk,
@@ -303,6 +311,8 @@ impl NodeSpace {
             trims_only,
             question: 0,
             answered: 0,
+            total_slots: total,
+            reclaims,
         }
     }
 
@@ -319,7 +329,7 @@ impl NodeSpace {
         let count = move || {
             let allocated = reader.pending_allocated()?;
             node.gauge.refresh().map_err(ReadError::Io)?;
-            Ok::<_, ReadError>(node.report(applied, allocated))
+            Ok::<_, ReadError>(node.report(&reader, applied, allocated))
         };
         let report = spawn_blocking(count).await.ok()?.ok()?;
         Some((report, reserved))

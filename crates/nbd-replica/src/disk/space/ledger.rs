@@ -21,6 +21,8 @@ use nbd_model::{LogIndex, ReplicaId};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1::SpaceReport;
 
+use super::shortage::Shortage;
+
 /// Number of samples to keep. At one sample every 100 ms, they cover a follower that is 25 s
 /// behind.
 const SAMPLES_MAX: usize = 256;
@@ -197,6 +199,13 @@ impl Ledger {
             trims_only: last == VoterState::LogFull,
             fullest: *fullest,
         }
+    }
+
+    /// Finds an active voter whose disk is almost full. `members` includes this replica.
+    pub(super) fn shortage(&self, members: &[MemberProgress]) -> Option<Shortage> {
+        let voters = members.iter().filter(|member| member.voter && member.active);
+        let newest = |id| Some((id, self.reports.get(&id)?.newest.report));
+        Shortage::of(&voters.filter_map(|voter| newest(voter.replica)).collect::<Vec<_>>())
     }
 
     /// Finds the voters with full logs. `members` includes this replica.

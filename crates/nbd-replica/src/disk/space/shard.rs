@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use super::fence::SnapshotFence;
 use super::ledger::{FullLogs, ReservationLimit};
+use super::shortage::Shortage;
 
 /// Timeout of a recount. The group task gives up sooner, so this applies only if it has stopped.
 const RECOUNT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,6 +28,8 @@ pub(crate) struct ShardSpace {
     trims_only: AtomicBool,
     /// Known only to a leader.
     pub(super) full_logs: Mutex<FullLogs>,
+    /// Known only to a leader.
+    pub(super) shortage: Mutex<Option<Shortage>>,
     /// Sequence number of the latest recount request.
     pub(super) requested: AtomicU64,
     /// The latest request that a finished recount covers.
@@ -39,8 +42,8 @@ impl Default for ShardSpace {
         let (tally, completed) = (Arc::default(), watch::Sender::new(0));
         let (limit, trims_only) = (AtomicU64::new(u64::MAX), AtomicBool::new(false));
         let (full_logs, requested) = (Mutex::default(), AtomicU64::new(0));
-        let snapshots = SnapshotFence::default();
-        Self { tally, limit, trims_only, full_logs, requested, completed, snapshots }
+        let (shortage, snapshots) = (Mutex::default(), SnapshotFence::default());
+        Self { tally, limit, trims_only, full_logs, shortage, requested, completed, snapshots }
     }
 }
 
@@ -81,6 +84,11 @@ impl ShardSpace {
     /// space.
     pub(crate) fn full_logs(&self) -> FullLogs {
         self.full_logs.lock().clone()
+    }
+
+    /// Returns `None` unless this replica leads, and the disk of a voter is almost full.
+    pub(crate) fn shortage(&self) -> Option<Shortage> {
+        *self.shortage.lock()
     }
 
     pub(super) fn allow(&self, allowance: ReservationLimit) {

@@ -2,6 +2,7 @@
 
 mod cached_reads;
 mod snapshots;
+mod snapshot_space;
 mod support;
 mod writers;
 

@@ -85,6 +85,14 @@ impl Leader {
 
     /// Starts a node whose shard never rises above `level_max`.
     pub(super) async fn start_at(level_max: nbd_model::FormatLevel) -> Self {
+        Self::start_on(level_max, None).await
+    }
+
+    /// Like [`Self::start_at`]. Without a `disk`, the node uses a temporary directory.
+    pub(super) async fn start_on(
+        level_max: nbd_model::FormatLevel,
+        disk: Option<Arc<dyn nbd_log::io::Disk>>,
+    ) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let cluster = ClusterConfig::from_toml(CLUSTER, Path::new("cluster.toml")).unwrap();
         let mut tuning = Tuning::defaults();
@@ -99,7 +107,7 @@ impl Leader {
         config.listen.grpc = free.clone();
         config.listen.http = free;
         config.level_max = level_max;
-        let replica = Replica::start(config, recorder()).await.unwrap();
+        let replica = Replica::start_on(disk, config, recorder()).await.unwrap();
         let hosted = replica.shards.values().next().unwrap().clone();
         let shard = hosted.client(access());
         let create = command::encode_create_volume("vol", 256 << 20, "").unwrap();
@@ -221,6 +229,15 @@ impl Client {
             self.session.submit(seq, command, token, None, None).await.unwrap();
         }
         count
+    }
+
+    /// Allocates a range as zeroes, and waits for the result.
+    pub(super) async fn zero(&mut self, offset: u64, len: u64) {
+        let seq = self.session.reserve(1);
+        let (id, epoch, volume) = (self.session.id(), self.session.epoch(), self.session.volume());
+        let command = command::encode_write_zeroes(id, epoch, seq, volume, offset, len, true);
+        self.session.submit(seq, command, 0, None, None).await.unwrap();
+        self.done(1).await;
     }
 
     pub(super) async fn trim(&mut self, token: usize, offset: u64, len: u64) {

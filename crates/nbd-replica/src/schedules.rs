@@ -1,0 +1,57 @@
+//! Takes and deletes automatic snapshots on the leader of a shard.
+//!
+//! - [`plan`]: decides which snapshots are due or expired.
+//! - [`rotation`]: carries out the schedules of all volumes.
+//! - [`shortage`]: deletes the oldest automatic snapshots while a disk is almost full.
+//!
+//! The log holds all state that matters, so a new leader simply continues. Deletions are never
+//! forced, so the log rejects them for a snapshot that a client or a clone uses.
+
+mod plan;
+mod rotation;
+mod shortage;
+
+use std::time::Duration;
+
+use metrics::{Counter, counter};
+use nbd_front::RunError;
+use nbd_model::{Outcome, SnapshotInfo, encode_delete_snapshot};
+use tracing::debug;
+
+use self::rotation::Rotation;
+use self::shortage::Relief;
+use crate::sessions::hosted::HostedShard;
+
+/// Pause between two checks of the schedules, and of the free space.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Delay before another attempt to take or delete a snapshot.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Runs until the node stops.
+pub(crate) async fn run(shard: HostedShard) {
+    // A snapshot can wait for a checkpoint that lacks space. That must not delay the deletions.
+    let both = async { tokio::join!(Rotation::new(&shard).run(), Relief::new(&shard).run()) };
+    shard.hosting.shutdown.token().run_until_cancelled(both).await;
+}
+
+/// Whether this replica leads, and has applied the entries of earlier leaders.
+fn is_serving(shard: &HostedShard) -> bool {
+    shard.group.route().borrow().serving
+}
+
+fn deletion_counter(shard: &HostedShard, reason: &'static str) -> Counter {
+    let shard = shard.group.shard().to_string();
+    counter!("snapshots_automatic_deleted_total", "shard" => shard, "reason" => reason)
+}
+
+/// Deletes a snapshot, unless it is in use. Returns whether it was deleted.
+async fn delete_unused(shard: &HostedShard, snapshot: &SnapshotInfo) -> Result<bool, RunError> {
+    // The log would reject the deletion too, but each attempt costs an entry.
+    if shard.group.reader().sessions_of(snapshot.id) > 0 {
+        return Ok(false);
+    }
+    let outcome = shard.group.run(encode_delete_snapshot(snapshot.id, false)).await?;
+    debug!(volume = %snapshot.volume.0, name = %snapshot.name, ?outcome, "automatic deletion");
+    Ok(matches!(outcome, Outcome::SnapshotDeleted { .. }))
+}

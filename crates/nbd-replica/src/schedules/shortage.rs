@@ -1,0 +1,82 @@
+//! Deletes the oldest automatic snapshots, one at a time, while a voter's disk is almost full.
+
+use metrics::Counter;
+use nbd_front::RunError;
+use nbd_model::{LogIndex, ReplicaId, SnapshotInfo, VolumeId};
+use nbd_store::ShardReader;
+use tracing::info;
+
+use super::{CHECK_INTERVAL, RETRY_DELAY, delete_unused, deletion_counter, is_serving, plan};
+use crate::sessions::hosted::HostedShard;
+
+/// Snapshots to list under one lock of the shard.
+const PAGE_SNAPSHOTS: usize = 512;
+
+/// Frees disk space for one shard.
+pub(super) struct Relief<'a> {
+    shard: &'a HostedShard,
+    deleted: Counter,
+}
+
+impl<'a> Relief<'a> {
+    pub(super) fn new(shard: &'a HostedShard) -> Self {
+        Self { shard, deleted: deletion_counter(shard, "space") }
+    }
+
+    pub(super) async fn run(self) {
+        let group = &self.shard.group;
+        // The reports must cover this entry, so that they show the effect of earlier deletions.
+        let mut awaited: Option<LogIndex> = None;
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if !is_serving(self.shard) {
+                awaited = None;
+                continue;
+            }
+            let index = *awaited.get_or_insert_with(|| group.reader().applied());
+            let shortage = group.space().shortage();
+            let Some(shortage) = shortage.filter(|it| it.reclaimed >= Some(index)) else {
+                continue;
+            };
+            let deleted = self.delete_oldest(shortage.replica).await;
+            awaited = Some(group.reader().applied());
+            if matches!(deleted, Ok(false)) {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    /// Returns whether a snapshot was deleted. `full` is the replica that lacks space.
+    async fn delete_oldest(&self, full: ReplicaId) -> Result<bool, RunError> {
+        let (reader, shard) = (self.shard.group.reader(), self.shard.group.shard());
+        for snapshot in plan::expendable(all_snapshots(reader)) {
+            // The snapshots of a volume without preserved data occupy no space.
+            if reader.preserved_bytes(snapshot.volume) > 0
+                && delete_unused(self.shard, &snapshot).await?
+            {
+                self.deleted.increment(1);
+                let volume = reader.volume(snapshot.volume).map(|info| info.name);
+                info!(
+                    target: "audit", who = "schedule", %shard, replica = %full,
+                    volume = volume.as_deref(), snapshot = %snapshot.name,
+                    "deleted an automatic snapshot, because the disk of a replica is almost full"
+                );
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// The snapshots of all volumes, oldest first.
+fn all_snapshots(reader: &ShardReader) -> Vec<SnapshotInfo> {
+    let mut all: Vec<SnapshotInfo> = Vec::new();
+    loop {
+        let after = all.last().map_or(VolumeId(0), |last| last.id);
+        let (page, more) = reader.snapshots_after(after, PAGE_SNAPSHOTS);
+        all.extend(page);
+        if !more {
+            return all;
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! What the leader does about snapshots when its disk is full, or its format level is too low.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use nbd_front::SessionEvent;
+use nbd_log::io::MemoryDisk;
+use nbd_model::limits::{CHUNK_BYTES, to_usize};
+use nbd_model::{
+    FormatLevel, Labels, NewSnapshot, Outcome, Rejection, VolumeId, encode_automatic_snapshot,
+    encode_create_volume,
+};
+use nbd_planted::{Fault, plant};
+use nbd_relay::RequestFailure;
+use nbd_store::limits::LAYERS_MAX;
+
+use super::support::{Client, DEADLINE, Leader};
+
+const CHUNK: usize = to_usize(CHUNK_BYTES);
+
+fn snapshot(volume: VolumeId, name: &str) -> Bytes {
+    let (volumes, labels) = (&[volume], &Labels::new());
+    encode_automatic_snapshot(&NewSnapshot { volumes, name, labels, key: None, now_ms: 1 }).unwrap()
+}
+
+async fn take(leader: &Leader, name: &str) -> Outcome {
+    let command = snapshot(leader.volume, name);
+    leader.hosted.run_snapshot_command(&[leader.volume], command).await.unwrap()
+}
+
+async fn wait_until(what: &str, holds: impl Fn() -> bool) {
+    let polling = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(DEADLINE, polling).await.unwrap_or_else(|_| panic!("waited for {what}"));
+}
+
+/// Starts a leader at the level of snapshots.
+async fn start_on(disk: &MemoryDisk) -> Leader {
+    let leader = Leader::start_on(FormatLevel::LATEST, Some(Arc::new(disk.clone()))).await;
+    let level = || leader.hosted.group.reader().format_level();
+    wait_until("the latest level", || level() == FormatLevel::LATEST).await;
+    leader
+}
+
+/// Starts a leader whose disk has space for about `chunks` chunks.
+async fn start_small(chunks: u64) -> Leader {
+    let (disk, mut capacity) = (MemoryDisk::new(1), 4 << 30);
+    disk.set_capacity(capacity);
+    let leader = start_on(&disk).await;
+    let space = &leader.hosted.hosting.reservations.space;
+    while space.available_bytes() > chunks * CHUNK_BYTES {
+        capacity -= space.available_bytes() - chunks * CHUNK_BYTES;
+        disk.set_capacity(capacity);
+        space.refresh().unwrap();
+    }
+    leader
+}
+
+/// Returns whether the write had space.
+async fn write(client: &mut Client, chunk: u64) -> bool {
+    client.write(0, chunk * CHUNK_BYTES, &vec![7; CHUNK]).await;
+    is_written(&client.event().await)
+}
+
+fn is_written(event: &SessionEvent) -> bool {
+    match event {
+        SessionEvent::Mutation { outcome: Outcome::Done, .. } => true,
+        SessionEvent::Refused { failed: RequestFailure::NoSpace, .. } => false,
+        other => panic!("{other:?}"),
+    }
+}
+
+// Goal: the log gets no write for which a checkpoint has no slot (M1).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_overwrite_is_counted_again_if_a_snapshot_overtakes_it() {
+    for fault in [None, Some(Fault::CountOutlivesSnapshot)] {
+        let leader = start_small(16).await;
+        let mut client = Client::open(&leader.shard, leader.volume).await;
+        let mut chunk = 0;
+        while write(&mut client, chunk).await {
+            chunk += 1;
+        }
+        assert!(write(&mut client, 0).await, "an overwrite needs no space");
+        leader.hosted.hosting.reservations.checkpoints.complete().await;
+
+        client.write(0, 0, &vec![8; CHUNK]).await;
+        let reserved = client.session.wait().await;
+        assert!(matches!(take(&leader, "s").await, Outcome::SnapshotsCreated(_)));
+        plant(fault);
+        assert!(client.session.handle(reserved).await.unwrap().is_none());
+        plant(None);
+        assert_eq!(is_written(&client.event().await), fault.is_some());
+        drop(client);
+        leader.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_disk_costs_only_the_oldest_automatic_snapshot_that_frees_enough() {
+    // With the log and the reserve, 5 % of this disk are about 490 chunks.
+    let leader = start_small(1500).await;
+    let reader = leader.hosted.group.reader().clone();
+    let mut client = Client::open(&leader.shard, leader.volume).await;
+    client.zero(0, 400 * CHUNK_BYTES).await;
+    take(&leader, "oldest").await;
+    client.zero(0, 400 * CHUNK_BYTES).await;
+    take(&leader, "older").await;
+    take(&leader, "newest").await;
+    client.zero(0, 350 * CHUNK_BYTES).await;
+    leader.hosted.hosting.reservations.checkpoints.complete().await;
+
+    wait_until("the space of the oldest snapshot", || {
+        reader.preserved_bytes(leader.volume) == 350 * CHUNK_BYTES
+            && leader.hosted.group.space().shortage().is_none()
+    })
+    .await;
+    let names: Vec<_> = reader.snapshots_of(leader.volume).into_iter().map(|it| it.name).collect();
+    assert_eq!(names, ["older".into(), "newest".into()]);
+    drop((client, reader));
+    leader.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshots_in_a_row_wait_for_checkpoints_and_new_names_have_no_at_sign() {
+    let leader = start_on(&MemoryDisk::new(1)).await;
+    for n in 0..2 * LAYERS_MAX {
+        assert!(matches!(take(&leader, &n.to_string()).await, Outcome::SnapshotsCreated(_)));
+    }
+    let create = encode_create_volume("a@b", 4096, "").unwrap();
+    let refused = leader.hosted.run(create.clone()).await;
+    assert_eq!(refused, Ok(Outcome::Rejected(Rejection::ReservedName)));
+    // An earlier level has admitted the name.
+    leader.hosted.group.run(create.clone()).await.unwrap();
+    assert!(matches!(leader.hosted.run(create).await, Ok(Outcome::VolumeExists(_))));
+    leader.stop().await;
+}
+
+// Goal: the previous release can still read the log of a shard at level 3.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_snapshot_is_proposed_below_its_level() {
+    let leader = Leader::start_at(FormatLevel::WRITERS).await;
+    // This program would stop at the entry.
+    assert_eq!(take(&leader, "s").await, Outcome::Rejected(Rejection::LevelTooLow));
+    let created = leader.hosted.run(encode_create_volume("a@b", 4096, "").unwrap()).await;
+    assert!(matches!(created, Ok(Outcome::VolumeCreated(_))));
+    leader.stop().await;
+}
