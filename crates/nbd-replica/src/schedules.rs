@@ -48,7 +48,8 @@ fn deletion_counter(shard: &HostedShard, reason: &'static str) -> Counter {
 /// Deletes a snapshot, unless it is in use. Returns whether it was deleted.
 async fn delete_unused(shard: &HostedShard, snapshot: &SnapshotInfo) -> Result<bool, RunError> {
     // The log would reject the deletion too, but each attempt costs an entry.
-    if shard.group.reader().sessions_of(snapshot.id) > 0 {
+    let reader = shard.group.reader();
+    if reader.sessions_of(snapshot.id) > 0 || !reader.clones_of(snapshot.id).is_empty() {
         return Ok(false);
     }
     let outcome = shard.group.run(encode_delete_snapshot(snapshot.id, false)).await?;

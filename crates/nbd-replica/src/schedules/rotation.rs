@@ -42,7 +42,9 @@ enum Failure {
     ShardLimit,
     #[error("earlier snapshots wait for a checkpoint: check the free disk space")]
     Layers,
-    #[error("the log has rejected the snapshot")]
+    #[error(
+        "the log has rejected the snapshot: deleted snapshots that clones need count towards the limits"
+    )]
     Rejected,
 }
 

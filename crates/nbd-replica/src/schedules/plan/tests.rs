@@ -34,6 +34,8 @@ impl Volume {
             key: 0,
             fingerprint: 0,
             is_automatic,
+            parent: None,
+            is_hidden: false,
         });
     }
 

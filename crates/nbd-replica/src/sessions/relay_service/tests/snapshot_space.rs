@@ -9,7 +9,7 @@ use nbd_log::io::MemoryDisk;
 use nbd_model::limits::{CHUNK_BYTES, to_usize};
 use nbd_model::{
     FormatLevel, Labels, NewSnapshot, Outcome, Rejection, VolumeId, encode_automatic_snapshot,
-    encode_create_volume,
+    encode_create_volume, encode_set_format_level,
 };
 use nbd_planted::{Fault, plant};
 use nbd_relay::RequestFailure;
@@ -41,8 +41,11 @@ async fn wait_until(what: &str, holds: impl Fn() -> bool) {
 /// Starts a leader at the level of snapshots.
 async fn start_on(disk: &MemoryDisk) -> Leader {
     let leader = Leader::start_on(FormatLevel::LATEST, Some(Arc::new(disk.clone()))).await;
-    let level = || leader.hosted.group.reader().format_level();
-    wait_until("the latest level", || level() == FormatLevel::LATEST).await;
+    let group = &leader.hosted.group;
+    let members: Vec<_> = group.reader().membership().all().collect();
+    for level in [FormatLevel::CLUSTER_ID, FormatLevel::WRITERS, FormatLevel::SNAPSHOTS] {
+        assert_eq!(group.run(encode_set_format_level(level, &members)).await, Ok(Outcome::Done));
+    }
     leader
 }
 
