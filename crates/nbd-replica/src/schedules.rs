@@ -25,9 +25,6 @@ use crate::sessions::hosted::HostedShard;
 /// Pause between two checks of the schedules, and of the free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Delay before another attempt to take or delete a snapshot.
-const RETRY_DELAY: Duration = Duration::from_secs(60);
-
 /// Runs until the node stops.
 pub(crate) async fn run(shard: HostedShard) {
     // A snapshot can wait for a checkpoint that lacks space. That must not delay the deletions.

@@ -1,6 +1,7 @@
 //! Takes the snapshots that are due, and deletes the expired ones.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use metrics::{Counter, counter};
 use nbd_front::{RunError, unix_time_ms};
@@ -10,8 +11,11 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::plan::{self, Periods, TimeSlot};
-use super::{CHECK_INTERVAL, RETRY_DELAY, delete_unused, deletion_counter, is_serving};
+use super::{CHECK_INTERVAL, delete_unused, deletion_counter, is_serving};
 use crate::sessions::hosted::HostedShard;
+
+/// Delay before another attempt to take or delete a snapshot.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Carries out the schedules of one shard.
 pub(super) struct Rotation<'a> {

@@ -6,7 +6,7 @@ use nbd_model::{LogIndex, ReplicaId, SnapshotInfo, VolumeId};
 use nbd_store::ShardReader;
 use tracing::info;
 
-use super::{CHECK_INTERVAL, RETRY_DELAY, delete_unused, deletion_counter, is_serving, plan};
+use super::{CHECK_INTERVAL, delete_unused, deletion_counter, is_serving, plan};
 use crate::sessions::hosted::HostedShard;
 
 /// Snapshots to list under one lock of the shard.
@@ -38,10 +38,11 @@ impl<'a> Relief<'a> {
             let Some(shortage) = shortage.filter(|it| it.reclaimed >= Some(index)) else {
                 continue;
             };
-            let deleted = self.delete_oldest(shortage.replica).await;
-            awaited = Some(group.reader().applied());
-            if matches!(deleted, Ok(false)) {
-                tokio::time::sleep(RETRY_DELAY).await;
+            // An interrupted deletion may still take effect.
+            if group.reader().preserved_total() > 0
+                && self.delete_oldest(shortage.replica).await != Ok(false)
+            {
+                awaited = Some(group.reader().applied());
             }
         }
     }

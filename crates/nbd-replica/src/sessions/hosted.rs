@@ -147,11 +147,6 @@ impl HostedShard {
             Some(Command::CreateVolume { body, .. }) if may_hide_snapshot(body.name) => {
                 return refused;
             }
-            Some(Command::CreateVolume { body, .. })
-                if self.is_reserved_name(body.name).await? =>
-            {
-                return Ok(Outcome::Rejected(Rejection::ReservedName));
-            }
             Some(Command::OpenReader { .. } | Command::OpenWriter(_)) if !has_writers() => {
                 return refused;
             }

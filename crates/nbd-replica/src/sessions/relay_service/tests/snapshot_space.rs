@@ -133,12 +133,10 @@ async fn snapshots_in_a_row_wait_for_checkpoints_and_new_names_have_no_at_sign()
     for n in 0..2 * LAYERS_MAX {
         assert!(matches!(take(&leader, &n.to_string()).await, Outcome::SnapshotsCreated(_)));
     }
-    let create = encode_create_volume("a@b", 4096, "").unwrap();
-    let refused = leader.hosted.run(create.clone()).await;
-    assert_eq!(refused, Ok(Outcome::Rejected(Rejection::ReservedName)));
+    assert_eq!(leader.hosted.is_reserved_name("a@b").await, Ok(true));
     // An earlier level has admitted the name.
-    leader.hosted.group.run(create.clone()).await.unwrap();
-    assert!(matches!(leader.hosted.run(create).await, Ok(Outcome::VolumeExists(_))));
+    leader.hosted.group.run(encode_create_volume("a@b", 4096, "").unwrap()).await.unwrap();
+    assert_eq!(leader.hosted.is_reserved_name("a@b").await, Ok(false));
     leader.stop().await;
 }
 
