@@ -81,6 +81,7 @@ impl ControlLeader<'_> {
             admitted.map_err(|error| Status::failed_precondition(error.to_string()))?;
         }
         self.require_snapshots().await?;
+        self.check_new_name(name).await?;
         let source = self.read_as_leader(|reader| find_source(reader, request)).await??;
         let (now_ms, needs_redirect) = (*now_ms, *needs_redirect);
         let new = NewClone { source, name, description, labels, key, now_ms, needs_redirect };

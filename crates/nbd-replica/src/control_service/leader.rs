@@ -126,6 +126,14 @@ impl ControlLeader<'_> {
         .await
     }
 
+    /// Refuses a new volume whose name would look like that of a snapshot.
+    pub(super) async fn check_new_name(&self, name: &str) -> Result<(), Status> {
+        if self.shard.is_reserved_name(name).await.map_err(|error| run_error(&error))? {
+            return Err(Status::invalid_argument(Rejection::ReservedName.to_string()));
+        }
+        Ok(())
+    }
+
     pub(super) async fn create(
         &self,
         request: v1::CreateVolumeRequest,
@@ -137,9 +145,7 @@ impl ControlLeader<'_> {
         let key = check::key(&key)?;
         let admitted = self.shard.admit_volume(&name);
         admitted.map_err(|error| Status::failed_precondition(error.to_string()))?;
-        if self.shard.is_reserved_name(&name).await.map_err(|error| run_error(&error))? {
-            return Err(Status::invalid_argument(Rejection::ReservedName.to_string()));
-        }
+        self.check_new_name(&name).await?;
         let labels = check::labels("labels", labels)?;
         let new = NewVolume {
             name: &name,
