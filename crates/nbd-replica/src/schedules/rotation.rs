@@ -46,9 +46,7 @@ enum Failure {
     ShardLimit,
     #[error("earlier snapshots wait for a checkpoint: check the free disk space")]
     Layers,
-    #[error(
-        "the log has rejected the snapshot: deleted snapshots that clones need count towards the limits"
-    )]
+    #[error("the log has rejected it: deleted snapshots that clones need count towards the limits")]
     Rejected,
 }
 

@@ -1,8 +1,8 @@
 //! Sessions that a follower relays to the leader over a real connection.
 
 mod cached_reads;
-mod snapshots;
 mod snapshot_space;
+mod snapshots;
 mod support;
 mod writers;
 
