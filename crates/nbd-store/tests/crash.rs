@@ -6,6 +6,8 @@
     reason = "a test may panic, and its numbers are small"
 )]
 
+#[path = "crash/branches.rs"]
+mod branches;
 mod common;
 #[path = "crash/snapshots.rs"]
 mod snapshots;

@@ -6,6 +6,8 @@
     reason = "a test may panic, and its numbers are small"
 )]
 
+#[path = "faults/branches.rs"]
+mod branches;
 mod common;
 #[path = "faults/snapshots.rs"]
 mod snapshots;

@@ -6,6 +6,8 @@
     reason = "a test may panic, and its numbers are small"
 )]
 
+#[path = "model/branches.rs"]
+mod branches;
 mod common;
 #[path = "model/schedules.rs"]
 mod schedules;

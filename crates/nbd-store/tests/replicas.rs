@@ -6,6 +6,8 @@
     reason = "a test may panic, and its numbers are small"
 )]
 
+#[path = "replicas/branches.rs"]
+mod branches;
 mod common;
 #[path = "replicas/histories.rs"]
 mod histories;

@@ -6,6 +6,8 @@
     reason = "a test may panic, and its numbers are small"
 )]
 
+#[path = "space/branches.rs"]
+mod branches;
 mod common;
 #[path = "space/snapshots.rs"]
 mod snapshots;

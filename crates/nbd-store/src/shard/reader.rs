@@ -364,13 +364,19 @@ impl ShardReader {
     ) -> Result<Vec<Extent>, ReadError> {
         let state = self.shard.state.read();
         let target = check_range(&state, volume, offset, len)?;
+        let scan = |chain: &[Target]| {
+            let bytes = offset..offset + len;
+            status::block_status(&self.shard, chain, bytes, extents_max, STATUS_CHUNKS_MAX)
+        };
+        if !target.may_inherit {
+            drop(state);
+            return scan(&[target]);
+        }
         let chain = [vec![target], state.ancestors(target)?].concat();
         // A flatten may end meanwhile. The pin keeps the former parent from being reclaimed.
         let _pin = (chain.len() > 1).then(|| Arc::clone(&state.pin));
         drop(state);
-        let bytes = offset..offset + len;
-        let extents =
-            status::block_status(&self.shard, &chain, bytes, extents_max, STATUS_CHUNKS_MAX)?;
+        let extents = scan(&chain)?;
         // A deletion or rollback may have removed the content meanwhile.
         let now = self.shard.state.read().target(volume);
         now.filter(|(now, _)| now.branch == target.branch)
@@ -422,7 +428,8 @@ impl ShardReader {
         let target = check_range(&self.shard.state.read(), volume, offset, len)?;
         let (volume, mut needed) = (target.branch, 0);
         // An inherited chunk needs a slot under the same conditions as a shared one.
-        let snapshot = self.shared_until(volume).or(target.may_inherit.then_some(LogIndex::ZERO));
+        let snapshot =
+            self.shared_until(volume).or_else(|| target.may_inherit.then_some(LogIndex::ZERO));
         for range in kind.chunks(offset, len, snapshot.is_some()) {
             let chunks = ChunkIndex(range.start)..ChunkIndex(range.end);
             if let Some(snapshot) = snapshot {

@@ -148,7 +148,7 @@ impl ShardState {
     /// What the key of a chunk names: a snapshot, or else a branch. A resync stores chunks of
     /// branches that no applied entry has created yet.
     pub(crate) fn stored_target(&self, id: VolumeId) -> Target {
-        self.metadata.snapshots.readable(id).map_or(Target::branch(id), Target::snapshot)
+        self.metadata.snapshots.readable(id).map_or_else(|| Target::branch(id), Target::snapshot)
     }
 
     /// The newest index below `end` whose content the running or the next checkpoint preserves.

@@ -3,6 +3,7 @@
 
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
+pub(crate) mod branches;
 pub(crate) mod snapshots;
 
 use std::collections::BTreeMap;

@@ -225,7 +225,8 @@ fn a_recovery_needs_space_only_for_its_checkpoint() {
 fn a_recovery_keeps_the_snapshots_of_volumes() {
     let disk = MemoryDisk::new(1);
     let mut node = open(&disk);
-    SHARDS.iter().for_each(|shard| node.checkpointer.form(*shard, &formation(3)).unwrap());
+    let formation = Formation { level: FormatLevel::SNAPSHOTS, ..formation(3) };
+    SHARDS.iter().for_each(|shard| node.checkpointer.form(*shard, &formation).unwrap());
     let (volume, mut model) = (node.prepare("v", SIZE as u64).unwrap(), Model::new(SIZE));
     let write = |fill| Op::Write { offset: 100, len: CHUNK as u64, fill };
     model.apply(write(1));

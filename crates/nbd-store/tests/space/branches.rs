@@ -1,0 +1,69 @@
+//! The slots that clones occupy, reserve and return.
+
+use nbd_store::ReservationKind;
+
+use crate::WRITE;
+use crate::common::branches::{Step, Store, block, trim, whole};
+use crate::common::{BLOCK, CHUNK};
+
+const FILLED: [Step; 4] = [whole(0, 0, 1), whole(0, 1, 1), whole(0, 2, 1), Step::Checkpoint];
+
+#[test]
+fn a_clone_occupies_only_what_it_changes_or_copies() {
+    let mut store = Store::after(&FILLED);
+    let mut expect = |steps: &[Step], of_clone: u64, used: u64| {
+        store.run(steps);
+        store.settle();
+        let (reader, clone) = (&store.node.reader, store.expected.volumes.keys().last().unwrap());
+        let bytes = (reader.allocated_bytes(*clone).unwrap(), reader.allocated_total().unwrap());
+        assert_eq!(bytes, (of_clone * CHUNK as u64, used * CHUNK as u64), "{steps:?}");
+        assert_eq!(store.slots_in_use(), used, "{steps:?}");
+        store.check().unwrap();
+    };
+    expect(&[Step::CloneVolume(0)], 0, 3);
+    expect(&[block(1, 0, 2), trim(1, CHUNK, CHUNK)], 1, 4);
+    // The snapshot preserves the hole row, which has no slot.
+    expect(&[Step::Snapshot(1), block(1, 16, 3)], 2, 5);
+    expect(&[Step::DeleteVolume(0)], 2, 5);
+    expect(&[Step::Flatten(0)], 3, 6);
+    expect(&[Step::DeleteSnapshot(0)], 3, 3);
+    // A rollback frees what only the old branch had.
+    expect(&[Step::Snapshot(0), whole(0, 0, 4)], 3, 4);
+    expect(&[Step::Rollback(0, false)], 0, 3);
+}
+
+#[test]
+fn an_inherited_chunk_needs_a_slot_once() {
+    let mut store = Store::after(&FILLED);
+    store.run(&[Step::CloneVolume(0), Step::Checkpoint]);
+    let needed = |store: &Store| {
+        let needed = |offset: usize, len: usize, kind| {
+            store
+                .node
+                .reader
+                .slots_needed(store.volume(1), offset as u64, len as u64, kind)
+                .unwrap()
+        };
+        let trim = |offset, len| needed(offset, len, ReservationKind::Trim);
+        [needed(0, 3 * CHUNK, WRITE), trim(0, 3 * CHUNK), trim(BLOCK, CHUNK)]
+    };
+    assert_eq!(needed(&store), [3, 0, 2]);
+    store.run(&[block(1, 0, 2), trim(1, CHUNK, CHUNK), Step::Checkpoint]);
+    assert_eq!(needed(&store), [2, 0, 0], "the hole row has no slot");
+
+    let claimed = |store: &Store| store.node.space.status(0).claimed;
+    let before = claimed(&store);
+    store.run(&[Step::Flatten(1)]);
+    assert_eq!(claimed(&store), before + 1);
+    store.run(&[Step::Checkpoint]);
+    assert_eq!((needed(&store), claimed(&store)), ([1, 0, 0], before));
+}
+
+// Goal: on a full disk, this checkpoint must not keep the parent, or no deletion could help.
+#[test]
+fn a_deleted_clone_does_not_delay_the_release_of_its_parent() {
+    let mut store = Store::after(&FILLED);
+    store.run(&[Step::CloneVolume(0), whole(0, 0, 2), Step::Checkpoint]);
+    store.run(&[block(1, 0, 3), Step::DeleteVolume(1), Step::Checkpoint]);
+    assert_eq!((store.slots_in_use(), store.node.checkpointer.has_reclaimable()), (3, false));
+}
