@@ -10,7 +10,7 @@ use nbd_testkit::{Cluster, NodeProcess};
 use crate::{MIB, assert_pattern, builder, cluster, fill, finish, load, wait_until};
 
 /// The bytes that a node has received through resyncs.
-fn resynced(node: &NodeProcess) -> f64 {
+pub(crate) fn resynced(node: &NodeProcess) -> f64 {
     node.metric("resync_received_bytes_total").unwrap_or_default()
 }
 
@@ -21,7 +21,7 @@ fn replica_id(node: &NodeProcess) -> u64 {
     shard.all["replica"].as_u64().unwrap_or_else(|| panic!("no replica id in {}", shard.all))
 }
 
-fn is_voter(node: &NodeProcess) -> bool {
+pub(crate) fn is_voter(node: &NodeProcess) -> bool {
     node.health().is_some_and(|health| {
         health.is_ok() && ["leader", "follower"].contains(&health.shards[0].role.as_str())
     })

@@ -14,6 +14,7 @@
 //! - [`repair`]: stored blocks are corrupted.
 //! - [`sessions`]: orphaned sessions are closed.
 //! - [`shared_disk`]: another program fills the disk.
+//! - [`snapshots`]: a wiped replica gets snapshots and clones.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -33,6 +34,7 @@ mod relocation;
 mod repair;
 mod sessions;
 mod shared_disk;
+mod snapshots;
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -28,7 +28,7 @@ fn damage(cluster: &mut Cluster, at: usize, offsets: &[u64]) {
 }
 
 /// Flips one byte of the volume's block at `offset` in a data file.
-fn flip_byte(file: &Path, offset: u64) {
+pub(crate) fn flip_byte(file: &Path, offset: u64) {
     let data = File::options().read(true).write(true).open(file).unwrap();
     let position = data_file_offset(file, offset).expect("the block is in the data file") + 100;
     let mut byte = [0];
@@ -37,7 +37,7 @@ fn flip_byte(file: &Path, offset: u64) {
     data.sync_all().unwrap();
 }
 
-fn corrupt_reads(node: &NodeProcess) -> f64 {
+pub(crate) fn corrupt_reads(node: &NodeProcess) -> f64 {
     node.metric("store_corrupt_reads_total").unwrap_or_default()
 }
 
