@@ -24,11 +24,11 @@ use crate::server::CLUSTER;
 
 const MIB: u64 = 1 << 20;
 
-/// A replica may wait 2 s after the last write before it starts a checkpoint.
+/// Replicas that have written nothing for this long count as idle.
 const QUIET_TIME: Duration = Duration::from_secs(3);
 
-/// Timeout for background work.
-const SETTLE_MAX: Duration = Duration::from_secs(20);
+/// Timeout for background work. An idle replica makes its checkpoint after 30 s.
+const SETTLE_MAX: Duration = Duration::from_secs(35);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -135,8 +135,8 @@ impl Servers {
         Ok(bytes_written_by(&pids)? / pids.len() as u64)
     }
 
-    /// Waits until the replicas have stopped writing, and returns [`Self::bytes_written`].
-    fn settle(&self) -> Result<u64> {
+    /// Waits until the replicas have stopped writing.
+    fn settle(&self) -> Result<()> {
         let started = Instant::now();
         let (mut written, mut last_write) = (self.bytes_written()?, started);
         while last_write.elapsed() < QUIET_TIME {
@@ -149,7 +149,7 @@ impl Servers {
                 last_write = Instant::now();
             }
         }
-        Ok(written)
+        Ok(())
     }
 }
 

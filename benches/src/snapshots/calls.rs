@@ -32,7 +32,7 @@ pub(super) fn run(args: &Args, paths: &Paths, report: &Report) -> Result<()> {
     servers.create_filled("large", bytes)?;
     servers.settle()?;
 
-    report.attempt("disk writes of a snapshot", || disk_writes(&servers, data));
+    report.attempt("disk writes of a snapshot", || disk_writes(args, &servers, data));
     report.attempt("time of a snapshot", || {
         let [empty, large, crowded] =
             interleaved(args.rounds, |subject| Ok(snapshot_ms(&servers, VOLUMES[subject])))?;
@@ -75,18 +75,18 @@ fn snapshot_ms(servers: &Servers, volume: &str) -> f64 {
     }))
 }
 
-/// Takes one snapshot of each volume on idle servers, and counts all writes that follow.
-fn disk_writes(servers: &Servers, data: ByteSize) -> Result<()> {
-    let mut taken = Vec::new();
-    for (volume, data) in [("empty", "no data".to_owned()), ("large", format!("{data} of data"))] {
+/// Counts the writes from the call to its reply. The median hides a checkpoint of earlier changes.
+fn disk_writes(args: &Args, servers: &Servers, data: ByteSize) -> Result<()> {
+    let [empty, large] = interleaved(args.rounds, |subject| {
         let before = servers.bytes_written()?;
-        taken.push(servers.api.create(volume, "counted"));
-        let kib = |after: u64| float(after - before) / 1024.0;
-        let (at_reply, at_rest) = (kib(servers.bytes_written()?), kib(servers.settle()?));
+        let id = servers.api.create(VOLUMES[subject], "counted");
+        let written = servers.bytes_written()? - before;
+        servers.api.delete(&id);
+        Ok(float(written) / 1024.0)
+    })?;
+    for (kib, data) in [(empty, "no data".to_owned()), (large, format!("{data} of data"))] {
         let what = format!("disk writes of a snapshot with {data}, KiB for each replica");
-        let details = format!("{at_reply:.0} KiB of them before the reply");
-        print_values(&what, vec![at_rest], Bound::AtMost(64.0), &details);
+        print_values(&what, kib, Bound::AtMost(64.0), "without the next regular checkpoint");
     }
-    taken.iter().for_each(|id| servers.api.delete(id));
     Ok(())
 }
