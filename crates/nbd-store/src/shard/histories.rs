@@ -221,7 +221,8 @@ impl ShardReader {
         let may_have_hole_rows = {
             let metadata = &self.shard.state.read().metadata;
             metadata.members.level >= FormatLevel::SNAPSHOTS
-                && metadata.volumes.by_branch(key.0).is_none_or(|volume| volume.has_inherited)
+                && (metadata.volumes.by_branch(key.0).is_some()
+                    || !metadata.volumes.has_branch(key.0))
         };
         if may_have_hole_rows || self.has_snapshot_after(key.0, LogIndex::ZERO) {
             return Ok(true);
