@@ -145,7 +145,7 @@ pub(super) async fn find<'a>(
             Lookup::NotHosted => OTHER_SHARD,
         },
     };
-    let shard = free_in.ok_or(match target.access {
+    let shard = free_in.ok_or_else(|| match target.access {
         Access::Shared if target.volume.contains('@') => missing,
         Access::Shared => ExportRefusal::Unknown,
         // A device would conclude that its volume was deleted, and fail for good.

@@ -25,7 +25,7 @@ use super::super::connection_limit::ConnectionOrigin;
 use super::*;
 use crate::attachment::{AttachmentEvent, BudgetShare, ReservedMutation};
 use crate::local::{
-    AttachRequest, BoxFuture, LocalAttachment, LocalReplica, WriterReport, WriterState,
+    AttachRequest, BoxFuture, Described, LocalAttachment, LocalReplica, WriterReport, WriterState,
 };
 use crate::route::{LeaderAddress, Route, RunError};
 use crate::shard_client::{ClientInfo, ClusterAccess, NodeChannels, ShardClient};
@@ -91,14 +91,13 @@ impl LocalReplica for Leader {
         Box::pin(async { Ok(Outcome::SessionOpened) })
     }
 
-    fn describe<'a>(
-        &'a self,
-        name: &'a str,
-    ) -> BoxFuture<'a, Result<Option<VolumeInfo>, RunError>> {
+    fn describe<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Described, RunError>> {
         self.lookups.fetch_add(1, Ordering::Relaxed);
         let size = self.size.load(Ordering::Relaxed);
         let volume = VolumeInfo::new(VOLUME, name, size, "");
-        Box::pin(async move { Ok((size > 0).then_some(volume)) })
+        Box::pin(async move {
+            Ok(if size > 0 { Described::Volume(Box::new(volume)) } else { Described::Unknown })
+        })
     }
 
     fn describe_snapshot<'a>(
