@@ -125,7 +125,7 @@ impl HostedShard {
     /// Whether `name` would create a volume that the shard's level does not allow. The log cannot
     /// decide this, because a joining replica replays old entries at the newest level.
     pub(crate) async fn is_reserved_name(&self, name: &str) -> Result<bool, RunError> {
-        if nbd_model::is_new_volume_name(name, self.group.reader().format_level()) {
+        if is_new_volume_name(name, self.group.reader().format_level()) {
             return Ok(false);
         }
         self.read_as_leader(|| self.group.reader().volume_by_name(name).is_none()).await
