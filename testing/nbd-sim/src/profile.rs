@@ -381,7 +381,7 @@ impl Profile {
         "writers",
         "snapshots",
         "histories",
-        "takeovers",
+        "flattens",
     ];
 
     /// Returns a profile that focuses on one scenario. The seed determines the other parameters.
@@ -417,7 +417,7 @@ impl Profile {
     /// | `writers` | single writers compete for one volume through different front ends |
     /// | `snapshots` | many snapshots and clones while nodes lose power in checkpoints |
     /// | `histories` | snapshots and clones come and go while a replica copies them |
-    /// | `takeovers` | like `histories`, and the log of a new leader takes over from the resync |
+    /// | `flattens` | clones are flattened during resyncs, which the log may overtake |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {
         let mut rng = Streams::new(seed).of(Purpose::Profile);

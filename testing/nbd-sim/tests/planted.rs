@@ -53,15 +53,15 @@ const CASES: [(&str, &str, u64); 36] = [
 /// Like [`CASES`], for the faults of snapshots. The other cases take no snapshots, so that changes
 /// of this workload do not move their seeds.
 const SNAPSHOT_CASES: [(&str, &str, u64); 9] = [
-    ("early-reclaim", "histories", 1),
-    ("flatten-unnoticed", "histories", 1),
+    ("early-reclaim", "histories", 4),
+    ("flatten-unnoticed", "flattens", 41),
     ("layer-left-open", "snapshots", 1),
     ("never-reclaimed", "snapshots", 1),
-    ("overwrite-first", "snapshots", 1),
-    ("parent-freed", "snapshots", 1),
-    ("partial-history", "histories", 1),
-    ("reverse-walk", "takeovers", 1),
-    ("shared-freed", "snapshots", 1),
+    ("overwrite-first", "snapshots", 3),
+    ("parent-freed", "snapshots", 3),
+    ("partial-history", "histories", 3),
+    ("reverse-walk", "flattens", 12),
+    ("shared-freed", "snapshots", 4),
 ];
 
 /// At least one of this many seeds must fail.

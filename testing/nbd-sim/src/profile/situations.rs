@@ -83,12 +83,13 @@ impl Profile {
                 self.stress_snapshots(rng);
                 &[FaultKind::Absence]
             }
-            "takeovers" => {
-                self.force_resyncs(rng, 200 * MILLISECOND);
+            "flattens" => {
+                self.force_resyncs(rng, 150 * MILLISECOND);
                 self.stress_snapshots(rng);
+                self.snapshots.iter_mut().for_each(|of| of.only_flattens = true);
+                (self.sectors, self.hot_sectors, self.page_chunks) = (384, 384, 3);
                 self.retention_bytes = vec![0, 4 << 20, 0];
-                self.faults.insert(FaultKind::Strand, 400 * MILLISECOND);
-                &[]
+                &[FaultKind::Strand]
             }
             _ => return false,
         };
@@ -104,6 +105,7 @@ impl Profile {
             commands_ppm: 300_000,
             snapshots_max: rng.random_range(2..=6),
             branches: true,
+            only_flattens: false,
             raises_level: false,
         });
     }

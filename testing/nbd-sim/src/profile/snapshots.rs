@@ -18,6 +18,8 @@ pub struct SnapshotProfile {
     pub snapshots_max: usize,
     /// The user also clones, rolls back and flattens volumes.
     pub branches: bool,
+    /// The user only creates, flattens and deletes clones.
+    pub only_flattens: bool,
     /// The shards begin below the level of snapshots, and are raised after half of the requests.
     pub raises_level: bool,
 }
@@ -30,9 +32,10 @@ impl Profile {
             commands_ppm: rng.random_range(10..=50) * (1_000_000 / self.operations),
             snapshots_max: rng.random_range(1..=6),
             branches: rng.chance(700_000),
+            only_flattens: false,
             raises_level: rng.chance(200_000),
         };
-        self.snapshots = self.snapshots.or(rng.chance(SNAPSHOTS_PPM).then_some(drawn));
+        self.snapshots = self.snapshots.or_else(|| rng.chance(SNAPSHOTS_PPM).then_some(drawn));
     }
 
     /// The same profile without snapshots.

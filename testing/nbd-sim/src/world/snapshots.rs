@@ -62,6 +62,8 @@ impl World {
         }
         let is_full = self.ledger.snapshots(shard).len() >= profile.snapshots_max;
         match self.user.rng.random_range(0..if profile.branches { 18 } else { 10 }) {
+            0..8 if profile.only_flattens => self.clone_or_delete(shard),
+            _ if profile.only_flattens => self.begin_flatten(shard),
             0..7 if !is_full => self.take_snapshot(shard),
             0..10 => self.delete_snapshot(shard),
             10..13 => self.clone_or_delete(shard),
