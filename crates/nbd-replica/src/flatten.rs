@@ -1,6 +1,6 @@
 //! The leader's task that flattens volumes.
 //!
-//! The log records which volumes are being flattened, and how far. The task proposes the next steps,
+//! The log records which volumes are being flattened, and how far. The task proposes each step,
 //! so a new leader simply continues. A step carries no data: each replica copies the chunks in its
 //! next checkpoint. Like a write, a step needs a space reservation on all voters.
 //!

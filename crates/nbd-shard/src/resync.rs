@@ -140,7 +140,7 @@ pub enum ResyncStepResult {
         /// See [`nbd_store::ManifestPage::last_flatten`].
         last_flatten: LogIndex,
     },
-    /// Replaces `Stored` if the source has sent chunks that must not be stored; see [`is_outdated`].
+    /// Replaces `Stored` if the source sent chunks that must not be stored; see [`is_outdated`].
     Outdated,
     /// The chunks that the source sent are in the store.
     Stored {

@@ -83,7 +83,7 @@ impl Checkpointer {
     /// has deleted, so this replica must first apply all entries that the source had applied.
     ///
     /// Returns `false` and stores nothing if the history is ahead of this replica, or if the local
-    /// checkpoint is beyond `upto`. The same holds until a checkpoint has released a deleted parent.
+    /// checkpoint is beyond `upto`. The same holds until a checkpoint releases a deleted parent.
     ///
     /// # Errors
     /// [`ReceiveError::BadChunk`], [`ReceiveError::Level`] or [`ReceiveError::Store`].

@@ -59,8 +59,8 @@ impl ShardState {
         self.overlays().any(|overlay| overlay.parents().covers(branch, version))
     }
 
-    /// Whether unflushed changes may need a deleted snapshot of `branch`. A replica that has flushed
-    /// them has dropped its versions.
+    /// Whether unflushed changes may need a deleted snapshot of `branch`. A replica that has
+    /// flushed them has dropped its versions.
     pub(crate) fn keeps_deleted_parent(&self, branch: VolumeId) -> bool {
         let mut kept =
             self.overlays().flat_map(|it| it.parents().through(branch, LogIndex(u64::MAX)));

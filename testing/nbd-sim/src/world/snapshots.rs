@@ -45,7 +45,7 @@ impl World {
     /// Called after each client request.
     pub(super) fn maybe_send_command(&mut self) {
         let Some(profile) = self.profile.snapshots else { return };
-        // Each flatten that ends restarts the pass of a resync, so a stream of them could starve it.
+        // Each flatten that ends restarts a resync's pass, so a stream of them could starve it.
         if profile.branches && self.phase == Phase::Busy {
             self.maybe_continue_flatten();
         }

@@ -43,7 +43,7 @@ impl Repairer {
         upto: LogIndex,
     ) -> Result<bool, SourceError> {
         let (history, applied) = source.fetch_history(chunk).await?;
-        // The history lacks what the source has trimmed or deleted. Readers must not see that early.
+        // The history lacks what the source trimmed or deleted. Readers must not see that early.
         if history.is_damaged() || !wait_until_applied(reader, applied).await {
             return Ok(false);
         }
