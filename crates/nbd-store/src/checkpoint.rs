@@ -220,6 +220,8 @@ struct TransactionState {
     changes_max: usize,
     /// The data file cannot grow any further.
     is_full: bool,
+    /// Whether the disk has space for new hole rows. `None` until the first one is needed.
+    has_space_for_holes: Option<bool>,
     /// Shards with a damaged block whose partial overwrite exists only in the log.
     partly_damaged_shards: BTreeSet<ShardId>,
 }

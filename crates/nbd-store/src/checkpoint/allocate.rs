@@ -21,7 +21,7 @@ pub(super) enum PlacementResult<'a> {
     Placed,
     /// This remainder comes next, perhaps in the next transaction.
     Partly(WorkItem<'a>),
-    /// The item needs a slot, and none is free.
+    /// The item needs a slot, and none is free. Or it needs a hole row, and the disk is full.
     OutOfSlots,
 }
 

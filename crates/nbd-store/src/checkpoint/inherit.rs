@@ -14,12 +14,14 @@ use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 
 use super::allocate::PlacementResult;
 use super::work::{BranchRange, RangeAction, WorkItem};
-use super::{CheckpointError, CheckpointReport, Checkpointer, TransactionState};
+use super::{CheckpointError, CheckpointReport, Checkpointer, TransactionState, data_error};
 use crate::chunk::Target;
 use crate::chunk::database::snapshots::VersionTable;
 use crate::chunk::database::{self, ChunkTable, MetadataError};
 use crate::chunk::history;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
+use crate::limits::META_HEADROOM_BYTES;
+use crate::space::log_growth;
 
 impl Checkpointer {
     /// Handles the first chunk of a range that can need work, and returns the rest of the range.
@@ -48,6 +50,9 @@ impl Checkpointer {
             && let Some(content) = or_inherited(old, table, versions, ancestors, chunk)?
         {
             if action == RangeAction::Trim || content.is_hole() {
+                if old.is_none() && !self.has_space_for_holes(progress)? {
+                    return Ok(PlacementResult::OutOfSlots);
+                }
                 self.put_hole(table, versions, key, old, index, progress)?;
                 report.chunks += 1;
             } else if !self.copy_chunk(key, &content, index, progress)? {
@@ -56,6 +61,22 @@ impl Checkpointer {
         }
         let rest = BranchRange { chunks: chunk.next()..chunks.end, ..*range };
         Ok(PlacementResult::Partly(WorkItem::Range(rest)))
+    }
+
+    /// Whether this transaction may add hole rows for inherited chunks.
+    ///
+    /// No reservation covers these rows, and one trim can need millions. They must leave space for
+    /// the log and for the checkpoint of a deletion, or nothing could free space again.
+    fn has_space_for_holes(
+        &self,
+        progress: &mut TransactionState,
+    ) -> Result<bool, CheckpointError> {
+        if let Some(known) = progress.has_space_for_holes {
+            return Ok(known);
+        }
+        let kept = META_HEADROOM_BYTES / 2 + log_growth(&self.segments);
+        let available = self.disk.space_available().map_err(data_error)?;
+        Ok(*progress.has_space_for_holes.insert(available >= kept))
     }
 
     /// Replaces the current version `old` with a hole row.

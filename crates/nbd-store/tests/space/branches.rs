@@ -1,6 +1,8 @@
 //! The slots that clones occupy, reserve and return.
 
-use nbd_store::ReservationKind;
+use nbd_log::io::Disk as _;
+use nbd_store::limits::META_HEADROOM_BYTES;
+use nbd_store::{CheckpointError, ReservationKind};
 
 use crate::WRITE;
 use crate::common::branches::{Step, Store, block, trim, whole};
@@ -66,4 +68,19 @@ fn a_deleted_clone_does_not_delay_the_release_of_its_parent() {
     store.run(&[Step::CloneVolume(0), whole(0, 0, 2), Step::Checkpoint]);
     store.run(&[block(1, 0, 3), Step::DeleteVolume(1), Step::Checkpoint]);
     assert_eq!((store.slots_in_use(), store.node.checkpointer.has_reclaimable()), (3, false));
+}
+
+// Bug: hole rows took the last free bytes, so that no checkpoint could free space any more.
+#[test]
+fn a_trim_of_inherited_chunks_leaves_space_for_a_deletion() {
+    const CAPACITY: u64 = 1 << 40;
+    let mut store = Store::after(&FILLED);
+    store.run(&[Step::CloneVolume(0), Step::Checkpoint, trim(1, 0, 2 * CHUNK)]);
+    store.disk.set_capacity(CAPACITY);
+    let used = CAPACITY - store.disk.space_available().unwrap();
+    store.disk.set_capacity(used + META_HEADROOM_BYTES / 2 - 1);
+    assert!(matches!(store.node.checkpointer.run(), Err(CheckpointError::NoSpace)));
+    store.check().unwrap();
+    store.run(&[Step::DeleteVolume(1), Step::Checkpoint]);
+    store.check().unwrap();
 }
