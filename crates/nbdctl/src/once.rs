@@ -1,11 +1,14 @@
 //! Sends a change that takes effect only once, even if the user repeats the command after a lost
 //! response.
 //!
-//! The request gets a random idempotency key. If its outcome is unknown, the key is saved in the
-//! user's state directory. A repeated command finds the file and sends the same key.
+//! The request gets a random idempotency key. The key stays in the user's state directory until
+//! the outcome is known, even if the user interrupts the command. A repeated command finds the file
+//! and sends the same key.
 
-use std::fs;
-use std::path::Path;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -13,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::api::{ApiResponse, Client, Url};
 use crate::copy::state_directory;
-use crate::failure::{Failure, UNAVAILABLE};
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 
 /// Posts `body` with `key`, or else with a key of its own. The same request counts as a repetition
 /// for the time `repeated_within` after a lost response.
@@ -30,38 +33,65 @@ pub(crate) fn post(
     // If the body cannot be encoded, the request fails below.
     let json = serde_json::to_string(body).unwrap_or_default();
     let hash = xxh3_128(format!("{}{}\0{json}", client.settings().server, url.text()).as_bytes());
-    let file = state_directory().ok().map(|directory| directory.join(format!("key-{hash:032x}")));
-    let saved = file.as_deref().and_then(|file| load(file, repeated_within));
-    let key = format!("{:032x}", saved.unwrap_or_else(rand::random));
-    match client.create(url, body, Some(&key)) {
-        Err(failure) if failure.code() == UNAVAILABLE => {
-            // The first failure starts the time, so that a periodic job cannot extend it forever.
-            let is_saved = saved.is_some() || file.is_some_and(|file| save(&file, &key).is_ok());
-            Err(failure.hint(match is_saved {
-                true => "repeat the command: it takes effect only once".to_owned(),
-                false => format!("repeat the command with --key {key}"),
-            }))
+    let path = state_directory().ok().map(|directory| directory.join(format!("key-{hash:032x}")));
+    let saved = path.and_then(|path| SavedKey::open(path, repeated_within));
+    let key = format!("{:032x}", saved.as_ref().map_or_else(rand::random, |saved| saved.key));
+    let response = client.create(url, body, Some(&key));
+    let hint = match saved {
+        Some(_) => "repeat the command: it takes effect only once".to_owned(),
+        None => format!("repeat the command with --key {key}"),
+    };
+    if let Some(saved) = saved {
+        saved.close(response.as_ref().err());
+    }
+    response.map_err(|failure| match failure.code() {
+        UNAVAILABLE => failure.hint(hint),
+        _ => failure,
+    })
+}
+
+/// The key of a request whose outcome is unknown.
+struct SavedKey {
+    key: u128,
+    /// Whether an earlier command has saved the key.
+    is_repeated: bool,
+    path: PathBuf,
+    /// Two commands that run at the same time are two requests, so they must not share the key.
+    _lock: File,
+}
+
+impl SavedKey {
+    /// Reads the key at `path`, or saves a new one if it is missing, damaged or older than
+    /// `age_max`. Returns `None` if the file is unusable, or belongs to a running command.
+    fn open(path: PathBuf, age_max: Duration) -> Option<Self> {
+        fs::create_dir_all(path.parent()?).ok()?;
+        let file = File::options().read(true).append(true).create(true).open(&path).ok()?;
+        file.try_lock().ok()?;
+        // The previous owner of the lock may have removed the file.
+        let about = file.metadata().ok().filter(|about| about.nlink() > 0)?;
+        // The first attempt starts the time, so that a periodic job cannot extend it forever.
+        let is_expired = about.modified().ok()?.elapsed().is_ok_and(|age| age > age_max);
+        let text = io::read_to_string(&file).ok().filter(|_| !is_expired);
+        let earlier = text.and_then(|text| u128::from_str_radix(&text, 16).ok());
+        let key = earlier.unwrap_or_else(rand::random);
+        if earlier.is_none() {
+            file.set_len(0).ok()?;
+            (&file).write_all(format!("{key:032x}").as_bytes()).ok()?;
         }
-        response => {
+        Some(Self { key, is_repeated: earlier.is_some(), path, _lock: file })
+    }
+
+    /// Removes the file if the outcome of the request is known now.
+    fn close(self, failure: Option<&Failure>) {
+        let is_known = match failure.map(Failure::code) {
+            None | Some(CONFLICT | NOT_FOUND) => true,
+            Some(UNAVAILABLE | FAILED) => false,
+            // A refused token, for example, says nothing about an earlier attempt.
+            Some(_) => !self.is_repeated,
+        };
+        if is_known {
             // A leftover file expires.
-            let _ = file.map(fs::remove_file);
-            response
+            let _ = fs::remove_file(&self.path);
         }
     }
-}
-
-/// Reads a key. Returns `None` if the file is missing, damaged or older than `age_max`.
-fn load(file: &Path, age_max: Duration) -> Option<u128> {
-    let age = fs::metadata(file).and_then(|about| about.modified()).ok()?.elapsed();
-    if age.is_ok_and(|age| age > age_max) {
-        return None;
-    }
-    u128::from_str_radix(&fs::read_to_string(file).ok()?, 16).ok()
-}
-
-fn save(file: &Path, key: &str) -> std::io::Result<()> {
-    if let Some(directory) = file.parent() {
-        fs::create_dir_all(directory)?;
-    }
-    fs::write(file, key)
 }

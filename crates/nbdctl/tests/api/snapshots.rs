@@ -1,5 +1,8 @@
 //! The commands for snapshots and schedules.
 
+use std::io::{BufRead as _, BufReader};
+use std::net::TcpListener;
+
 use serde_json::{Value, json};
 
 use crate::commands::completed;
@@ -90,6 +93,7 @@ fn a_repeated_command_sends_the_key_of_the_lost_response() {
     let (lost, taken) = (problem("unavailable", 503, "no answer"), monday().to_string());
     let (failed, first) = attempt(503, &lost);
     failed.fails(4, &["only once"]);
+    attempt(401, &problem("unauthorized", 401, "revoked")).0.fails(5, &["revoked"]);
     let (repeated, second) = attempt(200, &taken);
     assert!(repeated.succeeds().contains("an earlier attempt took it"));
     assert_eq!(first, second);
@@ -103,6 +107,29 @@ fn a_repeated_command_sends_the_key_of_the_lost_response() {
     // This run has no state directory.
     let without_state = command(&fake, "snapshot create vol1");
     without_state.fails(4, &[&format!("--key {}", fake.seen().pop().unwrap().key.unwrap())]);
+}
+
+#[test]
+fn an_interrupted_command_leaves_its_key_and_a_running_one_does_not_share_it() {
+    let (state, silent) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let server = format!("http://{}", silent.local_addr().unwrap());
+    let begin = || {
+        let mut command = nbdctl(&["volume", "rollback", "vol1", "monday", "--yes"]);
+        command.env("NBDCTL_SERVER", &server).env("XDG_STATE_HOME", state.path());
+        let process = command.spawn().unwrap();
+        let (connection, _) = silent.accept().unwrap();
+        let mut lines = BufReader::new(&connection).lines().map(Result::unwrap);
+        let key = lines.find(|line| line.starts_with("idempotency-key:")).unwrap();
+        (process, connection, key)
+    };
+    let interrupt = |(mut process, _connection, key): (std::process::Child, _, String)| {
+        process.kill().unwrap();
+        process.wait().unwrap();
+        key
+    };
+    let [first, simultaneous] = [begin(), begin()].map(interrupt);
+    assert_ne!(first, simultaneous);
+    assert_eq!(interrupt(begin()), first);
 }
 
 #[test]
