@@ -115,6 +115,20 @@ impl FormPage {
         )
     }
 
+    /// The sessions of the snapshot, or else of the volume. Like the next two, 0 if unknown.
+    fn session_count(&self) -> u32 {
+        let of_volume = self.volume.as_ref().map_or(0, |volume| volume.sessions);
+        self.snapshot.as_ref().map_or(of_volume, |snapshot| snapshot.sessions)
+    }
+
+    fn snapshot_count(&self) -> u32 {
+        self.volume.as_ref().map_or(0, |volume| volume.snapshots.count)
+    }
+
+    fn clone_count(&self) -> u32 {
+        self.snapshot.as_ref().map_or(0, |snapshot| snapshot.clone_count)
+    }
+
     fn command(&self) -> String {
         self.action.command(&self.values).line(self.frame.server.as_deref())
     }
@@ -142,6 +156,7 @@ impl FormPage {
                 " Detach the clients, or choose to disconnect them."
             }
             ProblemType::VolumeHasSnapshots => " Choose to delete its snapshots too.",
+            ProblemType::SnapshotHasClones => " Delete or flatten the clones first.",
             ProblemType::VolumeShrinks => " Enter a larger size.",
             ProblemType::Unavailable => " The change may still take effect. Check, then try again.",
             _ => "",

@@ -24,7 +24,8 @@ const PAGES: [&str; 7] = [
 ];
 
 /// Valid parameters and values for all actions, except the id of a session or an operation.
-const FIELDS: &str = "name=v&id=0000000000000001&shard=0&replica=2&node=a&size=1TiB&force=true";
+const FIELDS: &str =
+    "volume=v&name=v&id=0000000000000001&shard=0&replica=2&node=a&size=1TiB&force=true";
 
 fn submit(fixture: &Fixture, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
     let form = [("content-type", "application/x-www-form-urlencoded")];
@@ -108,7 +109,9 @@ fn gets_readers_and_other_sites_change_nothing() {
     let before = state(&fixture);
     for path in Action::PATHS {
         let url = format!("{path}?{FIELDS}");
-        assert_eq!(fixture.send("GET", &url, &[admin], "").status, 200, "{path}");
+        // The fake cluster has no snapshots.
+        let status = if path.ends_with("/snapshots/delete") { 404 } else { 200 };
+        assert_eq!(fixture.send("GET", &url, &[admin], "").status, status, "{path}");
         assert_eq!(fixture.send("GET", &url, &[reader], "").status, 403, "{path}");
         assert_eq!(submit(&fixture, &url, &[reader], FIELDS).status, 403, "{path}");
         assert_eq!(submit(&fixture, &url, &[admin, foreign], FIELDS).status, 403, "{path}");
@@ -217,15 +220,20 @@ fn forms_create_grow_and_delete_a_volume() {
     assert_eq!((created.size, created.labels.len()), (3 << 29, 2));
     assert_eq!((created.description.as_str(), created.labels["b"].as_str()), ("d", "x=y"));
     assert!(submit(&fixture, create, &[], "name=..").body.contains("Choose another name."));
+    let reused = submit(&fixture, create, &[], "name=..&size=1GiB&key=k");
+    assert!(reused.status == 422 && !reused.body.contains("value=\"k\""), "{reused:?}");
 
     let grow = "/console/volumes/grow?name=..";
     assert_eq!(submit(&fixture, grow, &[], "size=1MiB&force=true").status, 409, "never shrinks");
     change(&fixture, grow, "size=2GiB");
     assert_eq!(volume().unwrap().size, 2 << 30);
 
+    let delete = "/console/volumes/delete?name=..&id=0000000000000001";
+    let form = fixture.get(&format!("{delete}&force=true&with_snapshots=true")).body;
+    assert!(form.contains("--with-snapshots --force"), "{form}");
+    assert_eq!(form.matches("checked").count(), 2, "the form does what its command does");
     let session = v1::SessionView { name: "..".to_owned(), ..Default::default() };
     fixture.world.lock().shards.get_mut(&0).unwrap().sessions.insert(1, session);
-    let delete = "/console/volumes/delete?name=..&id=0000000000000001";
     assert_eq!(submit(&fixture, delete, &[], "").status, 409, "it has a client");
     change(&fixture, delete, "force=true");
     assert_eq!(volume(), None);

@@ -29,8 +29,7 @@ pub(super) async fn form(
         return Err(ErrorResponse::new(ProblemType::Forbidden, detail));
     }
     let action = action(&frame, &query)?;
-    let key = format!("{:032x}", rand::random::<u128>());
-    let values = FormValues { key, ..FormValues::parse(|name| query.one(name)) };
+    let values = FormValues { key: new_key(), ..FormValues::parse(|name| query.one(name)) };
     let mut page = blank_page(&api, frame, action, values);
     add_facts(&api, &mut page).await?;
     Ok(html(&page))
@@ -54,6 +53,10 @@ pub(super) async fn submit(
         Err(failure) => failure.problem().clone(),
     };
     let mut page = blank_page(&api, frame, action, values);
+    // The key belongs to a change with other values, so it would also fail for every new name.
+    if problem.kind == ProblemType::KeyReused {
+        page.values.key = new_key();
+    }
     // A second wait for the same shard could outlast the connection.
     if problem.kind != ProblemType::Unavailable {
         // The first problem matters more than a failure to describe its background.
@@ -63,6 +66,10 @@ pub(super) async fn submit(
     let outcome = Extension(AuditOutcome(problem.detail.clone()));
     page.problem = Some(problem);
     Ok((status, outcome, html(&page)).into_response())
+}
+
+fn new_key() -> String {
+    format!("{:032x}", rand::random::<u128>())
 }
 
 fn action(frame: &Frame, query: &Params) -> Result<Action, ErrorResponse> {
