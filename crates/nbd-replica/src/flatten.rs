@@ -60,6 +60,8 @@ struct Flattener<'a> {
     shard: &'a HostedShard,
     /// The volumes that the task skips until the given time.
     paused: BTreeMap<VolumeId, Instant>,
+    /// The volumes that get no automatic flatten until the given time. A user's flatten still runs.
+    too_large: BTreeMap<VolumeId, Instant>,
     /// The slots of the steps since the task last waited for a checkpoint.
     unflushed_slots: u64,
 }
@@ -78,7 +80,8 @@ pub(crate) async fn run(shard: HostedShard) {
                     continue;
                 }
             }
-            Flattener { shard: &shard, paused: BTreeMap::new(), unflushed_slots: 0 }.lead().await;
+            let (paused, too_large) = (BTreeMap::new(), BTreeMap::new());
+            Flattener { shard: &shard, paused, too_large, unflushed_slots: 0 }.lead().await;
             shard.hosting.flattens.retain(shard.group.shard(), &[]);
         }
     };
@@ -111,14 +114,19 @@ impl Flattener<'_> {
         }
     }
 
-    /// Begins to flatten the volumes that alone keep one of their deleted snapshots alive.
+    /// Begins to flatten a volume that alone keeps one of its deleted snapshots alive.
     async fn begin_automatic(&mut self) {
+        self.too_large.retain(|_, until| *until > Instant::now());
         for volume in self.reader().rolled_back_to_deleted() {
-            if self.paused.contains_key(&volume) {
+            if self.too_large.contains_key(&volume) {
                 continue;
             }
+            // The free space includes what a running flatten has yet to copy.
+            if !self.reader().flattening().is_empty() {
+                return;
+            }
             if !room::is_ample(self.shard, volume).await {
-                self.paused.insert(volume, Instant::now() + RECOUNT_PAUSE);
+                self.too_large.insert(volume, Instant::now() + RECOUNT_PAUSE);
                 continue;
             }
             match self.shard.group.run(encode_flatten_volume(volume)).await {

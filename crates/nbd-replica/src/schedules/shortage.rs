@@ -1,5 +1,7 @@
 //! Deletes the oldest automatic snapshots, one at a time, while a voter's disk is almost full.
 
+use std::time::Duration;
+
 use metrics::Counter;
 use nbd_front::RunError;
 use nbd_model::{LogIndex, ReplicaId, SnapshotInfo, VolumeId};
@@ -11,6 +13,9 @@ use crate::sessions::hosted::HostedShard;
 
 /// Snapshots to list under one lock of the shard.
 const PAGE_SNAPSHOTS: usize = 512;
+
+/// How long a shortage must last. One report can miss a deletion whose checkpoint has just begun.
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 
 /// Frees disk space for one shard.
 pub(super) struct Relief<'a> {
@@ -34,10 +39,12 @@ impl<'a> Relief<'a> {
                 continue;
             }
             let index = *awaited.get_or_insert_with(|| group.reader().applied());
-            let shortage = group.space().shortage();
-            let Some(shortage) = shortage.filter(|it| it.reclaimed >= Some(index)) else {
+            let current = || group.space().shortage().filter(|it| it.reclaimed >= Some(index));
+            if current().is_none() {
                 continue;
-            };
+            }
+            tokio::time::sleep(CONFIRMATION_DELAY).await;
+            let Some(shortage) = current() else { continue };
             // An interrupted deletion may still take effect.
             if group.reader().preserved_total() > 0
                 && self.delete_oldest(shortage.replica).await != Ok(false)
@@ -53,6 +60,7 @@ impl<'a> Relief<'a> {
         for snapshot in plan::expendable(all_snapshots(reader)) {
             // The snapshots of a volume without preserved data occupy no space.
             if reader.preserved_bytes(snapshot.volume) > 0
+                && !is_own_parent(reader, &snapshot)
                 && delete_unused(self.shard, &snapshot).await?
             {
                 self.deleted.increment(1);
@@ -67,6 +75,14 @@ impl<'a> Relief<'a> {
         }
         Ok(false)
     }
+}
+
+/// Whether its volume, or a snapshot of that volume, inherits from `snapshot` after a rollback. A
+/// deletion would then only hide the snapshot, and free nothing.
+fn is_own_parent(reader: &ShardReader, snapshot: &SnapshotInfo) -> bool {
+    let parent = Some(snapshot.id);
+    reader.volume(snapshot.volume).is_some_and(|volume| volume.parent == parent)
+        || reader.snapshots_of(snapshot.volume).iter().any(|other| other.parent == parent)
 }
 
 /// The snapshots of all volumes, oldest first.

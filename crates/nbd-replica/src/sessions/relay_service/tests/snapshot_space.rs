@@ -8,8 +8,9 @@ use nbd_front::SessionEvent;
 use nbd_log::io::MemoryDisk;
 use nbd_model::limits::{CHUNK_BYTES, to_usize};
 use nbd_model::{
-    FormatLevel, Labels, NewSnapshot, Outcome, Rejection, VolumeId, encode_automatic_snapshot,
-    encode_create_volume, encode_set_format_level,
+    FormatLevel, Labels, NewSnapshot, Outcome, Rejection, Rollback, VolumeId,
+    encode_automatic_snapshot, encode_create_volume, encode_delete_snapshot,
+    encode_rollback_volume, encode_set_format_level,
 };
 use nbd_planted::{Fault, plant};
 use nbd_relay::RequestFailure;
@@ -27,6 +28,19 @@ fn snapshot(volume: VolumeId, name: &str) -> Bytes {
 async fn take(leader: &Leader, name: &str) -> Outcome {
     let command = snapshot(leader.volume, name);
     leader.hosted.run_snapshot_command(&[leader.volume], command).await.unwrap()
+}
+
+/// Fills `chunks` chunks, takes the snapshot "parent", and rolls back to it. Returns its id.
+async fn fill_and_roll_back(leader: &Leader, volume: VolumeId, chunks: u64) -> VolumeId {
+    let (shard, volumes) = (&leader.hosted, &[volume]);
+    Client::open(&leader.shard, volume).await.zero(0, chunks * CHUNK_BYTES).await;
+    shard.run_snapshot_command(volumes, snapshot(volume, "parent")).await.unwrap();
+    let snapshot = shard.group.reader().snapshot_by_name(volume, "parent").unwrap().id;
+    let rollback = Rollback { volume, snapshot, keep_as: None, force: true, key: None, now_ms: 1 };
+    let command = encode_rollback_volume(&rollback).unwrap();
+    let outcome = shard.run_snapshot_command(volumes, command).await;
+    assert!(matches!(outcome, Ok(Outcome::VolumeRolledBack { .. })), "{outcome:?}");
+    snapshot
 }
 
 async fn wait_until(what: &str, holds: impl Fn() -> bool) {
@@ -104,26 +118,62 @@ async fn an_overwrite_is_counted_again_if_a_snapshot_overtakes_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_costs_only_the_oldest_automatic_snapshot_that_frees_enough() {
-    // With the log and the reserve, 5 % of this disk are about 490 chunks.
-    let leader = start_small(1500).await;
+    // With the log and the reserve, 5 % of this disk are about 510 chunks. The data file grows in
+    // steps of 1024 chunks, so the disk must end near such a step.
+    let leader = start_small(2000).await;
     let reader = leader.hosted.group.reader().clone();
     let mut client = Client::open(&leader.shard, leader.volume).await;
-    client.zero(0, 400 * CHUNK_BYTES).await;
+    client.zero(0, 600 * CHUNK_BYTES).await;
     take(&leader, "oldest").await;
-    client.zero(0, 400 * CHUNK_BYTES).await;
+    client.zero(0, 600 * CHUNK_BYTES).await;
     take(&leader, "older").await;
     take(&leader, "newest").await;
-    client.zero(0, 350 * CHUNK_BYTES).await;
+    client.zero(0, 550 * CHUNK_BYTES).await;
     leader.hosted.hosting.reservations.checkpoints.complete().await;
 
     wait_until("the space of the oldest snapshot", || {
-        reader.preserved_bytes(leader.volume) == 350 * CHUNK_BYTES
+        reader.preserved_bytes(leader.volume) == 550 * CHUNK_BYTES
             && leader.hosted.group.space().shortage().is_none()
     })
     .await;
     let names: Vec<_> = reader.snapshots_of(leader.volume).into_iter().map(|it| it.name).collect();
     assert_eq!(names, ["older".into(), "newest".into()]);
     drop((client, reader));
+    leader.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_disk_spares_the_snapshot_to_which_a_volume_was_rolled_back() {
+    let leader = start_small(900).await;
+    let reader = leader.hosted.group.reader().clone();
+    fill_and_roll_back(&leader, leader.volume, 700).await;
+    take(&leader, "older").await;
+    take(&leader, "newest").await;
+    leader.hosted.hosting.reservations.checkpoints.complete().await;
+
+    wait_until("a deletion", || reader.snapshot_count() < 3).await;
+    let names: Vec<_> = reader.snapshots_of(leader.volume).into_iter().map(|it| it.name).collect();
+    assert_eq!(names, ["parent".into(), "newest".into()]);
+    drop(reader);
+    leader.stop().await;
+}
+
+// Goal: flattens that nobody asked for do not fill the disk together.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn automatic_flattens_run_one_at_a_time() {
+    let leader = start_on(&MemoryDisk::new(1)).await;
+    let (group, create) = (&leader.hosted.group, encode_create_volume("other", 256 << 20, ""));
+    let Ok(Outcome::VolumeCreated(other)) = group.run(create.unwrap()).await else { panic!() };
+    let first = fill_and_roll_back(&leader, leader.volume, 400).await;
+    let second = fill_and_roll_back(&leader, other.id, 400).await;
+    let delete = |id| group.run(encode_delete_snapshot(id, false));
+    tokio::try_join!(delete(first), delete(second)).unwrap();
+
+    wait_until("both flattens", || {
+        assert!(group.reader().flattening().len() <= 1);
+        [leader.volume, other.id].iter().all(|id| group.reader().parent_of(*id).is_none())
+    })
+    .await;
     leader.stop().await;
 }
 
