@@ -106,25 +106,27 @@ pub struct SessionInfo {
 }
 
 /// The result of one command. It depends only on the log, so all replicas get the same result.
+///
+/// Volumes are boxed, because each write moves an outcome through several queues.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// A mutation, cordon, replacement or format level took effect. A repeated mutation took effect
     /// when its sequence number was first applied.
     Done,
     /// The volume was created.
-    VolumeCreated(VolumeInfo),
+    VolumeCreated(Box<VolumeInfo>),
     /// An earlier command with the same key created the volume, or rolled it back. Contains its
     /// current state.
-    VolumeRepeated(VolumeInfo),
+    VolumeRepeated(Box<VolumeInfo>),
     /// A volume of that name already exists, and stays unchanged.
-    VolumeExists(VolumeInfo),
+    VolumeExists(Box<VolumeInfo>),
     /// The volume was updated or resized, or its flatten has begun or advanced. Contains its new
     /// state.
-    VolumeChanged(VolumeInfo),
+    VolumeChanged(Box<VolumeInfo>),
     /// The volume was rolled back.
     VolumeRolledBack {
         /// The new state.
-        volume: VolumeInfo,
+        volume: Box<VolumeInfo>,
         /// The number of sessions that the rollback closed.
         sessions_ended: u32,
     },

@@ -47,7 +47,7 @@ fn propose(node: &mut Node, command: Bytes) -> Outcome {
 
 fn create(node: &mut Node, new: &NewVolume<'_>) -> VolumeInfo {
     match propose(node, encode_new_volume(new).unwrap()) {
-        Outcome::VolumeCreated(info) => info,
+        Outcome::VolumeCreated(info) => *info,
         other => panic!("{other:?}"),
     }
 }
@@ -94,7 +94,7 @@ fn creation_with_the_same_key_is_idempotent() {
         }
         let command = |new: &NewVolume<'_>| encode_new_volume(new).unwrap();
         let repeated = propose(&mut node, command(&NewVolume { now_ms: 2000, ..new }));
-        assert_eq!(repeated, Outcome::VolumeRepeated(info.clone()));
+        assert_eq!(repeated, Outcome::VolumeRepeated(Box::new(info.clone())));
         for other in [
             NewVolume { size: SIZE + 512, ..new },
             NewVolume { description: "other", ..new },
@@ -105,7 +105,7 @@ fn creation_with_the_same_key_is_idempotent() {
         }
         for key in [None, Some(8)] {
             let exists = propose(&mut node, command(&NewVolume { key, ..new }));
-            assert_eq!(exists, Outcome::VolumeExists(info.clone()));
+            assert_eq!(exists, Outcome::VolumeExists(Box::new(info.clone())));
         }
     }
     assert_eq!((node.reader.volume_count(), node.reader.provisioned_bytes()), (1, SIZE));
@@ -138,7 +138,7 @@ fn descriptions_and_labels_change() {
         modified_ms: 5,
         ..info.clone()
     };
-    assert_eq!(changed, Outcome::VolumeChanged(expected.clone()));
+    assert_eq!(changed, Outcome::VolumeChanged(Box::new(expected.clone())));
     for checkpoint in [false, true] {
         if checkpoint {
             node.checkpoint().unwrap();
@@ -258,7 +258,7 @@ fn a_truncated_range_reads_as_zero_after_growing() {
             assert_eq!(propose(&mut node, shrink(false)), rejected(Rejection::Shrinks));
             let shrunk = propose(&mut node, shrink(true));
             let expected = VolumeInfo { size: *small, modified_ms: 7, ..info.clone() };
-            assert_eq!(shrunk, Outcome::VolumeChanged(expected));
+            assert_eq!(shrunk, Outcome::VolumeChanged(Box::new(expected)));
             model.resize(*small as usize);
             model.check(&node, info.id).unwrap();
             let past = encode_write(session_of(info.id), Epoch(1), 2, info.id, *small, &[1; 512]);
@@ -287,7 +287,11 @@ fn sizes_are_validated() {
         assert_eq!(resized, rejected(Rejection::BadCommand), "{size}");
     }
     let same = propose(&mut node, encode_resize_volume(info.id, None, SIZE, false, 99));
-    assert_eq!(same, Outcome::VolumeChanged(info.clone()), "the modification time must not change");
+    assert_eq!(
+        same,
+        Outcome::VolumeChanged(Box::new(info.clone())),
+        "the modification time must not change"
+    );
     let largest = propose(&mut node, encode_resize_volume(info.id, None, 64 << 40, false, 99));
     assert!(matches!(largest, Outcome::VolumeChanged(info) if info.size == 64 << 40));
     assert_eq!(node.reader.provisioned_bytes(), 64 << 40);

@@ -220,9 +220,9 @@ pub(super) async fn create(
     match shard.run(&command).await.map_err(|GroupStopped| ExportRefusal::Shutdown)? {
         Outcome::VolumeCreated(volume) => {
             info!(volume = %volume.name, size = volume.size, "created a volume");
-            Ok(volume)
+            Ok(*volume)
         }
-        Outcome::VolumeExists(volume) | Outcome::VolumeRepeated(volume) => Ok(volume),
+        Outcome::VolumeExists(volume) | Outcome::VolumeRepeated(volume) => Ok(*volume),
         Outcome::Rejected(Rejection::Redirected) => Err(NAME_IN_USE),
         other => {
             warn!(outcome = ?other, "cannot create a volume");

@@ -200,8 +200,8 @@ fn rejection_from(rejection: i32) -> Option<Rejection> {
 fn outcome_from(outcome: v1::CommandOutcome) -> Option<Outcome> {
     use v1::command_outcome::Outcome as Wire;
     Some(match outcome.outcome? {
-        Wire::VolumeCreated(volume) => Outcome::VolumeCreated(volume_from(volume)),
-        Wire::VolumeExists(volume) => Outcome::VolumeExists(volume_from(volume)),
+        Wire::VolumeCreated(volume) => Outcome::VolumeCreated(Box::new(volume_from(volume))),
+        Wire::VolumeExists(volume) => Outcome::VolumeExists(Box::new(volume_from(volume))),
         Wire::SessionOpened(_) => Outcome::SessionOpened,
         Wire::SessionClosed(_) => Outcome::SessionClosed,
         Wire::SessionsEnded(count) => Outcome::SessionsEnded(count),

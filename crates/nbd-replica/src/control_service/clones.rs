@@ -150,11 +150,11 @@ impl ControlLeader<'_> {
                     volume = id.0, name = %volume.name, snapshot = snapshot.0, keep_as,
                     sessions_ended, "rolled a volume back"
                 );
-                reply(volume, keep_as, false)
+                reply(*volume, keep_as, false)
             }
             Outcome::VolumeRepeated(volume) => {
                 let saved = keep_as.and_then(|_| self.reader().snapshot_before_rollback(id));
-                reply(volume, saved.as_ref().map(|saved| &*saved.name), true)
+                reply(*volume, saved.as_ref().map(|saved| &*saved.name), true)
             }
             Outcome::Rejected(Rejection::UnknownVolume) => Err(source_deleted()),
             Outcome::Rejected(Rejection::ChainTooLong) => Err(chain_too_long()),
@@ -195,7 +195,7 @@ impl ControlLeader<'_> {
                 ))
             })?;
             volume = match self.run(command::encode_flatten_volume(id)).await? {
-                Outcome::VolumeChanged(volume) => volume,
+                Outcome::VolumeChanged(volume) => *volume,
                 Outcome::Rejected(Rejection::UnknownVolume) => return Err(unknown_volume()),
                 other => return Err(unexpected(&other)),
             };

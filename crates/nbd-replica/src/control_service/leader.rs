@@ -172,9 +172,9 @@ impl ControlLeader<'_> {
             Outcome::VolumeCreated(volume) => {
                 let (size, parent) = (volume.size, volume.parent.map(|parent| parent.0));
                 info!(volume = %volume.id.0, name, size, parent, "created a volume");
-                found(volume, false)
+                found(*volume, false)
             }
-            Outcome::VolumeRepeated(volume) => found(volume, true),
+            Outcome::VolumeRepeated(volume) => found(*volume, true),
             Outcome::VolumeExists(volume) if volume.needs_redirect => {
                 let text = "another call is creating a clone of this name: if that call has \
                             failed, the name is free in about 10 s";

@@ -50,7 +50,7 @@ impl ShardState {
             clone.needs_redirect = needs_redirect;
         };
         let clone = self.metadata.volumes.change(clone.id, inherit);
-        Outcome::VolumeCreated(clone.expect("the clone was created above"))
+        Outcome::VolumeCreated(Box::new(clone.expect("the clone was created above")))
     }
 
     /// Gives a volume a new branch. The time does not depend on the volume's data.
@@ -76,7 +76,7 @@ impl ShardState {
         // The snapshot of this entry must precede the end of the branch.
         self.retire_branch(&old, index.next());
         Outcome::VolumeRolledBack {
-            volume: volume.expect("the volume was found above"),
+            volume: Box::new(volume.expect("the volume was found above")),
             sessions_ended: u32::try_from(ended).expect("sessions are bounded"),
         }
     }
@@ -87,7 +87,9 @@ impl ShardState {
             volume.flatten_next = volume.flatten_next.or(first);
         };
         let changed = self.metadata.volumes.change(id, begin);
-        changed.map_or(Outcome::Rejected(Rejection::UnknownVolume), Outcome::VolumeChanged)
+        changed
+            .map(Box::new)
+            .map_or(Outcome::Rejected(Rejection::UnknownVolume), Outcome::VolumeChanged)
     }
 
     /// Marks a range for the next checkpoint to copy. The last step ends the inheritance.
@@ -111,7 +113,7 @@ impl ShardState {
             self.metadata.last_flatten = index;
             self.leave_parent(old.branch, old.parent);
         }
-        Outcome::VolumeChanged(volume.expect("the volume was found above"))
+        Outcome::VolumeChanged(Box::new(volume.expect("the volume was found above")))
     }
 
     /// Ends the branch of `old`, which the table of volumes no longer has. The next checkpoint
@@ -209,7 +211,7 @@ impl Metadata {
         let volume = self.volumes.get(id).ok_or_else(|| rejected(Rejection::UnknownVolume))?;
         match volume.last_rollback.filter(|last| Some(last.0) == key) {
             Some((_, earlier)) if earlier == snapshot => {
-                return Err(Box::new(Outcome::VolumeRepeated(volume.clone())));
+                return Err(Box::new(Outcome::VolumeRepeated(Box::new(volume.clone()))));
             }
             Some(_) => return Err(rejected(Rejection::KeyReused)),
             None => {}

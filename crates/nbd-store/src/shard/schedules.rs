@@ -19,6 +19,7 @@ impl Metadata {
         };
         self.volumes
             .change(id, change)
+            .map(Box::new)
             .map_or(Outcome::Rejected(Rejection::UnknownVolume), Outcome::VolumeChanged)
     }
 }

@@ -298,6 +298,7 @@ impl ShardState {
         self.metadata
             .volumes
             .change(id, change)
+            .map(Box::new)
             .map_or(Outcome::Rejected(Rejection::UnknownVolume), Outcome::VolumeChanged)
     }
 
@@ -519,9 +520,9 @@ impl Metadata {
         let CreateVolumeBody { name, description, labels, now_ms, key, fingerprint } = body;
         if let Some(volume) = self.volumes.by_name(name) {
             return if key == 0 || volume.key != key {
-                Outcome::VolumeExists(volume.clone())
+                Outcome::VolumeExists(Box::new(volume.clone()))
             } else if volume.fingerprint == fingerprint {
-                Outcome::VolumeRepeated(volume.clone())
+                Outcome::VolumeRepeated(Box::new(volume.clone()))
             } else {
                 Outcome::Rejected(Rejection::KeyReused)
             };
@@ -548,7 +549,7 @@ impl Metadata {
             ..VolumeInfo::new(VolumeId::new(shard, self.volumes_created), name, size, description)
         };
         self.volumes.insert(info.clone());
-        Outcome::VolumeCreated(info)
+        Outcome::VolumeCreated(Box::new(info))
     }
 
     fn update_volume(&mut self, id: VolumeId, now_ms: u64, body: UpdateVolumeBody<'_>) -> Outcome {
@@ -568,6 +569,7 @@ impl Metadata {
         };
         self.volumes
             .change(id, change)
+            .map(Box::new)
             .map_or(Outcome::Rejected(Rejection::UnknownVolume), Outcome::VolumeChanged)
     }
 }
