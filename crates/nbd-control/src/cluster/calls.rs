@@ -91,9 +91,6 @@ macro_rules! calls {
 
 calls! { Control, control, target, target, identity:
     Idempotent create_volume(CreateVolumeRequest) -> CreateVolumeReply;
-    Idempotent clone_volume(CloneVolumeRequest) -> CreateVolumeReply;
-    Idempotent rollback_volume(RollbackVolumeRequest) -> RollbackVolumeReply;
-    Idempotent flatten_volume(FlattenVolumeRequest) -> FlattenVolumeReply;
     ReadOnly get_volume(GetVolumeRequest) -> GetVolumeReply;
     ReadOnly list_volumes(ListVolumesRequest) -> ListVolumesReply;
     Idempotent update_volume(UpdateVolumeRequest) -> UpdateVolumeReply;
@@ -108,6 +105,9 @@ calls! { Control, control, target, target, identity:
 }
 
 calls! { Control, control, target, target, require_upgrade:
+    Idempotent clone_volume(CloneVolumeRequest) -> CreateVolumeReply;
+    Idempotent rollback_volume(RollbackVolumeRequest) -> RollbackVolumeReply;
+    Idempotent flatten_volume(FlattenVolumeRequest) -> FlattenVolumeReply;
     Idempotent configure_volume(ConfigureVolumeRequest) -> ConfigureVolumeReply;
     Idempotent create_snapshot(CreateSnapshotRequest) -> CreateSnapshotReply;
     ReadOnly get_snapshot(GetSnapshotRequest) -> GetSnapshotReply;
