@@ -432,11 +432,11 @@ impl Scrubber {
         match snapshots::vote(reader, key, source, others).await? {
             Verdict::Fine => return Ok(()),
             Verdict::MineIsWrong(upto) => {
-                error!(%shard, %volume, %chunk, %with, "a snapshot's chunk is wrong or missing here");
+                error!(%shard, %volume, %chunk, %with, "a snapshot's chunk is wrong here");
                 self.restore_history(reader, source, key, upto).await;
             }
             Verdict::TheirsIsWrong => {
-                error!(%shard, %volume, %chunk, %with, "a snapshot's chunk is wrong on another replica");
+                error!(%shard, %volume, %chunk, %with, "a snapshot's chunk is wrong on a peer");
             }
             Verdict::Undecided => {
                 error!(%shard, %volume, %chunk, %with, "copies of a snapshot's chunk all differ");

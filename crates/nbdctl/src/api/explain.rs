@@ -84,7 +84,8 @@ fn explain_problem(
              deletes them too",
         ),
         (ProblemType::SnapshotAttached, _) => failure.hint(
-            "`nbdctl session list --volume VOLUME@NAME` shows the clients; --force disconnects them",
+            "`nbdctl session list --volume VOLUME@NAME` shows the clients; --force disconnects \
+             them",
         ),
         (ProblemType::SnapshotHasClones, _) => failure.hint(
             "delete or flatten the clones; --when-unused frees a snapshot with its last clone",

@@ -51,7 +51,7 @@ impl Repairer {
         let shard = reader.shard();
         let restored = self.parts.checkpoints.restore_history(shard, upto, history).await;
         let is_restored = restored.unwrap_or_else(|error| {
-            warn!(%shard, error = nbd_rpc::reason(&error), "cannot restore the versions of a chunk");
+            warn!(%shard, error = nbd_rpc::reason(&error), "cannot restore a chunk's versions");
             false
         });
         if is_restored {
