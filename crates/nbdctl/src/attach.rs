@@ -226,7 +226,9 @@ async fn attach_directly(
 ) -> Result<Option<Device>, Failure> {
     let stored_id = args.writer_file.as_deref().map(WriterId::from_file).transpose()?;
     let target = Target {
-        volume: snapshot.map_or(volume_ref::volume_name(volume), VolumeRef::name).to_owned(),
+        volume: snapshot
+            .map_or_else(|| volume_ref::volume_name(volume), VolumeRef::name)
+            .to_owned(),
         writer_id: stored_id.unwrap_or_else(WriterId::random),
         read_only: args.read_only || snapshot.is_some(),
         snapshot: snapshot.map(|snapshot| snapshot.id().to_owned()),
