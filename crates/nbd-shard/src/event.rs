@@ -96,7 +96,6 @@ impl Persisted {
 
 /// The reply to a command, a read barrier or a membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost each write an allocation")]
 pub enum ReplicaReply {
     /// The command was applied.
     Outcome(Outcome),

@@ -433,8 +433,8 @@ fn volumes_and_counters() {
         drop(node);
         node = Node::open(&disk).unwrap();
         assert_eq!(node.reader.counter(), -2);
-        assert_eq!(node.reader.volume_by_name("näme/ 2").as_ref(), Some(info));
-        assert_eq!(node.reader.volume(info.id).as_ref(), Some(info));
+        assert_eq!(node.reader.volume_by_name("näme/ 2").as_ref(), Some(&**info));
+        assert_eq!(node.reader.volume(info.id).as_ref(), Some(&**info));
         assert_eq!(node.reader.volumes().len(), 2);
         assert_eq!(node.reader.sessions()[0].volume, volume);
     }

@@ -49,7 +49,6 @@ pub(crate) struct Session {
 
 /// The state of a sequence number in the result window.
 #[derive(Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "matched at once, and never stored")]
 pub(crate) enum SeqStatus {
     /// Not applied before.
     New,
