@@ -92,7 +92,7 @@ impl Checkpointer {
                         slot
                     }
                 };
-                self.track_created(key);
+                self.track_filled(key, old);
                 let mut meta = ChunkMeta::new(slot);
                 meta.last_index = *index;
                 meta.zero = u16::MAX;
@@ -150,9 +150,7 @@ impl Checkpointer {
                 self.give_up_slot(versions, key, &old, index, progress)?;
             }
         }
-        if old.is_none() {
-            self.track_created(key);
-        }
+        self.track_filled(key, old);
         self.batch.add_chunk(key, meta);
         let old_block = |block| below.map_or(StoredBlock::Hole, |below| below.block(block));
         for block in (0..BLOCKS_PER_CHUNK).filter(|block| meta.present & (1 << block) != 0) {

@@ -8,7 +8,7 @@ use nbd_model::{FormatLevel, LogIndex, ShardId};
 use nbd_planted::{Fault, is_planted};
 use redb::WriteTransaction;
 
-use super::receive::ImageBuffer;
+use super::receive::{Former, ImageBuffer};
 use super::{CheckpointError, Checkpointer, ReceiveError, TransactionState};
 use crate::chunk::database::snapshots::VersionTable;
 use crate::chunk::database::{self, MetadataError};
@@ -181,7 +181,7 @@ impl Checkpointer {
     pub(super) fn remove_histories(&mut self, keys: &[ChunkKey]) -> Result<(), CheckpointError> {
         let txn = self.base.database().write()?;
         self.remove_version_rows(&txn, keys)?;
-        self.remove_chunk_rows(&txn, keys)?;
+        self.remove_chunk_rows(&txn, keys.iter().map(|key| (*key, Former::Missing)))?;
         self.commit_chunks(txn, keys.iter().map(|key| (*key, None)).collect())
     }
 

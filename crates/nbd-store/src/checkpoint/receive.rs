@@ -9,7 +9,8 @@
 //!   such entries, the rest of the resync is rejected.
 //! - An old entry may recreate a chunk that the resync removed. Such chunks are tracked, and
 //!   removed when the snapshot is installed. A crash loses this list, but the resync then reads the
-//!   manifest from the start again.
+//!   manifest from the start again. A hole row can be older than its last trim, so an old entry may
+//!   also fill it. The installation restores such rows.
 //!
 //! Where snapshots exist, a chunk travels with its preserved versions; see `histories.rs`. Until
 //! the replica has caught up with the log, a snapshot that the source has deleted may read wrongly.
@@ -48,11 +49,18 @@ const CREATED_MAX: usize = 262_144;
 /// Each repair can take seconds, and delays those that a checkpoint waits for.
 const DAMAGED_MAX: usize = 16;
 
+/// What a chunk was before a local checkpoint created it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Former {
+    Missing,
+    HoleRow,
+}
+
 /// The state of a running or abandoned resync.
 #[derive(Debug, Default)]
 pub(super) struct ResyncState {
     /// Chunks that were created locally after the source's manifest was read.
-    created: BTreeSet<ChunkKey>,
+    created: BTreeMap<ChunkKey, Former>,
     /// More than [`CREATED_MAX`] chunks were created, so `created` is incomplete.
     overtaken: bool,
     /// The first [`DAMAGED_MAX`] chunks that arrived with damaged blocks, and their versions.
@@ -73,11 +81,11 @@ impl ResyncState {
         history.images().for_each(|image| self.received(image));
     }
 
-    fn note(&mut self, key: ChunkKey) {
-        if self.created.len() < CREATED_MAX {
-            self.created.insert(key);
-        } else {
+    fn note(&mut self, key: ChunkKey, former: Former) {
+        if self.created.len() >= CREATED_MAX {
             self.overtaken = true;
+        } else if former == Former::Missing || !self.created.contains_key(&key) {
+            self.created.insert(key, former);
         }
     }
 
@@ -90,7 +98,7 @@ impl ResyncState {
             self.overtaken = false;
             return;
         }
-        self.created.retain(|key| {
+        self.created.retain(|key, _| {
             after.is_some_and(|after| *key <= after) || next.is_some_and(|next| *key > next)
         });
     }
@@ -349,10 +357,10 @@ impl Checkpointer {
         self.require_level::<ReceiveError>(level.max(needed))?;
         let log_floor = self.segments.next_position();
         // The final transaction removes the stray chunks. First remove those that would not fit.
-        let mut stray: Vec<ChunkKey> = stray.unwrap_or_default().into_iter().collect();
+        let mut stray: Vec<_> = stray.unwrap_or_default().into_iter().collect();
         while stray.len() > CHANGES_PER_TRANSACTION_MAX {
             let some = stray.split_off(stray.len() - CHANGES_PER_TRANSACTION_MAX);
-            self.attempt(|this| this.remove_chunks(&some))?;
+            self.attempt(|this| this.remove_strays(&some))?;
         }
         self.attempt(|this| {
             let record = this.record_of(shard, &metadata, hard_state, log_floor);
@@ -411,7 +419,16 @@ impl Checkpointer {
     /// Tracks a newly allocated chunk if its shard is receiving a resync.
     pub(super) fn track_created(&mut self, key: ChunkKey) {
         if let Some(receiving) = self.receiving.get_mut(&key.0.shard()) {
-            receiving.note(key);
+            receiving.note(key, Former::Missing);
+        }
+    }
+
+    /// Tracks a chunk that gets content, if the row `old` had none.
+    pub(super) fn track_filled(&mut self, key: ChunkKey, old: Option<ChunkMeta>) {
+        if old.is_none_or(|old| old.is_hole())
+            && let Some(receiving) = self.receiving.get_mut(&key.0.shard())
+        {
+            receiving.note(key, old.map_or(Former::Missing, |_| Former::HoleRow));
         }
     }
 
@@ -492,26 +509,28 @@ impl Checkpointer {
         }
     }
 
-    /// Removes the current versions of chunks, durably.
-    fn remove_chunks(&mut self, keys: &[ChunkKey]) -> Result<(), CheckpointError> {
+    /// Removes the content that the old log has created, durably.
+    fn remove_strays(&mut self, stray: &[(ChunkKey, Former)]) -> Result<(), CheckpointError> {
         let txn = self.base.database().write()?;
-        let changed = self.remove_chunk_rows(&txn, keys)?;
+        let changed = self.remove_chunk_rows(&txn, stray.iter().copied())?;
         self.commit_chunks(txn, changed)
     }
 
-    /// Deletes these chunks from the table and retires their slots. Returns the cache updates.
+    /// Deletes these chunks from the table, or makes them hole rows again, and retires their slots.
+    /// Returns the cache updates.
     pub(super) fn remove_chunk_rows(
         &mut self,
         txn: &WriteTransaction,
-        keys: &[ChunkKey],
+        chunks: impl Iterator<Item = (ChunkKey, Former)>,
     ) -> Result<Vec<(ChunkKey, Option<ChunkMeta>)>, MetadataError> {
         let mut changed = Vec::new();
         let mut table = database::chunk_table(txn)?;
-        for &key in keys {
+        for (key, former) in chunks {
             if let Some(stored) = database::get_chunk(&table, key)? {
                 self.slots.retire(stored.slot);
-                database::put_chunk(&mut table, key, None)?;
-                changed.push((key, None));
+                let row = (former == Former::HoleRow).then(|| ChunkMeta::hole(stored.last_index));
+                database::put_chunk(&mut table, key, row.as_ref())?;
+                changed.push((key, row));
             }
         }
         self.close(table);
@@ -523,12 +542,12 @@ impl Checkpointer {
         target: &Shard,
         record: ShardRecord,
         metadata: Metadata,
-        stray: &[ChunkKey],
+        stray: &[(ChunkKey, Former)],
     ) -> Result<(), CheckpointError> {
         let shard = target.id;
         self.changes_max()?;
         let txn = self.base.database().write()?;
-        let changed = self.remove_chunk_rows(&txn, stray)?;
+        let changed = self.remove_chunk_rows(&txn, stray.iter().copied())?;
         database::put_shard(&txn, shard, &record)?;
         database::put_members(&txn, shard, &metadata.members)?;
         database::replace_volumes(&txn, shard, &metadata.volumes)?;

@@ -177,9 +177,9 @@ impl ShardReader {
                 (reader.current.chunk(key)?, self.needed_versions(reader, key)?);
             (page.next, seen) = (Some(key), seen + 1 + versions.len());
             let Some(stamp) = stamp_of(current, versions.last()) else { continue };
-            // Nothing records when a trim removed the current version, so that may be recent. Most
+            // Nothing records when the last trim removed the content, so that may be recent. Most
             // trims are old, and their bytes would keep the passes of a resync from shrinking.
-            let is_changed = stamp > since || current.is_none();
+            let is_changed = stamp > since || current.is_none_or(|it| it.is_hole());
             let all = versions.iter().map(|version| &version.meta).chain(&current);
             let blocks =
                 if stamp > since { all.map(|it| it.present.count_ones()).sum() } else { 0 };

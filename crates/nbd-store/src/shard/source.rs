@@ -81,7 +81,7 @@ impl ShardReader {
 
     /// Lists the stored chunks after the key `after`, or from the start if it is `None`. The page
     /// also has the versions of up to `max` chunks that changed after entry `since`. A `max` of 0
-    /// counts as 1.
+    /// counts as 1. Every hole row counts as changed, because it can be older than its last trim.
     ///
     /// The receiver must pass its checkpointed index ([`crate::CheckpointReport::applied`]) as
     /// `since`, not its applied index. Installing the snapshot discards its overlays.
@@ -113,8 +113,9 @@ impl ShardReader {
             if seen == PAGE_CHUNKS_MAX || page.chunks.len() >= max.max(1) {
                 return Ok(page);
             }
-            let (key, ChunkMeta { last_index, present, .. }) = row?;
-            page.add(key, (last_index > since).then_some((last_index, present.count_ones())));
+            let (key, meta @ ChunkMeta { last_index, present, .. }) = row?;
+            let is_changed = last_index > since || meta.is_hole();
+            page.add(key, is_changed.then_some((last_index, present.count_ones())));
         }
         page.next = None;
         Ok(page)

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nbd_model::ChunkIndex;
+use nbd_log::log::HardState;
+use nbd_model::{ChunkIndex, LogIndex};
 use nbd_store::{ReadError, WantedBlock};
 
 use crate::common::branches::{
@@ -46,6 +47,39 @@ fn a_resync_transfers_hole_rows() {
     let mut steps = vec![block(1, 3, 2), Step::Checkpoint];
     steps.extend([trim(1, 3 * BLOCK, BLOCK), Step::Checkpoint]);
     resync(&mut source, &mut receiver, |source| source.run(&std::mem::take(&mut steps)));
+    catch_up(source, receiver, 1).unwrap();
+}
+
+/// A source that has flushed a write to a hole row together with its trim, so that the row keeps
+/// its old index. The receiver has applied the entries before that write.
+fn source_with_an_old_hole_row() -> (Store, Store, LogIndex) {
+    let setup = [whole(0, 0, 1), Step::CloneVolume(0), trim(1, 0, CHUNK), Step::Checkpoint];
+    let (mut source, receiver) = (Store::after(&setup), Store::after(&setup));
+    source.run(&[block(1, 3, 2)]);
+    let write = source.node.index;
+    source.run(&[trim(1, 0, CHUNK), Step::Checkpoint]);
+    (source, receiver, write)
+}
+
+#[test]
+fn a_resync_transfers_a_hole_row_that_is_older_than_its_last_trim() {
+    let (mut source, mut receiver, write) = source_with_an_old_hole_row();
+    receiver.follow(&source, write);
+    resync(&mut source, &mut receiver, |_| ());
+    catch_up(source, receiver, 1).unwrap();
+}
+
+#[test]
+fn an_installation_restores_a_hole_row_that_the_old_log_has_filled() {
+    let (source, mut receiver, write) = source_with_an_old_hole_row();
+    let snapshot = source.node.reader.snapshot().unwrap();
+    let present = source.node.reader.manifest(LogIndex::ZERO, None, 9).unwrap().present;
+    let checkpointer = &mut receiver.node.checkpointer;
+    checkpointer.remove_absent(SHARD, snapshot.applied, None, None, &present).unwrap();
+    receiver.follow(&source, write);
+    receiver.run(&[Step::Checkpoint]);
+    receiver.node.checkpointer.install(SHARD, &snapshot, HardState::default()).unwrap();
+    receiver.node.index = snapshot.applied;
     catch_up(source, receiver, 1).unwrap();
 }
 

@@ -4,6 +4,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nbd_model::{LogIndex, ShardId};
@@ -63,6 +64,8 @@ pub(crate) struct ResyncDriver<G> {
     reader: ShardReader,
     inbox: ResyncInbox,
     pub(super) meter: ProgressMeter,
+    /// The last entry that the local checkpoint covered when the last pass began.
+    checkpointed_before_pass: AtomicU64,
 }
 
 /// Why a step failed.
@@ -103,7 +106,8 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     pub(crate) fn new(parts: ResyncParts<G>, inbox: ResyncInbox) -> Self {
         let reader = parts.group.reader().clone();
         let shard = reader.shard();
-        Self { parts, shard, reader, inbox, meter: ProgressMeter::new(shard) }
+        let (meter, checkpointed_before_pass) = (ProgressMeter::new(shard), AtomicU64::new(0));
+        Self { parts, shard, reader, inbox, meter, checkpointed_before_pass }
     }
 
     /// Watches the progress. The value is `None` while no resync runs.
@@ -323,6 +327,8 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             ResyncStep::Snapshot { since } => {
                 let (snapshot, bytes) = source.snapshot(offer.snapshot.index, since, true).await?;
                 self.meter.begin_pass(bytes);
+                let checkpointed = self.checkpointed().await?;
+                self.checkpointed_before_pass.store(checkpointed.0, Ordering::Relaxed);
                 let (shard, copy) = (self.shard, snapshot.clone());
                 let flattened = run_blocking(move || copy.flattened_branches(shard)).await;
                 Ok(ResyncStepResult::Snapshot { snapshot: Box::new(snapshot), bytes, flattened })
@@ -501,7 +507,10 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             differing.dedup();
             warn!(shard = %self.shard, chunks = differing.len(), "refetching differing chunks");
         }
-        let stale = next.is_none() && self.checkpointed().await? != self.reader.applied();
+        // A flush that has ended counts too. It may have filled a trimmed chunk, and the digests do
+        // not show that if the source has written the chunk again.
+        let before_pass = LogIndex(self.checkpointed_before_pass.load(Ordering::Relaxed));
+        let stale = next.is_none() && before_pass != self.reader.applied();
         if stale {
             // This replica has applied entries meanwhile. Flushing them may overwrite fetched
             // chunks.
