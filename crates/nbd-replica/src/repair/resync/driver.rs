@@ -502,6 +502,11 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             differing.extend(found.differing.into_iter().chain(wrong.unwrap_or_default()));
             gone.extend(found.gone);
         }
+        // The stored histories may come from an earlier source that had already freed a parent. The
+        // digests do not show this if the present source has ended the flatten since the pass.
+        if next.is_none() && is_outdated(source.last_flatten().await?, upto) {
+            return Ok(ResyncStepResult::Outdated);
+        }
         if !differing.is_empty() {
             differing.sort_unstable();
             differing.dedup();

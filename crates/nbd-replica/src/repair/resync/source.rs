@@ -155,6 +155,14 @@ impl ChunkSource {
         Ok(ManifestPage { applied: LogIndex::ZERO, chunks, present, next, last_flatten })
     }
 
+    /// The source's [`nbd_store::ShardReader::last_flatten`]. Each page of the manifest has it.
+    pub(crate) async fn last_flatten(&self) -> Result<LogIndex, SourceError> {
+        let (to, since) = (self.address(), u64::MAX);
+        let request = v1::ManifestRequest { to, since, after: None, chunks_max: 1 };
+        let reply = self.client.clone().manifest(with_timeout(CALL_DEADLINE, request)).await?;
+        Ok(LogIndex(reply.into_inner().last_flatten))
+    }
+
     /// Starts to fetch intact chunks.
     pub(crate) async fn fetch(&self, chunks: &[ChunkKey]) -> Result<ChunkStream, SourceError> {
         self.start_fetch(chunks, false).await

@@ -381,6 +381,39 @@ async fn a_resync_from_another_source_completes_the_histories() {
     leader.assert_equal(&receiver);
 }
 
+// Goal: the first source has freed the parent. The second one ends the flatten only after the pass,
+// so neither its manifest nor its digests show that the stored histories lack the parent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_source_ends_a_flatten_before_the_comparison() {
+    let (mut leader, mut receiver) = (Leader::new(), Node::new(2));
+    overwritten_snapshot(&mut leader);
+    let chunks = (0..3).map(|chunk| leader.key(chunk)).collect();
+    leader.clone_oldest();
+    let parent = leader.snapshots.remove(0);
+    leader.propose(encode_delete_snapshot_when_unused(parent, false));
+    let mut behind = leader.follower(3).await;
+    leader.flatten();
+    let (first, (driver, _)) = (leader.offer().await, receiver.driver(0));
+    let fetch = ResyncStep::Refetch { chunks, upto: first.snapshot.index };
+    driver.execute(&first, fetch, false).await.unwrap();
+
+    let second = behind.offer(3, behind.serve().await.0).await;
+    let mut plan = Resync::new(u64::MAX);
+    let mut step = plan.begin();
+    let snapshot = loop {
+        match &step {
+            ResyncStep::Compare { .. } => leader.catch_up(&mut behind).await,
+            ResyncStep::Ready(snapshot) => break (**snapshot).clone(),
+            _ => {}
+        }
+        step = plan.step(Duration::ZERO, driver.execute(&second, step, false).await.unwrap());
+    };
+    let hard_state = HardState { term: TERM, vote: 0, commit: snapshot.applied };
+    assert_eq!(driver.install(InstallPlan { snapshot, hard_state }).await, ResyncResult::Installed);
+    leader.catch_up(&mut receiver).await;
+    leader.assert_equal(&receiver);
+}
+
 // Goal: a caller that cannot store histories must not get a chunk without its versions.
 #[tokio::test]
 async fn a_resync_without_histories_is_refused_while_snapshots_exist() {
