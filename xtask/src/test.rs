@@ -50,8 +50,8 @@ const SILENCE_MAX: Duration = Duration::from_mins(15);
 /// Like [`SILENCE_MAX`], for background jobs. They may get no processor for most of the suite.
 const BACKGROUND_SILENCE_MAX: Duration = Duration::from_mins(45);
 
-/// A simulation gets a quarter of a processor that a test with real deadlines also wants.
-const SIMULATION_NICENESS: u8 = 5;
+/// A simulation gets a tenth of a processor that a test with real deadlines also wants.
+const SIMULATION_NICENESS: u8 = 10;
 const BACKGROUND_NICENESS: u8 = 19;
 
 /// Numbers of tests, by result.

@@ -10,7 +10,7 @@ use nbd_model::limits::{CHUNK_BYTES, to_usize};
 use nbd_model::{
     FormatLevel, Labels, NewSnapshot, Outcome, Rejection, Rollback, VolumeId,
     encode_automatic_snapshot, encode_create_volume, encode_delete_snapshot,
-    encode_rollback_volume, encode_set_format_level,
+    encode_rollback_volume,
 };
 use nbd_planted::{Fault, plant};
 use nbd_relay::RequestFailure;
@@ -55,11 +55,7 @@ async fn wait_until(what: &str, holds: impl Fn() -> bool) {
 /// Starts a leader at the level of snapshots.
 async fn start_on(disk: &MemoryDisk) -> Leader {
     let leader = Leader::start_on(FormatLevel::LATEST, Some(Arc::new(disk.clone()))).await;
-    let group = &leader.hosted.group;
-    let members: Vec<_> = group.reader().membership().all().collect();
-    for level in [FormatLevel::CLUSTER_ID, FormatLevel::WRITERS, FormatLevel::SNAPSHOTS] {
-        assert_eq!(group.run(encode_set_format_level(level, &members)).await, Ok(Outcome::Done));
-    }
+    leader.raise_to(FormatLevel::SNAPSHOTS).await;
     leader
 }
 

@@ -8,18 +8,13 @@ use nbd_session::Query;
 use nbd_testkit::NbdClient;
 use tokio::sync::mpsc;
 
-use super::support::{Client, DEADLINE, Leader};
+use super::support::{Client, Leader};
 use crate::sessions::hosted::HostedAttachment;
 use crate::sessions::hosted::read::{LocalQuery, QueryError};
 
 async fn leader_at(level: FormatLevel) -> Leader {
     let leader = Leader::start_at(level).await;
-    let raised = async {
-        while leader.hosted.group.reader().format_level() < level {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(DEADLINE, raised).await.unwrap();
+    leader.raise_to(level).await;
     leader
 }
 

@@ -131,6 +131,17 @@ impl Leader {
         Self { hosted, shard, volume, address, relays, replica, stop, _directory: directory }
     }
 
+    /// Raises the shard through its log. The node cannot do so itself, because its configured
+    /// address is not the one at which it listens.
+    pub(super) async fn raise_to(&self, level: nbd_model::FormatLevel) {
+        let (group, reader) = (&self.hosted.group, self.hosted.group.reader());
+        let members: Vec<_> = reader.membership().all().collect();
+        while reader.format_level() < level {
+            let raise = command::encode_set_format_level(reader.format_level().next(), &members);
+            assert_eq!(group.run(raise).await, Ok(Outcome::Done));
+        }
+    }
+
     pub(super) const fn nbd_address(&self) -> std::net::SocketAddr {
         self.replica.nbd_address()
     }
