@@ -26,22 +26,22 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
 
 const CASES: [Case; 26] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
-    case("bad-sector-is-fatal", ("damage", "bad-sector"), 10, "input/output error"),
+    case("bad-sector-is-fatal", ("damage", "bad-sector"), 13, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
     case("exit-without-turn", ("incident", "two-isolated-nodes"), 1, "exited together"),
     case("failover-waits-for-resolver", ("outage", "lost-resolver"), 6, "has a healthy majority"),
-    case("few-blocks-repaired", ("damage", "damaged-range"), 3, "input/output error"),
+    case("few-blocks-repaired", ("damage", "damaged-range"), 9, "input/output error"),
     case("first-address-only", ("outage", "lost-resolver"), 6, "the work did not end"),
     case("format-early", ("upgrade", "downgrade"), 1, "locked out before"),
-    case("install-ignores-stop", ("incident", "full-disk-in-resync"), 14, "after SIGTERM"),
+    case("install-ignores-stop", ("incident", "full-disk-in-resync"), 15, "after SIGTERM"),
     case("late-address-is-fatal", ("incident", "late-network"), 1, "cannot listen"),
-    case("left-client-unnoticed", ("outage", "cut-off-balancer"), 5, "not linearizable"),
+    case("left-client-unnoticed", ("outage", "cut-off-balancer"), 40, "not linearizable"),
     case("lost-successor-ignored", ("incident", "lost-successor"), 1, "disconnected client"),
     case("missing-chunk-unrepaired", ("incident", "lost-chunk"), 1, "replicas differ"),
     case("new-address-ignored", ("incident", "moved-node"), 1, "must pass /readyz"),
-    case("own-disk-only", ("outage", "small-disk"), 2, "has the members"),
+    case("own-disk-only", ("outage", "small-disk"), 9, "has the members"),
     case("panic-ignored", ("incident", "panic"), 1, "must end after a panic"),
-    case("partial-block-unrepaired", ("damage", "damaged-range"), 3, "input/output error"),
+    case("partial-block-unrepaired", ("damage", "damaged-range"), 5, "input/output error"),
     case("raise-unprepared", ("upgrade", "downgrade"), 4, "not locked out"),
     case("readiness-needs-all-shards", ("incident", "new-balancer"), 1, "must pass /readyz"),
     case("removed-replica-stays-out", ("membership", "kill"), 1, "has the members"),
@@ -50,7 +50,7 @@ const CASES: [Case; 26] = [
     case("short-accept-queue", ("incident", "crowd"), 1, "must be attached"),
     case("spliced-clients-kept", ("incident", "lost-successor"), 1, "disconnected client"),
     case("surplus-segments-kept", ("incident", "smaller-log"), 1, "must shrink"),
-    case("unknown-rejected", ("upgrade", "forced-downgrade"), 4, "has diverged"),
+    case("unknown-rejected", ("upgrade", "forced-downgrade"), 5, "has diverged"),
 ];
 
 /// At least one of this many seeds must fail. Most faults need fewer than ten.
