@@ -107,7 +107,11 @@ impl Cluster {
                         self.prefer_contact(shard, &attempts.contacts[index]);
                         return Err(error);
                     }
-                    attempts.record_failure(index, reason(&status));
+                    if limit >= deadline && is_timeout(&status) {
+                        attempts.record_last_timeout(index, reason(&status));
+                    } else {
+                        attempts.record_failure(index, reason(&status));
+                    }
                     let may_have_applied = may_have_applied(&status);
                     attempts.uncertain |= may_have_applied;
                     if may_have_applied && policy == RetryPolicy::AtMostOnce {
@@ -142,6 +146,11 @@ fn may_have_applied(status: &Status) -> bool {
     // A contact that does not implement the call cannot have begun it.
     let is_unknown = status.code() == Code::Unimplemented;
     !is_unknown && !never_sent(status) && why_not_begun(status).is_none()
+}
+
+/// tonic reports an expired `grpc-timeout` as `Cancelled`.
+fn is_timeout(status: &Status) -> bool {
+    matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
 }
 
 fn unavailable(shard: ShardId, reason: String) -> CallError {
@@ -194,6 +203,13 @@ impl<T: Send + 'static> Attempts<T> {
     fn record_failure(&mut self, index: usize, reason: String) {
         self.failed += 1;
         self.last_errors[index] = Some(reason);
+    }
+
+    /// Records an attempt that the call's deadline has ended. Such an attempt may have had almost no
+    /// time, so an earlier error of the contact says more about the cause.
+    fn record_last_timeout(&mut self, index: usize, reason: String) {
+        self.failed += 1;
+        self.last_errors[index].get_or_insert(reason);
     }
 
     /// Builds the error for an expired deadline.

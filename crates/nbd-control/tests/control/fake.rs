@@ -29,6 +29,8 @@ pub(crate) enum Mode {
     NoLeader,
     /// Never replies.
     Hang,
+    /// Fails with DEADLINE_EXCEEDED, like an attempt that starts just before the deadline.
+    TimeOut,
     /// Executes the next call, but replies with UNAVAILABLE.
     LoseAnswer,
     /// Serves one call normally, then switches to `LoseAnswer`.
@@ -223,6 +225,7 @@ impl Node {
         };
         match mode {
             Mode::Hang => std::future::pending().await,
+            Mode::TimeOut => Err(Status::deadline_exceeded("too late")),
             Mode::Refuse(conflict) => Err(refused(conflict, None)),
             Mode::NotHosted => Err(CallRefusal::Shard(ShardId(shard)).into()),
             _ => Err(Status::unavailable("no leader that can commit")),

@@ -198,6 +198,20 @@ fn a_shard_that_hangs_is_given_up_at_the_deadline() {
 }
 
 #[test]
+fn the_timeout_of_the_last_attempt_does_not_hide_the_cause() {
+    let fixture = Fixture::new(1, &["--deadline=1400ms"]);
+    fixture.shard_mode(0, Mode::NoLeader);
+    let answer = std::thread::scope(|scope| {
+        let answer = scope.spawn(|| fixture.get("/api/v1/volumes/x"));
+        crate::fake::wait_for("calls", || fixture.world.lock().calls.values().sum::<usize>() > 3);
+        fixture.shard_mode(0, Mode::TimeOut);
+        answer.join().unwrap()
+    });
+    assert_problem(&answer, 503, "unavailable");
+    assert!(answer.body.contains("no leader that can commit"), "{answer:?}");
+}
+
+#[test]
 fn an_election_is_waited_out() {
     let fixture = Fixture::new(1, &[]);
     fixture.shard_mode(0, Mode::NoLeader);
