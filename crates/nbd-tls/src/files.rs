@@ -14,6 +14,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
 
 use crate::identity::{CertificateId, serial_text};
 use crate::limits::FILE_BYTES_MAX;
+use crate::verified::VerifiedCertificates;
 use crate::verify::provider;
 use crate::{Certificate, Policy};
 
@@ -76,6 +77,8 @@ pub(crate) struct Content {
 pub(crate) struct Authorities {
     pub(crate) roots: Arc<RootCertStore>,
     pub(crate) certificates: Vec<Certificate>,
+    /// The certificates of peers that `roots` have vouched for.
+    pub(crate) verified: Arc<VerifiedCertificates>,
 }
 
 /// A certificate with its key.
@@ -113,7 +116,7 @@ impl Files {
             certificates.push(self.ca.certificate(&der)?);
             roots.add(der).map_err(|error| self.ca.error(error.to_string()))?;
         }
-        Ok(Authorities { roots: Arc::new(roots), certificates })
+        Ok(Authorities { roots: Arc::new(roots), certificates, verified: Arc::default() })
     }
 
     pub(crate) fn credentials(&self) -> Result<Credentials, LoadError> {

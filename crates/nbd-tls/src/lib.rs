@@ -33,6 +33,7 @@ mod records;
 mod refusal;
 mod renewed;
 mod stream;
+mod verified;
 mod verify;
 
 pub use blocking::BlockingStream;

@@ -27,3 +27,7 @@ pub(crate) const RECEIVE_BYTES_MIN: usize = 17 << 10;
 /// How long a refused peer gets to read the alert. A close with unread input resets the connection,
 /// and the peer would report the reset instead of the reason.
 pub(crate) const ALERT_LINGER: Duration = Duration::from_millis(250);
+
+/// The most certificates of clients, and of servers, whose verification is remembered. A cluster
+/// has fewer processes. Beyond this number, handshakes only take longer.
+pub(crate) const VERIFIED_CERTIFICATES_MAX: usize = 256;

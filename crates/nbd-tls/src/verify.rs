@@ -14,12 +14,13 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, CipherSuite, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
-    SignatureScheme,
+    CertificateError, CipherSuite, DigitallySignedStruct, DistinguishedName, Error, NamedGroup,
+    RootCertStore, SignatureScheme,
 };
 
 use crate::files::{Authorities, Credentials, Owner};
 use crate::loaded::Loaded;
+use crate::verified::Usage;
 use crate::{Certificate, Port, Protocol, Reason, Refusal, Role};
 
 /// The certificates of the system's CAs, in DER. The first call reads them from disk.
@@ -49,6 +50,8 @@ pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
             CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
         ];
         provider.cipher_suites.sort_by_key(|suite| !preferred.contains(&suite.suite()));
+        // rustls would prefer P-384, whose key exchange takes milliseconds in ring.
+        provider.kx_groups.sort_by_key(|group| group.name() == NamedGroup::secp384r1);
         Arc::new(provider)
     });
     &PROVIDER
@@ -59,7 +62,11 @@ fn algorithms() -> &'static WebPkiSupportedAlgorithms {
 }
 
 pub(crate) fn no_authorities() -> Authorities {
-    Authorities { roots: Arc::new(RootCertStore::empty()), certificates: Vec::new() }
+    Authorities {
+        roots: Arc::new(RootCertStore::empty()),
+        certificates: Vec::new(),
+        verified: Arc::default(),
+    }
 }
 
 /// Whether `certificate` has expired or is not valid yet.
@@ -140,12 +147,35 @@ impl Verifier<Protocol> {
 }
 
 impl<Side> Verifier<Side> {
-    /// Records the certificate, and fails if it is revoked.
-    fn note(&self, leaf: &CertificateDer<'_>) -> Result<Role, Error> {
-        let parsed = Certificate::from_der(leaf).ok_or(CertificateError::BadEncoding)?;
-        let (role, is_revoked) = (parsed.identity.role, self.loaded.revoked.contains(&parsed.id));
-        self.presented.set(parsed).map_err(|_| Error::General("a second certificate".into()))?;
-        if is_revoked { Err(CertificateError::Revoked.into()) } else { Ok(role) }
+    /// Records the certificate. Fails if it is revoked, or if no CA of the directory vouches for it.
+    fn check(
+        &self,
+        usage: Usage,
+        leaf: &CertificateDer<'_>,
+        rest: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Role, Error> {
+        let Authorities { roots, verified, .. } = &self.loaded.authorities;
+        let known = verified.get(usage, leaf);
+        let is_known = known.is_some();
+        let parsed = known.or_else(|| Certificate::from_der(leaf));
+        let parsed = parsed.ok_or(CertificateError::BadEncoding)?;
+        let second = |_| Error::General("a second certificate".into());
+        self.presented.set(parsed.clone()).map_err(second)?;
+        if self.loaded.revoked.contains(&parsed.id) {
+            return Err(CertificateError::Revoked.into());
+        }
+        let role = parsed.identity.role;
+        if !is_known {
+            match usage {
+                Usage::Client => client_chain(roots, leaf, rest, now)?,
+                Usage::Server => server_chain(roots, leaf, rest, now)?,
+            }
+            if rest.is_empty() {
+                verified.insert(usage, parsed);
+            }
+        }
+        Ok(role)
     }
 }
 
@@ -164,8 +194,7 @@ impl ClientCertVerifier for Verifier<Port> {
         rest: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let role = self.note(leaf)?;
-        client_chain(&self.loaded.authorities.roots, leaf, rest, now)?;
+        let role = self.check(Usage::Client, leaf, rest, now)?;
         if !self.side.admits(role) {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
@@ -204,15 +233,14 @@ impl ServerCertVerifier for Verifier<Protocol> {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.note(leaf)?;
-        match server_chain(&self.loaded.authorities.roots, leaf, rest, now) {
+        match self.check(Usage::Server, leaf, rest, now) {
             // An HTTPS server may present `http-cert.pem`, which a public CA has signed.
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer))
                 if self.side == Protocol::Http =>
             {
                 server_chain(&SYSTEM_ROOTS, leaf, rest, now)?;
             }
-            checked => checked?,
+            checked => _ = checked?,
         }
         verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
         Ok(ServerCertVerified::assertion())

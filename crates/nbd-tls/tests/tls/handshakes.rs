@@ -3,13 +3,15 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use nbd_ca::{BALANCER, CONTROL, Validity};
 use nbd_tls::files::{CA_CERT, HTTP_CERT, HTTP_KEY, SERVER_CERT, SERVER_KEY};
 use nbd_tls::{Port, Protocol, Reason, Role, Tls, any_node_dns_name, node_dns_name};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, SupportedCipherSuite};
+use rustls::server::Acceptor;
+use rustls::{ClientConfig, ClientConnection, NamedGroup, RootCertStore, SupportedCipherSuite};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::support::{Ca, attach, copy, handshake, pair, sockets};
@@ -158,6 +160,56 @@ async fn a_tls_1_2_client_gets_a_cipher_whose_keys_do_not_run_out() {
         panic!("the client offers only TLS 1.2");
     };
     assert_eq!(suite.common.confidentiality_limit, u64::MAX, "{suite:?}");
+}
+
+// Bug: each handshake used P-384, which doubled the pause of 200 clients in a failover.
+#[tokio::test]
+async fn a_client_proposes_a_fast_key_exchange() {
+    let client = Ca::new().client("alice");
+    let (near, far) = sockets().await;
+    let hello = tokio::task::spawn_blocking(move || {
+        let (mut tcp, mut acceptor) = (near.into_std().unwrap(), Acceptor::default());
+        tcp.set_nonblocking(false).unwrap();
+        loop {
+            assert_ne!(acceptor.read_tls(&mut tcp).unwrap(), 0);
+            if let Some(accepted) = acceptor.accept().unwrap() {
+                return accepted.client_hello().named_groups().unwrap()[0];
+            }
+        }
+    });
+    client.connect(far, "localhost", Protocol::Relay).await.unwrap_err();
+    assert_eq!(hello.await.unwrap(), NamedGroup::X25519);
+}
+
+// Goal: the cache of verified certificates admits nothing that a full check refuses.
+#[tokio::test]
+async fn an_earlier_handshake_admits_no_certificate_that_is_invalid_now() {
+    let (ca, other) = (Ca::new(), Ca::new());
+    let directory = ca.copy_of(BALANCER);
+    let server = Tls::open(directory.path()).unwrap();
+    let refusal = async |client: &Tls| attach(&server, client).await.0.unwrap_err().reason;
+    let (alice, bob) = (ca.client("alice"), ca.client("bob"));
+    let validity = Validity::lasting(Duration::from_secs(5));
+    let brief = ca.issue("brief", validity);
+    for client in [&brief, &alice, &bob] {
+        pair(&server, client).await;
+    }
+
+    let (_, connected) =
+        handshake((&bob, Port::Node), (&server, "localhost", Protocol::Relay)).await;
+    assert_eq!(connected.unwrap_err().reason, Reason::BadCertificate, "valid for a client only");
+
+    let end = SystemTime::from(validity.not_after) + Duration::from_secs(1);
+    tokio::time::sleep(end.duration_since(SystemTime::now()).unwrap_or_default()).await;
+    assert_eq!(refusal(&brief).await, Reason::Expired);
+
+    pair(&server, &alice).await;
+    for file in [CA_CERT, SERVER_CERT, SERVER_KEY] {
+        copy(file, &other.dir(BALANCER), directory.path());
+    }
+    copy(CA_CERT, &other.dir(BALANCER), alice.dir());
+    server.reload();
+    assert_eq!(refusal(&Tls::open_client(alice.dir()).unwrap()).await, Reason::ForeignCa);
 }
 
 #[tokio::test]
