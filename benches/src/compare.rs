@@ -16,6 +16,7 @@ use nbd_testkit::tools::tool;
 use self::report::Report;
 use crate::counters::Disk;
 use crate::rounds::Rounds;
+use crate::server::VOLUME_BYTES;
 use crate::system::{Attachment, System};
 use crate::workload::{Seconds, Workload, select};
 use crate::{Paths, table};
@@ -58,7 +59,11 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     let started = Instant::now();
     let (count, seconds) = if args.quick { (2, Seconds::QUICK) } else { (3, Seconds::FULL) };
     let workloads = select(&args.only, args.seconds.map_or(seconds, Seconds::all))?;
-    let rounds = Rounds { count: args.rounds.unwrap_or(count), disk: Disk::of(&paths.dir)? };
+    let rounds = Rounds {
+        count: args.rounds.unwrap_or(count),
+        disk: Disk::of(&paths.dir)?,
+        cached_bytes: VOLUME_BYTES,
+    };
     let attachments = attachments(&args.server)?;
     fs::create_dir_all(&args.out).with_context(|| format!("create {}", args.out.display()))?;
     let mut systems = start(args, &attachments, paths)?;

@@ -28,6 +28,23 @@ const SETTLE_MAX: Duration = Duration::from_secs(120);
 pub(crate) struct Rounds {
     pub(crate) count: u32,
     pub(crate) disk: Disk,
+    /// The bytes on which the jobs with [`Volume::Cached`] run.
+    pub(crate) cached_bytes: u64,
+}
+
+/// The flag for [`Rounds::cached_bytes`].
+#[derive(Debug, clap::Args)]
+pub(crate) struct CachedSize {
+    /// MiB that the cached reads use. Choose less on a machine that evicts unused pages early.
+    #[arg(long, default_value_t = VOLUME_BYTES >> 20)]
+    #[arg(value_parser = clap::value_parser!(u64).range(8..=VOLUME_BYTES >> 20))]
+    cached_mib: u64,
+}
+
+impl CachedSize {
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.cached_mib << 20
+    }
 }
 
 /// The runs of one workload.
@@ -106,9 +123,8 @@ impl Rounds {
         let before = Counters::read(&self.disk, &servers.pids())?;
         let client = match (&system.client, volume) {
             (Client::Etcd(members), _) => members.run(&job),
-            (Client::Fio(target), Volume::Filled | Volume::Cached) => {
-                target.run(&job, VOLUME_BYTES, &REPEAT)
-            }
+            (Client::Fio(target), Volume::Filled) => target.run(&job, VOLUME_BYTES, &REPEAT),
+            (Client::Fio(target), Volume::Cached) => target.run(&job, self.cached_bytes, &REPEAT),
             (Client::Fio(target), Volume::JustWritten) => target.run(&job, VOLUME_BYTES, &[]),
             (Client::Fio(target), Volume::Empty) => {
                 let limit = format!("--io_size={}k", writes_max * u64::from(job.block_kib));

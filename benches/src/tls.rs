@@ -13,7 +13,7 @@ use crate::Paths;
 use crate::counters::Disk;
 use crate::failover::longest_stalls;
 use crate::idle::resident_mib;
-use crate::rounds::{Rounds, Run, Series};
+use crate::rounds::{CachedSize, Rounds, Run, Series};
 use crate::secured::{Encryption, Secured};
 use crate::server::EXPORT;
 use crate::system::System;
@@ -37,6 +37,8 @@ pub(crate) struct Args {
     /// Runs only these jobs: names or parts of names, with commas between them.
     #[arg(long, default_value = "4k-randwrite-qd64,4k-randread-qd32,1m-read-qd8")]
     only: String,
+    #[command(flatten)]
+    cached: CachedSize,
     /// Number of idle clients whose memory is measured. 0 skips this measurement.
     #[arg(long, default_value_t = 2000)]
     idle_clients: usize,
@@ -70,11 +72,16 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
 
 fn rates(args: &Args, paths: &Paths) -> Result<()> {
     let workloads = select(&args.only, Seconds::all(args.seconds))?;
-    let rounds = Rounds { count: args.rounds, disk: Disk::of(&paths.dir)? };
+    let rounds = Rounds {
+        count: args.rounds,
+        disk: Disk::of(&paths.dir)?,
+        cached_bytes: args.cached.bytes(),
+    };
     let mut systems = Vec::new();
     for encryption in [Encryption::None, Encryption::Clients, Encryption::All] {
         systems.push(System::secured(Secured::start(encryption, paths)?, &paths.dir)?);
     }
+    systems.push(System::secured_leader(paths)?);
     systems.push(System::nbdkit_with_tls(&paths.dir)?);
     println!("{}\n", table::LEGEND);
     for workload in &workloads {

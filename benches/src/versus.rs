@@ -11,7 +11,7 @@ use clap::value_parser;
 
 use crate::Paths;
 use crate::counters::Disk;
-use crate::rounds::{Figure, Outcome, Rounds, Run, Series};
+use crate::rounds::{CachedSize, Figure, Outcome, Rounds, Run, Series};
 use crate::server::Services;
 use crate::spread::Spread;
 use crate::system::{Attachment, System};
@@ -33,11 +33,17 @@ pub(crate) struct Args {
     /// Runs only these jobs: names or parts of names, with commas between them.
     #[arg(long, default_value = "")]
     only: String,
+    #[command(flatten)]
+    cached: CachedSize,
 }
 
 pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     let workloads = select(&args.only, Seconds::all(args.seconds))?;
-    let rounds = Rounds { count: args.rounds, disk: Disk::of(&paths.dir)? };
+    let rounds = Rounds {
+        count: args.rounds,
+        disk: Disk::of(&paths.dir)?,
+        cached_bytes: args.cached.bytes(),
+    };
     let (old, new) =
         (Services::link(&args.old, &paths.dir)?, Services::link(&args.new, &paths.dir)?);
     let mut systems = [("old", &old), ("new", &new)].map(|(name, services)| {

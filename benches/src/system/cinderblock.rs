@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use nbd_testkit::{Cluster, ServerProcess, TestCa};
 
 use super::{Client, Servers, System};
+use crate::Paths;
 use crate::fio::Target;
-use crate::secured::Secured;
+use crate::secured::{Encryption, Secured};
 use crate::server::{EXPORT, cluster_with_volumes_of};
 use crate::workload::LARGE_VOLUME_BYTES;
 
@@ -81,6 +82,17 @@ impl System {
         let name = secured.name();
         let Secured { balancer, cluster, ca, .. } = secured;
         let services = Services { balancer: Some(balancer), cluster, replicas: 3, _ca: ca };
+        Ok(Self::new(name, name.to_owned(), Client::Fio(target), Box::new(services)))
+    }
+
+    /// Attaches to the leader with TLS. As with nbdkit, no process is between client and server.
+    pub(crate) fn secured_leader(paths: &Paths) -> Result<Self> {
+        let Secured { cluster, client, .. } = Secured::start(Encryption::All, paths)?;
+        let client = client.context("the cluster has no certificate for clients")?;
+        let port = cluster.at(cluster.wait_leader()).nbd_address().1;
+        let target = Target::with_tls(port, &client, &paths.dir)?;
+        let services = Services { balancer: None, cluster, replicas: 3, _ca: None };
+        let name = "TLS at the leader";
         Ok(Self::new(name, name.to_owned(), Client::Fio(target), Box::new(services)))
     }
 }
