@@ -35,7 +35,7 @@ pub(crate) const SKIP_LOG: &str = "CINDERBLOCK_SKIP_LOG";
 pub(crate) const BIN_DIR: &str = "CINDERBLOCK_BIN_DIR";
 
 /// Selects all crates with their planted faults. Only simulations can enable such a fault, so the
-/// programs that other tests start behave as in a normal build.
+/// programs that other tests start behave as in a normal build. `.ci/run` repeats this selection.
 const WORKSPACE: [&str; 4] = [
     "--locked",
     "--workspace",
