@@ -128,6 +128,8 @@ pub enum ResyncStepResult {
         bytes: u64,
         /// See [`ShardSnapshot::flattened_branches`].
         flattened: Vec<VolumeId>,
+        /// The last entry that the receiver's checkpoint covers.
+        checkpointed: LogIndex,
     },
     /// A page of the manifest.
     Page {
@@ -158,8 +160,11 @@ pub enum ResyncStepResult {
         differing: Vec<ChunkKey>,
         /// The receiver's chunks of which the source has no current version.
         gone: Vec<ChunkKey>,
-        /// Whether the receiver has flushed entries that may have overwritten fetched chunks.
-        stale: bool,
+        /// The last entry that the receiver has applied, after the comparison.
+        applied: LogIndex,
+        /// The source's [`nbd_store::ShardReader::last_flatten`], after the comparison. Only the
+        /// last page needs it.
+        last_flatten: LogIndex,
         /// The cursor for the next page, or `None` after the last page.
         next: Option<ChunkKey>,
     },
@@ -201,6 +206,7 @@ pub struct Resync {
 #[derive(Debug)]
 enum Phase {
     Start,
+    Flushing { since: LogIndex },
     AwaitingSnapshot { since: LogIndex },
     Copying(CopyPass),
     Comparing(Comparison),
@@ -212,6 +218,8 @@ enum Phase {
 struct CopyPass {
     snapshot: Box<ShardSnapshot>,
     since: LogIndex,
+    /// The last entry that the receiver's checkpoint covered when the pass began.
+    checkpointed: LogIndex,
     flattened: FlattenedBranches,
     after: Option<ChunkKey>,
     /// The current page: the chunks still to fetch, and the range to prune afterwards.
@@ -222,8 +230,11 @@ struct CopyPass {
 #[derive(Debug)]
 struct Comparison {
     snapshot: Box<ShardSnapshot>,
+    /// As in the last [`CopyPass`].
+    checkpointed: LogIndex,
     after: Option<ChunkKey>,
     differing: Vec<ChunkKey>,
+    /// Whether a flush of the receiver's own entries may have changed fetched chunks, or still may.
     stale: bool,
     /// Mismatched chunks that still need to be refetched.
     refetch: Vec<ChunkKey>,
@@ -232,9 +243,9 @@ struct Comparison {
 }
 
 impl Comparison {
-    fn new(snapshot: Box<ShardSnapshot>) -> Self {
-        let (differing, refetch) = (Vec::new(), Vec::new());
-        Self { snapshot, after: None, differing, stale: false, refetch, verified: false }
+    fn new(snapshot: Box<ShardSnapshot>, checkpointed: LogIndex) -> Self {
+        let (after, differing, refetch) = (None, Vec::new(), Vec::new());
+        Self { snapshot, checkpointed, after, differing, stale: false, refetch, verified: false }
     }
 }
 
@@ -297,14 +308,17 @@ impl Resync {
             (Phase::Start, ResyncStepResult::Checkpoint { applied }) => {
                 Phase::AwaitingSnapshot { since: applied }
             }
+            (Phase::Flushing { since }, ResyncStepResult::Checkpoint { .. }) => {
+                Phase::AwaitingSnapshot { since }
+            }
             (
                 Phase::AwaitingSnapshot { since },
-                ResyncStepResult::Snapshot { snapshot, bytes, flattened },
+                ResyncStepResult::Snapshot { snapshot, bytes, flattened, checkpointed },
             ) => {
                 self.passes.begin(now, bytes);
                 let flattened = FlattenedBranches::new(flattened);
-                let after = flattened.start();
-                Phase::Copying(CopyPass { snapshot, since, flattened, after, page: None })
+                let (after, page) = (flattened.start(), None);
+                Phase::Copying(CopyPass { snapshot, since, checkpointed, flattened, after, page })
             }
             (Phase::Copying(copy_pass), result) => self.copy_pass(now, copy_pass, result),
             (Phase::Comparing(comparison), result) => self.compare(comparison, result),
@@ -361,7 +375,7 @@ impl Resync {
                 if result != ResyncStepResult::LogSuffices && self.passes.need_another(now) {
                     return Phase::AwaitingSnapshot { since: copy_pass.snapshot.applied };
                 }
-                Phase::Comparing(Comparison::new(copy_pass.snapshot))
+                Phase::Comparing(Comparison::new(copy_pass.snapshot, copy_pass.checkpointed))
             }
             _ => Phase::Copying(copy_pass),
         }
@@ -369,9 +383,18 @@ impl Resync {
 
     fn compare(&mut self, mut comparison: Comparison, result: ResyncStepResult) -> Phase {
         match result {
-            ResyncStepResult::Compared { differing, gone, stale, next } => {
+            // Chunks of unknown origin may already lack a freed parent. The digests do not show
+            // this if the source has ended the flatten since the pass.
+            ResyncStepResult::Compared { last_flatten, .. }
+                if is_outdated(last_flatten, comparison.snapshot.applied) =>
+            {
+                Phase::AwaitingSnapshot { since: comparison.snapshot.applied }
+            }
+            ResyncStepResult::Compared { differing, gone, applied, next, .. } => {
                 comparison.differing.extend(differing);
-                comparison.stale |= stale;
+                // A flush that has ended counts too. It may have filled a trimmed chunk, and the
+                // digests do not show that if the source has written the chunk again.
+                comparison.stale = applied != comparison.checkpointed;
                 comparison.after = next;
                 let phase = if next.is_some() && comparison.differing.len() <= DIFFERING_MAX {
                     Phase::Comparing(comparison)
@@ -405,19 +428,23 @@ impl Resync {
         if comparison.differing.is_empty() && !comparison.stale {
             return Phase::Comparing(Comparison { verified: true, ..comparison });
         }
+        let is_stale = comparison.stale;
+        let another_pass = |since| {
+            if is_stale { Phase::Flushing { since } } else { Phase::AwaitingSnapshot { since } }
+        };
         self.round += 1;
         if self.round > ROUNDS_MAX || comparison.differing.len() > DIFFERING_MAX {
             // Request the full manifest, as for an empty replica.
             (self.round, self.passes) = (0, PassTracker::new(self.passes.bytes_max()));
-            return Phase::AwaitingSnapshot { since: LogIndex::ZERO };
+            return another_pass(LogIndex::ZERO);
         }
-        if comparison.stale {
+        if is_stale {
             // Another pass removes recreated chunks. The next comparison finds any other mismatch.
-            return Phase::AwaitingSnapshot { since: comparison.snapshot.applied };
+            return another_pass(comparison.snapshot.applied);
         }
         Phase::Comparing(Comparison {
             refetch: comparison.differing,
-            ..Comparison::new(comparison.snapshot)
+            ..Comparison::new(comparison.snapshot, comparison.checkpointed)
         })
     }
 
@@ -437,7 +464,10 @@ impl Resync {
         match &self.state {
             Phase::Copying(CopyPass { snapshot, .. })
             | Phase::Comparing(Comparison { snapshot, .. }) => Some(snapshot.applied),
-            Phase::Start | Phase::AwaitingSnapshot { .. } | Phase::Notified => None,
+            Phase::Start
+            | Phase::Flushing { .. }
+            | Phase::AwaitingSnapshot { .. }
+            | Phase::Notified => None,
         }
     }
 
@@ -451,7 +481,7 @@ impl Resync {
             return ResyncStep::Refetch { chunks: chunks.to_vec(), upto };
         }
         match &self.state {
-            Phase::Start => ResyncStep::Checkpoint,
+            Phase::Start | Phase::Flushing { .. } => ResyncStep::Checkpoint,
             Phase::AwaitingSnapshot { since } => ResyncStep::Snapshot { since: *since },
             Phase::Copying(copy_pass) => match &copy_pass.page {
                 None => ResyncStep::Page { since: copy_pass.since, after: copy_pass.after },

@@ -211,6 +211,7 @@ impl<'a> ResyncPass<'a> {
                         snapshot: Box::new(snapshot),
                         bytes: 0,
                         flattened: Vec::new(),
+                        checkpointed: node.reader.checkpointed().unwrap(),
                     }
                 }
                 ResyncStep::Page { since, after } => {

@@ -9,6 +9,9 @@ const VOLUME: VolumeId = VolumeId(1);
 const SECOND: Duration = Duration::from_secs(1);
 const MIB: u64 = 1 << 20;
 
+/// The last entry that the receiver has flushed.
+const FLUSHED: LogIndex = LogIndex(40);
+
 fn snapshot(applied: u64) -> Box<ShardSnapshot> {
     Box::new(ShardSnapshot {
         applied: LogIndex(applied),
@@ -19,7 +22,8 @@ fn snapshot(applied: u64) -> Box<ShardSnapshot> {
 }
 
 fn got_snapshot(applied: u64, bytes: u64) -> ResyncStepResult {
-    ResyncStepResult::Snapshot { snapshot: snapshot(applied), bytes, flattened: Vec::new() }
+    let (snapshot, flattened) = (snapshot(applied), Vec::new());
+    ResyncStepResult::Snapshot { snapshot, bytes, flattened, checkpointed: FLUSHED }
 }
 
 fn key(chunk: u64) -> ChunkKey {
@@ -50,9 +54,19 @@ fn stored(gone: &[u64]) -> ResyncStepResult {
     ResyncStepResult::Stored { gone: gone.iter().copied().map(key).collect() }
 }
 
+/// With `stale`, the receiver has applied an entry since the pass began.
 fn compared(differing: &[u64], stale: bool, next: Option<u64>) -> ResyncStepResult {
     let differing = differing.iter().copied().map(key).collect();
-    ResyncStepResult::Compared { differing, gone: Vec::new(), stale, next: next.map(key) }
+    let (gone, last_flatten, next) = (Vec::new(), LogIndex::ZERO, next.map(key));
+    let applied = if stale { FLUSHED.next() } else { FLUSHED };
+    ResyncStepResult::Compared { differing, gone, applied, last_flatten, next }
+}
+
+/// The last page of a comparison, from a source whose last flatten has this index.
+fn compared_all(differences: ChunkDifferences, last_flatten: u64) -> ResyncStepResult {
+    let (ChunkDifferences { differing, gone }, last_flatten) =
+        (differences, LogIndex(last_flatten));
+    ResyncStepResult::Compared { differing, gone, applied: FLUSHED, last_flatten, next: None }
 }
 
 /// A resync from index 40 that has received a snapshot at index 100.
@@ -213,7 +227,8 @@ fn a_persistent_mismatch_restarts_the_resync() {
 #[test]
 fn entries_flushed_during_a_comparison_cause_another_pass() {
     let mut resync = after_copy_pass();
-    let next_step = resync.step(SECOND, compared(&[3], true, None));
+    assert_eq!(resync.step(SECOND, compared(&[3], true, None)), ResyncStep::Checkpoint);
+    let next_step = resync.step(SECOND, ResyncStepResult::Checkpoint { applied: FLUSHED.next() });
     assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(100) });
     let next_step = resync.step(SECOND, got_snapshot(120, 0));
     assert_eq!(next_step, ResyncStep::Page { since: LogIndex(100), after: None });
@@ -312,9 +327,7 @@ fn a_resync_finishes_while_clients_trim() {
             ResyncStep::Compare { upto, .. } => {
                 // A checkpoint at the source has removed a trimmed chunk since the pass.
                 theirs.pop();
-                let ChunkDifferences { differing, gone } =
-                    compare_chunks(VOLUME, &theirs, &mine, upto);
-                ResyncStepResult::Compared { differing, gone, stale: false, next: None }
+                compared_all(compare_chunks(VOLUME, &theirs, &mine, upto), 0)
             }
             ResyncStep::Ready(_) => return assert_eq!(mine, theirs),
             other => panic!("unexpected step {other:?}"),
@@ -329,12 +342,7 @@ fn a_resync_finishes_while_clients_trim() {
 #[test]
 fn a_trimmed_chunk_is_discarded_only_if_the_source_has_no_version() {
     let (mut resync, upto, gone) = (after_copy_pass(), LogIndex(100), vec![key(1), key(2)]);
-    let found = ResyncStepResult::Compared {
-        differing: vec![],
-        gone: gone.clone(),
-        stale: false,
-        next: None,
-    };
+    let found = compared_all(ChunkDifferences { differing: vec![], gone: gone.clone() }, 0);
     assert_eq!(resync.step(SECOND, found), ResyncStep::Refetch { chunks: gone, upto });
     assert_eq!(
         resync.step(SECOND, stored(&[2])),
@@ -355,7 +363,12 @@ fn fetched_branches(last_flatten: u64) -> Vec<Vec<u64>> {
     let (mut resync, mut fetched) = (Resync::new(MIB), Vec::new());
     resync.step(SECOND, ResyncStepResult::Checkpoint { applied: LogIndex(40) });
     let flattened = vec![VolumeId(7), VolumeId(3), VolumeId(7)];
-    let mut got = ResyncStepResult::Snapshot { snapshot: snapshot(100), bytes: 0, flattened };
+    let mut got = ResyncStepResult::Snapshot {
+        snapshot: snapshot(100),
+        bytes: 0,
+        flattened,
+        checkpointed: FLUSHED,
+    };
     loop {
         got = match resync.step(SECOND, got) {
             ResyncStep::Page { after, .. } => {
@@ -392,4 +405,8 @@ fn a_flatten_after_the_snapshot_needs_a_newer_one() {
     let mut resync = after_copy_pass();
     resync.step(SECOND, compared(&[1], false, None));
     assert_eq!(resync.step(SECOND, ResyncStepResult::Outdated), again(100));
+
+    let equal = |last_flatten| compared_all(ChunkDifferences::default(), last_flatten);
+    assert_eq!(after_copy_pass().step(SECOND, equal(100)), ResyncStep::Ready(snapshot(100)));
+    assert_eq!(after_copy_pass().step(SECOND, equal(101)), again(100));
 }

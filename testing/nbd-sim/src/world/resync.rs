@@ -82,10 +82,10 @@ pub(super) enum SourceReply {
     /// A snapshot, and the bytes of data in changed chunks.
     Snapshot(ShardSnapshot, u64),
     Page(ManifestPage),
-    /// Histories, and the source's last flatten.
+    /// This and the following replies end with the source's last flatten.
     Histories(Vec<ChunkHistory>, LogIndex),
-    Digests(Vec<RangeDigest>),
-    ChunkDigests(Vec<(ChunkKey, Vec<ChunkDigest>, SnapshotDigests)>),
+    Digests(Vec<RangeDigest>, LogIndex),
+    ChunkDigests(Vec<(ChunkKey, Vec<ChunkDigest>, SnapshotDigests)>, LogIndex),
 }
 
 /// Sender and target of a request to a source.
@@ -373,7 +373,8 @@ impl World {
                 Some(SourceReply::Histories(histories, reader.last_flatten()))
             }
             SourceRequest::Digests { after } => {
-                reader.digests(*after, PAGE_RANGES).ok().map(SourceReply::Digests)
+                let digests = reader.digests(*after, PAGE_RANGES).ok()?;
+                Some(SourceReply::Digests(digests, reader.last_flatten()))
             }
             SourceRequest::ChunkDigests { ranges, upto } => {
                 let read = |&(volume, first): &ChunkKey| -> Result<_, ReadError> {
@@ -383,7 +384,7 @@ impl World {
                     Ok(((volume, first), current, snapshots))
                 };
                 let found: Result<Vec<_>, _> = ranges.iter().map(read).collect();
-                found.ok().map(SourceReply::ChunkDigests)
+                Some(SourceReply::ChunkDigests(found.ok()?, reader.last_flatten()))
             }
         }
     }
@@ -471,6 +472,14 @@ impl World {
         reply: SourceReply,
     ) -> Result<Option<ResyncStepResult>, StepError> {
         let Some(reader) = self.reader(n, shard) else { return Ok(None) };
+        let applied = reader.applied();
+        let compared = |differing, gone, last_flatten, next| ResyncStepResult::Compared {
+            differing,
+            gone,
+            applied,
+            last_flatten,
+            next,
+        };
         match (want, reply) {
             (ResyncStep::Snapshot { .. }, SourceReply::Snapshot(snapshot, bytes)) => {
                 let flattened = snapshot.flattened_branches(shard);
@@ -478,6 +487,7 @@ impl World {
                     snapshot: Box::new(snapshot),
                     bytes,
                     flattened,
+                    checkpointed: reader.checkpointed()?,
                 }))
             }
             (ResyncStep::Page { .. }, SourceReply::Page(page)) => {
@@ -501,11 +511,11 @@ impl World {
                 running.checkpointer.write_fetched(shard, upto, histories)?;
                 Ok(Some(ResyncStepResult::Stored { gone }))
             }
-            (ResyncStep::Compare { after, upto }, SourceReply::Digests(theirs)) => {
+            (ResyncStep::Compare { after, upto }, SourceReply::Digests(theirs, last_flatten)) => {
                 let mine = reader.digests(after, PAGE_RANGES)?;
                 let (ranges, next) = unequal_ranges(&theirs, &mine);
                 if ranges.is_empty() {
-                    return Ok(self.end_comparison(n, shard, (Vec::new(), Vec::new()), next));
+                    return Ok(Some(compared(Vec::new(), Vec::new(), last_flatten, next)));
                 }
                 if let Some(resync) = self.hosted(n, shard).and_then(|g| g.resync.as_mut()) {
                     resync.next = next;
@@ -513,7 +523,7 @@ impl World {
                 self.request_from_source(n, shard, SourceRequest::ChunkDigests { ranges, upto });
                 Ok(None)
             }
-            (ResyncStep::Compare { upto, .. }, SourceReply::ChunkDigests(theirs)) => {
+            (ResyncStep::Compare { upto, .. }, SourceReply::ChunkDigests(theirs, last_flatten)) => {
                 let (mut differing, mut gone) = (Vec::new(), Vec::new());
                 for ((volume, first), theirs, snapshots) in theirs {
                     let range = digest_range_from(first);
@@ -531,27 +541,10 @@ impl World {
                 differing.dedup();
                 let resync = self.hosted(n, shard).and_then(|group| group.resync.as_ref());
                 let next = resync.and_then(|resync| resync.next);
-                Ok(self.end_comparison(n, shard, (differing, gone), next))
+                Ok(Some(compared(differing, gone, last_flatten, next)))
             }
             (want, reply) => unreachable!("{reply:?} does not answer {want:?}"),
         }
-    }
-
-    fn end_comparison(
-        &mut self,
-        n: usize,
-        shard: ShardId,
-        (differing, gone): (Vec<ChunkKey>, Vec<ChunkKey>),
-        next: Option<ChunkKey>,
-    ) -> Option<ResyncStepResult> {
-        let reader = self.reader(n, shard)?;
-        let checkpointed = reader.snapshot().ok().map(|snapshot| snapshot.applied);
-        let stale = next.is_none() && checkpointed != Some(reader.applied());
-        if stale {
-            // Entries were applied in the meantime, and their flush can overwrite fetched chunks.
-            self.checkpoint(n);
-        }
-        Some(ResyncStepResult::Compared { differing, gone, stale, next })
     }
 
     pub(super) fn on_receive_error(&mut self, n: usize, error: &ReceiveError) {

@@ -4,7 +4,6 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nbd_model::{LogIndex, ShardId};
@@ -64,8 +63,6 @@ pub(crate) struct ResyncDriver<G> {
     reader: ShardReader,
     inbox: ResyncInbox,
     pub(super) meter: ProgressMeter,
-    /// The last entry that the local checkpoint covered when the last pass began.
-    checkpointed_before_pass: AtomicU64,
 }
 
 /// Why a step failed.
@@ -106,8 +103,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     pub(crate) fn new(parts: ResyncParts<G>, inbox: ResyncInbox) -> Self {
         let reader = parts.group.reader().clone();
         let shard = reader.shard();
-        let (meter, checkpointed_before_pass) = (ProgressMeter::new(shard), AtomicU64::new(0));
-        Self { parts, shard, reader, inbox, meter, checkpointed_before_pass }
+        Self { parts, shard, reader, inbox, meter: ProgressMeter::new(shard) }
     }
 
     /// Watches the progress. The value is `None` while no resync runs.
@@ -328,10 +324,10 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 let (snapshot, bytes) = source.snapshot(offer.snapshot.index, since, true).await?;
                 self.meter.begin_pass(bytes);
                 let checkpointed = self.checkpointed().await?;
-                self.checkpointed_before_pass.store(checkpointed.0, Ordering::Relaxed);
                 let (shard, copy) = (self.shard, snapshot.clone());
                 let flattened = run_blocking(move || copy.flattened_branches(shard)).await;
-                Ok(ResyncStepResult::Snapshot { snapshot: Box::new(snapshot), bytes, flattened })
+                let snapshot = Box::new(snapshot);
+                Ok(ResyncStepResult::Snapshot { snapshot, bytes, flattened, checkpointed })
             }
             ResyncStep::Page { since, after } => {
                 let ManifestPage { chunks, present, next, last_flatten, .. } =
@@ -502,25 +498,14 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             differing.extend(found.differing.into_iter().chain(wrong.unwrap_or_default()));
             gone.extend(found.gone);
         }
-        // The stored histories may come from an earlier source that had already freed a parent. The
-        // digests do not show this if the present source has ended the flatten since the pass.
-        if next.is_none() && is_outdated(source.last_flatten().await?, upto) {
-            return Ok(ResyncStepResult::Outdated);
-        }
+        let last_flatten =
+            if next.is_none() { source.last_flatten().await? } else { LogIndex::ZERO };
         if !differing.is_empty() {
             differing.sort_unstable();
             differing.dedup();
             warn!(shard = %self.shard, chunks = differing.len(), "refetching differing chunks");
         }
-        // A flush that has ended counts too. It may have filled a trimmed chunk, and the digests do
-        // not show that if the source has written the chunk again.
-        let before_pass = LogIndex(self.checkpointed_before_pass.load(Ordering::Relaxed));
-        let stale = next.is_none() && before_pass != self.reader.applied();
-        if stale {
-            // This replica has applied entries meanwhile. Flushing them may overwrite fetched
-            // chunks.
-            self.parts.checkpoints.attempt().await;
-        }
-        Ok(ResyncStepResult::Compared { differing, gone, stale, next })
+        let applied = self.reader.applied();
+        Ok(ResyncStepResult::Compared { differing, gone, applied, last_flatten, next })
     }
 }
