@@ -857,9 +857,13 @@ pub struct ManifestReply {
     /// Cursor for the next page. Absent on the last page.
     #[prost(message, optional, tag = "3")]
     pub next: ::core::option::Option<ChunkKey>,
-    /// No later entry had ended a flatten after reading. 0 below format level 4.
+    /// The source's chunks showed the end of no later flatten after reading. 0 before format level 4
+    /// is prepared.
     #[prost(uint64, tag = "4")]
     pub last_flatten: u64,
+    /// As in `FetchReply`.
+    #[prost(uint64, tag = "5")]
+    pub applied: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChunkStamp {
@@ -909,8 +913,8 @@ pub struct FetchReply {
     /// The next message covers the same 16 requested chunks, and may continue the last history.
     #[prost(bool, tag = "2")]
     pub continues: bool,
-    /// The last entry that the source had applied after reading. The histories omit the snapshots that
-    /// are deleted by then. Releases without histories send 0.
+    /// The last entry that the source, or a source of its own chunks, had applied after reading. The
+    /// histories omit the snapshots that are deleted by then. Releases without histories send 0.
     #[prost(uint64, tag = "3")]
     pub applied: u64,
     /// As in `ManifestReply`.

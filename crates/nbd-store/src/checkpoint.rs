@@ -50,6 +50,7 @@ mod reclaim;
 mod recover;
 mod reset;
 mod restore;
+mod sources;
 mod versions;
 mod work;
 
@@ -85,7 +86,7 @@ use crate::shard::Shard;
 use crate::shard::pins::{Pin, PinGate, RetiredPin};
 use crate::shard::state::FrozenState;
 use crate::space::SpaceGauge;
-use crate::transfer::DamagedChunk;
+use crate::transfer::{DamagedChunk, SourceIndexes};
 
 /// The result of a successful checkpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -168,6 +169,8 @@ pub struct Checkpointer {
     reclaims: BTreeMap<VolumeId, ReclaimProgress>,
     /// The shards that are receiving a resync.
     receiving: BTreeMap<ShardId, ResyncState>,
+    /// The source whose chunks the open transaction takes; see `sources.rs`.
+    source: Option<(ShardId, SourceIndexes)>,
     /// The file system cannot punch holes.
     cannot_punch: bool,
     /// The highest format level that this program supports.
@@ -274,6 +277,7 @@ impl Checkpointer {
             references: parts.references,
             reclaims: parts.reclaims,
             receiving,
+            source: None,
             cannot_punch: false,
             level_max: parts.level_max,
             faults,

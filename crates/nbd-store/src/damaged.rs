@@ -289,6 +289,7 @@ fn finish_discarding_log(
         // The positions of the new log start from the beginning.
         record.log_floor = LogPosition(0);
         database::put_shard(&txn, shard, &record)?;
+        database::sources::remove_sources(&txn, shard)?;
     }
     txn.commit().map_err(MetadataError::from)?;
     delete_log(disk).map_err(io_error("delete the damaged log"))?;

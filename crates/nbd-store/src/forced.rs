@@ -39,7 +39,7 @@ pub enum Fitness {
     Removed,
     /// The shard was recovered from another replica.
     Superseded,
-    /// A resync has stored chunks ahead of the log.
+    /// A resync has stored or removed chunks ahead of the log.
     Resyncing,
 }
 

@@ -83,5 +83,6 @@ pub use space::{
 pub use superseded::SupersededMarkers;
 pub use transfer::{
     ChunkDigest, ChunkHistory, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, ManifestPage,
-    PreservedImage, RangeDigest, ScrubPage, ShardSnapshot, SnapshotDigests, WantedBlock,
+    PreservedImage, RangeDigest, ScrubPage, ShardSnapshot, SnapshotDigests, SourceIndexes,
+    WantedBlock,
 };

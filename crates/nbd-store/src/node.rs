@@ -286,6 +286,7 @@ impl NodeStore {
                 shard: id,
                 replica: records[&id].replica,
                 metadata,
+                sources: base.database().sources(id)?,
                 active: Overlay::default(),
                 frozen: None,
                 pin: Pin::new(&gate),

@@ -112,13 +112,15 @@ pub struct OfflineShard {
 
 impl OfflineShard {
     /// Whether some chunks are newer than the replayed entries. A resync copies chunks ahead of the
-    /// log, so any volume of the shard may then mix data of different times. A resync that has only
-    /// removed chunks leaves no trace. **Blocks** to scan all chunks.
+    /// log, so any volume of the shard may then mix data of different times, and deleted snapshots
+    /// may lack theirs. Below format level 4, a resync that has only removed chunks leaves no
+    /// trace. **Blocks** to scan all chunks.
     ///
     /// # Errors
     /// A failure of the metadata database.
     pub fn is_ahead_of_log(&self) -> Result<bool, ReadError> {
-        Ok(self.reader.newest_stored_change()? > self.reader.applied())
+        let applied = self.reader.applied();
+        Ok(self.reader.content_index() > applied || self.reader.newest_stored_change()? > applied)
     }
 }
 

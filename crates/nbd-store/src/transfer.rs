@@ -91,6 +91,32 @@ pub struct ManifestPage {
     pub next: Option<ChunkKey>,
     /// [`crate::ShardReader::last_flatten`] after the page was read.
     pub last_flatten: LogIndex,
+    /// [`crate::ShardReader::content_index`] after the page was read.
+    pub content_index: LogIndex,
+}
+
+/// How far the source of a resync was when it read a reply.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SourceIndexes {
+    /// The index of the source's snapshot. The reply has all changes up to this entry.
+    pub upto: LogIndex,
+    /// The source's [`crate::ShardReader::content_index`]. The reply may lack what the entries up
+    /// to this one have deleted. Releases without snapshots do not report it, so it may be 0.
+    pub applied: LogIndex,
+}
+
+impl SourceIndexes {
+    pub(crate) fn highest(self, other: Self) -> Self {
+        let upto = self.upto.max(other.upto);
+        Self { upto, applied: self.applied.max(other.applied).max(upto) }
+    }
+}
+
+/// A source that has applied nothing after its snapshot.
+impl From<LogIndex> for SourceIndexes {
+    fn from(upto: LogIndex) -> Self {
+        Self { upto, applied: upto }
+    }
 }
 
 /// A chunk to be sent to another replica.
@@ -229,6 +255,7 @@ impl ManifestPage {
             present: Vec::new(),
             next: None,
             last_flatten: LogIndex::ZERO,
+            content_index: LogIndex::ZERO,
         }
     }
 

@@ -15,6 +15,8 @@ mod histories;
 mod levels;
 #[path = "replicas/snapshots.rs"]
 mod snapshots;
+#[path = "replicas/sources.rs"]
+mod sources;
 
 use bytes::Bytes;
 use common::{

@@ -25,7 +25,8 @@ use nbd_shard::resync::SourceChunks;
 use nbd_shard::{Checkpointed, InstallPlan};
 use nbd_store::{
     CheckpointError, CheckpointReport, Checkpointer, ChunkHistory, ChunkImage, ChunkKey,
-    DamagedChunk, FormError, PartialDamagePolicy, ReceiveError, RecoveredShard, SpaceGauge,
+    DamagedChunk, FormError, PartialDamagePolicy, ReceiveError, RecoveredShard, SourceIndexes,
+    SpaceGauge,
 };
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
@@ -81,9 +82,9 @@ enum StoreOperation {
     Form(ShardId, Box<Formation>, JobReply<(), FormError>),
     Reset(ShardId, Box<Formation>, JobReply<Box<RecoveredShard>, FormError>),
     Prepare(FormatLevel, JobReply<(), FormError>),
-    WriteChunks(ShardId, LogIndex, Vec<ChunkHistory>, JobReply<(), ReceiveError>),
-    RemoveAbsent(ShardId, SourceChunks, JobReply<u64, ReceiveError>),
-    Discard(ShardId, LogIndex, Vec<ChunkKey>, JobReply<(), ReceiveError>),
+    WriteChunks(ShardId, SourceIndexes, Vec<ChunkHistory>, JobReply<(), ReceiveError>),
+    RemoveAbsent(ShardId, SourceChunks, LogIndex, JobReply<u64, ReceiveError>),
+    Discard(ShardId, SourceIndexes, Vec<ChunkKey>, JobReply<(), ReceiveError>),
     Install(ShardId, Box<InstallPlan>, JobReply<(), ReceiveError>),
     Restore(ShardId, LogIndex, Box<ChunkImage>, JobReply<bool, ReceiveError>),
     RestoreHistory(ShardId, LogIndex, Box<ChunkHistory>, JobReply<bool, ReceiveError>),
@@ -216,34 +217,35 @@ impl CheckpointHandle {
         self.run(|reply| StoreOperation::Prepare(level, reply)).await
     }
 
-    /// Durably stores chunks from a peer whose checkpoint covers the entries up to `upto`.
+    /// Durably stores chunks from a peer.
     pub(crate) async fn write_chunks(
         &self,
         shard: ShardId,
-        upto: LogIndex,
+        source: SourceIndexes,
         histories: Vec<ChunkHistory>,
     ) -> Result<(), JobError<ReceiveError>> {
-        self.run(|reply| StoreOperation::WriteChunks(shard, upto, histories, reply)).await
+        self.run(|reply| StoreOperation::WriteChunks(shard, source, histories, reply)).await
     }
 
-    /// Removes chunks that a peer does not have. Returns how many.
+    /// Removes chunks that a peer does not have, and returns how many. `applied` is as in
+    /// [`SourceIndexes`].
     pub(crate) async fn remove_absent(
         &self,
         shard: ShardId,
         absent: SourceChunks,
+        applied: LogIndex,
     ) -> Result<u64, JobError<ReceiveError>> {
-        self.run(|reply| StoreOperation::RemoveAbsent(shard, absent, reply)).await
+        self.run(|reply| StoreOperation::RemoveAbsent(shard, absent, applied, reply)).await
     }
 
-    /// Durably removes chunks that a peer listed but no longer has. The peer's checkpoint covers
-    /// the entries up to `upto`.
+    /// Durably removes chunks that a peer listed but no longer has.
     pub(crate) async fn discard_chunks(
         &self,
         shard: ShardId,
-        upto: LogIndex,
+        source: SourceIndexes,
         chunks: Vec<ChunkKey>,
     ) -> Result<(), JobError<ReceiveError>> {
-        self.run(|reply| StoreOperation::Discard(shard, upto, chunks, reply)).await
+        self.run(|reply| StoreOperation::Discard(shard, source, chunks, reply)).await
     }
 
     /// Switches the shard to a snapshot, durably.
@@ -498,20 +500,18 @@ impl CheckpointThread {
                 }
                 let _ = reply.send(done);
             }
-            StoreOperation::WriteChunks(shard, upto, histories, reply) => {
-                let done = store.write_fetched(shard, upto, histories);
+            StoreOperation::WriteChunks(shard, source, histories, reply) => {
+                let done = store.write_fetched(shard, source, histories);
                 self.send_result(done, reply, "storing chunks from a peer");
             }
-            StoreOperation::RemoveAbsent(
-                shard,
-                SourceChunks { upto, after, next, present },
-                reply,
-            ) => {
-                let done = store.remove_absent(shard, upto, after, next, &present);
+            StoreOperation::RemoveAbsent(shard, absent, applied, reply) => {
+                let SourceChunks { upto, after, next, present } = absent;
+                let source = SourceIndexes { upto, applied };
+                let done = store.remove_absent(shard, source, after, next, &present);
                 self.send_result(done, reply, "removing chunks");
             }
-            StoreOperation::Discard(shard, upto, chunks, reply) => {
-                let done = store.discard_chunks(shard, upto, &chunks);
+            StoreOperation::Discard(shard, source, chunks, reply) => {
+                let done = store.discard_chunks(shard, source, &chunks);
                 self.send_result(done, reply, "removing chunks");
             }
             StoreOperation::Install(shard, plan, reply) => {

@@ -258,6 +258,7 @@ impl Chunks for ChunkService {
             present: page.present.iter().map(run_to_wire).collect(),
             next: page.next.map(key_to_wire),
             last_flatten: page.last_flatten.0,
+            applied: page.content_index.0,
         }))
     }
 

@@ -147,7 +147,7 @@ impl Comparer {
             let (shard, is_damaged) = (reader.shard(), history.is_damaged());
             let is_stored =
                 if reader.format_level() < FormatLevel::SNAPSHOTS && history.preserved.is_empty() {
-                    self.checkpoints.write_chunks(shard, upto, vec![history]).await?;
+                    self.checkpoints.write_chunks(shard, upto.into(), vec![history]).await?;
                     true
                 } else {
                     wait_until_applied(reader, applied).await

@@ -3,12 +3,14 @@
 //! After a flatten, the source frees the versions of the former parent. A receiver that replays the
 //! flatten over the parent's newer history would copy wrong content. It must therefore have the
 //! child's chunks before it changes any chunk of the parent. This must hold at every moment,
-//! because the log can take over from an unfinished resync. Two rules ensure it:
+//! because the log can take over from an unfinished resync. Three rules ensure it:
 //!
 //! - A pass stores nothing that the source has read after a flatten that the pass does not cover.
 //!   The resync asks for a newer snapshot instead; see [`is_outdated`].
 //! - A pass copies the flattened branches first, in descending order. A child has a higher id than
 //!   its ancestors.
+//! - No source is behind an earlier one, which would remove the child's chunks again. The store
+//!   enforces this, also after a restart; see [`nbd_store::SourceIndexes`].
 
 use nbd_model::limits::CHUNKS_PER_VOLUME_MAX;
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};

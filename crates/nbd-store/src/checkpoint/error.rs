@@ -69,11 +69,11 @@ pub enum ReceiveError {
     #[error("the snapshot is damaged or belongs to another shard")]
     BadSnapshot,
     /// The snapshot or its chunks are older than the local state.
-    #[error("the snapshot covers entry {snapshot}, but entry {applied} is already applied")]
+    #[error("the snapshot covers entry {snapshot}, but this replica already has entry {applied}")]
     Stale {
         /// The last entry that the snapshot covers.
         snapshot: LogIndex,
-        /// The last entry that this replica has applied.
+        /// The last entry that this replica has applied, or has got from an earlier source.
         applied: LogIndex,
     },
     /// Local checkpoints created too many chunks during the resync. The caller must read the

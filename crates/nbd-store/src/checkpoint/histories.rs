@@ -4,7 +4,7 @@
 //! that the newest version contains, so a history with a missing version would stay wrong.
 
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, to_usize};
-use nbd_model::{FormatLevel, LogIndex, ShardId};
+use nbd_model::{FormatLevel, ShardId};
 use nbd_planted::{Fault, is_planted};
 use redb::WriteTransaction;
 
@@ -15,7 +15,7 @@ use crate::chunk::database::{self, MetadataError};
 use crate::chunk::history::Version;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
 use crate::limits::VERSIONS_PER_CHANGE;
-use crate::transfer::{ChunkHistory, ChunkImage};
+use crate::transfer::{ChunkHistory, ChunkImage, SourceIndexes};
 
 impl Checkpointer {
     /// Stores what a resync has fetched: with [`Self::write_chunks`] if each history is only a
@@ -26,32 +26,37 @@ impl Checkpointer {
     pub fn write_fetched(
         &mut self,
         shard: ShardId,
-        upto: LogIndex,
+        source: impl Into<SourceIndexes>,
         histories: Vec<ChunkHistory>,
     ) -> Result<(), ReceiveError> {
         let has_content = |it: &ChunkHistory| it.current.as_ref().is_some_and(|it| !it.is_hole());
         if histories.iter().any(|it| !has_content(it) || !it.preserved.is_empty()) {
-            return self.write_histories(shard, upto, &histories);
+            return self.write_histories(shard, source, &histories);
         }
-        self.write_chunks(shard, upto, histories.into_iter().filter_map(|it| it.current).collect())
+        self.write_chunks(
+            shard,
+            source,
+            histories.into_iter().filter_map(|it| it.current).collect(),
+        )
     }
 
     /// Replaces the histories of chunks with those of another replica. An empty history removes the
-    /// chunk. Atomic, and durable on return. `upto` is as for [`Self::write_chunks`].
+    /// chunk. Atomic, and durable on return. `source` is as for [`Self::write_chunks`].
     ///
     /// # Errors
-    /// [`ReceiveError::BadChunk`]; [`ReceiveError::Stale`] if the checkpoint here is beyond `upto`;
+    /// [`ReceiveError::BadChunk`]; [`ReceiveError::Stale`] as for [`Self::write_chunks`];
     /// [`ReceiveError::Level`] or [`ReceiveError::Store`].
     pub fn write_histories(
         &mut self,
         shard: ShardId,
-        upto: LogIndex,
+        source: impl Into<SourceIndexes>,
         histories: &[ChunkHistory],
     ) -> Result<(), ReceiveError> {
-        self.reject_stale_source(shard, upto)?;
+        let source = source.into();
+        self.reject_stale_source(shard, source.upto)?;
         self.admit_histories(shard, histories)?;
         self.receiving.entry(shard).or_default();
-        self.attempt(|this| this.put_histories(histories))?;
+        self.attempt_from(shard, source, |this| this.put_histories(histories))?;
         let receiving = self.receiving.entry(shard).or_default();
         histories.iter().for_each(|history| receiving.received_history(history));
         Ok(())

@@ -14,6 +14,7 @@
 //!
 //! Where snapshots exist, a chunk travels with its preserved versions; see `histories.rs`. Until
 //! the replica has caught up with the log, a snapshot that the source has deleted may read wrongly.
+//! `sources.rs` records until when that is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +38,9 @@ use crate::shard::Shard;
 use crate::shard::reader::ShardReader;
 use crate::shard::snapshot;
 use crate::shard::state::Metadata;
-use crate::transfer::{ChunkHistory, ChunkImage, ChunkRun, DamagedChunk, ShardSnapshot};
+use crate::transfer::{
+    ChunkHistory, ChunkImage, ChunkRun, DamagedChunk, ShardSnapshot, SourceIndexes,
+};
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
@@ -175,20 +178,21 @@ impl Checkpointer {
     /// durable on return. Skips a chunk if a newer version is already stored. An image with damaged
     /// blocks does not replace an intact copy of the same version.
     ///
-    /// `upto` is the index of the source's snapshot. The source's checkpoint covered this entry
-    /// when the chunks were requested, so the images contain all changes up to it. See
-    /// [`crate::transfer`]. The source must have no snapshots, so each image is a whole history.
+    /// The source's checkpoint covered the entry `source.upto` when the chunks were requested, so
+    /// the images contain all changes up to it. See [`crate::transfer`]. The source must have no
+    /// snapshots, so each image is a whole history.
     ///
     /// # Errors
-    /// [`ReceiveError::BadChunk`]; [`ReceiveError::Stale`] if the checkpoint here is beyond `upto`;
-    /// or [`ReceiveError::Store`].
+    /// [`ReceiveError::BadChunk`]; [`ReceiveError::Stale`] if the checkpoint here or an earlier
+    /// source is beyond `source.upto`; or [`ReceiveError::Store`].
     pub fn write_chunks(
         &mut self,
         shard: ShardId,
-        upto: LogIndex,
+        source: impl Into<SourceIndexes>,
         images: Vec<ChunkImage>,
     ) -> Result<(), ReceiveError> {
-        self.reject_stale_source(shard, upto)?;
+        let source = source.into();
+        self.reject_stale_source(shard, source.upto)?;
         if let Some(bad) =
             images.iter().find(|it| it.volume.shard() != shard || !it.is_consistent())
         {
@@ -196,7 +200,7 @@ impl Checkpointer {
         }
         if self.base.preserved_counts().of_shard(shard) > 0 {
             let histories: Vec<_> = images.into_iter().map(ChunkHistory::from).collect();
-            return self.write_histories(shard, upto, &histories);
+            return self.write_histories(shard, source, &histories);
         }
         let reader = ShardReader { shard: self.find(shard).ok_or(ReceiveError::UnknownShard)? };
         let with_damage = images.iter().filter(|image| image.damaged != 0);
@@ -205,7 +209,7 @@ impl Checkpointer {
             .filter(|&(volume, chunk)| reader.is_undamaged(volume, chunk).unwrap_or(false))
             .collect();
         self.receiving.entry(shard).or_default();
-        self.attempt(|this| {
+        self.attempt_from(shard, source, |this| {
             this.put_images(&images, |stored, image| {
                 let is_better = stored.is_some_and(|stored| {
                     stored.last_index > image.last_index
@@ -223,20 +227,20 @@ impl Checkpointer {
 
     /// Removes the shard's chunks in `(after, next]` that `present` does not list, and returns
     /// their number. The arguments describe a [`crate::ManifestPage`]; `None` means unbounded.
-    /// `upto` is an entry that the page covers, as for [`Self::write_chunks`].
+    /// `source` is as for [`Self::write_chunks`].
     ///
     /// # Errors
-    /// [`ReceiveError::Stale`] if the local checkpoint is beyond `upto`, or
-    /// [`ReceiveError::Store`].
+    /// [`ReceiveError::Stale`] as for [`Self::write_chunks`], or [`ReceiveError::Store`].
     pub fn remove_absent(
         &mut self,
         shard: ShardId,
-        upto: LogIndex,
+        source: impl Into<SourceIndexes>,
         after: Option<ChunkKey>,
         next: Option<ChunkKey>,
         present: &[ChunkRun],
     ) -> Result<u64, ReceiveError> {
-        self.reject_stale_source(shard, upto)?;
+        let source = source.into();
+        self.reject_stale_source(shard, source.upto)?;
         self.receiving.entry(shard).or_default();
         let mut present = present.to_vec();
         present.sort_unstable_by_key(|run| (run.volume, run.start));
@@ -247,8 +251,9 @@ impl Checkpointer {
         };
         let mut all_removed = 0;
         loop {
-            let (removed, more) =
-                self.attempt(|this| this.remove_some(shard, (after, next), is_absent))?;
+            let (removed, more) = self.attempt_from(shard, source, |this| {
+                this.remove_some(shard, (after, next), is_absent)
+            })?;
             all_removed += removed;
             if !more {
                 break;
@@ -261,18 +266,19 @@ impl Checkpointer {
     }
 
     /// Removes chunks that the source of a resync had listed and no longer has. Durable on
-    /// return. `upto` is an entry that the source covers, as for [`Self::write_chunks`].
+    /// return. `source` is as for [`Self::write_chunks`].
     ///
     /// # Errors
-    /// [`ReceiveError::BadChunk`] for a chunk of another shard; [`ReceiveError::Stale`] if the
-    /// checkpoint here is beyond `upto`; or [`ReceiveError::Store`].
+    /// [`ReceiveError::BadChunk`] for a chunk of another shard; [`ReceiveError::Stale`] as for
+    /// [`Self::write_chunks`]; or [`ReceiveError::Store`].
     pub fn discard_chunks(
         &mut self,
         shard: ShardId,
-        upto: LogIndex,
+        source: impl Into<SourceIndexes>,
         chunks: &[ChunkKey],
     ) -> Result<(), ReceiveError> {
-        self.reject_stale_source(shard, upto)?;
+        let source = source.into();
+        self.reject_stale_source(shard, source.upto)?;
         if let Some(&(volume, chunk)) = chunks.iter().find(|(volume, _)| volume.shard() != shard) {
             return Err(ReceiveError::BadChunk { volume, chunk });
         }
@@ -280,12 +286,12 @@ impl Checkpointer {
         self.receiving.entry(shard).or_default();
         let mut left = chunks;
         while !left.is_empty() {
-            let removed = self.attempt(|this| {
+            let removed = self.attempt_from(shard, source, |this| {
                 let has_versions = this.base.preserved_counts().of_shard(shard) > 0;
                 let max = if has_versions { this.histories_max()? } else { this.changes_max()? };
                 let some = &left[..left.len().min(max)];
                 this.remove_histories(some)?;
-                Ok::<_, CheckpointError>(some.len())
+                Ok(some.len())
             })?;
             left = &left[removed..];
         }
@@ -399,13 +405,15 @@ impl Checkpointer {
     }
 
     /// Rejects data from a source at index `upto` if the local checkpoint is newer. Such data could
-    /// remove a new chunk or restore a removed one, and no replay would correct this.
+    /// remove a new chunk or restore a removed one, and no replay would correct this. The same
+    /// holds if an earlier source was newer; see `sources.rs`.
     pub(super) fn reject_stale_source(
         &self,
         shard: ShardId,
         upto: LogIndex,
     ) -> Result<(), ReceiveError> {
-        let applied = self.records.get(&shard).ok_or(ReceiveError::UnknownShard)?.applied;
+        let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
+        let applied = self.records[&shard].applied.max(target.state.read().sources.upto);
         if applied > upto && !self.faults.accepts_stale_resync() {
             return Err(ReceiveError::Stale { snapshot: upto, applied });
         }
@@ -474,6 +482,9 @@ impl Checkpointer {
         txn: WriteTransaction,
         changed: Vec<(ChunkKey, Option<ChunkMeta>)>,
     ) -> Result<(), CheckpointError> {
+        if !changed.is_empty() {
+            self.put_source(&txn)?;
+        }
         self.write_allocation_tables(&txn)?;
         txn.commit().map_err(MetadataError::from)?;
         let retired = self.allocation_committed();
@@ -548,6 +559,11 @@ impl Checkpointer {
         self.changes_max()?;
         let txn = self.base.database().write()?;
         let changed = self.remove_chunk_rows(&txn, stray.iter().copied())?;
+        // A new replica may belong to a recovered group, whose entries reuse the indexes.
+        let is_new_replica = record.replica != self.records[&shard].replica;
+        if is_new_replica {
+            database::sources::remove_sources(&txn, shard)?;
+        }
         database::put_shard(&txn, shard, &record)?;
         database::put_members(&txn, shard, &metadata.members)?;
         database::replace_volumes(&txn, shard, &metadata.volumes)?;
@@ -569,6 +585,9 @@ impl Checkpointer {
         let frozen = state.frozen.take();
         let active = std::mem::take(&mut state.active);
         state.metadata = metadata;
+        if is_new_replica {
+            state.sources = SourceIndexes::default();
+        }
         // Update the cache before unlocking, because the overlays may have hidden stale entries.
         self.base.evict_snapshots(|(id, _)| id.shard() == shard);
         self.base.update_cache(changed, None);

@@ -7,13 +7,15 @@ use super::snapshot;
 use crate::transfer::ShardSnapshot;
 
 impl ShardReader {
-    /// No later entry has ended a flatten. After a start or a resync, this is the index of the
-    /// checkpoint, because the store does not record older flattens.
+    /// The stored chunks show the end of no later flatten. After a start, this is the index of the
+    /// checkpoint, because the store does not record older flattens. A resync raises it to the
+    /// snapshot of its source, so it can exceed the applied index.
     #[must_use]
     pub fn last_flatten(&self) -> LogIndex {
-        let metadata = &self.shard.state.read().metadata;
-        let has_flattens = metadata.members.level >= FormatLevel::SNAPSHOTS;
-        if has_flattens { metadata.last_flatten } else { LogIndex::ZERO }
+        let state = self.shard.state.read();
+        let has_flattens = state.metadata.members.level >= FormatLevel::SNAPSHOTS;
+        let own = if has_flattens { state.metadata.last_flatten } else { LogIndex::ZERO };
+        own.max(state.sources.upto)
     }
 }
 

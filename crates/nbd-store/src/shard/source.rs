@@ -95,7 +95,16 @@ impl ShardReader {
         max: usize,
     ) -> Result<ManifestPage, ReadError> {
         let page = self.list_chunks(since, after, max)?;
-        Ok(ManifestPage { last_flatten: self.last_flatten(), ..page })
+        let (last_flatten, content_index) = (self.last_flatten(), self.content_index());
+        Ok(ManifestPage { last_flatten, content_index, ..page })
+    }
+
+    /// The last entry that this replica or a source of its chunks has applied. The chunks may lack
+    /// what the entries up to this one have deleted. Below format level 4, sources do not count.
+    #[must_use]
+    pub fn content_index(&self) -> LogIndex {
+        let state = self.shard.state.read();
+        state.metadata.applied.max(state.sources.applied)
     }
 
     fn list_chunks(

@@ -29,6 +29,7 @@ use crate::tables::session::{SeqStatus, Session};
 use crate::tables::sessions::{SessionChanges, Sessions};
 use crate::tables::snapshots::{SnapshotChanges, Snapshots};
 use crate::tables::volumes::{VolumeChanges, Volumes};
+use crate::transfer::SourceIndexes;
 
 /// The replicated state, except the contents of volumes.
 #[derive(Debug)]
@@ -84,6 +85,8 @@ pub(crate) struct ShardState {
     /// This replica's id, once the shard was formed.
     pub(crate) replica: Option<ReplicaId>,
     pub(crate) metadata: Metadata,
+    /// The highest indexes of the replicas whose chunks a resync has taken.
+    pub(crate) sources: SourceIndexes,
     /// The changes since the last freeze.
     pub(crate) active: Overlay,
     /// The older changes, from a freeze until its checkpoint is durable.

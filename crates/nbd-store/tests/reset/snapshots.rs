@@ -1,9 +1,9 @@
 //! A replica loses the log whose snapshots its chunks already show.
 
 use nbd_log::io::{CrashStyle, Disk as _, MemoryDisk, OpenMode};
-use nbd_model::{ChunkIndex, FormatLevel, Formation};
-use nbd_store::discard_log;
+use nbd_model::{ChunkIndex, FormatLevel, Formation, LogIndex};
 use nbd_store::forced::{ConfirmedShard, Fitness, RecoverError, recover};
+use nbd_store::{SourceIndexes, discard_log};
 
 use crate::common::snapshots::{Step, Store, options, whole};
 use crate::common::{CHUNK, CloneDisk as _, Node, Op, SHARD, decode_change};
@@ -71,17 +71,29 @@ fn a_peer_can_send_the_entries_of_a_discarded_log_again() {
     after_each_crash(|store| store.run(&LOST));
 }
 
-// Goal: a trimmed chunk has no current version that could show how far ahead it is.
-#[test]
-fn a_replica_with_a_version_of_a_future_snapshot_is_not_recovered() {
-    let [mut store, mut source] = [1, 2].map(|seed| {
+/// Two of three voters, after [`CHECKPOINTED`].
+fn voters() -> [Store; 2] {
+    [1, 2].map(|seed| {
         let disk = MemoryDisk::new(seed);
         let formed = Formation { level: FormatLevel::SNAPSHOTS, ..formation(3) };
         Node::open_with(&disk, options()).unwrap().checkpointer.form(SHARD, &formed).unwrap();
         let mut store = Store::on(disk, SIZE);
         store.run(&CHECKPOINTED);
         store
-    });
+    })
+}
+
+/// Recovers a copy of the store.
+fn recover_copy(store: &Store) -> Result<(), RecoverError> {
+    let shards = [ConfirmedShard { shard: SHARD, last: (store.node.term, store.node.index) }];
+    let disk = store.disk.after_crash_as(CrashStyle::Kept, 0).dyn_disk();
+    recover(&disk, &shards, options().level_max, decode_change)
+}
+
+// Goal: a trimmed chunk has no current version that could show how far ahead it is.
+#[test]
+fn a_replica_with_a_version_of_a_future_snapshot_is_not_recovered() {
+    let [mut store, mut source] = voters();
     source.run(&[Step::Snapshot, TRIM, Step::Checkpoint]);
     let history = source.node.reader.read_for_resync((source.expected.volume, ChunkIndex(1)));
     store
@@ -89,8 +101,42 @@ fn a_replica_with_a_version_of_a_future_snapshot_is_not_recovered() {
         .checkpointer
         .write_fetched(SHARD, source.node.index, vec![history.unwrap()])
         .unwrap();
-    let shards = [ConfirmedShard { shard: SHARD, last: (store.node.term, store.node.index) }];
-    let disk = store.disk.after_crash_as(CrashStyle::Kept, 0).dyn_disk();
-    let refused = recover(&disk, &shards, options().level_max, decode_change);
+    let refused = recover_copy(&store);
     assert!(matches!(refused, Err(RecoverError::Unfit(SHARD, Fitness::Resyncing))), "{refused:?}");
+}
+
+/// A replica with a history that lacks the version of a snapshot. Its log has all changes of that
+/// history, but not the deletion of the snapshot.
+fn ahead_by_a_deletion() -> Store {
+    let [mut store, mut source] = voters();
+    store.run(&[whole(0, 2)]);
+    source.run(&[whole(0, 2), Step::Checkpoint, Step::Delete(0)]);
+    let history = source.node.reader.read_for_resync((source.expected.volume, ChunkIndex(0)));
+    let indexes = SourceIndexes { upto: store.node.index, applied: source.node.index };
+    store.node.checkpointer.write_fetched(SHARD, indexes, vec![history.unwrap()]).unwrap();
+    store
+}
+
+// Bug: the recovery brought the snapshot back, and its chunk read as zeroes.
+#[test]
+fn a_replica_is_not_recovered_before_it_has_the_deletions_of_its_source() {
+    let mut store = ahead_by_a_deletion();
+    let refused = recover_copy(&store);
+    assert!(matches!(refused, Err(RecoverError::Unfit(SHARD, Fitness::Resyncing))), "{refused:?}");
+    store.run(&[Step::Delete(0)]);
+    recover_copy(&store).unwrap();
+}
+
+// Goal: later entries may reuse the indexes, and a resync would wait for entries that never come.
+#[test]
+fn a_new_replica_and_a_discarded_log_forget_the_sources() {
+    let store = ahead_by_a_deletion().restart(without_log);
+    assert_eq!(store.node.reader.content_index(), store.node.reader.applied());
+
+    let mut store = ahead_by_a_deletion();
+    store.node.checkpointer.reset(SHARD, &formation(4)).unwrap();
+    let restarted = store.disk.after_crash_as(CrashStyle::Kept, 0);
+    for node in [store.node, Node::open_with(&restarted, options()).unwrap()] {
+        assert_eq!(node.reader.content_index(), LogIndex::ZERO);
+    }
 }

@@ -202,7 +202,7 @@ impl World {
         group.resync_steps += 1;
         resync.step = group.resync_steps;
         resync.want = want.clone();
-        let at_least = resync.offer.index;
+        let at_least = resync.offer.index.max(group.reader.last_flatten());
         let reader = group.reader.clone();
         match want {
             ResyncStep::Checkpoint

@@ -54,7 +54,7 @@ pub(super) async fn send_chunks(
         }
         (failed, done) = (error.or(failed), done + covered);
         let continues = done < end && !disk_failed;
-        let (applied, last_flatten) = (call.reader.applied(), call.reader.last_flatten());
+        let (applied, last_flatten) = (call.reader.content_index(), call.reader.last_flatten());
         for message in to_messages(histories, applied, last_flatten, continues) {
             let bytes = message.chunks.iter().map(|image| image.data.len() as u64).sum();
             if messages.send(Ok(message)).await.is_err() {

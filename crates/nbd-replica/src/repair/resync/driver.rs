@@ -4,6 +4,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nbd_model::{LogIndex, ShardId};
@@ -16,7 +17,7 @@ use nbd_shard::resync::{
 };
 use nbd_store::{
     CheckpointError, ChunkHistory, ChunkImage, ChunkKey, ChunkVersion, ManifestPage, ReadError,
-    ReceiveError, ShardReader, ShardSnapshot,
+    ReceiveError, ShardReader, ShardSnapshot, SourceIndexes,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -63,6 +64,8 @@ pub(crate) struct ResyncDriver<G> {
     reader: ShardReader,
     inbox: ResyncInbox,
     pub(super) meter: ProgressMeter,
+    /// [`SourceIndexes::applied`] of the last page or chunk. A later step removes what these lack.
+    source_applied: AtomicU64,
 }
 
 /// Why a step failed.
@@ -103,7 +106,8 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     pub(crate) fn new(parts: ResyncParts<G>, inbox: ResyncInbox) -> Self {
         let reader = parts.group.reader().clone();
         let shard = reader.shard();
-        Self { parts, shard, reader, inbox, meter: ProgressMeter::new(shard) }
+        let (meter, source_applied) = (ProgressMeter::new(shard), AtomicU64::new(0));
+        Self { parts, shard, reader, inbox, meter, source_applied }
     }
 
     /// Watches the progress. The value is `None` while no resync runs.
@@ -321,7 +325,9 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 Ok(ResyncStepResult::Checkpoint { applied: self.checkpointed().await? })
             }
             ResyncStep::Snapshot { since } => {
-                let (snapshot, bytes) = source.snapshot(offer.snapshot.index, since, true).await?;
+                // The store rejects a source that is behind an earlier one.
+                let at_least = offer.snapshot.index.max(self.reader.last_flatten());
+                let (snapshot, bytes) = source.snapshot(at_least, since, true).await?;
                 self.meter.begin_pass(bytes);
                 let checkpointed = self.checkpointed().await?;
                 let (shard, copy) = (self.shard, snapshot.clone());
@@ -330,8 +336,9 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 Ok(ResyncStepResult::Snapshot { snapshot, bytes, flattened, checkpointed })
             }
             ResyncStep::Page { since, after } => {
-                let ManifestPage { chunks, present, next, last_flatten, .. } =
+                let ManifestPage { chunks, present, next, last_flatten, content_index, .. } =
                     source.manifest(since, after).await?;
+                self.source_applied.store(content_index.0, Ordering::Relaxed);
                 Ok(ResyncStepResult::Page { chunks, present, next, last_flatten })
             }
             ResyncStep::Fetch { chunks, upto } => {
@@ -351,7 +358,9 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             }
             ResyncStep::Remove(absent) => {
                 let (upto, ends_pass) = (absent.upto, absent.next.is_none());
-                let removed = self.parts.checkpoints.remove_absent(self.shard, absent).await?;
+                let applied = self.source_indexes(upto).applied;
+                let removed =
+                    self.parts.checkpoints.remove_absent(self.shard, absent, applied).await?;
                 debug!(shard = %self.shard, removed, "removed chunks that the source lacks");
                 // An older source lacks this call. Without an answer, the size of the pass decides.
                 if ends_pass && source.end_pass(upto).await.unwrap_or(false) {
@@ -362,7 +371,10 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             ResyncStep::Discard { chunks, upto } => {
                 let (shard, count) = (self.shard, chunks.len());
                 debug!(%shard, count, "discarding chunks that the source has removed");
-                self.parts.checkpoints.discard_chunks(self.shard, upto, chunks).await?;
+                self.parts
+                    .checkpoints
+                    .discard_chunks(shard, self.source_indexes(upto), chunks)
+                    .await?;
                 Ok(ResyncStepResult::Removed)
             }
             ResyncStep::Compare { after, upto } => self.compare(&source, after, upto).await,
@@ -372,6 +384,10 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 Ok(ResyncStepResult::Paused)
             }
         }
+    }
+
+    fn source_indexes(&self, upto: LogIndex) -> SourceIndexes {
+        SourceIndexes { upto, applied: LogIndex(self.source_applied.load(Ordering::Relaxed)) }
     }
 
     async fn ready(&self, snapshot: ShardSnapshot) -> Result<ResyncStepResult, StepError> {
@@ -455,6 +471,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 }
             }
         }
+        self.source_applied.store(fetching.applied.0, Ordering::Relaxed);
         if !batch.is_empty() {
             self.parts.throttle.take(bytes).await;
         }
@@ -472,7 +489,11 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                  them or a replica with good copies returns"
             );
         }
-        Ok(self.parts.checkpoints.write_chunks(self.shard, upto, batch).await?)
+        Ok(self
+            .parts
+            .checkpoints
+            .write_chunks(self.shard, self.source_indexes(upto), batch)
+            .await?)
     }
 
     /// Compares one page of digests.

@@ -151,8 +151,9 @@ impl ChunkSource {
         }
         let present = reply.present.into_iter().map(run_from_wire).collect::<Result<_, _>>()?;
         let chunks = reply.chunks.into_iter().map(stamp_from_wire).collect();
-        let last_flatten = LogIndex(reply.last_flatten);
-        Ok(ManifestPage { applied: LogIndex::ZERO, chunks, present, next, last_flatten })
+        let (last_flatten, content_index) = (LogIndex(reply.last_flatten), LogIndex(reply.applied));
+        let applied = LogIndex::ZERO;
+        Ok(ManifestPage { applied, chunks, present, next, last_flatten, content_index })
     }
 
     /// The source's [`nbd_store::ShardReader::last_flatten`]. Each page of the manifest has it.
@@ -339,7 +340,7 @@ pub(crate) struct HistoryStream {
     messages: ChunkStream,
     arriving: ArrivingHistories,
     /// The last entry that the source had applied at its last read.
-    applied: LogIndex,
+    pub(super) applied: LogIndex,
     /// The last flatten that the source had applied then.
     pub(super) last_flatten: LogIndex,
 }

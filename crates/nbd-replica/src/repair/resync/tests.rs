@@ -699,6 +699,6 @@ async fn jobs_fail_after_the_checkpoint_thread_exits() {
     let checkpoints = node.checkpoints.clone();
     checkpoints.stop();
     assert!(node.checkpointing.take().unwrap().join().await);
-    let refused = checkpoints.write_chunks(SHARD, LogIndex::ZERO, Vec::new()).await;
+    let refused = checkpoints.write_chunks(SHARD, LogIndex::ZERO.into(), Vec::new()).await;
     assert!(matches!(refused, Err(crate::disk::checkpoint_thread::JobError::Stopped)));
 }

@@ -117,7 +117,7 @@ async fn a_learner_that_lacks_a_chunk_takes_the_damaged_copy_of_the_leader() {
     let learner = Node::new(2);
     resync_from(&source, &learner).await;
     let (upto, chunks) = (learner.reader.applied(), vec![(volume, ChunkIndex(2))]);
-    learner.checkpoints.discard_chunks(SHARD, upto, chunks).await.unwrap();
+    learner.checkpoints.discard_chunks(SHARD, upto.into(), chunks).await.unwrap();
     let address = source.serve().await.0.to_string();
     let comparer = Comparer { peers: peers(), checkpoints: learner.checkpoints.clone() };
     assert_eq!(

@@ -371,31 +371,73 @@ async fn a_long_history_arrives_and_a_later_resync_fetches_only_changed_chunks()
 async fn a_resync_from_another_source_completes_the_histories() {
     let (mut leader, receiver) = (Leader::with_versions().await, Node::new(2));
     let (behind, oldest) = (leader.follower(3).await, leader.snapshots[0]);
-    leader.delete_oldest();
     let (offer, (driver, _)) = (leader.offer().await, receiver.driver(0));
+    leader.delete_oldest();
     let fetch = ResyncStep::Refetch { chunks: vec![leader.key(0)], upto: offer.snapshot.index };
     driver.execute(&offer, fetch, false).await.unwrap();
+    assert_eq!(receiver.reader.content_index(), leader.node.reader.applied());
 
     resync(&receiver.driver(0).0, behind.offer(3, behind.serve().await.0).await).await;
     assert!(read(&receiver, oldest).unwrap() == read(&behind, oldest).unwrap());
     leader.assert_equal(&receiver);
 }
 
-// Goal: the first source has freed the parent. The second one ends the flatten only after the pass,
-// so neither its manifest nor its digests show that the stored histories lack the parent.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_source_ends_a_flatten_before_the_comparison() {
-    let (mut leader, mut receiver) = (Leader::new(), Node::new(2));
+/// A leader that has freed a parent after a flatten, a follower before that flatten, and the chunks
+/// of the parent.
+async fn around_a_flatten() -> (Leader, Node, Vec<ChunkKey>) {
+    let mut leader = Leader::new();
     overwritten_snapshot(&mut leader);
     let chunks = (0..3).map(|chunk| leader.key(chunk)).collect();
     leader.clone_oldest();
     let parent = leader.snapshots.remove(0);
     leader.propose(encode_delete_snapshot_when_unused(parent, false));
-    let mut behind = leader.follower(3).await;
+    let behind = leader.follower(3).await;
     leader.flatten();
+    leader.node.checkpoints.attempt().await;
+    (leader, behind, chunks)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resync_waits_until_a_second_source_has_reached_the_first() {
+    let ((leader, mut behind, chunks), receiver) = (around_a_flatten().await, Node::new(2));
+    receiver.checkpoints.prepare(FormatLevel::SNAPSHOTS).await.unwrap();
     let (first, (driver, _)) = (leader.offer().await, receiver.driver(0));
     let fetch = ResyncStep::Refetch { chunks, upto: first.snapshot.index };
     driver.execute(&first, fetch, false).await.unwrap();
+
+    let second = behind.offer(3, behind.serve().await.0).await;
+    let begin_pass = ResyncStep::Snapshot { since: LogIndex::ZERO };
+    assert!(driver.execute(&second, begin_pass, false).await.is_err());
+    leader.catch_up(&mut behind).await;
+    resync(&driver, second).await;
+    leader.assert_equal(&receiver);
+}
+
+// Goal: a removed chunk leaves no row that could show how far the source was.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_records_what_the_source_has_applied() {
+    let mut leader = Leader::with_versions().await;
+    let (receiver, offer) = (leader.follower(2).await, leader.offer().await);
+    leader.trim(0);
+    (0..2).for_each(|_| leader.delete_oldest());
+    leader.node.checkpoints.attempt().await;
+    let ((driver, _), upto) = (receiver.driver(0), offer.snapshot.index);
+    let page = driver.execute(&offer, ResyncStep::Page { since: upto, after: None }, false).await;
+    let Ok(ResyncStepResult::Page { present, next, .. }) = page else { panic!("{page:?}") };
+    let absent = nbd_shard::resync::SourceChunks { upto, after: None, next, present };
+    driver.execute(&offer, ResyncStep::Remove(absent), false).await.unwrap();
+    assert_eq!(receiver.reader.content_index(), leader.node.reader.applied());
+}
+
+// Goal: the receiver has no record of the source that freed the parent, as after a crash in a
+// reset. The second source ends the flatten only after the pass, so neither its manifest nor its
+// digests show that the stored histories lack the parent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_source_ends_a_flatten_before_the_comparison() {
+    let ((leader, mut behind, chunks), mut receiver) = (around_a_flatten().await, Node::new(2));
+    let read = |key| leader.node.reader.read_for_resync(key).unwrap();
+    let (histories, (driver, _)) = (chunks.into_iter().map(read).collect(), receiver.driver(0));
+    receiver.checkpoints.write_chunks(SHARD, LogIndex::ZERO.into(), histories).await.unwrap();
 
     let second = behind.offer(3, behind.serve().await.0).await;
     let mut plan = Resync::new(u64::MAX);
@@ -490,7 +532,7 @@ async fn a_comparison_finds_a_missing_version_and_a_third_replica_decides() {
     let (upto, mut partial) = (node.reader.applied(), node.reader.read_for_resync(key).unwrap());
     partial.preserved.remove(0);
     let lose_version = async |node: &Node| {
-        node.checkpoints.write_chunks(SHARD, upto, vec![partial.clone()]).await.unwrap();
+        node.checkpoints.write_chunks(SHARD, upto.into(), vec![partial.clone()]).await.unwrap();
     };
     assert_eq!(differences().await, Differences::default());
     assert_eq!(vote(&node.reader, key, &source, &others).await.unwrap(), Verdict::Fine);

@@ -1,0 +1,42 @@
+//! A resync stays unfinished, and the replica then meets one that is behind the source.
+
+use nbd_log::io::MemoryDisk;
+use nbd_model::{ChunkIndex, LogIndex};
+use nbd_store::ReceiveError;
+
+use crate::common::SHARD;
+use crate::common::branches::{Step, Store, catch_up, whole};
+
+/// A clone whose parent has only a preserved version.
+const CLONED: [Step; 4] = [whole(0, 0, 1), Step::CloneVolume(0), whole(0, 0, 2), Step::Checkpoint];
+
+/// A source that has flattened the clone, and a restarted receiver that has all its chunks.
+fn unfinished_resync() -> (Store, Store) {
+    let (mut source, mut receiver) = (Store::after(&CLONED), Store::after(&CLONED));
+    source.run(&[Step::Flatten(1), whole(0, 0, 3)]);
+    source.settle();
+    let read = |n| source.node.reader.read_for_resync((source.volume(n), ChunkIndex(0))).unwrap();
+    let histories = vec![read(1), read(0)];
+    receiver.node.checkpointer.write_fetched(SHARD, source.node.index, histories).unwrap();
+    (source, receiver.restart(MemoryDisk::clone))
+}
+
+// Bug: the second source removed the clone's copies, and the log had no parent to copy again.
+#[test]
+fn a_source_before_a_flatten_cannot_follow_one_after_it() {
+    let (source, mut receiver) = unfinished_resync();
+    let page = Store::after(&CLONED).node.reader.manifest(LogIndex::ZERO, None, 9).unwrap();
+    let checkpointer = &mut receiver.node.checkpointer;
+    let removed = checkpointer.remove_absent(SHARD, page.applied, None, None, &page.present);
+    assert_eq!(catch_up(source, receiver, 1), Ok(()));
+    assert!(matches!(removed, Err(ReceiveError::Stale { .. })), "{removed:?}");
+}
+
+// Goal: the receiver may become the leader, and its histories already lack the parent.
+#[test]
+fn a_receiver_reports_the_flatten_of_its_source() {
+    let (source, receiver) = unfinished_resync();
+    let page = receiver.node.reader.manifest(LogIndex::ZERO, None, 9).unwrap();
+    assert!(page.last_flatten >= source.node.reader.last_flatten());
+    assert_eq!(page.content_index, source.node.index);
+}
