@@ -143,7 +143,8 @@ impl Flattener<'_> {
             let reader = reader.clone();
             flattens.set_total(volume, run_blocking(move || reader.inherited_bytes(id)).await?);
         }
-        // The copies would lengthen each pass of the resync, which would then throttle clients.
+        // The end of each flatten would restart the pass of the resync, which might then never end.
+        // The copies would also lengthen the passes, which would throttle clients.
         if group.write_throttle().has_resync() {
             return Err(StepError::Waits(FlattenWait::Resync));
         }

@@ -85,6 +85,24 @@ fn the_limit_is_lifted_when_the_replica_has_caught_up() {
     assert!(throttle.resyncs.lock().is_empty());
 }
 
+// Goal: flattens wait for `has_resync`. One that ended in a gap would restart the pass.
+#[test]
+fn a_resync_counts_without_a_gap_until_the_replica_has_caught_up() {
+    let now = Instant::now();
+    let throttle = throttle_after(now, 64 * MIB, &[0]);
+    let counts = |after, matched, active| {
+        throttle.tick(now + after, || leader(matched, active));
+        throttle.has_resync()
+    };
+    assert!(counts(IDLE_TIMEOUT, 0, false), "the replica is busy");
+    let restart = Pass { since: LogIndex::ZERO, upto: LogIndex(200), bytes: 0 };
+    throttle.begin_pass(now + IDLE_TIMEOUT, id(2), restart);
+    assert!(counts(FORGOTTEN_AFTER, 0, true), "the pass has started again");
+    throttle.record_call(now + FORGOTTEN_AFTER, id(2));
+    assert!(counts(FORGOTTEN_AFTER, 200, true), "the replica replays the log");
+    assert!(!counts(FORGOTTEN_AFTER, 900, true));
+}
+
 #[test]
 fn an_unresponsive_replica_does_not_throttle_writes() {
     let now = Instant::now();
