@@ -71,7 +71,7 @@ pub use ids::{
 pub use level::{FormatLevel, UnsupportedLevel};
 pub use members::{Formation, ReplicaAddresses, ReplicaInfo, ReplicaRegistration};
 pub use membership::{Membership, MembershipChange};
-pub use outcome::{Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
+pub use outcome::{KnownRollback, Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
 pub use placement::{DEFAULT_VOLUME_NAME, shard_of, volume_name};
 pub use range::ByteRange;
 pub use redirect::{NameHolder, Redirect, RedirectStep};

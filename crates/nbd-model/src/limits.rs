@@ -65,6 +65,9 @@ pub const SNAPSHOTS_MAX: usize = 65_536;
 /// Maximum number of branches that a read searches: the volume's own, and those of its ancestors.
 pub const CHAIN_BRANCHES_MAX: usize = 16;
 
+/// Number of rollbacks whose idempotency keys a volume remembers.
+pub const ROLLBACKS_KNOWN_MAX: usize = 16;
+
 /// Maximum number of open sessions in a shard. Each takes about 150 bytes of memory.
 pub const SESSIONS_MAX: usize = 65_536;
 

@@ -47,10 +47,21 @@ pub struct VolumeInfo {
     pub has_inherited: bool,
     /// The chunk at which a running flatten continues.
     pub flatten_next: Option<ChunkIndex>,
-    /// The key and the snapshot of the last rollback, if that request had a key.
-    pub last_rollback: Option<(u128, VolumeId)>,
+    /// The last rollbacks that had a key, oldest first; see [`crate::limits::ROLLBACKS_KNOWN_MAX`].
+    pub rollbacks: Vec<KnownRollback>,
     /// Whether this is a pending clone, which waits for its [`crate::Redirect`].
     pub needs_redirect: bool,
+}
+
+/// A rollback that a volume remembers, so that a retry has no effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KnownRollback {
+    /// XXH3-128 of the request's idempotency key.
+    pub key: u128,
+    /// The snapshot to which the volume went back.
+    pub snapshot: VolumeId,
+    /// The snapshot that the rollback took of the previous content.
+    pub saved: Option<VolumeId>,
 }
 
 impl VolumeInfo {
@@ -73,9 +84,15 @@ impl VolumeInfo {
             parent: None,
             has_inherited: false,
             flatten_next: None,
-            last_rollback: None,
+            rollbacks: Vec::new(),
             needs_redirect: false,
         }
+    }
+
+    /// The earlier rollback with this idempotency key.
+    #[must_use]
+    pub fn rollback_with(&self, key: Option<u128>) -> Option<KnownRollback> {
+        self.rollbacks.iter().copied().find(|known| Some(known.key) == key)
     }
 }
 

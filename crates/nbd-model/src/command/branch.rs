@@ -84,7 +84,7 @@ pub fn encode_clone_volume(new: &NewClone<'_>) -> Result<Bytes, CommandError> {
     Ok(encode_with_body(&CommandHeader { volume: source, ..header }, &body))
 }
 
-/// Rolls a volume back. A retry with the key of the volume's last rollback has no effect. The
+/// Rolls a volume back. A retry with the key of one of its last rollbacks has no effect. The
 /// command must be alone in its log entry; see [`super::needs_own_entry`].
 ///
 /// # Errors

@@ -59,8 +59,8 @@ fn find_snapshot(
     let volume = reader.volume(volume).ok_or_else(unknown_volume)?;
     let named = reader.snapshot_by_name(volume.id, name).map(|snapshot| snapshot.id);
     // A retry must succeed, even if the snapshot was deleted since.
-    let earlier = volume.last_rollback.filter(|(last, _)| Some(*last) == key);
-    let earlier = earlier.map(|(_, id)| id).filter(|id| reader.volume_snapshot(*id).is_none());
+    let earlier = volume.rollback_with(key).map(|earlier| earlier.snapshot);
+    let earlier = earlier.filter(|id| reader.volume_snapshot(*id).is_none());
     earlier.or(named).ok_or_else(|| no_snapshot(&volume, name))
 }
 
@@ -143,7 +143,7 @@ impl ControlLeader<'_> {
             let (volume, saved_as) = (Some(wire::volume(&volume)), saved_as.unwrap_or_default());
             Ok(v1::RollbackVolumeReply { volume, saved_as: saved_as.to_owned(), repeated })
         };
-        let Rollback { volume: id, snapshot, keep_as, .. } = *rollback;
+        let Rollback { volume: id, snapshot, keep_as, key, .. } = *rollback;
         match outcome {
             Outcome::VolumeRolledBack { volume, sessions_ended } => {
                 info!(
@@ -153,7 +153,8 @@ impl ControlLeader<'_> {
                 reply(*volume, keep_as, false)
             }
             Outcome::VolumeRepeated(volume) => {
-                let saved = keep_as.and_then(|_| self.reader().snapshot_before_rollback(id));
+                let saved = volume.rollback_with(key).and_then(|earlier| earlier.saved);
+                let saved = saved.and_then(|saved| self.reader().volume_snapshot(saved));
                 reply(*volume, saved.as_ref().map(|saved| &*saved.name), true)
             }
             Outcome::Rejected(Rejection::UnknownVolume) => Err(source_deleted()),

@@ -22,7 +22,8 @@
 //! tag 2 is the schedule: | hourly u8 | daily u8 | weekly u8 | monthly u8 |
 //! tag 3, if the branch began with a parent:
 //!     | branch u64 | parent u64, or 0 | next chunk of a flatten u64, if one is running |
-//! tag 4 is the last rollback, if it had a key: | key u128 | snapshot u64 |
+//! tag 4 has the last 16 rollbacks with a key, oldest first:
+//!     | key u128 | snapshot u64 | snapshot of the previous content u64, or 0 |
 //! tag 5 is an empty value, if the volume is a clone that waits for its redirect
 //!
 //! shard (key: shard u32)
@@ -45,8 +46,8 @@ use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_model::outcome::shared_labels;
 use nbd_model::tail::{put_field, take_field};
 use nbd_model::{
-    ChunkIndex, LogIndex, ReplicaId, Schedule, SessionId, Term, VolumeId, VolumeInfo, WriteRight,
-    WriterId,
+    ChunkIndex, KnownRollback, LogIndex, ReplicaId, Schedule, SessionId, Term, VolumeId,
+    VolumeInfo, WriteRight, WriterId,
 };
 
 /// Bytes of a sealed value's checksum.
@@ -57,7 +58,7 @@ const SHARD_BYTES: usize = 72;
 const TAG_RIGHT: u8 = 1;
 const TAG_SCHEDULE: u8 = 2;
 const TAG_BRANCH: u8 = 3;
-const TAG_ROLLBACK: u8 = 4;
+const TAG_ROLLBACKS: u8 = 4;
 const TAG_PENDING: u8 = 5;
 
 fn seal_of(key: &[u8], body: &[u8]) -> [u8; SEAL_BYTES] {
@@ -185,9 +186,8 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
         let fields = fields.into_iter().chain(info.flatten_next.map(|next| next.0));
         put_field(&mut out, TAG_BRANCH, &Vec::from_iter(fields.flat_map(u64::to_le_bytes)));
     }
-    if let Some((key, snapshot)) = info.last_rollback {
-        let value = [&key.to_le_bytes()[..], &snapshot.0.to_le_bytes()].concat();
-        put_field(&mut out, TAG_ROLLBACK, &value);
+    if !info.rollbacks.is_empty() {
+        put_field(&mut out, TAG_ROLLBACKS, &encode_rollbacks(&info.rollbacks));
     }
     if info.needs_redirect {
         put_field(&mut out, TAG_PENDING, &[]);
@@ -203,14 +203,32 @@ fn decode_branch(rest: &mut Input<'_>, info: &mut VolumeInfo) -> Option<()> {
     if info.parent.is_some() && !value.0.is_empty() {
         info.flatten_next = Some(ChunkIndex(value.u64()?));
     }
-    if let Some(rollback) = take_field(rest, TAG_ROLLBACK) {
-        let (key, snapshot) = rollback.split_first_chunk()?;
-        let snapshot = VolumeId(u64::from_le_bytes(snapshot.try_into().ok()?));
-        info.last_rollback = Some((u128::from_le_bytes(*key), snapshot));
+    if let Some(rollbacks) = take_field(rest, TAG_ROLLBACKS) {
+        info.rollbacks = decode_rollbacks(rollbacks)?;
     }
     let pending = take_field(rest, TAG_PENDING);
     info.needs_redirect = pending.is_some();
     (value.0.is_empty() && pending.is_none_or(<[u8]>::is_empty)).then_some(())
+}
+
+fn encode_rollbacks(rollbacks: &[KnownRollback]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for KnownRollback { key, snapshot, saved } in rollbacks {
+        out.extend(key.to_le_bytes());
+        out.extend(snapshot.0.to_le_bytes());
+        out.extend(saved.map_or(0, |saved| saved.0).to_le_bytes());
+    }
+    out
+}
+
+fn decode_rollbacks(value: &[u8]) -> Option<Vec<KnownRollback>> {
+    let (mut rest, mut rollbacks) = (Input(value), Vec::new());
+    while !rest.0.is_empty() {
+        let (key, snapshot) = (rest.u128()?, VolumeId(rest.u64()?));
+        let saved = Some(VolumeId(rest.u64()?)).filter(|saved| saved.0 != 0);
+        rollbacks.push(KnownRollback { key, snapshot, saved });
+    }
+    Some(rollbacks)
 }
 
 fn encode_right(right: WriteRight) -> Vec<u8> {
@@ -323,11 +341,15 @@ mod tests {
             parent: Some(VolumeId(2)),
             has_inherited: true,
             flatten_next: Some(ChunkIndex(9)),
-            last_rollback: Some((7, VolumeId(2))),
+            rollbacks: vec![
+                KnownRollback { key: 7, snapshot: VolumeId(2), saved: None },
+                KnownRollback { key: 8, snapshot: VolumeId(2), saved: Some(VolumeId(4)) },
+            ],
             ..VolumeInfo::new(VolumeId(1), "n", 4096, "d")
         };
-        let words = |words: [u64; 3]| words.map(u64::to_le_bytes).concat();
-        let tail = [&[3, 24, 0][..], &words([3, 2, 9]), &[4, 24, 0], &words([7, 0, 2])].concat();
+        let branch = [3, 2, 9].map(u64::to_le_bytes).concat();
+        let rollbacks = [7, 0, 2, 0, 8, 0, 2, 4].map(u64::to_le_bytes).concat();
+        let tail = [&[3, 24, 0][..], &branch, &[4, 64, 0], &rollbacks].concat();
         assert!(encode_volume(&info).ends_with(&tail));
         for info in [VolumeInfo { parent: None, flatten_next: None, ..info.clone() }, info] {
             assert_eq!(decode_volume(info.id, &encode_volume(&info)), Some(info));

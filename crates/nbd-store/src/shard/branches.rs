@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use std::iter::successors;
 
 use nbd_model::command::CreateVolumeBody;
-use nbd_model::limits::{CHAIN_BRANCHES_MAX, CHUNK_BYTES, CHUNKS_PER_VOLUME_MAX};
+use nbd_model::limits::{CHAIN_BRANCHES_MAX, CHUNK_BYTES, CHUNKS_PER_VOLUME_MAX, ROLLBACKS_KNOWN_MAX};
 use nbd_model::{
-    ChunkIndex, FlattenStep, LogIndex, Outcome, Rejection, Rollback, SessionId, SnapshotInfo,
+    ChunkIndex, FlattenStep, KnownRollback, LogIndex, Outcome, Rejection, Rollback, SessionId, SnapshotInfo,
     VolumeId, VolumeInfo, WriteRight,
 };
 
@@ -59,17 +59,20 @@ impl ShardState {
             Ok(found) => found,
             Err(outcome) => return *outcome,
         };
-        if let Some(name) = rollback.keep_as {
+        let saved = rollback.keep_as.map(|name| {
             let snapshot = self.new_snapshot(&old, index, name, rollback.now_ms);
-            self.add_snapshot(snapshot);
-        }
+            self.add_snapshot(snapshot).id
+        });
         let ended = self.metadata.sessions.remove_of(old.id);
         let branch = self.next_id();
         let volume = self.metadata.volumes.change(old.id, |volume| {
             (volume.branch, volume.parent) = (branch, Some(rollback.snapshot));
             (volume.has_inherited, volume.flatten_next) = (true, None);
             (volume.size, volume.modified_ms) = (size, rollback.now_ms);
-            volume.last_rollback = rollback.key.map(|key| (key, rollback.snapshot));
+            if let Some(key) = rollback.key {
+                volume.rollbacks.push(KnownRollback { key, snapshot: rollback.snapshot, saved });
+                volume.rollbacks.drain(..volume.rollbacks.len().saturating_sub(ROLLBACKS_KNOWN_MAX));
+            }
             // The last writer has cached the old content, so it must not resume.
             volume.right = WriteRight::NONE;
         });
@@ -209,8 +212,8 @@ impl Metadata {
         let Rollback { volume: id, snapshot, keep_as, force, key, .. } = *rollback;
         let rejected = |rejection| Box::new(Outcome::Rejected(rejection));
         let volume = self.volumes.get(id).ok_or_else(|| rejected(Rejection::UnknownVolume))?;
-        match volume.last_rollback.filter(|last| Some(last.0) == key) {
-            Some((_, earlier)) if earlier == snapshot => {
+        match volume.rollback_with(key) {
+            Some(earlier) if earlier.snapshot == snapshot => {
                 return Err(Box::new(Outcome::VolumeRepeated(Box::new(volume.clone()))));
             }
             Some(_) => return Err(rejected(Rejection::KeyReused)),
@@ -246,16 +249,6 @@ impl ShardReader {
         let metadata = &self.shard.state.read().metadata;
         let clones = metadata.parent(Some(snapshot)).map(|it| metadata.clones_of(it));
         clones.into_iter().flatten().filter_map(|id| metadata.volumes.get(id).cloned()).collect()
-    }
-
-    /// The snapshot that the last rollback of `volume` took, unless it was deleted. The caller must
-    /// know that this rollback took one.
-    #[must_use]
-    pub fn snapshot_before_rollback(&self, volume: VolumeId) -> Option<SnapshotInfo> {
-        let metadata = &self.shard.state.read().metadata;
-        // A rollback numbers its snapshot first, and then its branch.
-        let id = VolumeId(metadata.volumes.get(volume)?.branch.0 - 1);
-        metadata.snapshots.get(id).filter(|snapshot| snapshot.volume == volume).cloned()
     }
 
     /// The volumes whose parent is a deleted snapshot of their own that no clone needs. Omits

@@ -150,6 +150,22 @@ fn a_rollback_happens_once_and_locks_out_the_last_writer() {
     assert_eq!(roll_back(node, Rollback { key: None, ..request }), Outcome::SnapshotExists(kept));
 }
 
+// Goal: a delayed retry does not discard what was written after later rollbacks.
+#[test]
+fn a_rollback_is_recognised_after_later_ones() {
+    let mut store = Store::after(&[Step::Snapshot(0)]);
+    let plain = rollback(store.volume(0), store.snapshot(0));
+    let with_key = |key| Rollback { key: Some(key), ..plain };
+    for request in (1..=17).map(with_key).chain([plain]) {
+        assert!(matches!(roll_back(&mut store.node, request), Outcome::VolumeRolledBack { .. }));
+    }
+    store.node.checkpoint().unwrap();
+    let node = &mut store.restart(MemoryDisk::clone).node;
+    let mut is_known = |key| matches!(roll_back(node, with_key(key)), Outcome::VolumeRepeated(_));
+    assert!((2..=17).all(&mut is_known));
+    assert!(!is_known(1), "the record has 16 keys");
+}
+
 #[test]
 fn a_chain_is_limited_until_a_flatten() {
     let mut store = Store::after(&[whole(0, 0, 1), Step::Snapshot(0)]);
