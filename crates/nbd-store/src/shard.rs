@@ -18,6 +18,7 @@
 //! - [`attached`]: the branch and the name of what a session has attached.
 //! - [`layers`]: finds the newest unflushed content of a block.
 //! - [`volume_snapshots`]: takes, deletes and lists the snapshots of volumes.
+//! - [`freeable`]: finds the snapshots whose deletion frees space.
 //! - [`schedules`]: stores and lists the schedules of volumes.
 //! - [`branches`]: clones, rollback and flatten; [`flatten`]: plans the steps of a flatten.
 //! - [`ancestry`]: finds the content that a volume or snapshot inherits.
@@ -38,6 +39,7 @@ mod branches;
 mod digests;
 mod flatten;
 mod flattened;
+mod freeable;
 mod histories;
 mod layers;
 pub(crate) mod list;

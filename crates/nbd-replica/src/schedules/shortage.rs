@@ -5,8 +5,10 @@ use std::time::Duration;
 use metrics::Counter;
 use nbd_front::RunError;
 use nbd_model::{LogIndex, ReplicaId, SnapshotInfo, VolumeId};
+use nbd_service::workers::run_blocking;
 use nbd_store::ShardReader;
-use tracing::info;
+use tokio::time::Instant;
+use tracing::{info, warn};
 
 use super::{CHECK_INTERVAL, delete_unused, deletion_counter, is_serving, plan};
 use crate::sessions::hosted::HostedShard;
@@ -16,6 +18,9 @@ const PAGE_SNAPSHOTS: usize = 512;
 
 /// How long a shortage must last. One report can miss a deletion whose checkpoint has just begun.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
+
+/// The pause after a futile search, as a multiple of its time. A shortage can last for days.
+const SEARCH_PAUSE_FACTOR: u32 = 9;
 
 /// Frees disk space for one shard.
 pub(super) struct Relief<'a> {
@@ -57,32 +62,39 @@ impl<'a> Relief<'a> {
     /// Returns whether a snapshot was deleted. `full` is the replica that lacks space.
     async fn delete_oldest(&self, full: ReplicaId) -> Result<bool, RunError> {
         let (reader, shard) = (self.shard.group.reader(), self.shard.group.shard());
-        for snapshot in plan::expendable(all_snapshots(reader)) {
-            // The snapshots of a volume without preserved data occupy no space.
-            if reader.preserved_bytes(snapshot.volume) > 0
-                && !is_own_parent(reader, &snapshot)
-                && delete_unused(self.shard, &snapshot).await?
-            {
-                self.deleted.increment(1);
-                let volume = reader.volume(snapshot.volume).map(|info| info.name);
-                info!(
-                    target: "audit", who = "schedule", %shard, replica = %full,
-                    volume = volume.as_deref(), snapshot = %snapshot.name,
-                    "deleted an automatic snapshot, because the disk of a replica is almost full"
-                );
-                return Ok(true);
-            }
+        let Some(snapshot) = self.choose().await else { return Ok(false) };
+        if !delete_unused(self.shard, &snapshot).await? {
+            return Ok(false);
         }
-        Ok(false)
+        self.deleted.increment(1);
+        let volume = reader.volume(snapshot.volume).map(|info| info.name);
+        info!(
+            target: "audit", who = "schedule", %shard, replica = %full,
+            volume = volume.as_deref(), snapshot = %snapshot.name,
+            "deleted an automatic snapshot, because the disk of a replica is almost full"
+        );
+        Ok(true)
     }
-}
 
-/// Whether its volume, or a snapshot of that volume, inherits from `snapshot` after a rollback. A
-/// deletion would then only hide the snapshot, and free nothing.
-fn is_own_parent(reader: &ShardReader, snapshot: &SnapshotInfo) -> bool {
-    let parent = Some(snapshot.id);
-    reader.volume(snapshot.volume).is_some_and(|volume| volume.parent == parent)
-        || reader.snapshots_of(snapshot.volume).iter().any(|other| other.parent == parent)
+    /// Finds the oldest automatic snapshot whose deletion helps, if the shortage outlasts the
+    /// search.
+    async fn choose(&self) -> Option<SnapshotInfo> {
+        let (group, started) = (&self.shard.group, Instant::now());
+        let reader = group.reader().clone();
+        let search = run_blocking(move || {
+            let expendable = plan::expendable(all_snapshots(&reader));
+            reader.oldest_freeable(&Vec::from_iter(expendable.iter().map(|it| it.id)))
+        });
+        match search.await {
+            Ok(Some(id)) => {
+                return group.space().shortage().and_then(|_| group.reader().volume_snapshot(id));
+            }
+            Ok(None) => {}
+            Err(error) => warn!(shard = %group.shard(), %error, "cannot find snapshots to delete"),
+        }
+        tokio::time::sleep(started.elapsed() * SEARCH_PAUSE_FACTOR).await;
+        None
+    }
 }
 
 /// The snapshots of all volumes, oldest first.

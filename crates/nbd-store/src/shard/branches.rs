@@ -9,10 +9,12 @@ use std::collections::BTreeSet;
 use std::iter::successors;
 
 use nbd_model::command::CreateVolumeBody;
-use nbd_model::limits::{CHAIN_BRANCHES_MAX, CHUNK_BYTES, CHUNKS_PER_VOLUME_MAX, ROLLBACKS_KNOWN_MAX};
+use nbd_model::limits::{
+    CHAIN_BRANCHES_MAX, CHUNK_BYTES, CHUNKS_PER_VOLUME_MAX, ROLLBACKS_KNOWN_MAX,
+};
 use nbd_model::{
-    ChunkIndex, FlattenStep, KnownRollback, LogIndex, Outcome, Rejection, Rollback, SessionId, SnapshotInfo,
-    VolumeId, VolumeInfo, WriteRight,
+    ChunkIndex, FlattenStep, KnownRollback, LogIndex, Outcome, Rejection, Rollback, SessionId,
+    SnapshotInfo, VolumeId, VolumeInfo, WriteRight,
 };
 
 use super::reader::ShardReader;
@@ -71,7 +73,9 @@ impl ShardState {
             (volume.size, volume.modified_ms) = (size, rollback.now_ms);
             if let Some(key) = rollback.key {
                 volume.rollbacks.push(KnownRollback { key, snapshot: rollback.snapshot, saved });
-                volume.rollbacks.drain(..volume.rollbacks.len().saturating_sub(ROLLBACKS_KNOWN_MAX));
+                volume
+                    .rollbacks
+                    .drain(..volume.rollbacks.len().saturating_sub(ROLLBACKS_KNOWN_MAX));
             }
             // The last writer has cached the old content, so it must not resume.
             volume.right = WriteRight::NONE;
@@ -171,7 +175,7 @@ impl Metadata {
     }
 
     /// The volumes and snapshots whose parent is `snapshot`.
-    fn dependants(&self, snapshot: VolumeId) -> impl Iterator<Item = VolumeId> {
+    pub(super) fn dependants(&self, snapshot: VolumeId) -> impl Iterator<Item = VolumeId> {
         self.volumes.children(snapshot).chain(self.snapshots.children(snapshot))
     }
 

@@ -9,8 +9,8 @@ use nbd_log::io::MemoryDisk;
 use nbd_model::limits::{CHUNK_BYTES, to_usize};
 use nbd_model::{
     FormatLevel, Labels, NewSnapshot, Outcome, Rejection, Rollback, VolumeId,
-    encode_automatic_snapshot, encode_create_volume, encode_delete_snapshot,
-    encode_rollback_volume,
+    encode_automatic_snapshot, encode_create_snapshot, encode_create_volume,
+    encode_delete_snapshot, encode_rollback_volume,
 };
 use nbd_planted::{Fault, plant};
 use nbd_relay::RequestFailure;
@@ -139,18 +139,29 @@ async fn a_full_disk_costs_only_the_oldest_automatic_snapshot_that_frees_enough(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_spares_the_snapshot_to_which_a_volume_was_rolled_back() {
+async fn a_full_disk_spares_the_snapshots_whose_deletion_frees_nothing() {
     let leader = start_small(900).await;
     let reader = leader.hosted.group.reader().clone();
     fill_and_roll_back(&leader, leader.volume, 700).await;
+    let mut client = Client::open(&leader.shard, leader.volume).await;
+    client.zero(0, CHUNK_BYTES).await;
+    let (volumes, labels) = (&[leader.volume], &Labels::new());
+    let mine = NewSnapshot { volumes, name: "mine", labels, key: None, now_ms: 1 };
+    let mine = encode_create_snapshot(&mine).unwrap();
+    leader.hosted.run_snapshot_command(volumes, mine).await.unwrap();
+    take(&leader, "same-as-mine").await;
+    client.zero(0, CHUNK_BYTES).await;
+    // Neither of these two frees the chunk alone.
     take(&leader, "older").await;
+    take(&leader, "same-as-older").await;
+    client.zero(0, CHUNK_BYTES).await;
     take(&leader, "newest").await;
     leader.hosted.hosting.reservations.checkpoints.complete().await;
 
-    wait_until("a deletion", || reader.snapshot_count() < 3).await;
+    wait_until("a deletion", || reader.snapshot_count() < 6).await;
     let names: Vec<_> = reader.snapshots_of(leader.volume).into_iter().map(|it| it.name).collect();
-    assert_eq!(names, ["parent".into(), "newest".into()]);
-    drop(reader);
+    assert_eq!(names, ["parent", "mine", "same-as-mine", "same-as-older", "newest"].map(Arc::from));
+    drop((client, reader));
     leader.stop().await;
 }
 
