@@ -7,32 +7,23 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_api::{
-    IDEMPOTENCY_KEY, Operation, PREFIX, Parent, ProblemType, RollbackVolume, RolledBack,
+    Operation, PREFIX, Parent, RollbackVolume, RolledBack,
 };
 use nbd_model::ShardId;
 use nbd_model::limits::{SNAPSHOT_NAME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_rpc::v1;
 
+use super::export_name::{self, Export};
+use super::idempotency::IdempotencyKey;
 use super::input::{Body, Fields, Params, Segments};
 use super::problem::ErrorResponse;
-use super::volumes::{find, id_of, id_text, idempotency_key, incomplete, view};
+use super::volumes::{find, id_of, id_text, incomplete, view};
 use super::{Api, Deadline, now_ms, percent_encode, redirects, with_location};
 use crate::cluster::CallError;
 use crate::operations::flatten;
 
 /// The maximum length of `VOLUME@SNAPSHOT`.
 pub(super) const SOURCE_BYTES_MAX: usize = VOLUME_NAME_BYTES_MAX + 1 + SNAPSHOT_NAME_BYTES_MAX;
-
-/// The volume or snapshot from which a clone gets its content.
-#[derive(Debug, Clone)]
-pub(super) struct Source {
-    /// The shard of the source, and therefore of the clone.
-    pub(super) shard: ShardId,
-    /// The id of the volume.
-    pub(super) volume: u64,
-    /// `None` for the volume's current content.
-    pub(super) snapshot: Option<String>,
-}
 
 /// Converts a parent from gRPC to the API type.
 pub(super) fn parent_view(parent: v1::VolumeParent) -> Parent {
@@ -46,26 +37,6 @@ pub(super) fn parent_view(parent: v1::VolumeParent) -> Parent {
     }
 }
 
-fn is_not_found(error: &ErrorResponse) -> bool {
-    error.problem().kind == ProblemType::NotFound
-}
-
-/// Finds the volume of `VOLUME` or `VOLUME@SNAPSHOT`. A volume with exactly this name comes first,
-/// because earlier releases allowed `@` in names.
-async fn find_source(api: &Api, text: &str, deadline: Deadline) -> Result<Source, ErrorResponse> {
-    let whole = id_of(api, text, deadline).await;
-    let ((shard, volume), snapshot) = match (whole, text.rsplit_once('@')) {
-        (Err(error), Some((name, snapshot))) if is_not_found(&error) => {
-            if snapshot.is_empty() {
-                return Err(ErrorResponse::invalid("/source", "has no snapshot name after the @"));
-            }
-            (id_of(api, name, deadline).await?, Some(snapshot.to_owned()))
-        }
-        (whole, _) => (whole?, None),
-    };
-    Ok(Source { shard, volume, snapshot })
-}
-
 /// Creates the volume `new` as a clone of `source`. Returns the clone's shard, too.
 pub(super) async fn create(
     api: &Api,
@@ -73,7 +44,10 @@ pub(super) async fn create(
     new: v1::CreateVolumeRequest,
 ) -> Result<(ShardId, v1::CreateVolumeReply), ErrorResponse> {
     let deadline = api.deadline();
-    let source = find_source(api, source, deadline).await?;
+    let source = export_name::resolve(api, source, deadline).await?;
+    if source.snapshot.as_deref() == Some("") {
+        return Err(ErrorResponse::invalid("/source", "has no snapshot name after the @"));
+    }
     let reply = redirects::create_clone(api, &source, new, deadline).await?;
     Ok((source.shard, reply))
 }
@@ -82,7 +56,7 @@ pub(super) async fn create(
 /// says that the name belongs to another shard. The clone then stays pending and invisible.
 pub(super) async fn clone_in_shard(
     api: &Api,
-    source: &Source,
+    source: &Export,
     new: v1::CreateVolumeRequest,
     needs_redirect: bool,
     deadline: Deadline,
@@ -121,9 +95,7 @@ fn parse_rollback(mut fields: Fields) -> Result<RollbackVolume, ErrorResponse> {
     post, path = "/volumes/{name}/rollback", tag = "volumes", operation_id = "rollbackVolume",
     params(
         ("name" = String, Path, description = "The volume's name, percent-encoded."),
-        ("Idempotency-Key" = Option<String>, Header, description =
-            "A unique key that makes the request safe to retry: 1 to 255 visible characters.",
-            max_length = 255, pattern = "^[!-~]+$"),
+        IdempotencyKey,
     ),
     request_body(content = RollbackVolume, description = "The snapshot."),
     responses((status = 200, description = "The volume was rolled back.", body = RolledBack))
@@ -136,7 +108,7 @@ pub(super) async fn rollback(
     Body(fields): Body,
 ) -> Result<Json<RolledBack>, ErrorResponse> {
     params.none()?;
-    let key = idempotency_key(&headers)?;
+    let key = IdempotencyKey::parse(&headers)?;
     let RollbackVolume { snapshot, force, discard_current } = parse_rollback(fields)?;
     let deadline = api.deadline();
     let (shard, volume) = id_of(&api, &name, deadline).await?;
@@ -147,7 +119,7 @@ pub(super) async fn rollback(
         snapshot,
         force,
         keep_as: if discard_current { String::new() } else { saved },
-        key,
+        key: key.or_random(),
         now_ms: now_ms(),
     };
     let reply = api.cluster.rollback_volume(shard, deadline.left(), request).await;
@@ -155,8 +127,7 @@ pub(super) async fn rollback(
     Ok(Json(RolledBack {
         volume: view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
         saved_as: Some(reply.saved_as).filter(|name| !name.is_empty()),
-        // With a generated key, a repeat is always an internal retry.
-        repeated: reply.repeated && headers.contains_key(IDEMPOTENCY_KEY),
+        repeated: key.is_retry(reply.repeated),
     }))
 }
 
@@ -192,7 +163,7 @@ pub(super) async fn flatten(
 pub(super) async fn flatten_operation(api: &Api, name: &str) -> Result<Operation, ErrorResponse> {
     match find(api, name, api.deadline()).await {
         Ok((shard, reply)) => Ok(flatten::of_volume(shard, name, reply.parent.as_ref())),
-        Err(error) if is_not_found(&error) => Ok(flatten::of_missing_volume(name)),
+        Err(error) if error.is_not_found() => Ok(flatten::of_missing_volume(name)),
         Err(error) => Err(error),
     }
 }

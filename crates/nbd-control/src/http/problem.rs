@@ -138,6 +138,10 @@ impl ErrorResponse {
         Self::new(ProblemType::Unavailable, detail)
     }
 
+    pub(crate) fn is_not_found(&self) -> bool {
+        self.problem().kind == ProblemType::NotFound
+    }
+
     pub(crate) fn problem(&self) -> &Problem {
         &self.0
     }

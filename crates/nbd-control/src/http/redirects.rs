@@ -8,7 +8,8 @@ use nbd_model::{NameHolder, Redirect, RedirectStep, ShardId, VolumeId};
 use nbd_rpc::redirect::{holders_of, look_up_request, step_request};
 use nbd_rpc::v1;
 
-use super::clones::{Source, clone_in_shard};
+use super::clones::clone_in_shard;
+use super::export_name::Export;
 use super::{Api, Deadline};
 use crate::cluster::{CallError, Cluster, Conflict};
 
@@ -100,7 +101,7 @@ pub(super) async fn create_at_home<T, F: Future<Output = Result<T, CallError>>>(
 /// Creates the volume `new` as a clone of `source`, whichever shard its name belongs to.
 pub(super) async fn create_clone(
     api: &Api,
-    source: &Source,
+    source: &Export,
     new: v1::CreateVolumeRequest,
     deadline: Deadline,
 ) -> Result<v1::CreateVolumeReply, CallError> {

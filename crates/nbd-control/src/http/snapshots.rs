@@ -8,18 +8,17 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_api::time::from_millis;
-use nbd_api::{
-    CreateSnapshot, IDEMPOTENCY_KEY, PREFIX, Page, ProblemType, Snapshot, SnapshotUse, Timestamp,
-    UpdateSnapshot,
-};
+use nbd_api::{CreateSnapshot, PREFIX, Page, Snapshot, SnapshotUse, Timestamp, UpdateSnapshot};
 use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
 use nbd_model::{FormatLevel, ShardId, VolumeId, is_snapshot_name};
 use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
 
+use super::export_name::{self, Export};
+use super::idempotency::IdempotencyKey;
 use super::input::{Body, OptionalBody, Params, Segments};
 use super::problem::ErrorResponse;
-use super::volumes::{id_of, id_text, idempotency_key, incomplete, labels_of};
+use super::volumes::{id_of, id_text, incomplete, labels_of, split_labels};
 use super::{Api, Deadline, now_ms, require_any_shard, with_location};
 use crate::cluster::{CallError, Cluster, Conflict};
 use crate::paging::{cursor, merge};
@@ -107,22 +106,20 @@ async fn fetch(
     }
 }
 
-/// Finds the id of a volume, or of the snapshot `VOLUME@NAME`. A volume with the whole name comes
-/// first, as for NBD clients.
+/// Finds the id of a volume, or of the snapshot `VOLUME@NAME`.
 pub(super) async fn id_of_export(
     api: &Api,
     export: &str,
     deadline: Deadline,
 ) -> Result<(ShardId, u64), ErrorResponse> {
-    let whole = id_of(api, export, deadline).await;
-    let is_missing = whole.as_ref().is_err_and(|it| it.problem().kind == ProblemType::NotFound);
-    let parts = export.rsplit_once('@').filter(|(_, name)| is_missing && is_snapshot_name(name));
-    let Some((volume_name, name)) = parts else { return whole };
-    let (shard, volume) = id_of(api, volume_name, deadline).await?;
-    let request =
-        v1::ListSnapshotsRequest { volume, name: name.to_owned(), limit: 1, ..Default::default() };
-    let (found, _) = fetch(api.cluster.clone(), shard, deadline.left(), request).await?;
+    let Export { shard, volume, snapshot } = export_name::resolve(api, export, deadline).await?;
+    let Some(name) = snapshot else { return Ok((shard, volume)) };
     let missing = || ErrorResponse::not_found(format!("there is no snapshot {export:?}"));
+    if !is_snapshot_name(&name) {
+        return Err(missing());
+    }
+    let request = v1::ListSnapshotsRequest { volume, name, limit: 1, ..Default::default() };
+    let (found, _) = fetch(api.cluster.clone(), shard, deadline.left(), request).await?;
     found.first().map(|snapshot| (shard, snapshot.id)).ok_or_else(missing)
 }
 
@@ -222,9 +219,7 @@ pub(super) async fn list_of_volume(
     post, path = "/volumes/{name}/snapshots", tag = "snapshots", operation_id = "createSnapshot",
     params(
         ("name" = String, Path, description = "The volume's name, percent-encoded."),
-        ("Idempotency-Key" = Option<String>, Header, description =
-            "A unique key that makes the request safe to retry: 1 to 255 visible characters.",
-            max_length = 255, pattern = "^[!-~]+$"),
+        IdempotencyKey,
     ),
     request_body(content = Option<CreateSnapshot>, description = "The name and the labels."),
     responses(
@@ -242,7 +237,7 @@ pub(super) async fn create(
     OptionalBody(mut fields): OptionalBody,
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
-    let key = idempotency_key(&headers)?;
+    let key = IdempotencyKey::parse(&headers)?;
     let (name, labels) = (fields.snapshot_name(), fields.labels());
     fields.finish()?;
     let deadline = api.deadline();
@@ -253,14 +248,12 @@ pub(super) async fn create(
         name_is_proposal: name.is_none(),
         name: name.unwrap_or_else(|| format!("{:.0}", Timestamp::now())),
         labels: labels.into_iter().collect(),
-        key,
+        key: key.or_random(),
         now_ms: now_ms(),
     };
     let reply = api.cluster.create_snapshot(shard, deadline.left(), request).await?;
     let snapshot = view(reply.snapshot.ok_or_else(|| incomplete(shard))?);
-    // With a generated key, a repeat is always an internal retry, so the client gets 201.
-    let repeated = reply.repeated && headers.contains_key(IDEMPOTENCY_KEY);
-    let status = if repeated { StatusCode::OK } else { StatusCode::CREATED };
+    let status = key.creation_status(reply.repeated);
     Ok(with_location(status, format!("{PREFIX}/snapshots/{}", snapshot.id), snapshot))
 }
 
@@ -304,16 +297,10 @@ pub(super) async fn update(
     Body(mut fields): Body,
 ) -> Result<Json<Snapshot>, ErrorResponse> {
     params.none()?;
-    let labels = fields.label_changes();
+    let (set_labels, remove_labels) = split_labels(fields.label_changes());
     fields.finish()?;
     let (shard, snapshot) = parse_id(&api, &id)?;
-    let mut request = v1::UpdateSnapshotRequest { snapshot, ..Default::default() };
-    for (name, value) in labels {
-        match value {
-            Some(value) => _ = request.set_labels.insert(name, value),
-            None => request.remove_labels.push(name),
-        }
-    }
+    let request = v1::UpdateSnapshotRequest { target: None, snapshot, set_labels, remove_labels };
     let reply = api.cluster.update_snapshot(shard, api.cluster.deadline(), request).await?;
     Ok(Json(view(reply.snapshot.ok_or_else(|| incomplete(shard))?)))
 }

@@ -1,7 +1,7 @@
 //! Handlers for `/volumes`.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use axum::Json;
@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_api::time::from_millis;
 use nbd_api::{
-    CreateVolume, IDEMPOTENCY_KEY, ListedVolume, PREFIX, Page, ResizeVolume, TraceVolume, Traced,
+    CreateVolume, ListedVolume, PREFIX, Page, ResizeVolume, TraceVolume, Traced,
     UpdateVolume, Volume, VolumeDetails,
 };
 use nbd_model::labels::is_label_name;
@@ -19,6 +19,7 @@ use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
 
+use super::idempotency::IdempotencyKey;
 use super::input::{Body, Fields, Params, Segments};
 use super::problem::ErrorResponse;
 use super::snapshots::usage;
@@ -26,7 +27,7 @@ use super::{
     Api, Deadline, clones, now_ms, percent_encode, redirects, require_any_shard, with_location,
 };
 use crate::cluster::{CallError, Conflict};
-use crate::limits::{KEY_MAX, TRACED_MAX};
+use crate::limits::TRACED_MAX;
 use crate::overview::leader;
 use crate::paging::{cursor, merge};
 
@@ -242,17 +243,18 @@ pub(super) async fn list(
     Ok(Json(Page { items, next, missing_shards: page.missing }))
 }
 
-/// Returns the client's idempotency key, or a random key if there is none. The key makes internal
-/// retries take effect only once.
-pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<String, ErrorResponse> {
-    let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
-        return Ok(format!("{:032x}", rand::random::<u128>()));
-    };
-    let key = value.to_str().unwrap_or_default();
-    if (1..=KEY_MAX).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Ok(key.to_owned());
+/// Splits the labels of a merge patch into those to set and the names of those to remove.
+pub(super) fn split_labels(
+    changes: BTreeMap<String, Option<String>>,
+) -> (HashMap<String, String>, Vec<String>) {
+    let (mut set, mut removed) = (HashMap::new(), Vec::new());
+    for (name, value) in changes {
+        match value {
+            Some(value) => _ = set.insert(name, value),
+            None => removed.push(name),
+        }
     }
-    Err(ErrorResponse::invalid(IDEMPOTENCY_KEY, "must be 1 to 255 visible ASCII characters"))
+    (set, removed)
 }
 
 /// Create a volume
@@ -262,9 +264,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<String, ErrorRespon
 /// nothing.
 #[utoipa::path(
     post, path = "/volumes", tag = "volumes", operation_id = "createVolume",
-    params(("Idempotency-Key" = Option<String>, Header, description =
-        "A unique key that makes the request safe to retry: 1 to 255 visible characters.",
-        max_length = 255, pattern = "^[!-~]+$")),
+    params(IdempotencyKey),
     request_body(content = CreateVolume, description = "The new volume."),
     responses(
         (status = 201, description = "The volume was created.", body = Volume,
@@ -280,7 +280,7 @@ pub(super) async fn create(
     Body(mut fields): Body,
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
-    let key = idempotency_key(&headers)?;
+    let key = IdempotencyKey::parse(&headers)?;
     let CreateVolume { name, size, description, labels, source } = {
         let name = fields.volume_name();
         let size = fields.size();
@@ -303,10 +303,9 @@ pub(super) async fn create(
         size: size.unwrap_or(default_size),
         description,
         labels: labels.into_iter().collect(),
-        key,
+        key: key.or_random(),
         now_ms: now_ms(),
     };
-    let given = headers.contains_key(IDEMPOTENCY_KEY);
     let (shard, reply) = match source {
         Some(source) => clones::create(&api, &source, request).await?,
         None => {
@@ -316,9 +315,7 @@ pub(super) async fn create(
         }
     };
     let volume = view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
-    // With a generated key, a repeat is always an internal retry, so the client gets 201.
-    let repeated = reply.repeated && given;
-    let status = if repeated { StatusCode::OK } else { StatusCode::CREATED };
+    let status = key.creation_status(reply.repeated);
     Ok(with_location(status, format!("{PREFIX}/volumes/{}", percent_encode(&volume.name)), volume))
 }
 
@@ -414,18 +411,15 @@ pub(super) async fn update(
             return Ok(Json(view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)));
         }
     }
-    let mut request = v1::UpdateVolumeRequest {
+    let (set_labels, remove_labels) = split_labels(labels);
+    let request = v1::UpdateVolumeRequest {
+        target: None,
         volume,
         description,
+        set_labels,
+        remove_labels,
         now_ms: now_ms(),
-        ..v1::UpdateVolumeRequest::default()
     };
-    for (name, value) in labels {
-        match value {
-            Some(value) => _ = request.set_labels.insert(name, value),
-            None => request.remove_labels.push(name),
-        }
-    }
     let reply = api.cluster.update_volume(shard, deadline.left(), request).await?;
     Ok(Json(view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)))
 }

@@ -49,7 +49,7 @@ pub(super) async fn submit(
     let problem = match run(&api, action.clone(), &values).await {
         Ok(()) => return Ok(Redirect::to(&action.result_link(&values)).into_response()),
         // No other values would help.
-        Err(failure) if failure.problem().kind == ProblemType::NotFound => return Err(failure),
+        Err(failure) if failure.is_not_found() => return Err(failure),
         Err(failure) => failure.problem().clone(),
     };
     let mut page = blank_page(&api, frame, action, values);

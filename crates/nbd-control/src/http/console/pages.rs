@@ -81,7 +81,7 @@ pub(super) async fn volume(
     );
     let details = match (details, name.rsplit_once('@')) {
         // Lists of sessions link to the export name, which may name a snapshot.
-        (Err(failure), Some((volume, _))) if failure.problem().kind == ProblemType::NotFound => {
+        (Err(failure), Some((volume, _))) if failure.is_not_found() => {
             return Ok(Redirect::to(&link::volume(volume)).into_response());
         }
         (details, _) => details?.0,
