@@ -2006,6 +2006,10 @@ pub struct CloneVolumeRequest {
     /// The name belongs to another shard. The clone stays pending until `StepRedirect` confirms it.
     #[prost(bool, tag = "9")]
     pub needs_redirect: bool,
+    /// The source as the user has named it. A retry must have the same text. Its `source` may differ:
+    /// if the volume is gone, it is the id of the clone.
+    #[prost(string, tag = "10")]
+    pub source_name: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RollbackVolumeRequest {

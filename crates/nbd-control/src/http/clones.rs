@@ -6,9 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use nbd_api::{
-    Operation, PREFIX, Parent, RollbackVolume, RolledBack,
-};
+use nbd_api::{Operation, PREFIX, Parent, RollbackVolume, RolledBack};
 use nbd_model::ShardId;
 use nbd_model::limits::{SNAPSHOT_NAME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_rpc::v1;
@@ -18,8 +16,7 @@ use super::idempotency::IdempotencyKey;
 use super::input::{Body, Fields, Params, Segments};
 use super::problem::ErrorResponse;
 use super::volumes::{find, id_of, id_text, incomplete, view};
-use super::{Api, Deadline, now_ms, percent_encode, redirects, with_location};
-use crate::cluster::CallError;
+use super::{Api, now_ms, percent_encode, redirects, with_location};
 use crate::operations::flatten;
 
 /// The maximum length of `VOLUME@SNAPSHOT`.
@@ -37,43 +34,40 @@ pub(super) fn parent_view(parent: v1::VolumeParent) -> Parent {
     }
 }
 
-/// Creates the volume `new` as a clone of `source`. Returns the clone's shard, too.
+/// Creates the volume `new` as a clone of `source_name`. Returns the clone's shard, too.
 pub(super) async fn create(
     api: &Api,
-    source: &str,
+    source_name: String,
     new: v1::CreateVolumeRequest,
 ) -> Result<(ShardId, v1::CreateVolumeReply), ErrorResponse> {
+    let v1::CreateVolumeRequest { name, description, labels, key, now_ms, .. } = new;
     let deadline = api.deadline();
-    let source = export_name::resolve(api, source, deadline).await?;
-    if source.snapshot.as_deref() == Some("") {
+    let Export { shard, volume, snapshot } =
+        match export_name::resolve(api, &source_name, deadline).await {
+            // A retry must find its clone, which stands in for the deleted source. The clone has
+            // the wanted name, so its shard creates nothing, and only checks the key.
+            Err(missing) if missing.is_not_found() => {
+                let clone = redirects::holder(api, &name, deadline).await?.ok_or(missing)?;
+                Export { shard: clone.shard(), volume: clone.0, snapshot: None }
+            }
+            found => found?,
+        };
+    if snapshot.as_deref() == Some("") {
         return Err(ErrorResponse::invalid("/source", "has no snapshot name after the @"));
     }
-    let reply = redirects::create_clone(api, &source, new, deadline).await?;
-    Ok((source.shard, reply))
-}
-
-/// Creates the volume `new` in the shard of `source`, with the size of `source`. `needs_redirect`
-/// says that the name belongs to another shard. The clone then stays pending and invisible.
-pub(super) async fn clone_in_shard(
-    api: &Api,
-    source: &Export,
-    new: v1::CreateVolumeRequest,
-    needs_redirect: bool,
-    deadline: Deadline,
-) -> Result<v1::CreateVolumeReply, CallError> {
-    let v1::CreateVolumeRequest { name, description, labels, key, now_ms, .. } = new;
     let request = v1::CloneVolumeRequest {
         target: None,
-        source: source.volume,
-        snapshot: source.snapshot.clone().unwrap_or_default(),
+        source: volume,
+        snapshot: snapshot.unwrap_or_default(),
+        source_name,
+        needs_redirect: api.cluster.shard_of(&name) != shard,
         name,
         description,
         labels,
         key,
         now_ms,
-        needs_redirect,
     };
-    api.cluster.clone_volume(source.shard, deadline.left(), request).await
+    Ok((shard, redirects::create_clone(api, shard, &request, deadline).await?))
 }
 
 /// Validates the body of a rollback request.

@@ -8,8 +8,6 @@ use nbd_model::{NameHolder, Redirect, RedirectStep, ShardId, VolumeId};
 use nbd_rpc::redirect::{holders_of, look_up_request, step_request};
 use nbd_rpc::v1;
 
-use super::clones::clone_in_shard;
-use super::export_name::Export;
 use super::{Api, Deadline};
 use crate::cluster::{CallError, Cluster, Conflict};
 
@@ -98,22 +96,36 @@ pub(super) async fn create_at_home<T, F: Future<Output = Result<T, CallError>>>(
     }
 }
 
-/// Creates the volume `new` as a clone of `source`, whichever shard its name belongs to.
+/// The volume that has `name`, or the clone for which the name is reserved.
+pub(super) async fn holder(
+    api: &Api,
+    name: &str,
+    deadline: Deadline,
+) -> Result<Option<VolumeId>, CallError> {
+    let request = v1::GetVolumeRequest { target: None, name: name.to_owned() };
+    match api.cluster.get_volume(api.cluster.shard_of(name), deadline.left(), request).await {
+        Ok(reply) => Ok(reply.volume.map(|volume| VolumeId(volume.id))),
+        Err(CallError::NotFound { .. }) => Ok(None),
+        Err(CallError::Conflict { conflict: Conflict::Redirected(clone), .. }) => Ok(Some(clone)),
+        Err(error) => Err(error),
+    }
+}
+
+/// Creates a clone in `shard`, whichever shard its name belongs to.
 pub(super) async fn create_clone(
     api: &Api,
-    source: &Export,
-    new: v1::CreateVolumeRequest,
+    shard: ShardId,
+    request: &v1::CloneVolumeRequest,
     deadline: Deadline,
 ) -> Result<v1::CreateVolumeReply, CallError> {
-    let (name, shard) = (new.name.as_str(), source.shard);
-    let create =
-        |needs_redirect| clone_in_shard(api, source, new.clone(), needs_redirect, deadline);
-    if api.cluster.shard_of(name) == shard {
-        return create_at_home(api, name, deadline, || create(false)).await;
+    let name = request.name.as_str();
+    let create = || api.cluster.clone_volume(shard, deadline.left(), request.clone());
+    if !request.needs_redirect {
+        return create_at_home(api, name, deadline, create).await;
     }
     let leaders = Leaders { cluster: &api.cluster, deadline };
     check_home_shard(&leaders, name).await?;
-    let reply = create(true).await?;
+    let reply = create().await?;
     let volume = VolumeId(reply.volume.as_ref().ok_or_else(|| incomplete(shard))?.id);
     match protocol::publish(&leaders, &Redirect { name: name.into(), volume }).await? {
         Publication::Done => Ok(reply),

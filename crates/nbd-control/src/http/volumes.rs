@@ -10,8 +10,8 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_api::time::from_millis;
 use nbd_api::{
-    CreateVolume, ListedVolume, PREFIX, Page, ResizeVolume, TraceVolume, Traced,
-    UpdateVolume, Volume, VolumeDetails,
+    CreateVolume, ListedVolume, PREFIX, Page, ResizeVolume, TraceVolume, Traced, UpdateVolume,
+    Volume, VolumeDetails,
 };
 use nbd_model::labels::is_label_name;
 use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
@@ -307,7 +307,7 @@ pub(super) async fn create(
         now_ms: now_ms(),
     };
     let (shard, reply) = match source {
-        Some(source) => clones::create(&api, &source, request).await?,
+        Some(source) => clones::create(&api, source, request).await?,
         None => {
             let (shard, deadline) = (api.cluster.shard_of(&request.name), api.deadline());
             let create = || api.cluster.create_volume(shard, deadline.left(), request.clone());

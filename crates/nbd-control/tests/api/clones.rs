@@ -119,6 +119,7 @@ impl Fixture {
 fn volumes_are_cloned_rolled_back_and_flattened() {
     let mut fixture = Fixture::start();
     clones_are_independent(&fixture);
+    a_retry_finds_its_clone_without_the_source(&fixture);
     a_rollback_can_be_undone(&fixture);
     only_a_forced_rollback_disconnects_clients(&fixture);
     bad_requests_change_nothing(&fixture);
@@ -158,6 +159,22 @@ fn clones_are_independent(fixture: &Fixture) {
     fixture.delete(409, &snapshot);
 }
 
+fn a_retry_finds_its_clone_without_the_source(fixture: &Fixture) {
+    let clone = |source: &str| {
+        fixture.post("volumes", Some("o"), &json!({"name": "orphan", "source": source})).status
+    };
+    create(&fixture.control, "gone");
+    fixture.snapshot("gone", "s");
+    assert_eq!(clone("gone@s"), 201);
+    fixture.delete(204, "volumes/gone?with_snapshots=true&when_unused=true");
+    assert_eq!(clone("gone@s"), 200);
+    assert_eq!(clone("never@s"), 422, "the key belongs to another source");
+    create(&fixture.control, "gone");
+    assert_eq!(clone("gone@s"), 200, "the new volume has no such snapshot");
+    fixture.snapshot("gone", "s");
+    assert_eq!(clone("gone@s"), 200, "the new volume has one");
+}
+
 fn a_rollback_can_be_undone(fixture: &Fixture) {
     let (first, _) = fixture.base("db", MIB);
     fixture.expect(200, "volumes/db/resize", &json!({"size": SIZE + MIB}));
@@ -180,6 +197,8 @@ fn a_rollback_can_be_undone(fixture: &Fixture) {
 
     let undo = json!({"snapshot": done["saved_as"], "discard_current": true});
     assert_eq!(fixture.expect(200, "volumes/db/rollback", &undo)["saved_as"], Value::Null);
+    let late = back().json();
+    assert_eq!((&late["repeated"], &late["saved_as"]), (&json!(true), &done["saved_as"]));
     fixture.assert_content("db", &later);
     let snapshots = get(&fixture.control, "volumes/db/snapshots");
     assert_eq!(snapshots["items"].as_array().map(Vec::len), Some(2), "{snapshots}");

@@ -85,9 +85,11 @@ fn a_clone_in_another_shard_works_like_any_volume() {
     write(&balancer, &source, 1);
 
     let new_clone = json!({"name": name, "source": source});
+    let clone_with_key = |key| {
+        control.send("POST", "/api/v1/volumes", &[("Idempotency-Key", key)], &new_clone.to_string())
+    };
     for status in [201, 200] {
-        let key = [("Idempotency-Key", "once")];
-        let answer = control.send("POST", "/api/v1/volumes", &key, &new_clone.to_string());
+        let answer = clone_with_key("once");
         assert_eq!((answer.status, &answer.json()["shard"]), (status, &json!(OTHER)), "{answer:?}");
     }
     for body in [&new_clone, &json!({"name": name})] {
@@ -126,10 +128,13 @@ fn a_clone_in_another_shard_works_like_any_volume() {
     assert_eq!(get(&control, &path)["shard"], HOME);
     send(&control, "POST", "volumes", &new_clone, 409);
     send(&control, "DELETE", &forced, &Value::Null, 204);
-    send(&control, "POST", "volumes", &new_clone, 201);
+    assert_eq!(clone_with_key("twice").status, 201);
     assert_eq!(first_byte(&balancer, &name), 1);
 
     the_leaders_finish_what_a_control_api_has_left(&cluster, &control, &source);
+
+    send(&control, "DELETE", &format!("volumes/{source}?force=true"), &Value::Null, 204);
+    assert_eq!(clone_with_key("twice").status, 200, "a retry needs no source");
 }
 
 fn the_leaders_finish_what_a_control_api_has_left(

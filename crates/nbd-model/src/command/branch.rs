@@ -7,6 +7,7 @@
 //! ```
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::catalogue::new_volume_body;
 use super::{
@@ -24,6 +25,8 @@ use crate::snapshot::is_snapshot_name;
 pub struct NewClone<'a> {
     /// A snapshot, or a volume of which the same entry takes a hidden snapshot.
     pub source: VolumeId,
+    /// The source as the request names it. It identifies a retry, even after the source is gone.
+    pub source_name: &'a str,
     /// The clone's name: 1 to 4096 bytes.
     pub name: &'a str,
     /// Free text: up to 4096 bytes.
@@ -76,9 +79,10 @@ pub struct FlattenStep {
 /// # Errors
 /// [`CommandError::BadName`] or [`CommandError::BadLabels`].
 pub fn encode_clone_volume(new: &NewClone<'_>) -> Result<Bytes, CommandError> {
-    let NewClone { source, name, description, labels, key, now_ms, needs_redirect } = *new;
-    // In the fingerprint, the source stands for the size. The inverted id is never a valid size.
-    let size = !source.0;
+    let NewClone { source, source_name, name, description, labels, key, now_ms, needs_redirect } =
+        *new;
+    // In the fingerprint, the source stands for the size. An odd number is never a valid size.
+    let size = xxh3_64(source_name.as_bytes()) | 1;
     let body = new_volume_body(&NewVolume { name, size, description, labels, key, now_ms })?;
     let header = metadata_header(CommandKind::CloneVolume, needs_redirect.into());
     Ok(encode_with_body(&CommandHeader { volume: source, ..header }, &body))
@@ -176,10 +180,19 @@ mod tests {
         decode_all(entry).next().unwrap().unwrap().parse(entry)
     }
 
-    fn clone_of(source: VolumeId, key: Option<u128>) -> Bytes {
+    fn clone_of(source: VolumeId, source_name: &str, key: Option<u128>) -> Bytes {
         let (name, description, labels) = ("c", "", &Labels::new());
         let (now_ms, needs_redirect) = (0x0a0b, true);
-        let new = NewClone { source, name, description, labels, key, now_ms, needs_redirect };
+        let new = NewClone {
+            source,
+            source_name,
+            name,
+            description,
+            labels,
+            key,
+            now_ms,
+            needs_redirect,
+        };
         encode_clone_volume(&new).unwrap()
     }
 
@@ -204,18 +217,19 @@ mod tests {
             assert_eq!(entry[..], crate::golden::bytes(GOLDEN, name));
             assert_eq!(parse(&entry), Some(expected));
         }
-        let entry = clone_of(VOLUME, None);
+        let entry = clone_of(VOLUME, "v", None);
         assert_eq!(entry[..], crate::golden::bytes(GOLDEN, "clone_volume"));
         assert!(needs_own_entry(&entry));
     }
 
     #[test]
-    fn the_fingerprint_of_a_clone_covers_its_source() {
-        let fingerprint = |source| match parse(&clone_of(source, Some(1))) {
+    fn the_fingerprint_of_a_clone_covers_the_name_of_its_source() {
+        let fingerprint = |source, name| match parse(&clone_of(source, name, Some(1))) {
             Some(Command::CloneVolume { body, needs_redirect: true, .. }) => body.fingerprint,
             other => panic!("{other:?}"),
         };
-        assert_ne!(fingerprint(VOLUME), fingerprint(VOLUME.next()));
+        assert_ne!(fingerprint(VOLUME, "v"), fingerprint(VOLUME, "w"));
+        assert_eq!(fingerprint(VOLUME, "v"), fingerprint(VOLUME.next(), "v"));
     }
 
     #[test]

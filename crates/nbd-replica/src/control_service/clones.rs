@@ -2,7 +2,7 @@
 
 use nbd_model::command::{self, NewClone};
 use nbd_model::limits::{CHAIN_BRANCHES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
-use nbd_model::{Outcome, Rejection, Rollback, SnapshotInfo, VolumeId, VolumeInfo};
+use nbd_model::{NameHolder, Outcome, Rejection, Rollback, VolumeId, VolumeInfo};
 use nbd_rpc::v1;
 use nbd_service::ByteSize;
 use nbd_store::ShardReader;
@@ -42,11 +42,20 @@ fn find_source(reader: &ShardReader, request: &v1::CloneVolumeRequest) -> Result
     if name.is_empty() {
         return Ok(volume.id);
     }
-    // A retry must find its clone, even if the snapshot was deleted since.
-    let earlier = || reader.parent_of(reader.volume_by_name(&request.name)?.id);
-    let is_named = |parent: &SnapshotInfo| parent.volume == volume.id && *parent.name == *name;
-    let snapshot = reader.snapshot_by_name(volume.id, name).or_else(|| earlier().filter(is_named));
+    let snapshot = reader.snapshot_by_name(volume.id, name);
     snapshot.map(|snapshot| snapshot.id).ok_or_else(|| no_snapshot(&volume, name))
+}
+
+/// Like [`find_source`], but lets a retry find its clone after the source was deleted. The clone
+/// then stands in for the source. It has the wanted name, so the log creates nothing.
+fn source_or_clone(
+    reader: &ShardReader,
+    request: &v1::CloneVolumeRequest,
+) -> Result<VolumeId, Status> {
+    find_source(reader, request).or_else(|missing| match reader.name_holder(&request.name) {
+        NameHolder::Volume(clone) | NameHolder::Pending(clone) => Ok(clone),
+        NameHolder::Redirect(_) | NameHolder::Nobody => Err(missing),
+    })
 }
 
 /// Finds the id of the snapshot to which a volume goes back.
@@ -82,9 +91,19 @@ impl ControlLeader<'_> {
         }
         self.require_snapshots().await?;
         self.check_new_name(name).await?;
-        let source = self.read_as_leader(|reader| find_source(reader, request)).await??;
-        let (now_ms, needs_redirect) = (*now_ms, *needs_redirect);
-        let new = NewClone { source, name, description, labels, key, now_ms, needs_redirect };
+        let source = self.read_as_leader(|reader| source_or_clone(reader, request)).await??;
+        let (source_name, now_ms, needs_redirect) =
+            (&request.source_name, *now_ms, *needs_redirect);
+        let new = NewClone {
+            source,
+            source_name,
+            name,
+            description,
+            labels,
+            key,
+            now_ms,
+            needs_redirect,
+        };
         let command = command::encode_clone_volume(&new).map_err(encode_error)?;
         // Only the clone of a volume takes a snapshot.
         let volume = request.snapshot.is_empty().then_some(source);

@@ -40,8 +40,16 @@ fn open_shard(disk: &MemoryDisk, shard: ShardId) -> Node {
 fn clone_command(reader: &ShardReader, key: u128, needs_redirect: bool) -> Bytes {
     let (source, labels) = (reader.volume_by_name("source").unwrap().id, &Labels::new());
     let key = Some(key);
-    let new =
-        NewClone { source, name: NAME, description: "", labels, key, now_ms: 0, needs_redirect };
+    let new = NewClone {
+        source,
+        source_name: "source",
+        name: NAME,
+        description: "",
+        labels,
+        key,
+        now_ms: 0,
+        needs_redirect,
+    };
     encode_clone_volume(&new).unwrap()
 }
 

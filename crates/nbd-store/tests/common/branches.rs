@@ -63,7 +63,9 @@ pub(crate) const fn trim(volume: usize, offset: usize, len: usize) -> Step {
 /// The command for a clone without labels.
 pub(crate) fn clone_of(source: VolumeId, name: &str, key: Option<u128>) -> Bytes {
     let (description, labels, needs_redirect) = ("", &Labels::new(), false);
-    let new = NewClone { source, name, description, labels, key, now_ms: 5, needs_redirect };
+    let source_name = &source.to_string();
+    let new =
+        NewClone { source, source_name, name, description, labels, key, now_ms: 5, needs_redirect };
     encode_clone_volume(&new).unwrap()
 }
 

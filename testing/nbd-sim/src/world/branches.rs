@@ -36,8 +36,16 @@ impl World {
         let source = *sources.choose(&mut self.user.rng)?;
         let (name, labels) = (&self.user.next_name("clone"), &Labels::new());
         let (description, needs_redirect) = ("", false);
-        let new =
-            NewClone { source, name, description, labels, key: None, now_ms: 1, needs_redirect };
+        let new = NewClone {
+            source,
+            source_name: "",
+            name,
+            description,
+            labels,
+            key: None,
+            now_ms: 1,
+            needs_redirect,
+        };
         let command = encode_clone_volume(&new).expect("the request is valid");
         self.submit(shard, command, "clones created");
         Some(())

@@ -110,8 +110,16 @@ impl Leader {
     fn clone_oldest(&mut self) {
         let (source, labels) = (self.snapshots[0], &Labels::new());
         let (name, description, needs_redirect) = ("clone", "", false);
-        let new =
-            NewClone { source, name, description, labels, key: None, now_ms: 5, needs_redirect };
+        let new = NewClone {
+            source,
+            source_name: "",
+            name,
+            description,
+            labels,
+            key: None,
+            now_ms: 5,
+            needs_redirect,
+        };
         let outcome = self.propose(encode_clone_volume(&new).unwrap());
         let Outcome::VolumeCreated(clone) = outcome else { panic!("{outcome:?}") };
         self.attach(clone.id);
