@@ -27,8 +27,8 @@ pub(crate) use self::progress::Flattens;
 pub(crate) use self::room::{Shortfall, check_room};
 use crate::sessions::hosted::HostedShard;
 
-/// Interval at which an idle task looks for work.
-const POLL: Duration = Duration::from_millis(200);
+/// Interval at which an idle task looks for work that no command has announced.
+const POLL: Duration = Duration::from_secs(5);
 
 /// Delay after a step has failed or found no space. The next attempt may run a checkpoint.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
@@ -95,15 +95,19 @@ impl Flattener<'_> {
 
     /// Gives each flatten one step in turn, until this replica no longer leads.
     async fn lead(mut self) {
-        let route = self.shard.group.route();
-        while route.borrow().serving {
+        let mut route = self.shard.group.route();
+        while route.borrow_and_update().serving {
             self.paused.retain(|_, until| *until > Instant::now());
             self.begin_automatic().await;
             let mut volumes = self.reader().flattening();
             self.shard.hosting.flattens.retain(self.shard.group.shard(), &volumes);
             volumes.retain(|volume| !self.paused.contains_key(&volume.id));
             if volumes.is_empty() {
-                tokio::time::sleep(POLL).await;
+                let pause = if self.paused.is_empty() { POLL } else { RETRY_PAUSE };
+                tokio::select! {
+                    _ = timeout(pause, self.shard.group.volumes_changed()) => {}
+                    Ok(()) = route.changed() => {}
+                }
             }
             for volume in &volumes {
                 if let Err(error) = self.step(volume).await {

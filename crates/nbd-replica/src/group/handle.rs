@@ -121,6 +121,7 @@ pub(crate) struct GroupHandle {
     disk_reads: Arc<DiskReads>,
     /// Notified when an applied entry ends sessions.
     pub(super) ended: Arc<Notify>,
+    volumes_changed: Arc<Notify>,
     reader: ShardReader,
 }
 
@@ -190,6 +191,12 @@ impl GroupHandle {
         Arc::clone(&self.ended)
     }
 
+    /// Waits until [`Self::run`] has changed or deleted a volume, or deleted a snapshot. Misses a
+    /// command whose caller has stopped waiting. Supports only one waiter.
+    pub(crate) async fn volumes_changed(&self) {
+        self.volumes_changed.notified().await;
+    }
+
     /// Returns a handle whose route is controlled by a test.
     #[cfg(test)]
     pub(crate) fn with_route(&self, route: watch::Receiver<Route>) -> Self {
@@ -219,7 +226,15 @@ impl GroupHandle {
         let (reply, answer) = oneshot::channel();
         self.propose(command, Reply::Once(reply)).await?;
         match answer.await.map_err(|_| GroupStopped)? {
-            ReplicaReply::Outcome(outcome) => Ok(outcome),
+            ReplicaReply::Outcome(outcome) => {
+                if let Outcome::VolumeChanged(_)
+                | Outcome::VolumeDeleted { .. }
+                | Outcome::SnapshotDeleted { .. } = outcome
+                {
+                    self.volumes_changed.notify_one();
+                }
+                Ok(outcome)
+            }
             ReplicaReply::NotLeader(_) => Err(RunError::NotLeader),
             ReplicaReply::Lost
             | ReplicaReply::Ready
@@ -441,6 +456,7 @@ pub(crate) fn mailbox(
         write_throttle: Arc::new(WriteThrottle::new(reader.shard(), pass_bytes_max)),
         disk_reads: Arc::default(),
         ended: Arc::default(),
+        volumes_changed: Arc::default(),
         reader,
     };
     let keeper = GroupKeeper { _mailbox: mailbox, _control: control_tx };
