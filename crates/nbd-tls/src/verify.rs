@@ -50,8 +50,9 @@ pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
             CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
         ];
         provider.cipher_suites.sort_by_key(|suite| !preferred.contains(&suite.suite()));
-        // rustls would prefer P-384, whose key exchange takes milliseconds in ring.
-        provider.kx_groups.sort_by_key(|group| group.name() == NamedGroup::secp384r1);
+        // A server of rustls selects P-384 whenever both sides have it, in any order. That key
+        // exchange takes milliseconds in ring. TLS 1.3 requires each peer to support P-256.
+        provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
         Arc::new(provider)
     });
     &PROVIDER

@@ -10,7 +10,6 @@ use nbd_tls::files::{CA_CERT, HTTP_CERT, HTTP_KEY, SERVER_CERT, SERVER_KEY};
 use nbd_tls::{Port, Protocol, Reason, Role, Tls, any_node_dns_name, node_dns_name};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::server::Acceptor;
 use rustls::{ClientConfig, ClientConnection, NamedGroup, RootCertStore, SupportedCipherSuite};
 use tokio::io::AsyncWriteExt as _;
 
@@ -134,17 +133,17 @@ async fn an_expired_public_certificate_does_not_hide_the_one_of_the_cluster() {
     assert_eq!(call("console.example").await.unwrap_err().reason, Reason::Expired);
 }
 
-// Bug: the server chose AES-GCM, so a device of nbd-client lost its connection after 2^24 replies.
-// Method: so many records would take minutes, so compare the limit of the negotiated cipher.
-#[tokio::test]
-async fn a_tls_1_2_client_gets_a_cipher_whose_keys_do_not_run_out() {
+/// A client with the default settings of rustls, after its handshake with a load balancer.
+async fn handshake_of_default_client(
+    version: &'static rustls::SupportedProtocolVersion,
+) -> ClientConnection {
     let ca = Ca::new();
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca.dir(BALANCER).join(CA_CERT)).unwrap()).unwrap();
     #[expect(deprecated, reason = "the other provider, aws-lc, needs cmake to build")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS12])
+        .with_protocol_versions(&[version])
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
@@ -153,32 +152,29 @@ async fn a_tls_1_2_client_gets_a_cipher_whose_keys_do_not_run_out() {
     let negotiated = tokio::task::spawn_blocking(move || {
         let mut tcp = far.into_std()?;
         tcp.set_nonblocking(false)?;
-        client.complete_io(&mut tcp).map(|_| client.negotiated_cipher_suite())
+        client.complete_io(&mut tcp).map(|_| client)
     });
     let _server = ca.process(BALANCER).accept(near, Port::Http).await.unwrap();
-    let Some(SupportedCipherSuite::Tls12(suite)) = negotiated.await.unwrap().unwrap() else {
+    negotiated.await.unwrap().unwrap()
+}
+
+// Bug: the server chose AES-GCM, so a device of nbd-client lost its connection after 2^24 replies.
+// Method: so many records would take minutes, so compare the limit of the negotiated cipher.
+#[tokio::test]
+async fn a_tls_1_2_client_gets_a_cipher_whose_keys_do_not_run_out() {
+    let client = handshake_of_default_client(&rustls::version::TLS12).await;
+    let Some(SupportedCipherSuite::Tls12(suite)) = client.negotiated_cipher_suite() else {
         panic!("the client offers only TLS 1.2");
     };
     assert_eq!(suite.common.confidentiality_limit, u64::MAX, "{suite:?}");
 }
 
-// Bug: each handshake used P-384, which doubled the pause of 200 clients in a failover.
+// Bug: each handshake used P-384, which prolonged the pause of 200 clients in a failover.
 #[tokio::test]
-async fn a_client_proposes_a_fast_key_exchange() {
-    let client = Ca::new().client("alice");
-    let (near, far) = sockets().await;
-    let hello = tokio::task::spawn_blocking(move || {
-        let (mut tcp, mut acceptor) = (near.into_std().unwrap(), Acceptor::default());
-        tcp.set_nonblocking(false).unwrap();
-        loop {
-            assert_ne!(acceptor.read_tls(&mut tcp).unwrap(), 0);
-            if let Some(accepted) = acceptor.accept().unwrap() {
-                return accepted.client_hello().named_groups().unwrap()[0];
-            }
-        }
-    });
-    client.connect(far, "localhost", Protocol::Relay).await.unwrap_err();
-    assert_eq!(hello.await.unwrap(), NamedGroup::X25519);
+async fn the_server_selects_a_fast_key_exchange() {
+    let client = handshake_of_default_client(&rustls::version::TLS13).await;
+    let group = client.negotiated_key_exchange_group().unwrap().name();
+    assert!(matches!(group, NamedGroup::X25519 | NamedGroup::secp256r1), "{group:?}");
 }
 
 // Goal: the cache of verified certificates admits nothing that a full check refuses.
