@@ -148,7 +148,7 @@ impl Verifier<Protocol> {
 }
 
 impl<Side> Verifier<Side> {
-    /// Records the certificate. Fails if it is revoked, or if no CA of the directory vouches for it.
+    /// Records the certificate. Fails if it is revoked, or if no trusted CA vouches for it.
     fn check(
         &self,
         usage: Usage,

@@ -205,7 +205,7 @@ impl<T: Send + 'static> Attempts<T> {
         self.last_errors[index] = Some(reason);
     }
 
-    /// Records an attempt that the call's deadline has ended. Such an attempt may have had almost no
+    /// Records an attempt that the call's deadline has ended. The attempt may have had almost no
     /// time, so an earlier error of the contact says more about the cause.
     fn record_last_timeout(&mut self, index: usize, reason: String) {
         self.failed += 1;
