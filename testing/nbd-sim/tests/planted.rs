@@ -53,7 +53,7 @@ const CASES: [(&str, &str, u64); 36] = [
 /// Like [`CASES`], for the faults of snapshots. The other cases take no snapshots, so that changes
 /// of this workload do not move their seeds.
 const SNAPSHOT_CASES: [(&str, &str, u64); 9] = [
-    ("early-reclaim", "histories", 4),
+    ("early-reclaim", "histories", 7),
     ("flatten-unnoticed", "flattens", 41),
     ("layer-left-open", "snapshots", 1),
     ("never-reclaimed", "snapshots", 1),
