@@ -75,8 +75,9 @@ fn a_wiped_replica_gets_all_snapshots_and_repairs_their_blocks() {
     let mut clone = cluster.at(leader).connect("clone").unwrap();
     fill(&mut clone, MIB, MIB, 5);
     clone.trim(2 * MIB, MIB).unwrap();
+    // More than the log may hold, so that the wiped replica cannot catch up from the log.
+    (0..40).for_each(|_| writer.write(2, 6));
     // The rollback leaves a branch without a volume, which the snapshots still need.
-    writer.write(2, 6);
     writer.api.roll_back("volume", "second");
     writer.client = cluster.at(leader).connect("volume").unwrap();
     writer.live = writer.exports["volume@second"];
