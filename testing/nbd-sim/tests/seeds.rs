@@ -78,6 +78,14 @@ fn an_early_removal_is_final() {
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
+// Bug: the linearizability checker gave up on one sector of this run.
+#[test]
+fn a_run_with_many_concurrent_requests_is_decided() {
+    let seed = 3_284_023_561;
+    let outcome = run(seed, Profile::draw(seed), Plant::Nothing, false);
+    assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
+}
+
 /// Runs seeds 1 to `seeds` on two threads. A failure prints the command that replays it.
 fn all_clean(seeds: u64, draw: impl Fn(u64) -> Profile + Sync, options: &str) {
     seeds::for_each(1..seeds + 1, 2, |seed| {

@@ -4,10 +4,13 @@
 //! states. A state is the register's value and the set of in-flight operations that have taken
 //! effect. An operation takes effect as late as possible: only when an ending operation requires
 //! it.
+//!
+//! The search does not try each subset of the in-flight writes. It only notes that these writes may
+//! have taken effect just before another write, where no read saw them.
 
 use std::collections::BTreeSet;
 
-use super::{Reason, Register};
+use super::{Read, Reason, Register, Write};
 use crate::history::{Moment, OperationId, Value};
 
 /// The search gives up if it must track more states than this.
@@ -16,30 +19,34 @@ const STATES_MAX: usize = 200_000;
 /// Maximum number of concurrent operations, including unanswered ones that never end.
 const SLOTS: usize = 128;
 
-/// The register's value, and one bit for each in-flight operation that has taken effect.
-type State = (Value, u128);
+/// The register's value and its in-flight operations. Each mask has one bit for each slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct State {
+    value: Value,
+    /// Operations that have taken effect.
+    done: u128,
+    /// Writes that were in flight during the last change of the value, and so may be overwritten.
+    overwritable: u128,
+}
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Write,
     Read,
 }
 
-/// An in-flight operation, which occupies one slot.
-#[derive(Debug, Clone, Copy)]
-struct InFlight {
-    kind: Kind,
-    value: Value,
-}
-
 #[derive(Debug, Clone, Copy)]
 struct Operation {
     id: OperationId,
-    open: InFlight,
+    kind: Kind,
+    value: Value,
     start: Moment,
     end: Moment,
     certain: bool,
 }
+
+/// The in-flight operations. Each occupies one slot.
+struct InFlight([Option<Operation>; SLOTS]);
 
 /// The start or the end of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,28 +67,27 @@ pub(super) fn check(register: &Register) -> Result<bool, Reason> {
         }
     }
     steps.sort_unstable();
-    let mut slots: [Option<InFlight>; SLOTS] = [None; SLOTS];
+    let mut in_flight = InFlight([None; SLOTS]);
     let mut slot_of = vec![0; operations.len()];
-    let mut states: BTreeSet<State> = BTreeSet::from([(Value::ZERO, 0)]);
+    let mut states = BTreeSet::from([State { value: Value::ZERO, done: 0, overwritable: 0 }]);
     for step in steps {
-        let operation = &operations[step.operation];
+        let operation = operations[step.operation];
         if !step.is_end {
-            let Some(slot) = slots.iter().position(Option::is_none) else { return Ok(false) };
-            slots[slot] = Some(operation.open);
+            let Some(slot) = in_flight.0.iter().position(Option::is_none) else { return Ok(false) };
+            in_flight.0[slot] = Some(operation);
             slot_of[step.operation] = slot;
-            states = states.into_iter().map(|state| linearize_reads(state, &slots)).collect();
+            states = states.into_iter().map(|state| in_flight.linearize_reads(state)).collect();
             continue;
         }
         let slot = slot_of[step.operation];
-        let Some(with) = with_effect(&states, slot, &slots) else { return Ok(false) };
-        if operation.certain {
-            states = with;
-        } else {
-            // An unanswered write may never take effect, so keep the states without it too.
-            states.extend(with);
-        }
-        slots[slot] = None;
-        states = states.into_iter().map(|(value, done)| (value, done & !(1 << slot))).collect();
+        let bit = 1 << slot;
+        let Some(mut next) = in_flight.with_effect(&states, slot) else { return Ok(false) };
+        // An unanswered write may never take effect, and an overwritten write leaves no trace.
+        next.extend(states.iter().filter(|s| !operation.certain || s.overwritable & bit != 0));
+        in_flight.0[slot] = None;
+        let free =
+            |s: State| State { done: s.done & !bit, overwritable: s.overwritable & !bit, ..s };
+        states = next.into_iter().map(free).collect();
         if states.is_empty() {
             return Err(Reason::NoOrder(operation.id));
         }
@@ -91,61 +97,72 @@ pub(super) fn check(register: &Register) -> Result<bool, Reason> {
 
 fn operations(register: &Register) -> Vec<Operation> {
     let mut operations = Vec::with_capacity(register.writes.len() + register.reads.len());
-    for write in &register.writes {
+    for &Write { id, value, start, end, certain } in &register.writes {
         // The register begins with zeroes.
-        let Some(id) = write.id else { continue };
-        let open = InFlight { kind: Kind::Write, value: write.value };
-        let (start, end, certain) = (write.start, write.end, write.certain);
-        operations.push(Operation { id, open, start, end, certain });
+        let Some(id) = id else { continue };
+        operations.push(Operation { id, kind: Kind::Write, value, start, end, certain });
     }
-    for read in &register.reads {
-        let open = InFlight { kind: Kind::Read, value: read.value };
-        let (id, start, end) = (read.id, read.start, read.end);
-        operations.push(Operation { id, open, start, end, certain: true });
+    for &Read { id, value, start, end } in &register.reads {
+        operations.push(Operation { id, kind: Kind::Read, value, start, end, certain: true });
     }
     operations
 }
 
-/// Linearizes every in-flight read of the current value. Delaying such a read never helps.
-fn linearize_reads((value, mut done): State, slots: &[Option<InFlight>; SLOTS]) -> State {
-    for (slot, open) in slots.iter().enumerate() {
-        if let Some(InFlight { kind: Kind::Read, value: wanted }) = open
-            && *wanted == value
-        {
-            done |= 1 << slot;
-        }
+impl InFlight {
+    /// The operations of one kind that have not taken effect in `state`, with their slots.
+    fn pending(&self, kind: Kind, state: State) -> impl Iterator<Item = (usize, &Operation)> {
+        let all = self.0.iter().enumerate().filter_map(|(slot, o)| Some((slot, o.as_ref()?)));
+        all.filter(move |(slot, operation)| operation.kind == kind && state.done & (1 << slot) == 0)
     }
-    (value, done)
-}
 
-/// Returns all reachable states in which the operation in `slot` has taken effect. Other operations
-/// may take effect first. Returns `None` if there are too many states.
-fn with_effect(
-    states: &BTreeSet<State>,
-    slot: usize,
-    slots: &[Option<InFlight>; SLOTS],
-) -> Option<BTreeSet<State>> {
-    let mut reached = BTreeSet::new();
-    let mut seen = states.clone();
-    let mut open: Vec<State> = states.iter().copied().collect();
-    while let Some(state) = open.pop() {
-        if state.1 & (1 << slot) != 0 {
-            reached.insert(state);
-            continue;
+    /// Linearizes every in-flight read of the current value. Delaying such a read never helps.
+    fn linearize_reads(&self, mut state: State) -> State {
+        for (slot, read) in self.pending(Kind::Read, state) {
+            if read.value == state.value {
+                state.done |= 1 << slot;
+            }
         }
-        for (other, operation) in slots.iter().enumerate() {
-            let Some(InFlight { kind: Kind::Write, value }) = operation else { continue };
-            if state.1 & (1 << other) != 0 {
+        state
+    }
+
+    fn linearize_write(&self, state: State, slot: usize, value: Value) -> State {
+        let overwritable = self.pending(Kind::Write, state).map(|(other, _)| 1 << other);
+        let overwritable = overwritable.sum::<u128>() & !(1 << slot);
+        self.linearize_reads(State { value, done: state.done | (1 << slot), overwritable })
+    }
+
+    /// The writes that must be tried when the operation in `ending` ends: that operation, and one
+    /// write for each pending read. Of writes with one value, the first to end is the best choice,
+    /// because the others can still serve later reads.
+    fn candidates(&self, state: State, ending: usize) -> impl Iterator<Item = (usize, &Operation)> {
+        let for_reads = self.pending(Kind::Read, state).filter_map(move |(_, read)| {
+            let writes = self.pending(Kind::Write, state);
+            writes.filter(|(_, write)| write.value == read.value).min_by_key(|(_, write)| write.end)
+        });
+        self.pending(Kind::Write, state).filter(move |&(slot, _)| slot == ending).chain(for_reads)
+    }
+
+    /// Returns the reachable states in which the operation in `slot` has taken effect. Other
+    /// operations may take effect first. Returns `None` if there are too many states.
+    fn with_effect(&self, states: &BTreeSet<State>, slot: usize) -> Option<BTreeSet<State>> {
+        let mut reached = BTreeSet::new();
+        let mut seen = states.clone();
+        let mut open: Vec<State> = states.iter().copied().collect();
+        while let Some(state) = open.pop() {
+            if state.done & (1 << slot) != 0 {
+                reached.insert(state);
                 continue;
             }
-            let next = linearize_reads((*value, state.1 | (1 << other)), slots);
-            if seen.insert(next) {
-                open.push(next);
+            for (other, write) in self.candidates(state, slot) {
+                let next = self.linearize_write(state, other, write.value);
+                if seen.insert(next) {
+                    open.push(next);
+                }
+            }
+            if seen.len() > STATES_MAX {
+                return None;
             }
         }
-        if seen.len() > STATES_MAX {
-            return None;
-        }
+        Some(reached)
     }
-    Some(reached)
 }

@@ -1,3 +1,6 @@
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
 use super::*;
 
 /// Builds the history of one sector from explicit timestamps.
@@ -29,6 +32,10 @@ impl HistoryBuilder {
 
     fn lost_zero(self, start: u64) -> Self {
         self.add(Action::Zero(0..1), start, End::Unknown(Moment::END))
+    }
+
+    fn fenced_zero(self, start: u64, fence: u64) -> Self {
+        self.add(Action::Zero(0..1), start, End::Unknown(Moment(fence)))
     }
 
     fn read(self, value: u64, start: u64, end: u64) -> Self {
@@ -155,8 +162,6 @@ fn a_range_is_checked_sector_by_sector() {
 /// The zone test and the search agree on small random histories.
 #[test]
 fn zones_and_search_agree() {
-    use rand::rngs::StdRng;
-    use rand::{RngExt, SeedableRng};
     let (mut good, mut bad) = (0, 0);
     for seed in 0..20_000 {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -187,6 +192,69 @@ fn zones_and_search_agree() {
         }
     }
     assert!(good > 1_000 && bad > 1_000, "{good} good and {bad} bad histories");
+}
+
+/// Requests pile up like this while a shard has no leader.
+#[test]
+fn many_concurrent_writes_and_zeroes_are_decided() {
+    let piled_up = || {
+        let writes = (0..30).fold(history(), |history, n| history.write(1 + n, 200 + n));
+        (30..60).fold(writes, |history, n| history.zero(1 + n, 200 + n))
+    };
+    piled_up().read(0, 100, 101).read(7, 102, 103).read(0, 300, 301).good();
+    piled_up().read(7, 100, 101).read(0, 102, 103).read(7, 300, 301).bad();
+}
+
+/// The search skips most orders, so it is compared with a check that tries all of them.
+#[test]
+fn the_search_agrees_with_trying_every_order() {
+    let (mut good, mut bad) = (0, 0);
+    for seed in 0..10_000 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut history = history();
+        let mut at: Vec<u64> = (1..100).collect();
+        let (mut values, spread) = (vec![0], rng.random_range(4..20));
+        for n in 1..=rng.random_range(3..11) {
+            let [a, b] = [(); 2].map(|()| at.remove(rng.random_range(0..spread)));
+            let (start, end) = (a.min(b), a.max(b));
+            let kind = rng.random_range(0..14);
+            values.push(if kind < 4 { n } else { 0 });
+            history = match kind {
+                0..3 => history.write(start, end),
+                3 => history.fenced_write(start, end),
+                4 | 5 => history.zero(start, end),
+                6 => history.fenced_zero(start, end),
+                7 => history.lost_zero(start),
+                _ => history.read(values[rng.random_range(0..values.len())], start, end),
+            };
+        }
+        let Register { writes, reads } = &registers(&history.0)[&(0, 0)];
+        let linearizable = has_order(Value::ZERO, writes, reads);
+        history.search_agrees(linearizable);
+        *(if linearizable { &mut good } else { &mut bad }) += 1;
+    }
+    assert!(good > 1_000 && bad > 1_000, "{good} good and {bad} bad histories");
+}
+
+/// The definition of linearizability, for a register that holds `value`.
+fn has_order(value: Value, writes: &[Write], reads: &[Read]) -> bool {
+    fn without<T: Copy>(all: &[T], n: usize) -> Vec<T> {
+        [&all[..n], &all[n + 1..]].concat()
+    }
+    let ends = writes.iter().map(|write| write.end).chain(reads.iter().map(|read| read.end));
+    let Some(first_end) = ends.min() else { return true };
+    let read_next = |(n, read): (usize, &Read)| {
+        read.start < first_end
+            && read.value == value
+            && has_order(value, writes, &without(reads, n))
+    };
+    let write_next = |(n, write): (usize, &Write)| {
+        let rest = without(writes, n);
+        write.start < first_end
+            && (has_order(write.value, &rest, reads)
+                || !write.certain && has_order(value, &rest, reads))
+    };
+    reads.iter().enumerate().any(read_next) || writes.iter().enumerate().any(write_next)
 }
 
 impl Register {
