@@ -510,7 +510,8 @@ impl Checkpointer {
             let pass_ends = list_ends && deferred.is_empty();
             let is_last = pass_ends && pass + 1 >= passes;
             let lacks_slots = list_ends && !pass_ends && !any_retired;
-            if lacks_slots && !self.has_reclaimable() {
+            let lacks_rows = progress.has_space_for_holes == Some(false);
+            if lacks_slots && !lacks_rows && !self.has_reclaimable() {
                 return Err(CheckpointError::NoSpace);
             }
             if self.faults.frees_log_early() {
@@ -531,7 +532,7 @@ impl Checkpointer {
                 return Ok(stored);
             }
             self.publish(freeze, progress, false)?;
-            if lacks_slots && !self.reclaim_any()? {
+            if lacks_slots && !(self.reclaim_any()? || lacks_rows && self.make_space_for_holes()?) {
                 return Err(CheckpointError::NoSpace);
             }
             if pass_ends {

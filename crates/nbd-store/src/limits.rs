@@ -50,6 +50,9 @@ pub const META_BYTES_PER_CHANGE: u64 = 16 * 1024;
 /// because pages may be half empty.
 pub const META_BYTES_PER_CHUNK: u64 = 512;
 
+/// Hole rows that take as much disk space as one slot.
+pub const HOLE_ROWS_PER_SLOT: u64 = CHUNK_BYTES / META_BYTES_PER_CHUNK;
+
 /// Maximum number of chunks that one metadata transaction changes. Limits the memory for the list
 /// of changes.
 pub const CHANGES_PER_TRANSACTION_MAX: usize = 65_536;

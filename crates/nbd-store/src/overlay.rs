@@ -28,6 +28,7 @@ pub(crate) use self::layers::LayerStack;
 use self::layers::VolumeLayers;
 pub(crate) use self::parents::CopiedRange;
 use self::parents::Parents;
+use crate::limits::HOLE_ROWS_PER_SLOT;
 
 /// A run of whole chunks that became zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +89,10 @@ pub(crate) struct VolumeOverlay {
     cleared: BTreeMap<ChunkIndex, ClearedRange>,
     /// Chunks in ranges of [`ZeroKind::Zero`].
     zero_chunks: u64,
+    /// Chunks in ranges of [`ZeroKind::Hole`].
+    hole_chunks: u64,
+    /// How many of `hole_chunks` may need a hole row. 0 in a branch that never had a parent.
+    hole_rows_max: u64,
     /// The steps of a flatten. They change no content, so readers ignore them.
     copies: Vec<CopiedRange>,
     /// The slots that `copies` need.
@@ -220,8 +225,23 @@ impl VolumeOverlay {
         })
     }
 
-    /// Upper bound of the chunks that may need a new slot.
+    /// Upper bound of the space that the layer needs, in slots.
     fn pending_chunks(&self) -> u64 {
+        self.filled_chunks() + self.hole_chunks.min(self.hole_rows_max).div_ceil(HOLE_ROWS_PER_SLOT)
+    }
+
+    /// Upper bound of the chunks in a range that were written or became allocated zeroes.
+    pub(crate) fn filled_within(&self, chunks: &Range<ChunkIndex>) -> u64 {
+        let ranges = self.cleared.range(..chunks.end).rev();
+        let zeroes = ranges
+            .take_while(|(_, range)| range.end > chunks.start)
+            .filter(|(_, range)| range.kind == ZeroKind::Zero)
+            .map(|(start, range)| range.end.0.min(chunks.end.0) - start.0.max(chunks.start.0));
+        self.chunks_within(chunks).count() as u64 + zeroes.sum::<u64>()
+    }
+
+    /// Upper bound of the chunks that may need a new slot.
+    pub(crate) fn filled_chunks(&self) -> u64 {
         self.chunks.len() as u64 + self.zero_chunks + self.copied_chunks
     }
 
@@ -333,18 +353,21 @@ impl VolumeOverlay {
 
     fn put_cleared(&mut self, start: ChunkIndex, range: ClearedRange) {
         assert!(start < range.end, "a cleared range is not empty");
-        if range.kind == ZeroKind::Zero {
-            self.zero_chunks += range.end.0 - start.0;
-        }
+        *self.cleared_chunks(range.kind) += range.end.0 - start.0;
         let old = self.cleared.insert(start, range);
         assert!(old.is_none(), "cleared ranges are disjoint");
     }
 
     fn remove_cleared(&mut self, start: ChunkIndex) {
-        if let Some(range) = self.cleared.remove(&start)
-            && range.kind == ZeroKind::Zero
-        {
-            self.zero_chunks -= range.end.0 - start.0;
+        if let Some(range) = self.cleared.remove(&start) {
+            *self.cleared_chunks(range.kind) -= range.end.0 - start.0;
+        }
+    }
+
+    const fn cleared_chunks(&mut self, kind: ZeroKind) -> &mut u64 {
+        match kind {
+            ZeroKind::Zero => &mut self.zero_chunks,
+            ZeroKind::Hole => &mut self.hole_chunks,
         }
     }
 
@@ -353,6 +376,7 @@ impl VolumeOverlay {
             *self = newer.clone();
             return;
         }
+        self.hole_rows_max = self.hole_rows_max.max(newer.hole_rows_max);
         newer.copies.iter().for_each(|range| self.add_copy(range.clone()));
         for (start, range) in newer.cleared() {
             self.chunks.extract_if(start..range.end, |_, _| true).for_each(drop);
@@ -438,6 +462,11 @@ impl Overlay {
     /// Records that the next checkpoint may free slots, although no block was cleared.
     pub(crate) const fn expect_free_slots(&mut self) {
         self.has_cleared = true;
+    }
+
+    /// Records that the trimmed ranges in the open layer of `branch` need up to `rows` hole rows.
+    pub(crate) fn expect_hole_rows(&mut self, branch: VolumeId, rows: u64) {
+        self.change(branch, |layer| layer.hole_rows_max = rows);
     }
 
     /// Applies a write; see [`VolumeOverlay::write`].

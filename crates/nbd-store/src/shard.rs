@@ -22,6 +22,7 @@
 //! - [`schedules`]: stores and lists the schedules of volumes.
 //! - [`branches`]: clones, rollback and flatten; [`flatten`]: plans the steps of a flatten.
 //! - [`ancestry`]: finds the content that a volume or snapshot inherits.
+//! - [`hole_space`]: the space that the trims of a clone need.
 //! - [`redirects`]: the names of clones that live outside the shard of their name.
 //! - [`plan`]: [`plan::ReadPlan`], which fetches and verifies without the lock.
 //! - [`list`]: volumes, page by page.
@@ -41,6 +42,7 @@ mod flatten;
 mod flattened;
 mod freeable;
 mod histories;
+mod hole_space;
 mod layers;
 pub(crate) mod list;
 pub(crate) mod pins;
@@ -148,7 +150,7 @@ impl ShardWriter {
             unknown::check(&state, index, data)?;
         }
         let pending_before = state.active.pending_chunks();
-        let outcomes = state.apply(index, term, entry, data_position);
+        let outcomes = state.apply(&self.shard.base, index, term, entry, data_position);
         let pending = state.active.pending_chunks();
         let has_cleared = state.active.has_cleared();
         // Update the gauge under the lock, so that a freeze never sees an uncounted change.

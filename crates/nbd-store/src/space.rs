@@ -25,14 +25,15 @@ use nbd_log::io::Disk;
 use nbd_log::log::SegmentPool;
 use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES};
 
-use crate::limits::{META_BYTES_PER_CHUNK, META_HEADROOM_BYTES, SPARE_SLOTS};
+use crate::limits::{HOLE_ROWS_PER_SLOT, META_BYTES_PER_CHUNK, META_HEADROOM_BYTES, SPARE_SLOTS};
 
 /// The kind of a mutation, which determines the space that it needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReservationKind {
     /// A write may need a slot for each chunk that it touches.
     Write,
-    /// A trim needs no space, except for partly trimmed chunks that a snapshot shares.
+    /// A trim needs no space, except for partly trimmed chunks that a snapshot shares, and for the
+    /// hole rows of a clone.
     Trim,
     /// A write-zeroes needs space only for partial blocks, unless `no_hole` is set.
     WriteZeroes {
@@ -184,6 +185,12 @@ impl ReservationKind {
         matches!(self, Self::Trim | Self::WriteZeroes { no_hole: false })
     }
 
+    /// The whole chunks that become holes.
+    pub(crate) const fn holes(self, offset: u64, len: u64) -> Range<u64> {
+        let (first, end) = (offset.div_ceil(CHUNK_BYTES), offset.saturating_add(len) / CHUNK_BYTES);
+        if self.frees_space() && first < end { first..end } else { 0..0 }
+    }
+
     /// The chunks that may need a slot, as at most two ranges. `is_shared` says whether the volume
     /// may have a snapshot.
     pub(crate) fn chunks(
@@ -303,7 +310,15 @@ impl SpaceGauge {
             return None;
         }
         let chunks = kind.chunks(offset, len, is_shared);
-        let needed = chunks.map(|range| range.end - range.start).sum();
+        let mut needed = chunks.map(|range| range.end - range.start).sum();
+        let holes = kind.holes(offset, len);
+        if !holes.is_empty() && self.has_snapshots.load(Ordering::Relaxed) {
+            // The volume may be a clone. A guess for a long trim would take the space of writes.
+            if holes.end - holes.start > HOLE_ROWS_PER_SLOT {
+                return None;
+            }
+            needed += 1;
+        }
         self.reserve_slots(needed, 0)
     }
 
@@ -360,7 +375,11 @@ impl SpaceGauge {
         })
     }
 
-    fn reserve_slots(self: &Arc<Self>, slots: u64, allocated: u64) -> Option<SpaceReservation> {
+    pub(crate) fn reserve_slots(
+        self: &Arc<Self>,
+        slots: u64,
+        allocated: u64,
+    ) -> Option<SpaceReservation> {
         // Add before checking. Of two concurrent reservations, at least one then sees the other.
         self.reserved.fetch_add(slots, Ordering::Relaxed);
         let reservation = SpaceReservation { gauge: Arc::clone(self), slots, tally: None };

@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use nbd_model::limits::BLOCKS_PER_CHUNK;
+use nbd_model::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES};
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 
 use super::allocate::PlacementResult;
@@ -20,7 +20,7 @@ use crate::chunk::database::snapshots::VersionTable;
 use crate::chunk::database::{self, ChunkTable, MetadataError};
 use crate::chunk::history;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
-use crate::limits::META_HEADROOM_BYTES;
+use crate::limits::{META_HEADROOM_BYTES, RETURNED_SLOTS_MAX, SPARE_SLOTS};
 use crate::space::log_growth;
 
 impl Checkpointer {
@@ -65,7 +65,7 @@ impl Checkpointer {
 
     /// Whether this transaction may add hole rows for inherited chunks.
     ///
-    /// No reservation covers these rows, and one trim can need millions. They must leave space for
+    /// Another program may have taken the space that their trim reserved. They must leave space for
     /// the log and for the checkpoint of a deletion, or nothing could free space again.
     fn has_space_for_holes(
         &self,
@@ -77,6 +77,23 @@ impl Checkpointer {
         let kept = META_HEADROOM_BYTES / 2 + log_growth(&self.segments);
         let available = self.disk.space_available().map_err(data_error)?;
         Ok(*progress.has_space_for_holes.insert(available >= kept))
+    }
+
+    /// Returns the space of some free slots to the file system, between two transactions. A
+    /// reservation counts free slots, but rows cannot use them. Returns `false` without progress.
+    pub(super) fn make_space_for_holes(&mut self) -> Result<bool, CheckpointError> {
+        let wanted = META_HEADROOM_BYTES + log_growth(&self.segments);
+        let lacking = wanted.saturating_sub(self.disk.space_available().map_err(data_error)?);
+        let max = lacking.div_ceil(CHUNK_BYTES).min(self.slots.free().saturating_sub(SPARE_SLOTS));
+        if max == 0 || self.cannot_punch {
+            return Ok(false);
+        }
+        let mut is_returned = false;
+        for slots in self.mark_unbacked(max.min(RETURNED_SLOTS_MAX))? {
+            is_returned |= self.punch(slots)?;
+        }
+        self.gauge.space.measure(self.slots.free()).map_err(data_error)?;
+        Ok(is_returned)
     }
 
     /// Replaces the current version `old` with a hole row.

@@ -67,7 +67,7 @@ impl Checkpointer {
     }
 
     /// Steps 1 and 2: durably marks up to `max` free slots as unbacked.
-    fn mark_unbacked(&mut self, max: u64) -> Result<Vec<Range<u64>>, CheckpointError> {
+    pub(super) fn mark_unbacked(&mut self, max: u64) -> Result<Vec<Range<u64>>, CheckpointError> {
         self.changes_max()?;
         if self.slots.needs_sync() {
             // Sync first, so that the slots stay free if the sync fails on a full disk.
@@ -84,7 +84,7 @@ impl Checkpointer {
     }
 
     /// Step 3 for contiguous slots. Returns `false` if some of the space was not freed.
-    fn punch(&mut self, slots: Range<u64>) -> Result<bool, CheckpointError> {
+    pub(super) fn punch(&mut self, slots: Range<u64>) -> Result<bool, CheckpointError> {
         for start in slots.clone().step_by(to_usize(PUNCHED_SLOTS_MAX)) {
             let end = slots.end.min(start + PUNCHED_SLOTS_MAX);
             let (offset, len) = (start * CHUNK_BYTES, (end - start) * CHUNK_BYTES);

@@ -384,7 +384,7 @@ impl ShardReader {
             .ok_or(ReadError::UnknownVolume)
     }
 
-    /// Reserves disk space for a mutation. Returns at once if space is plentiful. Otherwise
+    /// Reserves disk space for a mutation. If space is short or a clone is trimmed, this
     /// **blocks** to check which chunks already have a slot. Hold the reservation until the
     /// mutation is applied or abandoned.
     ///
@@ -408,13 +408,20 @@ impl ShardReader {
                 ReservationResult::NoSpace
             });
         }
+        // A long trim gets here even if space is plentiful, and should not scan the overlays.
+        if kind.frees_space()
+            && let Some(reservation) = self.shard.space.reserve_slots(unallocated, 0)
+        {
+            return Ok(ReservationResult::Reserved(reservation));
+        }
         let allocated = self.pending_allocated()?;
         self.shard.space.reserve_exact(unallocated, allocated).map_err(ReadError::Io)
     }
 
     /// The number of new slots that a mutation needs. Excludes chunks with content in the overlays,
     /// whose space is already claimed. Includes chunks that share their slot with a snapshot, even
-    /// if they are only trimmed in part. **Blocks** on the metadata database.
+    /// if they are only trimmed in part, and the space of hole rows. **Blocks** on the metadata
+    /// database.
     ///
     /// # Errors
     /// As [`ShardReader::reserve`].
@@ -426,7 +433,8 @@ impl ShardReader {
         kind: ReservationKind,
     ) -> Result<u64, ReadError> {
         let target = check_range(&self.shard.state.read(), volume, offset, len)?;
-        let (volume, mut needed) = (target.branch, 0);
+        let volume = target.branch;
+        let mut needed = self.slots_for_hole_rows(target, kind.holes(offset, len))?;
         // An inherited chunk needs a slot under the same conditions as a shared one.
         let snapshot =
             self.shared_until(volume).or_else(|| target.may_inherit.then_some(LogIndex::ZERO));

@@ -17,10 +17,10 @@ use nbd_model::{
 
 use super::EntryContent;
 use super::pins::Pin;
-use crate::chunk::Target;
 use crate::chunk::database::{DatabaseContents, MetadataError};
 use crate::chunk::history::{KnownReferences, References};
 use crate::chunk::record::ShardRecord;
+use crate::chunk::{Base, Target};
 use crate::fault::Faults;
 use crate::members::Members;
 use crate::overlay::{Overlay, ZeroKind};
@@ -118,6 +118,7 @@ impl ShardState {
     /// Applies an entry; see [`super::ShardWriter::apply`].
     pub(super) fn apply(
         &mut self,
+        base: &Base,
         index: LogIndex,
         term: Term,
         entry: EntryContent<'_>,
@@ -137,7 +138,7 @@ impl ShardState {
                         !it.header.kind.may_take_snapshot() || decode_all(data).count() == 1
                     });
                     match decoded.and_then(|decoded| decoded.parse(data)) {
-                        Some(command) => self.execute(index, command, position),
+                        Some(command) => self.execute(base, index, command, position),
                         None => Outcome::Rejected(Rejection::BadCommand),
                     }
                 }));
@@ -152,10 +153,16 @@ impl ShardState {
         outcomes
     }
 
-    fn execute(&mut self, index: LogIndex, command: Command<'_>, position: LogPosition) -> Outcome {
+    fn execute(
+        &mut self,
+        base: &Base,
+        index: LogIndex,
+        command: Command<'_>,
+        position: LogPosition,
+    ) -> Outcome {
         let metadata = &mut self.metadata;
         match command {
-            Command::Mutation(mutation) => self.mutate_once(index, &mutation, position),
+            Command::Mutation(mutation) => self.mutate_once(base, index, &mutation, position),
             Command::OpenSession { session, epoch, volume, owner } => {
                 metadata.open_session(session, epoch, volume, owner)
             }
@@ -172,7 +179,7 @@ impl ShardState {
             Command::UpdateVolume { volume, now_ms, body } => {
                 metadata.update_volume(volume, now_ms, body)
             }
-            Command::ResizeVolume(resize) => self.resize_volume(index, resize),
+            Command::ResizeVolume(resize) => self.resize_volume(base, index, resize),
             Command::DeleteVolume { volume, force, with_snapshots, when_unused } => {
                 let has_clones = |snapshot| !metadata.clones_of(snapshot).is_empty();
                 if with_snapshots
@@ -232,6 +239,7 @@ impl ShardState {
     /// Applies a mutation exactly once. A repeated mutation gets the outcome of the first attempt.
     fn mutate_once(
         &mut self,
+        base: &Base,
         index: LogIndex,
         mutation: &Mutation<'_>,
         position: LogPosition,
@@ -267,13 +275,16 @@ impl ShardState {
         match volume {
             Ok((branch, size)) => {
                 mutate(&mut self.active, index, mutation, position, branch, size);
+                if !matches!(mutation.kind, MutationKind::Write { .. }) {
+                    self.claim_hole_rows(base, branch);
+                }
                 Outcome::Done
             }
             Err(rejection) => Outcome::Rejected(rejection),
         }
     }
 
-    fn resize_volume(&mut self, index: LogIndex, resize: VolumeResize) -> Outcome {
+    fn resize_volume(&mut self, base: &Base, index: LogIndex, resize: VolumeResize) -> Outcome {
         let VolumeResize { volume: id, expected_size, size, force, now_ms } = resize;
         let Some((branch, old)) = self.metadata.volumes.get(id).map(|it| (it.branch, it.size))
         else {
@@ -292,6 +303,7 @@ impl ShardState {
             // The removed range must read as zero if the volume grows again.
             let removed = ByteRange::between(size, old);
             self.active.write_zeroes(branch, index, removed, old, ZeroKind::Hole);
+            self.claim_hole_rows(base, branch);
         }
         let change = |volume: &mut VolumeInfo| {
             if size != old {
