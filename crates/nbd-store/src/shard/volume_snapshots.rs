@@ -194,10 +194,17 @@ impl ShardReader {
         self.shard.state.read().metadata.snapshots.get(id).cloned()
     }
 
-    /// The snapshot of `volume` with this name.
+    /// The snapshot of `volume` with this name, if its content can be read.
+    ///
+    /// A released snapshot stays listed if the log with its deletion is discarded. The leader must
+    /// not attach it, clone it or roll back to it. The log cannot refuse these commands, because a
+    /// replay must repeat those that came before the deletion.
     #[must_use]
     pub fn snapshot_by_name(&self, volume: VolumeId, name: &str) -> Option<SnapshotInfo> {
-        self.shard.state.read().metadata.snapshots.by_name(volume, name).cloned()
+        let state = self.shard.state.read();
+        let info = state.metadata.snapshots.by_name(volume, name)?;
+        let (target, _) = state.target(info.id)?;
+        state.ancestors(target).is_ok().then(|| info.clone())
     }
 
     /// The snapshots of `volume`, oldest first.

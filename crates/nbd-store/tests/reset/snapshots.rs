@@ -1,11 +1,11 @@
 //! A replica loses the log whose snapshots its chunks already show.
 
 use nbd_log::io::{CrashStyle, Disk as _, MemoryDisk, OpenMode};
-use nbd_model::{ChunkIndex, FormatLevel, Formation, LogIndex};
+use nbd_model::{ChunkIndex, FormatLevel, Formation, LogIndex, encode_delete_snapshot_when_unused};
 use nbd_store::forced::{ConfirmedShard, Fitness, RecoverError, recover};
 use nbd_store::{SourceIndexes, discard_log};
 
-use crate::common::snapshots::{Step, Store, options, whole};
+use crate::common::snapshots::{Step, Store, create, open, options, whole};
 use crate::common::{CHUNK, CloneDisk as _, Node, Op, SHARD, decode_change};
 use crate::formation;
 
@@ -139,4 +139,30 @@ fn a_new_replica_and_a_discarded_log_forget_the_sources() {
     for node in [store.node, Node::open_with(&restarted, options()).unwrap()] {
         assert_eq!(node.reader.content_index(), LogIndex::ZERO);
     }
+}
+
+// Bug: the leader found such a snapshot by its name. A rollback to it replaced the volume's content
+// with content that nobody can read.
+#[test]
+fn no_name_leads_to_a_snapshot_whose_deletion_was_discarded() {
+    use crate::common::branches::{Step, Store, whole};
+    let mut was_released = false;
+    for sync in 1.. {
+        let mut store = Store::after(&[whole(0, 0, 1), Step::Snapshot(0), Step::CloneSnapshot(0)]);
+        store.run(&[whole(0, 0, 2), Step::Checkpoint]);
+        let (volume, clone) = (store.volume(0), store.volume(1));
+        store.run(&[Step::DeleteVolume(1), Step::DeleteSnapshot(0)]);
+        store.disk.crash_at(store.disk.sync_points() + sync);
+        _ = store.try_run(&[Step::Checkpoint]);
+        let mut node = open(&without_log(&store.disk));
+        let Some(listed) = node.reader.snapshots_of(volume).pop() else { break };
+        let is_readable = node.read(listed.id, 0, CHUNK).is_ok();
+        was_released |= !is_readable;
+        assert_eq!(node.reader.snapshot_by_name(volume, &listed.name).is_some(), is_readable);
+        node.propose(create(&[clone], "child", None)).unwrap();
+        assert_eq!(node.reader.snapshot_by_name(clone, "child").is_some(), is_readable);
+        node.propose(encode_delete_snapshot_when_unused(listed.id, false)).unwrap();
+        assert_eq!(node.reader.snapshots_of(volume), []);
+    }
+    assert!(was_released);
 }
