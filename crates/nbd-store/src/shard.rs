@@ -29,6 +29,7 @@
 //! - [`status`]: which ranges are holes or zeroes.
 //! - [`source`], [`histories`], [`snapshot`]: data for the resync, scrub and repair of replicas.
 //! - [`digests`]: hashes by which replicas compare their chunks.
+//! - [`missing_holes`]: compares the hole rows, which digests omit.
 //! - [`pins`]: keeps slots and log segments unchanged while reads use them.
 //!
 //! **Invariant.** The lock is never held across I/O, and only the writer and the checkpointer take
@@ -45,6 +46,7 @@ mod histories;
 mod hole_space;
 mod layers;
 pub(crate) mod list;
+mod missing_holes;
 pub(crate) mod pins;
 pub(crate) mod plan;
 pub(crate) mod reader;

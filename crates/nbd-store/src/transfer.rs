@@ -248,6 +248,10 @@ pub struct ScrubPage {
 }
 
 impl ManifestPage {
+    /// A manifest since this index lists the chunks that have a current or preserved hole row, each
+    /// with the index of its oldest one.
+    pub const ONLY_HOLES: LogIndex = LogIndex(u64::MAX);
+
     pub(crate) const fn empty(applied: LogIndex) -> Self {
         Self {
             applied,

@@ -5,8 +5,10 @@
 //! chunk must have equal content. Damaged chunks are restored from other replicas. If two intact
 //! copies differ, or a chunk is missing, a third replica decides.
 //!
-//! Both parts include the versions that snapshots need; see [`snapshots`].
+//! Both parts include the versions that snapshots need; see [`snapshots`]. The trimmed chunks of
+//! clones have their own comparison; see [`holes`].
 
+pub(crate) mod holes;
 pub(crate) mod snapshots;
 
 use std::collections::{BTreeSet, HashMap};
@@ -65,6 +67,8 @@ pub(crate) struct Differences {
     pub(crate) current: Vec<ChunkKey>,
     /// A snapshot reads other content.
     pub(crate) snapshots: Vec<ChunkKey>,
+    /// This replica lacks a hole row.
+    pub(crate) holes: Vec<ChunkKey>,
 }
 
 /// Compares this node's replicas with others.
@@ -115,6 +119,7 @@ impl Comparer {
             if next.is_none()
                 || differing.current.len() + differing.snapshots.len() >= DIFFERING_MAX
             {
+                differing.holes = holes::missing(reader, source).await?;
                 return Ok(differing);
             }
             after = next;
@@ -134,8 +139,9 @@ impl Comparer {
         let source = self.source(reader, leader, node, grpc)?;
         self.checkpoints.attempt().await;
         covered_by_both(reader, &source).await?;
-        let Differences { current, snapshots } = self.differing(reader, &source).await?;
-        let differing: BTreeSet<ChunkKey> = current.into_iter().chain(snapshots).collect();
+        let Differences { current, snapshots, holes } = self.differing(reader, &source).await?;
+        let differing: BTreeSet<ChunkKey> =
+            current.into_iter().chain(snapshots).chain(holes).collect();
         let mut count = differing.len();
         for &key in &differing {
             // Repeat for each chunk, because the store rejects copies older than its checkpoint.
@@ -409,6 +415,12 @@ impl Scrubber {
             }
             self.resolve_history(group.reader(), key, with.node.as_str(), &source, &others).await?;
         }
+        for key in differing.holes {
+            if self.is_resyncing(shard) {
+                return Ok(());
+            }
+            self.resolve_hole(group.reader(), key, with.node.as_str(), &source, &others).await?;
+        }
         for (volume, chunk) in differing.current {
             if self.is_resyncing(shard) {
                 return Ok(());
@@ -443,6 +455,27 @@ impl Scrubber {
             }
         }
         self.count_mismatch();
+        Ok(())
+    }
+
+    /// Restores a hole row that two other replicas have.
+    async fn resolve_hole(
+        &self,
+        reader: &ShardReader,
+        key: ChunkKey,
+        with: &str,
+        source: &ChunkSource,
+        others: &[ChunkSource],
+    ) -> Result<(), CompareError> {
+        let verdict = holes::vote(reader, key, source, others).await?;
+        if verdict != Verdict::Fine {
+            let (shard, (volume, chunk)) = (reader.shard(), key);
+            error!(%shard, %volume, %chunk, %with, "a chunk is trimmed on a peer, but not here");
+            self.count_mismatch();
+        }
+        if let Verdict::MineIsWrong(upto) = verdict {
+            self.restore_history(reader, source, key, upto).await;
+        }
         Ok(())
     }
 

@@ -180,7 +180,11 @@ impl ShardReader {
             // Nothing records when the last trim removed the content, so that may be recent. Most
             // trims are old, and their bytes would keep the passes of a resync from shrinking.
             let is_changed = stamp > since || current.is_none_or(|it| it.is_hole());
-            let all = versions.iter().map(|version| &version.meta).chain(&current);
+            let mut all = versions.iter().map(|version| &version.meta).chain(&current);
+            if since == ManifestPage::ONLY_HOLES {
+                page.add(key, all.find(|it| it.is_hole()).map(|hole| (hole.last_index, 0)));
+                continue;
+            }
             let blocks =
                 if stamp > since { all.map(|it| it.present.count_ones()).sum() } else { 0 };
             page.add(key, is_changed.then_some((stamp, blocks)));

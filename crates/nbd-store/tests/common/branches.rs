@@ -12,7 +12,7 @@ use nbd_model::{
     encode_delete_snapshot_when_unused, encode_delete_volume_when_unused, encode_flatten_volume,
     encode_resize_volume, encode_rollback_volume,
 };
-use nbd_store::{ChunkVersion, RangeDigest};
+use nbd_store::{ChunkKey, ChunkVersion, ManifestPage, RangeDigest};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -308,6 +308,13 @@ impl Store {
         self.node.reader.digests(None, usize::MAX).unwrap()
     }
 
+    /// The chunks for which the scrub would take a hole row from `peer`.
+    pub(crate) fn missing_holes(&self, peer: &Self) -> Vec<ChunkKey> {
+        let page = peer.node.reader.manifest(ManifestPage::ONLY_HOLES, None, usize::MAX).unwrap();
+        let rows = page.chunks.iter().map(|it| ((it.volume, it.chunk), it.last_index));
+        self.node.reader.missing_holes(&Vec::from_iter(rows)).unwrap()
+    }
+
     /// The number of slots that the allocator counts as in use.
     pub(crate) fn slots_in_use(&self) -> u64 {
         let len = self.disk.open("data", OpenMode::Existing).unwrap().len().unwrap();
@@ -353,6 +360,10 @@ pub(crate) fn run_workload(seed: u64) -> Result<(), String> {
         follower.follow(&store, store.node.index);
         if at % (1 + seed % 4 * 9) == 0 {
             follower.run(&[Step::Checkpoint]);
+        }
+        if !(store.missing_holes(&follower).is_empty() && follower.missing_holes(&store).is_empty())
+        {
+            return Err(format!("after {step:?}: a hole row seems to be missing"));
         }
     }
     follower.run(&[Step::Checkpoint]);

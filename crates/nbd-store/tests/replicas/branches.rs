@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use nbd_log::log::HardState;
 use nbd_model::{ChunkIndex, LogIndex};
-use nbd_store::{ReadError, WantedBlock};
+use nbd_store::{ChunkHistory, ReadError, WantedBlock};
 
 use crate::common::branches::{
     SIZE, Step, Store, block, catch_up, resync, resync_under_load, trim, whole,
@@ -141,5 +141,26 @@ fn another_thread_reads_a_clone_while_its_parent_is_freed() {
             is_done.store(true, Ordering::Relaxed);
             result.unwrap();
         });
+    }
+}
+
+// Bug: no comparison noticed that a clone or its snapshot showed trimmed data again.
+#[test]
+fn a_missing_hole_row_is_found_and_restored() {
+    let trimmed = [whole(0, 0, 1), Step::CloneVolume(0), trim(1, 0, CHUNK)];
+    for later in [&[][..], &[Step::Snapshot(1), whole(1, 0, 2)]] {
+        let steps = [&trimmed, later, &[Step::Checkpoint]].concat();
+        let (mut store, peer) = (Store::after(&steps), Store::after(&steps));
+        let (key, upto) = ((store.volume(1), FIRST), peer.node.index);
+        let history = peer.node.reader.read_for_resync(key).unwrap();
+        let current = history.current.clone().filter(|image| !image.is_hole());
+        let partial = ChunkHistory { current, ..ChunkHistory::empty(key) };
+        assert!(store.node.checkpointer.restore_history(SHARD, upto, partial).unwrap());
+        assert!(store.check().is_err() && store.digests() == peer.digests());
+
+        assert!(store.node.reader.has_parents());
+        assert_eq!(store.missing_holes(&peer), [key], "{later:?}");
+        assert!(store.node.checkpointer.restore_history(SHARD, upto, history).unwrap());
+        assert_eq!((store.missing_holes(&peer), store.check()), (vec![], Ok(())));
     }
 }

@@ -11,8 +11,8 @@ use nbd_store::ChunkKey;
 
 use super::*;
 use crate::repair::resync::source::ChunkSource;
-use crate::repair::scrub::Differences;
 use crate::repair::scrub::snapshots::{Verdict, vote};
+use crate::repair::scrub::{Differences, holes};
 
 /// The tests use only these chunks.
 const CHUNKS: u64 = 4;
@@ -546,7 +546,7 @@ async fn a_comparison_finds_a_missing_version_and_a_third_replica_decides() {
     assert_eq!(vote(&node.reader, key, &source, &others).await.unwrap(), Verdict::Fine);
 
     lose_version(&node).await;
-    assert_eq!(differences().await, Differences { current: vec![], snapshots: vec![key] });
+    assert_eq!(differences().await, Differences { snapshots: vec![key], ..Differences::default() });
     assert_eq!(vote(&node.reader, key, &source, &[]).await.unwrap(), Verdict::Undecided);
     assert_eq!(
         vote(&node.reader, key, &source, &others).await.unwrap(),
@@ -564,4 +564,27 @@ async fn a_comparison_finds_a_missing_version_and_a_third_replica_decides() {
 
     lose_version(&leader.node).await;
     assert_eq!(vote(&node.reader, key, &source, &others).await.unwrap(), Verdict::TheirsIsWrong);
+}
+
+// Bug: the digests were equal, so the clone kept showing data that a client had trimmed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_comparison_finds_a_missing_hole_row() {
+    let mut leader = Leader::with_versions().await;
+    leader.clone_oldest();
+    leader.trim(0);
+    leader.node.checkpoints.attempt().await;
+    let (node, third, key) = (leader.follower(2).await, leader.follower(3).await, leader.key(0));
+    let (source, others) = (client(&leader.node, 1).await, [client(&third, 3).await]);
+    let comparer = Comparer { peers: peers(), checkpoints: node.checkpoints.clone() };
+    assert_eq!(comparer.differing(&node.reader, &source).await.unwrap(), Differences::default());
+
+    let upto = node.reader.applied();
+    node.checkpoints.discard_chunks(SHARD, upto.into(), vec![key]).await.unwrap();
+    assert_eq!(comparer.differing(&node.reader, &source).await.unwrap().holes, [key]);
+    assert_eq!(holes::vote(&node.reader, key, &source, &[]).await.unwrap(), Verdict::Undecided);
+    let verdict = holes::vote(&node.reader, key, &source, &others).await.unwrap();
+    assert_eq!(verdict, Verdict::MineIsWrong(upto));
+    let repairer = node.repairer(node.addresses.clone());
+    assert!(repairer.restore_history(&node.reader, &source, key, upto).await.unwrap());
+    leader.assert_equal(&node);
 }
