@@ -16,6 +16,7 @@
 //! - [`writer`]: [`LogWriter::append`], the write path.
 //! - [`pool`]: [`SegmentPool`], which creates, frees and recycles segment files.
 //! - [`reader`]: [`LogReader`], which reads entry data from the cache or from files.
+//! - [`slots`]: [`LogSlots`], the slots of the data file that hold large payloads.
 //! - [`recovery`]: [`Log::open`], which distinguishes a torn tail from damage inside the log.
 //! - [`error`]: error types.
 //!
@@ -25,6 +26,8 @@
 //! - Live segments have consecutive sequence numbers.
 //! - The position of acknowledged data is never reused.
 //! - A segment file is overwritten only after a durable batch or header records it as freed.
+//!   The same holds for the slots to which the segment refers.
+//! - A batch is written only after the slots to which it refers are durable.
 
 mod cache;
 pub mod error;
@@ -34,6 +37,8 @@ pub mod pool;
 pub mod reader;
 pub mod record;
 pub mod recovery;
+mod references;
+pub mod slots;
 pub mod writer;
 
 pub use error::{AppendError, LogOpenError, LogReadError, OptionsError, RecoveryFinding};
@@ -45,4 +50,5 @@ pub use record::{
     ScannedRecord,
 };
 pub use recovery::Log;
+pub use slots::LogSlots;
 pub use writer::LogWriter;

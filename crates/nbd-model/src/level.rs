@@ -25,8 +25,12 @@ impl FormatLevel {
     /// 22 on.
     pub const SNAPSHOTS: Self = Self(4);
 
+    /// Adds log batches whose large payloads lie in the data file: `meta.redb` 7 and shard
+    /// snapshot 6.
+    pub const DIRECT_WRITES: Self = Self(5);
+
     /// The highest level that this release supports.
-    pub const LATEST: Self = Self::SNAPSHOTS;
+    pub const LATEST: Self = Self::DIRECT_WRITES;
 
     /// A level for tests of upgrades, which no release supports.
     pub const TRIAL: Self = Self::LATEST.next();

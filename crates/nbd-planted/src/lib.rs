@@ -188,6 +188,28 @@ faults! {
         /// A resync stores chunks that the source has read after a later flatten.
         FlattenUnnoticed = "flatten-unnoticed",
     }
+
+    /// The faults of direct writes that `nbd-sim` finds, with their names.
+    OF_DIRECT_WRITES {
+        /// An entry counts as stored although its slots were not synced.
+        DataNotSynced = "data-not-synced",
+        /// The log gets a slot that still holds a chunk.
+        DirectInPlace = "direct-in-place",
+        /// A checkpoint overwrites blocks of a slot to which the log refers.
+        LogSlotOverwritten = "log-slot-overwritten",
+        /// A restart treats the slots to which only the log refers as free.
+        ReferencesForgotten = "references-forgotten",
+        /// A batch is written before its slots, so recovery can find it without its payload.
+        BatchBeforePayload = "batch-before-payload",
+    }
+
+    /// The faults of direct writes that only the tests of `nbd-store` find, with their names.
+    OF_SLOT_RESERVE {
+        /// The log gets the last free slots, so its chunks cannot move on a full disk.
+        DirectWhenFull = "direct-when-full",
+        /// The log gets slots although earlier programs can still open the directory.
+        DirectUnprepared = "direct-unprepared",
+    }
 }
 
 #[cfg(feature = "planted-faults")]

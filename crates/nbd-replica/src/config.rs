@@ -84,6 +84,11 @@ pub struct Tuning {
     #[arg(long, env = "NBD_CHECKPOINT_LOG_BYTES", default_value = "256MiB", value_name = "SIZE")]
     pub checkpoint_log_bytes: ByteSize,
 
+    /// Store the whole 64 KiB chunks of a log write directly in the data file, if they total this
+    /// size. This saves a copy, and costs a second flush. Use 1MiB for hard disks; 0 turns it off.
+    #[arg(long, env = "NBD_DIRECT_WRITE_BYTES", default_value = "128KiB", value_name = "SIZE")]
+    pub direct_write_bytes: ByteSize,
+
     /// Space to keep free on the file system. Writes that would allocate this space are refused.
     #[arg(long, env = "NBD_SPACE_RESERVE", default_value = "256MiB", value_name = "SIZE")]
     pub space_reserve: ByteSize,
@@ -171,7 +176,7 @@ impl Tuning {
     }
 
     /// Returns the name and the command-line value of each flag.
-    fn settings(&self) -> [(&'static str, String); 17] {
+    fn settings(&self) -> [(&'static str, String); 18] {
         [
             ("connections-max", self.connections_max.to_string()),
             ("request-bytes-max", self.request_bytes_max.to_string()),
@@ -179,6 +184,7 @@ impl Tuning {
             ("log-bytes-max", self.log_bytes_max.to_string()),
             ("log-cache-bytes", self.log_cache_bytes.to_string()),
             ("checkpoint-log-bytes", self.checkpoint_log_bytes.to_string()),
+            ("direct-write-bytes", self.direct_write_bytes.to_string()),
             ("space-reserve", self.space_reserve.to_string()),
             ("log-retention-bytes", self.log_retention_bytes.to_string()),
             ("read-mode", self.read_mode.to_string()),
@@ -411,6 +417,7 @@ fn check_sizes(tuning: &Tuning) -> Result<(), InvalidConfig> {
     let checkpoint = tuning.checkpoint_log_bytes;
     let half = log.bytes() / 2;
     in_range("--checkpoint-log-bytes", checkpoint, MIB, half, "1MiB to half of --log-bytes-max")?;
+    in_range("--direct-write-bytes", tuning.direct_write_bytes, 0, 4 * MIB, "0 to 4MiB")?;
     let flatten = tuning.flatten_bytes_per_second;
     in_range("--flatten-bytes-per-second", flatten, MIB, u64::MAX, "at least 1MiB")?;
     let resync = tuning.resync_bytes_per_second;

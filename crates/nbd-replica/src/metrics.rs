@@ -17,6 +17,7 @@
 //! | `raft_role` | `shard` | 1 on the leader, otherwise 0 |
 //! | `raft_term`, `raft_committed`, `raft_applied` | `shard` | current term and indexes |
 //! | `checkpoint_seconds` | | duration of a checkpoint |
+//! | `log_slot_bytes` | | bytes of the data file that the log holds for direct writes |
 //! | `checkpoint_bytes_total` | | bytes flushed from the log to the data file |
 //! | `store_available_bytes` | | space for new data, excluding the reserve |
 //! | `store_disk_bytes` | | size of the file system of the data directory |
@@ -106,6 +107,7 @@ pub(crate) fn describe() {
     }
     for (name, help) in [
         ("log_live_bytes", "Size of the log's segments in use."),
+        ("log_slot_bytes", "Bytes of the data file that the log holds for direct writes."),
         ("log_max_bytes", "Limit of the log's size."),
         ("log_write_pending_seconds", "How long the current write of the log has been running."),
         ("raft_role", "1 if this replica leads the shard, else 0."),
@@ -292,6 +294,7 @@ pub(crate) struct CheckpointMetrics {
     bytes: Counter,
     live: Gauge,
     max: Gauge,
+    slots: Gauge,
     available: Gauge,
 }
 
@@ -302,6 +305,7 @@ impl CheckpointMetrics {
             bytes: counter!("checkpoint_bytes_total"),
             live: gauge!("log_live_bytes"),
             max: gauge!("log_max_bytes"),
+            slots: gauge!("log_slot_bytes"),
             available: gauge!("store_available_bytes"),
         }
     }
@@ -313,7 +317,8 @@ impl CheckpointMetrics {
     }
 
     /// Updates the gauges for log size and free space.
-    pub(crate) fn gauges(&self, segments: &SegmentPool, space: &SpaceGauge) {
+    pub(crate) fn gauges(&self, segments: &SegmentPool, space: &SpaceGauge, lent_slots: u64) {
+        self.slots.set(float(lent_slots * nbd_model::limits::CHUNK_BYTES));
         self.live.set(float(segments.live_bytes()));
         self.max.set(float(segments.bytes_max()));
         self.available.set(float(space.available_bytes()));

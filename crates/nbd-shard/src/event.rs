@@ -170,6 +170,8 @@ pub struct Actions<R> {
     pub commit_times: Vec<Duration>,
     /// The node's log should retain entries above this index.
     pub keep_above: Option<LogIndex>,
+    /// Whether this replica leads, and a follower may need retained entries. Reported periodically.
+    pub has_lagging_follower: Option<bool>,
     /// A checkpoint is needed soon, even if nothing has changed since the last one.
     pub checkpoint_wanted: bool,
     /// A committed entry needs a later release. The replica has stopped, and so must its node.
@@ -192,6 +194,7 @@ impl<R> Default for Actions<R> {
             sessions_ended: false,
             commit_times: Vec::new(),
             keep_above: None,
+            has_lagging_follower: None,
             checkpoint_wanted: false,
             unknown_entry: None,
         }

@@ -31,6 +31,7 @@
 //! # Invariants
 //!
 //! - A slot that a snapshot needs is neither overwritten nor retired.
+//! - A slot that the log holds is neither overwritten nor freed; see `log_slots.rs`.
 //! - A deleted parent is released only by the transaction that covers all changes that need it.
 //! - Data of the last durable transaction is overwritten only by blocks whose whole new content is
 //!   in the log, after that transaction's applied index.
@@ -44,6 +45,7 @@ mod batch;
 mod error;
 mod histories;
 mod inherit;
+mod log_slots;
 mod prepare;
 mod receive;
 mod reclaim;
@@ -171,6 +173,8 @@ pub struct Checkpointer {
     receiving: BTreeMap<ShardId, ResyncState>,
     /// The source whose chunks the open transaction takes; see `sources.rs`.
     source: Option<(ShardId, SourceIndexes)>,
+    /// See [`Checkpointer::demanded_slots`].
+    demanded_slots: u64,
     /// The file system cannot punch holes.
     cannot_punch: bool,
     /// The highest format level that this program supports.
@@ -221,6 +225,8 @@ struct TransactionState {
     /// Work items started plus chunks removed. `changes_max` limits this count.
     changes: usize,
     changes_max: usize,
+    /// Only a checkpoint may use the slots that are set aside for the log, because it ends loans.
+    is_checkpoint: bool,
     /// The data file cannot grow any further.
     is_full: bool,
     /// Whether the disk has space for new hole rows. `None` until the first one is needed.
@@ -278,6 +284,7 @@ impl Checkpointer {
             reclaims: parts.reclaims,
             receiving,
             source: None,
+            demanded_slots: 0,
             cannot_punch: false,
             level_max: parts.level_max,
             faults,
@@ -379,7 +386,10 @@ impl Checkpointer {
         let mut report = CheckpointReport::default();
         // Even without changes, a checkpoint may free segments. They may hold only hard states, or
         // entries that are no longer retained.
-        if !freeze.shards.is_empty() || self.segments.could_free(&self.covered()) {
+        if !freeze.shards.is_empty()
+            || self.segments.could_free(&self.covered())
+            || self.segments.slots_need_checkpoint()
+        {
             self.gate.wait(self.replace_pins());
             self.changes_max()?;
             for (_, frozen) in &freeze.shards {
@@ -494,6 +504,7 @@ impl Checkpointer {
             let txn = self.base.database().write()?;
             let mut progress = TransactionState {
                 changes_max: self.changes_max()?,
+                is_checkpoint: true,
                 ..TransactionState::default()
             };
             self.place_all(&txn, &mut work, &mut deferred, &mut progress, pace, report)?;
@@ -582,6 +593,7 @@ impl Checkpointer {
             progress.partly_damaged_shards.extend(written.partly_damaged_shards);
             self.close(table);
             self.close_versions(versions);
+            self.refill_reserve()?;
             pace(bytes);
         }
         Ok(())

@@ -18,6 +18,18 @@ pub const CHECKPOINT_BATCH_BYTES: u64 = 8 * 1024 * 1024;
 /// few system calls.
 pub const GROWTH_SLOTS: u64 = 1024;
 
+/// Slots in the log's reserve for each slot that the log has asked for since the last refill. The
+/// reserve must last while a sync delays the next refill. It is at most a quarter of the log.
+pub const RESERVE_PER_DEMAND: u64 = 8;
+
+/// The log gives its slots back if less than this share of the file system, plus the log's size, is
+/// usable. Must exceed the 5 % below which a leader deletes automatic snapshots.
+pub const RECALL_FREE_PERCENT: u64 = 6;
+
+/// Replicas that may share a disk and have the same pending changes. The log gets no slots from
+/// the space that these changes may need.
+pub const REPLICAS_PER_DISK: u64 = 5;
+
 /// Maximum number of slots whose space is returned in one step (256 MiB). During the step, the
 /// space is unusable and checkpoints wait.
 pub const RETURNED_SLOTS_MAX: u64 = 4096;

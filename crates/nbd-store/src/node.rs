@@ -5,7 +5,7 @@
 //!   identity    whose directory this is (see `identity`)
 //!   log/        the node log (see nbd-log)
 //!   meta.redb   chunk locations, volumes, sessions (see `chunk::database`)
-//!   data        checkpointed chunks, in slots of 64 KiB
+//!   data        chunks, in slots of 64 KiB
 //!   given-up-N  a replica of shard N that joins under a new id (see `given_up`)
 //!   superseded-N-R  replica R was left out when shard N was recovered (see `superseded`)
 //!   cluster-id  the cluster ID of a restored copy (see `assigned_id`)
@@ -22,11 +22,12 @@ use nbd_log::log::{
     HardState, Log, LogOpenError, LogOptions, LogPosition, LogReadError, LogReader, LogWriter,
     ScannedRecord, SegmentPool,
 };
-use nbd_model::limits::CHUNK_BYTES;
+use nbd_model::limits::{CHUNK_BYTES, to_usize};
 use nbd_model::{
     ClusterName, FormatLevel, LogIndex, MembershipChange, NodeName, ShardId, UnsupportedLevel,
     VolumeId,
 };
+use nbd_planted::{Fault, is_planted};
 use parking_lot::RwLock;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -51,7 +52,7 @@ use crate::shard::unknown::UnknownEntry;
 use crate::shard::{Shard, ShardWriter};
 use crate::space::SpaceGauge;
 
-pub(crate) const DATA_FILE: &str = "data";
+pub(crate) use nbd_log::log::slots::DATA_FILE;
 
 /// The settings of a node's store.
 #[derive(Debug, Clone)]
@@ -264,7 +265,8 @@ impl NodeStore {
         let StoreOptions { cluster, node, segment_bytes, .. } = &options;
         let identity = Identity::open(&*disk, cluster, node, *segment_bytes, &mut rng)?;
         let mut checkpoint = LastCheckpoint::open(&disk, &wanted, &options)?;
-        let (log, mut scans, end) = open_log(&disk, &options, &identity, rng, &checkpoint.records)?;
+        let (log, mut scans) = open_log(&disk, &options, &identity, rng, &checkpoint.records)?;
+        checkpoint.restore_loans(&log.segments)?;
         checkpoint.reconcile_with_log(&scans, &log.segments)?;
 
         let Log { writer: log, reader: log_reader, segments } = log;
@@ -273,7 +275,7 @@ impl NodeStore {
                 .map_err(io_error("query the free disk space"))?;
         let (space, dirty) = (Arc::new(space), Arc::new(DirtyLog::default()));
         let replayed = scans.values().filter_map(ShardScan::first_position).min();
-        dirty.start(replayed.unwrap_or(end));
+        dirty.start(replayed.unwrap_or_else(|| segments.next_position()));
 
         let LastCheckpoint { base, records, mut metadata, slots, reclaims } = checkpoint;
         let members = metadata.iter().map(|(id, of)| (*id, Arc::clone(&of.members))).collect();
@@ -421,9 +423,18 @@ impl LastCheckpoint {
         let records = contents.shards.iter().copied().collect();
         Ok(Self { base, records, metadata: Metadata::by_shard(contents)?, slots, reclaims })
     }
-}
 
-impl LastCheckpoint {
+    /// Keeps the allocator away from the slots to which the log refers.
+    fn restore_loans(&mut self, segments: &SegmentPool) -> Result<(), LogReadError> {
+        for slot in segments.slots().in_use() {
+            if !is_planted(Fault::ReferencesForgotten) && !self.slots.restore_loan(slot) {
+                let (offset, len) = (slot * CHUNK_BYTES, to_usize(CHUNK_BYTES));
+                return Err(LogReadError::Damaged { file: DATA_FILE.to_owned(), offset, len });
+            }
+        }
+        Ok(())
+    }
+
     /// Stores the votes found in the log, and marks the checkpointed part of the log as freeable.
     /// Otherwise a log full of old entries would block appends, and nothing would trigger a
     /// checkpoint. Frees no segment yet, because followers may need the entries.
@@ -455,14 +466,14 @@ impl LastCheckpoint {
     }
 }
 
-/// Opens and scans the log. Also returns the approximate end position.
+/// Opens and scans the log.
 fn open_log(
     disk: &Arc<dyn Disk>,
     options: &StoreOptions,
     identity: &Identity,
     rng: StdRng,
     records: &BTreeMap<ShardId, ShardRecord>,
-) -> Result<(Log, BTreeMap<ShardId, ShardScan>, LogPosition), OpenError> {
+) -> Result<(Log, BTreeMap<ShardId, ShardScan>), OpenError> {
     let mut scans: BTreeMap<_, _> =
         records.iter().map(|(id, record)| (*id, ShardScan::new(*id, *record))).collect();
     let mut foreign = None;
@@ -514,7 +525,7 @@ fn open_log(
                 let first = scans.get(shard).and_then(ShardScan::tail_begins);
                 log.segments.set_tail_start(*shard, record.applied, first.unwrap_or(end));
             }
-            Ok((log, scans, end))
+            Ok((log, scans))
         }
     }
 }

@@ -19,7 +19,6 @@
 
 use bytes::{Bytes, BytesMut};
 use nbd_log::log::{EntryKind, HardState, LogPosition, LogReadError, LogReader, ScannedEntry};
-use nbd_model::checksum::crc32c;
 use nbd_model::limits::to_usize;
 use nbd_model::{Formation, LogIndex, Membership, MembershipChange, ShardId, Term};
 
@@ -154,7 +153,7 @@ impl ShardScan {
             return;
         }
         let (index, term, kind, len) = (entry.index, entry.term, entry.kind, entry.data.len());
-        let location = EntryLocation { index, term, kind, position, len, crc: crc32c(entry.data) };
+        let location = EntryLocation { index, term, kind, position, len, crc: entry.crc };
         match self.entries.first().and_then(|first| index.0.checked_sub(first.index.0)) {
             Some(nth) if nth <= self.entries.len() as u64 => {
                 if let Some(known) = self.entries.get_mut(to_usize(nth))
@@ -264,12 +263,13 @@ impl ShardScan {
         for entry in kept.iter().filter(|entry| entry.index > self.checkpoint.applied) {
             let EntryLocation { index, term, kind, position, len, crc } = *entry;
             let mut data = BytesMut::zeroed(len);
-            log.read_checked(position, &mut data, crc)?;
-            let data = data.freeze();
             if index > hard_state.commit {
-                tail.push(TailEntry { index, term, kind, data, position });
+                log.read_checked(position, &mut data, crc)?;
+                tail.push(TailEntry { index, term, kind, data: data.freeze(), position });
                 continue;
             }
+            log.read_commands(position, &mut data, crc)?;
+            let data = data.freeze();
             let applied = EntryContent::of(kind, &data, decode_change);
             // Clients already have these outcomes, or will repeat their requests.
             let _outcomes = writer.apply(index, term, applied, position)?;

@@ -9,6 +9,8 @@
 #[path = "crash/branches.rs"]
 mod branches;
 mod common;
+#[path = "crash/direct_writes.rs"]
+mod direct_writes;
 #[path = "crash/snapshots.rs"]
 mod snapshots;
 

@@ -109,6 +109,11 @@ impl Services {
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
         let node = format!("n{machine}").parse()?;
+        // Damage to a slot of the log can cause a rebuild, which only `DamagedLog` may do here.
+        let damage = [Fault::BitFlip, Fault::BadSector, Fault::DamagedRange];
+        let damages_slots = damage.iter().any(|fault| records.scenario.faults.contains(fault));
+        let direct_write_bytes = if damages_slots { "0" } else { "64KiB" }.parse()?;
+        let tuning = Tuning { direct_write_bytes, ..tuning };
         let config = nbd_replica::Config::new(self.cluster, node, "/".into(), tuning)?;
         let config = config.with_traces(self.traces).with_isolation_exit("5s".parse()?)?;
         let config =

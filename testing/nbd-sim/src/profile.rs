@@ -228,6 +228,9 @@ pub struct Profile {
     pub reads_ppm: u32,
     /// Probability that a request may be long, in parts per million.
     pub long_writes_ppm: u32,
+    /// Probability that a write is extended to whole chunks, in parts per million. Only runs with
+    /// such writes reach the format level of direct writes.
+    pub large_writes_ppm: u32,
     /// Probability that a mutation trims a whole chunk, in parts per million.
     pub chunk_trims_ppm: u32,
     /// Leaders answer reads in pieces that end at multiples of this number of sectors.
@@ -318,6 +321,7 @@ impl Profile {
             think_max: rng.span(MILLISECOND, 60 * MILLISECOND),
             reads_ppm: rng.random_range(200_000..=700_000),
             long_writes_ppm: if rng.chance(200_000) { 400_000 } else { 30_000 },
+            large_writes_ppm: 0,
             chunk_trims_ppm: 0,
             piece_sectors: PIECE_SECTORS,
             read_modes: vec![if rng.chance(200_000) { ReadMode::Quorum } else { ReadMode::Lease }],
@@ -351,7 +355,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 30] = [
+    pub const NAMES: [&'static str; 31] = [
         "calm",
         "elections",
         "cut",
@@ -382,6 +386,7 @@ impl Profile {
         "snapshots",
         "histories",
         "flattens",
+        "direct",
     ];
 
     /// Returns a profile that focuses on one scenario. The seed determines the other parameters.
@@ -418,6 +423,7 @@ impl Profile {
     /// | `snapshots` | many snapshots and clones while nodes lose power in checkpoints |
     /// | `histories` | snapshots and clones come and go while a replica copies them |
     /// | `flattens` | clones are flattened during resyncs, which the log may overtake |
+    /// | `direct` | large and small writes while nodes lose power, and followers lag |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {
         let mut rng = Streams::new(seed).of(Purpose::Profile);

@@ -25,6 +25,7 @@ mod catch_up;
 mod clients;
 mod contents;
 mod damage;
+mod direct_writes;
 mod disks;
 mod event;
 mod front;

@@ -11,14 +11,17 @@ use nbd_sim::seeds;
 ///
 /// A change of the product or the simulation can make a seed pass. The test then searches the next
 /// seeds, and prints the one that fails. Enter that seed here, to keep the test quick.
-const CASES: [(&str, &str, u64); 36] = [
+const CASES: [(&str, &str, u64); 41] = [
     ("ack-before-persist", "elections", 7),
+    ("batch-before-payload", "direct", 1),
     ("change-reported-early", "successors", 514),
     ("checkpoint-while-installing", "transfers", 2),
     ("copied-chunk-deleted", "trims", 8),
     ("copying-voter-counted", "removals", 6),
     ("damaged-entry-needed", "damages", 3),
+    ("data-not-synced", "direct", 1),
     ("deleted-chunks-kept", "volumes", 1),
+    ("direct-in-place", "direct", 1),
     ("earlier-leader-unanswered", "returns", 5),
     ("epoch-at-admission-only", "sessions", 4),
     ("foreign-lease-ignored", "modes", 3),
@@ -30,6 +33,7 @@ const CASES: [(&str, &str, u64); 36] = [
     ("log-freed-before-sync", "log", 5),
     ("log-not-kept-for-resync", "steady", 1),
     ("log-queue-unbounded", "queues", 7),
+    ("log-slot-overwritten", "direct", 1),
     ("lost-block-stops-resync", "losses", 7),
     ("misread-log-cut", "misreads", 4),
     ("no-result-window", "sessions", 3),
@@ -40,6 +44,7 @@ const CASES: [(&str, &str, u64); 36] = [
     ("partial-read-restarted", "sessions", 6),
     ("payload-unverified", "payloads", 1),
     ("persisted-without-payload", "elections", 1),
+    ("references-forgotten", "direct", 1),
     ("replay-reordered", "sessions", 3),
     ("replay-without-resume", "sessions", 3),
     ("shrunk-bytes-kept", "volumes", 1),
@@ -85,8 +90,10 @@ fn every_planted_fault_is_detected() {
         let (_, plant) = Plant::all().find(|(of, _)| *of == name).expect("the fault exists");
         let takes_snapshots = SNAPSHOT_CASES.iter().any(|(of, ..)| *of == name);
         let draw = |seed| {
-            let profile = Profile::named(profile, seed).expect("the profile exists");
-            if takes_snapshots { profile } else { profile.without_snapshots() }
+            let drawn = Profile::named(profile, seed).expect("the profile exists");
+            let large_writes_ppm = if profile == "direct" { drawn.large_writes_ppm } else { 0 };
+            let snapshots = drawn.snapshots.filter(|_| takes_snapshots);
+            Profile { large_writes_ppm, snapshots, ..drawn }
         };
         let Some((seed, failure)) = first_failure(plant, first, draw) else {
             missed.push(format!("{name}: not detected in {SEEDS} seeds of {profile}"));

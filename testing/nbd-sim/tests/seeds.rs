@@ -42,7 +42,7 @@ fn the_trace_names_events_and_nodes() {
 #[test]
 fn a_run_uses_snapshots_and_clones() {
     let profile = Profile::named("snapshots", 1).expect("the profile exists");
-    let counts = run(1, profile, Plant::Nothing, false).counts;
+    let counts = run(1, Profile { large_writes_ppm: 0, ..profile }, Plant::Nothing, false).counts;
     for what in [
         "snapshots taken",
         "snapshots deleted",
@@ -82,7 +82,8 @@ fn an_early_removal_is_final() {
 #[test]
 fn a_run_with_many_concurrent_requests_is_decided() {
     let seed = 3_284_023_561;
-    let outcome = run(seed, Profile::draw(seed), Plant::Nothing, false);
+    let profile = Profile { large_writes_ppm: 0, ..Profile::draw(seed) };
+    let outcome = run(seed, profile, Plant::Nothing, false);
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 

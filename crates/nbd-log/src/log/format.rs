@@ -60,6 +60,7 @@ use nbd_model::checksum::crc32c;
 use nbd_model::{LogIndex, ShardId, Term};
 
 use super::record::{EntryKind, HardState, Record, ScannedEntry, ScannedRecord};
+use super::references::{Reference, checksum, chunks_within};
 use crate::io::AlignedBuf;
 use crate::limits::{BATCH_BYTES_MAX, BLOCK_BYTES};
 
@@ -74,6 +75,7 @@ pub const RECORD_HEADER_BYTES: usize = 32;
 
 const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"CBLOGSEG");
 const BATCH_MAGIC: u64 = u64::from_le_bytes(*b"CBLOGBAT");
+const REFERENCES_MAGIC: u64 = u64::from_le_bytes(*b"CBLOGREF");
 const TYPE_HARD_STATE: u8 = 1;
 const TYPE_ENTRY: u8 = 2;
 
@@ -176,6 +178,8 @@ pub struct BatchHeader {
     pub body_bytes: u32,
     /// Checksum of all records.
     pub body_crc: u32,
+    /// Some chunks of the records lie in the data file; `references.rs` has the format.
+    pub has_references: bool,
 }
 
 impl BatchHeader {
@@ -184,7 +188,7 @@ impl BatchHeader {
     pub fn encode(&self) -> [u8; BATCH_HEADER_BYTES] {
         let mut bytes = [0; BATCH_HEADER_BYTES];
         let longs = [
-            BATCH_MAGIC,
+            if self.has_references { REFERENCES_MAGIC } else { BATCH_MAGIC },
             self.nonce,
             self.segment_seq,
             self.number,
@@ -207,7 +211,8 @@ impl BatchHeader {
     /// or if the batch would exceed the size limit.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        if !is_valid_header(bytes, BATCH_MAGIC) {
+        let has_references = is_valid_header(bytes, REFERENCES_MAGIC);
+        if !has_references && !is_valid_header(bytes, BATCH_MAGIC) {
             return None;
         }
         let header = Self {
@@ -220,6 +225,7 @@ impl BatchHeader {
             records: u32_at(bytes, 52),
             body_bytes: u32_at(bytes, 56),
             body_crc: u32_at(bytes, 60),
+            has_references,
         };
         (header.len() <= BATCH_BYTES_MAX).then_some(header)
     }
@@ -253,10 +259,8 @@ impl Record<'_> {
         }
     }
 
-    /// Appends the record to `buf`. Returns the offset of an entry's data, or of a hard state's
-    /// record.
-    pub(super) fn encode(&self, buf: &mut AlignedBuf) -> usize {
-        let start = buf.len();
+    /// Encodes the record without an entry's data.
+    pub(super) fn encode_header(&self) -> [u8; RECORD_HEADER_BYTES] {
         let (kind, shard, fields) = match self {
             Self::HardState(shard, state) => {
                 ([TYPE_HARD_STATE, 0], shard, [state.term.0, state.vote, state.commit.0])
@@ -272,22 +276,19 @@ impl Record<'_> {
         for (n, field) in fields.into_iter().enumerate() {
             header[8 * (n + 1)..8 * (n + 2)].copy_from_slice(&field.to_le_bytes());
         }
-        buf.extend_from_slice(&header);
-        match self {
-            Self::HardState(..) => start,
-            Self::Entry(entry) => {
-                buf.extend_from_slice(entry.data);
-                start + RECORD_HEADER_BYTES
-            }
-        }
+        header
     }
 }
 
-/// Parses the first record in `body`, or returns `None` if it is malformed.
+/// Parses the record at offset `at` of `records`, or returns `None` if it is malformed.
 ///
 /// Returns the record, the offset of an entry's data (0 for a hard state), and the encoded length.
-#[must_use]
-pub fn parse_record(body: &[u8]) -> Option<(ScannedRecord<'_>, usize, usize)> {
+pub(super) fn parse_record<'a>(
+    records: &'a [u8],
+    at: usize,
+    references: &[Reference],
+) -> Option<(ScannedRecord<'a>, usize, usize)> {
+    let body = &records[at..];
     let header = body.get(..RECORD_HEADER_BYTES)?;
     let shard = ShardId(u32_at(header, 4));
     let [first, second, third] = [8, 16, 24].map(|at| u64_at(header, at));
@@ -300,7 +301,9 @@ pub fn parse_record(body: &[u8]) -> Option<(ScannedRecord<'_>, usize, usize)> {
             let kind = EntryKind::from_u8(kind)?;
             let data = body[RECORD_HEADER_BYTES..].get(..usize::try_from(third).ok()?)?;
             let (term, index) = (Term(first), LogIndex(second));
-            let entry = ScannedEntry { shard, index, term, kind, data };
+            let chunks = chunks_within(references, at + RECORD_HEADER_BYTES, data.len());
+            let entry =
+                ScannedEntry { shard, index, term, kind, data, crc: checksum(data, chunks) };
             let bytes = RECORD_HEADER_BYTES + data.len();
             Some((ScannedRecord::Entry(entry), RECORD_HEADER_BYTES, bytes))
         }

@@ -25,6 +25,8 @@
 //! The token of an ended epoch can only be cloned from a pin. Once its reference count has dropped
 //! to one, the count cannot rise again.
 
+mod slots;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
@@ -37,6 +39,7 @@ use parking_lot::Mutex;
 use super::error::LogReadError;
 use super::options::LogOptions;
 use super::record::{HardState, LogPosition};
+use super::slots::LogSlots;
 use crate::io::{AlignedBuf, Disk, DiskFile, OpenMode, is_out_of_space};
 use crate::limits::SCAN_BYTES;
 
@@ -55,6 +58,7 @@ pub struct SegmentPool {
     /// Each shard's last durable hard state since the log was opened. The writer updates this map
     /// before it writes the next batch.
     hard_states: Mutex<BTreeMap<ShardId, HardState>>,
+    slots: LogSlots,
 }
 
 /// Keeps segments readable, see [`super::LogReader::pin`]. Clones hold the same segments.
@@ -149,7 +153,12 @@ struct FreedSegments {
 }
 
 impl SegmentPool {
-    pub(super) fn new(disk: Arc<dyn Disk>, options: LogOptions, found: RecoveredSegments) -> Self {
+    pub(super) fn new(
+        disk: Arc<dyn Disk>,
+        options: LogOptions,
+        found: RecoveredSegments,
+        slots: LogSlots,
+    ) -> Self {
         let RecoveredSegments { live, active_end, spares, next_file } = found;
         let files = (live.len() + spares.len()) as u64;
         let state = PoolState {
@@ -166,7 +175,7 @@ impl SegmentPool {
             next_file,
         };
         let (creating, hard_states) = (Mutex::new(()), Mutex::default());
-        Self { disk, options, state: Mutex::new(state), creating, hard_states }
+        Self { disk, options, state: Mutex::new(state), creating, hard_states, slots }
     }
 
     /// Prefills a spare segment if there is none and the log is below its maximum size. Returns

@@ -105,8 +105,10 @@ pub struct ScannedEntry<'a> {
     pub term: Term,
     /// The Raft entry type.
     pub kind: EntryKind,
-    /// The payload.
+    /// The payload, with zeroes in place of the chunks that lie in the data file.
     pub data: &'a [u8],
+    /// CRC32C of the payload as it was appended.
+    pub crc: u32,
 }
 
 /// Fingerprint of a log's cluster, node and data directory. Every segment stores the fingerprint,

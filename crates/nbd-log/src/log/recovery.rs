@@ -12,6 +12,8 @@
 //! 5. Repeat the last write. The previous process may have left it only in the page cache, and the
 //!    kernel may report a failed sync only once. If the disk is too full for the write, verify the
 //!    bytes by reading them from the disk.
+//! 6. Replace a torn batch with references by an empty batch. The torn batch's slots are free now,
+//!    and a torn repetition of its records could otherwise supply its missing sectors.
 //!
 //! Only one batch is in flight at a time, so recovery never truncates acknowledged data. The
 //! exception is bit rot in the very last batch, which is indistinguishable from a torn write.
@@ -26,7 +28,7 @@ use std::sync::Arc;
 use rand::Rng;
 
 use super::cache::EntryCache;
-use super::error::{LogOpenError, RecoveryFinding};
+use super::error::{AppendError, LogOpenError, RecoveryFinding};
 use super::format::{FORMAT_VERSION, ParsedSegmentHeader, SegmentHeader, parse_record};
 use super::options::LogOptions;
 use super::pool::{
@@ -35,6 +37,8 @@ use super::pool::{
 };
 use super::reader::LogReader;
 use super::record::{LogIdentity, LogPosition, ScannedRecord};
+use super::references::{self, Extent};
+use super::slots::LogSlots;
 use super::writer::{ActiveSegment, LogWriter, RecoveredTail};
 use crate::io::{AlignedBuf, Disk, DiskFile, OpenMode, is_out_of_space};
 use crate::limits::BLOCK_BYTES;
@@ -102,18 +106,29 @@ impl Log {
         options.validate()?;
         let (found, next_file) = find_segments(&*disk, identity, &options)?;
         let (live, spares) = classify_segments(found)?;
-        let (tail, live) = replay(live, visitor)?;
+        let mut extents = VecDeque::new();
+        let (tail, segments) = replay(&live, visitor, &mut extents)?;
         disk.sync_dir(LOG_DIR).map_err(|e| io_error("sync", LOG_DIR, e))?;
 
         let active_end = tail.active.as_ref().map_or(0, |active| active.end);
+        let has_torn_references = match live.last() {
+            Some(newest) => newest.scan().has_references_at(active_end)?,
+            None => false,
+        };
         // The pool assumes that a durable header records the first segment in `live` as the oldest
         // live one. This holds, because `classify_segments` read that number from durable headers.
-        let found = RecoveredSegments { live, active_end, spares, next_file };
-        let pool = SegmentPool::new(disk, options, found);
-        let segments = Arc::new(pool);
+        let found = RecoveredSegments { live: segments, active_end, spares, next_file };
+        let slots = LogSlots::new(Arc::clone(&disk), extents);
+        let segments = Arc::new(SegmentPool::new(disk, options, found, slots));
         let cache = Arc::new(EntryCache::new(options.cache_bytes_max));
         let reader = LogReader::new(Arc::clone(&segments), Arc::clone(&cache));
-        let writer = LogWriter::new(Arc::clone(&segments), cache, rng, identity, tail);
+        let mut writer = LogWriter::new(Arc::clone(&segments), cache, rng, identity, tail);
+        // A full disk must not prevent the start. The next append then replaces the torn batch.
+        if has_torn_references
+            && let Err(AppendError::Write { file, source }) = writer.write_empty_batch()
+        {
+            return Err(io_error("write", &file, source));
+        }
         Ok(Self { writer, reader, segments })
     }
 }
@@ -298,8 +313,9 @@ fn classify_segments(
 
 /// Reads the live segments in order, and ensures that all recovered records are durable.
 fn replay(
-    live: Vec<LiveSegment>,
+    live: &[LiveSegment],
     visitor: Visitor<'_>,
+    extents: &mut VecDeque<Extent>,
 ) -> Result<(RecoveredTail, VecDeque<Segment>), LogOpenError> {
     let (Some(oldest), Some(newest)) = (live.first(), live.last()) else {
         let tail = RecoveredTail { active: None, next_batch: 1 };
@@ -309,9 +325,9 @@ fn replay(
     let mut end = ScanEnd { next_batch, last_start: 0, end: 0, records: 0 };
     let mut segments = VecDeque::with_capacity(live.len());
     let mut before: Option<&LiveSegment> = None;
-    for segment in &live {
+    for segment in live {
         check_continuity(before, segment, &end)?;
-        let indexes = read_batches(segment, &mut end, visitor)?;
+        let indexes = read_batches(segment, &mut end, visitor, extents)?;
         let (name, file) = (Arc::clone(&segment.name), Arc::clone(&segment.file));
         let rewritten = indexes.clone();
         segments.push_back(Segment { seq: segment.header.seq, name, file, indexes });
@@ -373,20 +389,27 @@ fn read_batches(
     segment: &LiveSegment,
     end: &mut ScanEnd,
     visitor: Visitor<'_>,
+    extents: &mut VecDeque<Extent>,
 ) -> Result<IndexRanges, LogOpenError> {
     let mut indexes = IndexRanges::new();
-    let mut scan = segment.scan();
+    let (mut scan, mut expanded) = (segment.scan(), Vec::new());
     (end.last_start, end.end) = (0, BLOCK);
-    while let Some(Batch { header, body_at, body }) = scan.batch(end.end, end.next_batch)? {
+    while let Some(batch) = scan.batch(end.end, end.next_batch)? {
+        let Batch { header, body_at, mut body, references } = batch;
         let body_start = segment.header.seq * segment.header.segment_bytes + body_at;
+        if header.has_references {
+            references::expand(body, &references, &mut expanded);
+            body = &expanded;
+            extents.extend(references::extents(&references, body_start, body.len()));
+        }
         let bad = |at: usize, found| {
             let expected = RecoveryFinding::Records(header.records);
             damaged(&segment.name, body_at + at as u64, expected, found)
         };
         let (mut at, mut records) = (0, 0);
         while at < body.len() {
-            let (record, data_at, bytes) =
-                parse_record(&body[at..]).ok_or_else(|| bad(at, RecoveryFinding::BadRecord))?;
+            let (record, data_at, bytes) = parse_record(body, at, &references)
+                .ok_or_else(|| bad(at, RecoveryFinding::BadRecord))?;
             if let ScannedRecord::Entry(entry) = record {
                 include(&mut indexes, entry.shard, entry.index);
             }

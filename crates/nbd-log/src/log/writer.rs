@@ -1,5 +1,7 @@
 //! Appends records to the log in batches.
 
+mod direct;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
@@ -7,13 +9,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use nbd_model::checksum::crc32c;
+use nbd_planted::{Fault, is_planted};
 use rand::Rng;
 
 use super::cache::EntryCache;
 use super::error::AppendError;
-use super::format::{BATCH_HEADER_BYTES, BatchHeader, SegmentHeader, batch_bytes};
+use super::format::{
+    BATCH_HEADER_BYTES, BatchHeader, RECORD_HEADER_BYTES, SegmentHeader, batch_bytes,
+};
 use super::pool::{IndexRanges, Segment, SegmentPool, SpareSegment, TakeError, include};
 use super::record::{LogIdentity, LogPosition, Record};
+use super::references::{encode_body, extents};
+use super::slots::DATA_FILE;
 use crate::io::{AlignedBuf, DiskFile, is_out_of_space};
 use crate::limits::{BATCH_BYTES_MAX, BLOCK_BYTES};
 
@@ -35,6 +42,8 @@ pub struct LogWriter {
     /// Writing the last batch failed on a full disk, but the batch may be stored anyway. Another
     /// batch must replace it before a rotation, or recovery would find its number twice.
     has_refused_batch: bool,
+    /// The slots to which refused batches refer. They keep their content until the replacement.
+    refused_slots: Vec<u64>,
     /// Number of the next batch. All batches below it are durable.
     next_batch: u64,
     /// The buffer for encoding a batch, reused across calls.
@@ -83,6 +92,7 @@ impl LogWriter {
             spares: VecDeque::new(),
             rotating: false,
             has_refused_batch: false,
+            refused_slots: Vec::new(),
             next_batch,
             staging: AlignedBuf::new(),
             failed: false,
@@ -93,7 +103,8 @@ impl LogWriter {
     /// position is that of its data; a hard state's position is that of its record.
     ///
     /// A call is one device write, unless the records exceed [`BATCH_BYTES_MAX`] or the rest of the
-    /// segment. In that case a crash may keep only a prefix of the records.
+    /// segment. In that case a crash may keep only a prefix of the records. A direct write (see
+    /// [`super::slots`]) adds a write to the data file.
     ///
     /// After [`AppendError::Write`], every append fails. After [`AppendError::NoSpace`], a prefix
     /// may be on disk, so each shard's next append must begin with the same records.
@@ -198,7 +209,7 @@ impl LogWriter {
         if !is_recorded_free(self) || self.has_refused_batch {
             // Record on disk that this file was freed. Otherwise a crash during the overwrite would
             // look like the loss of a live segment. This batch also replaces a refused one.
-            self.write_batch(&[], &mut Vec::new())?;
+            self.write_empty_batch()?;
             assert!(is_recorded_free(self), "the closing batch records the spare as freed");
         }
         let spare = self.spares.pop_front().expect("one spare was taken for each rotation");
@@ -248,21 +259,29 @@ impl LogWriter {
         Ok(())
     }
 
+    /// Writes a batch without records, which needs one block.
+    pub(super) fn write_empty_batch(&mut self) -> Result<(), AppendError> {
+        self.write_batch(&[], &mut Vec::new())
+    }
+
     /// Writes one batch at the end of the active segment. The batch must fit.
     fn write_batch(
         &mut self,
         records: &[Record<'_>],
         positions: &mut Vec<LogPosition>,
     ) -> Result<(), AppendError> {
+        let references = self.write_chunks(records)?;
         let active = self.active.as_mut().expect("a segment is active before a batch");
-        let start = active.seq * self.pool.segment_bytes() + active.end;
+        let start = active.seq * self.pool.segment_bytes() + active.end + BATCH_HEADER_BYTES as u64;
         self.staging.clear();
         self.staging.extend_from_slice(&[0; BATCH_HEADER_BYTES]);
+        encode_body(records, &references, &mut self.staging);
+        let mut body_bytes = 0;
         for record in records {
-            let offset = record.encode(&mut self.staging) as u64;
-            positions.push(LogPosition(start + offset));
+            let skipped = if matches!(record, Record::Entry(_)) { RECORD_HEADER_BYTES } else { 0 };
+            positions.push(LogPosition(start + (body_bytes + skipped) as u64));
+            body_bytes += record.encoded_bytes();
         }
-        let body = &self.staging[BATCH_HEADER_BYTES..];
         let header = BatchHeader {
             nonce: active.nonce,
             segment_seq: active.seq,
@@ -271,20 +290,31 @@ impl LogWriter {
             oldest_live: self.pool.oldest_live().expect("the active segment is live"),
             block: u32::try_from(active.end / BLOCK).expect("segments are small enough"),
             records: u32::try_from(records.len()).expect("batches are small enough"),
-            body_bytes: u32::try_from(body.len()).expect("batches are small enough"),
-            body_crc: crc32c(body),
+            body_bytes: u32::try_from(body_bytes).expect("batches are small enough"),
+            body_crc: crc32c(&self.staging[BATCH_HEADER_BYTES..]),
+            has_references: !references.is_empty(),
         };
         self.staging[..BATCH_HEADER_BYTES].copy_from_slice(&header.encode());
         self.staging.pad_to_block();
-        let end = active.end + self.staging.len() as u64;
+        let end = active.end + header.len() as u64;
         assert!(end <= self.pool.segment_bytes(), "a batch stays inside its segment");
         if let Err(source) = active.file.write_durable_at(&self.staging, active.end) {
             let name = Arc::clone(&active.name);
             self.has_refused_batch = true;
+            self.refused_slots.extend(references.iter().map(|reference| reference.slot));
             return Err(self.fail(&name, source));
         }
-        self.has_refused_batch = false;
         active.end = end;
+        if std::mem::take(&mut self.has_refused_batch) {
+            self.pool.slots().lend(std::mem::take(&mut self.refused_slots));
+        }
+        if header.has_references {
+            self.pool.slots().record(extents(&references, start, body_bytes));
+            if is_planted(Fault::BatchBeforePayload) {
+                let synced = self.pool.slots().file().and_then(|file| file.sync());
+                synced.map_err(|error| self.fail(DATA_FILE, error))?;
+            }
+        }
         self.next_batch += 1;
         self.pool.record_batch(&indexes_of(records), end, header.oldest_live);
         Ok(())

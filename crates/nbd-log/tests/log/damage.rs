@@ -217,6 +217,7 @@ fn a_payload_cannot_pass_for_a_batch() {
         let mut data = BytesMut::zeroed(4096 - 100);
         for block in 3..10 {
             let header = BatchHeader {
+                has_references: false,
                 nonce,
                 segment_seq: 1,
                 number: 3,

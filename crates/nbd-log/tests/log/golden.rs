@@ -49,6 +49,7 @@ fn headers_round_trip_and_refuse_every_flipped_bit() {
         segment_bytes: SEGMENT,
     };
     let batch = BatchHeader {
+        has_references: false,
         nonce: 2,
         segment_seq: 1,
         number: 9,

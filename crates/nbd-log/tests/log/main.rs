@@ -4,6 +4,7 @@
 mod append;
 mod crash;
 mod damage;
+mod direct;
 mod file_disk;
 mod golden;
 mod model;

@@ -186,6 +186,7 @@ impl<'a> NodeContext<'a> {
             assigned_id,
             lock,
         } = store;
+        segments.slots().set_threshold(config.tuning.direct_write_bytes.bytes());
         let (log_handle, log_thread) = log_thread::spawn(
             &config.node,
             log,

@@ -2,7 +2,7 @@
 //!
 //! The thread flushes data from the log to the data file, and stores chunks from peers. It also
 //! prefills a spare log segment, measures free space, frees the slots of deleted snapshots, and
-//! returns unused space to the file system.
+//! returns unused space to the file system. It lends slots to the log for direct writes.
 //!
 //! A checkpoint runs when enough log has accumulated, or when dirty data reaches [`DIRTY_AGE_MAX`].
 //! A full log, a space reservation, a deleted snapshot and shutdown also request one. A damaged
@@ -24,15 +24,15 @@ use nbd_service::workers::{Wakeup, Worker, pause};
 use nbd_shard::resync::SourceChunks;
 use nbd_shard::{Checkpointed, InstallPlan};
 use nbd_store::{
-    CheckpointError, CheckpointReport, Checkpointer, ChunkHistory, ChunkImage, ChunkKey,
-    DamagedChunk, FormError, PartialDamagePolicy, ReceiveError, RecoveredShard, SourceIndexes,
-    SpaceGauge,
+    CheckpointError, Checkpointer, ChunkHistory, ChunkImage, ChunkKey, DamagedChunk, FormError,
+    PartialDamagePolicy, ReceiveError, RecoveredShard, SourceIndexes, SpaceGauge,
 };
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tracing::{debug, info, warn};
 
 use crate::disk::failure::Failure;
+use crate::disk::space::recall::{RecallSignals, SlotRecall};
 use crate::disk::space::reclaim::ReclaimPace;
 use crate::disk::space::returns::SpaceReturns;
 use crate::group::handle::GroupHandle;
@@ -117,6 +117,7 @@ struct Shared {
     is_stopping: AtomicBool,
     /// One permit for each free position in the job queue.
     job_permits: Arc<Semaphore>,
+    recall: RecallSignals,
 }
 
 /// Requests checkpoints and submits jobs.
@@ -140,8 +141,13 @@ impl CheckpointHandle {
             is_blocked: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             job_permits: Arc::new(Semaphore::new(JOBS_MAX)),
+            recall: RecallSignals::default(),
         };
         Self { shared: Arc::new(shared) }
+    }
+
+    pub(crate) fn recall_signals(&self) -> &RecallSignals {
+        &self.shared.recall
     }
 
     fn is_idle(&self) -> bool {
@@ -159,7 +165,7 @@ impl CheckpointHandle {
     }
 
     /// Requests a checkpoint. Waits until an attempt that began after this call has finished, or
-    /// the thread has exited.
+    /// the thread has exited. If space is short, also waits briefly for the slots of the log.
     pub(crate) async fn attempt(&self) {
         let mut done = self.shared.done.subscribe();
         let target = {
@@ -169,6 +175,9 @@ impl CheckpointHandle {
             pending.requested
         };
         let _ = done.wait_for(|done| *done >= target).await;
+        while self.shared.recall.will_free_space() {
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     /// Like [`Self::attempt`], but retries while damaged chunks block the checkpoint, because such
@@ -368,11 +377,12 @@ impl CheckpointThread {
 
     async fn run(mut self, metrics: CheckpointMetrics) {
         let _exit_guard = ExitGuard(self.handle.clone());
-        metrics.gauges(&self.segments, &self.space);
+        metrics.gauges(&self.segments, &self.space, self.checkpointer.lent_slots());
         let mut dirty_since = None;
         let mut blocked: Option<BlockedCheckpoint> = None;
         let mut returns = SpaceReturns::new(Instant::now());
         let mut reclaim = ReclaimPace::new(Instant::now());
+        let mut recall = SlotRecall::new(Instant::now());
         loop {
             let WorkBatch { requested, stop, jobs } = self.wait().await;
             if self.failure.is_set() {
@@ -396,6 +406,7 @@ impl CheckpointThread {
             let aged = dirty_since.is_some_and(|since: Instant| since.elapsed() >= DIRTY_AGE_MAX);
             let deleted = self.groups.iter().any(|group| group.reader().has_deleted_snapshots());
             let aged = reclaim.needs_checkpoint(Instant::now(), deleted) || aged;
+            let aged = self.exchange_slots(&mut recall) || aged;
             // A blocked checkpoint is always due, because no log is freed until it succeeds.
             let is_due =
                 asked || stop || aged || blocked.is_some() || self.checkpointer.should_run();
@@ -411,6 +422,8 @@ impl CheckpointThread {
                 // exactly this space, and the thread is never idle while they wait.
                 if !stop {
                     self.return_space(0);
+                    // The checkpoint may have made space short. Its callers then wait for a recall.
+                    self.exchange_slots(&mut recall);
                 }
                 // Set the flag before waking the callers, because they read it next.
                 let is_blocked = matches!(ended, CheckpointResult::Damaged(_));
@@ -433,11 +446,29 @@ impl CheckpointThread {
                 let due = returns.due(Instant::now(), || self.checkpointer.unused_slots());
                 returns.returned(self.return_space(due));
             }
-            metrics.gauges(&self.segments, &self.space);
+            metrics.gauges(&self.segments, &self.space, self.checkpointer.lent_slots());
             if stop {
                 return;
             }
         }
+    }
+
+    /// Lends slots to the log, or recalls them. Returns whether the recall needs a checkpoint.
+    fn exchange_slots(&mut self, recall: &mut SlotRecall) -> bool {
+        if let Err(error) = self.checkpointer.lend_slots() {
+            self.fail_if_fatal(&error, "allocating slots for the log");
+        }
+        let signals = self.handle.recall_signals();
+        if !recall.is_due(Instant::now(), &self.checkpointer, signals) {
+            return false;
+        }
+        if self.checkpointer.recall_slots() {
+            self.announce();
+        }
+        if self.segments.slots_need_writer() {
+            signals.release.notify_one();
+        }
+        self.segments.slots_need_checkpoint()
     }
 
     /// Frees some slots of deleted snapshots, if there are any and the pace allows it.
@@ -578,7 +609,8 @@ impl CheckpointThread {
             Ok(report) => {
                 metrics.finished(started.elapsed(), &report);
                 debug!(?report, elapsed = ?started.elapsed(), "checkpoint finished");
-                self.announce(&report);
+                self.announce();
+                self.queue_repairs(&report.damaged);
                 CheckpointResult::Finished
             }
             Err(CheckpointError::NoSpace) => {
@@ -622,13 +654,10 @@ impl CheckpointThread {
         }
     }
 
-    /// Notifies the groups of a finished checkpoint, and queues damaged chunks for repair.
-    fn announce(&self, report: &CheckpointReport) {
+    /// Tells the groups what the last checkpoint covers, and which entries the log still has.
+    fn announce(&self) {
         for group in &self.groups {
             let shard = group.shard();
-            if !report.applied.contains_key(&shard) {
-                continue;
-            }
             match group.reader().snapshot() {
                 Ok(at) => {
                     let first_kept = self.segments.first_kept(shard);
@@ -643,7 +672,6 @@ impl CheckpointThread {
                 Err(error) => warn!(%shard, %error, "cannot look up the checkpoint"),
             }
         }
-        self.queue_repairs(&report.damaged);
     }
 }
 

@@ -91,6 +91,11 @@ impl LogHandle {
         self.segments.retain(shard, above);
     }
 
+    /// Records whether a follower of `shard` may need the retained entries.
+    pub(crate) fn set_lagging(&self, shard: ShardId, is_lagging: bool) {
+        self.checkpoints.recall_signals().set_lagging(shard, is_lagging);
+    }
+
     pub(crate) fn request_checkpoint(&self) {
         self.checkpoints.request();
     }
@@ -143,7 +148,7 @@ impl LogThread {
     async fn serve(&mut self, queue: &mut Receiver<LogJob>) -> Option<()> {
         let mut batch = Vec::new();
         loop {
-            batch.push(queue.recv().await?);
+            batch.push(self.next_job(queue).await?);
             let mut bytes = batch[0].write.data_bytes();
             while bytes < LOG_BATCH_BYTES_MAX {
                 let Ok(job) = queue.try_recv() else { break };
@@ -169,6 +174,21 @@ impl LogThread {
             self.metrics.write(started.elapsed(), bytes, count);
             if let Some(delay) = self.pause_after(started.elapsed()) {
                 pause(delay).await;
+            }
+        }
+    }
+
+    /// Waits for a job, and serves recalls of slots meanwhile. Returns `None` as [`Self::serve`].
+    async fn next_job(&mut self, queue: &mut Receiver<LogJob>) -> Option<LogJob> {
+        loop {
+            tokio::select! {
+                biased;
+                () = self.checkpoints.recall_signals().release.notified() => {}
+                job = queue.recv() => return job,
+            }
+            if let Err(error) = self.writer.release_slots() {
+                self.failure.set(format!("cannot write the log: {error}"));
+                return None;
             }
         }
     }

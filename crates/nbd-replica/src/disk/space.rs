@@ -25,6 +25,7 @@
 pub(crate) mod fence;
 pub(crate) mod keeper;
 pub(crate) mod ledger;
+pub(crate) mod recall;
 pub(crate) mod reclaim;
 pub(crate) mod returns;
 pub(crate) mod shard;

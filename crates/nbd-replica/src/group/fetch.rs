@@ -5,7 +5,6 @@ use bytes::BytesMut;
 use nbd_consensus::Entry;
 use nbd_front::GroupStopped;
 use nbd_log::log::{LogReadError, LogReader};
-use nbd_model::checksum::crc32c;
 use nbd_service::tasks;
 use nbd_service::workers::spawn_blocking;
 use nbd_shard::{FetchPlan, raft_kind};
@@ -59,9 +58,9 @@ fn read(log: &LogReader, locations: &[EntryLocation]) -> Vec<Entry> {
     for location in locations {
         let mut data = BytesMut::zeroed(location.len);
         let (index, position) = (location.index, location.position);
-        match log.read(position, &mut data) {
-            Ok(()) if crc32c(&data) == location.crc => {}
-            Ok(()) => {
+        match log.read_checked(position, &mut data, location.crc) {
+            Ok(()) => {}
+            Err(LogReadError::Damaged { .. }) => {
                 error!(%index, %position, "an entry in the log is damaged");
                 break;
             }

@@ -442,6 +442,9 @@ impl GroupTask {
         if let Some(above) = actions.keep_above {
             self.parts.log.retain(self.shard, above);
         }
+        if let Some(is_lagging) = actions.has_lagging_follower {
+            self.parts.log.set_lagging(self.shard, is_lagging);
+        }
         if actions.checkpoint_wanted {
             self.parts.log.request_checkpoint();
         }

@@ -107,6 +107,7 @@ fn invalid_flags_are_usage_errors() {
         ("--log-segment-bytes", "4194816"),
         ("--log-bytes-max", "128MiB"),
         ("--log-cache-bytes", "1KiB"),
+        ("--direct-write-bytes", "8MiB"),
         ("--checkpoint-log-bytes", "600MiB"),
         ("--request-bytes-max", "1MiB"),
     ];

@@ -4,6 +4,7 @@
 //! - [`failover`]: the leader is lost under load.
 //! - [`catch_up`]: a replica returns with old or missing data.
 //! - [`damaged`]: a node starts with a damaged log or damaged metadata.
+//! - [`direct_writes`]: large writes bypass the log.
 //! - [`majority`]: the majority is lost.
 //! - [`identity`]: data directories are swapped.
 //! - [`full_disk`]: followers have less space than the leader.
@@ -20,6 +21,7 @@
 
 mod catch_up;
 mod damaged;
+mod direct_writes;
 mod failover;
 mod formation;
 mod full_disk;

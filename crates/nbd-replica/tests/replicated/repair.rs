@@ -8,19 +8,19 @@ use nbd_testkit::{Cluster, NodeProcess};
 
 use crate::{MIB, assert_pattern, cluster, fill, make_leader, pattern, wait_until};
 
-/// Finds the volume's block at `offset` in a node's data file.
-fn data_file_offset(file: &Path, offset: u64) -> Option<u64> {
+/// Finds the volume's block at `offset` in a node's data file. Free slots can hold old copies.
+pub(crate) fn copies(file: &Path, offset: u64) -> Vec<u64> {
     let block = &pattern(offset, 3)[..4096];
     let content = fs::read(file).unwrap();
-    let index = content.chunks_exact(4096).position(|stored| stored == block)?;
-    Some(index as u64 * 4096)
+    let blocks = (0..).step_by(4096).zip(content.chunks_exact(4096));
+    blocks.filter(|(_, stored)| *stored == block).map(|(at, _)| at).collect()
 }
 
 /// Flips one byte in each of these blocks in a node's data file. A checkpoint and a restart first
 /// ensure that reads use the data file.
 fn damage(cluster: &mut Cluster, at: usize, offsets: &[u64]) {
     let file = cluster.at(at).data_directory().join("data");
-    wait_until("the data to be flushed", || data_file_offset(&file, 0).is_some());
+    wait_until("the data to be flushed", || !copies(&file, 0).is_empty());
     // After the restart, neither the log nor its cache serves these blocks.
     cluster.at_mut(at).restart();
     cluster.wait_until_serving();
@@ -30,10 +30,13 @@ fn damage(cluster: &mut Cluster, at: usize, offsets: &[u64]) {
 /// Flips one byte of the volume's block at `offset` in a data file.
 pub(crate) fn flip_byte(file: &Path, offset: u64) {
     let data = File::options().read(true).write(true).open(file).unwrap();
-    let position = data_file_offset(file, offset).expect("the block is in the data file") + 100;
-    let mut byte = [0];
-    data.read_exact_at(&mut byte, position).unwrap();
-    data.write_all_at(&[byte[0] ^ 0x10], position).unwrap();
+    let copies = copies(file, offset);
+    assert!(!copies.is_empty(), "the block is not in the data file");
+    for position in copies.iter().map(|start| start + 100) {
+        let mut byte = [0];
+        data.read_exact_at(&mut byte, position).unwrap();
+        data.write_all_at(&[byte[0] ^ 0x10], position).unwrap();
+    }
     data.sync_all().unwrap();
 }
 

@@ -54,6 +54,8 @@ impl<R> ShardReplica<R> {
     /// Compacts checkpointed entries that are too old to retain, or up to an unreadable entry.
     pub(super) fn update_retention(&mut self, now: Timestamp, actions: &mut Actions<R>) {
         let status = self.group.status();
+        let lags = |peer: &PeerStatus| !peer.active || peer.matched < self.checkpointed;
+        actions.has_lagging_follower = Some(status.peers.iter().any(lags));
         let bytes = if status.membership.is_alone() { 0 } else { self.retention_bytes };
         let needed_above = self.resyncing.needed_above(now, &status);
         let needed_above = needed_above.filter(|_| !is_planted(Fault::LogNotKeptForResync));

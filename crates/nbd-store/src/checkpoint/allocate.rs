@@ -140,9 +140,13 @@ impl Checkpointer {
         let is_shared = old.is_some_and(|old| self.needed_version(key.0, &old, index).is_some())
             && !is_planted(Fault::OverwriteFirst);
         let is_split = change.is_split() && !self.faults.splits_in_place();
-        let moves = old.is_none_or(|old| old.is_hole()) || is_shared || is_split;
-        if moves {
-            let Some(slot) = self.take_slot(progress)? else {
+        let is_lent = old.is_some_and(|old| self.slots.is_lent(old.slot))
+            && !is_planted(Fault::LogSlotOverwritten);
+        let moves = old.is_none_or(|old| old.is_hole()) || is_shared || is_split || is_lent;
+        let adopted = self.adopt_slot(change);
+        if moves || adopted.is_some() {
+            let slot = if adopted.is_some() { adopted } else { self.take_slot(progress)? };
+            let Some(slot) = slot else {
                 return Ok(PlacementResult::OutOfSlots);
             };
             meta.slot = slot;
@@ -152,6 +156,9 @@ impl Checkpointer {
         }
         self.track_filled(key, old);
         self.batch.add_chunk(key, meta);
+        if adopted.is_some() {
+            return Ok(PlacementResult::Placed);
+        }
         let old_block = |block| below.map_or(StoredBlock::Hole, |below| below.block(block));
         for block in (0..BLOCKS_PER_CHUNK).filter(|block| meta.present & (1 << block) != 0) {
             let fragments = change.fragments(block);
@@ -172,32 +179,33 @@ impl Checkpointer {
         &mut self,
         progress: &mut TransactionState,
     ) -> Result<Option<Slot>, CheckpointError> {
-        if let Some(slot) = self.slots.take() {
-            return Ok(Some(slot));
+        if self.slots.free() == 0 && !progress.is_full {
+            // Prefer a large allocation, and fall back to smaller ones.
+            let has_grown = self.allocate_slots(GROWTH_SLOTS)?
+                || self.allocate_slots(16)?
+                || self.allocate_slots(1)?;
+            progress.is_full = !has_grown;
         }
-        // Prefer a large allocation, and fall back to smaller ones.
-        for step in [GROWTH_SLOTS, 16, 1] {
-            if progress.is_full {
-                break;
-            }
-            let slots = self.slots.without_space(step);
-            let (offset, bytes) =
-                (slots.start * CHUNK_BYTES, (slots.end - slots.start) * CHUNK_BYTES);
-            let kept = META_HEADROOM_BYTES + log_growth(&self.segments);
-            if self.disk.space_available().map_err(data_error)? < bytes + kept {
-                continue;
-            }
-            match self.base.data().allocate(offset, bytes) {
-                Ok(()) => {
-                    self.slots.allocated(&slots);
-                    return Ok(self.slots.take());
-                }
-                Err(error) if is_out_of_space(&error) => {}
-                Err(error) => return Err(data_error(error)),
-            }
+        let may_take = self.slots.free() > 0 || progress.is_checkpoint;
+        Ok(may_take.then(|| self.slots.take()).flatten())
+    }
+
+    /// Allocates disk space for up to `max` more free slots. Returns `false` if the disk is full.
+    pub(super) fn allocate_slots(&mut self, max: u64) -> Result<bool, CheckpointError> {
+        let slots = self.slots.without_space(max);
+        let (offset, bytes) = (slots.start * CHUNK_BYTES, (slots.end - slots.start) * CHUNK_BYTES);
+        let kept = META_HEADROOM_BYTES + log_growth(&self.segments);
+        if self.disk.space_available().map_err(data_error)? < bytes + kept {
+            return Ok(false);
         }
-        progress.is_full = true;
-        Ok(None)
+        match self.base.data().allocate(offset, bytes) {
+            Ok(()) => {
+                self.slots.allocated(&slots);
+                Ok(true)
+            }
+            Err(error) if is_out_of_space(&error) => Ok(false),
+            Err(error) => Err(data_error(error)),
+        }
     }
 }
 

@@ -13,12 +13,17 @@
 //!   may still need the data. The slot becomes free after the commit, once older readers finish.
 //! - *Unbacked*: unused and without disk space. Space must be allocated before the slot can be
 //!   taken; see [`super::unbacked`].
+//!
+//! In addition, a slot can be *lent* to the log, and is then never free; see [`loans`].
+
+mod loans;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use nbd_model::limits::to_usize;
 
+use self::loans::Loans;
 use super::meta::Slot;
 use super::unbacked::Unbacked;
 
@@ -38,7 +43,7 @@ pub(crate) struct SlotMap {
     len: u64,
     /// The number of free slots, excluding unbacked ones.
     free: u64,
-    /// The minimum of `free` since the last call of [`Self::unused`].
+    /// The minimum of [`Self::free`] since the last call of [`Self::unused`].
     min_free: u64,
     /// No free slot below this one.
     hint: u64,
@@ -46,6 +51,7 @@ pub(crate) struct SlotMap {
     retired: Vec<Slot>,
     dirty: BTreeSet<u32>,
     unbacked: Unbacked,
+    loans: Loans,
     /// Space was allocated for unbacked slots, and the data file was not synced since.
     allocated: bool,
     /// Planted fault: retired slots become free at once.
@@ -139,13 +145,14 @@ impl SlotMap {
 
     /// The minimum number of free slots since the last call.
     pub(crate) fn unused(&mut self) -> u64 {
-        std::mem::replace(&mut self.min_free, self.free)
+        let free = self.free();
+        std::mem::replace(&mut self.min_free, free).min(free)
     }
 
     /// Marks up to `max` free slots as unbacked, in at most `runs_max` runs. Chooses the highest
     /// slots, which would be taken last. The caller punches the holes once the bitmaps are durable.
     pub(crate) fn mark_unbacked(&mut self, max: u64, runs_max: usize) -> Vec<Range<u64>> {
-        let (mut runs, mut left): (Vec<Range<u64>>, _) = (Vec::new(), max.min(self.free));
+        let (mut runs, mut left): (Vec<Range<u64>>, _) = (Vec::new(), max.min(self.free()));
         'all: for at in (0..self.words.len()).rev() {
             if self.words[at] == u64::MAX {
                 continue;
@@ -171,7 +178,7 @@ impl SlotMap {
             self.free -= run.end - run.start;
             self.unbacked.add(run);
         }
-        self.min_free = self.min_free.min(self.free);
+        self.min_free = self.min_free.min(self.free());
         runs
     }
 
@@ -190,27 +197,36 @@ impl SlotMap {
         self.unbacked.retry(slots);
     }
 
-    /// The number of slots available to [`Self::take`].
-    pub(crate) const fn free(&self) -> u64 {
-        self.free
+    /// The number of free slots, without those that are set aside for moving lent chunks.
+    pub(crate) fn free(&self) -> u64 {
+        self.free.saturating_sub(self.lent())
     }
 
     /// The number of slots that are in use, taken or retired.
     pub(crate) fn used(&self) -> u64 {
-        self.len - self.free - self.unbacked.count()
+        self.len - self.free - self.unbacked.count() - self.loans.without_row.len() as u64
     }
 
     /// Whether `slot` is in use, taken or retired.
     pub(crate) fn is_used(&self, slot: Slot) -> bool {
-        self.is_set(slot) && !self.unbacked.contains(slot.0)
+        self.is_set(slot)
+            && !self.unbacked.contains(slot.0)
+            && !self.loans.without_row.contains(&slot.0)
     }
 
     fn is_set(&self, slot: Slot) -> bool {
         slot.0 < self.len && self.words[to_usize(slot.0 / 64)] & (1 << (slot.0 % 64)) != 0
     }
 
-    /// Allocates the lowest free slot for the open transaction.
+    /// Allocates the lowest free slot for the open transaction, even one that is set aside.
     pub(crate) fn take(&mut self) -> Option<Slot> {
+        let slot = self.take_lowest()?;
+        self.taken.push(slot);
+        self.mark_dirty(slot);
+        Some(slot)
+    }
+
+    fn take_lowest(&mut self) -> Option<Slot> {
         if self.free == 0 {
             return None;
         }
@@ -220,13 +236,15 @@ impl SlotMap {
         }
         let slot = Slot(at as u64 * 64 + u64::from(self.words[at].trailing_ones()));
         assert!(slot.0 < self.len, "the count of free slots is right");
-        self.words[at] |= 1 << (slot.0 % 64);
-        self.free -= 1;
-        self.min_free = self.min_free.min(self.free);
+        self.occupy(slot);
         self.hint = slot.0;
-        self.taken.push(slot);
-        self.mark_dirty(slot);
         Some(slot)
+    }
+
+    fn occupy(&mut self, slot: Slot) {
+        self.words[to_usize(slot.0 / 64)] |= 1 << (slot.0 % 64);
+        self.free -= 1;
+        self.min_free = self.min_free.min(self.free());
     }
 
     /// Records that the open transaction no longer uses `slot`.
@@ -256,6 +274,10 @@ impl SlotMap {
             let mut out = [0; REGION_BYTES];
             for (out, at) in out.as_chunks_mut().0.iter_mut().zip(start..end) {
                 *out = (self.words[at] & !self.unbacked.word(at)).to_le_bytes();
+            }
+            let first = u64::from(region) * REGION_SLOTS;
+            for slot in self.loans.without_row.range(first..first + REGION_SLOTS) {
+                out[to_usize((slot - first) / 8)] &= !(1 << (slot % 8));
             }
             out
         };
@@ -293,10 +315,14 @@ impl SlotMap {
         self.release(taken);
     }
 
-    /// Marks the slots as free.
+    /// Marks the slots as free, or leaves them to the log if they are lent.
     pub(crate) fn release(&mut self, slots: Vec<Slot>) {
         for slot in slots {
             assert!(self.is_set(slot), "slot {} is freed twice", slot.0);
+            if self.is_lent(slot) {
+                self.loans.without_row.insert(slot.0);
+                continue;
+            }
             self.words[to_usize(slot.0 / 64)] &= !(1 << (slot.0 % 64));
             self.free += 1;
             self.hint = self.hint.min(slot.0);

@@ -143,6 +143,13 @@ impl OverlayChunk {
         if self.split & bit(block) == 0 { &[] } else { &self.parts[rank(self.split, block)] }
     }
 
+    /// The log position from which the whole chunk lies in one piece, if it does.
+    pub(crate) fn contiguous_from(&self) -> Option<LogPosition> {
+        let follows = |pair: &[LogBlock]| pair[0].position.plus(BLOCK_BYTES) == pair[1].position;
+        let is_whole = self.data == u16::MAX && !self.is_split();
+        (is_whole && self.blocks.windows(2).all(follows)).then(|| self.blocks[0].position)
+    }
+
     /// Whether any block has fragments.
     pub(crate) const fn is_split(&self) -> bool {
         self.split != 0

@@ -12,7 +12,7 @@ fn scan(applied: u64, commit: u64, entries: &[(u64, u64)]) -> ShardScan {
     let mut scan = ShardScan::new(SHARD, checkpoint(applied, commit));
     for (at, (index, term)) in (1..).zip(entries) {
         let (index, term, kind) = (LogIndex(*index), Term(*term), EntryKind::Command);
-        let entry = ScannedEntry { shard: SHARD, index, term, kind, data: &[] };
+        let entry = ScannedEntry { shard: SHARD, index, term, kind, data: &[], crc: 0 };
         scan.record_entry(&entry, LogPosition(at));
     }
     scan
@@ -56,7 +56,7 @@ fn copies_supersede_nothing() {
 
 fn add_entry(scan: &mut ShardScan, index: u64, term: u64) {
     let (index, term, kind) = (LogIndex(index), Term(term), EntryKind::Command);
-    let entry = ScannedEntry { shard: SHARD, index, term, kind, data: &[] };
+    let entry = ScannedEntry { shard: SHARD, index, term, kind, data: &[], crc: 0 };
     scan.record_entry(&entry, LogPosition(100));
 }
 
@@ -106,7 +106,7 @@ fn entries_up_to_the_log_floor_are_ignored() {
     let mut scan = ShardScan::new(SHARD, record);
     let entry = |index| {
         let (index, term, kind) = (LogIndex(index), Term(3), EntryKind::Command);
-        ScannedEntry { shard: SHARD, index, term, kind, data: &[] }
+        ScannedEntry { shard: SHARD, index, term, kind, data: &[], crc: 0 }
     };
     for (position, index) in [(3, 9), (4, 12), (5, 13), (6, 11), (7, 12)] {
         scan.record_entry(&entry(index), LogPosition(position));

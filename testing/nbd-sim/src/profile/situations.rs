@@ -91,6 +91,14 @@ impl Profile {
                 self.retention_bytes = vec![0, 4 << 20, 0];
                 &[FaultKind::Strand]
             }
+            "direct" => {
+                self.sectors = 128 * rng.random_range(3..=16);
+                (self.hot_sectors, self.large_writes_ppm) = (self.sectors, 400_000);
+                (self.log_cache_bytes, self.retention_bytes) = (0, vec![4 << 20]);
+                self.checkpoint_interval = rng.span(50 * MILLISECOND, 400 * MILLISECOND);
+                self.faults.insert(FaultKind::Crash, 300 * MILLISECOND);
+                &[FaultKind::CrashInCheckpoint, FaultKind::Strand]
+            }
             _ => return false,
         };
         self.faults.extend(kinds.iter().map(|kind| (*kind, kind.mean_interval())));

@@ -1,4 +1,4 @@
-//! How a run uses snapshots, clones, rollbacks and flattens.
+//! How a run uses snapshots, clones, rollbacks and flattens, and which format levels it has.
 
 use nbd_model::FormatLevel;
 use rand::RngExt;
@@ -8,6 +8,9 @@ use crate::random::{Draw, Purpose, Streams};
 
 /// The share of runs that take snapshots, in parts per million.
 const SNAPSHOTS_PPM: u32 = 750_000;
+
+/// The share of those runs that also have direct writes, in parts per million.
+const DIRECT_WRITES_PPM: u32 = 500_000;
 
 /// The parameters of a run that takes snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +28,7 @@ pub struct SnapshotProfile {
 }
 
 impl Profile {
-    /// Adds snapshots for most seeds. The other parameters do not depend on this draw.
+    /// Adds snapshots for most seeds, and large writes for some. No other parameter changes.
     pub(super) fn maybe_add_snapshots(&mut self, seed: u64) {
         let mut rng = Streams::new(seed).of(Purpose::SnapshotProfile);
         let drawn = SnapshotProfile {
@@ -36,20 +39,38 @@ impl Profile {
             raises_level: rng.chance(200_000),
         };
         self.snapshots = self.snapshots.or_else(|| rng.chance(SNAPSHOTS_PPM).then_some(drawn));
+        if self.snapshots.is_some() && !self.has_direct_writes() && rng.chance(DIRECT_WRITES_PPM) {
+            self.large_writes_ppm = rng.random_range(10..=50) * (1_000_000 / self.operations);
+        }
     }
 
-    /// The same profile without snapshots.
+    /// The same profile at format level 1: without snapshots and direct writes.
     #[must_use]
     pub fn without_snapshots(self) -> Self {
-        Self { snapshots: None, ..self }
+        Self { snapshots: None, large_writes_ppm: 0, ..self }
+    }
+
+    /// Whether nodes store large writes directly in their data files.
+    #[must_use]
+    pub const fn has_direct_writes(&self) -> bool {
+        self.large_writes_ppm > 0
     }
 
     /// The format level at which the shards are formed.
     #[must_use]
     pub const fn first_level(&self) -> FormatLevel {
         match self.snapshots {
-            None => FormatLevel::FIRST,
             Some(SnapshotProfile { raises_level: true, .. }) => FormatLevel::WRITERS,
+            _ => self.last_level(),
+        }
+    }
+
+    /// The format level to which the shards are raised.
+    #[must_use]
+    pub const fn last_level(&self) -> FormatLevel {
+        match self.snapshots {
+            _ if self.has_direct_writes() => FormatLevel::DIRECT_WRITES,
+            None => FormatLevel::FIRST,
             Some(_) => FormatLevel::SNAPSHOTS,
         }
     }
@@ -57,6 +78,6 @@ impl Profile {
     /// The size of a node's disk. The store uses a few MiB, and up to 2 more for each snapshot.
     #[must_use]
     pub const fn disk_bytes(&self) -> u64 {
-        if self.snapshots.is_some() { 64 << 20 } else { 24 << 20 }
+        if self.snapshots.is_some() || self.has_direct_writes() { 64 << 20 } else { 24 << 20 }
     }
 }

@@ -206,6 +206,8 @@ impl World {
         } else if choice >= 8 && rng.chance(300_000) {
             // More than a chunk, so that whole chunks are freed and allocated again.
             range = range.start..(range.start + 160).min(self.profile.sectors);
+        } else if choice < 8 {
+            self.maybe_enlarge(&mut range);
         }
         let at = &mut self.clients[client];
         let volume = at.volume;

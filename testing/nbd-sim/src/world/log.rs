@@ -94,6 +94,7 @@ impl World {
             return;
         }
         self.cache_log_write(n);
+        self.lend_slots(n);
         let Some(running) = &mut self.nodes[n].running else { return };
         let batch = std::mem::take(&mut running.writing);
         match self.write_log(n, incarnation, batch, LogWriter::append_ordinary) {
@@ -175,6 +176,7 @@ impl World {
         }
         if self.hangs_for(n).is_none() {
             self.checkpoint(n);
+            self.maybe_recall_slots(n);
         }
         let interval = self.profile.checkpoint_interval;
         let wait = self.rng.span(interval / 2, interval * 3 / 2);
@@ -247,6 +249,7 @@ impl World {
         if self.nodes[n].incarnation != incarnation {
             return;
         }
+        self.check_entries(n, &plan.locations);
         self.damage_first(n, shard, plan);
         let entries = self.read_entries(n, &plan.locations);
         self.count("entries fetched from the log");
@@ -288,11 +291,13 @@ impl World {
     /// Simulates a power failure, which may tear the current log write.
     pub(super) fn tear_log_write(&mut self, n: usize) {
         let torn = self.disks.random_bool(0.5);
+        // A direct write has two syncs.
+        let completed = u64::from(self.profile.has_direct_writes() && self.disks.random());
         let node = &mut self.nodes[n];
         let Some(running) = &mut node.running else { return };
         if torn && !running.writing.is_empty() {
             let disk = &node.disk;
-            disk.crash_at(disk.sync_points() + 1);
+            disk.crash_at(disk.sync_points() + completed + 1);
             // The append fails by design. Recovery finds whichever part reached the disk.
             let _ = running.log.append(&records(&running.writing));
         }

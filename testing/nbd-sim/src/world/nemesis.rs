@@ -550,8 +550,9 @@ impl World {
         let file = disk.open("data", OpenMode::Existing);
         let len = file.and_then(|file| file.len()).unwrap_or_default();
         let likely = 4 * self.profile.volumes as u64 * self.profile.sectors * 512;
-        if len > 0 {
-            disk.flip_bit("data", self.nemesis.rng.random_range(0..likely.min(len)));
+        let offset = (len > 0).then(|| self.nemesis.rng.random_range(0..likely.min(len)));
+        if let Some(offset) = offset.filter(|offset| !self.may_belong_to_log(n, *offset)) {
+            disk.flip_bit("data", offset);
             self.record_fault(FaultKind::BitFlip, n);
         }
     }

@@ -312,6 +312,7 @@ impl World {
                 self.fail(kind);
                 return;
             }
+            self.check_entries(n, &recovered.raft.kept);
             match recovered.formation.as_ref().map(|formation| formation.replica) {
                 Some(id) => self.start_group(n, recovered, id, true),
                 None => {

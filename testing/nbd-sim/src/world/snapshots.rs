@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use nbd_model::{
-    FormatLevel, Labels, NewSnapshot, ShardId, VolumeId, encode_create_snapshot,
+    Labels, NewSnapshot, ShardId, VolumeId, encode_create_snapshot,
     encode_delete_snapshot_when_unused,
 };
 use nbd_store::ShardReader;
@@ -54,7 +54,7 @@ impl World {
         }
         let shard = self.draw_shard();
         let Some(level) = self.level_of(shard) else { return };
-        if level < FormatLevel::SNAPSHOTS {
+        if level < self.profile.last_level() {
             if self.workload.left <= self.profile.operations / 2 {
                 self.raise_level(shard);
             }

@@ -10,10 +10,10 @@ use crate::ClientError;
 /// The format level of the release's data.
 const LEVEL: u64 = 1;
 
-const TARGET_LEVEL: u64 = 4;
+const TARGET_LEVEL: u64 = 5;
 
 /// The version of the metadata database at [`TARGET_LEVEL`], which the release does not know.
-const LOCKED_FORMAT: &str = "format version 6";
+const LOCKED_FORMAT: &str = "format version 7";
 
 /// The exit code of `nbdctl` for a conflict.
 const CONFLICT: i32 = 3;

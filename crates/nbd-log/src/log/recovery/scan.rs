@@ -9,10 +9,11 @@ use std::io;
 use nbd_model::checksum::crc32c;
 use nbd_planted::{Fault, is_planted};
 
-use crate::io::DiskFile;
+use crate::io::{DiskFile, is_unreadable};
 use crate::limits::{BATCH_BYTES_MAX, BLOCK_BYTES, SCAN_BYTES};
 use crate::log::error::LogOpenError;
 use crate::log::format::{BATCH_HEADER_BYTES, BatchHeader, SegmentHeader};
+use crate::log::references::{self, Reference};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -31,8 +32,9 @@ pub(super) struct Batch<'a> {
     pub(super) header: BatchHeader,
     /// Offset of `body` in the file.
     pub(super) body_at: u64,
-    /// The encoded records.
+    /// The records in their stored form.
     pub(super) body: &'a [u8],
+    pub(super) references: Vec<Reference>,
 }
 
 /// Returns the segment number in a batch header, without validating the rest of the batch.
@@ -52,27 +54,39 @@ impl<'a> SegmentScan<'a> {
         number: u64,
     ) -> Result<Option<Batch<'_>>, LogOpenError> {
         let found = self.check_with_reread(offset, |this| this.check_batch(offset, number))?;
-        let Some(header) = found else { return Ok(None) };
+        let Some((header, references)) = found else { return Ok(None) };
         let body_at = offset + BATCH_HEADER_BYTES as u64;
         // The check has left the whole batch in the window.
-        let body = self.bytes(body_at, header.body_bytes as usize)?;
-        Ok(Some(Batch { header, body_at, body }))
+        let len = references::stored_bytes(&references, header.body_bytes as usize);
+        Ok(Some(Batch { header, body_at, body: self.bytes(body_at, len)?, references }))
     }
 
-    /// The header of the batch at `offset`, if the batch passes all checks.
+    /// The header and the references of the batch at `offset`, if the batch passes all checks.
     fn check_batch(
         &mut self,
         offset: u64,
         number: u64,
-    ) -> Result<Option<BatchHeader>, LogOpenError> {
+    ) -> Result<Option<(BatchHeader, Vec<Reference>)>, LogOpenError> {
         let Some(header) = self.header_at(offset)? else { return Ok(None) };
         let fits = offset + header.len() as u64 <= self.header.segment_bytes;
         if header.number != number || header.synced_through >= number || !fits {
             return Ok(None);
         }
-        let batch = self.bytes(offset, header.len())?;
-        let body = &batch[BATCH_HEADER_BYTES..][..header.body_bytes as usize];
-        Ok((crc32c(body) == header.body_crc).then_some(header))
+        let body_bytes = header.body_bytes as usize;
+        let parsed = if header.has_references {
+            references::parse(&self.bytes(offset, BLOCK_BYTES)?[BATCH_HEADER_BYTES..], body_bytes)
+        } else {
+            Some(Vec::new())
+        };
+        let Some(references) = parsed else { return Ok(None) };
+        let len = BATCH_HEADER_BYTES + references::stored_bytes(&references, body_bytes);
+        let stored = &self.bytes(offset, len)?[BATCH_HEADER_BYTES..];
+        Ok((crc32c(stored) == header.body_crc).then_some((header, references)))
+    }
+
+    /// Whether the header of a batch with references is at `offset`.
+    pub(super) fn has_references_at(&mut self, offset: u64) -> Result<bool, LogOpenError> {
+        Ok(self.header_at(offset)?.is_some_and(|header| header.has_references))
     }
 
     /// Runs `check`. If it finds nothing, drops the cached bytes at `offset` and runs it again.
@@ -142,7 +156,12 @@ impl<'a> SegmentScan<'a> {
             let left = usize::try_from(self.header.segment_bytes - offset).unwrap_or(usize::MAX);
             self.window.resize(len.max(SCAN_BYTES).min(left), 0);
             self.window_start = offset;
-            let read = self.file.read_exact_at(&mut self.window, offset);
+            let mut read = self.file.read_exact_at(&mut self.window, offset);
+            if read.as_ref().is_err_and(is_unreadable) {
+                // The bad sector may lie in the unwritten part of a batch with references.
+                self.window.truncate(len);
+                read = self.file.read_exact_at(&mut self.window, offset);
+            }
             read.map_err(|source| self.io_error(source))?;
         }
         let from = usize::try_from(offset - self.window_start).expect("the window is in memory");
