@@ -275,6 +275,6 @@ impl Client {
 }
 
 /// The offset and the length of the sectors, in bytes.
-const fn byte_range(sectors: &Range<u64>) -> (u64, u64) {
+pub(crate) const fn byte_range(sectors: &Range<u64>) -> (u64, u64) {
     (sectors.start * SECTOR_BYTES, (sectors.end - sectors.start) * SECTOR_BYTES)
 }

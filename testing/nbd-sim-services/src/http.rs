@@ -23,12 +23,23 @@ pub(crate) async fn request(
     path: &str,
     body: &Value,
 ) -> anyhow::Result<Response> {
+    request_with_key(machine, method, path, None, body).await
+}
+
+async fn request_with_key(
+    machine: usize,
+    method: &str,
+    path: &str,
+    key: Option<&str>,
+    body: &Value,
+) -> anyhow::Result<Response> {
     let host = endpoint(machine, HTTP);
+    let key = key.map(|key| format!("Idempotency-Key: {key}\r\n")).unwrap_or_default();
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let mut stream = TcpStream::connect(host).await?;
     let request = format!(
         "{method} {path} HTTP/1.0\r\nHost: {host}\r\nContent-Type: application/json\r\n\
-         Content-Length: {}\r\n\r\n{body}",
+         {key}Content-Length: {}\r\n\r\n{body}",
         body.len()
     );
     stream.write_all(request.as_bytes()).await?;
@@ -60,10 +71,22 @@ impl Api {
         path: &str,
         body: Value,
     ) -> anyhow::Result<Response> {
+        self.call_with_key(method, path, None, &body).await
+    }
+
+    /// Like [`Self::call`], with the same idempotency key in each attempt.
+    pub(crate) async fn call_with_key(
+        self,
+        method: &str,
+        path: &str,
+        key: Option<&str>,
+        body: &Value,
+    ) -> anyhow::Result<Response> {
+        let full_path = format!("/api/v1{path}");
         loop {
             // The control API itself has no faults, but may not listen yet.
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-            let response = request(self.machine, method, &format!("/api/v1{path}"), &body).await?;
+            let response = request_with_key(self.machine, method, &full_path, key, body).await?;
             let (status, detail) = (response.status, &response.body["detail"]);
             info!(method, path, %body, status, %detail, "control API answered");
             if status != 503 {

@@ -7,9 +7,9 @@
 //! ```
 //!
 //! `scenario` draws the shape of a world, and `faults` injects its faults. `client`, `bursts`,
-//! `volumes` and `operator` use the cluster and check its answers. `convergence` checks the
-//! replicas at the end. `releases` mixes programs of two format levels. `incidents` plays fixed
-//! sequences of faults.
+//! `volumes`, `snapshots` and `operator` use the cluster and check its answers. `convergence`
+//! checks the replicas at the end. `releases` mixes programs of two format levels. `incidents`
+//! plays fixed sequences of faults.
 
 mod bursts;
 mod client;
@@ -28,6 +28,7 @@ mod records;
 mod releases;
 mod scenario;
 mod service;
+mod snapshots;
 mod volumes;
 mod watchdog;
 mod world;

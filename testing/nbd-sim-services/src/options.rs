@@ -17,6 +17,9 @@ pub(crate) struct WorldOptions {
     /// Enable a planted fault, which the simulation must detect.
     #[arg(long)]
     pub(crate) plant: Option<Plant>,
+    /// Run without the user who takes snapshots.
+    #[arg(long)]
+    pub(crate) no_snapshots: bool,
 }
 
 impl WorldOptions {
@@ -35,6 +38,7 @@ impl WorldOptions {
             self.profile.map(|profile| format!("--profile={}", name(&profile))),
             self.fault.map(|fault| format!("--fault={}", name(&fault))),
             self.plant.map(|plant| format!("--plant={}", plant.name())),
+            self.no_snapshots.then(|| "--no-snapshots".to_owned()),
         ];
         flags.into_iter().flatten()
     }

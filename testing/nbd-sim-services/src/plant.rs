@@ -6,7 +6,7 @@ use std::str::FromStr;
 pub(crate) enum Plant {
     /// All nodes lose power after the work, and their disks lose the latest durable writes.
     ForgetfulDisks,
-    /// A defect of an earlier version of the services.
+    /// A defect of an earlier version of the services, or a broken safety rule of the store.
     #[cfg(feature = "planted-faults")]
     Earlier(nbd_planted::Fault),
 }
@@ -15,9 +15,11 @@ impl Plant {
     fn all() -> impl Iterator<Item = (&'static str, Self)> {
         let all = [("forgetful-disks", Self::ForgetfulDisks)].into_iter();
         #[cfg(feature = "planted-faults")]
-        let all = all.chain(
-            nbd_planted::Fault::OF_SERVICES.iter().map(|&(name, of)| (name, Self::Earlier(of))),
-        );
+        let all = {
+            use nbd_planted::Fault;
+            let lists = [Fault::OF_SERVICES, Fault::OF_SNAPSHOTS, Fault::OF_DIRECT_WRITES];
+            all.chain(lists.into_iter().flatten().map(|&(name, of)| (name, Self::Earlier(of))))
+        };
         all
     }
 

@@ -67,6 +67,8 @@ pub(crate) struct Scenario {
     pub(crate) large_requests: bool,
     /// A further client writes more at once than a load balancer has memory for.
     pub(crate) bursts: bool,
+    /// A further user takes snapshots, clones them and rolls back to them.
+    pub(crate) snapshots: bool,
     /// Each shard prefers its last two nodes as leaders.
     pub(crate) preferred_leaders: bool,
 }
@@ -118,6 +120,7 @@ impl Scenario {
             // Damage needs data that a checkpoint has flushed.
             large_requests: rng.random_bool(if profile == Damage { 0.6 } else { 0.3 }),
             bursts,
+            snapshots: !options.no_snapshots,
             preferred_leaders: matches!(profile, Mixed | FullDisks) && rng.random_bool(0.3),
         };
         if scenario.preferred_leaders {

@@ -29,7 +29,7 @@ use crate::plant::Plant;
 use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
 use crate::service::{Services, draw_tuning};
-use crate::{bursts, convergence, host, operator, releases, volumes, watchdog};
+use crate::{bursts, convergence, host, operator, releases, snapshots, volumes, watchdog};
 
 /// Simulated time per step: the resolution of tokio's timers.
 const STEP: u64 = MILLISECOND;
@@ -252,6 +252,9 @@ impl World {
         }
         if self.scenario.bursts {
             programs.push(self.program(bursts::run));
+        }
+        if self.scenario.snapshots {
+            programs.push(self.program(snapshots::run));
         }
         if self.scenario.has_single_fault() {
             self.records.unavailable_shards.lock().clear();

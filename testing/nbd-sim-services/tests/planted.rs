@@ -26,14 +26,14 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
 
 const CASES: [Case; 26] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
-    case("bad-sector-is-fatal", ("damage", "bad-sector"), 13, "input/output error"),
+    case("bad-sector-is-fatal", ("damage", "bad-sector"), 16, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
     case("exit-without-turn", ("incident", "two-isolated-nodes"), 1, "exited together"),
     case("failover-waits-for-resolver", ("outage", "lost-resolver"), 6, "has a healthy majority"),
-    case("few-blocks-repaired", ("damage", "damaged-range"), 9, "input/output error"),
+    case("few-blocks-repaired", ("damage", "damaged-range"), 10, "input/output error"),
     case("first-address-only", ("outage", "lost-resolver"), 6, "the work did not end"),
     case("format-early", ("upgrade", "downgrade"), 1, "locked out before"),
-    case("install-ignores-stop", ("incident", "full-disk-in-resync"), 15, "after SIGTERM"),
+    case("install-ignores-stop", ("incident", "full-disk-in-resync"), 18, "after SIGTERM"),
     case("late-address-is-fatal", ("incident", "late-network"), 1, "cannot listen"),
     case("left-client-unnoticed", ("outage", "cut-off-balancer"), 40, "not linearizable"),
     case("lost-successor-ignored", ("incident", "lost-successor"), 1, "disconnected client"),
@@ -62,6 +62,8 @@ const THREADS: u64 = 2;
 fn run((profile, fault): World, seed: u64, plant: Option<&str>) -> Option<String> {
     let mut program = Command::new(env!("CARGO_BIN_EXE_nbd-sim-services"));
     program.arg(format!("--seed={seed}")).args(["--profile", profile, "--fault", fault]);
+    // No case needs snapshots, and each change of their user would move the seeds.
+    program.arg("--no-snapshots");
     program.args(plant.map(|plant| format!("--plant={plant}")));
     let output = program.output().expect("the program runs");
     (!output.status.success()).then(|| String::from_utf8_lossy(&output.stdout).into_owned())
