@@ -17,6 +17,17 @@ impl Spread {
         let (min, max) = (*values.first()?, *values.last()?);
         Some(Self { median: median(&mut values), min, max })
     }
+
+    /// Like [`Self::of`], but the range is the 95 % confidence interval of the median. This range
+    /// narrows with more rounds. With few rounds, it contains all values.
+    pub(crate) fn of_median(mut values: Vec<f64>) -> Option<Self> {
+        values.sort_by(f64::total_cmp);
+        // The number of values below the true median is binomial. Its standard deviation is √n / 2.
+        let count = values.len();
+        let margin = (count * 9604).isqrt().div_ceil(100);
+        let outside = (count / 2).saturating_sub(margin + 1);
+        Self::of(values[outside..count - outside].to_vec())
+    }
 }
 
 impl fmt::Display for Spread {
@@ -59,6 +70,14 @@ mod tests {
         assert_eq!(Spread::of(vec![4.0, 1.0]), Some(Spread { median: 2.5, min: 1.0, max: 4.0 }));
         assert_eq!(median(&mut [9.0, 1.0, 2.0]), 2.0);
         assert_eq!(Spread::of(Vec::new()), None);
+    }
+
+    #[test]
+    fn the_confidence_interval_of_the_median_narrows_with_more_rounds() {
+        let of = |rounds: u32| Spread::of_median((1..=rounds).map(f64::from).collect());
+        assert_eq!(of(0), None);
+        assert_eq!(of(5), Some(Spread { median: 3.0, min: 1.0, max: 5.0 }));
+        assert_eq!(of(100), Some(Spread { median: 50.5, min: 40.0, max: 61.0 }));
     }
 
     #[test]

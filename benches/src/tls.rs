@@ -16,6 +16,7 @@ use crate::idle::resident_mib;
 use crate::rounds::{CachedSize, Rounds, Run, Series};
 use crate::secured::{Encryption, Secured};
 use crate::server::EXPORT;
+use crate::spread::Spread;
 use crate::system::System;
 use crate::table;
 use crate::workload::{Seconds, select};
@@ -88,8 +89,24 @@ fn rates(args: &Args, paths: &Paths) -> Result<()> {
         let outcome = rounds.run(workload, &mut systems)?;
         let ratios = |series: &Series| series.ratios(&outcome.series[0], Run::rate);
         println!("{}", table::details(&outcome, "to plain", &ratios));
+        println!("The ratios, with the 95 % confidence intervals of their medians:\n");
+        println!("{}", intervals(&outcome.series));
     }
     Ok(())
+}
+
+/// Compares each system with the first one, which is plain, and with the last one, which is nbdkit.
+fn intervals(all: &[Series]) -> String {
+    let mut rows = vec![["system", "to plain", "to nbdkit"].map(String::from).to_vec()];
+    for series in all {
+        let mut row = vec![series.system.clone()];
+        row.extend([&all[0], &all[all.len() - 1]].map(|reference| {
+            let ratio = Spread::of_median(series.ratios(reference, Run::rate));
+            ratio.map(|ratio| ratio.to_string()).unwrap_or_default()
+        }));
+        rows.push(row);
+    }
+    table::markdown(&rows)
 }
 
 fn idle_memory(count: usize, secured: &Secured) -> Result<()> {

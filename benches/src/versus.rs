@@ -60,6 +60,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
         println!("{}", table::details(&outcome, "new/old", &ratios));
         outcomes.push(outcome);
     }
+    println!("Each ratio has the 95 % confidence interval of its median in parentheses.\n");
     print!("{}", summary(&outcomes));
     Ok(())
 }
@@ -72,8 +73,9 @@ fn summary(outcomes: &[Outcome]) -> String {
         let (old, new) = (&series[0], &series[1]);
         let mut row = vec![workload.job.name.to_owned(), workload.job.unit().to_owned()];
         for figure in [Run::rate as Figure, Run::server_cpu_us] {
-            let ratio = Spread::of(new.ratios(old, figure));
-            row.extend([old.spread(figure), new.spread(figure), ratio].map(median));
+            row.extend([old.spread(figure), new.spread(figure)].map(median));
+            let ratio = Spread::of_median(new.ratios(old, figure));
+            row.push(ratio.map(|ratio| ratio.to_string()).unwrap_or_default());
         }
         for figure in [Run::p999_ms as Figure, Run::written_per_byte] {
             row.extend([old.spread(figure), new.spread(figure)].map(median));
@@ -91,7 +93,8 @@ mod tests {
     #[test]
     fn a_faster_new_program_has_a_ratio_above_one() {
         let table = summary(&[outcome(&[("old", &[1000.0]), ("new", &[2000.0])])]);
-        let expected = "4k-randwrite-qd16;IOPS;1,000;2,000;2.00;100;100;1.00;40.0;40.0;3.00;3.00";
+        let expected = "4k-randwrite-qd16;IOPS;1,000;2,000;2.00 (2.00 to 2.00);\
+                        100;100;1.00 (1.00 to 1.00);40.0;40.0;3.00;3.00";
         assert_eq!(table::row(&table, "4k"), expected);
     }
 }
