@@ -62,7 +62,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     let rounds = Rounds {
         count: args.rounds.unwrap_or(count),
         disk: Disk::of(&paths.dir)?,
-        cached_bytes: VOLUME_BYTES,
+        filled_bytes: VOLUME_BYTES,
     };
     let attachments = attachments(&args.server)?;
     fs::create_dir_all(&args.out).with_context(|| format!("create {}", args.out.display()))?;

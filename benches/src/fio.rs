@@ -68,8 +68,8 @@ impl Job {
     /// Writes the whole export. For read jobs, also reads it to warm the cache.
     pub(crate) fn prepare(&self, uri: &str) -> Result<()> {
         let target = Target::Nbd(uri.to_owned());
-        target.fill()?;
-        if self.reads() { target.warm() } else { Ok(()) }
+        target.fill(VOLUME_BYTES)?;
+        if self.reads() { target.warm(VOLUME_BYTES) } else { Ok(()) }
     }
 
     /// Runs the job after a warm-up, and returns its rate in [`Self::unit`].
@@ -109,15 +109,15 @@ impl Target {
         unshare
     }
 
-    /// Writes the first [`VOLUME_BYTES`].
-    pub(crate) fn fill(&self) -> Result<()> {
-        self.fio(VOLUME_BYTES, &["--name=fill", "--rw=write", "--bs=1M", "--iodepth=8"]).map(drop)
+    /// Writes the first `bytes`.
+    pub(crate) fn fill(&self, bytes: u64) -> Result<()> {
+        self.fio(bytes, &["--name=fill", "--rw=write", "--bs=1M", "--iodepth=8"]).map(drop)
     }
 
-    /// Reads the first [`VOLUME_BYTES`] twice, so that the server caches them.
-    pub(crate) fn warm(&self) -> Result<()> {
+    /// Reads the first `bytes` twice, so that the server caches them.
+    pub(crate) fn warm(&self, bytes: u64) -> Result<()> {
         let read = ["--name=warm", "--rw=read", "--bs=1M", "--iodepth=8", "--loops=2"];
-        self.fio(VOLUME_BYTES, &read).map(drop)
+        self.fio(bytes, &read).map(drop)
     }
 
     /// Discards the first `bytes`.

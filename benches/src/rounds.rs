@@ -24,26 +24,30 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for background work. It is enough to copy a full log on a slow disk.
 const SETTLE_MAX: Duration = Duration::from_secs(120);
 
+/// A run of cached reads gets a warning if the disk delivers more than this part of its bytes.
+const MISSES_MAX: f64 = 0.05;
+
 /// How the workloads run.
 pub(crate) struct Rounds {
     pub(crate) count: u32,
     pub(crate) disk: Disk,
-    /// The bytes on which the jobs with [`Volume::Cached`] run.
-    pub(crate) cached_bytes: u64,
+    /// The bytes on which the jobs with [`Volume::Filled`] or [`Volume::Cached`] run.
+    pub(crate) filled_bytes: u64,
 }
 
-/// The flag for [`Rounds::cached_bytes`].
+/// The flag for [`Rounds::filled_bytes`].
 #[derive(Debug, clap::Args)]
-pub(crate) struct CachedSize {
-    /// MiB that the cached reads use. Choose less on a machine that evicts unused pages early.
-    #[arg(long, default_value_t = VOLUME_BYTES >> 20)]
+pub(crate) struct FilledSize {
+    /// MiB that overwrites and cached reads use. Choose less on tmpfs, or on a machine that evicts
+    /// unused pages early.
+    #[arg(long, alias = "cached-mib", default_value_t = VOLUME_BYTES >> 20)]
     #[arg(value_parser = clap::value_parser!(u64).range(8..=VOLUME_BYTES >> 20))]
-    cached_mib: u64,
+    filled_mib: u64,
 }
 
-impl CachedSize {
+impl FilledSize {
     pub(crate) const fn bytes(&self) -> u64 {
-        self.cached_mib << 20
+        self.filled_mib << 20
     }
 }
 
@@ -99,11 +103,8 @@ impl Rounds {
         for system in systems {
             let Client::Fio(target) = &system.client else { continue };
             if matches!(volume, Volume::Filled | Volume::Cached) && !system.is_filled {
-                target.fill()?;
+                target.fill(self.filled_bytes)?;
                 self.settle(system)?;
-            }
-            if volume == Volume::Cached {
-                target.warm()?;
             }
             system.is_filled = volume != Volume::Empty;
         }
@@ -114,17 +115,26 @@ impl Rounds {
         let Workload { job, volume, .. } = *workload;
         if let (Client::Fio(target), Volume::JustWritten | Volume::Empty) = (&system.client, volume)
         {
-            if volume == Volume::Empty { target.trim(LARGE_VOLUME_BYTES) } else { target.fill() }?;
+            if volume == Volume::Empty {
+                target.trim(LARGE_VOLUME_BYTES)
+            } else {
+                target.fill(VOLUME_BYTES)
+            }?;
             self.settle(system)?;
         }
         self.disk.sync()?;
+        if let (Client::Fio(target), Volume::Cached) = (&system.client, volume) {
+            // Some machines evict pages within seconds, while the other systems have their turn.
+            target.warm(self.filled_bytes)?;
+        }
         let servers = &system.servers;
         let (term, checkpoints) = (servers.term(), servers.checkpoints());
         let before = Counters::read(&self.disk, &servers.pids())?;
         let client = match (&system.client, volume) {
             (Client::Etcd(members), _) => members.run(&job),
-            (Client::Fio(target), Volume::Filled) => target.run(&job, VOLUME_BYTES, &REPEAT),
-            (Client::Fio(target), Volume::Cached) => target.run(&job, self.cached_bytes, &REPEAT),
+            (Client::Fio(target), Volume::Filled | Volume::Cached) => {
+                target.run(&job, self.filled_bytes, &REPEAT)
+            }
             (Client::Fio(target), Volume::JustWritten) => target.run(&job, VOLUME_BYTES, &[]),
             (Client::Fio(target), Volume::Empty) => {
                 let limit = format!("--io_size={}k", writes_max * u64::from(job.block_kib));
@@ -192,6 +202,10 @@ impl Outcome {
         for Series { system, runs } in &self.series {
             if runs.iter().any(|run| run.had_election) {
                 warnings.push(format!("{}, {system}: the leader changed during a run", job.name));
+            }
+            let missed = runs.iter().filter(|run| run.read_per_byte() > Some(MISSES_MAX)).count();
+            if volume == Volume::Cached && missed > 0 {
+                warnings.push(format!("{}, {system}: {missed} runs read from the disk", job.name));
             }
             let shortest = runs.iter().filter_map(Run::seconds).fold(f64::INFINITY, f64::min);
             if volume == Volume::Empty && shortest < 0.95 * f64::from(job.seconds) {

@@ -22,7 +22,7 @@ pub(crate) struct System {
     pub(crate) description: String,
     pub(crate) client: Client,
     pub(crate) servers: Box<dyn Servers>,
-    /// Whether the first GiB of the volume has been written.
+    /// Whether the part of the volume that the jobs use has been written.
     pub(crate) is_filled: bool,
 }
 

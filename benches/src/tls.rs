@@ -13,7 +13,7 @@ use crate::Paths;
 use crate::counters::Disk;
 use crate::failover::longest_stalls;
 use crate::idle::resident_mib;
-use crate::rounds::{CachedSize, Rounds, Run, Series};
+use crate::rounds::{FilledSize, Rounds, Run, Series};
 use crate::secured::{Encryption, Secured};
 use crate::server::EXPORT;
 use crate::spread::Spread;
@@ -39,7 +39,7 @@ pub(crate) struct Args {
     #[arg(long, default_value = "4k-randwrite-qd64,4k-randread-qd32,1m-read-qd8")]
     only: String,
     #[command(flatten)]
-    cached: CachedSize,
+    filled: FilledSize,
     /// Number of idle clients whose memory is measured. 0 skips this measurement.
     #[arg(long, default_value_t = 2000)]
     idle_clients: usize,
@@ -76,7 +76,7 @@ fn rates(args: &Args, paths: &Paths) -> Result<()> {
     let rounds = Rounds {
         count: args.rounds,
         disk: Disk::of(&paths.dir)?,
-        cached_bytes: args.cached.bytes(),
+        filled_bytes: args.filled.bytes(),
     };
     let mut systems = Vec::new();
     for encryption in [Encryption::None, Encryption::Clients, Encryption::All] {

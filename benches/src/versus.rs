@@ -11,7 +11,7 @@ use clap::value_parser;
 
 use crate::Paths;
 use crate::counters::Disk;
-use crate::rounds::{CachedSize, Figure, Outcome, Rounds, Run, Series};
+use crate::rounds::{Figure, FilledSize, Outcome, Rounds, Run, Series};
 use crate::server::Services;
 use crate::spread::Spread;
 use crate::system::{Attachment, System};
@@ -34,7 +34,7 @@ pub(crate) struct Args {
     #[arg(long, default_value = "")]
     only: String,
     #[command(flatten)]
-    cached: CachedSize,
+    filled: FilledSize,
 }
 
 pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
@@ -42,7 +42,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     let rounds = Rounds {
         count: args.rounds,
         disk: Disk::of(&paths.dir)?,
-        cached_bytes: args.cached.bytes(),
+        filled_bytes: args.filled.bytes(),
     };
     let (old, new) =
         (Services::link(&args.old, &paths.dir)?, Services::link(&args.new, &paths.dir)?);
