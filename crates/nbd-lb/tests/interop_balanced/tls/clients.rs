@@ -57,6 +57,16 @@ fn qemu_converts_reads_and_writes() {
     assert_eq!(cluster.connect("volume").unwrap().read(1, 512).unwrap(), [7; 512]);
 }
 
+#[test]
+fn qemu_nbd_lists_the_volumes() {
+    require_tools!["qemu-nbd"];
+    let cluster = cluster("1MiB");
+    cluster.connect("volume").unwrap();
+    let qemu_nbd = with_credentials(tool("qemu-nbd"), &cluster.client).arg("--tls-creds=tls");
+    let list = qemu_nbd.args(["-L", "-b", "127.0.0.1", "-p", &cluster.port().to_string()]).run();
+    assert!(list.contains("export: 'volume'"), "{list}");
+}
+
 /// fio's own NBD engine accepts no certificate directory in its URI.
 #[test]
 fn fio_verifies_its_writes_through_nbdkit() {
