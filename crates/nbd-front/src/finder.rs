@@ -27,8 +27,8 @@ use nbd_model::{ShardId, Term};
 use nbd_rpc::id_search::MixedClusters;
 use nbd_rpc::identity::{node_name, replica_id};
 use nbd_rpc::{
-    CallRefusal, IdSearch, InvalidAddress, KnownCluster, Outage, Security, forward_if, is_refusal,
-    reason, v1, why_not_begun,
+    CallRefusal, Callee, IdSearch, InvalidAddress, KnownCluster, Outage, Security, forward_if,
+    is_refusal, reason, v1, why_not_begun,
 };
 use nbd_service::{ClusterConfig, LiveCluster, tasks};
 use tokio::sync::{mpsc, watch};
@@ -92,6 +92,8 @@ pub struct ShardStatus {
     pub contacts: usize,
     /// Number of contacts with an open stream.
     pub streams: usize,
+    /// The nodes that may lead next, the most likely one first. Empty while `is_confirmed` holds.
+    pub candidates: Vec<Callee>,
 }
 
 impl Finder {
@@ -377,10 +379,12 @@ pub fn send_changed<T: PartialEq>(sender: &watch::Sender<T>, now: T) {
 
 fn status(shard: ShardId, routes: &Routes, route: Route) -> ShardStatus {
     let is_forwarded = route.leader.as_ref().is_some_and(|leader| leader.forwarded);
+    let is_confirmed = routes.is_confirmed() || is_forwarded;
     ShardStatus {
         shard,
         route,
-        is_confirmed: routes.is_confirmed() || is_forwarded,
+        is_confirmed,
+        candidates: if is_confirmed { Vec::new() } else { routes.candidates() },
         contacts: routes.contacts().count(),
         streams: routes.open_count(),
     }

@@ -71,7 +71,7 @@ pub use route::{GroupStopped, LeaderAddress, NbdAddress, Route, RunError};
 pub use sessions::Sessions;
 pub use shard_client::{
     ClientInfo, ClusterAccess, NodeChannels, SessionClient, SessionError, SessionEvent,
-    ShardClient, Signal, end_earlier_sessions,
+    ShardClient, Signal, end_earlier_sessions, prepare_failovers,
 };
 pub use time::unix_time_ms;
 pub use volumes::{InvalidDefaultSize, check_default_size};

@@ -14,6 +14,7 @@
 //! | `nbd_sent_bytes_total` | `shard` | bytes sent to their clients, after the handshake |
 //! | `nbd_requests_pending` | `shard` | requests received and not answered yet |
 //! | `nbd_failovers_total` | `shard` | times that a session was resumed at a different leader |
+//! | `nbd_spare_relays_used_total` | `shard` | times that a session used a relay that was opened during the election |
 //! | `nbd_stall_seconds` | `shard` | how long a client waited because its session's leader was lost or moved: from the loss, or its first request after it, to the first answer of the next attachment |
 //!
 //! In `splice` mode, a load balancer counts bytes but not requests. The replica that serves the
@@ -42,6 +43,7 @@ fn describe() {
         ("nbd_received_bytes_total", "Bytes received from clients, after the handshake."),
         ("nbd_sent_bytes_total", "Bytes sent to clients, after the handshake."),
         ("nbd_failovers_total", "Times that a session was resumed at another leader."),
+        ("nbd_spare_relays_used_total", "Relays that were opened during an election, and used."),
     ] {
         describe_counter!(name, help);
     }
@@ -120,6 +122,7 @@ pub(crate) struct ShardMetrics {
     pub(crate) sent_bytes: Counter,
     pub(crate) requests_pending: Gauge,
     pub(crate) failovers: Counter,
+    pub(crate) spare_relays_used: Counter,
     pub(crate) stall: Histogram,
 }
 
@@ -140,6 +143,7 @@ impl ShardMetrics {
             sent_bytes: counter!("nbd_sent_bytes_total", "shard" => shard.clone()),
             requests_pending: gauge!("nbd_requests_pending", "shard" => shard.clone()),
             failovers: counter!("nbd_failovers_total", "shard" => shard.clone()),
+            spare_relays_used: counter!("nbd_spare_relays_used_total", "shard" => shard.clone()),
             stall: histogram!("nbd_stall_seconds", "shard" => shard),
         }
     }

@@ -9,6 +9,7 @@
 //! - [`ShardClient`]: commands and lookups that need no session.
 //! - [`session`]: [`SessionClient`], which keeps a session attached across leader changes.
 //! - [`remote`]: attachments over relays ([`nbd_relay`]). A [`LocalReplica`] provides local ones.
+//! - [`spare_relays`]: relays that are opened during an election.
 //! - [`status`]: a session's current leader, failovers and stalls.
 //! - [`wire`]: the gRPC calls. [`links`]: their connections.
 //!
@@ -19,6 +20,7 @@
 mod links;
 mod remote;
 mod session;
+mod spare_relays;
 mod status;
 mod wire;
 
@@ -34,6 +36,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
+use self::spare_relays::SpareRelays;
 use crate::local::{Described, LocalReplica, SnapshotDescription, WriterReport, WriterState};
 use crate::metrics::ShardMetrics;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
@@ -41,6 +44,7 @@ use crate::time::{Backoff, unix_time_ms};
 
 pub use links::NodeChannels;
 pub use session::{SessionClient, SessionError, SessionEvent, Signal};
+pub use spare_relays::prepare_failovers;
 
 /// Timeout for one attempt to reach a leader. A healthy leader answers within milliseconds, and a
 /// leader without a majority steps down well before the timeout.
@@ -101,6 +105,7 @@ pub struct ShardClient {
     replica: Option<Arc<dyn LocalReplica>>,
     access: Arc<ClusterAccess>,
     metrics: Arc<ShardMetrics>,
+    spare_relays: Arc<SpareRelays>,
 }
 
 impl ShardClient {
@@ -113,7 +118,8 @@ impl ShardClient {
         replica: Option<Arc<dyn LocalReplica>>,
         access: Arc<ClusterAccess>,
     ) -> Self {
-        Self { shard, route, replica, access, metrics: Arc::new(ShardMetrics::new(shard)) }
+        let metrics = Arc::new(ShardMetrics::new(shard));
+        Self { shard, route, replica, access, metrics, spare_relays: Arc::default() }
     }
 
     pub(crate) const fn id(&self) -> ShardId {

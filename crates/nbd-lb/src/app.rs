@@ -13,6 +13,7 @@
 //!  TLS reports   shutdown begins
 //!  HTTP server   another process has taken over, or shutdown begins; pending responses are sent
 //!  finder        all of the above have ended (a task for each shard, and its watchers)
+//!  spare relays  the finder has ended (a task for each shard, only with TLS)
 //! ```
 //!
 //! Stopping has two steps. [`LoadBalancer::drain`] waits for clients to disconnect, and
@@ -24,13 +25,13 @@ use std::time::Duration;
 
 use nbd_front::{
     ClusterAccess, ConnectionLimit, Finder, Front, NodeChannels, ShardClient, ShardCountCheck,
-    Takeover,
+    Takeover, prepare_failovers,
 };
 use nbd_model::Owner;
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::{OwnRole, Security};
 use nbd_service::listen::ListenError;
-use nbd_service::tasks::BoxFuture;
+use nbd_service::tasks::{self, BoxFuture};
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::{LiveCluster, Readiness, ReadyLatch, Shutdown, health, trace};
@@ -265,8 +266,11 @@ fn front(config: &Config, finder: &Finder, shutdown: &Shutdown) -> Front {
         shutdown: shutdown.clone(),
     });
     let shards = config.cluster.shard_map().shards().filter_map(|(shard, _)| {
-        let route = finder.route(shard)?;
-        Some((shard, ShardClient::new(shard, route, None, Arc::clone(&access))))
+        let client = ShardClient::new(shard, finder.route(shard)?, None, Arc::clone(&access));
+        if access.cluster.security().has_tls() {
+            tasks::spawn(prepare_failovers(&client, finder.status(shard)?));
+        }
+        Some((shard, client))
     });
     let front = Front::new(
         config.live.clone(),

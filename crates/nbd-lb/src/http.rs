@@ -77,7 +77,7 @@ async fn health(State(sources): State<Arc<Sources>>) -> (StatusCode, Json<Report
 
 impl ShardHealth {
     fn of(status: &ShardStatus) -> Self {
-        let ShardStatus { shard, route, is_confirmed, contacts, streams } = status;
+        let ShardStatus { shard, route, is_confirmed, contacts, streams, .. } = status;
         let leader = route.leader.as_ref();
         Self {
             shard: shard.0,
@@ -121,7 +121,14 @@ mod tests {
             forwarded: false,
         };
         let route = Route { term: Term(4), leader: led.then_some(leader), serving: false };
-        ShardStatus { shard: ShardId(1), route, is_confirmed, contacts: 3, streams }
+        ShardStatus {
+            shard: ShardId(1),
+            route,
+            is_confirmed,
+            contacts: 3,
+            streams,
+            candidates: vec![],
+        }
     }
 
     #[test]

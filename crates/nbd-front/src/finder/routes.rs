@@ -22,6 +22,7 @@ pub(super) mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use nbd_model::{NodeName, ReplicaId, Term};
+use nbd_rpc::Callee;
 
 use crate::route::{LeaderAddress, Route};
 
@@ -122,6 +123,16 @@ impl Routes {
     pub fn is_confirmed(&self) -> bool {
         let leader = self.route.leader.as_ref();
         leader.is_some_and(|leader| self.reports_serving(leader.replica) == Some(true))
+    }
+
+    /// The nodes with an open stream. Followers campaign in this order: by their replica ids.
+    pub(super) fn candidates(&self) -> Vec<Callee> {
+        let candidates = self.open().filter_map(|(_, view)| {
+            let own = view.members.iter().find(|member| Some(member.replica) == view.replica)?;
+            let address = self.address_of(own.replica)?.to_owned();
+            Some((own.replica, Callee { address, node: Some(own.node.clone()) }))
+        });
+        candidates.collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     /// The addresses to keep streams open from.

@@ -83,7 +83,13 @@ pub(super) async fn attach(
     };
     let attached = async {
         let (security, callee) = (shard.access.cluster.security(), leader.to_callee());
-        let mut relay = RelayStream::connect(security, &Connector::default(), &callee).await?;
+        let mut relay = match shard.spare_relays.take(&callee) {
+            Some(spare) => {
+                shard.metrics.spare_relays_used.increment(1);
+                spare
+            }
+            None => RelayStream::connect(security, &Connector::default(), &callee).await?,
+        };
         send(&mut relay, FromCaller::Hello(hello));
         Ok::<_, RelayError>((next(&mut relay).await?, relay))
     };

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::remote::{self, RemoteAttachment};
+use super::spare_relays::Demand;
 use super::status::AttachmentStatus;
 use super::{
     ATTEMPT_MAX, BACKOFF_MAX, BACKOFF_MIN, CLOSE_STOPPING_MAX, ClientInfo, ShardClient, sleep_until,
@@ -181,6 +182,7 @@ pub struct SessionClient {
     may_be_single: bool,
     /// The client has sent `NBD_CMD_DISC`, so it will not come back.
     has_left: bool,
+    _relay_demand: Demand,
 }
 
 impl SessionClient {
@@ -188,6 +190,7 @@ impl SessionClient {
     #[must_use]
     pub fn new(shard: ShardClient, volume: VolumeId, client: ClientInfo) -> Self {
         let route = shard.route.clone();
+        let demand = shard.spare_relays.demand();
         Self {
             shard,
             volume,
@@ -204,6 +207,7 @@ impl SessionClient {
             stalled: None,
             may_be_single: false,
             has_left: false,
+            _relay_demand: demand,
         }
     }
 

@@ -3,10 +3,12 @@
 //! - [`access`]: what each certificate may do at a node port.
 //! - [`certificates`]: nodes with bad certificates, and a cluster that requires TLS.
 //! - [`migration`]: a cluster under load changes to TLS and back.
+//! - [`spare_relays`]: the handshakes of a failover happen during the election.
 
 mod access;
 mod certificates;
 mod migration;
+mod spare_relays;
 
 use nbd_ca::{Mode, Policy};
 use nbd_testkit::ServerProcess;

@@ -388,3 +388,14 @@ fn a_reload_replaces_the_configured_contacts_and_keeps_a_reported_leader() {
     assert!(routes.is_confirmed() && routes.contacts().any(|contact| contact == "new:1"));
     assert_eq!(*routes.route(), route);
 }
+
+#[test]
+fn the_candidates_are_the_reachable_nodes_as_a_later_route_names_them() {
+    let mut routes = routes();
+    for n in [3, 1, 2] {
+        routes.record_view(&address(n), view(n, 1, Some(1)));
+    }
+    routes.lost(&address(1));
+    let callee = |n| to(2, n, &address(n)).leader.unwrap().to_callee();
+    assert_eq!(routes.candidates(), [callee(2), callee(3)]);
+}
