@@ -124,7 +124,7 @@ pub struct SessionInfo {
 
 /// The result of one command. It depends only on the log, so all replicas get the same result.
 ///
-/// Volumes are boxed, because each write moves an outcome through several queues.
+/// Large values are boxed, because each write moves an outcome through several queues.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// A mutation, cordon, replacement or format level took effect. A repeated mutation took effect
@@ -157,9 +157,9 @@ pub enum Outcome {
     /// An earlier command with the same key took the snapshots. Contains those that still exist.
     SnapshotsRepeated(Vec<SnapshotInfo>),
     /// One of the volumes already has this snapshot of that name. No snapshot was taken.
-    SnapshotExists(SnapshotInfo),
+    SnapshotExists(Box<SnapshotInfo>),
     /// The snapshot's labels were changed. Contains its new state.
-    SnapshotChanged(SnapshotInfo),
+    SnapshotChanged(Box<SnapshotInfo>),
     /// The snapshot was deleted.
     SnapshotDeleted {
         /// The number of sessions that the deletion closed.
@@ -174,7 +174,7 @@ pub enum Outcome {
     /// The number of closed sessions that belonged to earlier processes of a node.
     SessionsEnded(u32),
     /// The replica is registered under the returned id.
-    ReplicaRegistered(ReplicaInfo),
+    ReplicaRegistered(Box<ReplicaInfo>),
     /// The holder of the name after a [`crate::RedirectStep`], whether the step changed it or not.
     NameHolder(NameHolder),
     /// The counter's new value.
@@ -182,6 +182,9 @@ pub enum Outcome {
     /// Nothing changed.
     Rejected(Rejection),
 }
+
+// A larger outcome adds calls of `memcpy` to each read and write.
+const _: () = assert!(size_of::<Outcome>() <= 32);
 
 /// Why a command had no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -108,7 +108,7 @@ fn membership_changes_survive_restarts() {
         let next = id(node.reader.formation().unwrap().next_replica);
         let command = encode_register_replica(&registration("node-3", directory), next).unwrap();
         match &node.propose(command).unwrap()[..] {
-            [Outcome::ReplicaRegistered(info)] => info.clone(),
+            [Outcome::ReplicaRegistered(info)] => (**info).clone(),
             other => panic!("{other:?}"),
         }
     };

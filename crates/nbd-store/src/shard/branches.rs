@@ -230,7 +230,7 @@ impl Metadata {
             return Err(rejected(Rejection::Attached));
         }
         if let Some(existing) = keep_as.and_then(|name| self.snapshots.by_name(id, name)) {
-            return Err(Box::new(Outcome::SnapshotExists(existing.clone())));
+            return Err(Box::new(Outcome::SnapshotExists(Box::new(existing.clone()))));
         }
         self.check_chain(snapshot.parent).map_err(rejected)?;
         self.check_limits(keep_as.map(|_| id).as_slice(), 1).map_err(rejected)?;

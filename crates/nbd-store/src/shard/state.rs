@@ -213,6 +213,7 @@ impl ShardState {
             }
             Command::RegisterReplica { id, registration } => Arc::make_mut(&mut metadata.members)
                 .register(id, registration)
+                .map(Box::new)
                 .map_or_else(Outcome::Rejected, Outcome::ReplicaRegistered),
             Command::CordonNode { node, cordoned } => {
                 done_or_rejected(Arc::make_mut(&mut metadata.members).cordon(node, cordoned))

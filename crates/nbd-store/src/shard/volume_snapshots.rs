@@ -98,7 +98,7 @@ impl ShardState {
         let volumes: Option<Vec<_>> = volumes.collect();
         let volumes = volumes.ok_or_else(|| rejected(Rejection::UnknownVolume))?;
         if let Some(info) = body.volumes.iter().find_map(|id| snapshots.by_name(*id, body.name)) {
-            return Err(Box::new(Outcome::SnapshotExists(info.clone())));
+            return Err(Box::new(Outcome::SnapshotExists(Box::new(info.clone()))));
         }
         metadata.check_limits(&body.volumes, 0).map_err(rejected)?;
         Ok(volumes)
@@ -179,9 +179,11 @@ impl Metadata {
         let unknown = Outcome::Rejected(Rejection::UnknownVolume);
         let Some(old) = self.snapshots.get(id) else { return unknown };
         match changed_labels(&old.labels, body.set_labels, &body.remove_labels) {
-            Some(labels) => {
-                self.snapshots.set_labels(id, labels).map_or(unknown, Outcome::SnapshotChanged)
-            }
+            Some(labels) => self
+                .snapshots
+                .set_labels(id, labels)
+                .map(Box::new)
+                .map_or(unknown, Outcome::SnapshotChanged),
             None => Outcome::Rejected(Rejection::LimitReached),
         }
     }

@@ -147,7 +147,10 @@ fn a_rollback_happens_once_and_locks_out_the_last_writer() {
     assert_eq!(roll_back(node, request), Outcome::VolumeRepeated(info));
     let other = Rollback { snapshot: kept.id, ..request };
     assert_eq!(roll_back(node, other), rejected(Rejection::KeyReused));
-    assert_eq!(roll_back(node, Rollback { key: None, ..request }), Outcome::SnapshotExists(kept));
+    assert_eq!(
+        roll_back(node, Rollback { key: None, ..request }),
+        Outcome::SnapshotExists(kept.into())
+    );
 }
 
 // Goal: a delayed retry does not discard what was written after later rollbacks.

@@ -66,7 +66,7 @@ fn labels_schedules_and_the_automatic_mark_survive_a_restart() {
     node.checkpoint().unwrap();
 
     let Store { mut node, .. } = store.restart(|disk| disk.after_crash(1));
-    assert_eq!(node.reader.snapshots_after(VolumeId(0), 1), (vec![changed], true));
+    assert_eq!(node.reader.snapshots_after(VolumeId(0), 1), (vec![*changed], true));
     let (rest, more) = node.reader.snapshots_after(id, 2);
     assert_eq!((&*rest[0].name, rest[0].is_automatic, more), ("manual", false, false));
     assert_eq!(node.reader.schedules_after(VolumeId(0), 9), (vec![(volume, schedule)], false));

@@ -81,7 +81,7 @@ fn one_command_takes_all_its_snapshots_or_none() {
     let mut node = open(&disk);
     assert_eq!(node.reader.snapshot_by_name(b, "monday").as_ref(), Some(&taken[1]));
     assert_eq!(propose(&mut node, both), Outcome::SnapshotsRepeated(taken.clone()));
-    let exists = Outcome::SnapshotExists(node.reader.snapshot_by_name(b, "only-b").unwrap());
+    let exists = Outcome::SnapshotExists(node.reader.snapshot_by_name(b, "only-b").unwrap().into());
     let rejected = Outcome::Rejected;
     for (command, outcome) in [
         (create(&[a], "tuesday", Some(7)), rejected(Rejection::KeyReused)),

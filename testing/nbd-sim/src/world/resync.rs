@@ -728,7 +728,7 @@ impl World {
         let members = (0..self.profile.nodes).map(initial_id);
         // The real leader sends this list in its reply to a join request.
         let leader = self.leader_of(shard).and_then(|leader| self.reader(leader, shard));
-        let replicas = leader.map_or_else(|| vec![info.clone()], |reader| reader.replicas());
+        let replicas = leader.map_or_else(|| vec![(*info).clone()], |reader| reader.replicas());
         let formation = Formation {
             replica: info.id,
             membership: Membership::of_voters(members),

@@ -133,7 +133,7 @@ impl AdminLeader {
         let command = encode_register_replica(&new, next)
             .map_err(|error| RpcStatus::invalid_argument(error.to_string()))?;
         let info = match self.group.run(command).await {
-            Ok(Outcome::ReplicaRegistered(info)) => info,
+            Ok(Outcome::ReplicaRegistered(info)) => *info,
             // Another node was given the id meanwhile.
             Ok(Outcome::Rejected(Rejection::BadCommand)) => {
                 return Err(RpcStatus::unavailable("another node is joining: ask again"));
