@@ -327,7 +327,9 @@ impl ShardReader {
         let overlays = Overlays::seen_by(&state, target);
         let (first, end) = (offset / BLOCK_BYTES, (offset + len).div_ceil(BLOCK_BYTES));
         let per_chunk = BLOCKS_PER_CHUNK as u64;
-        let ancestry = Ancestry::of(&state, target, first / per_chunk..end.div_ceil(per_chunk))?;
+        let chunks = first / per_chunk..end.div_ceil(per_chunk);
+        let ancestry =
+            if target.may_inherit { Ancestry::of(&state, target, chunks)? } else { None };
         let mut sources = Vec::with_capacity(to_usize(end - first));
         let mut block = first;
         while block < end {
