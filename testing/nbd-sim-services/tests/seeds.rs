@@ -19,6 +19,13 @@ fn new_seeds_pass() {
     assert!(output.status.success());
 }
 
+// Bug: a node created an empty volume `vol@snap`, because it did not host the shard of `vol`, and
+// its own shard was still below the level of snapshots.
+#[test]
+fn no_new_volume_hides_a_snapshot_of_another_shard() {
+    assert!(simulate(&["--seed=7007"]).status.success());
+}
+
 #[test]
 fn the_loss_of_durable_data_is_detected() {
     let output = simulate(&["--seeds=6", "--plant=forgetful-disks"]);

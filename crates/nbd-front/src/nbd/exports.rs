@@ -142,7 +142,8 @@ pub(super) async fn find<'a>(
                 None => NO_SNAPSHOT,
             },
             Lookup::Free(_) => NO_VOLUME_OR_SNAPSHOT,
-            Lookup::NotHosted => OTHER_SHARD,
+            // Shards raise their levels one by one, so that shard may have the snapshot already.
+            Lookup::NotHosted => return Err(OTHER_SHARD),
         },
     };
     let shard = free_in.ok_or_else(|| match target.access {
