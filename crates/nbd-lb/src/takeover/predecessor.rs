@@ -42,7 +42,7 @@ pub(crate) struct Predecessor {
 #[derive(Debug, thiserror::Error)]
 enum HandshakeError {
     #[error(transparent)]
-    Channel(#[from] ChannelError),
+    Channel(ChannelError),
     #[error("the peer belongs to another cluster")]
     OtherCluster,
     #[error("the peer sent an unexpected message")]
@@ -55,6 +55,19 @@ enum HandshakeError {
     Stopping,
     #[error("cannot provide an NBD listener to the peer: {0}")]
     Listen(#[source] io::Error),
+}
+
+impl From<ChannelError> for HandshakeError {
+    fn from(error: ChannelError) -> Self {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset};
+        match &error {
+            // A peer that dies before it has read a message causes no clean end of the stream.
+            ChannelError::Io(cause) if matches!(cause.kind(), BrokenPipe | ConnectionReset) => {
+                Self::Disconnected
+            }
+            _ => Self::Channel(error),
+        }
+    }
 }
 
 impl Predecessor {
