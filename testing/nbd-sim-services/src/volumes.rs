@@ -19,6 +19,10 @@ use crate::records::Records;
 const SIZE: u64 = 128 << 10;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A server that loses power while a client connects may never answer. The client must give up
+/// within the 20 s that a world waits after an incident.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
 pub(crate) async fn run(records: Arc<Records>, mut rng: StdRng) -> anyhow::Result<()> {
     // Each volume has a new name, because a delayed deletion could hit a later volume.
     for number in (0..).take_while(|_| !records.work_ended.is_cancelled()) {
@@ -38,9 +42,8 @@ async fn life_cycle(records: &Records, name: &str, rng: &mut StdRng) -> anyhow::
     expect_bytes(records, &first, 0, 0).await.context("a new volume must be empty")?;
 
     // A list may lack a shard without a leader, so only the request itself is exercised.
-    let _ =
-        nbd_client::lacks_export(&endpoint(server, NBD).to_string(), None, &name.parse()?, TIMEOUT)
-            .await;
+    let address = endpoint(server, NBD).to_string();
+    let _ = nbd_client::lacks_export(&address, None, &name.parse()?, LIST_TIMEOUT).await;
 
     let data = Bytes::from(vec![0xa5; usize::try_from(SIZE)?]);
     let is_written = first.write(0, data.clone()).await.is_ok();
