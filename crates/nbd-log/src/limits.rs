@@ -30,6 +30,12 @@ pub const SCAN_BYTES: usize = 1 << 20;
 /// Maximum size of a folio in the page cache. Linux evicts only whole folios.
 pub const FOLIO_BYTES_MAX: u64 = 2 << 20;
 
+/// Size of a huge page on x86-64, and on arm64 with pages of 4 KiB.
+pub const HUGE_PAGE_BYTES: usize = 2 << 20;
+
+/// Minimum size of a write buffer in huge pages. Smaller writes gain nothing from them.
+pub const HUGE_BUFFER_BYTES_MIN: usize = 256 << 10;
+
 /// Writes that `write_many_at` keeps in flight at once. Random direct writes stop gaining at about
 /// this depth on a single NVMe or virtio disk.
 pub const WRITES_IN_FLIGHT_MAX: usize = 8;

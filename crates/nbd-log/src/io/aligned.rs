@@ -1,28 +1,77 @@
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 
-use crate::limits::BLOCK_BYTES;
+use memmap2::{Advice, MmapMut};
+
+use crate::limits::{BLOCK_BYTES, HUGE_BUFFER_BYTES_MIN, HUGE_PAGE_BYTES};
 
 /// A growable byte buffer whose address is aligned to [`BLOCK_BYTES`], as direct I/O requires.
 ///
 /// Clearing keeps the allocation. The allocator maps new pages for each large allocation, which
 /// costs more than filling them.
-#[derive(Default)]
 pub struct AlignedBuf {
-    /// Over-allocated by up to one block, to contain an aligned start. Each reallocation recomputes
+    /// Over-allocated by up to one page, to contain an aligned start. Each reallocation recomputes
     /// `start`.
-    memory: Vec<u8>,
+    memory: Memory,
     /// Offset in `memory` of the first aligned byte.
     start: usize,
     /// Bytes in use from `start`. `start + len <= memory.len()`.
     len: usize,
 }
 
+enum Memory {
+    Heap(Vec<u8>),
+    /// Huge pages, if the system grants them. A direct write from scattered small pages needs one
+    /// descriptor for each page, and drivers split such a write into several requests.
+    Mapped(MmapMut),
+}
+
+impl Memory {
+    /// Returns memory that has `bytes` after its first aligned address, and that alignment.
+    fn zeroed(bytes: usize) -> (Self, usize) {
+        let mapped_bytes = bytes.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES;
+        if bytes >= HUGE_BUFFER_BYTES_MIN
+            && let Ok(mapped) = MmapMut::map_anon(mapped_bytes)
+        {
+            // Without huge pages, writes are only slower.
+            _ = mapped.advise(Advice::HugePage);
+            return (Self::Mapped(mapped), HUGE_PAGE_BYTES);
+        }
+        (Self::Heap(vec![0; bytes + BLOCK_BYTES - 1]), BLOCK_BYTES)
+    }
+}
+
+impl Deref for Memory {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Heap(bytes) => bytes,
+            Self::Mapped(bytes) => bytes,
+        }
+    }
+}
+
+impl DerefMut for Memory {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        match self {
+            Self::Heap(bytes) => bytes,
+            Self::Mapped(bytes) => bytes,
+        }
+    }
+}
+
+impl Default for AlignedBuf {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl AlignedBuf {
     /// Creates an empty buffer without allocating.
     #[must_use]
     pub const fn new() -> Self {
-        Self { memory: Vec::new(), start: 0, len: 0 }
+        Self { memory: Memory::Heap(Vec::new()), start: 0, len: 0 }
     }
 
     /// Creates an empty buffer with a capacity of at least `bytes`.
@@ -53,8 +102,8 @@ impl AlignedBuf {
             return;
         }
         let new_capacity = bytes.max(2 * self.capacity()).next_multiple_of(BLOCK_BYTES);
-        let mut memory = vec![0; new_capacity + BLOCK_BYTES - 1];
-        let start = (memory.as_ptr() as usize).wrapping_neg() % BLOCK_BYTES;
+        let (mut memory, alignment) = Memory::zeroed(new_capacity);
+        let start = (memory.as_ptr() as usize).wrapping_neg() % alignment;
         memory[start..start + self.len].copy_from_slice(self);
         self.memory = memory;
         self.start = start;
@@ -117,12 +166,12 @@ mod tests {
         let mut buf = AlignedBuf::new();
         let mut model = Vec::new();
         for n in 1..200_usize {
-            let piece = vec![n.to_le_bytes()[0]; n * 7];
+            let piece = vec![n.to_le_bytes()[0]; n * 307];
             buf.extend_from_slice(&piece);
             model.extend_from_slice(&piece);
             assert!((buf.as_ptr() as usize).is_multiple_of(BLOCK_BYTES));
-            assert_eq!(&*buf, &*model);
         }
+        assert!(*buf == *model && (buf.as_ptr() as usize).is_multiple_of(HUGE_PAGE_BYTES));
     }
 
     #[test]
