@@ -43,7 +43,7 @@ pub mod writer;
 
 pub use error::{AppendError, LogOpenError, LogReadError, OptionsError, RecoveryFinding};
 pub use options::LogOptions;
-pub use pool::{HardStates, LogPin, SegmentPool};
+pub use pool::{HardStates, LogPin, Prefilled, SegmentPool};
 pub use reader::LogReader;
 pub use record::{
     EntryKind, EntryRecord, HardState, LogIdentity, LogPosition, Record, ScannedEntry,

@@ -210,6 +210,11 @@ faults! {
         /// The log gets slots although earlier programs can still open the directory.
         DirectUnprepared = "direct-unprepared",
     }
+    /// The faults of paced checkpoints, which the tests of `nbd-store` find, with their names.
+    OF_PACING {
+        /// A checkpoint keeps to its plan although the log is nearly full.
+        PaceIgnoresFill = "pace-ignores-fill",
+    }
 }
 
 #[cfg(feature = "planted-faults")]

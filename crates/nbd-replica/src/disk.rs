@@ -3,5 +3,7 @@
 pub(crate) mod checkpoint_thread;
 pub(crate) mod failure;
 pub(crate) mod log_thread;
+mod pacer;
+mod prefill;
 pub(crate) mod space;
 pub(crate) mod write_times;

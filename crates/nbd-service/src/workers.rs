@@ -127,6 +127,14 @@ pub async fn pause(duration: Duration) {
     }
 }
 
+/// Like [`pause`], for code that cannot await. Does nothing in a simulation, where a blocked worker
+/// would stop all other tasks.
+pub fn pause_blocking(duration: Duration) {
+    if !is_on_one_thread() {
+        thread::sleep(duration);
+    }
+}
+
 /// Wakes a [`Worker`].
 #[derive(Debug, Default)]
 pub struct Wakeup {

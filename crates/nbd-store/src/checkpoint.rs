@@ -46,7 +46,9 @@ mod error;
 mod histories;
 mod inherit;
 mod log_slots;
+mod pace;
 mod prepare;
+mod read_ahead;
 mod receive;
 mod reclaim;
 mod recover;
@@ -69,6 +71,8 @@ use self::allocate::PlacementResult;
 use self::batch::Batch;
 use self::error::data_error;
 pub use self::error::{CheckpointError, FormError, ReceiveError};
+use self::pace::Steps;
+pub use self::pace::{Pace, PacePlan, Progress, Speed};
 use self::receive::ResyncState;
 use self::work::{WorkItem, WorkList};
 use crate::chunk::Base;
@@ -319,15 +323,11 @@ impl Checkpointer {
         self.run_paced(&mut |_| ())
     }
 
-    /// Like [`Checkpointer::run`], but calls `pace` after each batch with the number of bytes
-    /// written. `pace` may sleep.
+    /// Like [`Checkpointer::run`], but `pace` sets the speed of each step.
     ///
     /// # Errors
     /// As [`Checkpointer::run`].
-    pub fn run_paced(
-        &mut self,
-        pace: &mut dyn FnMut(u64),
-    ) -> Result<CheckpointReport, CheckpointError> {
+    pub fn run_paced(&mut self, pace: &mut dyn Pace) -> Result<CheckpointReport, CheckpointError> {
         self.run_with_policy(PartialDamagePolicy::Accept, pace)
     }
 
@@ -338,7 +338,7 @@ impl Checkpointer {
     pub fn run_with_policy(
         &mut self,
         partly_damaged: PartialDamagePolicy,
-        pace: &mut dyn FnMut(u64),
+        pace: &mut dyn Pace,
     ) -> Result<CheckpointReport, CheckpointError> {
         let covered = self.gauge.dirty.covered();
         let result = self.attempt(|this| this.try_run(partly_damaged, pace));
@@ -380,7 +380,7 @@ impl Checkpointer {
     fn try_run(
         &mut self,
         partly_damaged: PartialDamagePolicy,
-        pace: &mut dyn FnMut(u64),
+        pace: &mut dyn Pace,
     ) -> Result<CheckpointReport, CheckpointError> {
         let freeze = self.freeze();
         let mut report = CheckpointReport::default();
@@ -491,11 +491,12 @@ impl Checkpointer {
         &mut self,
         freeze: &Freeze,
         partly_damaged: PartialDamagePolicy,
-        pace: &mut dyn FnMut(u64),
+        pace: &mut dyn Pace,
         report: &mut CheckpointReport,
     ) -> Result<HardStates, CheckpointError> {
         let frozen: Vec<&FrozenState> = freeze.shards.iter().map(|(_, frozen)| &**frozen).collect();
         let passes = frozen.iter().map(|frozen| frozen.overlay.passes()).max().unwrap_or(0);
+        let mut steps = self.read_ahead(&frozen, pace)?;
         let mut pass = 0;
         let mut work = WorkList::new(work::all(&frozen, pass));
         // Work that found no slot is retried, but only if this pass retired a slot.
@@ -507,7 +508,7 @@ impl Checkpointer {
                 is_checkpoint: true,
                 ..TransactionState::default()
             };
-            self.place_all(&txn, &mut work, &mut deferred, &mut progress, pace, report)?;
+            self.place_all(&txn, &mut work, &mut deferred, &mut progress, &mut steps, report)?;
             // If no other replica can restore the chunk, keeping the log would only fill it.
             let restorable =
                 progress.partly_damaged_shards.iter().any(|id| freeze.has_other_members(*id));
@@ -543,6 +544,8 @@ impl Checkpointer {
                 return Ok(stored);
             }
             self.publish(freeze, progress, false)?;
+            // Stored chunks are now ahead of the stored index, which can mislead a peer's scrub.
+            steps.hurry();
             if lacks_slots && !(self.reclaim_any()? || lacks_rows && self.make_space_for_holes()?) {
                 return Err(CheckpointError::NoSpace);
             }
@@ -563,12 +566,13 @@ impl Checkpointer {
         work: &mut WorkList<'a>,
         deferred: &mut Vec<WorkItem<'a>>,
         progress: &mut TransactionState,
-        pace: &mut dyn FnMut(u64),
+        steps: &mut Steps<'_>,
         report: &mut CheckpointReport,
     ) -> Result<(), CheckpointError> {
         while !work.is_empty() && progress.has_capacity() {
             let (mut table, mut versions) = (database::chunk_table(txn)?, VersionTable::new(txn));
-            while self.batch.has_capacity()
+            let (speed, changes_before) = (steps.speed(), progress.changes);
+            while self.batch.has_capacity(speed)
                 && progress.has_capacity()
                 && let Some(item) = work.next()
             {
@@ -579,22 +583,24 @@ impl Checkpointer {
                     PlacementResult::OutOfSlots => deferred.push(item),
                 }
             }
-            let written = self.batch.write(&self.base, &self.log)?;
+            let written = self.batch.write(&self.base, &self.log, speed)?;
             for (key, meta) in written.chunks {
                 database::put_chunk(&mut table, key, Some(&meta))?;
                 progress.changed.push((key, Some(meta)));
                 report.chunks += 1;
             }
-            let bytes = written.blocks * BLOCK_BYTES;
             report.blocks += written.blocks;
-            report.bytes += bytes;
+            report.bytes += written.blocks * BLOCK_BYTES;
             report.corrupt_blocks += written.corrupt_blocks;
             report.damaged.extend(written.damaged);
             progress.partly_damaged_shards.extend(written.partly_damaged_shards);
             self.close(table);
             self.close_versions(versions);
-            self.refill_reserve()?;
-            pace(bytes);
+            if !report.damaged.is_empty() {
+                // Repairs begin only after this checkpoint.
+                steps.hurry();
+            }
+            self.end_step(steps, (progress.changes - changes_before) as u64, speed.batch_bytes())?;
         }
         Ok(())
     }

@@ -61,8 +61,8 @@ pub mod transfer;
 
 pub use assigned_id::AssignedIdFile;
 pub use checkpoint::{
-    CheckpointError, CheckpointGauge, CheckpointReport, Checkpointer, FormError,
-    PartialDamagePolicy, ReceiveError,
+    CheckpointError, CheckpointGauge, CheckpointReport, Checkpointer, FormError, Pace, PacePlan,
+    PartialDamagePolicy, Progress, ReceiveError, Speed,
 };
 pub use chunk::database::MetadataError;
 pub use chunk::meta::ChunkKey;

@@ -1,5 +1,7 @@
 //! Sizes and limits of the storage engine. [`nbd_model::limits`] has the limits of the format.
 
+use std::time::Duration;
+
 use nbd_model::limits::CHUNK_BYTES;
 
 /// Volumes that a listing scans before it briefly releases the lock.
@@ -13,6 +15,34 @@ pub const PAGE_CHUNKS_MAX: usize = 16_384;
 
 /// Payload that the checkpointer holds in memory and writes at a time, in bytes.
 pub const CHECKPOINT_BATCH_BYTES: u64 = 8 * 1024 * 1024;
+
+/// The batch of a checkpoint that keeps to its plan. A log flush waits for at most one batch.
+pub const GENTLE_BATCH_BYTES: u64 = 256 * 1024;
+
+/// The batch of a paced checkpoint that has fallen behind. It is large enough to pay for the
+/// threads that write it.
+pub const BRISK_BATCH_BYTES: u64 = 1024 * 1024;
+
+/// Longest time over which a checkpoint is spread, however slowly the log grows.
+pub const PACED_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// Size of the ranges in which a checkpoint reads the log ahead.
+pub const READ_AHEAD_BYTES: u64 = 256 * 1024;
+
+/// The newest part of the log, which is not read ahead. It leaves room for the kernel's own
+/// read-ahead, and the log's cache in memory usually has its blocks.
+pub const READ_AHEAD_GAP_BYTES: u64 = 16 * 1024 * 1024;
+
+/// Scattered blocks from which on it is cheaper to read their whole range of the log.
+pub const READ_AHEAD_BLOCKS_MIN: u32 = 6;
+
+/// A checkpoint with fewer such ranges (16 MiB) does not read ahead. The log's cache in memory
+/// usually has its blocks.
+pub const READ_AHEAD_RANGES_MIN: usize = 64;
+
+/// Maximum number of ranges that a checkpoint reads ahead (2 GiB). More would often leave the page
+/// cache before their use.
+pub const READ_AHEAD_RANGES_MAX: usize = 8192;
 
 /// Slots by which the data file grows (64 MiB) if space allows. Large steps need few extents and
 /// few system calls.
@@ -97,7 +127,7 @@ pub const FLATTEN_SCAN_MIN: u64 = 1024;
 /// Maximum number of slots in the data file (4 PiB). A higher slot number indicates corruption.
 pub const SLOTS_MAX: u64 = 1 << 36;
 
-const _: () = assert!(CHECKPOINT_BATCH_BYTES >= 2 * CHUNK_BYTES);
+const _: () = assert!(GENTLE_BATCH_BYTES >= 2 * CHUNK_BYTES);
 
 /// Terms that a replica skips when its log is discarded. Must exceed the number of elections since
 /// the last checkpoint. Two elections a second need six days to reach this number. A term of at

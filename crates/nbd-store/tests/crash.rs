@@ -11,6 +11,8 @@ mod branches;
 mod common;
 #[path = "crash/direct_writes.rs"]
 mod direct_writes;
+#[path = "crash/pace.rs"]
+mod pace;
 #[path = "crash/snapshots.rs"]
 mod snapshots;
 

@@ -25,6 +25,7 @@
 //! The token of an ended epoch can only be cloned from a pin. Once its reference count has dropped
 //! to one, the count cannot rise again.
 
+mod prefill;
 mod slots;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -36,12 +37,13 @@ use nbd_model::{LogIndex, ShardId};
 use nbd_planted::{Fault, is_planted};
 use parking_lot::Mutex;
 
+pub use self::prefill::Prefilled;
+use self::prefill::UnfinishedSegment;
 use super::error::LogReadError;
 use super::options::LogOptions;
 use super::record::{HardState, LogPosition};
 use super::slots::LogSlots;
-use crate::io::{AlignedBuf, Disk, DiskFile, OpenMode, is_out_of_space};
-use crate::limits::SCAN_BYTES;
+use crate::io::{Disk, DiskFile, is_out_of_space};
 
 /// Directory of the segment files.
 pub const LOG_DIR: &str = "log";
@@ -52,9 +54,9 @@ pub struct SegmentPool {
     disk: Arc<dyn Disk>,
     options: LogOptions,
     state: Mutex<PoolState>,
-    /// Held while creating a file, so that the writer and a background thread do not both create
-    /// one.
-    creating: Mutex<()>,
+    /// The file that is being prefilled. The lock is held during each step, so that the writer and
+    /// a background thread do not both create a file.
+    creating: Mutex<Option<UnfinishedSegment>>,
     /// Each shard's last durable hard state since the log was opened. The writer updates this map
     /// before it writes the next batch.
     hard_states: Mutex<BTreeMap<ShardId, HardState>>,
@@ -174,27 +176,8 @@ impl SegmentPool {
             files,
             next_file,
         };
-        let (creating, hard_states) = (Mutex::new(()), Mutex::default());
+        let (creating, hard_states) = (Mutex::new(None), Mutex::default());
         Self { disk, options, state: Mutex::new(state), creating, hard_states, slots }
-    }
-
-    /// Prefills a spare segment if there is none and the log is below its maximum size. Returns
-    /// true if it created a spare. Also removes surplus files after the maximum size was lowered.
-    ///
-    /// Call this regularly from a background thread, because it may write a whole segment. An error
-    /// leaves the log unchanged. Only `StorageFull` is worth a retry.
-    pub fn prepare_spare(&self) -> io::Result<bool> {
-        let _creating = self.creating.lock();
-        self.remove_surplus()?;
-        {
-            let mut state = self.state.lock();
-            state.release();
-            if !state.spares.is_empty() || state.files >= self.files_max() {
-                return Ok(false);
-            }
-        }
-        self.create_spare().map_err(|(_, source)| source)?;
-        Ok(true)
     }
 
     /// Marks records as covered by a checkpoint, without freeing segments yet.
@@ -454,7 +437,7 @@ impl SegmentPool {
                 return Ok(spares);
             }
         }
-        let _creating = self.creating.lock();
+        let mut creating = self.creating.lock();
         loop {
             {
                 let mut state = self.state.lock();
@@ -462,14 +445,15 @@ impl SegmentPool {
                     return Ok(spares);
                 }
                 let missing = count - state.spares.len();
-                if state.files + missing as u64 > self.files_max() {
+                // An unfinished file is already counted, so finish it first.
+                if creating.is_none() && state.files + missing as u64 > self.files_max() {
                     if state.evict(missing) {
                         continue;
                     }
                     return Err(TakeError::Full);
                 }
             }
-            if let Err((file, source)) = self.create_spare()
+            if let Err((file, source)) = self.create_spare(&mut creating, u64::MAX)
                 && (!is_out_of_space(&source) || !self.state.lock().evict(1))
             {
                 return Err(TakeError::Io { file, source });
@@ -529,51 +513,6 @@ impl SegmentPool {
             }
             state.files -= 1;
         }
-    }
-
-    /// Creates a spare. The caller holds `creating` and has checked the size limit.
-    fn create_spare(&self) -> Result<(), (String, io::Error)> {
-        let number = {
-            let mut state = self.state.lock();
-            state.files += 1;
-            state.next_file += 1;
-            state.next_file - 1
-        };
-        let unfinished = format!("{LOG_DIR}/{number:06}.new");
-        let name = format!("{LOG_DIR}/{number:06}.seg");
-        match self.create_file(&unfinished, &name) {
-            Ok(file) => {
-                let spare = SpareSegment { name: name.into(), file, last_seq: None };
-                self.state.lock().spares.push(spare);
-                Ok(())
-            }
-            Err(error) => {
-                // If the removal fails, the next recovery removes the file.
-                _ = self.disk.remove(&unfinished);
-                self.state.lock().files -= 1;
-                Err((name, error))
-            }
-        }
-    }
-
-    /// Creates a segment file filled with zeroes. Allocating is not enough: the first write to each
-    /// block would also update metadata, which doubles its latency. The rename comes last, so a
-    /// file with the final name is always complete.
-    fn create_file(&self, unfinished: &str, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.disk.open(unfinished, OpenMode::CreateNew)?;
-        let size = self.options.segment_bytes;
-        file.allocate(0, size)?;
-        let zeroes = AlignedBuf::zeroed(SCAN_BYTES);
-        let mut offset = 0;
-        while offset < size {
-            let len = SCAN_BYTES.min(usize::try_from(size - offset).unwrap_or(SCAN_BYTES));
-            file.write_many_at(&[(offset, &zeroes[..len])])?;
-            offset += len as u64;
-        }
-        file.sync()?;
-        self.disk.rename(unfinished, name)?;
-        self.disk.sync_dir(LOG_DIR)?;
-        Ok(file)
     }
 }
 

@@ -123,6 +123,14 @@ impl LogReader {
         self.read_files(position, buf, |file, buf, offset| file.try_read_cached_at(buf, offset))
     }
 
+    /// Loads a range of a segment into the page cache; may block on the disk. Ignores errors,
+    /// because the later reads of the range report them.
+    pub fn prefetch(&self, position: LogPosition, scratch: &mut [u8]) {
+        if let Ok(FileLocation { file, offset, .. }) = self.pool.locate(position, scratch.len()) {
+            _ = file.read_exact_at(scratch, offset);
+        }
+    }
+
     fn read_files(
         &self,
         position: LogPosition,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nbd_log::io::{Disk, MemoryDisk, OpenMode};
-use nbd_log::log::{AppendError, LogOptions, LogPosition, LogReadError, OptionsError};
+use nbd_log::log::{AppendError, LogOptions, LogPosition, LogReadError, OptionsError, Prefilled};
 use nbd_model::{LogIndex, ShardId};
 
 use crate::support::{
@@ -397,4 +397,29 @@ fn impossible_sizes_are_refused() {
     let (given, least) = (3 * SEGMENT - 1, 3 * SEGMENT);
     assert_eq!(with(SEGMENT, given), Err(OptionsError::LogBytesMax { given, least }));
     LogOptions::default().validate().unwrap();
+}
+
+#[test]
+fn the_writer_finishes_a_segment_that_is_partly_prefilled() {
+    let disk = MemoryDisk::new(1);
+    let mut log = open(&disk, 1);
+    let segments = Arc::clone(&log.log.segments);
+    let (next, _) = fill_segments(&mut log, 1, 5);
+    // This is the last file that the limit allows.
+    assert_eq!(segments.prefill(1).unwrap(), Prefilled::Partly(BLOCK));
+    assert_eq!(segments.prefill(BLOCK).unwrap(), Prefilled::Partly(2 * BLOCK));
+    assert_eq!(segments.file_bytes(), 6 * SEGMENT);
+    fill_segments(&mut log, next, 1);
+    assert_eq!(segments.prefill(BLOCK).unwrap(), Prefilled::Nothing);
+    assert_eq!(disk.list("log").unwrap().last().unwrap(), "000005.seg");
+}
+
+#[test]
+fn recovery_removes_a_segment_that_is_partly_prefilled() {
+    let disk = MemoryDisk::new(1);
+    let mut log = open(&disk, 1);
+    fill_segments(&mut log, 1, 2);
+    assert_eq!(log.log.segments.prefill(BLOCK).unwrap(), Prefilled::Partly(BLOCK));
+    assert_eq!(open(&disk, 2).log.segments.file_bytes(), 2 * SEGMENT);
+    assert_eq!(disk.list("log").unwrap().len(), 2);
 }

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nbd_log::log::SegmentPool;
+use nbd_model::limits::BLOCKS_PER_CHUNK;
 use nbd_model::{FormatLevel, Formation, LogIndex, NodeName, ShardId};
 use nbd_service::workers::{Wakeup, Worker, pause};
 use nbd_shard::resync::SourceChunks;
@@ -32,6 +33,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tracing::{debug, info, warn};
 
 use crate::disk::failure::Failure;
+use crate::disk::pacer::Pacer;
+use crate::disk::prefill::{Prefiller, STEP_INTERVAL};
 use crate::disk::space::recall::{RecallSignals, SlotRecall};
 use crate::disk::space::reclaim::ReclaimPace;
 use crate::disk::space::returns::SpaceReturns;
@@ -153,6 +156,11 @@ impl CheckpointHandle {
     fn is_idle(&self) -> bool {
         let pending = self.shared.pending.lock();
         pending.requested == *self.shared.done.borrow() && !pending.stop && pending.jobs.is_empty()
+    }
+
+    /// Whether a caller waits for the thread, or soon will.
+    fn is_awaited(&self) -> bool {
+        !self.is_idle() || self.shared.is_stopping.load(Ordering::Acquire)
     }
 
     /// Requests a checkpoint without waiting for it.
@@ -383,12 +391,17 @@ impl CheckpointThread {
         let mut returns = SpaceReturns::new(Instant::now());
         let mut reclaim = ReclaimPace::new(Instant::now());
         let mut recall = SlotRecall::new(Instant::now());
+        let mut prefiller = Prefiller::new(Arc::clone(&self.segments));
         loop {
-            let WorkBatch { requested, stop, jobs } = self.wait().await;
+            let WorkBatch { requested, stop, jobs } = self.wait(&mut prefiller).await;
             if self.failure.is_set() {
                 return;
             }
-            prepare_segment(&self.segments);
+            if jobs.is_empty() && !stop {
+                prefiller.step();
+            } else {
+                prefiller.finish();
+            }
             for job in jobs {
                 if let (Some(restored), Some(blocked)) = (self.run_job(job), &mut blocked) {
                     blocked.chunks.remove(&restored);
@@ -416,7 +429,7 @@ impl CheckpointThread {
             if is_due && may_run {
                 dirty_since = None;
                 let since = blocked.as_ref().map(|blocked| blocked.since);
-                let ended = self.checkpoint(&metrics, since);
+                let ended = self.checkpoint(&metrics, since, &mut prefiller);
                 reclaim.checkpoint_ended();
                 // Finish returning the space that a previous run left pending. Writers may need
                 // exactly this space, and the thread is never idle while they wait.
@@ -495,10 +508,15 @@ impl CheckpointThread {
         }
     }
 
-    /// Sleeps until there may be something to do.
-    async fn wait(&self) -> WorkBatch {
+    /// Sleeps until there may be something to do. Continues to prefill a segment meanwhile.
+    async fn wait(&self, prefiller: &mut Prefiller) -> WorkBatch {
+        let started = Instant::now();
+        while prefiller.is_unfinished() && self.handle.is_idle() && started.elapsed() < POLL {
+            self.handle.shared.wake.wait(STEP_INTERVAL).await;
+            prefiller.step();
+        }
         if self.handle.is_idle() {
-            self.handle.shared.wake.wait(POLL).await;
+            self.handle.shared.wake.wait(POLL.saturating_sub(started.elapsed())).await;
         }
         let mut pending = self.handle.shared.pending.lock();
         let count = pending.jobs.len().min(JOBS_PER_BATCH);
@@ -586,8 +604,16 @@ impl CheckpointThread {
     }
 
     /// Whether the log is so full that a checkpoint must not wait for damaged chunks any longer.
+    /// A paced checkpoint finds damage late, so the level must exceed the one that ends pacing.
     fn log_needs_space(&self) -> bool {
-        self.segments.live_bytes() > self.segments.ordinary_bytes_max() / 2
+        self.segments.live_bytes() > self.segments.ordinary_bytes_max() / 4 * 3
+    }
+
+    /// Whether a paced checkpoint would delay work that frees space.
+    fn should_free_space(&self) -> bool {
+        self.checkpointer.is_short_of_space()
+            || self.checkpointer.has_reclaimable()
+            || self.groups.iter().any(|group| group.reader().has_deleted_snapshots())
     }
 
     /// Runs one checkpoint. `since` is when damaged chunks first blocked it, if they did.
@@ -595,16 +621,27 @@ impl CheckpointThread {
         &mut self,
         metrics: &CheckpointMetrics,
         since: Option<Instant>,
+        prefiller: &mut Prefiller,
     ) -> CheckpointResult {
         let started = Instant::now();
-        let segments = Arc::clone(&self.segments);
         // If no replica has an intact copy, the block is lost. Waiting would only fill the log.
         let is_late =
             since.is_some_and(|since| since.elapsed() >= RESTORE_MAX) || self.log_needs_space();
         let policy =
             if is_late { PartialDamagePolicy::Accept } else { PartialDamagePolicy::Refuse };
-        // The log keeps growing during the checkpoint, and must not wait for a segment.
-        let mut pace = |_| prepare_segment(&segments);
+        let is_urgent = since.is_some() || self.should_free_space();
+        // Until the checkpoint ends, each new block of the log can claim a whole chunk.
+        let claims = self.checkpointer.dirty_log_bytes() * BLOCKS_PER_CHUNK as u64;
+        let is_awaited =
+            || is_urgent || self.handle.is_awaited() || self.space.available_bytes() <= claims;
+        let lent_slots = self.checkpointer.lent_slots();
+        let measure = || {
+            // The thread's loop reports a failure after the checkpoint.
+            _ = self.space.refresh();
+            metrics.gauges(&self.segments, &self.space, lent_slots);
+        };
+        let plan = self.checkpointer.pace_plan();
+        let mut pace = Pacer::new(plan, &is_awaited, &measure, &self.segments, prefiller);
         match self.checkpointer.run_with_policy(policy, &mut pace) {
             Ok(report) => {
                 metrics.finished(started.elapsed(), &report);
@@ -672,16 +709,6 @@ impl CheckpointThread {
                 Err(error) => warn!(%shard, %error, "cannot look up the checkpoint"),
             }
         }
-    }
-}
-
-/// Keeps one spare segment prefilled, so that the log thread rarely has to.
-fn prepare_segment(segments: &SegmentPool) {
-    match segments.prepare_spare() {
-        Ok(true) => debug!("prefilled a log segment"),
-        Ok(false) => {}
-        // Not fatal: the log thread gets the same error if it ever needs the segment.
-        Err(error) => warn!(%error, "cannot prepare a log segment"),
     }
 }
 

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::io;
 
 use nbd_log::io::{AlignedBuf, DiskFile, is_out_of_space, is_unreadable};
+use nbd_log::limits::PARALLEL_WRITES_MIN;
 use nbd_log::log::LogReader;
 use nbd_model::ShardId;
 use nbd_model::checksum::crc32c;
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
 
-use super::{CheckpointError, data_error};
+use super::{CheckpointError, Speed, data_error};
 use crate::chunk::Base;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
-use crate::limits::CHECKPOINT_BATCH_BYTES;
 use crate::overlay::{Fragment, FragmentSource, LogBlock};
 use crate::transfer::{DamagedChunk, LOST_BLOCK_CRC, ensure_mismatch};
 
@@ -76,8 +76,8 @@ pub(super) struct BatchResult {
 
 impl Batch {
     /// Whether another chunk fits.
-    pub(super) const fn has_capacity(&self) -> bool {
-        self.jobs.len() as u64 * BLOCK_BYTES + CHUNK_BYTES <= CHECKPOINT_BATCH_BYTES
+    pub(super) const fn has_capacity(&self, speed: Speed) -> bool {
+        self.jobs.len() as u64 * BLOCK_BYTES + CHUNK_BYTES <= speed.batch_bytes()
     }
 
     /// Discards all unwritten chunks.
@@ -107,6 +107,7 @@ impl Batch {
         &mut self,
         base: &Base,
         log: &LogReader,
+        speed: Speed,
     ) -> Result<BatchResult, CheckpointError> {
         self.jobs.sort_unstable_by_key(|job| job.target);
         self.buffer.resize(self.jobs.len() * BLOCK);
@@ -151,7 +152,7 @@ impl Batch {
                 tracing::error!(volume = %key.0, block, "the only copy of a block is damaged");
             }
         }
-        self.store(base)?;
+        self.store(base, speed)?;
         self.jobs.clear();
         written.chunks = std::mem::take(&mut self.chunks);
         Ok(written)
@@ -185,7 +186,7 @@ impl Batch {
         Ok(())
     }
 
-    fn store(&self, base: &Base) -> Result<(), CheckpointError> {
+    fn store(&self, base: &Base, speed: Speed) -> Result<(), CheckpointError> {
         let mut writes: Vec<(u64, &[u8])> = Vec::new();
         let mut first = 0;
         for run in self.jobs.chunk_by(|a, b| a.target + BLOCK_BYTES == b.target) {
@@ -193,7 +194,10 @@ impl Batch {
             writes.push((run[0].target, bytes));
             first += run.len();
         }
-        write_with_fallback(base.data(), &writes).map_err(data_error)
+        // The file writes a short list one by one.
+        let together = if speed == Speed::Gentle { PARALLEL_WRITES_MIN - 1 } else { usize::MAX };
+        let write = |writes| write_with_fallback(base.data(), writes);
+        writes.chunks(together).try_for_each(write).map_err(data_error)
     }
 }
 

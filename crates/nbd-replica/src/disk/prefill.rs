@@ -1,0 +1,74 @@
+//! Keeps one spare log segment prefilled, so that the log thread rarely has to.
+//!
+//! A flush of the log waits for the zeroes that were written before it. The spare is therefore
+//! filled in small steps, faster than the active segment fills.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nbd_log::log::{Prefilled, SegmentPool};
+use tracing::{debug, warn};
+
+/// Bytes of one step, unless the log grows faster.
+const STEP_BYTES: u64 = 256 << 10;
+
+/// Time between two steps. This gives at most 64 MB/s.
+pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(4);
+
+/// Delay before a step that failed is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Creates the spare segments of a log.
+#[derive(Debug)]
+pub(crate) struct Prefiller {
+    segments: Arc<SegmentPool>,
+    /// Bytes that the unfinished segment has, if there is one.
+    filled: Option<u64>,
+    next_step: Instant,
+}
+
+impl Prefiller {
+    pub(crate) fn new(segments: Arc<SegmentPool>) -> Self {
+        Self { segments, filled: None, next_step: Instant::now() }
+    }
+
+    pub(crate) const fn is_unfinished(&self) -> bool {
+        self.filled.is_some()
+    }
+
+    /// Takes one step, if a segment is needed and the step is due.
+    pub(crate) fn step(&mut self) {
+        if Instant::now() < self.next_step {
+            return;
+        }
+        let size = self.segments.segment_bytes();
+        if self.segments.file_bytes() <= size {
+            // A new node has no clients yet.
+            return self.finish();
+        }
+        // From a quarter of the active segment on, the steps grow so that they end before it does.
+        let due = (self.segments.next_position().0 % size).saturating_sub(size / 4) * 3 / 2;
+        self.write(due.saturating_sub(self.filled.unwrap_or(0)).max(STEP_BYTES));
+    }
+
+    /// Completes the spare without pauses, for callers that cannot take the next step soon.
+    pub(crate) fn finish(&mut self) {
+        self.write(u64::MAX);
+    }
+
+    fn write(&mut self, bytes: u64) {
+        let mut delay = STEP_INTERVAL;
+        self.filled = None;
+        match self.segments.prefill(bytes) {
+            Ok(Prefilled::Nothing) => {}
+            Ok(Prefilled::Partly(filled)) => self.filled = Some(filled),
+            Ok(Prefilled::Spare) => debug!("prefilled a log segment"),
+            // Not fatal: the log thread gets the same error if it ever needs the segment.
+            Err(error) => {
+                warn!(%error, "cannot prepare a log segment");
+                delay = RETRY_DELAY;
+            }
+        }
+        self.next_step = Instant::now() + delay;
+    }
+}
