@@ -117,8 +117,9 @@ fn start(args: &Args, attachments: &[Attachment], paths: &Paths) -> Result<Vec<S
         let name = if index == 0 { "Cinderblock" } else { at.describe() };
         systems.push(System::cinderblock(name, *at, dir, replica));
     }
-    // The raw disk runs next to Cinderblock, because the speed of a disk drifts too.
-    systems.extend([System::raw_disk(dir)?, System::qemu_nbd(dir)?, System::nbdkit(dir)?]);
+    // The limits are measured next to Cinderblock, because the speed of a disk drifts too.
+    systems.extend([System::raw_disk(dir)?, System::bare(dir)?]);
+    systems.extend([System::qemu_nbd(dir)?, System::nbdkit(dir)?]);
     if !args.no_etcd {
         match tool("etcd") {
             Some(_) => systems.push(System::etcd(dir)?),

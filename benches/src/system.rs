@@ -1,6 +1,7 @@
 //! The storage systems that a comparison measures. Each listens on loopback only, and removes its
 //! data when it is dropped. Each answers a write only when the write is durable.
 
+mod bare;
 mod ceph;
 mod cinderblock;
 mod daemon;
@@ -43,6 +44,11 @@ pub(crate) trait Servers {
     /// Disk space that a small write to an empty part of the volume takes, for all copies together.
     fn bytes_per_allocation(&self) -> u64;
 
+    /// Whether the servers can run jobs on such a volume.
+    fn supports(&self, _volume: Volume) -> bool {
+        true
+    }
+
     /// The checkpoints so far, as the mean of the replicas.
     fn checkpoints(&self) -> Option<f64> {
         None
@@ -62,7 +68,9 @@ impl System {
     pub(crate) fn supports(&self, workload: &Workload) -> bool {
         let overwrites = workload.volume == Volume::Filled;
         match &self.client {
-            Client::Fio(Target::Nbd(_) | Target::NbdTls { .. } | Target::Rbd(_)) => true,
+            Client::Fio(Target::Nbd(_) | Target::NbdTls { .. } | Target::Rbd(_)) => {
+                self.servers.supports(workload.volume)
+            }
             Client::Fio(Target::Files { .. }) => overwrites,
             Client::Etcd(_) => overwrites && workload.job.block_kib == 4,
         }
