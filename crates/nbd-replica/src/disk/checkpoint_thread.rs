@@ -632,7 +632,7 @@ impl CheckpointThread {
         let is_urgent = since.is_some() || self.should_free_space();
         // Until the checkpoint ends, each new block of the log can claim a whole chunk.
         let claims = self.checkpointer.dirty_log_bytes() * BLOCKS_PER_CHUNK as u64;
-        let is_awaited =
+        let must_hurry =
             || is_urgent || self.handle.is_awaited() || self.space.available_bytes() <= claims;
         let lent_slots = self.checkpointer.lent_slots();
         let measure = || {
@@ -641,7 +641,7 @@ impl CheckpointThread {
             metrics.gauges(&self.segments, &self.space, lent_slots);
         };
         let plan = self.checkpointer.pace_plan();
-        let mut pace = Pacer::new(plan, &is_awaited, &measure, &self.segments, prefiller);
+        let mut pace = Pacer::new(plan, &must_hurry, &measure, &self.segments, prefiller);
         match self.checkpointer.run_with_policy(policy, &mut pace) {
             Ok(report) => {
                 metrics.finished(started.elapsed(), &report);

@@ -26,7 +26,7 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
 /// The pace of one checkpoint.
 pub(crate) struct Pacer<'a> {
     plan: PacePlan,
-    is_awaited: &'a dyn Fn() -> bool,
+    must_hurry: &'a dyn Fn() -> bool,
     /// Updates the free space and the gauges, because a paced checkpoint lasts many seconds.
     measure: &'a dyn Fn(),
     measured: Instant,
@@ -41,17 +41,17 @@ pub(crate) struct Pacer<'a> {
 impl<'a> Pacer<'a> {
     pub(crate) fn new(
         plan: PacePlan,
-        is_awaited: &'a dyn Fn() -> bool,
+        must_hurry: &'a dyn Fn() -> bool,
         measure: &'a dyn Fn(),
         segments: &'a SegmentPool,
         prefiller: &'a mut Prefiller,
     ) -> Self {
         let started = Instant::now();
         let log_end = (segments.next_position(), started);
-        let speed = if is_awaited() { Speed::Full } else { Speed::Gentle };
+        let speed = if must_hurry() { Speed::Full } else { Speed::Gentle };
         Self {
             plan,
-            is_awaited,
+            must_hurry,
             measure,
             measured: started,
             segments,
@@ -68,7 +68,7 @@ impl<'a> Pacer<'a> {
         if end != self.log_end.0 {
             self.log_end = (end, now);
         }
-        if (self.is_awaited)() || now - self.log_end.1 >= IDLE_AFTER {
+        if (self.must_hurry)() || now - self.log_end.1 >= IDLE_AFTER {
             return Some(Speed::Full);
         }
         self.plan.speed(progress, now - self.started)

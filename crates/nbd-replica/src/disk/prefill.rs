@@ -12,7 +12,7 @@ use tracing::{debug, warn};
 /// Bytes of one step, unless the log grows faster.
 const STEP_BYTES: u64 = 256 << 10;
 
-/// Time between two steps. This gives at most 64 MB/s.
+/// Time between two steps. Steps of [`STEP_BYTES`] then write about 64 MB/s.
 pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(4);
 
 /// Delay before a step that failed is repeated.
