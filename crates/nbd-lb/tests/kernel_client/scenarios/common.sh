@@ -23,6 +23,8 @@ refuses() {
     [ $code = "$1" ] && grep -q "$2" /tmp/refusal.log || die "exit code $code: ${*:3}"
 }
 
+now_ms() { echo $((${EPOCHREALTIME/[.,]/} / 1000)); }
+
 start_manager() {
     local directory=${NBD_ATTACH_STATE_DIR:-/run/cinderblock/devices}
     rm -f "$directory/manager.sock"

@@ -7,9 +7,12 @@ mount_ext4
 
 step "kill the device manager"
 start_fio
+killed_at=$(now_ms)
 kill_manager
 start_manager
-stop_fio "TLS: device manager killed" 3000
+# The device must wait while no device manager runs, and a start in the guest can take seconds.
+away=$(($(now_ms) - killed_at))
+stop_fio "TLS: device manager killed, and away for $away ms" $((away + 3000))
 
 step "kill the load balancer"
 used=$(balancer)
