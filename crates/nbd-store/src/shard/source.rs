@@ -267,11 +267,8 @@ impl ShardReader {
         let mut bytes = vec![0; to_usize(CHUNK_BYTES)];
         for (volume, chunk) in keys {
             let key = (volume, chunk);
-            // Skip a chunk that the running checkpoint writes and verifies.
-            let Some(view) = self.view(key, AsOf::Checkpoint)?.filter(|view| !view.is_changing)
-            else {
-                continue;
-            };
+            // A running checkpoint verifies only the copied blocks, so its chunks count too.
+            let Some(view) = self.view(key, AsOf::Checkpoint)? else { continue };
             let ChunkView { last_index, .. } = view;
             let blocks = view.plan.kinds().filter(|kind| *kind == BlockKind::Data).count();
             page.bytes += (blocks * BLOCK) as u64;

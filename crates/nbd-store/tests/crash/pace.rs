@@ -170,3 +170,18 @@ fn a_crash_after_any_gentle_step_loses_nothing() {
     }
     model.check(&node, volume).unwrap();
 }
+
+// Goal: steady writes to one block, which keep checkpoints running, hide no damage beside it.
+#[test]
+fn the_scrub_finds_damage_in_a_chunk_that_the_running_checkpoint_changes() {
+    let Fixture { disk, mut node, volume, .. } = Fixture::new();
+    let write = |seq, len| Op::Write { offset: 0, len, fill: seq }.encode(seq, volume);
+    node.propose(write(1, 2 * BLOCK as u64)).unwrap();
+    node.checkpoint().unwrap();
+    disk.flip_bit("data", BLOCK as u64);
+    node.propose(write(2, BLOCK as u64)).unwrap();
+    let mut damaged = Vec::new();
+    let mut scrub = |_| damaged = node.reader.scrub(None, 100).unwrap().damaged;
+    node.checkpointer.run_paced(&mut scrub).unwrap();
+    assert_eq!(damaged.len(), 1);
+}
