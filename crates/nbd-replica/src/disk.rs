@@ -6,4 +6,6 @@ pub(crate) mod log_thread;
 mod pacer;
 mod prefill;
 pub(crate) mod space;
+#[cfg(test)]
+mod test_store;
 pub(crate) mod write_times;

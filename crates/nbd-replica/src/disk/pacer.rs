@@ -101,3 +101,74 @@ impl Pace for Pacer<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::sync::Arc;
+
+    use nbd_store::NodeStore;
+
+    use super::*;
+    use crate::disk::test_store::{ENTRIES_PER_SEGMENT, append, store_with};
+
+    const HALF_DONE: Progress = Progress { done: 1, total: 2, is_urgent: false };
+
+    /// The time since this instant saturates at zero, however slowly a test runs.
+    fn far_future() -> Instant {
+        Instant::now() + Duration::from_secs(1 << 24)
+    }
+
+    /// Runs `test` with stopped clocks, and a plan that ends after about 12 more entries.
+    fn with_pacer(
+        must_hurry: &dyn Fn() -> bool,
+        test: impl FnOnce(&mut Pacer<'_>, &mut NodeStore),
+    ) {
+        let mut store = store_with(ENTRIES_PER_SEGMENT + 1);
+        let segments = Arc::clone(&store.segments);
+        let mut prefiller = Prefiller::new(Arc::clone(&segments));
+        let (plan, measure) = (store.checkpointer.pace_plan(), || ());
+        let mut pacer = Pacer::new(plan, must_hurry, &measure, &segments, &mut prefiller);
+        pacer.started = far_future();
+        pacer.log_end.1 = far_future();
+        test(&mut pacer, &mut store);
+    }
+
+    #[test]
+    fn a_checkpoint_ahead_of_its_plan_waits_for_the_log() {
+        with_pacer(&|| false, |pacer, store| {
+            assert_eq!(pacer.speed(), Speed::Gentle);
+            append(store, 5);
+            assert_eq!(pacer.choose(HALF_DONE), None);
+            append(store, 2);
+            assert_eq!(pacer.choose(HALF_DONE), Some(Speed::Gentle));
+        });
+    }
+
+    #[test]
+    fn a_requested_checkpoint_starts_at_full_speed() {
+        with_pacer(&|| true, |pacer, _| assert_eq!(pacer.speed(), Speed::Full));
+    }
+
+    #[test]
+    fn a_waiting_caller_gives_full_speed_and_completes_the_spare() {
+        let is_awaited = Cell::new(false);
+        with_pacer(&|| is_awaited.get(), |pacer, store| {
+            assert_eq!(pacer.choose(HALF_DONE), None);
+            is_awaited.set(true);
+            pacer.stepped(HALF_DONE);
+            assert_eq!(pacer.speed(), Speed::Full);
+            assert_eq!(store.segments.release(), 1);
+        });
+    }
+
+    #[test]
+    fn an_idle_log_gives_full_speed_until_it_grows_again() {
+        with_pacer(&|| false, |pacer, store| {
+            pacer.log_end.1 = Instant::now().checked_sub(IDLE_AFTER).unwrap();
+            assert_eq!(pacer.choose(HALF_DONE), Some(Speed::Full));
+            append(store, 1);
+            assert_eq!(pacer.choose(HALF_DONE), None);
+        });
+    }
+}

@@ -25,11 +25,12 @@ pub(crate) struct Prefiller {
     /// Bytes that the unfinished segment has, if there is one.
     filled: Option<u64>,
     next_step: Instant,
+    has_failed: bool,
 }
 
 impl Prefiller {
     pub(crate) fn new(segments: Arc<SegmentPool>) -> Self {
-        Self { segments, filled: None, next_step: Instant::now() }
+        Self { segments, filled: None, next_step: Instant::now(), has_failed: false }
     }
 
     pub(crate) const fn is_unfinished(&self) -> bool {
@@ -53,12 +54,13 @@ impl Prefiller {
 
     /// Completes the spare without pauses, for callers that cannot take the next step soon.
     pub(crate) fn finish(&mut self) {
-        self.write(u64::MAX);
+        if !self.has_failed || Instant::now() >= self.next_step {
+            self.write(u64::MAX);
+        }
     }
 
     fn write(&mut self, bytes: u64) {
-        let mut delay = STEP_INTERVAL;
-        self.filled = None;
+        (self.filled, self.has_failed) = (None, false);
         match self.segments.prefill(bytes) {
             Ok(Prefilled::Nothing) => {}
             Ok(Prefilled::Partly(filled)) => self.filled = Some(filled),
@@ -66,9 +68,47 @@ impl Prefiller {
             // Not fatal: the log thread gets the same error if it ever needs the segment.
             Err(error) => {
                 warn!(%error, "cannot prepare a log segment");
-                delay = RETRY_DELAY;
+                self.has_failed = true;
             }
         }
+        let delay = if self.has_failed { RETRY_DELAY } else { STEP_INTERVAL };
         self.next_step = Instant::now() + delay;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::test_store::{ENTRIES_PER_SEGMENT, append, store_with};
+
+    fn step_now(prefiller: &mut Prefiller) {
+        prefiller.next_step = Instant::now();
+        prefiller.step();
+    }
+
+    #[test]
+    fn a_new_node_gets_its_spare_in_one_step() {
+        let store = store_with(1);
+        step_now(&mut Prefiller::new(Arc::clone(&store.segments)));
+        assert_eq!(store.segments.release(), 1);
+    }
+
+    #[test]
+    fn steps_grow_so_that_the_spare_is_ready_before_the_active_segment_ends() {
+        let mut store = store_with(ENTRIES_PER_SEGMENT);
+        let mut prefiller = Prefiller::new(Arc::clone(&store.segments));
+        let mut filled = Vec::new();
+        // Steps of the smallest size would fill less than half of the spare.
+        for _ in 0..ENTRIES_PER_SEGMENT {
+            append(&mut store, 1);
+            step_now(&mut prefiller);
+            filled.extend(prefiller.filled);
+        }
+        assert_eq!(filled[..3], [STEP_BYTES, 2 * STEP_BYTES, 3 * STEP_BYTES]);
+        assert!(filled.windows(2).any(|pair| pair[1] > pair[0] + STEP_BYTES), "{filled:?}");
+        let active = store.segments.next_position().0 / store.segments.segment_bytes();
+        assert_eq!(active, 2, "the log has not needed the spare yet");
+        assert_eq!(store.segments.release(), 1);
+        assert!(!prefiller.is_unfinished());
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use nbd_log::log::LogPosition;
-use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, to_usize};
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
 
 use super::pace::{Pace, Steps};
 use super::{CheckpointError, Checkpointer};
@@ -17,6 +17,10 @@ use crate::limits::{
 };
 use crate::overlay::{BlockBase, Overlay};
 use crate::shard::state::FrozenState;
+
+/// The work of one range in the checkpoint's plan, in chunks. With less weight, the plan would
+/// crowd all reads into its first moments.
+const RANGE_WORK: u64 = READ_AHEAD_BYTES / CHUNK_BYTES;
 
 /// The ranges of the log that are cheaper to read whole than block by block, in log order. Each has
 /// at most [`READ_AHEAD_BYTES`], within one segment.
@@ -57,12 +61,12 @@ impl Checkpointer {
         let log_end = self.segments.next_position().0;
         ranges.retain(|range| range.end + READ_AHEAD_GAP_BYTES <= log_end);
         let chunks: u64 = overlays.map(Overlay::pending_chunks).sum();
-        let mut steps = Steps::new(pace, chunks + ranges.len() as u64);
+        let mut steps = Steps::new(pace, chunks + ranges.len() as u64 * RANGE_WORK);
         let mut scratch = Vec::new();
         for range in ranges {
             scratch.resize(to_usize(range.end - range.start), 0);
             self.log.prefetch(LogPosition(range.start), &mut scratch);
-            self.end_step(&mut steps, 1, READ_AHEAD_BYTES)?;
+            self.end_step(&mut steps, RANGE_WORK, READ_AHEAD_BYTES)?;
         }
         Ok(steps)
     }
