@@ -34,6 +34,10 @@ pub(crate) struct Args {
     /// --quick, they are 3, 6 and 2.
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     seconds: Option<u32>,
+    /// Ends the runs of all systems but the first after this many seconds. This saves hours, but
+    /// can hide the background work of etcd and Ceph.
+    #[arg(long, value_parser = value_parser!(u32).range(1..))]
+    reference_seconds: Option<u32>,
     /// Runs only these jobs: names or parts of names, with commas between them.
     #[arg(long, default_value = "")]
     only: String,
@@ -63,6 +67,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
         count: args.rounds.unwrap_or(count),
         disk: Disk::of(&paths.dir)?,
         filled_bytes: VOLUME_BYTES,
+        reference_seconds: args.reference_seconds,
     };
     let attachments = attachments(&args.server)?;
     fs::create_dir_all(&args.out).with_context(|| format!("create {}", args.out.display()))?;
@@ -70,7 +75,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     retain_needed(&mut systems, &workloads);
     let mut report = Report::new(&systems, rounds.count)?;
     println!("{}", report.introduction());
-    let minutes = minutes_of_runs(&systems, &workloads, rounds.count);
+    let minutes = minutes_of_runs(&systems, &workloads, &rounds);
     println!("The runs take {minutes} min, without their preparation.\n\n{}\n", table::LEGEND);
     let (json, svg) = (args.out.join("bench.json"), args.out.join("bench.svg"));
     for (index, workload) in workloads.iter().enumerate() {
@@ -137,13 +142,14 @@ fn retain_needed(systems: &mut Vec<System>, workloads: &[Workload]) {
     systems.retain(|system| workloads.iter().any(|workload| system.supports(workload)));
 }
 
-fn minutes_of_runs(systems: &[System], workloads: &[Workload], rounds: u32) -> u64 {
+fn minutes_of_runs(systems: &[System], workloads: &[Workload], rounds: &Rounds) -> u64 {
     let mut seconds = 0;
     for workload in workloads {
         let count = systems.iter().filter(|system| system.supports(workload)).count();
-        seconds += count as u64 * u64::from(workload.job.seconds);
+        let runs = (0..count).map(|index| rounds.workload_of(index, workload).job.seconds);
+        seconds += runs.map(u64::from).sum::<u64>();
     }
-    (seconds * u64::from(rounds)).div_ceil(60)
+    (seconds * u64::from(rounds.count)).div_ceil(60)
 }
 
 #[cfg(test)]

@@ -153,6 +153,9 @@ impl Target {
                 .args([format!("--pool={EXPORT}"), format!("--rbdname={EXPORT}")]),
             Self::Files { directory, writers } => fio
                 .current_dir(directory)
+                // Buffers in huge pages, as Cinderblock has them, can double a virtual disk's rate.
+                .env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
+                .arg("--iomem_align=2m")
                 .args(["--ioengine=libaio", "--direct=1", "--sync=dsync", "--group_reporting"])
                 .args(["--filename_format=file-$jobnum", &format!("--numjobs={writers}")]),
         };

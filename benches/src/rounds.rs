@@ -33,6 +33,8 @@ pub(crate) struct Rounds {
     pub(crate) disk: Disk,
     /// The bytes on which the jobs with [`Volume::Filled`] or [`Volume::Cached`] run.
     pub(crate) filled_bytes: u64,
+    /// The longest run of each system after the first.
+    pub(crate) reference_seconds: Option<u32>,
 }
 
 /// The flag for [`Rounds::filled_bytes`].
@@ -90,12 +92,21 @@ impl Rounds {
         for round in 0..self.count {
             for index in order(round, systems.len()) {
                 let system = &*systems[index];
-                let run = self.run_once(workload, system, writes_max);
+                let run = self.run_once(&self.workload_of(index, workload), system, writes_max);
                 let run = run.with_context(|| format!("{} on {}", workload.job.name, system.name));
                 series[index].runs.push(run?);
             }
         }
         Ok(Outcome { workload: *workload, series })
+    }
+
+    /// The workload as the system with this index runs it.
+    pub(crate) fn workload_of(&self, index: usize, workload: &Workload) -> Workload {
+        let limit = self.reference_seconds.filter(|_| index > 0).unwrap_or(u32::MAX);
+        Workload {
+            job: Job { seconds: workload.job.seconds.min(limit), ..workload.job },
+            ..*workload
+        }
     }
 
     /// Does what all rounds of a workload need once.
@@ -195,6 +206,17 @@ impl Series {
 }
 
 impl Outcome {
+    /// The planned length of the runs, for a title.
+    pub(crate) fn durations(&self) -> String {
+        let full = self.workload.job.seconds;
+        match self.series.last().and_then(|series| series.runs.first()) {
+            Some(run) if run.job.seconds < full => {
+                format!("{full} s, others {} s", run.job.seconds)
+            }
+            _ => format!("{full} s"),
+        }
+    }
+
     /// Events that make the figures less reliable.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let Workload { job, volume, .. } = self.workload;
@@ -208,7 +230,7 @@ impl Outcome {
                 warnings.push(format!("{}, {system}: {missed} runs read from the disk", job.name));
             }
             let shortest = runs.iter().filter_map(Run::seconds).fold(f64::INFINITY, f64::min);
-            if volume == Volume::Empty && shortest < 0.95 * f64::from(job.seconds) {
+            if volume == Volume::Empty && shortest < 0.95 * f64::from(runs[0].job.seconds) {
                 warnings.push(format!(
                     "{}, {system}: a run ended after {shortest:.1} s, for lack of disk space",
                     job.name
@@ -302,6 +324,16 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn only_the_long_runs_of_references_are_shortened() {
+        let disk = Disk::of(&std::env::temp_dir()).unwrap();
+        let rounds = Rounds { count: 1, disk, filled_bytes: 0, reference_seconds: Some(20) };
+        let seconds = |index, job| {
+            rounds.workload_of(index, &select(job, Seconds::FULL).unwrap()[0]).job.seconds
+        };
+        assert_eq!([seconds(0, "qd64"), seconds(1, "qd64"), seconds(1, "1m-read")], [60, 20, 10]);
+    }
+
+    #[test]
     fn a_ratio_compares_runs_of_the_same_round() {
         let outcome = outcome(&[("a", &[100.0, 400.0, 200.0]), ("b", &[50.0, 100.0, 400.0])]);
         assert_eq!(outcome.series[0].ratios(&outcome.series[1], Run::rate), [2.0, 4.0, 0.5]);
@@ -312,7 +344,7 @@ pub(crate) mod tests {
         let mut outcome = outcome(&[("a", &[100.0])]);
         assert_eq!(outcome.warnings(), [""; 0]);
         outcome.series[0].runs[0].had_election = true;
-        (outcome.workload.volume, outcome.workload.job.seconds) = (Volume::Empty, 60);
+        (outcome.workload.volume, outcome.series[0].runs[0].job.seconds) = (Volume::Empty, 60);
         assert_eq!(outcome.warnings().len(), 2);
     }
 }

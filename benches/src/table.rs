@@ -38,7 +38,7 @@ pub(crate) fn details(
     }
     let (title, job) = (outcome.workload.title, outcome.workload.job);
     let warnings: String = outcome.warnings().iter().map(|it| format!("warning: {it}\n")).collect();
-    format!("{title} ({}, {} s)\n\n{}{warnings}", job.name, job.seconds, markdown(&rows))
+    format!("{title} ({}, {})\n\n{}{warnings}", job.name, outcome.durations(), markdown(&rows))
 }
 
 /// The median, or an empty cell.

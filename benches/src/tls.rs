@@ -77,6 +77,7 @@ fn rates(args: &Args, paths: &Paths) -> Result<()> {
         count: args.rounds,
         disk: Disk::of(&paths.dir)?,
         filled_bytes: args.filled.bytes(),
+        reference_seconds: None,
     };
     let mut systems = Vec::new();
     for encryption in [Encryption::None, Encryption::Clients, Encryption::All] {

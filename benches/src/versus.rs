@@ -43,6 +43,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
         count: args.rounds,
         disk: Disk::of(&paths.dir)?,
         filled_bytes: args.filled.bytes(),
+        reference_seconds: None,
     };
     let (old, new) =
         (Services::link(&args.old, &paths.dir)?, Services::link(&args.new, &paths.dir)?);

@@ -48,7 +48,7 @@ pub(super) fn svg(report: &Report) -> String {
 /// Draws one workload. `top` is the baseline of its title.
 fn panel(outcome: &Outcome, left: f64, top: f64) -> String {
     let job = outcome.workload.job;
-    let title = format!("{} ({}, {} s)", outcome.workload.title, job.unit(), job.seconds);
+    let title = format!("{} ({}, {})", outcome.workload.title, job.unit(), outcome.durations());
     let mut panel = text(left, top, r#"font-weight="bold""#, &title);
     let rates = outcome.series.iter().flat_map(|series| series.values(Run::rate));
     let scale = BAR_WIDTH / rates.fold(f64::MIN_POSITIVE, f64::max);
