@@ -28,6 +28,7 @@ struct Sources {
 #[derive(Debug, Serialize)]
 struct Report {
     status: &'static str,
+    /// Absent while this process would still accept a shard that lacks the ID.
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_id: Option<String>,
     /// A recent contact with a process of another cluster.
@@ -63,8 +64,8 @@ async fn health(State(sources): State<Arc<Sources>>) -> (StatusCode, Json<Report
     let error = shard_count.check().err().map(|error| error.to_string());
     let error = error.or_else(|| finder.id_search().check().err().map(|error| error.to_string()));
     let cluster = finder.id_search().cluster();
-    let (cluster_id, cluster_id_conflict) =
-        (cluster.id().map(|id| id.to_string()), cluster.conflict());
+    let cluster_id = cluster.id().filter(|_| finder.id_search().is_done()).map(|id| id.to_string());
+    let cluster_id_conflict = cluster.conflict();
     let shards: Vec<_> =
         finder.statuses().map(|status| ShardHealth::of(&status.borrow())).collect();
     let (code, status) = if error.is_none() && shards.iter().all(|shard| shard.error.is_none()) {

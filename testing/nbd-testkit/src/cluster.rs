@@ -138,6 +138,17 @@ impl Cluster {
     /// As [`balancer`](Self::balancer).
     #[must_use]
     pub fn balancer_with(&self, flags: &[&str]) -> ServerProcess {
+        let mut balancer = self.prepare_balancer(flags);
+        balancer.start();
+        balancer
+    }
+
+    /// Configures a load balancer, but does not start it.
+    ///
+    /// # Panics
+    /// If the program does not build.
+    #[must_use]
+    pub fn prepare_balancer(&self, flags: &[&str]) -> ServerProcess {
         let program = match &self.program {
             Some(replica) => replica.with_file_name("nbd-lb"),
             None => binary("nbd-lb"),
@@ -151,7 +162,7 @@ impl Cluster {
         ];
         arguments.extend(self.tls_flag(nbd_ca::BALANCER));
         arguments.extend(flags.iter().map(ToString::to_string));
-        let mut balancer = ServerProcess::new(ServerSetup {
+        ServerProcess::new(ServerSetup {
             nbd,
             http,
             program,
@@ -159,9 +170,7 @@ impl Cluster {
             environment: self.environment.clone(),
             directory: self.directory.path().join(&name),
             name,
-        });
-        balancer.start();
-        balancer
+        })
     }
 
     /// Starts a control API, and waits until it is ready. The control API bypasses the proxies of a

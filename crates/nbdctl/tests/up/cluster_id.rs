@@ -282,6 +282,14 @@ fn the_id_is_shown_only_when_all_shards_have_it() {
     wait_in_health(cluster.at(0), "\"cluster_id\"");
     let control = control(&cluster);
     exits(&mut ask(&control, "cluster id"), 4);
+    let mut balancer = cluster.prepare_balancer(&[]);
+    balancer.spawn();
+    wait_until("the ID of shard 0", || balancer.stderr().contains("cluster ID found"));
+    wait_in_health(&balancer, "unavailable");
+    let health = balancer.get("/health").body;
+    assert!(!health.contains("\"cluster_id\""), "{health}");
     cluster.at_mut(1).spawn();
-    wait_in_health(cluster.at(1), &id_of(&control));
+    let id = id_of(&control);
+    wait_in_health(cluster.at(1), &id);
+    wait_in_health(&balancer, &id);
 }
