@@ -164,6 +164,7 @@ impl Rounds {
 
     /// Waits until the servers have stopped writing. Returns the counters after their last writes.
     fn settle(&self, system: &System) -> Result<Counters> {
+        system.servers.start_deferred_work();
         let pids = system.servers.pids();
         let mut counters = Counters::read(&self.disk, &pids)?;
         let mut written = bytes_written_by(&pids)?;

@@ -41,6 +41,9 @@ pub(crate) trait Servers {
     /// Zero if they have no background work.
     fn quiet_time(&self) -> Duration;
 
+    /// Starts the background work that the servers would otherwise do during a later run.
+    fn start_deferred_work(&self) {}
+
     /// Disk space that a small write to an empty part of the volume takes, for all copies together.
     fn bytes_per_allocation(&self) -> u64;
 

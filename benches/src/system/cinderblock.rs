@@ -16,7 +16,7 @@ use crate::workload::LARGE_VOLUME_BYTES;
 /// The store allocates space in chunks of this size.
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// A replica may wait 2 s after the last write before it starts a checkpoint.
+/// A checkpoint reads the log before its first write.
 const QUIET_TIME: Duration = Duration::from_secs(3);
 
 /// The service to which the client attaches.
@@ -110,6 +110,14 @@ impl Servers for Services {
 
     fn quiet_time(&self) -> Duration {
         QUIET_TIME
+    }
+
+    /// An idle replica delays its checkpoint by up to 30 s. A request for digests starts one now.
+    fn start_deferred_work(&self) {
+        for index in 0..self.replicas {
+            // The checkpoint continues if the request times out.
+            _ = self.cluster.at(index.into()).digests();
+        }
     }
 
     fn bytes_per_allocation(&self) -> u64 {
