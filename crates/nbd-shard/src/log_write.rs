@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use nbd_consensus::{Append, Entry, HardState, OutMessage, ReadyNumber};
 use nbd_log::log::{AppendError, EntryRecord, LogPosition, LogWriter, Record, SegmentPool};
 use nbd_model::ShardId;
-use nbd_model::checksum::crc32c;
 use nbd_store::EntryLocation;
 
 use crate::event::Persisted;
@@ -68,17 +67,24 @@ impl LogWrite {
     ///
     /// # Panics
     /// If there are fewer positions than records.
-    pub fn persisted(&self, positions: &mut impl Iterator<Item = LogPosition>) -> Persisted {
+    pub fn persisted(
+        &self,
+        log: &LogWriter,
+        positions: &mut impl Iterator<Item = LogPosition>,
+    ) -> Persisted {
         if self.hard_state.is_some() {
             positions.next();
         }
-        let location = |entry: &Entry| EntryLocation {
-            index: entry.index,
-            term: entry.term,
-            kind: log_kind(entry.kind),
-            position: positions.next().expect("each record has a position"),
-            len: entry.data.len(),
-            crc: crc32c(&entry.data),
+        let location = |entry: &Entry| {
+            let position = positions.next().expect("each record has a position");
+            EntryLocation {
+                index: entry.index,
+                term: entry.term,
+                kind: log_kind(entry.kind),
+                position,
+                len: entry.data.len(),
+                crc: log.entry_checksum(position, &entry.data),
+            }
         };
         Persisted { ready: self.ready, locations: self.entries.iter().map(location).collect() }
     }
@@ -126,7 +132,7 @@ pub fn write_prefix<T: QueuedWrite>(
             Ok(positions) => {
                 let mut positions = positions.into_iter();
                 let with_persisted = |job: T| {
-                    let persisted = job.write().persisted(&mut positions);
+                    let persisted = job.write().persisted(log, &mut positions);
                     (job, persisted)
                 };
                 return Ok(jobs.drain(..count).map(with_persisted).collect());

@@ -72,6 +72,18 @@ fn recovery_finds_all_records_and_needs_no_unwritten_sector() {
 }
 
 #[test]
+fn an_entry_has_the_same_checksum_wherever_its_chunks_lie() {
+    let records = [large_write(1), entry(0, 2, payload(2, 2 * CHUNK)), large_write(3)];
+    for slots in [&[][..], &[4], &[0, 1, 7], &[0, 1, 2, 5]] {
+        let mut log = open_with_slots(&MemoryDisk::new(0), slots);
+        for (record, position) in records.iter().zip(log.append(&records).unwrap()) {
+            let data = record.data().unwrap();
+            assert_eq!(log.log.writer.entry_checksum(position, data), crc32c(data), "{slots:?}");
+        }
+    }
+}
+
+#[test]
 fn a_torn_repetition_does_not_complete_a_torn_batch() {
     let disk = MemoryDisk::new(0);
     open_with_slots(&disk, &[0, 1]).append(&[large_write(1)]).unwrap();

@@ -153,7 +153,7 @@ impl Node {
         let records: Vec<_> = write.records(SHARD).collect();
         let positions =
             if records.is_empty() { Vec::new() } else { self.log.append(&records).unwrap() };
-        write.persisted(&mut positions.into_iter())
+        write.persisted(&self.log, &mut positions.into_iter())
     }
 
     /// The entries before the first damaged one.

@@ -6,14 +6,14 @@
 use std::io;
 
 use nbd_model::checksum::crc32c;
-use nbd_model::limits::CHUNK_BYTES;
+use nbd_model::limits::{CHUNK_BYTES, to_usize};
 use nbd_planted::{Fault, is_planted};
 
 use super::{BLOCK, LogWriter};
 use crate::io::is_out_of_space;
 use crate::log::error::AppendError;
-use crate::log::record::Record;
-use crate::log::references::{CHUNK, Reference, whole_chunks};
+use crate::log::record::{LogPosition, Record};
+use crate::log::references::{CHUNK, Place, Reference, checksum, whole_chunks};
 use crate::log::slots::DATA_FILE;
 
 impl LogWriter {
@@ -41,6 +41,21 @@ impl LogWriter {
             Err(AppendError::Full | AppendError::NoSpace) => Ok(()),
             written => written,
         }
+    }
+
+    /// The CRC32C of the entry with this `data`, which was appended at `position`. Reuses the
+    /// checksums of its chunks in slots, which saves a pass over the payload.
+    #[must_use]
+    pub fn entry_checksum(&self, position: LogPosition, data: &[u8]) -> u32 {
+        if data.len() < CHUNK {
+            return crc32c(data);
+        }
+        let extents = self.pool.slots().locate(position, data.len());
+        let chunks = extents.iter().filter_map(|extent| match extent.place {
+            Place::DataFile { crc, .. } => Some((to_usize(extent.position - position.0), crc)),
+            Place::Segment(_) => None,
+        });
+        checksum(data, chunks)
     }
 
     /// Stores the whole chunks of the records durably in slots. Returns no reference if the batch
