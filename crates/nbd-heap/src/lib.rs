@@ -4,7 +4,7 @@
 //! its peak size for good. Trimming locks the heap and causes page faults later, so a busy process
 //! never trims: it reuses the memory anyway.
 //!
-//! This crate is separate so that all other shipped crates can forbid unsafe code.
+//! This crate is separate so that its users can forbid unsafe code.
 
 use std::time::Duration;
 use std::{io, thread};

@@ -17,6 +17,7 @@ mod disk;
 mod file;
 mod file_system;
 mod memory;
+mod queue;
 
 pub use aligned::AlignedBuf;
 pub use copy_on_write::CopyOnWriteDisk;

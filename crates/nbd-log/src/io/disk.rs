@@ -90,6 +90,15 @@ pub trait DiskFile: Send + Sync + Debug {
     /// [`DiskFile::sync`].
     fn write_many_at(&self, writes: &[(u64, &[u8])]) -> io::Result<()>;
 
+    /// Like [`DiskFile::write_many_at`], but submits many writes with each system call.
+    /// For small writes, this takes far less CPU time.
+    ///
+    /// Returns `false` if the file cannot do this now, or the disk is full. Any subset of the
+    /// blocks may then have been written, and the caller must repeat all writes in another way.
+    fn try_write_queued_at(&self, _writes: &[(u64, &[u8])]) -> io::Result<bool> {
+        Ok(false)
+    }
+
     /// Writes through the page cache, at any alignment. Not durable before [`DiskFile::sync`].
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
 

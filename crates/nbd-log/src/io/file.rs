@@ -12,6 +12,7 @@ use rustix::io::{Errno, ReadWriteFlags, retry_on_intr};
 
 use super::disk::{Disk, DiskFile, DiskLock, OpenMode, assert_aligned, assert_name};
 use super::file_system::FileSystem;
+use super::queue::WriteQueue;
 use crate::limits::{
     FOLIO_BYTES_MAX, GATHER_BUFFERS_MAX, GATHER_BYTES_MAX, PARALLEL_WRITES_MIN,
     WRITES_IN_FLIGHT_MAX,
@@ -77,11 +78,14 @@ impl Disk for FileDisk {
         }
         let cached = options.open(&path)?;
         // Check each file, because another file system may be mounted below the directory.
-        let honors_dsync = FileSystem::of(&cached)?.honors_dsync();
+        let file_system = FileSystem::of(&cached)?;
+        let queue =
+            file_system.has_async_writes().then(|| WriteQueue::open(&cached, &path)).transpose()?;
         Ok(Arc::new(OpenFile {
             path,
             cached,
-            honors_dsync,
+            honors_dsync: file_system.honors_dsync(),
+            queue,
             direct: OnceLock::new(),
             direct_allowed: Arc::clone(&self.direct),
         }))
@@ -183,6 +187,8 @@ struct OpenFile {
     cached: File,
     /// Whether a write with `RWF_DSYNC` is durable here.
     honors_dsync: bool,
+    /// `None` if the file system would gain nothing from a queue.
+    queue: Option<WriteQueue>,
     /// Opened lazily by the first direct write.
     direct: OnceLock<File>,
     /// Shared by the files of a directory: false once its file system has refused direct I/O.
@@ -293,6 +299,16 @@ impl DiskFile for OpenFile {
         with_helpers(thread::Builder::new, work)
     }
 
+    fn try_write_queued_at(&self, writes: &[(u64, &[u8])]) -> io::Result<bool> {
+        for (offset, buf) in writes {
+            assert_aligned(buf, *offset);
+        }
+        match (&self.queue, self.direct()?) {
+            (Some(queue), Some(file)) => queue.try_write(file, writes),
+            _ => Ok(false),
+        }
+    }
+
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         self.cached.write_all_at(buf, offset)
     }
@@ -369,7 +385,7 @@ fn with_helpers(
 }
 
 /// Whether the error means that the file system does not support direct I/O or `RWF_DSYNC`.
-fn is_unsupported(error: &io::Error) -> bool {
+pub(super) fn is_unsupported(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS))
 }
 
@@ -438,6 +454,7 @@ mod tests {
             cached: options.open(&path).unwrap(),
             path,
             honors_dsync,
+            queue: None,
             direct: OnceLock::new(),
             direct_allowed: Arc::new(AtomicBool::new(true)),
         }

@@ -43,6 +43,11 @@ impl FileSystem {
     pub(super) const fn honors_dsync(self) -> bool {
         matches!(self.0, EXT4 | XFS)
     }
+
+    /// Whether AIO writes are known to run concurrently. Elsewhere they may run one by one.
+    pub(super) const fn has_async_writes(self) -> bool {
+        matches!(self.0, EXT4 | XFS)
+    }
 }
 
 impl fmt::Display for FileSystem {

@@ -122,6 +122,27 @@ fn many_writes_at_once_all_arrive() {
 }
 
 #[test]
+fn queued_writes_replace_cached_blocks_and_spare_their_neighbours() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let file = FileDisk::open(dir.path()).unwrap().open("f", OpenMode::CreateNew).unwrap();
+    let mut expected = aligned(1, 600).to_vec();
+    file.write_at(&expected, 0).unwrap();
+    let blocks = aligned(2, 200);
+    let writes: Vec<_> = (0..).step_by(3 * 4096).zip(blocks.chunks(4096)).collect();
+    let is_ext4_or_xfs =
+        matches!(rustix::fs::statfs(dir.path()).unwrap().f_type, 0xEF53 | 0x5846_5342);
+    assert_eq!(file.try_write_queued_at(&writes).unwrap(), is_ext4_or_xfs);
+    if is_ext4_or_xfs {
+        for (old, new) in expected.chunks_mut(4096).step_by(3).zip(blocks.chunks(4096)) {
+            old.copy_from_slice(new);
+        }
+    }
+    let mut found = vec![0; expected.len()];
+    file.read_exact_at(&mut found, 0).unwrap();
+    assert!(found == expected);
+}
+
+#[test]
 #[should_panic(expected = "unaligned direct write")]
 fn an_unaligned_durable_write_is_a_bug() {
     let (_dir, disk) = disks().remove(0);

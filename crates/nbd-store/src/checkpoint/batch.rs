@@ -194,6 +194,11 @@ impl Batch {
             writes.push((run[0].target, bytes));
             first += run.len();
         }
+        if writes.len() >= PARALLEL_WRITES_MIN
+            && base.data().try_write_queued_at(&writes).map_err(data_error)?
+        {
+            return Ok(());
+        }
         // The file writes a short list one by one.
         let together = if speed == Speed::Gentle { PARALLEL_WRITES_MIN - 1 } else { usize::MAX };
         let write = |writes| write_with_fallback(base.data(), writes);

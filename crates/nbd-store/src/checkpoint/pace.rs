@@ -29,7 +29,7 @@ const LAG_MAX: u64 = WHOLE / 8;
 /// How hard the next step of a checkpoint may use the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Speed {
-    /// A small batch, one write at a time.
+    /// A small batch. Without AIO, one write at a time.
     Gentle,
     /// A medium batch, several writes at a time.
     Brisk,
