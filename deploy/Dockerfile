@@ -38,6 +38,9 @@ COPY . .
 # Link statically, so that the image needs no libc. Without an explicit target, the flag would also
 # apply to build scripts and procedural macros, which must be linked dynamically.
 ENV RUSTFLAGS="-C target-feature=+crt-static"
+# Link-time optimization would delay the first start by minutes. The packages use the value "fat".
+ARG LTO=false
+ENV CARGO_PROFILE_DIST_LTO="${LTO}"
 # The build context has no .git, so `nbdctl --version` gets the commit from this argument.
 ARG REVISION=
 ENV CINDERBLOCK_COMMIT="${REVISION}"

@@ -27,7 +27,7 @@ pub(crate) struct Args {
     /// Takes minutes instead of hours. Its runs are too short to show the cost of checkpoints.
     #[arg(long)]
     quick: bool,
-    /// Number of rounds, by default 3, or 2 with --quick. A round runs a job once on each system.
+    /// Number of rounds, by default 3, or 1 with --quick. A round runs a job once on each system.
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     rounds: Option<u32>,
     /// Seconds of each run. The defaults are 60 for writes, 300 at depth 16, and 10 for reads. With
@@ -61,7 +61,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     let started = Instant::now();
-    let (count, seconds) = if args.quick { (2, Seconds::QUICK) } else { (3, Seconds::FULL) };
+    let (count, seconds) = if args.quick { (1, Seconds::QUICK) } else { (3, Seconds::FULL) };
     let workloads = select(&args.only, args.seconds.map_or(seconds, Seconds::all))?;
     let rounds = Rounds {
         count: args.rounds.unwrap_or(count),

@@ -69,7 +69,7 @@ impl Program {
     }
 }
 
-/// Builds the static `nbdctl` for `target`, as `deploy/Dockerfile` does. Returns its path.
+/// Builds the static `nbdctl` for `target`, as it ships. Returns its path.
 pub(crate) fn build_static(root: &Path, target: &str) -> anyhow::Result<PathBuf> {
     let mut build = process::cargo(root);
     build.env("RUSTFLAGS", "-C target-feature=+crt-static").env_remove("CARGO_ENCODED_RUSTFLAGS");
