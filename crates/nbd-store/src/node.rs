@@ -400,6 +400,7 @@ impl LastCheckpoint {
         let database = Database::open(&**disk, wanted.iter().copied(), options.level_max)?;
         let open_data = || {
             let data = disk.open(DATA_FILE, OpenMode::CreateOrOpen)?;
+            data.wait_for_queued_writes()?;
             disk.sync_dir("")?;
             let slots = data.len()? / CHUNK_BYTES;
             Ok((data, slots))

@@ -14,7 +14,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::{BLOCK, MIB, Node, Op, SESSION, options, pattern};
-use nbd_log::io::FileDisk;
+use nbd_log::io::{Disk as _, FileDisk, OpenMode};
 use nbd_model::{Epoch, LogIndex, Outcome, encode_trim, encode_write};
 use nbd_store::{EntryContent, ReadError, StoreOptions};
 use rand::rngs::StdRng;
@@ -217,4 +217,23 @@ fn a_real_directory_is_opened_again() {
     }
     let missing = node.read(volume, 10 * MIB, 1);
     assert!(matches!(missing, Err(ReadError::PastEnd)));
+}
+
+#[test]
+fn only_a_start_waits_for_queued_writes() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let disk = Arc::new(FileDisk::open(dir.path()).unwrap());
+    let start = || drop(Node::open_with(&disk, options()).unwrap());
+    start();
+    let open_data = || disk.open("data", OpenMode::Existing).unwrap();
+    let has_queue = open_data().try_write_queued_at(&[]).unwrap();
+    thread::scope(|scope| {
+        let queued_write = std::fs::File::open(dir.path().join("data")).unwrap();
+        queued_write.lock().unwrap();
+        // The log opens the data file for its first direct write, perhaps during a checkpoint.
+        open_data();
+        let starting = scope.spawn(start);
+        thread::sleep(Duration::from_secs(1));
+        assert!(!(has_queue && starting.is_finished()), "the start did not wait");
+    });
 }

@@ -99,6 +99,12 @@ pub trait DiskFile: Send + Sync + Debug {
         Ok(false)
     }
 
+    /// Waits until no queued write to this file is in flight. Call this before recovery, because
+    /// such writes can outlive a killed process.
+    fn wait_for_queued_writes(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Writes through the page cache, at any alignment. Not durable before [`DiskFile::sync`].
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
 

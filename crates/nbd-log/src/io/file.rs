@@ -79,8 +79,7 @@ impl Disk for FileDisk {
         let cached = options.open(&path)?;
         // Check each file, because another file system may be mounted below the directory.
         let file_system = FileSystem::of(&cached)?;
-        let queue =
-            file_system.has_async_writes().then(|| WriteQueue::open(&cached, &path)).transpose()?;
+        let queue = file_system.has_async_writes().then(WriteQueue::new);
         Ok(Arc::new(OpenFile {
             path,
             cached,
@@ -307,6 +306,10 @@ impl DiskFile for OpenFile {
             (Some(queue), Some(file)) => queue.try_write(file, writes),
             _ => Ok(false),
         }
+    }
+
+    fn wait_for_queued_writes(&self) -> io::Result<()> {
+        if self.queue.is_some() { WriteQueue::wait(&self.cached, &self.path) } else { Ok(()) }
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {

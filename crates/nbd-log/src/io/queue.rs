@@ -2,7 +2,7 @@
 //!
 //! # Invariant
 //!
-//! No write of a killed process reaches a file after the next process has opened the file. The lock
+//! No write of a killed process reaches a file after [`WriteQueue::wait`] has returned. The lock
 //! of the data directory does not ensure this, because AIO writes can outlive their process. So the
 //! file itself is locked during the writes. Each in-flight write keeps that lock alive.
 
@@ -28,14 +28,17 @@ pub(super) struct WriteQueue {
 }
 
 impl WriteQueue {
-    /// Waits until no queued write to `file` is in flight, from any process.
-    pub(super) fn open(file: &File, path: &Path) -> io::Result<Self> {
+    pub(super) fn new() -> Self {
+        Self { context: LazyLock::new(create_context) }
+    }
+
+    /// Implements [`super::DiskFile::wait_for_queued_writes`].
+    pub(super) fn wait(file: &File, path: &Path) -> io::Result<()> {
         if file.try_lock_shared().is_err() {
             tracing::info!(path = %path.display(), "the file is locked: waiting for earlier writes");
             retry_on_intr(|| flock(file, FlockOperation::LockShared))?;
         }
-        file.unlock()?;
-        Ok(Self { context: LazyLock::new(create_context) })
+        file.unlock()
     }
 
     /// Implements [`super::DiskFile::try_write_queued_at`].
@@ -83,8 +86,7 @@ fn are_complete(writes: &[(u64, &[u8])], results: Vec<io::Result<usize>>) -> io:
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-    use std::{fs, thread};
+    use std::fs;
 
     use rustix::io::Errno;
     use tempfile::NamedTempFile;
@@ -94,7 +96,7 @@ mod tests {
     #[test]
     fn all_groups_are_written_and_the_lock_is_released() {
         let file = NamedTempFile::new().unwrap();
-        let queue = WriteQueue::open(file.as_file(), file.path()).unwrap();
+        let queue = WriteQueue::new();
         for first in 0..2_u8 {
             let bytes: Vec<_> = (first..).take(200).collect();
             let writes: Vec<_> = (0..).zip(bytes.chunks(1)).collect();
@@ -106,18 +108,11 @@ mod tests {
     }
 
     #[test]
-    fn a_locked_file_is_neither_opened_nor_written() {
+    fn a_locked_file_is_not_written() {
         let file = NamedTempFile::new().unwrap();
-        let open = || WriteQueue::open(file.as_file(), file.path()).unwrap();
-        let queue = open();
-        thread::scope(|scope| {
-            let earlier_writer = file.reopen().unwrap();
-            earlier_writer.lock().unwrap();
-            assert!(!queue.try_write(file.as_file(), &[(0, b"a")]).unwrap());
-            let opening = scope.spawn(open);
-            thread::sleep(Duration::from_millis(100));
-            assert!(!opening.is_finished());
-        });
+        let other_writer = file.reopen().unwrap();
+        other_writer.lock().unwrap();
+        assert!(!WriteQueue::new().try_write(file.as_file(), &[(0, b"a")]).unwrap());
         assert_eq!(fs::read(&file).unwrap(), b"");
     }
 
