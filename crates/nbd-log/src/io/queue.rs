@@ -35,7 +35,7 @@ impl WriteQueue {
     /// Implements [`super::DiskFile::wait_for_queued_writes`].
     pub(super) fn wait(file: &File, path: &Path) -> io::Result<()> {
         if file.try_lock_shared().is_err() {
-            tracing::info!(path = %path.display(), "the file is locked: waiting for earlier writes");
+            tracing::info!(path = %path.display(), "file locked: waiting for earlier writes");
             retry_on_intr(|| flock(file, FlockOperation::LockShared))?;
         }
         file.unlock()
