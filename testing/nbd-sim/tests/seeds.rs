@@ -87,6 +87,14 @@ fn a_run_with_many_concurrent_requests_is_decided() {
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
+// Bug: the simulation had no write throttle, so large writes outran the resync of this run.
+#[test]
+fn a_stagnant_resync_ends_once_writes_are_throttled() {
+    let seed = 73_019_289_225;
+    let outcome = run(seed, Profile::draw(seed), Plant::Nothing, false);
+    assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
+}
+
 /// Runs seeds 1 to `seeds` on two threads. A failure prints the command that replays it.
 fn all_clean(seeds: u64, draw: impl Fn(u64) -> Profile + Sync, options: &str) {
     seeds::for_each(1..seeds + 1, 2, |seed| {

@@ -12,6 +12,15 @@ impl World {
         running.flat_map(|running| running.groups.values()).any(|group| group.resync.is_some())
     }
 
+    /// Whether clients make only small writes. This imitates the leader's write throttle, without
+    /// which large writes can outrun a resync for good.
+    pub(super) fn is_throttled(&self) -> bool {
+        let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
+        let mut groups = running.flat_map(|running| running.groups.values());
+        matches!(self.phase, Phase::CatchingUp { .. })
+            && groups.any(|group| group.resync.as_ref().is_some_and(|resync| resync.is_stagnant))
+    }
+
     pub(super) fn begin_catching_up(&mut self) {
         let shards = (0..self.profile.shards).map(ShardId);
         self.catch_up_to = shards.map(|shard| (shard, self.ledger.last(shard))).collect();

@@ -21,6 +21,9 @@ const RECALLS_PPM: u32 = 50_000;
 impl World {
     /// Extends some writes to whole chunks. Half of these writes keep an unaligned start and end.
     pub(super) fn maybe_enlarge(&mut self, range: &mut Range<u64>) {
+        if self.is_throttled() {
+            return;
+        }
         let rng = &mut self.workload.rng;
         if !self.profile.has_direct_writes() || !rng.chance(self.profile.large_writes_ppm) {
             return;

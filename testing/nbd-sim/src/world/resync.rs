@@ -52,6 +52,20 @@ pub(super) struct Resync {
     requested: Vec<ChunkKey>,
     /// Cursor for the next page of a comparison.
     next: Option<ChunkKey>,
+    /// The applied index and the bytes of the last pass.
+    last_pass: Option<(LogIndex, u64)>,
+    /// A large pass did not shrink. A real leader then throttles writes until the resync ends.
+    pub(super) is_stagnant: bool,
+}
+
+impl Resync {
+    fn begin_pass(&mut self, since: LogIndex, upto: LogIndex, bytes: u64) {
+        if let Some((last_upto, last_bytes)) = self.last_pass.replace((upto, bytes)) {
+            let is_restart = since < last_upto;
+            self.is_stagnant |=
+                !is_restart && bytes > PASS_BYTES_MAX && !resync::is_shorter(bytes, last_bytes);
+        }
+    }
 }
 
 /// A request to the source of a resync.
@@ -158,6 +172,8 @@ impl World {
                     want: want.clone(),
                     requested: Vec::new(),
                     next: None,
+                    last_pass: None,
+                    is_stagnant: false,
                 });
                 want
             }
@@ -481,7 +497,10 @@ impl World {
             next,
         };
         match (want, reply) {
-            (ResyncStep::Snapshot { .. }, SourceReply::Snapshot(snapshot, bytes)) => {
+            (ResyncStep::Snapshot { since }, SourceReply::Snapshot(snapshot, bytes)) => {
+                if let Some(resync) = self.hosted(n, shard).and_then(|g| g.resync.as_mut()) {
+                    resync.begin_pass(since, snapshot.applied, bytes);
+                }
                 let flattened = snapshot.flattened_branches(shard);
                 Ok(Some(ResyncStepResult::Snapshot {
                     snapshot: Box::new(snapshot),
