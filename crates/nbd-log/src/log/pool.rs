@@ -201,11 +201,7 @@ impl SegmentPool {
         hard_states: &HardStates,
     ) -> usize {
         self.cover(covered, hard_states);
-        let mut state = self.state.lock();
-        let freed = state.live.iter().take_while(|segment| state.is_free(segment)).count();
-        state.free(freed);
-        state.release();
-        freed
+        self.state.lock().free_unneeded()
     }
 
     /// Whether [`SegmentPool::free_through`] would free a segment with these indexes, assuming that
@@ -540,6 +536,14 @@ impl PoolState {
     /// The number of consecutive covered segments at the start of the log.
     fn covered_segments(&self) -> usize {
         self.live.iter().take_while(|segment| self.is_covered(segment)).count()
+    }
+
+    /// Frees the oldest segments that are covered and not retained, and returns their number.
+    fn free_unneeded(&mut self) -> usize {
+        let count = self.live.iter().take_while(|segment| self.is_free(segment)).count();
+        self.free(count);
+        self.release();
+        count
     }
 
     /// Frees the oldest `count` segments.

@@ -51,6 +51,25 @@ fn retained_entries_stay_though_they_are_covered() {
     assert_eq!(segments.first_kept(SHARD), Some(LogIndex(7)));
 }
 
+// Bug: such segments waited for the next checkpoint, and the log created new files meanwhile.
+#[test]
+fn segments_are_recycled_when_their_retention_ends() {
+    let disk = MemoryDisk::new(1);
+    let mut log = open(&disk, 1);
+    let segments = Arc::clone(&log.log.segments);
+    segments.retain(SHARD, LogIndex::ZERO);
+    append(&mut log, 1..=8);
+    assert_eq!(free(&segments, &covered(4)), 0);
+    for (above, first_kept) in [(2, 3), (u64::MAX, 5)] {
+        segments.retain(SHARD, LogIndex(above));
+        assert!(!segments.prepare_spare().unwrap(), "no new file is needed");
+        assert_eq!(segments.first_kept(SHARD), Some(LogIndex(first_kept)));
+    }
+    append(&mut log, 9..=12);
+    assert_eq!(segments.file_bytes(), 4 * SEGMENT);
+    assert_eq!(open(&disk, 2).records().len(), 8, "all uncovered entries remain");
+}
+
 #[test]
 fn appends_evict_retained_but_not_uncovered_entries() {
     let disk = MemoryDisk::new(1);

@@ -42,6 +42,9 @@ impl SegmentPool {
     /// Prefills a spare segment if there is none and the log is below its maximum size. Returns
     /// true if it created a spare. Also removes surplus files after the maximum size was lowered.
     ///
+    /// First frees the covered segments that no shard retains. After opening the log, call
+    /// [`SegmentPool::retain`] for each shard before this function.
+    ///
     /// Call this regularly from a background thread, because it may write a whole segment. An error
     /// leaves the log unchanged. Only `StorageFull` is worth a retry.
     pub fn prepare_spare(&self) -> io::Result<bool> {
@@ -52,10 +55,11 @@ impl SegmentPool {
     /// whole blocks. If the writer needs the segment earlier, the writer fills the rest.
     pub fn prefill(&self, bytes: u64) -> io::Result<Prefilled> {
         let mut creating = self.creating.lock();
+        // A shard ends its retention only after the checkpoint that covers the entries.
+        self.state.lock().free_unneeded();
         self.remove_surplus()?;
         if creating.is_none() {
-            let mut state = self.state.lock();
-            state.release();
+            let state = self.state.lock();
             if !state.spares.is_empty() || state.files >= self.files_max() {
                 return Ok(Prefilled::Nothing);
             }
