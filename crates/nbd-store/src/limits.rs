@@ -26,6 +26,14 @@ pub const BRISK_BATCH_BYTES: u64 = 1024 * 1024;
 /// Longest time over which a checkpoint is spread, however slowly the log grows.
 pub const PACED_TIME_MAX: Duration = Duration::from_secs(15);
 
+/// Age of unflushed data that triggers a checkpoint. Limits the replay after a lightly loaded node
+/// crashes.
+pub const DIRTY_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// The amount of log for which [`PACED_TIME_MAX`] and [`DIRTY_AGE_MAX`] hold. With more log, both
+/// times grow in proportion, so that a longer log does not raise a checkpoint's load on the disk.
+pub const TIMED_LOG_BYTES: u64 = 256 * 1024 * 1024;
+
 /// Size of the ranges in which a checkpoint reads the log ahead.
 pub const READ_AHEAD_BYTES: u64 = 256 * 1024;
 

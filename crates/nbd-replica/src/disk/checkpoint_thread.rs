@@ -4,7 +4,7 @@
 //! prefills a spare log segment, measures free space, frees the slots of deleted snapshots, and
 //! returns unused space to the file system. It lends slots to the log for direct writes.
 //!
-//! A checkpoint runs when enough log has accumulated, or when dirty data reaches [`DIRTY_AGE_MAX`].
+//! A checkpoint runs when enough log has accumulated, or when dirty data reaches its age limit.
 //! A full log, a space reservation, a deleted snapshot and shutdown also request one. A damaged
 //! block that was partly overwritten blocks the checkpoint (see [`BlockedCheckpoint`]). The thread
 //! then retries until it succeeds.
@@ -40,10 +40,6 @@ use crate::disk::space::reclaim::ReclaimPace;
 use crate::disk::space::returns::SpaceReturns;
 use crate::group::handle::GroupHandle;
 use crate::metrics::CheckpointMetrics;
-
-/// Age of unflushed data that triggers a checkpoint. Limits the replay after a lightly loaded node
-/// crashes.
-const DIRTY_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Interval between checks of the log size and the free disk space.
 const POLL: Duration = Duration::from_millis(200);
@@ -416,7 +412,8 @@ impl CheckpointThread {
             } else {
                 dirty_since.get_or_insert_with(Instant::now);
             }
-            let aged = dirty_since.is_some_and(|since: Instant| since.elapsed() >= DIRTY_AGE_MAX);
+            let age_max = self.checkpointer.dirty_age_max();
+            let aged = dirty_since.is_some_and(|since: Instant| since.elapsed() >= age_max);
             let deleted = self.groups.iter().any(|group| group.reader().has_deleted_snapshots());
             let aged = reclaim.needs_checkpoint(Instant::now(), deleted) || aged;
             let aged = self.exchange_slots(&mut recall) || aged;

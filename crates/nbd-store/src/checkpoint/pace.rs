@@ -17,7 +17,8 @@ use nbd_planted::{Fault, is_planted};
 
 use super::{CheckpointError, Checkpointer};
 use crate::limits::{
-    BRISK_BATCH_BYTES, CHECKPOINT_BATCH_BYTES, GENTLE_BATCH_BYTES, PACED_TIME_MAX,
+    BRISK_BATCH_BYTES, CHECKPOINT_BATCH_BYTES, DIRTY_AGE_MAX, GENTLE_BATCH_BYTES, PACED_TIME_MAX,
+    TIMED_LOG_BYTES,
 };
 
 /// The whole of a checkpoint's work, or of the time for it.
@@ -86,6 +87,8 @@ pub struct PacePlan {
     start: LogPosition,
     /// The checkpoint should end when the log has grown by this many bytes.
     growth_bytes: u64,
+    /// The checkpoint should end after this time, even if the log has grown less.
+    time_max: Duration,
 }
 
 /// The pace of a running checkpoint, and its work so far.
@@ -121,7 +124,16 @@ impl Checkpointer {
     #[must_use]
     pub fn pace_plan(&self) -> PacePlan {
         let (segments, start) = (Arc::clone(&self.segments), self.segments.next_position());
-        PacePlan { segments, start, growth_bytes: self.dirty_log_bytes() / 4 * 3 }
+        let covered = self.dirty_log_bytes();
+        let time_max = scaled_to_log(PACED_TIME_MAX, covered);
+        PacePlan { segments, start, growth_bytes: covered / 4 * 3, time_max }
+    }
+
+    /// The age of unflushed changes at which a checkpoint is due. The limit rises with the amount
+    /// of unflushed log, so that a busy node reaches a long checkpoint interval.
+    #[must_use]
+    pub fn dirty_age_max(&self) -> Duration {
+        scaled_to_log(DIRTY_AGE_MAX, self.dirty_log_bytes())
     }
 
     /// Ends a step of at most `bytes`, which has done this much `work`.
@@ -156,7 +168,7 @@ impl PacePlan {
         }
         let grown = self.segments.next_position().0.saturating_sub(self.start.0);
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let by_time = share(millis(elapsed), millis(PACED_TIME_MAX));
+        let by_time = share(millis(elapsed), millis(self.time_max));
         let due = share(grown, self.growth_bytes).max(by_time);
         match due.checked_sub(share(progress.done, progress.total)) {
             _ if due == WHOLE => Some(Speed::Full),
@@ -167,7 +179,23 @@ impl PacePlan {
     }
 }
 
+/// `time` for each [`TIMED_LOG_BYTES`] in `log_bytes`, and at least `time`.
+fn scaled_to_log(time: Duration, log_bytes: u64) -> Duration {
+    time.max(Duration::from_secs(time.as_secs().saturating_mul(log_bytes) / TIMED_LOG_BYTES))
+}
+
 /// `part` as a share of [`WHOLE`], and at most that.
 fn share(part: u64, of: u64) -> u64 {
     part.saturating_mul(WHOLE).checked_div(of).map_or(WHOLE, |share| share.min(WHOLE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_grow_only_with_more_log_than_the_default_interval() {
+        let seconds = |mib: u64| scaled_to_log(PACED_TIME_MAX, mib << 20).as_secs();
+        assert_eq!([0, 100, 256, 512, 1536].map(seconds), [15, 15, 15, 30, 90]);
+    }
 }
