@@ -37,8 +37,8 @@ pub use self::compare::{
 };
 use self::flattens::FlattenedBranches;
 pub use self::flattens::is_outdated;
+pub use self::passes::Pass;
 use self::passes::PassTracker;
-pub use self::passes::is_shorter;
 
 /// Maximum rounds of refetching mismatched chunks before the resync restarts.
 const ROUNDS_MAX: u32 = 3;

@@ -21,6 +21,7 @@ use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::Chunks;
 use nbd_service::tasks;
 use nbd_service::workers::run_blocking;
+use nbd_shard::resync::Pass;
 use nbd_store::{ReadError, ShardReader, WantedBlock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -32,7 +33,6 @@ use self::convert::{
 };
 use self::fetch::{FetchKind, send_chunks};
 use self::snapshot::SnapshotMessages;
-use self::write_throttle::Pass;
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::group::handle::GroupHandle;
 use crate::repair::blocks::Repairer;

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use nbd_model::LogIndex;
+
 /// A pass that takes longer than this is repeated if it copied less than all earlier passes.
 const PASS_SHORT: Duration = Duration::from_secs(5);
 
@@ -14,9 +16,36 @@ const PASS_SHORT: Duration = Duration::from_secs(5);
 pub(super) const STAGNANT_PASSES_MAX: u32 = 8;
 
 /// Whether a pass of `bytes` is clearly smaller than an earlier one. A small difference is noise.
-#[must_use]
-pub const fn is_shorter(bytes: u64, before: u64) -> bool {
+const fn is_shorter(bytes: u64, before: u64) -> bool {
     bytes < before / 4 * 3
+}
+
+/// One pass of a resync.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Pass {
+    /// The pass covers the changes after this entry.
+    pub since: LogIndex,
+    /// The last entry that the pass covers.
+    pub upto: LogIndex,
+    /// Total size of the changed chunks.
+    pub bytes: u64,
+}
+
+impl Pass {
+    /// Whether this pass overlaps the previous pass.
+    #[must_use]
+    pub fn is_restart_of(self, previous: Self) -> bool {
+        self.since < previous.upto
+    }
+
+    /// Whether this pass exceeds `bytes_max` and has not shrunk, so that writes must slow down. A
+    /// restart skips stored chunks, so its size says nothing about progress.
+    #[must_use]
+    pub fn stagnates_after(self, previous: Self, bytes_max: u64) -> bool {
+        !self.is_restart_of(previous)
+            && self.bytes > bytes_max
+            && !is_shorter(self.bytes, previous.bytes)
+    }
 }
 
 /// Tracks whether the passes of one resync converge.

@@ -10,7 +10,7 @@ use nbd_model::{
     ReplicaInfo, ReplicaRegistration, ShardId, encode_register_replica,
 };
 use nbd_shard::resync::{
-    self, ResyncStep, ResyncStepResult, compare_chunks, compare_snapshots, digest_range_from,
+    self, Pass, ResyncStep, ResyncStepResult, compare_chunks, compare_snapshots, digest_range_from,
     unequal_ranges,
 };
 use nbd_shard::{InstallPlan, ReplicaEvent, ReplicaReply};
@@ -52,18 +52,15 @@ pub(super) struct Resync {
     requested: Vec<ChunkKey>,
     /// Cursor for the next page of a comparison.
     next: Option<ChunkKey>,
-    /// The applied index and the bytes of the last pass.
-    last_pass: Option<(LogIndex, u64)>,
+    last_pass: Option<Pass>,
     /// A large pass did not shrink. A real leader then throttles writes until the resync ends.
     pub(super) is_stagnant: bool,
 }
 
 impl Resync {
-    fn begin_pass(&mut self, since: LogIndex, upto: LogIndex, bytes: u64) {
-        if let Some((last_upto, last_bytes)) = self.last_pass.replace((upto, bytes)) {
-            let is_restart = since < last_upto;
-            self.is_stagnant |=
-                !is_restart && bytes > PASS_BYTES_MAX && !resync::is_shorter(bytes, last_bytes);
+    fn begin_pass(&mut self, pass: Pass) {
+        if let Some(previous) = self.last_pass.replace(pass) {
+            self.is_stagnant |= pass.stagnates_after(previous, PASS_BYTES_MAX);
         }
     }
 }
@@ -499,7 +496,7 @@ impl World {
         match (want, reply) {
             (ResyncStep::Snapshot { since }, SourceReply::Snapshot(snapshot, bytes)) => {
                 if let Some(resync) = self.hosted(n, shard).and_then(|g| g.resync.as_mut()) {
-                    resync.begin_pass(since, snapshot.applied, bytes);
+                    resync.begin_pass(Pass { since, upto: snapshot.applied, bytes });
                 }
                 let flattened = snapshot.flattened_branches(shard);
                 Ok(Some(ResyncStepResult::Snapshot {

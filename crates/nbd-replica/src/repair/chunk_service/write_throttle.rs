@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use nbd_consensus::{RaftStatus, Role};
 use nbd_front::finder::send_changed;
 use nbd_model::{LogIndex, ReplicaId, ShardId, VolumeId};
-use nbd_shard::resync::is_shorter;
+use nbd_shard::resync::Pass;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;
@@ -48,17 +48,6 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time without chunk calls after which a resync is forgotten. The next pass then counts as the
 /// first.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
-
-/// One pass of a resync.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Pass {
-    /// The pass covers the changes after this entry.
-    pub(crate) since: LogIndex,
-    /// The last entry that the pass covers.
-    pub(crate) upto: LogIndex,
-    /// Total size of the changed chunks.
-    pub(crate) bytes: u64,
-}
 
 /// Tracks the resyncs that copy from this replica, and limits the shard's write rate for them.
 #[derive(Debug)]
@@ -181,14 +170,10 @@ impl WriteThrottle {
         let mut resyncs = self.resyncs.lock();
         match resyncs.get_mut(&peer) {
             Some(resync) => {
-                // A pass that overlaps the previous one is a restart. It skips stored chunks, so
-                // its size says nothing about progress. It gets no budget either, because a replica
-                // with a full disk restarts again and again.
-                let is_restart = pass.since < resync.pass.upto;
+                // A restart gets no budget, because a replica with a full disk keeps restarting.
+                let is_restart = pass.is_restart_of(resync.pass);
                 resync.budget = self.budget_for(pass, resync.has_tried_log).filter(|_| !is_restart);
-                let is_stagnant = !is_restart
-                    && pass.bytes > self.pass_bytes_max
-                    && !is_shorter(pass.bytes, resync.pass.bytes);
+                let is_stagnant = pass.stagnates_after(resync.pass, self.pass_bytes_max);
                 let before = resync.limit;
                 resync.begin(now, pass);
                 if is_stagnant {
