@@ -213,6 +213,13 @@ struct Freeze {
 }
 
 impl Freeze {
+    /// Records that the stored chunks are about to get ahead of the stored applied index.
+    fn mark_partly_flushed(&self) {
+        for (shard, frozen) in &self.shards {
+            shard.state.write().partly_flushed = frozen.metadata.applied;
+        }
+    }
+
     /// Whether another member of the shard may have a good copy of a damaged chunk.
     fn has_other_members(&self, id: ShardId) -> bool {
         self.shards
@@ -534,6 +541,9 @@ impl Checkpointer {
             self.write_allocation_tables(&txn)?;
             let metadata = if is_last { Some(self.put_metadata(&txn, freeze)?) } else { None };
             let queued = if is_last { self.queue_parents(&txn, freeze)? } else { BTreeMap::new() };
+            if !is_last {
+                freeze.mark_partly_flushed();
+            }
             txn.commit().map_err(MetadataError::from)?;
             if let Some((records, stored)) = metadata {
                 self.records = records;
@@ -544,7 +554,7 @@ impl Checkpointer {
                 return Ok(stored);
             }
             self.publish(freeze, progress, false)?;
-            // Stored chunks are now ahead of the stored index, which can mislead a peer's scrub.
+            // Stored chunks are now ahead of the stored index, which limits what a scrub can find.
             steps.hurry();
             if lacks_slots && !(self.reclaim_any()? || lacks_rows && self.make_space_for_holes()?) {
                 return Err(CheckpointError::NoSpace);

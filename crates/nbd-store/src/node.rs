@@ -289,6 +289,7 @@ impl NodeStore {
                 replica: records[&id].replica,
                 metadata,
                 sources: base.database().sources(id)?,
+                partly_flushed: records[&id].hard_state.commit,
                 active: Overlay::default(),
                 frozen: None,
                 pin: Pin::new(&gate),

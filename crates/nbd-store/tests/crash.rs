@@ -13,6 +13,8 @@ mod common;
 mod direct_writes;
 #[path = "crash/pace.rs"]
 mod pace;
+#[path = "crash/partial.rs"]
+mod partial;
 #[path = "crash/snapshots.rs"]
 mod snapshots;
 

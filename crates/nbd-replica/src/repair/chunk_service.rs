@@ -380,7 +380,7 @@ impl DigestsAt {
     ) -> Result<Self, ReadError> {
         let before = reader.checkpointed()?;
         let chunks = reader.chunk_digests(volume, range)?;
-        let after = reader.checkpointed()?;
+        let after = reader.newest_stored()?;
         Ok(Self { before, after, chunks })
     }
 }

@@ -587,6 +587,7 @@ impl Checkpointer {
         state.metadata = metadata;
         if is_new_replica {
             state.sources = SourceIndexes::default();
+            state.partly_flushed = LogIndex::ZERO;
         }
         // Update the cache before unlocking, because the overlays may have hidden stale entries.
         self.base.evict_snapshots(|(id, _)| id.shard() == shard);

@@ -79,6 +79,18 @@ impl ShardReader {
         Ok(applied)
     }
 
+    /// The last entry whose changes the stored chunks may include. This entry is after
+    /// [`ShardReader::checkpointed`] if a checkpoint has committed only a part of its work, or if a
+    /// resync has taken newer chunks.
+    ///
+    /// # Errors
+    /// A failure of the database.
+    pub fn newest_stored(&self) -> Result<LogIndex, ReadError> {
+        let checkpointed = self.checkpointed()?;
+        let state = self.shard.state.read();
+        Ok(checkpointed.max(state.partly_flushed).max(state.sources.applied))
+    }
+
     /// Lists the stored chunks after the key `after`, or from the start if it is `None`. The page
     /// also has the versions of up to `max` chunks that changed after entry `since`. A `max` of 0
     /// counts as 1. Every hole row counts as changed, because it can be older than its last trim.

@@ -87,6 +87,8 @@ pub(crate) struct ShardState {
     pub(crate) metadata: Metadata,
     /// The highest indexes of the replicas whose chunks a resync has taken.
     pub(crate) sources: SourceIndexes,
+    /// The last entry of the newest checkpoint that may have committed only a part of its work.
+    pub(crate) partly_flushed: LogIndex,
     /// The changes since the last freeze.
     pub(crate) active: Overlay,
     /// The older changes, from a freeze until its checkpoint is durable.
