@@ -16,7 +16,7 @@ use nbd_testkit::tools::tool;
 use self::report::Report;
 use crate::counters::Disk;
 use crate::rounds::Rounds;
-use crate::server::VOLUME_BYTES;
+use crate::server::{Services, VOLUME_BYTES};
 use crate::system::{Attachment, System};
 use crate::workload::{Seconds, Workload, select};
 use crate::{Paths, table};
@@ -45,6 +45,13 @@ pub(crate) struct Args {
     /// each has its own cluster, and the first is compared with the others.
     #[arg(long, default_value = "balancer")]
     server: Vec<String>,
+    /// Also measures Cinderblock without checkpoints, and on tmpfs. Needs 10 GiB in /dev/shm, and
+    /// --reference-seconds, because runs of more than about 20 s can contain checkpoints.
+    #[arg(long, requires = "reference_seconds")]
+    limits: bool,
+    /// Also measures this `nbdctl`, such as an earlier release, through a load balancer.
+    #[arg(long, value_name = "NBDCTL")]
+    before: Option<PathBuf>,
     /// Also measures Ceph RBD with three OSDs. Needs ceph-mon, ceph-osd, ceph-common and 15 GiB.
     #[arg(long)]
     ceph: bool,
@@ -71,7 +78,9 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     };
     let attachments = attachments(&args.server)?;
     fs::create_dir_all(&args.out).with_context(|| format!("create {}", args.out.display()))?;
-    let mut systems = start(args, &attachments, paths)?;
+    let before =
+        args.before.as_ref().map(|nbdctl| Services::link(nbdctl, &paths.dir)).transpose()?;
+    let mut systems = start(args, &attachments, before.as_ref(), paths)?;
     retain_needed(&mut systems, &workloads);
     let mut report = Report::new(&systems, rounds.count)?;
     println!("{}", report.introduction());
@@ -114,7 +123,12 @@ fn attachments(parts: &[String]) -> Result<Vec<Attachment>> {
     Ok(found)
 }
 
-fn start(args: &Args, attachments: &[Attachment], paths: &Paths) -> Result<Vec<System>> {
+fn start(
+    args: &Args,
+    attachments: &[Attachment],
+    before: Option<&Services>,
+    paths: &Paths,
+) -> Result<Vec<System>> {
     let (dir, replica) = (&paths.dir, &paths.replica);
     anyhow::ensure!(replica.exists(), "{} does not exist; use --nbdctl", replica.display());
     let mut systems = Vec::new();
@@ -123,7 +137,13 @@ fn start(args: &Args, attachments: &[Attachment], paths: &Paths) -> Result<Vec<S
         systems.push(System::cinderblock(name, *at, dir, replica));
     }
     // The limits are measured next to Cinderblock, because the speed of a disk drifts too.
+    if args.limits {
+        systems.extend(System::limits(dir, replica));
+    }
     systems.extend([System::raw_disk(dir)?, System::bare(dir)?]);
+    if let Some(before) = before {
+        systems.push(System::cinderblock("before", Attachment::Balancer, dir, &before.replica()));
+    }
     systems.extend([System::qemu_nbd(dir)?, System::nbdkit(dir)?]);
     if !args.no_etcd {
         match tool("etcd") {

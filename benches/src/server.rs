@@ -47,10 +47,10 @@ pub(crate) fn directory(name: &str, dir: &Path) -> Result<TempDir> {
 /// # Panics
 /// If the cluster does not serve in time.
 pub(crate) fn cluster(replicas: usize, dir: &Path, replica: &Path) -> Cluster {
-    cluster_with_volumes_of(VOLUME_BYTES, replicas, dir, replica)
+    cluster_with_volumes_of(VOLUME_BYTES, replicas, dir, replica, &[])
 }
 
-/// Like [`cluster`], with the given default volume size.
+/// Like [`cluster`], with the given default volume size, and with `flags` for each replica.
 ///
 /// # Panics
 /// As [`cluster`].
@@ -59,8 +59,10 @@ pub(crate) fn cluster_with_volumes_of(
     replicas: usize,
     dir: &Path,
     replica: &Path,
+    flags: &[&str],
 ) -> Cluster {
     let builder = Cluster::builder().replicas(replicas).program(replica).under(dir);
+    let builder = flags.iter().fold(builder, |builder, flag| builder.argument(flag));
     let size = format!("{bytes}B");
     let mut cluster = builder.name(CLUSTER).default_size(&size).start();
     cluster.wait_until_serving();

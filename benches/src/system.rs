@@ -47,8 +47,8 @@ pub(crate) trait Servers {
     /// Disk space that a small write to an empty part of the volume takes, for all copies together.
     fn bytes_per_allocation(&self) -> u64;
 
-    /// Whether the servers can run jobs on such a volume.
-    fn supports(&self, _volume: Volume) -> bool {
+    /// Whether the servers can run this workload.
+    fn supports(&self, _workload: &Workload) -> bool {
         true
     }
 
@@ -72,7 +72,7 @@ impl System {
         let overwrites = workload.volume == Volume::Filled;
         match &self.client {
             Client::Fio(Target::Nbd(_) | Target::NbdTls { .. } | Target::Rbd(_)) => {
-                self.servers.supports(workload.volume)
+                self.servers.supports(workload)
             }
             Client::Fio(Target::Files { .. }) => overwrites,
             Client::Etcd(_) => overwrites && workload.job.block_kib == 4,

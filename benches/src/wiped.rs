@@ -69,7 +69,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     ensure!((1.0..=1_048_576.0).contains(&size), "--gib must be between 0.001 and 1024");
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "in range")]
     let size = (size as u64) << 20;
-    let mut cluster = cluster_with_volumes_of(size, 3, &paths.dir, &paths.replica);
+    let mut cluster = cluster_with_volumes_of(size, 3, &paths.dir, &paths.replica, &[]);
     let balancer = cluster.balancer();
     let load = Load::start(&balancer, EXPORT, size, args.write_kib << 10, args.clients)?;
     load.wait_until_full()?;

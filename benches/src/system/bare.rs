@@ -27,7 +27,7 @@ use self::log::Log;
 use super::{Client, Servers, System};
 use crate::fio::Target;
 use crate::server::{EXPORT, directory};
-use crate::workload::Volume;
+use crate::workload::{Volume, Workload};
 
 /// The most that the proxy and the leader receive at once. It fits the processor's cache.
 const RECEIVE_BYTES: usize = 256 << 10;
@@ -91,8 +91,8 @@ impl Servers for Model {
         0
     }
 
-    fn supports(&self, volume: Volume) -> bool {
-        matches!(volume, Volume::Filled | Volume::Cached)
+    fn supports(&self, workload: &Workload) -> bool {
+        matches!(workload.volume, Volume::Filled | Volume::Cached)
     }
 }
 

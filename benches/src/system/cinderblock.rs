@@ -1,4 +1,4 @@
-//! Cinderblock with its default settings, one process for each service.
+//! Cinderblock, with one process for each service.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,13 +11,19 @@ use crate::Paths;
 use crate::fio::Target;
 use crate::secured::{Encryption, Secured};
 use crate::server::{EXPORT, cluster_with_volumes_of};
-use crate::workload::LARGE_VOLUME_BYTES;
+use crate::workload::{LARGE_VOLUME_BYTES, Volume, Workload};
 
 /// The store allocates space in chunks of this size.
 const CHUNK_BYTES: u64 = 64 << 10;
 
 /// A checkpoint reads the log before its first write.
 const QUIET_TIME: Duration = Duration::from_secs(3);
+
+/// With these flags, a short run of small writes ends before its checkpoint starts.
+const NO_CHECKPOINTS: [&str; 2] = ["--log-bytes-max=4GiB", "--checkpoint-log-bytes=2GiB"];
+
+/// A directory on tmpfs.
+const MEMORY_DIR: &str = "/dev/shm";
 
 /// The service to which the client attaches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +55,7 @@ struct Services {
     balancer: Option<ServerProcess>,
     cluster: Cluster,
     replicas: u8,
+    supports: fn(&Workload) -> bool,
     _ca: Option<TestCa>,
 }
 
@@ -57,7 +64,8 @@ impl System {
     /// If the cluster does not serve in time.
     pub(crate) fn cinderblock(name: &str, at: Attachment, dir: &Path, replica: &Path) -> Self {
         let replicas: u8 = if at == Attachment::Single { 1 } else { 3 };
-        let cluster = cluster_with_volumes_of(LARGE_VOLUME_BYTES, replicas.into(), dir, replica);
+        let cluster =
+            cluster_with_volumes_of(LARGE_VOLUME_BYTES, replicas.into(), dir, replica, &[]);
         let balancer = (at == Attachment::Balancer).then(|| cluster.balancer());
         let uri = match (&balancer, at) {
             (Some(balancer), _) => balancer.uri(EXPORT),
@@ -70,8 +78,36 @@ impl System {
             Attachment::Follower => "3 replicas, at a follower",
             Attachment::Single => "1 replica",
         };
-        let services = Box::new(Services { balancer, cluster, replicas, _ca: None });
+        let services = Box::new(Services { replicas, ..Services::new(cluster, balancer) });
         Self::new(name, setup.to_owned(), Client::Fio(Target::Nbd(uri)), services)
+    }
+
+    /// Cinderblock without checkpoints, and Cinderblock without a disk. They show the most that a
+    /// better storage layout, or a faster disk, could gain.
+    ///
+    /// # Panics
+    /// If a cluster does not serve in time.
+    pub(crate) fn limits(dir: &Path, replica: &Path) -> [Self; 2] {
+        let start = |name, change, dir, flags: &[&str], supports: fn(&Workload) -> bool| {
+            let cluster = cluster_with_volumes_of(LARGE_VOLUME_BYTES, 3, dir, replica, flags);
+            let balancer = cluster.balancer();
+            let client = Client::Fio(Target::Nbd(balancer.uri(EXPORT)));
+            let services = Services { supports, ..Services::new(cluster, Some(balancer)) };
+            let setup = format!("3 replicas, through a load balancer, {change}");
+            Self::new(name, setup, client, Box::new(services))
+        };
+        [
+            start(
+                "log only",
+                "with checkpoints after each run",
+                dir,
+                &NO_CHECKPOINTS,
+                |workload| workload.volume == Volume::Filled && workload.job.block_kib == 4,
+            ),
+            start("tmpfs", "with all data in memory", Path::new(MEMORY_DIR), &[], |workload| {
+                workload.volume == Volume::Filled
+            }),
+        ]
     }
 
     pub(crate) fn secured(secured: Secured, dir: &Path) -> Result<Self> {
@@ -81,7 +117,7 @@ impl System {
         };
         let name = secured.name();
         let Secured { balancer, cluster, ca, .. } = secured;
-        let services = Services { balancer: Some(balancer), cluster, replicas: 3, _ca: ca };
+        let services = Services { _ca: ca, ..Services::new(cluster, Some(balancer)) };
         Ok(Self::new(name, name.to_owned(), Client::Fio(target), Box::new(services)))
     }
 
@@ -91,13 +127,18 @@ impl System {
         let client = client.context("the cluster has no certificate for clients")?;
         let port = cluster.at(cluster.wait_leader()).nbd_address().1;
         let target = Target::with_tls(port, &client, &paths.dir)?;
-        let services = Services { balancer: None, cluster, replicas: 3, _ca: None };
+        let services = Services::new(cluster, None);
         let name = "TLS at the leader";
         Ok(Self::new(name, name.to_owned(), Client::Fio(target), Box::new(services)))
     }
 }
 
 impl Services {
+    /// Three replicas that run all workloads.
+    fn new(cluster: Cluster, balancer: Option<ServerProcess>) -> Self {
+        Self { balancer, cluster, replicas: 3, supports: |_| true, _ca: None }
+    }
+
     fn nodes(&self) -> impl Iterator<Item = &ServerProcess> {
         (0..self.replicas).map(|index| &**self.cluster.at(index.into()))
     }
@@ -122,6 +163,10 @@ impl Servers for Services {
 
     fn bytes_per_allocation(&self) -> u64 {
         u64::from(self.replicas) * CHUNK_BYTES
+    }
+
+    fn supports(&self, workload: &Workload) -> bool {
+        (self.supports)(workload)
     }
 
     fn checkpoints(&self) -> Option<f64> {
