@@ -1003,7 +1003,7 @@ pub struct ChunkDigestsReply {
     /// Lower bound for the index of the source's last checkpoint during the lookup.
     #[prost(uint64, tag = "2")]
     pub applied_before: u64,
-    /// Upper bound for the index of the source's last checkpoint during the lookup.
+    /// Entries up to this one may have removed chunks that the digests lack.
     #[prost(uint64, tag = "3")]
     pub applied_after: u64,
     /// The indexes of the snapshots that `snapshot_chunks` covers, in ascending order.

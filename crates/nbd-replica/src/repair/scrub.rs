@@ -138,7 +138,9 @@ impl Comparer {
     ) -> Result<usize, CompareError> {
         let source = self.source(reader, leader, node, grpc)?;
         self.checkpoints.attempt().await;
-        covered_by_both(reader, &source).await?;
+        // A missing chunk counts as lost only if the source covers all that is stored here.
+        let local = reader.clone();
+        source.cover(run_blocking(move || local.newest_stored()).await?).await?;
         let Differences { current, snapshots, holes } = self.differing(reader, &source).await?;
         let differing: BTreeSet<ChunkKey> =
             current.into_iter().chain(snapshots).chain(holes).collect();

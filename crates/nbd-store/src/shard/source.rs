@@ -79,9 +79,9 @@ impl ShardReader {
         Ok(applied)
     }
 
-    /// The last entry whose changes the stored chunks may include. This entry is after
+    /// The last entry that may have removed a stored chunk. This entry is after
     /// [`ShardReader::checkpointed`] if a checkpoint has committed only a part of its work, or if a
-    /// resync has taken newer chunks.
+    /// resync has taken newer chunks. Resyncs count only from the format level of snapshots on.
     ///
     /// # Errors
     /// A failure of the database.
