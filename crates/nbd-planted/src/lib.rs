@@ -201,16 +201,13 @@ faults! {
         ReferencesForgotten = "references-forgotten",
         /// A batch is written before its slots, so recovery can find it without its payload.
         BatchBeforePayload = "batch-before-payload",
-    }
-
-    /// The faults of direct writes that only the tests of `nbd-store` find, with their names.
-    OF_SLOT_RESERVE {
         /// The log gets the last free slots, so its chunks cannot move on a full disk.
         DirectWhenFull = "direct-when-full",
         /// The log gets slots although earlier programs can still open the directory.
         DirectUnprepared = "direct-unprepared",
     }
-    /// The faults of paced checkpoints, which the tests of `nbd-store` find, with their names.
+
+    /// The faults of paced checkpoints that `nbd-sim` finds, with their names.
     OF_PACING {
         /// A checkpoint keeps to its plan although the log is nearly full.
         PaceIgnoresFill = "pace-ignores-fill",

@@ -535,6 +535,7 @@ impl Checkpointer {
             }
             if self.faults.frees_log_early() {
                 let applied = freeze.shards.iter().map(|(s, f)| (s.id, f.metadata.applied));
+                applied.clone().for_each(|(shard, index)| self.segments.retain(shard, index));
                 self.segments.free_through(&applied.collect(), &self.segments.hard_states());
             }
             self.sync_data()?;

@@ -93,6 +93,15 @@ pub enum FailureKind {
     /// A replica's memory use grows while its disk hangs.
     #[error("{writes} log writes of one replica wait for the disk of node {node}")]
     LogQueueTooLong { node: usize, writes: usize },
+    /// A checkpoint could not move the chunks of the log's slots on a full disk.
+    #[error("the log of node {node} holds {lent} slots, but only {free} slots are free")]
+    TooManySlotsLent { node: usize, lent: u64, free: u64 },
+    /// An earlier release would take the first direct write for the end of the log.
+    #[error("the log of node {node} holds slots, but an earlier release still opens the directory")]
+    SlotsLentUnprepared { node: usize },
+    /// A checkpoint pauses while writers wait for the space that it frees.
+    #[error("node {node} paces a checkpoint although its log slows writers down")]
+    PacedWithFullLog { node: usize },
     /// A replica stays behind while clients write, although all faults are healed.
     #[error("node {node} does not catch up while clients write: {state}")]
     StaysBehind { node: usize, state: String },

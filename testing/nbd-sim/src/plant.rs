@@ -28,7 +28,9 @@ impl Plant {
     pub fn all() -> impl Iterator<Item = (&'static str, Self)> {
         let earlier =
             nbd_planted::Fault::OF_STATE_MACHINES.iter().chain(nbd_planted::Fault::OF_SNAPSHOTS);
-        let earlier = earlier.chain(nbd_planted::Fault::OF_DIRECT_WRITES);
+        let earlier = earlier
+            .chain(nbd_planted::Fault::OF_DIRECT_WRITES)
+            .chain(nbd_planted::Fault::OF_PACING);
         let earlier = earlier.map(|(name, fault)| (*name, Self::Earlier(*fault)));
         Self::RULES.into_iter().chain(earlier)
     }

@@ -11,7 +11,7 @@ use nbd_sim::seeds;
 ///
 /// A change of the product or the simulation can make a seed pass. The test then searches the next
 /// seeds, and prints the one that fails. Enter that seed here, to keep the test quick.
-const CASES: [(&str, &str, u64); 41] = [
+const CASES: [(&str, &str, u64); 43] = [
     ("ack-before-persist", "elections", 7),
     ("batch-before-payload", "direct", 2),
     ("change-reported-early", "successors", 514),
@@ -22,6 +22,7 @@ const CASES: [(&str, &str, u64); 41] = [
     ("data-not-synced", "direct", 1),
     ("deleted-chunks-kept", "volumes", 1),
     ("direct-in-place", "direct", 1),
+    ("direct-when-full", "direct", 1),
     ("earlier-leader-unanswered", "returns", 5),
     ("epoch-at-admission-only", "sessions", 4),
     ("foreign-lease-ignored", "modes", 3),
@@ -40,6 +41,7 @@ const CASES: [(&str, &str, u64); 41] = [
     ("no-wait-after-restart", "corner", 26),
     ("old-writer-accepted", "writers", 1),
     ("overtaken-transfer-taken", "transfers", 8),
+    ("pace-ignores-fill", "direct", 13),
     ("partial-block-in-place", "checkpoints", 2),
     ("partial-read-restarted", "sessions", 6),
     ("payload-unverified", "payloads", 1),
@@ -55,9 +57,10 @@ const CASES: [(&str, &str, u64); 41] = [
     ("vote-inside-lease", "cut", 3),
 ];
 
-/// Like [`CASES`], for the faults of snapshots. The other cases take no snapshots, so that changes
-/// of this workload do not move their seeds.
-const SNAPSHOT_CASES: [(&str, &str, u64); 9] = [
+/// Like [`CASES`], for the faults of snapshots and format levels. The other cases take no
+/// snapshots, so that changes of this workload do not move their seeds.
+const SNAPSHOT_CASES: [(&str, &str, u64); 10] = [
+    ("direct-unprepared", "direct", 1),
     ("early-reclaim", "histories", 7),
     ("flatten-unnoticed", "flattens", 41),
     ("layer-left-open", "snapshots", 1),

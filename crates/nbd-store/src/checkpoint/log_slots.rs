@@ -43,6 +43,13 @@ impl Checkpointer {
         self.slots.lent()
     }
 
+    /// The number of free slots that are set aside for those of the log. After a new loan, this
+    /// number equals [`Self::lent_slots`].
+    #[must_use]
+    pub fn slots_set_aside(&self) -> u64 {
+        self.slots.set_aside()
+    }
+
     /// The number of slots that the log has asked for since the start.
     #[must_use]
     pub const fn demanded_slots(&self) -> u64 {

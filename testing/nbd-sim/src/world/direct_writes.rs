@@ -1,12 +1,17 @@
 //! Direct writes: large requests, and the slots that a node lends to its log for them.
 
 use std::ops::Range;
+use std::sync::Arc;
 
+use nbd_log::io::CrashStyle;
 use nbd_log::log::LogReadError;
+use nbd_model::FormatLevel;
 use nbd_model::limits::CHUNK_BYTES;
+use nbd_store::{NodeStore, StoreOptions};
 use rand::RngExt;
 
 use super::World;
+use crate::failure::FailureKind;
 use crate::history::SECTOR_BYTES;
 use crate::random::Draw;
 
@@ -37,14 +42,32 @@ impl World {
         range.end = end.min(self.profile.sectors);
     }
 
-    /// Refills the reserve of a node's log, as the checkpoint thread does between log writes.
+    /// Refills the slots and spares of a node's log, as the checkpoint thread does between writes.
     pub(super) fn lend_slots(&mut self, n: usize) {
         let running = self.nodes[n].running.as_mut().filter(|_| self.profile.has_direct_writes());
         let Some(running) = running else { return };
         running.segments.slots().set_threshold(CHUNK_BYTES);
-        if running.checkpointer.lend_slots().is_err_and(|error| error.is_fatal()) {
-            self.fail_node(n);
+        let _ = running.segments.prepare_spare();
+        let store = &mut running.checkpointer;
+        let lent_before = store.lent_slots();
+        if store.lend_slots().is_err_and(|error| error.is_fatal()) {
+            return self.fail_node(n);
         }
+        // Only new loans are checked, because a crash can take the free slots of older ones.
+        let (lent, free) = (store.lent_slots(), store.slots_set_aside());
+        if lent > lent_before && free < lent {
+            self.fail(FailureKind::TooManySlotsLent { node: n, lent, free });
+        } else if lent_before == 0 && lent > 0 && self.opens_without_direct_writes(n) {
+            self.fail(FailureKind::SlotsLentUnprepared { node: n });
+        }
+    }
+
+    /// Whether a release without direct writes would open a node's directory after a power failure.
+    fn opens_without_direct_writes(&self, n: usize) -> bool {
+        let node = &self.nodes[n];
+        let level_max = FormatLevel::SNAPSHOTS;
+        let options = StoreOptions { level_max, ..node.options(&self.profile, None) };
+        NodeStore::open(Arc::new(node.disk.after_crash_as(CrashStyle::Clean, 0)), options).is_ok()
     }
 
     /// Takes one step of a recall: always if space is short, and otherwise at random.

@@ -1,5 +1,7 @@
 //! A node's log thread and checkpoint thread.
 
+use std::time::Duration;
+
 use bytes::BytesMut;
 use nbd_consensus::Entry;
 use nbd_log::log::{LogWriter, Record};
@@ -8,7 +10,7 @@ use nbd_model::checksum::crc32c;
 use nbd_shard::limits::APPENDS_OUTSTANDING_MAX;
 use nbd_shard::log_write::{AppendFn, take_copies, take_urgent, write_prefix};
 use nbd_shard::{Checkpointed, FetchPlan, LogWrite, Persisted, ReplicaEvent, raft_kind};
-use nbd_store::{CheckpointError, CheckpointReport, EntryLocation};
+use nbd_store::{CheckpointError, CheckpointReport, EntryLocation, Speed};
 use rand::RngExt;
 
 use super::{ScheduledEvent, World};
@@ -189,7 +191,17 @@ impl World {
         let Some(running) = &mut self.nodes[n].running else { return };
         let _ = running.segments.prepare_spare();
         let _ = running.space.refresh();
-        match running.checkpointer.run() {
+        // A simulated checkpoint takes no time, so only the decisions of its plan are checked.
+        let plan = running.checkpointer.pace_plan();
+        let slows_writers =
+            running.segments.live_bytes() > running.segments.ordinary_bytes_max() / 5 * 4;
+        let mut is_paced = false;
+        let mut step =
+            |progress| is_paced |= plan.speed(progress, Duration::ZERO) != Some(Speed::Full);
+        match running.checkpointer.run_paced(&mut step) {
+            Ok(_) if is_paced && slows_writers => {
+                self.fail(FailureKind::PacedWithFullLog { node: n })
+            }
             Ok(report) => {
                 self.count("checkpoints");
                 self.checkpointed(n, &report);

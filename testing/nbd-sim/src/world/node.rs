@@ -118,7 +118,11 @@ impl Node {
         self.running.as_ref()?.groups.get(&shard)
     }
 
-    fn options(&self, profile: &Profile, fault: Option<nbd_store::StoreFault>) -> StoreOptions {
+    pub(super) fn options(
+        &self,
+        profile: &Profile,
+        fault: Option<nbd_store::StoreFault>,
+    ) -> StoreOptions {
         let mut seed = [0; 32];
         seed[..4].copy_from_slice(&self.incarnation.to_le_bytes());
         seed[4..4 + self.name.as_str().len()].copy_from_slice(self.name.as_str().as_bytes());
@@ -359,7 +363,7 @@ impl World {
         if let crate::plant::Plant::Consensus(fault) = self.plant {
             config.fault = Some(fault);
         }
-        let mirror = LogMirror::of(&raft);
+        let (mirror, compacted) = (LogMirror::of(&raft), raft.compacted.0);
         let retention = &self.profile.retention_bytes;
         let retention = retention[n % retention.len()];
         let replica = ShardReplica::new(config, writer, raft, retention);
@@ -371,6 +375,7 @@ impl World {
             }
         };
         let Some(running) = &mut node.running else { return };
+        running.segments.retain(shard, compacted);
         let hosted = HostedReplica {
             id,
             log_start: replica.applied(),

@@ -25,6 +25,11 @@ impl SlotMap {
         self.loans.all.len() as u64
     }
 
+    /// The number of free slots that are set aside for moving the chunks of lent slots.
+    pub(crate) fn set_aside(&self) -> u64 {
+        self.free.min(self.lent())
+    }
+
     pub(crate) fn is_lent(&self, slot: Slot) -> bool {
         self.loans.all.contains(&slot.0)
     }
@@ -44,7 +49,7 @@ impl SlotMap {
         let mut slots: Vec<_> = (0..count).filter_map(|_| Some(self.take_lowest()?.0)).collect();
         self.loans.without_row.extend(&slots);
         self.loans.all.extend(&slots);
-        if is_planted(Fault::DirectInPlace) {
+        if is_planted(Fault::DirectInPlace) && self.free() > 0 {
             let has_chunk = |slot: &u64| self.is_used(Slot(*slot)) && !self.is_lent(Slot(*slot));
             slots.extend((0..self.len).find(has_chunk));
             self.loans.all.extend(&slots);
