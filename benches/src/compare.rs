@@ -45,7 +45,7 @@ pub(crate) struct Args {
     /// each has its own cluster, and the first is compared with the others.
     #[arg(long, default_value = "balancer")]
     server: Vec<String>,
-    /// Also measures Cinderblock without checkpoints, and on tmpfs. Needs 10 GiB in /dev/shm, and
+    /// Also measures small writes without checkpoints, and on tmpfs. Needs 10 GiB in /dev/shm, and
     /// --reference-seconds, because runs of more than about 20 s can contain checkpoints.
     #[arg(long, requires = "reference_seconds")]
     limits: bool,

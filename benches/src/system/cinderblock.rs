@@ -83,12 +83,15 @@ impl System {
     }
 
     /// Cinderblock without checkpoints, and Cinderblock without a disk. They show the most that a
-    /// better storage layout, or a faster disk, could gain.
+    /// cheaper checkpoint, or a faster disk, could gain for small writes.
     ///
     /// # Panics
     /// If a cluster does not serve in time.
     pub(crate) fn limits(dir: &Path, replica: &Path) -> [Self; 2] {
-        let start = |name, change, dir, flags: &[&str], supports: fn(&Workload) -> bool| {
+        // Neither is a limit for large writes: checkpoints do not copy them, and tmpfs slows them.
+        let supports =
+            |workload: &Workload| workload.volume == Volume::Filled && workload.job.block_kib == 4;
+        let start = |name, change, dir, flags: &[&str]| {
             let cluster = cluster_with_volumes_of(LARGE_VOLUME_BYTES, 3, dir, replica, flags);
             let balancer = cluster.balancer();
             let client = Client::Fio(Target::Nbd(balancer.uri(EXPORT)));
@@ -97,16 +100,8 @@ impl System {
             Self::new(name, setup, client, Box::new(services))
         };
         [
-            start(
-                "log only",
-                "with checkpoints after each run",
-                dir,
-                &NO_CHECKPOINTS,
-                |workload| workload.volume == Volume::Filled && workload.job.block_kib == 4,
-            ),
-            start("tmpfs", "with all data in memory", Path::new(MEMORY_DIR), &[], |workload| {
-                workload.volume == Volume::Filled
-            }),
+            start("log only", "with checkpoints after each run", dir, &NO_CHECKPOINTS),
+            start("tmpfs", "with all data in memory", Path::new(MEMORY_DIR), &[]),
         ]
     }
 
