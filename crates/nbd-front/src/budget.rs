@@ -24,7 +24,7 @@ use nbd_planted::{Fault, is_planted};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 
 /// Requests up to this size use the budget for small requests.
-const SMALL_REQUEST_BYTES_MAX: u64 = 128 << 10;
+pub(crate) const SMALL_REQUEST_BYTES_MAX: u64 = 128 << 10;
 
 /// A share of the budget, released on drop.
 #[derive(Debug)]
@@ -145,6 +145,14 @@ impl ByteBudget {
 
     const fn pool(&self, bytes: u64) -> &Pool {
         if bytes <= SMALL_REQUEST_BYTES_MAX { &self.small } else { &self.large }
+    }
+
+    /// Whether more than 3/4 of the memory for large requests is free.
+    pub(crate) fn is_plentiful(&self) -> bool {
+        let quotas = || std::iter::once(&self.large.own).chain(&self.large.common);
+        let free: usize = quotas().map(|quota| quota.semaphore.available_permits()).sum();
+        let total: usize = quotas().map(|quota| quota.bytes_max as usize).sum();
+        free > total / 4 * 3
     }
 
     /// Acquires `bytes` without waiting. Returns `None` if too little is free.

@@ -12,9 +12,12 @@ pub const REQUESTS_IN_FLIGHT_MAX: usize = 128;
 pub const MUTATIONS_IN_FLIGHT_MAX: usize = 256;
 
 /// Bytes of unsent replies and in-flight reads at which a connection stops decoding requests. One
-/// read of the maximum size (32 MiB) is always allowed. 2 MiB saturates a client that reads 1 MiB
-/// at a time.
+/// read of the maximum size (32 MiB) is always allowed.
 pub const OUTPUT_BYTES_MAX: usize = 2 << 20;
+
+/// Replaces [`OUTPUT_BYTES_MAX`] for large reads while memory is plentiful and the client reads its
+/// replies. With only two reads of 1 MiB in flight, the disk and the leader are often idle.
+pub const READ_WINDOW_BYTES_MAX: usize = 8 << 20;
 
 /// Size of a socket read for request headers. 64 KiB holds 15 writes of 4 KiB. Larger payloads are
 /// read directly into their own buffers.

@@ -27,6 +27,8 @@ pub struct Output {
     permits: VecDeque<(u64, BytePermit)>,
     /// Leading bytes of the next reply that were sent early as probes.
     ahead: usize,
+    /// Whether the last send left bytes in the queue.
+    is_blocked: bool,
 }
 
 impl Output {
@@ -53,6 +55,11 @@ impl Output {
     /// Whether other requests wait for memory that this queue holds.
     pub fn is_contended(&self) -> bool {
         self.permits.iter().any(|(_, permit)| permit.is_contended())
+    }
+
+    /// Whether the socket was full at the last send, because the peer reads too slowly.
+    pub(crate) const fn is_blocked(&self) -> bool {
+        self.is_blocked
     }
 
     /// Bytes sent so far.
@@ -123,6 +130,7 @@ impl Output {
                 Err(error) => return Err(error),
             }
         }
+        self.is_blocked = !self.is_empty();
         // Unsent bytes leave the buffer, so that they are not copied when it grows.
         self.seal();
         Ok(())
@@ -175,6 +183,23 @@ mod tests {
         output.try_send(&near).unwrap();
         assert_eq!((output.len(), output.sent()), (0, 5));
         assert_eq!(output.buffer().as_ptr(), start);
+    }
+
+    #[tokio::test]
+    async fn the_queue_is_blocked_from_a_partial_send_until_it_is_empty() {
+        let ((near, mut far), mut output) = (pair().await, Output::default());
+        while output.is_empty() {
+            output.push(vec![0; 1 << 20].into());
+            assert!(!output.is_blocked());
+            output.try_send(&near).unwrap();
+        }
+        tokio::spawn(async move { far.read_to_end(&mut Vec::new()).await });
+        while !output.is_empty() {
+            assert!(output.is_blocked());
+            near.tcp().writable().await.unwrap();
+            output.try_send(&near).unwrap();
+        }
+        assert!(!output.is_blocked());
     }
 
     #[tokio::test]

@@ -204,6 +204,8 @@ struct Connection {
     presence: Presence,
     /// Expected reply bytes of in-flight queries.
     reading_bytes: usize,
+    /// Limits the sum of `reading_bytes` and the unsent output. Each query sets the limit anew.
+    read_window: usize,
     /// Reusable buffer for small reads.
     scratch: ReadBuffer,
     traces: RequestTraces,
@@ -244,6 +246,7 @@ impl Connection {
             in_flight: InFlight::default(),
             output: Output::default(),
             reading_bytes: 0,
+            read_window: OUTPUT_BYTES_MAX,
             scratch: ReadBuffer::default(),
         }
     }
@@ -412,7 +415,8 @@ impl Connection {
     }
 
     fn output_has_capacity(&self) -> bool {
-        self.output.len() + self.reading_bytes < OUTPUT_BYTES_MAX
+        let unsent = self.output.len();
+        unsent < OUTPUT_BYTES_MAX && unsent + self.reading_bytes < self.read_window
     }
 
     /// Whether the connection currently accepts input.

@@ -527,6 +527,9 @@ impl ReadPlan {
                 fetched => are_read = fetched == FetchResult::Bytes,
             }
         }
+        if are_read && self.is_run_intact(run.clone(), out) {
+            return Ok(true);
+        }
         for (at, bytes) in run.zip(out.chunks_exact_mut(BLOCK)) {
             let Some((place, crc)) = self.sources[at].stored() else { continue };
             if are_read && crc32c(bytes) == crc {
@@ -543,6 +546,12 @@ impl ReadPlan {
             }
         }
         Ok(true)
+    }
+
+    /// Verifies stored whole blocks in one pass, which is faster than a pass for each block.
+    fn is_run_intact(&self, run: Range<usize>, bytes: &[u8]) -> bool {
+        let stored = self.sources[run].iter().filter_map(BlockSource::stored);
+        crc32c(bytes) == stored.fold(0, |whole, (_, crc)| crc32c_concat(whole, crc, BLOCK))
     }
 
     /// Fills `out` from `place`, and verifies it against `crc`.

@@ -13,8 +13,8 @@ use super::super::in_flight::PendingRequest;
 use super::super::trace;
 use super::{Connection, message, status_bytes};
 use crate::attachment::ReadData;
-use crate::budget::BytePermit;
-use crate::limits::INLINE_READ_BYTES_MAX;
+use crate::budget::{BytePermit, SMALL_REQUEST_BYTES_MAX};
+use crate::limits::{INLINE_READ_BYTES_MAX, OUTPUT_BYTES_MAX, READ_WINDOW_BYTES_MAX};
 
 /// Data up to this length is copied into the reply buffer instead of being queued separately.
 const COPIED_REPLY_BYTES_MAX: usize = 64 << 10;
@@ -37,7 +37,7 @@ impl Connection {
         }
         pending.permit = Some(permit);
         pending.reply_bytes = usize::try_from(len).unwrap_or(usize::MAX);
-        self.reading_bytes += pending.reply_bytes;
+        self.expect_reply(pending.reply_bytes);
         let context = trace::decoded(trace.as_ref());
         pending.trace = trace;
         let token = self.in_flight.insert(pending);
@@ -46,6 +46,18 @@ impl Connection {
         } else {
             self.client.query(Query::Read { offset, len, holes: false }, token, context);
         }
+    }
+
+    /// Counts the reply of a new query, and chooses the read window. A client that stalls keeps its
+    /// window's memory, so the window is wide only while other clients can spare that memory.
+    /// A slow client gains nothing from a wide window, and its backlog would delay a hand-off.
+    fn expect_reply(&mut self, bytes: usize) {
+        self.reading_bytes += bytes;
+        let is_wide = bytes as u64 > SMALL_REQUEST_BYTES_MAX
+            && !self.output.is_blocked()
+            && self.client.is_attached()
+            && self.budget.is_plentiful();
+        self.read_window = if is_wide { READ_WINDOW_BYTES_MAX } else { OUTPUT_BYTES_MAX };
     }
 
     /// Answers a read from a local leader's cache. Returns `false` if this would need a wait.
@@ -135,7 +147,7 @@ impl Connection {
         let mut pending = PendingRequest::new(to, CommandKind::BlockStatus, len);
         pending.permit = Some(permit);
         pending.reply_bytes = usize::try_from(status_bytes(len, req_one)).unwrap_or(usize::MAX);
-        self.reading_bytes += pending.reply_bytes;
+        self.expect_reply(pending.reply_bytes);
         let context = trace::decoded(trace.as_ref());
         pending.trace = trace;
         let token = self.in_flight.insert(pending);

@@ -1,5 +1,6 @@
 //! Tests of clients that leave or stay while their requests wait.
 
+mod read_window;
 mod stale_writes;
 
 use std::collections::HashMap;
@@ -59,6 +60,8 @@ struct Leader {
     /// The size that lookups return. With 0, lookups find no volume.
     size: Arc<AtomicU64>,
     lookups: Arc<AtomicUsize>,
+    /// The number of queries, none of which gets an answer.
+    queries: Arc<AtomicUsize>,
     /// While a test holds this lock, proposals wait as for a full mailbox.
     mailbox: Arc<tokio::sync::Mutex<()>>,
 }
@@ -150,7 +153,9 @@ impl LocalAttachment for Leader {
         self.mutate(reserved.command, None, None)
     }
 
-    fn query(&self, _: QueryId, _: Query, _: Option<Context>) {}
+    fn query(&self, _: QueryId, _: Query, _: Option<Context>) {
+        self.queries.fetch_add(1, Ordering::Relaxed);
+    }
 
     fn try_read(&self, _: u64, _: u64, _: bool, _: &mut ReadBuffer) -> bool {
         false

@@ -1,0 +1,32 @@
+//! Tests of how many reads a connection keeps in flight.
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+
+/// Sends many reads of `len` bytes, while other clients hold `held_mib` of the shard's 36 MiB for
+/// large requests. Asserts that exactly `expected` reads reach the leader.
+async fn assert_in_flight(len: u64, held_mib: usize, expected: usize) {
+    let mut fixture = Fixture::new(ReplyStyle::Simple).await;
+    let budget = &fixture.front.budgets[&SHARD];
+    let _held: Vec<_> = (0..held_mib).map(|_| budget.try_acquire(MIB).unwrap()).collect();
+    for _ in 0..32 {
+        fixture.send(Command::Read { offset: 0, len, dont_fragment: false }).await;
+    }
+    let queries = || fixture.leader.queries.load(Ordering::Relaxed);
+    until(|| queries() >= expected).await;
+    fixture.settle().await;
+    assert_eq!(queries(), expected);
+}
+
+#[tokio::test]
+async fn only_large_reads_get_the_wide_window() {
+    assert_in_flight(MIB, 0, 8).await;
+    assert_in_flight(MIB / 8, 0, 16).await;
+}
+
+#[tokio::test]
+async fn the_wide_window_leaves_most_of_the_memory_to_other_clients() {
+    assert_in_flight(MIB, 4, 5).await;
+    assert_in_flight(MIB, 9, 2).await;
+}
