@@ -210,6 +210,8 @@ pub(crate) struct CheckpointerParts {
 /// The frozen state of each shard that takes part in a checkpoint.
 struct Freeze {
     shards: Vec<(Arc<Shard>, Arc<FrozenState>)>,
+    /// The amount of log that the checkpoint covers.
+    log_bytes: u64,
 }
 
 impl Freeze {
@@ -427,6 +429,7 @@ impl Checkpointer {
     fn freeze(&self) -> Freeze {
         let space = &self.gauge.space;
         let mut shards = Vec::new();
+        let log_bytes = self.dirty_log_bytes();
         self.gauge.dirty.start(self.gauge.dirty.newest());
         space.set_cleared(false);
         self.gauge.dirty.set_many_layers(false);
@@ -457,7 +460,7 @@ impl Checkpointer {
             state.frozen = Some(Arc::clone(&frozen));
             shards.push((Arc::clone(shard), frozen));
         }
-        Freeze { shards }
+        Freeze { shards, log_bytes }
     }
 
     /// The caller must wait for the returned pins, because no later checkpoint knows them.
@@ -503,7 +506,7 @@ impl Checkpointer {
     ) -> Result<HardStates, CheckpointError> {
         let frozen: Vec<&FrozenState> = freeze.shards.iter().map(|(_, frozen)| &**frozen).collect();
         let passes = frozen.iter().map(|frozen| frozen.overlay.passes()).max().unwrap_or(0);
-        let mut steps = self.read_ahead(&frozen, pace)?;
+        let mut steps = self.read_ahead(freeze, pace)?;
         let mut pass = 0;
         let mut work = WorkList::new(work::all(&frozen, pass));
         // Work that found no slot is retried, but only if this pass retired a slot.

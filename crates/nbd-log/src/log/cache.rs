@@ -50,6 +50,19 @@ impl EntryCache {
         }
     }
 
+    /// The first position that is cached now, and still after `added_bytes` of new entries.
+    pub(super) fn start_after(&self, added_bytes: u64) -> Option<LogPosition> {
+        let state = self.state.read();
+        let mut excess = (state.bytes as u64 + added_bytes).saturating_sub(self.bytes_max as u64);
+        for (position, data) in &state.entries {
+            if excess == 0 {
+                return Some(*position);
+            }
+            excess = excess.saturating_sub((data.len() + ENTRY_OVERHEAD_BYTES) as u64);
+        }
+        None
+    }
+
     /// Returns the range without copying, if one cached entry contains all of it.
     pub(super) fn get(&self, position: LogPosition, len: usize) -> Option<Bytes> {
         let state = self.state.read();

@@ -42,6 +42,13 @@ impl LogReader {
         self.cache.get(position, len)
     }
 
+    /// The position from which entries stay cached while the log grows by `added_bytes`.
+    /// `None` if this growth evicts all current entries.
+    #[must_use]
+    pub fn cache_start_after(&self, added_bytes: u64) -> Option<LogPosition> {
+        self.cache.start_after(added_bytes)
+    }
+
     /// Fills `buf` from `position`; may block on the disk. The caller must verify the checksum.
     pub fn read(&self, position: LogPosition, buf: &mut [u8]) -> Result<(), LogReadError> {
         if self.copy_cached(position, buf) {

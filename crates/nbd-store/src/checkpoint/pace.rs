@@ -126,7 +126,7 @@ impl Checkpointer {
         let (segments, start) = (Arc::clone(&self.segments), self.segments.next_position());
         let covered = self.dirty_log_bytes();
         let time_max = scaled_to_log(PACED_TIME_MAX, covered);
-        PacePlan { segments, start, growth_bytes: covered / 4 * 3, time_max }
+        PacePlan { segments, start, growth_bytes: planned_growth(covered), time_max }
     }
 
     /// The age of unflushed changes at which a checkpoint is due. The limit rises with the amount
@@ -177,6 +177,11 @@ impl PacePlan {
             Some(_) => Some(Speed::Brisk),
         }
     }
+}
+
+/// The growth of the log during a paced checkpoint that covers `covered_bytes` of log.
+pub(super) const fn planned_growth(covered_bytes: u64) -> u64 {
+    covered_bytes / 4 * 3
 }
 
 /// `time` for each [`TIMED_LOG_BYTES`] in `log_bytes`, and at least `time`.

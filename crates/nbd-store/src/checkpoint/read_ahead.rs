@@ -9,14 +9,13 @@ use std::ops::Range;
 use nbd_log::log::LogPosition;
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
 
-use super::pace::{Pace, Steps};
-use super::{CheckpointError, Checkpointer};
+use super::pace::{Pace, Steps, planned_growth};
+use super::{CheckpointError, Checkpointer, Freeze};
 use crate::limits::{
     READ_AHEAD_BLOCKS_MIN, READ_AHEAD_BYTES, READ_AHEAD_GAP_BYTES, READ_AHEAD_RANGES_MAX,
     READ_AHEAD_RANGES_MIN,
 };
 use crate::overlay::{BlockBase, Overlay};
-use crate::shard::state::FrozenState;
 
 /// The work of one range in the checkpoint's plan, in chunks. With less weight, the plan would
 /// crowd all reads into its first moments.
@@ -52,14 +51,19 @@ impl Checkpointer {
     /// Takes the first steps of a checkpoint. Each loads one range of the log.
     pub(super) fn read_ahead<'a>(
         &mut self,
-        frozen: &[&FrozenState],
+        freeze: &Freeze,
         pace: &'a mut dyn Pace,
     ) -> Result<Steps<'a>, CheckpointError> {
-        let overlays = frozen.iter().map(|frozen| &frozen.overlay);
+        let overlays = freeze.shards.iter().map(|(_, frozen)| &frozen.overlay);
         let mut ranges = dense_ranges(overlays.clone(), self.segments.segment_bytes());
         // Stay away from the blocks that the log thread is about to write.
         let log_end = self.segments.next_position().0;
         ranges.retain(|range| range.end + READ_AHEAD_GAP_BYTES <= log_end);
+        // The checkpoint needs blocks of each range until it ends. Skip only the ranges that the
+        // log's cache keeps for so long.
+        if let Some(cached) = self.log.cache_start_after(planned_growth(freeze.log_bytes)) {
+            ranges.retain(|range| range.start < cached.0);
+        }
         let chunks: u64 = overlays.map(Overlay::pending_chunks).sum();
         let mut steps = Steps::new(pace, chunks + ranges.len() as u64 * RANGE_WORK);
         let mut scratch = Vec::new();

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, LogWriter, Record};
 use nbd_model::{LogIndex, Term, VolumeId};
-use nbd_store::limits::{GENTLE_BATCH_BYTES, PACED_TIME_MAX};
+use nbd_store::limits::{GENTLE_BATCH_BYTES, PACED_TIME_MAX, READ_AHEAD_BYTES};
 use nbd_store::{Pace, PacePlan, Progress, Speed, StoreOptions};
 
 use crate::common::{BLOCK, CHUNK, MIB, Model, Node, Op, SHARD, options};
@@ -132,6 +132,31 @@ fn a_checkpoint_that_finds_damage_stops_waiting() {
     fixture.scatter(512);
     fixture.disk.fail_reads("log/000000.seg", 0..MIB);
     assert_eq!(fixture.race(), Some(0));
+}
+
+/// The number of ranges that a checkpoint reads ahead after 40 MiB of scattered writes.
+fn ranges_read_ahead(log_cache_bytes: usize) -> u64 {
+    const WRITES: u64 = 5120;
+    const LEN: u64 = 2 * BLOCK as u64;
+    let disk = MemoryDisk::new(1);
+    let options = StoreOptions { log_bytes_max: 256 * MIB, log_cache_bytes, ..options() };
+    let mut node = Node::open_with(&disk, options).unwrap();
+    let volume = node.prepare("v", WRITES * LEN).unwrap();
+    for seq in 1..=WRITES {
+        let op = Op::Write { offset: seq * 389 % WRITES * LEN, len: LEN, fill: seq };
+        node.propose(op.encode(seq, volume)).unwrap();
+    }
+    let mut work = 0;
+    node.checkpointer.run_paced(&mut |progress: Progress| work = progress.total).unwrap();
+    (work * CHUNK as u64 - WRITES * LEN) / READ_AHEAD_BYTES
+}
+
+// Bug: a checkpoint read the log from the disk, although a large cache had all its blocks.
+#[test]
+fn a_checkpoint_reads_ahead_only_what_the_cache_will_lack() {
+    // The middle cache holds all entries now, but new writes would evict half of them.
+    let [none, middle, large] = [0, 64 << 20, 128 << 20].map(ranges_read_ahead);
+    assert!(large <= 1 && none / 2 < middle && middle < none, "{none}, {middle}, {large}");
 }
 
 /// Whether the log fills during a checkpoint that begins late, with half of the log used.
