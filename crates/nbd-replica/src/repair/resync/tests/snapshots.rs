@@ -566,6 +566,29 @@ async fn a_comparison_finds_a_missing_version_and_a_third_replica_decides() {
     assert_eq!(vote(&node.reader, key, &source, &others).await.unwrap(), Verdict::TheirsIsWrong);
 }
 
+// Goal: a resync can leave the learner's chunks ahead of both checkpoints. A lost chunk then looks
+// like a trimmed one, until the leader's checkpoint has caught up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_ahead_of_the_leaders_checkpoint_finds_its_lost_chunk() {
+    let mut leader = Leader::with_versions().await;
+    leader.write(1, 4);
+    let (mut learner, offer) = (leader.follower(2).await, leader.offer().await);
+    let upto = offer.snapshot.index;
+    learner.checkpoints.discard_chunks(SHARD, upto.into(), vec![leader.key(1)]).await.unwrap();
+    leader.write(2, 5);
+    let fetch = ResyncStep::Refetch { chunks: vec![leader.key(0)], upto };
+    learner.driver(0).0.execute(&offer, fetch, false).await.unwrap();
+    assert!(learner.reader.newest_stored().unwrap() > leader.node.reader.checkpointed().unwrap());
+
+    let comparer = Comparer { peers: peers(), checkpoints: learner.checkpoints.clone() };
+    let (name, address) = ("n1".parse().unwrap(), leader.node.serve().await.0.to_string());
+    let differing = comparer.verify_and_repair(&learner.reader, id(1), &name, &address).await;
+    assert_eq!(differing.unwrap(), 1);
+    leader.catch_up(&mut learner).await;
+    comparer.verify_and_repair(&learner.reader, id(1), &name, &address).await.unwrap();
+    leader.assert_equal(&learner);
+}
+
 // Bug: the digests were equal, so the clone kept showing data that a client had trimmed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_comparison_finds_a_missing_hole_row() {
