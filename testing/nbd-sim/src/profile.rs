@@ -231,6 +231,10 @@ pub struct Profile {
     /// Probability that a write is extended to whole chunks, in parts per million. Only runs with
     /// such writes reach the format level of direct writes.
     pub large_writes_ppm: u32,
+    /// The most chunks by which a write is extended. The write must fit into half a segment.
+    pub large_write_chunks_max: u64,
+    /// Size of a log segment. The sizes of entries, logs and disks are in proportion to it.
+    pub segment_bytes: u64,
     /// Probability that a mutation trims a whole chunk, in parts per million.
     pub chunk_trims_ppm: u32,
     /// Leaders answer reads in pieces that end at multiples of this number of sectors.
@@ -322,6 +326,8 @@ impl Profile {
             reads_ppm: rng.random_range(200_000..=700_000),
             long_writes_ppm: if rng.chance(200_000) { 400_000 } else { 30_000 },
             large_writes_ppm: 0,
+            large_write_chunks_max: 6,
+            segment_bytes: 1 << 20,
             chunk_trims_ppm: 0,
             piece_sectors: PIECE_SECTORS,
             read_modes: vec![if rng.chance(200_000) { ReadMode::Quorum } else { ReadMode::Lease }],
@@ -355,7 +361,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 31] = [
+    pub const NAMES: [&'static str; 32] = [
         "calm",
         "elections",
         "cut",
@@ -387,6 +393,7 @@ impl Profile {
         "histories",
         "flattens",
         "direct",
+        "megabytes",
     ];
 
     /// Returns a profile that focuses on one scenario. The seed determines the other parameters.
@@ -424,6 +431,7 @@ impl Profile {
     /// | `histories` | snapshots and clones come and go while a replica copies them |
     /// | `flattens` | clones are flattened during resyncs, which the log may overtake |
     /// | `direct` | large and small writes while nodes lose power, and followers lag |
+    /// | `megabytes` | like `direct`, with writes of up to 1 MiB |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {
         let mut rng = Streams::new(seed).of(Purpose::Profile);

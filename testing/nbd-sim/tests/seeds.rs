@@ -58,6 +58,13 @@ fn a_run_uses_snapshots_and_clones() {
 }
 
 #[test]
+fn a_run_has_writes_of_the_largest_size() {
+    let profile = Profile::named("megabytes", 1).expect("the profile exists");
+    let counts = run(1, profile, Plant::Nothing, false).counts;
+    assert!(counts.contains_key("writes of 1 MiB"), "{counts:#?}");
+}
+
+#[test]
 fn random_profiles_pass() {
     all_clean(SEEDS, Profile::draw, "");
 }

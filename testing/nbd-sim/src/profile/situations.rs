@@ -99,6 +99,13 @@ impl Profile {
                 self.faults.insert(FaultKind::Crash, 300 * MILLISECOND);
                 &[FaultKind::CrashInCheckpoint, FaultKind::Strand]
             }
+            "megabytes" => {
+                self.add_situation("direct", rng);
+                (self.sectors, self.hot_sectors, self.operations) = (4_096, 2_048, 300);
+                // Longer writes are cut to 1 MiB, which makes this limit a frequent size.
+                (self.large_write_chunks_max, self.segment_bytes) = (32, 4 << 20);
+                &[]
+            }
             _ => return false,
         };
         self.faults.extend(kinds.iter().map(|kind| (*kind, kind.mean_interval())));

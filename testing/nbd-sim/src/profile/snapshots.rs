@@ -78,6 +78,7 @@ impl Profile {
     /// The size of a node's disk. The store uses a few MiB, and up to 2 more for each snapshot.
     #[must_use]
     pub const fn disk_bytes(&self) -> u64 {
-        if self.snapshots.is_some() || self.has_direct_writes() { 64 << 20 } else { 24 << 20 }
+        let segments = if self.snapshots.is_some() || self.has_direct_writes() { 64 } else { 24 };
+        segments * self.segment_bytes
     }
 }

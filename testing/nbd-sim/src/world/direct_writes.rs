@@ -6,7 +6,7 @@ use std::sync::Arc;
 use nbd_log::io::CrashStyle;
 use nbd_log::log::LogReadError;
 use nbd_model::FormatLevel;
-use nbd_model::limits::CHUNK_BYTES;
+use nbd_model::limits::{CHUNK_BYTES, MUTATION_BYTES_MAX};
 use nbd_store::{NodeStore, StoreOptions};
 use rand::RngExt;
 
@@ -17,8 +17,8 @@ use crate::random::Draw;
 
 const CHUNK_SECTORS: u64 = CHUNK_BYTES / SECTOR_BYTES;
 
-/// The most chunks by which a write is extended. An entry has at most 512 KiB here.
-const CHUNKS_MAX: u64 = 6;
+/// Front ends split longer writes.
+const WRITE_SECTORS_MAX: u64 = MUTATION_BYTES_MAX / SECTOR_BYTES;
 
 /// The share of checkpoints after which a node recalls the slots of its log, in parts per million.
 const RECALLS_PPM: u32 = 50_000;
@@ -33,13 +33,16 @@ impl World {
         if !self.profile.has_direct_writes() || !rng.chance(self.profile.large_writes_ppm) {
             return;
         }
-        let longest = if rng.chance(100_000) { CHUNKS_MAX } else { 2 };
+        let longest = if rng.chance(100_000) { self.profile.large_write_chunks_max } else { 2 };
         if rng.random() {
             range.start -= range.start % CHUNK_SECTORS;
             range.end = range.start;
         }
         let end = range.end + rng.random_range(1..=longest) * CHUNK_SECTORS;
-        range.end = end.min(self.profile.sectors);
+        range.end = end.min(self.profile.sectors).min(range.start + WRITE_SECTORS_MAX);
+        if range.end - range.start == WRITE_SECTORS_MAX {
+            self.count("writes of 1 MiB");
+        }
     }
 
     /// Refills the slots and spares of a node's log, as the checkpoint thread does between writes.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use nbd_consensus::{GroupConfig, Timestamp, decode_change};
 use nbd_log::io::{DiskLock, MemoryDisk};
 use nbd_log::log::{LogPosition, LogReader, LogWriter, SegmentPool};
+use nbd_model::limits::to_usize;
 use nbd_model::{
     ClusterName, FormatLevel, Formation, LogIndex, Membership, NodeName, ReplicaAddresses,
     ReplicaId, ReplicaInfo, ShardId,
@@ -36,8 +37,6 @@ const ELECTION_TICKS: u32 = 12;
 
 /// Probability that a node takes a step of its reclaim at a tick, in parts per million.
 const RECLAIM_PPM: u32 = 300_000;
-
-const SEGMENT_BYTES: u64 = 1 << 20;
 
 #[derive(Debug)]
 pub(super) struct Node {
@@ -130,10 +129,10 @@ impl Node {
             cluster: name::<ClusterName>("sim"),
             node: self.name.clone(),
             shards: (0..profile.shards).map(ShardId).collect(),
-            segment_bytes: SEGMENT_BYTES,
-            log_bytes_max: 6 * SEGMENT_BYTES,
+            segment_bytes: profile.segment_bytes,
+            log_bytes_max: 6 * profile.segment_bytes,
             log_cache_bytes: profile.log_cache_bytes,
-            checkpoint_log_bytes: SEGMENT_BYTES,
+            checkpoint_log_bytes: profile.segment_bytes,
             meta_cache_bytes: 1 << 20,
             space_reserve_bytes: 0,
             level_max: FormatLevel::LATEST,
@@ -357,8 +356,8 @@ impl World {
         config.verify_payload = nbd_model::verify_entry;
         config.cache_bytes_max = self.profile.log_cache_bytes;
         // Small compared with the log, which cannot free unapplied entries.
-        config.uncommitted_bytes_max = 512 << 10;
-        config.entry_bytes_max = 512 << 10;
+        config.uncommitted_bytes_max = to_usize(self.profile.segment_bytes / 2);
+        config.entry_bytes_max = config.uncommitted_bytes_max;
         #[cfg(feature = "planted-faults")]
         if let crate::plant::Plant::Consensus(fault) = self.plant {
             config.fault = Some(fault);
