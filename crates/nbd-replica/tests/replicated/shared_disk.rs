@@ -19,7 +19,7 @@ const CHUNK: u64 = 64 << 10;
 const CHUNKS: u64 = 200;
 
 /// Fills the file system completely.
-fn take_all_space(path: &Path) {
+pub(crate) fn take_all_space(path: &Path) {
     let mut file = File::create(path).unwrap();
     for piece in [1 << 20, 4096, 1] {
         while file.write_all(&vec![1; piece]).and_then(|()| file.sync_data()).is_ok() {}
@@ -31,7 +31,7 @@ fn content(chunk: u64, round: u8) -> Vec<u8> {
 }
 
 /// Nodes whose log holds 16 MiB.
-fn builder() -> ClusterBuilder {
+pub(crate) fn builder() -> ClusterBuilder {
     Cluster::builder()
         .default_size("64MiB")
         .argument("--space-reserve=4MiB")

@@ -48,6 +48,9 @@ const NOTICED_MAX: Duration = Duration::from_secs(1);
 /// Long enough for any step, even on a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 
+/// The fake leader answers small reads at this offset at once.
+const CACHED_OFFSET: u64 = 512;
+
 /// A mutation's header, and where its answer goes.
 type Mutation = (CommandHeader, mpsc::Sender<AttachmentEvent>);
 
@@ -157,8 +160,10 @@ impl LocalAttachment for Leader {
         self.queries.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn try_read(&self, _: u64, _: u64, _: bool, _: &mut ReadBuffer) -> bool {
-        false
+    fn try_read(&self, offset: u64, len: u64, _: bool, data: &mut ReadBuffer) -> bool {
+        data.bytes.resize(usize::try_from(len).unwrap(), 1);
+        data.runs = vec![nbd_relay::Run { range: 0..data.bytes.len(), is_zero: false }];
+        offset == CACHED_OFFSET
     }
 
     fn record_delivery(&self, _: Instant) {}

@@ -1,6 +1,7 @@
 //! Sessions that a follower relays to the leader over a real connection.
 
 mod cached_reads;
+mod damaged_writes;
 mod snapshot_space;
 mod snapshots;
 mod support;
@@ -314,26 +315,6 @@ async fn another_cluster_or_shard_is_refused_and_damage_is_found() {
     let end = relay.next().await;
     assert!(matches!(&end, FromLeader::End { reason } if reason.contains("checksum")), "{end:?}");
     assert!(leader.read(0, 4096).await.iter().all(|byte| *byte == 0), "it never was proposed");
-    leader.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_write_of_a_local_client_fails_and_is_never_proposed() {
-    let leader = Leader::start().await;
-    let mut client = Client::open(&leader.shard, leader.volume).await;
-    let session = &mut client.session;
-    let (id, epoch, seq) = (session.id(), session.epoch(), session.reserve(1));
-    let mut damaged = encode_write(id, epoch, seq, leader.volume, 0, &pattern(1, 4096)).to_vec();
-    *damaged.last_mut().unwrap() ^= 1;
-    session.submit(seq, damaged.into(), 1, None, None).await.unwrap();
-    let event = client.event().await;
-    let failed_with_io =
-        matches!(event, SessionEvent::Refused { token: 1, failed: nbd_relay::RequestFailure::Io });
-    assert!(failed_with_io, "{event:?}");
-    client.write(2, 4096, &pattern(2, 4096)).await;
-    assert_eq!(client.done(1).await, [2]);
-    assert_eq!(leader.read(0, 8192).await, [vec![0; 4096], pattern(2, 4096)].concat());
-    drop(client);
     leader.stop().await;
 }
 

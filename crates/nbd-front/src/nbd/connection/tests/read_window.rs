@@ -1,5 +1,7 @@
 //! Tests of how many reads a connection keeps in flight.
 
+use socket2::SockRef;
+
 use super::*;
 
 const MIB: u64 = 1 << 20;
@@ -10,6 +12,10 @@ async fn assert_in_flight(len: u64, held_mib: usize, expected: usize) {
     let mut fixture = Fixture::new(ReplyStyle::Simple).await;
     let budget = &fixture.front.budgets[&SHARD];
     let _held: Vec<_> = (0..held_mib).map(|_| budget.try_acquire(MIB).unwrap()).collect();
+    assert_reads_reach_leader(&mut fixture, len, expected).await;
+}
+
+async fn assert_reads_reach_leader(fixture: &mut Fixture, len: u64, expected: usize) {
     for _ in 0..32 {
         fixture.send(Command::Read { offset: 0, len, dont_fragment: false }).await;
     }
@@ -29,4 +35,18 @@ async fn only_large_reads_get_the_wide_window() {
 async fn the_wide_window_leaves_most_of_the_memory_to_other_clients() {
     assert_in_flight(MIB, 4, 5).await;
     assert_in_flight(MIB, 9, 2).await;
+}
+
+#[tokio::test]
+async fn a_client_with_unread_replies_keeps_the_narrow_window() {
+    let mut fixture = Fixture::new(ReplyStyle::Simple).await;
+    let (client, stream) = connect().await;
+    SockRef::from(&client).set_recv_buffer_size(4096).unwrap();
+    SockRef::from(&stream).set_send_buffer_size(4096).unwrap();
+    fixture.connection = serve(&fixture.front, SHARD, ReplyStyle::Simple, stream).await;
+    fixture.client = client;
+    // This reply exceeds both socket buffers, so its first byte shows that the output is blocked.
+    fixture.send(Command::Read { offset: CACHED_OFFSET, len: MIB / 8, dont_fragment: false }).await;
+    in_time(fixture.client.peek(&mut [0])).await.unwrap();
+    assert_reads_reach_leader(&mut fixture, MIB, 2).await;
 }
