@@ -423,3 +423,16 @@ fn recovery_removes_a_segment_that_is_partly_prefilled() {
     assert_eq!(open(&disk, 2).log.segments.file_bytes(), 2 * SEGMENT);
     assert_eq!(disk.list("log").unwrap().len(), 2);
 }
+
+#[test]
+fn a_failed_prefill_leaves_no_file() {
+    // A prefill syncs the file, renames it, and syncs the directory.
+    for sync in [1, 2] {
+        let disk = MemoryDisk::new(1);
+        let log = open(&disk, 1);
+        let files = disk.list("log").unwrap();
+        disk.fail_sync_at(disk.sync_points() + sync);
+        log.log.segments.prepare_spare().unwrap_err();
+        assert_eq!(disk.list("log").unwrap(), files, "sync {sync}");
+    }
+}

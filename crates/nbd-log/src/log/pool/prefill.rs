@@ -88,8 +88,10 @@ impl SegmentPool {
                 Ok(Prefilled::Spare)
             }
             Err(error) => {
-                // If the removal fails, the next recovery removes the file.
-                _ = self.disk.remove(&segment.name("new"));
+                // If the removal fails, the next recovery removes or reuses the file.
+                for extension in ["new", "seg"] {
+                    _ = self.disk.remove(&segment.name(extension));
+                }
                 self.state.lock().files -= 1;
                 Err((segment.name("seg"), error))
             }
