@@ -65,6 +65,13 @@ pub const SNAPSHOT_OFFER_TICKS: u32 = 40;
 /// expires earlier, and other replicas can elect a new leader anyway.
 pub const STEP_DOWN_ELECTIONS: u64 = 2;
 
+/// Election timeouts without a commit after which a leader verifies its uncommitted entries.
+pub const DAMAGE_CHECK_ELECTIONS: u64 = 3;
+
+/// Election timeouts without a campaign after a leader has stepped down because of a damaged entry.
+/// The other replicas get time for several elections.
+pub const DAMAGE_PAUSE_ELECTIONS: u64 = 10;
+
 /// The largest term or index accepted from a peer. Correct peers never reach it, and it is far
 /// enough below `u64::MAX` to prevent overflow.
 pub const COUNTER_MAX: u64 = u64::MAX / 2;

@@ -122,6 +122,11 @@ impl LogCache {
         self.last + 1 - self.window.len() as u64
     }
 
+    /// The entries above `index` whose data is in memory.
+    pub(crate) fn cached_above(&self, index: u64) -> impl Iterator<Item = &Entry> {
+        self.window.range(self.window.partition_point(|entry| entry.index <= index)..)
+    }
+
     /// Takes new entries, replacing everything from the first one's index on.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };

@@ -2,6 +2,8 @@
 //! disk are simulated.
 
 mod common;
+#[path = "replica/damaged_entry.rs"]
+mod damaged_entry;
 #[path = "replica/disk.rs"]
 mod disk;
 #[path = "replica/log_results.rs"]

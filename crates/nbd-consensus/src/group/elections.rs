@@ -18,6 +18,9 @@ impl Group {
         self.ticks += 1;
         self.election_timer.tick();
         if self.is_leader() {
+            self.step_down_if_damaged();
+        }
+        if self.is_leader() {
             self.mark_recent_peers_active();
             self.raw.tick();
             // Drop the heartbeats of raft-rs. `tick_heartbeat` sends heartbeats with a round id
@@ -76,7 +79,7 @@ impl Group {
         } else {
             !self.election_timer.in_restart_wait() && !self.election_timer.in_lease()
         };
-        allowed && self.raw.raft.promotable() && !self.log_frozen
+        allowed && self.raw.raft.promotable() && !self.log_frozen && !self.is_campaign_paused()
     }
 
     pub(super) fn leader_lost(&mut self) {

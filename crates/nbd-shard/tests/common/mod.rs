@@ -125,6 +125,11 @@ impl Node {
         config.election_ticks_extra = 4 * u32::try_from(at).unwrap();
         config.restarted = formed.is_some();
         config.cache_bytes_max = 2000;
+        // Unknown commands pass, as if a later release had stored them.
+        config.verify_payload = |data| match nbd_model::verify_entry(data) {
+            Err(nbd_model::EntryDefect::Unknown(_)) => Ok(()),
+            verified => verified,
+        };
         let replica = ShardReplica::new(config, writer, raft, retention_bytes).unwrap();
         Self {
             peers: reader.replicas(),
