@@ -73,7 +73,8 @@ pub struct Checkpointed {
     /// The group's first entry in the node's log, or the next index if the log has none.
     pub first_kept: LogIndex,
     /// Whether this group's entries keep a half-full log from freeing its oldest segment; see
-    /// [`nbd_log::log::SegmentPool::is_blocked_by`].
+    /// [`nbd_log::log::SegmentPool::is_blocked_by`] and
+    /// [`nbd_log::log::SegmentPool::slots_need_relocation`].
     pub blocks_log: bool,
 }
 

@@ -126,8 +126,15 @@ pub fn write_prefix<T: QueuedWrite>(
     loop {
         let records: Vec<_> =
             jobs[..count].iter().flat_map(|job| job.write().records(job.shard())).collect();
-        // Jobs without records only waited for earlier writes, which are complete.
-        let appended = if records.is_empty() { Ok(Vec::new()) } else { append(log, &records) };
+        let appended = if records.is_empty() {
+            // Jobs without records only waited for earlier writes, which are complete.
+            Ok(Vec::new())
+        } else if jobs[..count].iter().any(|job| job.write().ready.is_none()) {
+            // The next recall would have to relocate copies in slots again.
+            log.without_slots(|log| append(log, &records))
+        } else {
+            append(log, &records)
+        };
         match appended {
             Ok(positions) => {
                 let mut positions = positions.into_iter();

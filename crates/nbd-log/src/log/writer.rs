@@ -42,6 +42,8 @@ pub struct LogWriter {
     /// Writing the last batch failed on a full disk, but the batch may be stored anyway. Another
     /// batch must replace it before a rotation, or recovery would find its number twice.
     has_refused_batch: bool,
+    /// Set during [`LogWriter::without_slots`].
+    avoids_slots: bool,
     /// The slots to which refused batches refer. They keep their content until the replacement.
     refused_slots: Vec<u64>,
     /// Number of the next batch. All batches below it are durable.
@@ -92,6 +94,7 @@ impl LogWriter {
             spares: VecDeque::new(),
             rotating: false,
             has_refused_batch: false,
+            avoids_slots: false,
             refused_slots: Vec::new(),
             next_batch,
             staging: AlignedBuf::new(),

@@ -112,3 +112,15 @@ fn retries_on_a_full_disk_use_up_no_slots() {
     assert_eq!(log.log.segments.slots().reserved(), 6);
     assert_readable(&open(&disk, 8), &records[0], position);
 }
+
+#[test]
+fn an_append_without_slots_neither_takes_nor_demands_any() {
+    let mut log = open_with_slots(&MemoryDisk::new(1), &[0, 1]);
+    let write = large_write(1);
+    let positions = log.log.writer.without_slots(|writer| writer.append(&[write.record()]));
+    assert_readable(&log, &write, positions.unwrap()[0]);
+    let slots = log.log.segments.slots();
+    assert_eq!((slots.reserved(), slots.take_demand()), (2, 0));
+    log.append(&[large_write(2)]).unwrap();
+    assert_eq!(log.log.segments.slots().in_use(), [0, 1]);
+}

@@ -475,6 +475,14 @@ impl CheckpointThread {
         if self.checkpointer.recall_slots() {
             self.announce();
         }
+        let holds_slots = |shard| self.segments.slots_need_relocation(shard);
+        if self.groups.iter().any(|group| holds_slots(group.shard()))
+            && recall.try_relocation(Instant::now())
+        {
+            self.announce_with(holds_slots);
+            // Entries that were applied after the last checkpoint are not relocated.
+            self.handle.request();
+        }
         if self.segments.slots_need_writer() {
             signals.release.notify_one();
         }
@@ -690,6 +698,11 @@ impl CheckpointThread {
 
     /// Tells the groups what the last checkpoint covers, and which entries the log still has.
     fn announce(&self) {
+        self.announce_with(|_| false);
+    }
+
+    /// Like [`Self::announce`]. Also requests a relocation in the selected shards.
+    fn announce_with(&self, must_relocate: impl Fn(ShardId) -> bool) {
         for group in &self.groups {
             let shard = group.shard();
             match group.reader().snapshot() {
@@ -699,7 +712,7 @@ impl CheckpointThread {
                         applied: at.applied,
                         term: at.applied_term,
                         first_kept: first_kept.unwrap_or_else(|| at.applied.next()),
-                        blocks_log: self.segments.is_blocked_by(shard),
+                        blocks_log: self.segments.is_blocked_by(shard) || must_relocate(shard),
                     });
                 }
                 // The next checkpoint notifies the group again.

@@ -1,6 +1,6 @@
 //! Large writes go to the data file once, and the log gives their slots back.
 
-use nbd_proto::NbdError;
+use nbd_proto::{Command, NbdError};
 use nbd_testkit::{Cluster, NbdClient, tools};
 
 use crate::mount::SmallDisk;
@@ -123,4 +123,21 @@ fn a_follower_gets_direct_writes_from_logs_that_were_killed() {
     cluster.wait_until_serving();
     cluster.wait_until_equal();
     assert_pattern(&mut cluster.at(away).connect("volume").unwrap(), 0, 3 * MIB, 1);
+}
+
+// Bug: an uncommitted entry kept the slots of its segment, and of all later segments.
+#[test]
+fn a_node_without_a_majority_gets_its_slots_back() {
+    let (mut cluster, mut client) = start();
+    let (leader, followers) = (cluster.wait_leader(), cluster.followers());
+    fill(&mut client, 0, MIB, 1);
+    followers.iter().for_each(|at| cluster.at_mut(*at).kill_9());
+    client.send(&Command::Write { offset: MIB, len: MIB }, &pattern(MIB, 1)).unwrap();
+    wait_until("the recall", || cluster.at(leader).metric("log_slot_bytes") == Some(0.0));
+
+    followers.iter().for_each(|at| cluster.at_mut(*at).spawn());
+    client.receive().unwrap().1.unwrap();
+    assert_pattern(&mut client, 0, 2 * MIB, 1);
+    cluster.wait_until_serving();
+    cluster.wait_until_equal();
 }

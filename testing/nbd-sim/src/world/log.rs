@@ -243,7 +243,9 @@ impl World {
         for (&shard, &applied) in &report.applied {
             let Some(running) = &self.nodes[n].running else { return };
             let first_kept = running.segments.first_kept(shard).unwrap_or_else(|| applied.next());
-            let holds_up_log = running.segments.is_blocked_by(shard);
+            // The product relocates entries for their slots only during a recall, which is rarer.
+            let holds_up_log = running.segments.is_blocked_by(shard)
+                || running.segments.slots_need_relocation(shard);
             let term = self.ledger.term(shard, applied);
             let checkpoint = Checkpointed { applied, term, first_kept, blocks_log: holds_up_log };
             self.step(n, shard, ReplicaEvent::Checkpointed(checkpoint));

@@ -1,5 +1,7 @@
 //! Ties the slots of direct writes to the life of their segments.
 
+use nbd_model::ShardId;
+
 use super::SegmentPool;
 use crate::log::slots::LogSlots;
 
@@ -39,6 +41,18 @@ impl SegmentPool {
         let Some((_, newest)) = self.segments_with_slots() else { return false };
         let state = self.state.lock();
         state.live.back().is_some_and(|active| (state.covered_before..active.seq).contains(&newest))
+    }
+
+    /// Whether entries of `shard` keep slots in the log, although a checkpoint followed the last
+    /// segment with slots. These entries may never be applied, so the shard must relocate them.
+    #[must_use]
+    pub fn slots_need_relocation(&self, shard: ShardId) -> bool {
+        let Some((_, newest)) = self.segments_with_slots() else { return false };
+        let state = self.state.lock();
+        let covered = state.covered.get(&shard).copied().unwrap_or_default();
+        let segments = state.live.iter().take_while(|segment| segment.seq <= newest);
+        let mut ranges = segments.filter_map(|segment| segment.indexes.get(&shard));
+        newest < state.covered_before && ranges.any(|(_, highest)| *highest > covered)
     }
 
     /// Whether [`crate::log::LogWriter::release_slots`] has work to do.

@@ -43,6 +43,14 @@ impl LogWriter {
         }
     }
 
+    /// Runs `append` without direct writes.
+    pub fn without_slots<T>(&mut self, append: impl FnOnce(&mut Self) -> T) -> T {
+        self.avoids_slots = true;
+        let appended = append(self);
+        self.avoids_slots = false;
+        appended
+    }
+
     /// The CRC32C of the entry with this `data`, which was appended at `position`. Reuses the
     /// checksums of its chunks in slots, which saves a pass over the payload.
     #[must_use]
@@ -65,7 +73,10 @@ impl LogWriter {
         records: &[Record<'_>],
     ) -> Result<Vec<Reference>, AppendError> {
         // On a full disk, each retry would otherwise use up more slots.
-        let chunks = if self.has_refused_batch { Vec::new() } else { whole_chunks(records) };
+        if self.has_refused_batch || self.avoids_slots {
+            return Ok(Vec::new());
+        }
+        let chunks = whole_chunks(records);
         let slots = self.pool.slots().take(chunks.len());
         if slots.is_empty() {
             return Ok(Vec::new());

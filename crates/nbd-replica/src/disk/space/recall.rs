@@ -18,6 +18,9 @@ const IDLE_FOR: Duration = Duration::from_secs(10);
 /// How long a recall may delay the refusal of writes. A recall takes about a second.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
+/// The least time between two relocations for a recall. Each can copy many MiB of entries.
+const RELOCATION_INTERVAL: Duration = Duration::from_secs(5);
+
 /// What the groups, the checkpoint thread and the log thread tell each other about recalls.
 #[derive(Debug, Default)]
 pub(crate) struct RecallSignals {
@@ -34,6 +37,7 @@ pub(crate) struct RecallSignals {
 pub(crate) struct SlotRecall {
     demanded_slots: u64,
     demanded_at: Instant,
+    next_relocation: Instant,
 }
 
 impl RecallSignals {
@@ -51,7 +55,16 @@ impl RecallSignals {
 
 impl SlotRecall {
     pub(crate) const fn new(now: Instant) -> Self {
-        Self { demanded_slots: 0, demanded_at: now }
+        Self { demanded_slots: 0, demanded_at: now, next_relocation: now }
+    }
+
+    /// Whether the recall may ask for a relocation now. If so, the next one has to wait.
+    pub(crate) fn try_relocation(&mut self, now: Instant) -> bool {
+        let is_allowed = now >= self.next_relocation;
+        if is_allowed {
+            self.next_relocation = now + RELOCATION_INTERVAL;
+        }
+        is_allowed
     }
 
     /// Whether the log holds slots that it must give back now.
@@ -62,7 +75,7 @@ impl SlotRecall {
         signals: &RecallSignals,
     ) -> bool {
         if self.demanded_slots != store.demanded_slots() {
-            *self = Self { demanded_slots: store.demanded_slots(), demanded_at: now };
+            (self.demanded_slots, self.demanded_at) = (store.demanded_slots(), now);
         }
         let is_idle = now.duration_since(self.demanded_at) >= IDLE_FOR;
         let has_slots = store.lent_slots() > 0;
