@@ -26,8 +26,8 @@ impl Group {
         if others.filter(|voter| self.is_active(**voter)).count() < members.majority() {
             tracing::error!(
                 %shard, index,
-                "an entry was damaged in the leader's memory: writes wait until the other replicas \
-                 form a majority; start them, and test this machine's memory"
+                "an entry was damaged in the leader's memory: writes wait until the other voters \
+                 form a majority; see docs/RECOVERY.md, and test this machine's memory"
             );
             return;
         }

@@ -115,7 +115,7 @@ pub(super) async fn run(attached: Attached) -> Option<SessionClient> {
             return None;
         }
         // The client's in-flight requests have an unknown outcome, so log the reason as an error.
-        Err(ConnectionError::Client(end @ SessionError::Ended(_)))
+        Err(ConnectionError::Client(end @ (SessionError::Ended(_) | SessionError::Damaged)))
             if !connection.in_flight.is_empty() =>
         {
             error!(reason = %end, in_flight = connection.in_flight.len(), "connection ended");

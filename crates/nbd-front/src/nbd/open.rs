@@ -92,6 +92,7 @@ pub(super) async fn open(
         let rejection = match try_open(request, slot).await {
             Ok(()) => return Ok(()),
             Err(SessionError::Stopped(GroupStopped)) => return Err(ExportRefusal::Shutdown),
+            Err(SessionError::Damaged) => unreachable!("a new session has no pending write"),
             Err(SessionError::Ended(rejection)) => rejection,
         };
         *slot = None;

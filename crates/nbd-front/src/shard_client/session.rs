@@ -77,6 +77,9 @@ pub enum SessionError {
     /// The log has ended the session or refuses to open it.
     #[error("the session was ended in the log: {0}")]
     Ended(Rejection),
+    /// No leader would accept a pending write. An intact copy may have taken effect before.
+    #[error("a pending write was damaged in memory: test this machine's memory")]
+    Damaged,
     /// This process is stopping or has failed.
     #[error(transparent)]
     Stopped(#[from] GroupStopped),
@@ -502,7 +505,7 @@ impl SessionClient {
     ) -> Result<(), SessionError> {
         let epoch = self.session.epoch();
         let rejection = match result {
-            Ok(opened) => return Ok(self.opened(epoch, opened).await?),
+            Ok(opened) => return self.opened(epoch, opened).await,
             Err(AttachError::Stopped) => return Err(GroupStopped.into()),
             Err(AttachError::Unavailable) => None,
             Err(AttachError::Rejected(rejection)) => Some(rejection),
@@ -526,9 +529,12 @@ impl SessionClient {
     }
 
     /// Installs a new attachment and resends all pending requests.
-    async fn opened(&mut self, epoch: Epoch, opened: NewAttachment) -> Result<(), GroupStopped> {
+    async fn opened(&mut self, epoch: Epoch, opened: NewAttachment) -> Result<(), SessionError> {
         let Some(resend) = self.session.attached(epoch) else { return Ok(()) };
         let Resend { mutations, queries, continued } = resend;
+        if !mutations.iter().all(|(_, command)| nbd_model::is_intact(command)) {
+            return Err(SessionError::Damaged);
+        }
         let before = std::mem::replace(&mut self.state, State::Waiting { until: None });
         let State::Attaching { leader, .. } = before else {
             unreachable!("only an attempt in progress can succeed")

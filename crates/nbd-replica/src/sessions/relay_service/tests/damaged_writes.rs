@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use nbd_front::{
     AttachRequest, AttachmentEvent, LocalReplica as _, ReservedMutation, SessionClient,
-    SessionEvent,
+    SessionError, SessionEvent,
 };
 use nbd_model::encode_write;
 use nbd_relay::{Caller, RequestFailure};
 
 use super::pattern;
-use super::support::{Client, Leader};
+use super::support::{Client, DEADLINE, Leader, route_to, without_replica};
 
 /// Returns a write of the first block with one flipped bit, and its sequence number.
 fn damaged_write(session: &mut SessionClient) -> (u64, Bytes) {
@@ -61,5 +61,29 @@ async fn a_write_that_was_damaged_while_it_waited_for_space_is_never_proposed() 
     assert!(failed_with_io, "{event:?}");
     drop((attached, waiting));
     let client = Client::open(&leader.shard, leader.volume).await;
+    assert_nothing_was_written(leader, client).await;
+}
+
+// Bug: the leader closed each relay, and the front end sent the same bytes again for ever.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_was_damaged_in_a_front_end_ends_its_session() {
+    let leader = Leader::start().await;
+    let (shard, route) = without_replica(&leader);
+    route.send_replace(route_to(&leader.address, 1));
+    let mut session = Client::open(&shard, leader.volume).await.session;
+    let (seq, damaged) = damaged_write(&mut session);
+    session.submit(seq, damaged, 1, None, None).await.unwrap();
+    let end = async {
+        loop {
+            let signal = session.wait().await;
+            if let Some(result) = session.handle(signal).await.transpose() {
+                return result;
+            }
+        }
+    };
+    let end = tokio::time::timeout(DEADLINE, end).await;
+    assert!(matches!(end, Ok(Err(SessionError::Damaged))), "{end:?}");
+    session.close();
+    let client = Client::open(&shard, leader.volume).await;
     assert_nothing_was_written(leader, client).await;
 }
