@@ -168,16 +168,19 @@ impl CheckpointHandle {
         }
     }
 
+    /// Requests a checkpoint that begins after this call. Returns the number of the request.
+    fn request_another(&self) -> u64 {
+        let mut pending = self.shared.pending.lock();
+        pending.requested += 1;
+        self.shared.wake.notify();
+        pending.requested
+    }
+
     /// Requests a checkpoint. Waits until an attempt that began after this call has finished, or
     /// the thread has exited. If space is short, also waits briefly for the slots of the log.
     pub(crate) async fn attempt(&self) {
         let mut done = self.shared.done.subscribe();
-        let target = {
-            let mut pending = self.shared.pending.lock();
-            pending.requested += 1;
-            self.shared.wake.notify();
-            pending.requested
-        };
+        let target = self.request_another();
         let _ = done.wait_for(|done| *done >= target).await;
         while self.shared.recall.will_free_space() {
             tokio::time::sleep(POLL).await;
@@ -481,7 +484,7 @@ impl CheckpointThread {
         {
             self.announce_with(holds_slots);
             // Entries that were applied after the last checkpoint are not relocated.
-            self.handle.request();
+            self.handle.request_another();
         }
         if self.segments.slots_need_writer() {
             signals.release.notify_one();
