@@ -129,7 +129,7 @@ pub fn write_prefix<T: QueuedWrite>(
         let appended = if records.is_empty() {
             // Jobs without records only waited for earlier writes, which are complete.
             Ok(Vec::new())
-        } else if jobs[..count].iter().any(|job| job.write().ready.is_none()) {
+        } else if jobs[..count].iter().any(is_copy) {
             // The next recall would have to relocate copies in slots again.
             log.without_slots(|log| append(log, &records))
         } else {
@@ -162,6 +162,26 @@ pub fn take_urgent<T: QueuedWrite>(jobs: &mut Vec<T>, segments: &SegmentPool) ->
 
 /// Removes and returns the relocation jobs, which would block other writes if they do not fit. The
 /// caller reports [`Persisted::relocation_dropped`] to their groups.
-pub fn take_copies<T: QueuedWrite>(jobs: &mut Vec<T>) -> Vec<T> {
-    jobs.extract_if(.., |job| job.write().ready.is_none()).collect()
+///
+/// The jobs stay while the disk may hold a refused batch. Its copies could otherwise outlive the
+/// installation of a snapshot.
+///
+/// # Errors
+/// As [`write_prefix`].
+pub fn take_copies<T: QueuedWrite>(
+    log: &mut LogWriter,
+    jobs: &mut Vec<T>,
+) -> Result<Vec<T>, AppendError> {
+    if !jobs.iter().any(is_copy) {
+        return Ok(Vec::new());
+    }
+    match log.erase_refused_batch() {
+        Ok(()) => Ok(jobs.extract_if(.., |job| is_copy(job)).collect()),
+        Err(AppendError::NoSpace) => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+fn is_copy(job: &impl QueuedWrite) -> bool {
+    job.write().ready.is_none()
 }

@@ -124,6 +124,21 @@ impl LogWriter {
         self.append_with_reserve(records, self.pool.reserve())
     }
 
+    /// Overwrites a batch that got [`AppendError::NoSpace`], because the disk may have stored the
+    /// batch anyway. Call this before giving up its records.
+    ///
+    /// # Errors
+    /// As [`LogWriter::append`].
+    pub fn erase_refused_batch(&mut self) -> Result<(), AppendError> {
+        if self.failed {
+            return Err(AppendError::Failed);
+        }
+        // The last block is kept for a closing batch, which has no records.
+        let last_block = self.pool.segment_bytes() - BLOCK;
+        let has_records = self.active.as_ref().is_some_and(|active| active.end < last_block);
+        if self.has_refused_batch && has_records { self.write_empty_batch() } else { Ok(()) }
+    }
+
     fn append_with_reserve(
         &mut self,
         records: &[Record<'_>],

@@ -319,8 +319,9 @@ fn a_failed_rotation_is_retried_with_the_same_file() {
     assert_eq!(disk.list("log").unwrap().len(), 2);
 }
 
-#[test]
-fn a_refused_batch_that_was_stored_anyway_does_not_prevent_recovery() {
+/// Returns a log whose last batch is on the disk, although its append has failed. Also returns the
+/// earlier records, and those of that batch.
+fn store_refused_batch() -> (MemoryDisk, OpenedLog, Vec<OwnedRecord>, [OwnedRecord; 1]) {
     let (disk, twin) = (MemoryDisk::new(1), MemoryDisk::new(1));
     disk.copy_on_write();
     let (mut log, mut twin_log) = (open(&disk, 1), open(&twin, 1));
@@ -336,6 +337,23 @@ fn a_refused_batch_that_was_stored_anyway_does_not_prevent_recovery() {
     twin_log.append(&small).unwrap();
     let batch = read_file(&twin, "log/000000.seg", end, usize::try_from(BLOCK).unwrap());
     disk.open("log/000000.seg", OpenMode::Existing).unwrap().write_at(&batch, end).unwrap();
+    (disk, log, before, small)
+}
+
+#[test]
+fn recovery_does_not_find_a_refused_batch_that_was_erased() {
+    let (disk, mut log, before, _) = store_refused_batch();
+    assert_ne!(open(&disk, 3).records(), before);
+    disk.set_capacity(0);
+    assert!(matches!(log.log.writer.erase_refused_batch(), Err(AppendError::NoSpace)));
+    disk.set_capacity(1 << 30);
+    log.log.writer.erase_refused_batch().unwrap();
+    assert_eq!(open(&disk, 4).records(), before);
+}
+
+#[test]
+fn a_refused_batch_that_was_stored_anyway_does_not_prevent_recovery() {
+    let (disk, mut log, before, small) = store_refused_batch();
     // Another shard goes first, with an entry that needs a new segment.
     let large = [entry(1, 1, payload(1, 200_000))];
     log.append(&large).unwrap();

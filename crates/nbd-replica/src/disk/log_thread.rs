@@ -210,7 +210,9 @@ impl LogThread {
         let wrote = self.write(&mut urgent, LogWriter::append, Instant::now()).await?;
         batch.splice(..0, urgent);
         if !wrote {
-            for job in take_copies(batch) {
+            let copies = take_copies(&mut self.writer, batch)
+                .inspect_err(|error| self.failure.set(format!("cannot write the log: {error}")));
+            for job in copies.ok()? {
                 let _ = job.persisted.send(Persisted::relocation_dropped()).await;
             }
             pause(FULL_POLL).await;

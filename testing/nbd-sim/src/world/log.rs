@@ -119,7 +119,12 @@ impl World {
         };
         let Some(running) = &mut self.nodes[n].running else { return };
         running.writing.splice(..0, left);
-        let copies = if wrote { Vec::new() } else { take_copies(&mut running.writing) };
+        let copies = if wrote {
+            Ok(Vec::new())
+        } else {
+            take_copies(&mut running.log, &mut running.writing)
+        };
+        let Ok(copies) = copies else { return self.fail_node(n) };
         for (shard, _) in copies {
             self.step(n, shard, ReplicaEvent::Persisted(Persisted::relocation_dropped()));
         }
