@@ -150,9 +150,11 @@ struct Suite<'a> {
 impl Suite<'_> {
     fn run_all(&self, checks: Vec<Job>) -> anyhow::Result<Totals> {
         let (mut foreground, mut simulations, mut background) = (Vec::new(), Vec::new(), checks);
+        let mut generous = Vec::new();
         for binary in TestBinary::all(self.root, &WORKSPACE)? {
             let jobs = match binary.deadlines() {
                 Deadlines::Real => &mut foreground,
+                Deadlines::Generous => &mut generous,
                 Deadlines::Simulated => &mut simulations,
                 Deadlines::None => &mut background,
             };
@@ -163,11 +165,14 @@ impl Suite<'_> {
         Ok(std::thread::scope(|scope| {
             // The containers have real deadlines too, so the simulations wait for them.
             let second = scope.spawn(|| {
-                let (mut totals, output) =
+                let (mut totals, mut output) =
                     compose::as_one_test(self.root, self.target, self.skip_log);
-                let (simulated, more) = run_captured(simulations, SIMULATION_NICENESS);
-                totals += simulated;
-                (totals, output + &more)
+                for (jobs, niceness) in [(simulations, SIMULATION_NICENESS), (generous, 0)] {
+                    let (counted, printed) = run_captured(jobs, niceness);
+                    totals += counted;
+                    output += &printed;
+                }
+                (totals, output)
             });
             let background = scope.spawn(|| run_captured(background, BACKGROUND_NICENESS));
             let mut totals = run_each(foreground, SILENCE_MAX, &mut std::io::stdout());

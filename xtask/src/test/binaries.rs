@@ -30,11 +30,16 @@ const TIMED: [(&str, &str); 3] =
 /// attempts use the real clock, so its tests must not starve.
 const IN_SIMULATED_TIME: &str = "nbd-sim-services";
 
+/// This binary mostly waits for its guests, and its limits are seconds: (package, target).
+const IN_GUESTS: (&str, &str) = ("nbd-lb", "kernel_client");
+
 /// How much a test binary depends on the processors' time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Deadlines {
     /// The tests can fail if other programs take most of the time.
     Real,
+    /// The tests use real processes, but their deadlines allow another such binary beside them.
+    Generous,
     /// The tests need some time regularly, but may be slow.
     Simulated,
     /// The tests only compute.
@@ -80,6 +85,8 @@ impl TestBinary {
             TIMED.iter().any(|(package, target)| is_in(package) && *target == self.target);
         if is_in(IN_SIMULATED_TIME) {
             Deadlines::Simulated
+        } else if is_in(IN_GUESTS.0) && self.target == IN_GUESTS.1 {
+            Deadlines::Generous
         } else if WITHOUT_DEADLINES.into_iter().any(is_in) && !is_timed {
             Deadlines::None
         } else {
@@ -128,5 +135,6 @@ mod tests {
         assert_eq!(deadlines("testing/nbd-sim-services", "seeds"), Deadlines::Simulated);
         assert_eq!(deadlines("crates/nbd-replica", "crash"), Deadlines::Real);
         assert_eq!(deadlines("crates/nbd-store", "large"), Deadlines::Real);
+        assert_eq!(deadlines("crates/nbd-lb", "kernel_client"), Deadlines::Generous);
     }
 }
