@@ -10,7 +10,7 @@
 //!
 //! [`versus`] compares the I/O of two programs, and [`first_build`] the build time of two commits.
 //! [`tls`] compares encrypted connections with plain ones. [`snapshots`] checks the bounds of
-//! snapshots, clones and rollback.
+//! snapshots, clones and rollback. [`restart`] compares the replay of a log with the raw disk.
 
 mod apart;
 mod away;
@@ -24,6 +24,7 @@ mod fio;
 mod first_build;
 mod idle;
 mod memory;
+mod restart;
 mod rounds;
 mod secured;
 mod server;
@@ -74,6 +75,8 @@ struct Paths {
 enum Measurement {
     /// Client stalls when the leader fails.
     Failover(failover::Args),
+    /// Time that a killed replica needs to replay a full log.
+    Restart(restart::Args),
     /// CPU and memory use of idle servers.
     Idle(idle::Args),
     /// Memory that servers retain after clients disconnect.
@@ -114,6 +117,7 @@ fn main() -> Result<()> {
     match measurement {
         None => compare::run(&compare, &paths),
         Some(Measurement::Failover(args)) => failover::run(&args, &paths),
+        Some(Measurement::Restart(args)) => restart::run(&args, &paths),
         Some(Measurement::Idle(args)) => idle::run(&args, &paths),
         Some(Measurement::Memory(args)) => memory::run(&args, &paths),
         Some(Measurement::Elections(args)) => elections::run(&args, &paths),

@@ -16,6 +16,10 @@ pub(crate) const CLUSTER: &str = "bench";
 /// Name of every export.
 pub(crate) const EXPORT: &str = "bench";
 
+/// With these flags, a short run of small writes ends before its checkpoint starts.
+pub(crate) const NO_CHECKPOINTS: [&str; 2] =
+    ["--log-bytes-max=4GiB", "--checkpoint-log-bytes=2GiB"];
+
 /// Links to an `nbdctl`, which runs as a service when it is started under the service's name.
 pub(crate) struct Services(TempDir);
 

@@ -10,7 +10,7 @@ use super::{Client, Servers, System};
 use crate::Paths;
 use crate::fio::Target;
 use crate::secured::{Encryption, Secured};
-use crate::server::{EXPORT, cluster_with_volumes_of};
+use crate::server::{EXPORT, NO_CHECKPOINTS, cluster_with_volumes_of};
 use crate::workload::{LARGE_VOLUME_BYTES, Volume, Workload};
 
 /// The store allocates space in chunks of this size.
@@ -18,9 +18,6 @@ const CHUNK_BYTES: u64 = 64 << 10;
 
 /// A checkpoint reads the log before its first write.
 const QUIET_TIME: Duration = Duration::from_secs(3);
-
-/// With these flags, a short run of small writes ends before its checkpoint starts.
-const NO_CHECKPOINTS: [&str; 2] = ["--log-bytes-max=4GiB", "--checkpoint-log-bytes=2GiB"];
 
 /// A directory on tmpfs.
 const MEMORY_DIR: &str = "/dev/shm";
