@@ -55,8 +55,8 @@ pub use time::Timestamp;
 pub use tls::{PlainClient, PlainConnections, ProcessKind, TlsProcess, TlsSettings, TlsStatus};
 pub use upgrade::{ShardLevel, Upgrade, UpgradeBlocker};
 pub use volume::{
-    CreateVolume, Labels, ListedVolume, ResizeVolume, TraceVolume, Traced, UpdateVolume, Volume,
-    VolumeDetails,
+    CreateVolume, Fenced, Labels, ListedVolume, ResizeVolume, TraceVolume, Traced, UpdateVolume,
+    Volume, VolumeDetails,
 };
 
 /// The path prefix of all resources in this API version.

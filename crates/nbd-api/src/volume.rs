@@ -153,6 +153,15 @@ pub struct Traced {
     pub search: Option<String>,
 }
 
+/// The response to a fence.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Fenced {
+    /// False if no single writer was attached, or could have resumed.
+    pub fenced: bool,
+    /// The ID of the fenced writer. Null if it had none.
+    pub writer_id: Option<String>,
+}
+
 /// A request to resize a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

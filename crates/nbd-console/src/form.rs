@@ -115,6 +115,12 @@ impl FormPage {
         )
     }
 
+    /// A single writer can hold a volume without a session. Only a refusal shows that.
+    fn has_clients(&self) -> bool {
+        self.session_count() > 0
+            || self.problem.as_ref().is_some_and(|it| it.kind == ProblemType::VolumeAttached)
+    }
+
     /// The sessions of the snapshot, or else of the volume. Like the next two, 0 if unknown.
     fn session_count(&self) -> u32 {
         let of_volume = self.volume.as_ref().map_or(0, |volume| volume.sessions);

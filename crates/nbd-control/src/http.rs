@@ -154,6 +154,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(clones::flatten))
         .routes(routes!(volumes::resize))
         .routes(routes!(volumes::trace))
+        .routes(routes!(sessions::fence))
         .routes(routes!(snapshots::list_of_volume, snapshots::create))
         .routes(routes!(snapshots::list))
         .routes(routes!(snapshots::get, snapshots::update, snapshots::delete))

@@ -61,12 +61,14 @@ pub struct SnapshotDescription {
 }
 
 /// What a front end must know before it opens a reader or a single writer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriterState {
     /// The shard's format level.
     pub level: FormatLevel,
     /// The session of the volume's last single writer, or [`SessionId::NONE`].
     pub last_session: SessionId,
+    /// Names the single writer that holds the volume, if it is silent or has no connection.
+    pub absent_holder: Option<String>,
 }
 
 /// A front end's report on the client of a session that may be a single writer.

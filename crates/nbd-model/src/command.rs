@@ -92,7 +92,9 @@ pub use self::snapshot::{
     encode_update_snapshot,
 };
 pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
-pub use self::writer::{WriterClaim, encode_hold_right, encode_open_reader, encode_open_writer};
+pub use self::writer::{
+    WriterClaim, encode_fence, encode_hold_right, encode_open_reader, encode_open_writer,
+};
 use crate::checksum::crc32c;
 use crate::ids::{Epoch, Owner, ReplicaId, SessionId, VolumeId};
 use crate::level::FormatLevel;

@@ -44,6 +44,15 @@ pub struct WriteRight {
 impl WriteRight {
     /// The record of a volume that never had a single writer.
     pub const NONE: Self = Self { session: SessionId::NONE, writer: None, is_held: false };
+
+    /// Names the last single writer in a message.
+    #[must_use]
+    pub fn holder(self) -> String {
+        match self.writer {
+            Some(id) => format!("writer {id}"),
+            None => format!("session {}", self.session),
+        }
+    }
 }
 
 impl WriterId {

@@ -119,8 +119,8 @@ impl ExportInfo {
     }
 }
 
-/// Why the server refuses an export. The messages are static and never echo client input.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Why the server refuses an export. The messages never echo client input.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExportRefusal {
     /// The export does not exist or is hidden from this client: `NBD_REP_ERR_UNKNOWN`.
     Unknown,
@@ -130,6 +130,8 @@ pub enum ExportRefusal {
     Policy,
     /// Forbidden for the given reason, such as another writer: `NBD_REP_ERR_POLICY`.
     Forbidden(&'static str),
+    /// Another client holds the export, and the given text names it: `NBD_REP_ERR_POLICY`.
+    Held(String),
     /// The name asks for a feature that the server cannot offer: `NBD_REP_ERR_UNSUP`.
     Unsupported(&'static str),
     /// The name breaks the given rule: `NBD_REP_ERR_INVALID`.

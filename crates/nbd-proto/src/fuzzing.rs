@@ -202,7 +202,7 @@ fn drive_server(server: Server, stream: &[u8], piece: usize, plain: usize) -> Se
                         handshake.secured();
                     }
                     _ if is_locked => panic!("a plain client got an answer, but TLS is required"),
-                    HandshakeEvent::List if refuse => handshake.refuse_list(ExportRefusal::Policy),
+                    HandshakeEvent::List if refuse => handshake.refuse_list(&ExportRefusal::Policy),
                     HandshakeEvent::List => handshake.answer_list(listing()),
                     HandshakeEvent::Resolve { name, .. } => {
                         let attached = handshake.answer_export(answer(&name, refuse));

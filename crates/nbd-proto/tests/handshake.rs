@@ -616,6 +616,7 @@ fn refusals_have_their_codes() {
         (ExportRefusal::Unknown, option_reply::ERR_UNKNOWN),
         (ExportRefusal::Missing("no such snapshot"), option_reply::ERR_UNKNOWN),
         (ExportRefusal::Policy, option_reply::ERR_POLICY),
+        (ExportRefusal::Held("writer 7 holds it".to_owned()), option_reply::ERR_POLICY),
         (ExportRefusal::Shutdown, option_reply::ERR_SHUTDOWN),
         (ExportRefusal::Platform("no leader"), option_reply::ERR_PLATFORM),
     ];
@@ -634,7 +635,7 @@ fn refusals_have_their_codes() {
         }
         let event = server.receive(&mut option_bytes(option::LIST, b"")).unwrap();
         assert_eq!(event, Some(HandshakeEvent::List));
-        server.refuse_list(refusal);
+        server.refuse_list(&refusal);
         assert_eq!(replies(&server.take_output())[0].0, code);
     }
 }
@@ -738,7 +739,7 @@ fn a_list_that_lacks_exports_ends_with_an_error() {
     let mut server = after_client_flags();
     assert!(server.receive(&mut option_bytes(option::LIST, b"")).unwrap().is_some());
     let known = [(name("disk"), String::new())].into_iter();
-    server.answer_incomplete_list(known, ExportRefusal::Platform("a shard does not answer"));
+    server.answer_incomplete_list(known, &ExportRefusal::Platform("a shard does not answer"));
     let found = replies(&server.take_output());
     let kinds: Vec<_> = found.iter().map(|(kind, _)| *kind).collect();
     assert_eq!(kinds, [option_reply::SERVER, option_reply::ERR_PLATFORM]);

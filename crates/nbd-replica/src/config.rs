@@ -135,8 +135,8 @@ pub struct Tuning {
     #[arg(long, env = "NBD_SESSION_EXPIRY", default_value = "1h", value_name = "TIME")]
     pub session_expiry: HumanDuration,
 
-    /// Let other writers replace a volume's single writer after its machine was silent for this
-    /// long. At least 1s.
+    /// Let another single writer take a volume after the machine of its single writer was silent
+    /// for this long. At least 1s.
     #[arg(long, env = "NBD_WRITER_TIMEOUT", default_value = "30s", value_name = "TIME")]
     pub writer_timeout: HumanDuration,
 

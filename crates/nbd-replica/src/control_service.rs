@@ -3,8 +3,8 @@
 //! The leader of a shard answers calls about that shard. Other replicas forward a call at most
 //! once, and mark it with [`FORWARDED_KEY`].
 //!
-//! This file routes the calls. [`leader`], [`snapshots`] and [`clones`] execute them, [`check`]
-//! validates their arguments, and [`wire`] converts their results.
+//! This file routes the calls. [`leader`], [`snapshots`], [`clones`] and [`writers`] execute them,
+//! [`check`] validates their arguments, and [`wire`] converts their results.
 
 mod check;
 mod clones;
@@ -12,6 +12,7 @@ mod leader;
 mod redirects;
 mod snapshots;
 mod wire;
+mod writers;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -373,6 +374,15 @@ impl Control for ControlService {
         at_leader!(self, request, end_session, |leader, message, _shard| {
             leader.end(&message).await?;
             v1::EndSessionReply {}
+        })
+    }
+
+    async fn fence_volume(
+        &self,
+        request: Request<v1::FenceVolumeRequest>,
+    ) -> Result<Response<v1::FenceVolumeReply>, Status> {
+        at_leader!(self, request, fence_volume, |leader, message, _shard| {
+            leader.fence(&message).await?
         })
     }
 

@@ -1534,6 +1534,10 @@ pub struct WriterState {
     /// The session of the volume's last single writer: 16 bytes, big-endian. All 0 if there was none.
     #[prost(bytes = "bytes", tag = "2")]
     pub last_session: ::prost::bytes::Bytes,
+    /// Names the single writer that holds the volume, if that writer is silent or has no connection.
+    /// Otherwise empty, as from earlier releases.
+    #[prost(string, tag = "3")]
+    pub absent_holder: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportWriterRequest {
@@ -2536,7 +2540,8 @@ pub struct ConflictDetail {
     /// The current state of the volume, if it exists.
     #[prost(message, optional, tag = "2")]
     pub volume: ::core::option::Option<Volume>,
-    /// Number of sessions of the volume.
+    /// Number of sessions of the volume. 0 if a single writer holds the volume, and no client is
+    /// attached.
     #[prost(uint32, tag = "3")]
     pub sessions: u32,
 }
@@ -2900,6 +2905,23 @@ pub struct EndSessionRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndSessionReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FenceVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// Id of the volume.
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FenceVolumeReply {
+    /// False if no single writer was attached, or could have resumed.
+    #[prost(bool, tag = "1")]
+    pub fenced: bool,
+    /// The ID of the fenced writer; empty if it had none.
+    #[prost(string, tag = "2")]
+    pub writer_id: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TraceVolumeRequest {
     #[prost(message, optional, tag = "1")]
@@ -3594,6 +3616,21 @@ pub mod control_client {
         ) -> BoxFuture<'_, Result<Response<super::EndSessionReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/EndSession", request)
         }
+        /// Ends the session and the right of a volume's last single writer, so that it cannot resume. A
+        /// repeated call can hit the next writer. Fails with NOT_FOUND if the volume does not exist.
+        /// Earlier releases answer UNIMPLEMENTED.
+        pub fn fence_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FenceVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FenceVolumeReply>, Status>> {
+            self.call_fence_volume(request.into_request())
+        }
+        fn call_fence_volume(
+            &mut self,
+            request: Request<super::FenceVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FenceVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/FenceVolume", request)
+        }
         /// Makes front ends trace the next requests of a volume's sessions, regardless of sampling. Counts
         /// of repeated calls do not add up; the larger one applies. Has no effect where no collector is
         /// configured. Fails with NOT_FOUND if the volume does not exist.
@@ -3801,6 +3838,13 @@ pub mod control_server {
             &self,
             request: Request<super::EndSessionRequest>,
         ) -> Result<Response<super::EndSessionReply>, Status>;
+        /// Ends the session and the right of a volume's last single writer, so that it cannot resume. A
+        /// repeated call can hit the next writer. Fails with NOT_FOUND if the volume does not exist.
+        /// Earlier releases answer UNIMPLEMENTED.
+        async fn fence_volume(
+            &self,
+            request: Request<super::FenceVolumeRequest>,
+        ) -> Result<Response<super::FenceVolumeReply>, Status>;
         /// Makes front ends trace the next requests of a volume's sessions, regardless of sampling. Counts
         /// of repeated calls do not add up; the larger one applies. Has no effect where no collector is
         /// configured. Fails with NOT_FOUND if the volume does not exist.
@@ -3981,6 +4025,10 @@ pub mod control_server {
                 "/cinderblock.v1.Control/EndSession" => {
                     self.0
                         .unary(request, |service, request| service.end_session(request))
+                }
+                "/cinderblock.v1.Control/FenceVolume" => {
+                    self.0
+                        .unary(request, |service, request| service.fence_volume(request))
                 }
                 "/cinderblock.v1.Control/TraceVolume" => {
                     self.0

@@ -93,4 +93,16 @@ mod tests {
         let entries: Vec<_> = packer.finish().into_iter().map(|entry| entry.replies).collect();
         assert_eq!(entries, [vec![0], vec![1], vec![2, 3]]);
     }
+
+    #[test]
+    fn a_proposal_of_several_commands_has_its_own_entry() {
+        let command = || nbd_model::encode_add_counter(1);
+        let several = [command(), command()].concat().into();
+        let mut packer = Packer::new(Timestamp(0));
+        for (reply, command) in [command(), several, command()].into_iter().enumerate() {
+            packer.add(command, reply);
+        }
+        let entries: Vec<_> = packer.finish().into_iter().map(|entry| entry.replies).collect();
+        assert_eq!(entries, [[0], [1], [2]]);
+    }
 }

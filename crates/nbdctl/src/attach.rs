@@ -336,7 +336,8 @@ impl From<Error> for Failure {
         match &error {
             Error::Dial(DialError::Refused(_)) => with_code(CONFLICT)
                 .hint("`nbdctl session list` shows the clients")
-                .hint("--retry-for 75s waits until a dead writer has lost the volume"),
+                .hint("--retry-for 75s waits until a dead writer has lost the volume")
+                .hint("`nbdctl volume fence` takes the volume from its single writer at once"),
             Error::Dial(DialError::Unavailable(_)) => with_code(UNAVAILABLE).hint(NBD_HINT),
             Error::Dial(DialError::Unsupported(_)) => {
                 with_code(CONFLICT).hint("upgrade all services, and run `nbdctl cluster upgrade`")

@@ -56,12 +56,15 @@ Examples:
 READ and WRITTEN count the bytes since the session attached to the current LEADER.
 ACCESS is `shared`, `ro` (read-only), or `single` (the only writer) with the writer ID, if any.
 CERTIFICATE is the name in the certificate of a client that uses TLS.
-A lost client has had no contact with the cluster for 10 seconds. `nbdctl volume rm` ignores it.";
+A lost client has had no contact with the cluster for 10 seconds. `nbdctl volume rm` ignores it,
+unless it still holds the volume as its single writer.";
 
 const END_HELP: &str = "\
 Examples:
   nbdctl session end 0123456789abcdef0123456789abcdef
-  nbdctl session list --volume vol1 --output json | jq -r '.[].id' | xargs nbdctl session end";
+  nbdctl session list --volume vol1 --output json | jq -r '.[].id' | xargs nbdctl session end
+
+A device attaches again at once. `nbdctl volume fence` keeps it out.";
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let context = CommandContext::new(api_flags)?;

@@ -14,7 +14,7 @@ use std::str::FromStr;
 
 use clap::{Subcommand, ValueEnum};
 use nbd_api::{
-    CreateVolume, ListedVolume, ResizeVolume, SnapshotUse, TraceVolume, Traced, Volume,
+    CreateVolume, Fenced, ListedVolume, ResizeVolume, SnapshotUse, TraceVolume, Traced, Volume,
     VolumeDetails,
 };
 use nbd_service::ByteSize;
@@ -114,6 +114,12 @@ enum Command {
     Set(set::Args),
     #[command(flatten)]
     Clones(clones::Command),
+    /// Take a volume from its single writer for good. The writer's device fails.
+    #[command(after_help = FENCE_HELP)]
+    Fence {
+        /// The name of the volume.
+        name: String,
+    },
     /// Trace the next requests of a volume, from the clients to every replica.
     #[command(after_help = TRACE_HELP)]
     Trace {
@@ -182,6 +188,13 @@ Examples:
 
 If a command with +SIZE gets no response, repeat it. The volume grows only once.";
 
+const FENCE_HELP: &str = "\
+Examples:
+  nbdctl volume fence vol1
+
+The writer loses what it has not written yet, as in a power failure. Other writers may attach at
+once. Readers and shared writers stay attached.";
+
 const TRACE_HELP: &str = "\
 Examples:
   nbdctl volume trace vol1
@@ -197,9 +210,9 @@ Examples:
   nbdctl volume rm vol1 --force                  # disconnects its clients
   nbdctl volume rm vol1 --with-snapshots
 
-Without --force, a volume with attached clients is not deleted, and the exit code is 3. The same
-holds for a volume with snapshots, without --with-snapshots. The space of a deleted volume becomes
-free soon after.";
+Without --force, a volume with attached clients is not deleted, and the exit code is 3. A device
+that has lost its connection counts as attached until the writer timeout ends. A volume with
+snapshots needs --with-snapshots. The space of a deleted volume becomes free soon after.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Sort {
@@ -285,6 +298,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         }
         Command::Set(args) => set::run(context, args),
         Command::Clones(command) => clones::run(context, command),
+        Command::Fence { name } => fence(context, &name),
         Command::Trace { name, requests } => trace(context, &name, requests),
         Command::Rm { names, force, with_snapshots, when_unused, yes } => {
             confirm_removal(&names, with_snapshots, yes)?;
@@ -431,6 +445,18 @@ fn refuse_likely_mib(number: u64, size: u64) -> Result<(), Failure> {
 
 fn size_line(volume: &Volume) -> String {
     format!("{} has {}\n", human::name(&volume.name), human::size(volume.size))
+}
+
+fn fence(mut context: CommandContext, name: &str) -> Result<(), Failure> {
+    let response = context.client.post_empty(&url(name).then("fence"))?;
+    context.out.print_response(&response, |_, Fenced { fenced, writer_id }: &Fenced| {
+        let name = human::name(name);
+        match writer_id.as_deref().map(human::visible) {
+            Some(id) => format!("{name}: writer {id} is fenced, and cannot resume\n"),
+            None if *fenced => format!("{name}: its single writer is fenced\n"),
+            None => format!("{name} has no single writer: there is nothing to fence\n"),
+        }
+    })
 }
 
 fn trace(mut context: CommandContext, name: &str, requests: u32) -> Result<(), Failure> {

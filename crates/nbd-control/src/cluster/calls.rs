@@ -116,6 +116,8 @@ calls! { Control, control, target, target, require_upgrade:
     Idempotent delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotReply;
     ReadOnly look_up_names(LookUpNamesRequest) -> LookUpNamesReply;
     Idempotent step_redirect(StepRedirectRequest) -> StepRedirectReply;
+    /// A delayed duplicate could fence the next writer.
+    AtMostOnce fence_volume(FenceVolumeRequest) -> FenceVolumeReply;
 }
 
 calls! { Admin, admin, to, address, identity:

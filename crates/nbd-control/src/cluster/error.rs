@@ -74,8 +74,8 @@ pub(super) fn require_upgrade(status: Status) -> Status {
         return status;
     }
     let conflict = v1::Conflict::UpgradeRequired.into();
-    let text = "a node of the shard runs a release without snapshots: upgrade all processes, then \
-                run `nbdctl cluster upgrade`";
+    let text = "a node of the shard runs a release without this feature: upgrade all processes, \
+                then run `nbdctl cluster upgrade`";
     nbd_rpc::conflict(&v1::ConflictDetail { conflict, ..Default::default() }, text)
 }
 

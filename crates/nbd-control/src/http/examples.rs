@@ -374,6 +374,7 @@ pub(super) fn examples() -> Vec<Example> {
     let resize = ResizeVolume { size: 2 << 30, force: false };
     let search = Some("http://localhost:16686/search?service=nbd-replica".to_owned());
     let traced = Traced { requests: 10, sessions: 1, search };
+    let writer_id = Some("5f0c1a7e9b3d4c6281e0a4d7c2b9f813".to_owned());
     let larger = Volume { size: 2 << 30, ..volume() };
     let new_node = "nbd-1-4".to_owned();
     let grpc = Some("10.0.0.4:7400".to_owned());
@@ -437,6 +438,7 @@ pub(super) fn examples() -> Vec<Example> {
         volumes("flattenVolume").gets(&flattening()),
         volumes("resizeVolume").sends(&resize).gets(&larger),
         volumes("traceVolume").sends(&TraceVolume { requests: 10 }).gets(&traced),
+        volumes("fenceVolume").gets(&Fenced { fenced: true, writer_id }),
         volumes("deleteVolume").with("force", false),
         example("listSessions").with("volume", "vol1").gets(&page(session())),
         example("endSession").with("id", session().id).with("shard", 0),

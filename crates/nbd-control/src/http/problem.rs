@@ -160,7 +160,8 @@ impl From<CallError> for ErrorResponse {
                 Conflict::Attached(sessions) => {
                     let s = if sessions == 1 { "" } else { "s" };
                     let detail = match sessions {
-                        0 => "a single writer holds the volume".to_owned(),
+                        // The leader names the single writer that holds the volume.
+                        0 => detail,
                         _ => format!("the volume has {sessions} session{s} of clients"),
                     };
                     let force = "true ends the sessions";

@@ -1,4 +1,4 @@
-//! Handlers for `/sessions`.
+//! Handlers for `/sessions`, and for the fence that ends a single writer.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use nbd_api::time::from_millis;
-use nbd_api::{Attachment, IoCounts, LostSession, Page, Session, Timestamp};
+use nbd_api::{Attachment, Fenced, IoCounts, LostSession, Page, Session, Timestamp};
 use nbd_model::ShardId;
 use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::input::{Params, Segments};
 use super::problem::ErrorResponse;
 use super::snapshots::id_of_export;
+use super::volumes::id_of;
 use super::{Api, require_any_shard};
 use crate::cluster::CallError;
 use crate::overview::fan_out;
@@ -162,7 +163,7 @@ async fn leaders(api: &Api, sessions: &[(ShardId, v1::SessionView)]) -> Vec<(Sha
 /// End a session
 ///
 /// Disconnects the client. The session cannot be resumed, but the client can attach again with a
-/// new session.
+/// new session. A device does that at once; a fence keeps it out.
 #[utoipa::path(
     delete, path = "/sessions/{id}", tag = "sessions", operation_id = "endSession",
     params(
@@ -208,6 +209,30 @@ pub(super) async fn end(
         None if maybe_ended => Ok(StatusCode::NO_CONTENT),
         None => Err(unknown()),
     }
+}
+
+/// Fence a volume's single writer
+///
+/// Ends the session and the right of the last single writer, whether it is connected or not. That
+/// writer cannot resume, so its device fails. Other writers may attach at once. Readers and shared
+/// writers stay attached.
+#[utoipa::path(
+    post, path = "/volumes/{name}/fence", tag = "volumes", operation_id = "fenceVolume",
+    params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
+    responses((status = 200, description = "No earlier single writer can write.", body = Fenced))
+)]
+pub(super) async fn fence(
+    State(api): State<Arc<Api>>,
+    Segments(name): Segments<String>,
+    params: Params,
+) -> Result<Json<Fenced>, ErrorResponse> {
+    params.none()?;
+    let deadline = api.deadline();
+    let (shard, volume) = id_of(&api, &name, deadline).await?;
+    let request = v1::FenceVolumeRequest { target: None, volume };
+    let reply = api.cluster.fence_volume(shard, deadline.left(), request).await?;
+    let writer_id = Some(reply.writer_id).filter(|id| !id.is_empty());
+    Ok(Json(Fenced { fenced: reply.fenced, writer_id }))
 }
 
 #[cfg(test)]

@@ -523,8 +523,9 @@ pub(super) async fn trace(
 
 /// Delete a volume
 ///
-/// Permanently deletes the volume's data. Fails while clients are attached, unless `force` is set.
-/// A forced delete disconnects the clients. A volume with snapshots needs `with_snapshots`.
+/// Permanently deletes the volume's data. Fails while clients are attached or a single writer holds
+/// the volume, unless `force` is set. A forced delete disconnects the clients. A volume with
+/// snapshots needs `with_snapshots`.
 #[utoipa::path(
     delete, path = "/volumes/{name}", tag = "volumes", operation_id = "deleteVolume",
     params(

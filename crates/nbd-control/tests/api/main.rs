@@ -15,6 +15,7 @@ mod schemathesis;
 mod shard_count;
 mod snapshots;
 mod warnings;
+mod writers;
 
 use nbd_testkit::{Cluster, ServerProcess};
 use serde_json::Value;

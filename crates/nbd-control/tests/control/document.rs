@@ -45,6 +45,7 @@ const OPERATIONS: &[&str] = &[
     "DELETE /api/v1/volumes/{name}",
     "GET /api/v1/volumes/{name}",
     "PATCH /api/v1/volumes/{name}",
+    "POST /api/v1/volumes/{name}/fence",
     "POST /api/v1/volumes/{name}/flatten",
     "POST /api/v1/volumes/{name}/resize",
     "POST /api/v1/volumes/{name}/rollback",

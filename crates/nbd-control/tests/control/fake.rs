@@ -304,6 +304,13 @@ impl Control for Node {
         unimplemented()
     }
 
+    async fn fence_volume(
+        &self,
+        _: Request<v1::FenceVolumeRequest>,
+    ) -> Result<GrpcResponse<v1::FenceVolumeReply>, Status> {
+        unimplemented()
+    }
+
     async fn flatten_volume(
         &self,
         _: Request<v1::FlattenVolumeRequest>,

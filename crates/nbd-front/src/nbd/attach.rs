@@ -237,7 +237,7 @@ async fn negotiate(
                 let (exports, refusal) = list(front).await;
                 match refusal {
                     None => handshake.answer_list(exports.into_iter()),
-                    Some(reason) => handshake.answer_incomplete_list(exports.into_iter(), reason),
+                    Some(reason) => handshake.answer_incomplete_list(exports.into_iter(), &reason),
                 }
                 // Send each list before building the next, so that replies never pile up.
                 send(stream, deadline, handshake).await?;

@@ -147,7 +147,7 @@ pub(super) async fn find<'a>(
         },
     };
     let shard = free_in.ok_or_else(|| match target.access {
-        Access::Shared if target.volume.contains('@') => missing,
+        Access::Shared if target.volume.contains('@') => missing.clone(),
         Access::Shared => ExportRefusal::Unknown,
         // A device would conclude that its volume was deleted, and fail for good.
         Access::ReadOnly | Access::Single(_) => OTHER_SHARD,

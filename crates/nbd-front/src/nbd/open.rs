@@ -24,11 +24,14 @@ use crate::limits::{REFUSAL_DELAY, REFUSAL_RETRY};
 use crate::route::GroupStopped;
 use crate::shard_client::{ClientInfo, SessionClient, SessionError, ShardClient};
 
-/// Load balancers in `splice` mode recognise the refusal of a replica by this text.
-pub(super) const SINGLE_WRITER_TEXT: &str =
-    "another client is the only writer of this volume: detach that client, or attach VOLUME@ro";
+/// Starts each refusal that a single writer causes. Load balancers in `splice` mode recognise the
+/// refusal of a replica by it.
+pub(super) const SINGLE_WRITER_START: &str = "another client is the only writer of this volume: ";
 
-pub(super) const SINGLE_WRITER: ExportRefusal = ExportRefusal::Forbidden(SINGLE_WRITER_TEXT);
+/// Never change this text, because earlier load balancers compare all of it.
+const SINGLE_WRITER: ExportRefusal = ExportRefusal::Forbidden(
+    "another client is the only writer of this volume: detach that client, or attach VOLUME@ro",
+);
 
 const SHARED_WRITERS: ExportRefusal = ExportRefusal::Forbidden(
     "other clients have this volume attached for writing: `nbdctl session list` shows them",
@@ -98,7 +101,7 @@ pub(super) async fn open(
         *slot = None;
         let may_be_leaving = matches!(rejection, Rejection::Attached | Rejection::SharedWriters);
         if !may_be_leaving || Instant::now() >= refuse_at {
-            return Err(refusal(&request.target, rejection));
+            return Err(refusal(request, rejection).await);
         }
         sleep(REFUSAL_RETRY).await;
     }
@@ -121,9 +124,17 @@ async fn try_open(
     client.open_with(&command, target.is_single()).await
 }
 
-fn refusal(target: &Target<'_>, rejection: Rejection) -> ExportRefusal {
+async fn refusal(request: &OpenRequest<'_>, rejection: Rejection) -> ExportRefusal {
+    let OpenRequest { shard, volume, target, .. } = *request;
     let refusal = match rejection {
-        Rejection::Attached => SINGLE_WRITER,
+        // No list of sessions shows a writer without a connection, and nobody can detach it.
+        Rejection::Attached => match shard.writer(volume).await.map(|it| it.absent_holder) {
+            Ok(Some(holder)) => ExportRefusal::Held(format!(
+                "{SINGLE_WRITER_START}{holder} does not answer, but may return; attach VOLUME@ro, \
+                 or end its right with `nbdctl volume fence VOLUME`"
+            )),
+            _ => SINGLE_WRITER,
+        },
         Rejection::SharedWriters => SHARED_WRITERS,
         Rejection::RightLost => RIGHT_LOST,
         Rejection::RightChanged | Rejection::UnknownSession => RIGHT_CHANGED,

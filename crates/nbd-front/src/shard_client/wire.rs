@@ -127,7 +127,8 @@ pub(super) async fn writer(
         Ok(reply) => reply.into_inner(),
         // A member of an earlier release keeps its shard below the level of single writers.
         Err(status) if status.code() == Code::Unimplemented => {
-            return Ok(WriterState { level: FormatLevel::FIRST, last_session: SessionId::NONE });
+            let (level, last_session) = (FormatLevel::FIRST, SessionId::NONE);
+            return Ok(WriterState { level, last_session, absent_holder: None });
         }
         Err(status) => return Err(failed_call(leader, &status)),
     };
@@ -135,7 +136,9 @@ pub(super) async fn writer(
         Some(Reply::State(state)) => {
             let session = state.last_session[..].try_into().map_err(|_| RunError::Lost)?;
             let last_session = SessionId(u128::from_be_bytes(session));
-            Ok(WriterState { level: FormatLevel::reported(state.format_level), last_session })
+            let level = FormatLevel::reported(state.format_level);
+            let absent_holder = Some(state.absent_holder).filter(|holder| !holder.is_empty());
+            Ok(WriterState { level, last_session, absent_holder })
         }
         Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
         None => Err(RunError::Lost),

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use super::{CommandKind, encode_with_body, metadata_header};
+use super::{COMMAND_HEADER_BYTES, CommandKind, encode_with_body, metadata_header};
 use crate::ids::ReplicaId;
 use crate::level::FormatLevel;
 
@@ -27,10 +27,15 @@ pub fn encode_set_format_level(level: FormatLevel, prepared: &[ReplicaId]) -> By
 ///
 /// A snapshot is identified with a log index, so no change may have the same index. A clone and a
 /// rollback can take a snapshot too.
+///
+/// Several commands in one proposal get one reply. In a shared entry, their further outcomes would
+/// go to the proposers of other commands.
 #[must_use]
 pub fn needs_own_entry(command: &[u8]) -> bool {
     let kind = command.get(KIND_OFFSET).copied().and_then(CommandKind::from_u8);
+    let first_len = command.first_chunk().map(|len| u32::from_le_bytes(*len) as usize);
     kind.is_some_and(|kind| kind == CommandKind::SetFormatLevel || kind.may_take_snapshot())
+        || first_len.is_some_and(|len| (COMMAND_HEADER_BYTES..command.len()).contains(&len))
 }
 
 /// Returns `None` if the body is malformed.

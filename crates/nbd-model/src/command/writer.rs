@@ -12,8 +12,11 @@
 
 use bytes::Bytes;
 
-use super::{CommandHeader, CommandKind, encode_header_only, encode_with_body, metadata_header};
-use crate::ids::{Owner, SessionId, VolumeId};
+use super::{
+    CommandHeader, CommandKind, encode_close_session, encode_header_only, encode_with_body,
+    metadata_header,
+};
+use crate::ids::{Epoch, Owner, SessionId, VolumeId};
 use crate::input::Input;
 use crate::writer::WriterId;
 
@@ -55,6 +58,22 @@ pub fn encode_open_writer(claim: &WriterClaim) -> Bytes {
 pub fn encode_hold_right(session: SessionId, volume: VolumeId, is_held: bool) -> Bytes {
     let header = metadata_header(CommandKind::HoldRight, is_held.into());
     encode_header_only(&CommandHeader { session, volume, ..header })
+}
+
+/// The commands that end a volume's write right for good: the session ends, other writers may
+/// attach, and the writer cannot resume. They share one entry, so no client gets in between.
+///
+/// `session` is the last session that got the right. The right stays if a later session has got it.
+/// It also stays if the shard has no room for a session, so the caller must check the right again.
+#[must_use]
+pub fn encode_fence(session: SessionId, volume: VolumeId) -> Bytes {
+    let close = encode_close_session(session, Epoch(u32::MAX));
+    let release = encode_hold_right(session, volume, false);
+    // Only another writer makes the volume forget a writer ID. So one without an ID comes and goes.
+    let owner = Owner { node: 0, incarnation: 0 };
+    let claim =
+        WriterClaim { session, volume, owner, writer: None, resumes: false, replaces: session };
+    [&close[..], &release, &encode_open_writer(&claim), &close, &release].concat().into()
 }
 
 const fn open_header(

@@ -128,7 +128,7 @@ enum State {
     Skip {
         option: u32,
         remaining: usize,
-        final_reply: FinalReply,
+        final_reply: FinalReply<'static>,
     },
     /// Waiting for the caller to answer an event.
     AwaitingAnswer(PendingOption),
@@ -147,9 +147,9 @@ enum PendingOption {
 
 /// A reply that ends an option: a type and a fixed text.
 #[derive(Clone, Copy, Debug)]
-struct FinalReply(u32, &'static str);
+struct FinalReply<'a>(u32, &'a str);
 
-const ACK: FinalReply = FinalReply(option_reply::ACK, "");
+const ACK: FinalReply<'_> = FinalReply(option_reply::ACK, "");
 
 /// The result of one step of [`ServerHandshake::receive`].
 enum Step {
@@ -332,12 +332,12 @@ impl ServerHandshake {
     pub fn answer_incomplete_list(
         &mut self,
         exports: impl Iterator<Item = (ExportName, String)>,
-        reason: ExportRefusal,
+        reason: &ExportRefusal,
     ) {
-        self.list(exports, reason.into());
+        self.list(exports, FinalReply::from(reason));
     }
 
-    fn list(&mut self, exports: impl Iterator<Item = (ExportName, String)>, last: FinalReply) {
+    fn list(&mut self, exports: impl Iterator<Item = (ExportName, String)>, last: FinalReply<'_>) {
         self.take_pending_list();
         let start = self.output.len();
         let mut options_max = OPTIONS_MAX;
@@ -364,7 +364,7 @@ impl ServerHandshake {
     /// # Panics
     ///
     /// If no [`HandshakeEvent::List`] is pending.
-    pub fn refuse_list(&mut self, refusal: ExportRefusal) {
+    pub fn refuse_list(&mut self, refusal: &ExportRefusal) {
         self.take_pending_list();
         self.reply(option::LIST, refusal.into());
     }
@@ -612,7 +612,7 @@ impl ServerHandshake {
         let export = match answer {
             Ok(export) => export,
             Err(refusal) => {
-                self.reply(option, refusal.into());
+                self.reply(option, FinalReply::from(&refusal));
                 return None;
             }
         };
@@ -646,7 +646,7 @@ impl ServerHandshake {
         answer: Result<ExportInfo, ExportRefusal>,
     ) {
         if let Err(refusal) = answer {
-            self.reply(option, refusal.into());
+            self.reply(option, FinalReply::from(&refusal));
             return;
         }
         if matched {
@@ -688,7 +688,7 @@ impl ServerHandshake {
     }
 
     /// Sends the final reply, then expects the next option or ends an aborted handshake.
-    fn finish_option(&mut self, option: u32, final_reply: FinalReply) -> Step {
+    fn finish_option(&mut self, option: u32, final_reply: FinalReply<'_>) -> Step {
         self.reply(option, final_reply);
         if option == option::ABORT {
             self.state = State::Ended(HandshakeError::Ended);
@@ -698,7 +698,7 @@ impl ServerHandshake {
         Step::Again
     }
 
-    fn reply(&mut self, option: u32, FinalReply(reply, text): FinalReply) {
+    fn reply(&mut self, option: u32, FinalReply(reply, text): FinalReply<'_>) {
         let text = clip(text, ERROR_TEXT_BYTES_MAX);
         encode_option_reply(&mut self.output, option, reply, &[text.as_bytes()]);
     }
@@ -714,13 +714,14 @@ fn resolve(name: ExportName, purpose: ResolvePurpose) -> Step {
     Step::Event(HandshakeEvent::Resolve { name, purpose })
 }
 
-impl From<ExportRefusal> for FinalReply {
-    fn from(refusal: ExportRefusal) -> Self {
+impl<'a> From<&'a ExportRefusal> for FinalReply<'a> {
+    fn from(refusal: &'a ExportRefusal) -> Self {
         match refusal {
             ExportRefusal::Unknown => Self(option_reply::ERR_UNKNOWN, "no such export"),
             ExportRefusal::Missing(text) => Self(option_reply::ERR_UNKNOWN, text),
             ExportRefusal::Policy => Self(option_reply::ERR_POLICY, "not allowed here"),
             ExportRefusal::Forbidden(text) => Self(option_reply::ERR_POLICY, text),
+            ExportRefusal::Held(text) => Self(option_reply::ERR_POLICY, text),
             ExportRefusal::Unsupported(text) => Self(option_reply::ERR_UNSUP, text),
             ExportRefusal::Invalid(text) => Self(option_reply::ERR_INVALID, text),
             ExportRefusal::Shutdown => {
@@ -731,7 +732,7 @@ impl From<ExportRefusal> for FinalReply {
     }
 }
 
-impl From<OptionDataError> for FinalReply {
+impl From<OptionDataError> for FinalReply<'_> {
     fn from(error: OptionDataError) -> Self {
         match error {
             OptionDataError::Truncated => {

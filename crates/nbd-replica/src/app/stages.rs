@@ -42,7 +42,7 @@ use crate::members::cluster_id;
 use crate::metrics::ReplyMetrics;
 use crate::sessions::hosted::{
     Attachments, CorruptReads, DetachedSessions, HostedShard, HostingContext, SilentWriters,
-    SpaceReservations, end_attachments, expire_sessions, free_silent_writers,
+    SpaceReservations, end_attachments, expire_sessions, time_silent_writers,
 };
 use crate::sessions::node_port::NodePort;
 use crate::sessions::relay_service::{RelayService, owner_number};
@@ -308,7 +308,7 @@ impl<'a> NodeContext<'a> {
             shutdown.spawn(end_earlier_sessions(clients[id].clone()));
             shutdown.spawn(flatten::run(shard.clone()));
             shutdown.spawn(expire_sessions(shard.clone()));
-            shutdown.spawn(free_silent_writers(shard.clone()));
+            shutdown.spawn(time_silent_writers(shard.clone()));
             shutdown.spawn(end_attachments(shard.clone()));
             shutdown.spawn(crate::schedules::run(shard.clone()));
         }

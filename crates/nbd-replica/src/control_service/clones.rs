@@ -135,8 +135,15 @@ impl ControlLeader<'_> {
         let find = |reader: &ShardReader| find_snapshot(reader, volume, &request.snapshot, key);
         let snapshot = self.read_as_leader(find).await??;
         let (force, now_ms) = (request.force, request.now_ms);
-        if !force {
+        // A retry changes nothing, so the clients that have come since do not matter.
+        let is_retry = self.reader().volume(volume).and_then(|it| it.rollback_with(key)).is_some();
+        if !force && !is_retry {
+            self.check_not_held(volume).await?;
             self.close_lost(volume).await?;
+            // The log refuses a volume with sessions, and that must not cost the writer its right.
+            if self.reader().sessions_of(volume) == 0 {
+                self.shard.free_silent_right(volume).await.map_err(|error| run_error(&error))?;
+            }
         }
         loop {
             let existing = self.reader().snapshots_of(volume);

@@ -347,10 +347,13 @@ impl ControlLeader<'_> {
             (false, _) => command::encode_delete_volume(volume, request.force),
         };
         if !request.force {
+            self.check_not_held(volume).await?;
             let ids = with_snapshots(self.reader(), volume).into_iter();
             for id in ids.filter(|id| request.with_snapshots || *id == volume) {
                 self.close_lost(id).await?;
             }
+            // A writer may have come and lost its connection meanwhile.
+            self.check_not_held(volume).await?;
         }
         match self.run(command).await? {
             Outcome::VolumeDeleted { sessions_ended } => {

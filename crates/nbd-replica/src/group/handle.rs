@@ -209,7 +209,8 @@ impl GroupHandle {
         self.send_request(GroupRequest::Propose { command, reply }).await
     }
 
-    /// Proposes a command here and waits for its outcome.
+    /// Proposes a command here and waits for its outcome. Several commands, back to back, get one
+    /// entry, and the outcome is that of the first.
     ///
     /// A command above the shard's format level never enters the log, because it would stop the
     /// replicas of an earlier release.

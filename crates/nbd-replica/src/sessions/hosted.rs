@@ -8,7 +8,7 @@
 //! - [`space`]: reserves disk space for mutations.
 //! - [`snapshot_command`]: proposes the commands that take snapshots.
 //! - [`expiry`]: closes sessions whose front end never returns.
-//! - [`writers`]: frees the rights of single writers that have fallen silent.
+//! - [`writers`]: decides when a silent single writer must yield.
 
 mod attachments;
 mod expiry;
@@ -48,7 +48,7 @@ pub(crate) use expiry::{DetachedSessions, expire_sessions};
 pub(crate) use local_attachment::{HostedAttachment, query_span_name};
 pub(crate) use read::{BlockFetch, BlockFetchError, BlockRepair};
 pub(crate) use space::SpaceReservations;
-pub(crate) use writers::{SilentWriters, free_silent_writers};
+pub(crate) use writers::{SilentWriters, time_silent_writers};
 
 /// The services that all hosted shards of a node share.
 #[derive(Debug)]
@@ -150,7 +150,7 @@ impl HostedShard {
             Some(Command::OpenReader { .. } | Command::OpenWriter(_)) if !has_writers() => {
                 return refused;
             }
-            Some(Command::OpenWriter(claim)) => self.close_silent_writers(claim.volume).await?,
+            Some(Command::OpenWriter(claim)) => self.make_way_for(&claim).await?,
             _ => {}
         }
         self.group.run(command).await

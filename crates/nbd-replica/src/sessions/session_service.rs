@@ -266,6 +266,7 @@ impl Session for SessionService {
             Ok(state) => Reply::State(v1::WriterState {
                 format_level: state.level.get(),
                 last_session: state.last_session.0.to_be_bytes().to_vec().into(),
+                absent_holder: state.absent_holder.unwrap_or_default(),
             }),
             Err(error) => Reply::NotLeader(redirect(shard, &error)?),
         };

@@ -150,10 +150,18 @@ impl Metadata {
 }
 
 impl ShardReader {
-    /// Each volume whose right is held, and the last session that got the right.
+    /// The right of `volume`, if it keeps other writers out.
+    #[must_use]
+    pub fn held_right(&self, volume: VolumeId) -> Option<WriteRight> {
+        let metadata = &self.shard.state.read().metadata;
+        Some(metadata.volumes.get(volume)?.right).filter(|right| metadata.refuses_others(*right))
+    }
+
+    /// Each volume whose right keeps other writers out, and the last session that got the right.
     #[must_use]
     pub fn held_rights(&self) -> Vec<(VolumeId, SessionId)> {
-        let state = self.shard.state.read();
-        state.metadata.volumes.held().map(|volume| (volume.id, volume.right.session)).collect()
+        let metadata = &self.shard.state.read().metadata;
+        let held = metadata.volumes.held().filter(|volume| metadata.refuses_others(volume.right));
+        held.map(|volume| (volume.id, volume.right.session)).collect()
     }
 }

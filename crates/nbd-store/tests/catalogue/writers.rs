@@ -4,8 +4,9 @@ use nbd_log::io::MemoryDisk;
 use nbd_model::Outcome::{Done, SessionOpened, SessionReplaced};
 use nbd_model::{
     Epoch, Labels, Outcome, Owner, Rejection, SessionId, VolumeId, WriteRight, WriterClaim,
-    WriterId, encode_close_session, encode_delete_volume, encode_end_sessions, encode_hold_right,
-    encode_open_reader, encode_open_session, encode_open_writer, encode_trim, encode_write,
+    WriterId, encode_close_session, encode_delete_volume, encode_end_sessions, encode_fence,
+    encode_hold_right, encode_open_reader, encode_open_session, encode_open_writer, encode_trim,
+    encode_write,
 };
 
 use crate::common::{Node, OWNER};
@@ -71,6 +72,10 @@ impl Shard {
     fn close(&mut self, session: u128) {
         let close = encode_close_session(SessionId(session), Epoch(u32::MAX));
         assert_eq!(propose(&mut self.node, close), Outcome::SessionClosed);
+    }
+
+    fn fence(&mut self, session: u128) {
+        self.node.propose(encode_fence(SessionId(session), self.volume)).unwrap();
     }
 
     fn write(&mut self, session: u128) -> Outcome {
@@ -174,5 +179,27 @@ fn rights_survive_a_restart_from_the_log_and_from_a_checkpoint() {
         shard.node = reopen(shard.node, &shard.disk);
         assert_eq!((shard.right(), shard.node.reader.sessions()), before);
         assert_eq!(shard.node.reader.held_rights(), [(shard.volume, SessionId(1))]);
+    }
+}
+
+#[test]
+fn a_fence_ends_the_right_of_the_named_session_for_good() {
+    let leaves: [fn(&mut Shard); 3] =
+        [|_| {}, |shard| shard.close(3), |shard| assert_eq!(shard.hold(3, false), Done)];
+    for leave in leaves {
+        let mut shard = Shard::new();
+        assert_eq!([shard.reader(1), shard.single(2, A)], [SessionOpened, SessionOpened]);
+        assert_eq!(shard.resume(3, A), SessionReplaced);
+        shard.fence(2);
+        assert_eq!(shard.write(3), Done, "a late fence leaves a later session alone");
+        leave(&mut shard);
+        shard.fence(3);
+        assert_eq!(shard.node.reader.session_count(), 1, "only the reader stays");
+        assert_eq!(shard.write(3), rejected(Rejection::UnknownSession));
+        assert_eq!(shard.hold(3, true), rejected(Rejection::UnknownSession));
+        assert_eq!(shard.resume(4, A), rejected(Rejection::RightLost));
+        assert_eq!(shard.attach(5, 1), SessionOpened);
+        shard.fence(3);
+        assert_eq!(shard.write(5), Done, "a shared writer has no right that could end");
     }
 }

@@ -219,6 +219,7 @@ fn foreign_data() -> Failure {
 fn still_attached() -> Failure {
     Failure::new(CONFLICT, "the volume has attached clients, so it was not replaced")
         .hint("detach them; `nbdctl session list` shows them")
+        .hint("`nbdctl volume fence` takes the volume from a device that has lost its connection")
 }
 
 impl Restore<'_> {
@@ -273,7 +274,7 @@ impl Restore<'_> {
             }
             Step::Replace(volume) => {
                 // Attaching proves that the NBD server belongs to the same cluster.
-                drop(self.cluster.attach(volume).await?);
+                drop(self.cluster.attach_to_read(volume).await?);
                 self.delete(volume).await?;
             }
             Step::Create | Step::Keep(_) => {}

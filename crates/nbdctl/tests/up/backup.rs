@@ -281,3 +281,20 @@ fn a_volume_is_copied_beside_its_single_writer() {
     assert_eq!(fs::read(site.path("v.raw")).unwrap()[..512], [7; 512]);
     writer.write(0, &[8; 512]).unwrap();
 }
+
+#[test]
+fn a_restore_replaces_the_volume_of_a_lost_device_only_after_a_fence() {
+    let site = Site::start("--shards=1");
+    exits(&mut site.up.nbdctl(&["volume", "create", "v", "--size=1MiB"]), 0);
+    site.copy("backup saved", 0, &[]);
+    let (export, mut writer) = (format!("v@single:{}", "1".repeat(32)), None);
+    wait_until("format level 3", || {
+        writer = nbd_testkit::NbdClient::connect(("127.0.0.1", site.up.nbd), &export).ok();
+        writer.is_some()
+    });
+    writer.unwrap().write(0, &[7; 512]).unwrap();
+    site.copy("restore saved --overwrite", 3, &["nbdctl volume fence"]);
+    exits(&mut site.up.nbdctl(&["volume", "rm", "v", "--yes"]), 3);
+    exits(&mut site.up.nbdctl(&["volume", "fence", "v"]), 0);
+    site.copy("restore saved --overwrite", 0, &[]);
+}

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use crate::limits::RESOLVE_MAX;
-use crate::nbd::open::{SINGLE_WRITER, SINGLE_WRITER_TEXT};
+use crate::nbd::open::SINGLE_WRITER_START;
 use crate::route::NbdAddress;
 
 /// Timeout for finding a replica, after which the client gets an error.
@@ -63,7 +63,7 @@ enum BackendError {
     #[error("the replica refused option {option} with error {error:#x}")]
     Refused { option: u32, error: u32 },
     #[error("the volume has a single writer")]
-    SingleWriter,
+    SingleWriter(String),
     #[error("the replica sent an unexpected reply")]
     UnexpectedReply,
     /// The replica's parameters differ from those that the client would get.
@@ -86,7 +86,7 @@ pub(super) async fn find(
                 match attach(&connector, &at, wanted).await {
                     Ok(stream) => return Ok((stream, at)),
                     // The log has decided, so every other replica would refuse too.
-                    Err(BackendError::SingleWriter) => return Err(SINGLE_WRITER),
+                    Err(BackendError::SingleWriter(text)) => return Err(ExportRefusal::Held(text)),
                     Err(error @ BackendError::Differs(_)) => {
                         warn!(node = %at.node, at = at.nbd, %error, "replica skipped");
                     }
@@ -139,8 +139,10 @@ async fn negotiate(
         match event {
             // A server must send nothing more before the first request.
             Some(ClientEvent::Attached(attached)) if input.is_empty() => return Ok(attached),
-            Some(ClientEvent::Refused { message, .. }) if message == SINGLE_WRITER_TEXT => {
-                return Err(BackendError::SingleWriter);
+            Some(ClientEvent::Refused { message, .. })
+                if message.starts_with(SINGLE_WRITER_START) =>
+            {
+                return Err(BackendError::SingleWriter(message));
             }
             Some(ClientEvent::Refused { option, error, .. }) => {
                 return Err(BackendError::Refused { option, error });

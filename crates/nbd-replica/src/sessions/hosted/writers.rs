@@ -1,8 +1,9 @@
 //! Decides when other writers may replace a single writer. The log decides which writer wins.
 //!
 //! The front end of a single writer reports regularly that the client's machine answers. After
-//! `--writer-timeout` without a report, the leader commits that the right is no longer held. The
-//! session stays open until another writer attaches, and the next report renews the right.
+//! `--writer-timeout` without a report, the writer is silent. It still holds its right, because a
+//! plain attach may only want to read. The leader commits that the right is no longer held only
+//! when another single writer or an operator asks for the volume.
 //!
 //! A new leader knows nothing of earlier reports, so it waits for the whole timeout.
 
@@ -12,8 +13,8 @@ use std::time::Duration;
 
 use nbd_front::{RunError, WriterReport, WriterState};
 use nbd_model::{
-    Access, FormatLevel, Outcome, SessionId, VolumeId, WriteRight, encode_close_session,
-    encode_hold_right,
+    Access, FormatLevel, Outcome, SessionId, VolumeId, WriteRight, WriterClaim,
+    encode_close_session, encode_hold_right,
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -24,7 +25,7 @@ use super::HostedShard;
 /// Reports of a front end within the timeout. At 30 s, a report is due every 2.5 s.
 const REPORTS_PER_TIMEOUT: u32 = 12;
 
-/// Maximum interval between scans. A right is freed at most two intervals late.
+/// Maximum interval between scans. Silence is noticed at most two intervals late.
 const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// The leader's record of how long each single writer has been silent. Clones share state.
@@ -48,7 +49,12 @@ impl SilentWriters {
         self.silent.lock().remove(&session);
     }
 
-    /// Adds the time since the last scan, and returns the rights whose timeout has passed.
+    /// Whether the timeout has passed for the right of `session`.
+    pub(crate) fn is_silent(&self, session: SessionId) -> bool {
+        self.silent.lock().get(&session).is_some_and(|time| *time >= self.timeout)
+    }
+
+    /// Adds the time since the last scan, and returns the rights whose timeout has just passed.
     fn scan(
         &self,
         passed: Duration,
@@ -59,7 +65,7 @@ impl SilentWriters {
         held.retain(|(_, session)| {
             let time = before.get(session).map_or(Duration::ZERO, |time| *time + passed);
             silent.insert(*session, time);
-            time >= self.timeout
+            time >= self.timeout && time.saturating_sub(passed) < self.timeout
         });
         held
     }
@@ -68,9 +74,16 @@ impl SilentWriters {
 impl HostedShard {
     /// Looks up the format level, and the last single writer of `volume`. Neither is stale.
     pub(crate) async fn writer(&self, volume: VolumeId) -> Result<WriterState, RunError> {
-        let level = || self.group.reader().format_level();
-        let read = || WriterState { level: level(), last_session: self.right(volume).session };
-        self.read_as_leader(read).await
+        let reader = self.group.reader();
+        let is_absent = |right: &WriteRight| {
+            self.writers.is_silent(right.session) || !self.attached.contains(right.session)
+        };
+        self.read_as_leader(|| WriterState {
+            level: reader.format_level(),
+            last_session: self.right(volume).session,
+            absent_holder: reader.held_right(volume).filter(is_absent).map(WriteRight::holder),
+        })
+        .await
     }
 
     /// Takes a report. Returns the time until the next one is due, or `None` if none is needed.
@@ -98,9 +111,30 @@ impl HostedShard {
         Ok(Some(self.writers.report_interval()))
     }
 
+    /// Lets the silent writers of a volume yield to the single writer of `claim`.
+    pub(super) async fn make_way_for(&self, claim: &WriterClaim) -> Result<(), RunError> {
+        // The log rejects any other claim of another writer, and that must not cost the right.
+        if !claim.resumes && claim.replaces == self.right(claim.volume).session {
+            self.free_silent_right(claim.volume).await?;
+        }
+        self.close_silent_writers(claim.volume).await
+    }
+
+    /// Frees the right of `volume` if its holder is silent. A session stays open until another
+    /// writer attaches, and its next report renews the right.
+    pub(crate) async fn free_silent_right(&self, volume: VolumeId) -> Result<(), RunError> {
+        if let Some(WriteRight { session, .. }) = self.group.reader().held_right(volume)
+            && self.writers.is_silent(session)
+        {
+            let outcome = self.group.run(encode_hold_right(session, volume, false)).await?;
+            info!(volume = volume.0, %session, ?outcome, "freed the right of a silent writer");
+        }
+        Ok(())
+    }
+
     /// Closes the shared writers of `volume` that have had no attachment for the timeout. They
     /// would otherwise keep a single writer out until they expire.
-    pub(super) async fn close_silent_writers(&self, volume: VolumeId) -> Result<(), RunError> {
+    async fn close_silent_writers(&self, volume: VolumeId) -> Result<(), RunError> {
         let reader = self.group.reader();
         for open in reader.sessions_after(Some(volume), SessionId::NONE, usize::MAX).0 {
             if open.access == Access::Shared
@@ -114,7 +148,7 @@ impl HostedShard {
         Ok(())
     }
 
-    fn right(&self, volume: VolumeId) -> WriteRight {
+    pub(crate) fn right(&self, volume: VolumeId) -> WriteRight {
         self.group.reader().volume(volume).map_or(WriteRight::NONE, |volume| volume.right)
     }
 
@@ -125,8 +159,8 @@ impl HostedShard {
     }
 }
 
-/// Frees the rights of silent writers while this node leads. Runs until the node stops.
-pub(crate) async fn free_silent_writers(shard: HostedShard) {
+/// Measures the silence of single writers while this node leads. Runs until the node stops.
+pub(crate) async fn time_silent_writers(shard: HostedShard) {
     let (stopping, route) = (shard.hosting.shutdown.token(), shard.group.route());
     let pause = shard.writers.report_interval().min(SCAN_INTERVAL_MAX);
     let mut ticks = tokio::time::interval(pause);
@@ -145,14 +179,7 @@ pub(crate) async fn free_silent_writers(shard: HostedShard) {
         let mut held = if has_led { shard.group.reader().held_rights() } else { Vec::new() };
         held.retain(|(_, session)| !shard.cannot_report(*session));
         for (volume, session) in shard.writers.scan(passed, held) {
-            match shard.group.run(encode_hold_right(session, volume, false)).await {
-                Ok(Outcome::Done) => {
-                    info!(volume = volume.0, %session, "writer is silent: others may replace it");
-                }
-                // The writer has attached again, or the volume was deleted.
-                Ok(_) => {}
-                Err(_) => break,
-            }
+            info!(volume = volume.0, %session, "writer is silent: a single writer may replace it");
         }
     }
 }
@@ -176,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn only_continuous_silence_frees_a_right() {
+    fn only_continuous_silence_counts() {
         let writers = SilentWriters::new(60 * SECOND);
         let [first, second] = [1, 2].map(|n| (VolumeId(n), SessionId(n.into())));
         let scan = |seconds| writers.scan(seconds * SECOND, vec![first, second]);
@@ -184,10 +211,14 @@ mod tests {
         assert_eq!(scan(59), []);
         writers.note_report(second.1);
         assert_eq!(scan(1), [first]);
-        assert_eq!(scan(59), [first], "the time starts at the scan after the report");
-        assert_eq!(scan(1), [first, second]);
+        assert_eq!(scan(59), [], "the time starts at the scan after the report");
+        assert!(writers.is_silent(first.1) && !writers.is_silent(second.1));
+        assert_eq!(scan(1), [second]);
+        writers.note_report(second.1);
+        assert!(writers.is_silent(first.1) && !writers.is_silent(second.1));
         // This node did not lead for a while.
         writers.scan(SECOND, Vec::new());
         assert_eq!(scan(60), []);
+        assert!(!writers.is_silent(first.1));
     }
 }
