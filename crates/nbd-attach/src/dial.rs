@@ -74,7 +74,7 @@ pub(crate) enum Claim {
 
 /// A connection that has attached the volume.
 #[derive(Debug)]
-pub(crate) struct Session {
+pub struct Session {
     pub(crate) stream: Stream,
     pub(crate) export: RemoteExport,
     pub(crate) link: Link,

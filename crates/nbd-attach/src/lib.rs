@@ -19,13 +19,15 @@
 //! - `manager`: the device manager. [`program`] is its entry point.
 //! - `dial`, `tcp`: find a server and open a session; socket options and the kernel's TCP table.
 //! - `driver`, `device`: the kernel's driver, and how its timeouts are used.
-//! - `record`, `writer_id`: the state directory; the ID and its file.
+//! - `first_session`, `writer_file`: how a new device replaces the machine's earlier one.
+//! - `record`, `writer_id`: the state directory; the ID.
 //! - [`risks`]: setups that can hang the machine.
 
 mod device;
 mod dial;
 mod driver;
 mod error;
+mod first_session;
 pub mod limits;
 mod machine;
 mod manager;
@@ -35,12 +37,14 @@ pub mod risks;
 mod tcp;
 #[cfg(test)]
 mod tests;
+mod writer_file;
 mod writer_id;
 
 pub use device::{Device, SYS_BLOCK};
-pub use dial::{DialError, Target};
+pub use dial::{DialError, Session, Target};
 pub use error::Error;
 pub use machine::{AttachOptions, Growth, Listed, Machine, State};
 pub use program::Args;
 pub use record::STATE_DIRECTORY;
+pub use writer_file::WriterFile;
 pub use writer_id::WriterId;

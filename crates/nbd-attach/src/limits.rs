@@ -53,6 +53,10 @@ pub(crate) const LONG_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// How long `attach` tries at least to replace the machine's earlier device. An election can delay
+/// the disconnect that frees the volume.
+pub(crate) const REPLACE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// How long `attach` waits for a named device. udev opens a device briefly after each change.
 pub(crate) const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -13,14 +13,14 @@ use nbd_proto::constants::TransmissionFlags;
 use tokio::time::sleep;
 
 use crate::device::Device;
-use crate::dial::{Claim, DialError, Session, Target};
+use crate::dial::{Session, Target};
 use crate::driver::{Driver, Kernel, Setup, Timeouts};
 use crate::error::Error;
 use crate::limits::{
-    BUSY_TIMEOUT, HANDOVER_TIMEOUT, LONG_RETRY_DELAY, MANAGER_TIMEOUT, RETRY_DELAY, STALL_TIMEOUT,
-    UNMANAGED_TIMEOUT,
+    BUSY_TIMEOUT, HANDOVER_TIMEOUT, MANAGER_TIMEOUT, RETRY_DELAY, STALL_TIMEOUT, UNMANAGED_TIMEOUT,
 };
 use crate::record::{Locked, Record, StateDirectory};
+use crate::writer_file::WriterFile;
 use crate::writer_id::WriterId;
 
 /// The kernel's NBD devices, and a state directory with their records.
@@ -85,17 +85,25 @@ impl Machine {
         self.directory.has_manager()
     }
 
-    /// Attaches a volume. If a device already has this volume and writer ID, returns that device.
+    /// Attaches a volume. If a device already has this volume and writer ID, or the newest ID in
+    /// `file`, returns that device. Otherwise the new device replaces the one that `file` names.
     ///
     /// # Errors
     /// No server grants the volume, or the kernel refuses. No device remains.
-    pub async fn attach(&self, target: Target, options: AttachOptions) -> Result<Device, Error> {
+    pub async fn attach(
+        &self,
+        target: Target,
+        file: Option<WriterFile>,
+        options: AttachOptions,
+    ) -> Result<Device, Error> {
         if !self.driver.has_ids().map_err(Error::driver("be used"))? {
             return Err(Error::OldKernel);
         }
-        if let Some((device, record)) = self.attachment_of(target.writer_id).await? {
+        let writer_id = file.iter().flat_map(WriterFile::ids).next().unwrap_or(target.writer_id);
+        if let Some((device, record)) = self.attachment_of(writer_id).await? {
             let record = record.filter(|record| record.failure.is_none());
-            let is_same = record.is_some_and(|record| record.target == target)
+            let is_same = record
+                .is_some_and(|record| record.target == Target { writer_id, ..target })
                 && options.device.is_none_or(|wanted| wanted == device);
             return if is_same { Ok(device) } else { Err(Error::WriterInUse(device)) };
         }
@@ -105,7 +113,7 @@ impl Machine {
             return Err(Error::NoManager);
         }
         let socket_timeout = if is_managed { STALL_TIMEOUT } else { UNMANAGED_TIMEOUT };
-        let session = first_session(&target, socket_timeout, options.retry_for).await?;
+        let session = target.first_session(file, socket_timeout, options.retry_for).await?;
         let id = target.writer_id;
         let device = match self.start(target, options, &session).await {
             Ok(device) => device,
@@ -325,24 +333,6 @@ fn state_of(record: &Record) -> State {
             State::Connected { server: link.server.clone() }
         }
         _ => State::Reconnecting { last_error: record.last_error.clone() },
-    }
-}
-
-async fn first_session(
-    target: &Target,
-    socket_timeout: Duration,
-    retry_for: Duration,
-) -> Result<Session, DialError> {
-    let started_at = Instant::now();
-    loop {
-        match target.dial(Claim::First, None, socket_timeout).await {
-            Err(DialError::Unavailable(_) | DialError::Refused(_))
-                if started_at.elapsed() < retry_for =>
-            {
-                sleep(LONG_RETRY_DELAY).await;
-            }
-            dialled => return dialled,
-        }
     }
 }
 

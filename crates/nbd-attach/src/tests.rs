@@ -4,6 +4,7 @@ mod driver;
 mod server;
 
 use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,10 +14,13 @@ use tokio::task::JoinHandle;
 
 use self::driver::FakeDriver;
 use self::server::{Answer, Server};
+use crate::dial::Claim;
 use crate::driver::{Driver as _, Timeouts};
 use crate::manager::{self, Settings};
 use crate::record::StateDirectory;
-use crate::{AttachOptions, Device, DialError, Error, Growth, Machine, State, Target, WriterId};
+use crate::{
+    AttachOptions, Device, DialError, Error, Growth, Machine, State, Target, WriterFile, WriterId,
+};
 
 const SIZE: u64 = 1 << 20;
 const DEVICE: Device = Device::FIRST;
@@ -57,7 +61,14 @@ impl Fixture {
     }
 
     pub(crate) async fn attach(&self) -> Result<Device, Error> {
-        self.machine.attach(self.target.clone(), OPTIONS).await
+        self.machine.attach(self.target.clone(), None, OPTIONS).await
+    }
+
+    /// Attaches through `server` like `nbdctl attach --writer-file`.
+    async fn boot(&self, server: &Server, file: &Path) -> Result<Device, Error> {
+        let (writer_id, servers) = (WriterId::random(), vec![server.address.clone()]);
+        let target = Target { writer_id, servers, ..self.target.clone() };
+        self.machine.attach(target, Some(WriterFile::open(file)?), OPTIONS).await
     }
 
     async fn manage(&self, settings: Settings) -> JoinHandle<()> {
@@ -111,7 +122,10 @@ async fn a_device_is_attached_once_and_detached_when_unused() {
     assert!(matches!(fixture.state(), Some(State::Connected { .. })));
     assert_eq!(fixture.driver.timeouts(DEVICE), Timeouts::Patient);
     let other = Target { volume: "other".to_owned(), ..fixture.target.clone() };
-    assert!(matches!(fixture.machine.attach(other, OPTIONS).await, Err(Error::WriterInUse(_))));
+    assert!(matches!(
+        fixture.machine.attach(other, None, OPTIONS).await,
+        Err(Error::WriterInUse(_))
+    ));
 
     fixture.driver.with(DEVICE, |device| device.is_claimed = true);
     assert!(matches!(fixture.machine.detach(DEVICE, false), Err(Error::Mounted(_))));
@@ -119,6 +133,54 @@ async fn a_device_is_attached_once_and_detached_when_unused() {
     fixture.machine.detach(DEVICE, false).unwrap();
     assert_eq!(fixture.state(), None);
     assert!(matches!(fixture.machine.detach(DEVICE, false), Err(Error::Unmanaged(_))));
+}
+
+// Goal: a machine is cut off, and is started again elsewhere from the same disk.
+#[tokio::test]
+async fn a_second_instance_of_a_machine_ends_the_device_of_the_first() {
+    let (first, second) = (Fixture::new(), Fixture::new());
+    let (server, file) = (&first.servers[0], &first.directory.path().join("writer.toml"));
+    server.answer(Answer::OneWriter);
+    first.boot(server, file).await.unwrap();
+    second.boot(server, file).await.unwrap();
+    let sessions = server.sessions();
+    assert_eq!(second.boot(server, file).await.unwrap(), DEVICE);
+    assert_eq!(server.sessions(), sessions, "a repeated attach changes nothing");
+
+    first.cut();
+    let _managers = (first.manage(SETTINGS).await, second.manage(SETTINGS).await);
+    wait_until("the end", || matches!(first.state(), Some(State::Failed { .. }))).await;
+    second.wait_for_sockets(2).await;
+}
+
+// Goal: the file never forgets the ID that holds the volume, however often an attach is killed.
+#[tokio::test]
+async fn a_machine_gets_its_volume_back_after_interrupted_attaches() {
+    let crashed = Fixture::new();
+    let (server, file) = (&crashed.servers[0], &crashed.directory.path().join("writer.toml"));
+    server.answer(Answer::OneWriter);
+    crashed.boot(server, file).await.unwrap();
+    let newest = || WriterFile::open(file).unwrap().ids().next();
+    let holder = newest().unwrap();
+    for _ in 0..3 {
+        server.answer(Answer::OnlyResumes);
+        let (rebooted, before) = (Fixture::new(), newest());
+        tokio::select! {
+            biased;
+            () = wait_until("a new ID", || newest() != before) => {}
+            attached = rebooted.boot(server, file) => panic!("{attached:?}"),
+        }
+        server.answer(Answer::Refuse(ERR_PLATFORM));
+        rebooted.boot(server, file).await.unwrap_err();
+    }
+    // The earlier ID holds the volume again, as if the last disconnect had been lost.
+    server.answer(Answer::OneWriter);
+    let servers = vec![server.address.clone()];
+    let earlier = Target { writer_id: holder, servers, ..crashed.target.clone() };
+    earlier.dial(Claim::Resume, None, SETTINGS.stall_timeout).await.unwrap();
+    Fixture::new().boot(server, file).await.unwrap();
+    let resumed = earlier.dial(Claim::Resume, None, SETTINGS.stall_timeout).await;
+    assert!(matches!(resumed, Err(DialError::Refused(_))), "{resumed:?}");
 }
 
 // Goal: a device can be ended although `attach` was killed before it wrote the record.

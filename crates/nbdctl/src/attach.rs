@@ -19,7 +19,7 @@ use anyhow::Context as _;
 use nbd_api::{CreateVolume, Labels};
 use nbd_attach::{
     AttachOptions, Device, DialError, Error, Growth, Machine, STATE_DIRECTORY, SYS_BLOCK, Target,
-    WriterId, risks,
+    WriterFile, WriterId, risks,
 };
 use nbd_proto::ExportName;
 use nbd_service::{ByteSize, HostPort, HumanDuration};
@@ -97,8 +97,8 @@ pub(crate) struct AttachArgs {
     #[arg(long)]
     read_only: bool,
 
-    /// Keep the writer ID in this file, which is created if it is missing. After a crash of this
-    /// machine, the volume can then be attached again at once.
+    /// Record the writer ID in this file, which is created if it is missing. After a crash of this
+    /// machine, the next attach then replaces the old device at once.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["connections", "print"])]
     writer_file: Option<PathBuf>,
 
@@ -224,12 +224,12 @@ async fn attach_directly(
     snapshot: Option<&VolumeRef>,
     tls: Option<PathBuf>,
 ) -> Result<Option<Device>, Failure> {
-    let stored_id = args.writer_file.as_deref().map(WriterId::from_file).transpose()?;
+    let file = args.writer_file.as_deref().map(WriterFile::open).transpose()?;
     let target = Target {
         volume: snapshot
             .map_or_else(|| volume_ref::volume_name(volume), VolumeRef::name)
             .to_owned(),
-        writer_id: stored_id.unwrap_or_else(WriterId::random),
+        writer_id: WriterId::random(),
         read_only: args.read_only || snapshot.is_some(),
         snapshot: snapshot.map(|snapshot| snapshot.id().to_owned()),
         servers: args.nbd.iter().map(ToString::to_string).collect(),
@@ -237,7 +237,7 @@ async fn attach_directly(
     };
     let (device, block_size, retry_for) = (args.device, args.block_size, args.retry_for.get());
     let machine = args.state.machine();
-    match machine.attach(target, AttachOptions { device, block_size, retry_for }).await {
+    match machine.attach(target, file, AttachOptions { device, block_size, retry_for }).await {
         Ok(device) => {
             if machine.has_manager() == Some(false) {
                 warn(NO_MANAGER);
@@ -245,7 +245,7 @@ async fn attach_directly(
             Ok(Some(device))
         }
         Err(why @ (Error::OldKernel | Error::Dial(DialError::Unsupported(_))))
-            if stored_id.is_none() =>
+            if args.writer_file.is_none() =>
         {
             warn(&format!("{why}; using nbd-client, whose device ends with its load balancer"));
             Ok(None)

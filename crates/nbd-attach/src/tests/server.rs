@@ -4,7 +4,7 @@ use std::io::{self, Read as _};
 use std::net::Shutdown;
 use std::sync::{Arc, Mutex};
 
-use nbd_proto::constants::option_reply::{ACK, ERR_UNKNOWN, INFO};
+use nbd_proto::constants::option_reply::{ACK, ERR_PLATFORM, ERR_POLICY, ERR_UNKNOWN, INFO};
 use nbd_proto::constants::{OPTION_REPLY_MAGIC, option};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -17,6 +17,10 @@ pub(super) enum Answer {
     Serve(u64),
     /// Offers an export with this description.
     Snapshot(&'static str),
+    /// Admits single writers as the cluster does, but no writer ever times out.
+    OneWriter,
+    /// Like `OneWriter`, but a writer can only resume.
+    OnlyResumes,
     Refuse(u32),
     /// Describes the volume, but refuses `NBD_OPT_GO`.
     RefuseSession(u32),
@@ -36,6 +40,18 @@ pub(super) struct Server {
 struct State {
     answer: Answer,
     sessions: Vec<(String, std::net::TcpStream)>,
+}
+
+impl State {
+    fn admits_writer(&self, export: &str) -> bool {
+        let Some((last, stream)) = self.sessions.last() else {
+            return !export.ends_with(",resume");
+        };
+        let mut request = [0; 28];
+        let has_left = stream.peek(&mut request).is_ok() && request[6..8] == [0, 2];
+        last.trim_end_matches(",resume") == export.trim_end_matches(",resume")
+            || has_left && !export.ends_with(",resume")
+    }
 }
 
 impl Server {
@@ -93,6 +109,11 @@ async fn negotiate(mut stream: TcpStream, state: Arc<Mutex<State>>) -> io::Resul
         let offer = match answer {
             Answer::Serve(size) => Ok(("vol", size)),
             Answer::Snapshot(_) => Ok(("vol", SIZE)),
+            Answer::OneWriter | Answer::OnlyResumes if asked == option::INFO => Ok(("vol", SIZE)),
+            Answer::OnlyResumes if !name.ends_with(",resume") => Err(ERR_PLATFORM),
+            Answer::OneWriter | Answer::OnlyResumes => {
+                state.lock().unwrap().admits_writer(name).then_some(("vol", SIZE)).ok_or(ERR_POLICY)
+            }
             Answer::RefuseSession(_) if asked == option::INFO => Ok(("vol", SIZE)),
             Answer::Refuse(error) | Answer::RefuseSession(error) => Err(error),
             Answer::Old { creates } if creates || name == "vol" => Ok((name, SIZE)),

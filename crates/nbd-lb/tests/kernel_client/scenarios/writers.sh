@@ -25,7 +25,7 @@ holds a1
 refuses 1 "not permitted" write b0
 nbdctl detach "$DEV"
 
-step "a crashed machine comes back with its writer ID"
+step "a crashed machine comes back at once, with a new writer ID"
 on_a
 id=$(cat "/sys/block/$NAME/backend")
 kill_manager
@@ -36,7 +36,7 @@ rm -r /run/a
 mark start-0
 start_manager
 boot
-[ "$(cat "/sys/block/$NAME/backend")" = "$id" ]
+[ "$(cat "/sys/block/$NAME/backend")" != "$id" ]
 holds a1
 
 step "a machine that is cut off loses the volume"
