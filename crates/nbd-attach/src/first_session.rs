@@ -12,6 +12,7 @@
 
 use std::time::{Duration, Instant};
 
+use nbd_planted::{Fault, is_planted};
 use tokio::time::sleep;
 
 use crate::dial::{Claim, DialError, Session, Target};
@@ -39,6 +40,9 @@ impl Target {
                     let earlier = self.resume_earlier(file, socket_timeout).await?;
                     file.store(self.writer_id, earlier.as_ref().map(|(id, _)| *id))?;
                     if let Some((_, session)) = earlier {
+                        if is_planted(Fault::WriterIdReused) {
+                            return Ok(session);
+                        }
                         session.close().await;
                         retry_for = retry_for.max(REPLACE_TIMEOUT);
                     }

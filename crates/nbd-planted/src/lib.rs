@@ -159,6 +159,10 @@ faults! {
         InstallIgnoresStop = "install-ignores-stop",
         /// The writes of an abandoned relay still reach the leader, which proposes them.
         AbandonedRelayDelivers = "abandoned-relay-delivers",
+        /// A new device uses the ID in its writer file, so the earlier device can still resume.
+        WriterIdReused = "writer-id-reused",
+        /// A deletion without force ignores a single writer that is between two connections.
+        HeldVolumeDeleted = "held-volume-deleted",
     }
 
     /// The faults that the test of redirects in `nbd-store` finds, with their names.

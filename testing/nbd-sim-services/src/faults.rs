@@ -89,6 +89,8 @@ pub(crate) enum Fault {
     LostSuccessor,
     /// Hundreds of clients connect at once.
     Crowd,
+    /// A second instance of a machine attaches the volume of a device that is still alive.
+    SecondInstance,
     /// A node gets eight empty disks in a row.
     ManyNewDisks,
     /// One replica loses a chunk.
@@ -164,6 +166,7 @@ impl Fault {
                 Self::NewBalancer,
                 Self::LostSuccessor,
                 Self::Crowd,
+                Self::SecondInstance,
                 Self::ManyNewDisks,
                 Self::LostChunk,
                 Self::SmallerLog,
@@ -275,6 +278,7 @@ impl World {
             Fault::NewBalancer => self.start_balancer_in_outage(machine)?,
             Fault::LostSuccessor => self.lose_successor(machine)?,
             Fault::Crowd => self.connect_crowd(machine)?,
+            Fault::SecondInstance => self.start_second_instance(machine)?,
             Fault::ManyNewDisks => self.replace_disk_repeatedly(machine)?,
             Fault::LostChunk => self.lose_chunk(machine)?,
             Fault::SmallerLog => self.shrink_log(machine)?,
@@ -307,6 +311,7 @@ impl World {
             | Fault::CutOffBalancer
             | Fault::NewBalancer
             | Fault::LostSuccessor
+            | Fault::SecondInstance
             | Fault::Crowd => self.scenario.balancer_machines(),
             Fault::HungDisk | Fault::SlowDisk | Fault::FullDisk => nodes,
             _ if self.scenario.has_single_fault() => nodes,

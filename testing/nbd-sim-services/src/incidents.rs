@@ -7,11 +7,13 @@
 //! - `balancers`: starts and takeovers of load balancers.
 //! - `disks`: replaced and full disks, lost chunks and smaller logs.
 //! - `exits`: nodes that must end by themselves.
+//! - `writers`: two instances of the machine of a single writer.
 
 mod addresses;
 mod balancers;
 mod disks;
 mod exits;
+mod writers;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -24,7 +24,7 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
     Case { plant, world, first_seed, symptom }
 }
 
-const CASES: [Case; 26] = [
+const CASES: [Case; 28] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
     case("bad-sector-is-fatal", ("damage", "bad-sector"), 16, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
@@ -33,6 +33,7 @@ const CASES: [Case; 26] = [
     case("few-blocks-repaired", ("damage", "damaged-range"), 10, "input/output error"),
     case("first-address-only", ("outage", "lost-resolver"), 6, "the work did not end"),
     case("format-early", ("upgrade", "downgrade"), 1, "locked out before"),
+    case("held-volume-deleted", ("incident", "second-instance"), 1, "was deleted"),
     case("install-ignores-stop", ("incident", "full-disk-in-resync"), 18, "after SIGTERM"),
     case("late-address-is-fatal", ("incident", "late-network"), 1, "cannot listen"),
     case("left-client-unnoticed", ("outage", "cut-off-balancer"), 40, "not linearizable"),
@@ -51,6 +52,7 @@ const CASES: [Case; 26] = [
     case("spliced-clients-kept", ("incident", "lost-successor"), 1, "disconnected client"),
     case("surplus-segments-kept", ("incident", "smaller-log"), 1, "must shrink"),
     case("unknown-rejected", ("upgrade", "forced-downgrade"), 5, "has diverged"),
+    case("writer-id-reused", ("incident", "second-instance"), 1, "both instances"),
 ];
 
 /// At least one of this many seeds must fail. Most faults need fewer than ten.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use nbd_model::{VolumeId, WriteRight, encode_fence};
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -20,6 +21,9 @@ impl ControlLeader<'_> {
     /// Refuses to delete or roll back a volume whose single writer is not silent yet. That writer
     /// may be between two connections. The log lets a deletion pass if the volume has no session.
     pub(super) async fn check_not_held(&self, volume: VolumeId) -> Result<(), Status> {
+        if is_planted(Fault::HeldVolumeDeleted) {
+            return Ok(());
+        }
         let held = self.read_as_leader(|reader| reader.held_right(volume)).await?;
         let Some(right) = held.filter(|right| !self.shard.writers.is_silent(right.session)) else {
             return Ok(());

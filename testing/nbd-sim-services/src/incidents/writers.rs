@@ -1,0 +1,86 @@
+//! An incident around the machine of a single writer.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::ensure;
+use bytes::Bytes;
+use nbd_attach::{Target, WriterFile, WriterId};
+use nbd_client::{Address, ConnectError, Connection, Options};
+use nbd_model::FormatLevel;
+use nbd_proto::ReplyStyle;
+use nbd_proto::constants::option_reply::ERR_POLICY;
+use serde_json::{Value, json};
+
+use super::STEP_MAX;
+use crate::http::Api;
+use crate::network::{NBD, endpoint};
+use crate::world::World;
+
+const VOLUME: &str = "device";
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A device without a kernel. It attaches with the code of `nbdctl attach`.
+struct Device(Target);
+
+impl World {
+    /// A device loses its connection, and a script tries to delete its volume. Then a second
+    /// instance of the device's machine starts from the same disk. Only that instance may write.
+    pub(crate) fn start_second_instance(&mut self, balancer: usize) -> anyhow::Result<()> {
+        let (api, node) = (Api::new(&self.scenario), self.damaged_node);
+        let disk = tempfile::tempdir()?;
+        let file = disk.path().join("writer.toml");
+        self.perform(STEP_MAX, "the second instance must get the volume", async move {
+            let (path, level) = (format!("/volumes/{VOLUME}"), FormatLevel::WRITERS.get().into());
+            while api.get("/cluster/upgrade").await?["level"].as_u64() < Some(level) {}
+            api.call("POST", "/volumes", json!({"name": VOLUME, "size": 1 << 20})).await?;
+
+            let first = Device::attach(balancer, &file).await?;
+            while api.get(&path).await?["sessions"] != 0 {}
+            let deletion = api.call("DELETE", &path, Value::Null).await?;
+            ensure!(deletion.status == 409, "the volume of a reconnecting device was deleted");
+            let (old, data) = (first.resume().await??, Bytes::from(vec![1; 512]));
+            old.write(0, data.clone()).await?;
+
+            let second = Device::attach(node, &file).await?;
+            let is_refused = matches!(
+                first.resume().await?,
+                Err(ConnectError::Refused { error: ERR_POLICY, .. })
+            );
+            let has_written = old.write(0, Bytes::from(vec![2; 512])).await.is_ok();
+            ensure!(is_refused && !has_written, "both instances of a machine can write");
+            let found = second.resume().await??.read(0, 512).await?;
+            ensure!(found == data, "the second instance must read the last write of the first");
+            Ok(())
+        })
+    }
+}
+
+impl Device {
+    /// Attaches, and loses the connection.
+    async fn attach(server: usize, file: &Path) -> anyhow::Result<Self> {
+        let target = Target {
+            volume: VOLUME.to_owned(),
+            writer_id: WriterId::random(),
+            read_only: false,
+            snapshot: None,
+            servers: vec![endpoint(server, NBD).to_string()],
+            tls: None,
+        };
+        target.first_session(Some(WriterFile::open(file)?), TIMEOUT, TIMEOUT).await?;
+        Ok(Self(target))
+    }
+
+    async fn resume(&self) -> anyhow::Result<Result<Connection, ConnectError>> {
+        let Target { volume, writer_id, servers, .. } = &self.0;
+        let export = format!("{volume}@single:{writer_id},resume").parse()?;
+        let options = Options {
+            replies: ReplyStyle::Simple,
+            connect_timeout: TIMEOUT,
+            stall_timeout: TIMEOUT,
+            tls: None,
+        };
+        Ok(Connection::open(&Address::Tcp(servers[0].clone()), &export, &options).await)
+    }
+}
