@@ -61,6 +61,9 @@ pub(crate) trait Driver: fmt::Debug + Send + Sync {
     /// Whether a file system, swap or another driver holds the device.
     fn is_claimed(&self, device: Device) -> bool;
 
+    /// Reads the first block from the server, and not from the page cache.
+    fn read_block(&self, device: Device) -> io::Result<()>;
+
     /// Sends `NBD_CMD_DISC`, and fails all requests. The status stays until the last user has
     /// closed the device.
     fn disconnect(&self, device: Device) -> io::Result<()>;

@@ -18,6 +18,10 @@ pub(crate) const UNMANAGED_TIMEOUT: Duration = Duration::from_secs(600);
 /// a vanished server after 20 s, before the cluster's default writer timeout of 30 s ends.
 pub(crate) const KEEPALIVE_MAX: Duration = Duration::from_secs(5);
 
+/// How long a device may be idle before the device manager reads from it. With [`STALL_TIMEOUT`],
+/// the device leaves a frozen server before the cluster's default writer timeout of 30 s ends.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// How often the kernel checks whether an in-flight request has lost its connection. The kernel's
 /// timer adds up to 1.7 s. A lower value makes the kernel log more requests as possibly stuck.
 pub(crate) const RESEND_CHECK: Duration = Duration::from_millis(500);

@@ -3,6 +3,7 @@
 //! Events only tell the tasks to look. The kernel's tables and the records decide, so a lost or
 //! repeated event does no harm, and a new device manager continues where a killed one stopped.
 
+mod probe;
 mod task;
 mod watchdog;
 
@@ -23,6 +24,8 @@ use crate::machine::Machine;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Settings {
     pub(crate) stall_timeout: Duration,
+    /// How long a device may be idle before the device manager reads from it.
+    pub(crate) probe_interval: Duration,
     /// How often to ask for the size of each volume. `None` never grows a device.
     pub(crate) grow_interval: Option<Duration>,
 }

@@ -77,6 +77,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
     let _ignored = Hangup::install().context("watch for signals")?;
     let settings = Settings {
         stall_timeout: args.stall_timeout.get(),
+        probe_interval: crate::limits::PROBE_INTERVAL,
         grow_interval: Some(args.grow_interval.get()).filter(|interval| !interval.is_zero()),
     };
     tokio::select! {

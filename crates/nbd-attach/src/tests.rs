@@ -26,8 +26,11 @@ const SIZE: u64 = 1 << 20;
 const DEVICE: Device = Device::FIRST;
 const OPTIONS: AttachOptions =
     AttachOptions { device: None, block_size: 4096, retry_for: Duration::ZERO };
-pub(crate) const SETTINGS: Settings =
-    Settings { stall_timeout: Duration::from_secs(600), grow_interval: None };
+pub(crate) const SETTINGS: Settings = Settings {
+    stall_timeout: Duration::from_secs(600),
+    probe_interval: Duration::MAX,
+    grow_interval: None,
+};
 
 pub(crate) struct Fixture {
     pub(crate) machine: Machine,
@@ -346,6 +349,15 @@ async fn a_stalled_connection_is_replaced() {
     fixture.driver.send_event();
     fixture.wait_for_sockets(2).await;
     wait_until("patient timeouts", || fixture.driver.timeouts(DEVICE) == Timeouts::Patient).await;
+}
+
+#[tokio::test]
+async fn an_idle_device_leaves_a_frozen_server() {
+    let (fixture, moment) = (Fixture::attached().await, Duration::from_millis(1));
+    let settings = Settings { stall_timeout: moment, probe_interval: moment, ..SETTINGS };
+    let _manager = fixture.manage(settings).await;
+    wait_until("strict timeouts", || fixture.driver.timeouts(DEVICE) == Timeouts::Strict).await;
+    assert_eq!(fixture.driver.with(DEVICE, |device| device.status.activity.in_flight), 1);
 }
 
 #[tokio::test]

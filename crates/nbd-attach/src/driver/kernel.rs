@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
+use std::process::{self, Stdio};
 use std::{fs, io, thread};
 
 use rustix::fs::{Mode, OFlags};
@@ -94,6 +95,19 @@ impl Driver for Kernel {
     fn is_claimed(&self, device: Device) -> bool {
         let flags = OFlags::RDONLY | OFlags::EXCL | OFlags::CLOEXEC;
         rustix::fs::open(device.to_string(), flags, Mode::empty()).err() == Some(Errno::BUSY)
+    }
+
+    fn read_block(&self, device: Device) -> io::Result<()> {
+        // No signal ends a read that waits for a connection. In this process, the read would keep a
+        // killed device manager from ending, and its lock would keep the next one out.
+        let mut dd = process::Command::new("dd");
+        dd.arg(format!("if={device}")).args(["bs=4096", "count=1", "iflag=direct", "status=none"]);
+        let output = dd.stdout(Stdio::null()).output();
+        let output = output.map_err(|error| io::Error::other(format!("cannot run dd: {error}")))?;
+        if output.status.success() {
+            return Ok(());
+        }
+        Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()))
     }
 
     fn disconnect(&self, device: Device) -> io::Result<()> {

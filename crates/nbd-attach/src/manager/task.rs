@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{Instrument as _, debug, error, info, warn};
 
 use super::Settings;
+use super::probe::Probe;
 use super::watchdog::{Verdict, Watchdog};
 use crate::device::Device;
 use crate::dial::{Claim, DialError, Session};
@@ -37,6 +38,7 @@ pub(super) struct Task {
     /// Until then, each tick checks the connection.
     suspect_until: Instant,
     watchdog: Watchdog,
+    probe: Probe,
     /// `Patient` only if the kernel is known to be in this mode.
     timeouts: Timeouts,
     /// The return to `Patient`. It can wait for requests that need the next reconnect.
@@ -73,6 +75,7 @@ impl Task {
             check,
             suspect_until: Instant::now(),
             watchdog: Watchdog::new(settings.stall_timeout),
+            probe: Probe::new(settings.probe_interval),
             timeouts: Timeouts::Strict,
             relaxing: None,
             forwarder: JoinSet::new(),
@@ -107,7 +110,9 @@ impl Task {
             if must_check && !self.blocking(|_, _, record| record.is_connected()).await {
                 self.reconnect().await?;
             }
-            let verdict = self.watchdog.observe(Instant::now(), self.status()?.activity);
+            let activity = self.status()?.activity;
+            self.probe.observe(&self.machine.driver, self.device, activity);
+            let verdict = self.watchdog.observe(Instant::now(), activity);
             match verdict {
                 Verdict::Working => {
                     self.relax().await;

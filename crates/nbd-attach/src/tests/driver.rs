@@ -92,6 +92,12 @@ impl Driver for FakeDriver {
         self.with(device, |device| device.is_claimed)
     }
 
+    /// No server of these tests answers a request.
+    fn read_block(&self, device: Device) -> io::Result<()> {
+        self.with(device, |device| device.status.activity.in_flight += 1);
+        Ok(())
+    }
+
     fn disconnect(&self, device: Device) -> io::Result<()> {
         self.devices.lock().unwrap().remove(&device);
         Ok(())
