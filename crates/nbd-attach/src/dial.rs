@@ -78,6 +78,9 @@ pub struct Session {
     pub(crate) stream: Stream,
     pub(crate) export: RemoteExport,
     pub(crate) link: Link,
+    /// Changes when the volume is replaced or rolled back. Only read-only devices learn it, and
+    /// only from servers that are new enough.
+    pub(crate) branch: Option<String>,
 }
 
 /// A connection on which the server has described the volume.
@@ -86,6 +89,8 @@ struct Offer {
     negotiation: Negotiation,
     size: u64,
     link: Link,
+    /// The name under which this server also reports the volume's branch.
+    with_branch: Option<ExportName>,
 }
 
 /// What all attempts of one race share.
@@ -105,11 +110,15 @@ impl Target {
         avoid: Option<&str>,
         socket_timeout: Duration,
     ) -> Result<Session, DialError> {
-        let Offer { negotiation, link, .. } = self.race(claim, avoid, socket_timeout).await?;
-        let attached = timeout(ATTACH_TIMEOUT, negotiation.attach(&self.export(claim)?)).await;
+        let offer = self.race(claim, avoid, socket_timeout).await?;
+        let Offer { negotiation, link, with_branch, .. } = offer;
+        let has_branch = with_branch.is_some();
+        let name = with_branch.map_or_else(|| self.export(claim), Ok)?;
+        let attached = timeout(ATTACH_TIMEOUT, negotiation.attach(&name)).await;
         let attached = attached.unwrap_or(Err(ConnectError::TimedOut(ATTACH_TIMEOUT)));
         let (stream, export) = attached.map_err(|error| classify(error).at(&link.server))?;
-        let session = Session { stream, export, link };
+        let branch = export.description.clone().filter(|text| has_branch && !text.is_empty());
+        let session = Session { stream, export, link, branch };
         if self.snapshot.is_some() && session.export.description != self.snapshot {
             session.close().await;
             return Err(DialError::NoVolume);
@@ -188,8 +197,28 @@ impl Race {
         let socket = SocketId::of(&stream)?;
         let mut negotiation = Negotiation::new(stream, &server, self.tls.clone());
         match self.describe(&mut negotiation, &self.target.export(self.claim)?).await {
-            Ok(size) => Ok(Offer { negotiation, size, link: Link { server, socket } }),
+            Ok(size) => {
+                let with_branch = self.export_with_branch(&mut negotiation).await?;
+                Ok(Offer { negotiation, size, link: Link { server, socket }, with_branch })
+            }
             Err(DialError::NoVolume) => Err(self.why_unknown(&mut negotiation).await),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// `None` if the device needs no branch, or the server is too old to report it. A writer learns
+    /// of a change because it cannot resume.
+    async fn export_with_branch(
+        &self,
+        at: &mut Negotiation,
+    ) -> Result<Option<ExportName>, DialError> {
+        let Target { volume, read_only: true, snapshot: None, .. } = &self.target else {
+            return Ok(None);
+        };
+        let Ok(export) = export_name(&format!("{volume}@ro,branch")) else { return Ok(None) };
+        match self.describe(at, &export).await {
+            Ok(_) => Ok(Some(export)),
+            Err(DialError::NoVolume | DialError::Unsupported(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }

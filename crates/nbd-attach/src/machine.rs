@@ -188,8 +188,9 @@ impl Machine {
         let setup = Setup { id: target.writer_id, size, block_size, flags };
         let socket = first_socket(session).map_err(Error::driver("get a socket"))?;
         let link = target.tls.is_none().then(|| session.link.clone());
-        let serial = rand::random();
-        let record = Record { serial, block_size, last_error: None, failure: None, target, link };
+        let (serial, branch) = (rand::random(), session.branch.clone());
+        let record =
+            Record { serial, block_size, last_error: None, failure: None, branch, target, link };
         let started_at = Instant::now();
         loop {
             match self.connect(options.device, &setup, &socket, &record) {

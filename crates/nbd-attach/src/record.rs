@@ -39,6 +39,8 @@ pub(crate) struct Record {
     pub(crate) last_error: Option<String>,
     /// Why the device manager ended the device. Such a device is never reconnected.
     pub(crate) failure: Option<String>,
+    /// The branch of the volume from which a read-only device has cached data.
+    pub(crate) branch: Option<String>,
     pub(crate) target: Target,
     /// The latest connection. It may be dead.
     pub(crate) link: Option<Link>,

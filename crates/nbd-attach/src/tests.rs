@@ -251,6 +251,24 @@ async fn a_device_never_gets_another_snapshot_with_the_same_name() {
 }
 
 #[tokio::test]
+async fn a_read_only_device_never_gets_another_branch() {
+    let mut fixture = Fixture::new();
+    fixture.target.read_only = true;
+    fixture.answer(Answer::Branch(Some("branch 7")));
+    assert_eq!(fixture.attach().await.unwrap(), DEVICE);
+    let _manager = fixture.manage(SETTINGS).await;
+    // The last two are an older server, and a new one with an older leader.
+    for (sockets, branch) in [(2, Some("branch 7")), (3, None), (4, Some(""))] {
+        fixture.answer(Answer::Branch(branch));
+        fixture.cut();
+        fixture.wait_for_sockets(sockets).await;
+    }
+    fixture.answer(Answer::Branch(Some("branch 8")));
+    fixture.cut();
+    wait_until("the end", || matches!(fixture.state(), Some(State::Failed { .. }))).await;
+}
+
+#[tokio::test]
 async fn a_failed_attach_frees_the_volume() {
     let fixture = Fixture::new();
     fixture.answer(Answer::Serve(SIZE + 512));

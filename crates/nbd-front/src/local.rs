@@ -69,6 +69,8 @@ pub struct WriterState {
     pub last_session: SessionId,
     /// Names the single writer that holds the volume, if it is silent or has no connection.
     pub absent_holder: Option<String>,
+    /// The volume's branch. `None` if there is no such volume, or the leader is too old to tell.
+    pub branch: Option<VolumeId>,
 }
 
 /// A front end's report on the client of a session that may be a single writer.

@@ -1538,6 +1538,9 @@ pub struct WriterState {
     /// Otherwise empty, as from earlier releases.
     #[prost(string, tag = "3")]
     pub absent_holder: ::prost::alloc::string::String,
+    /// The id of the volume's branch; 0 if there is no such volume, and from earlier releases.
+    #[prost(uint64, tag = "4")]
+    pub branch: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportWriterRequest {

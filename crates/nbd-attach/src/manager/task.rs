@@ -201,6 +201,11 @@ impl Task {
         if session.export.size < self.status()?.size {
             return Err(End::Failed("the volume was replaced by a smaller one".to_owned()));
         }
+        if let Some(branch) = &session.branch
+            && self.record.branch.get_or_insert_with(|| branch.clone()) != branch
+        {
+            return Err(End::Failed("the volume was replaced or rolled back".to_owned()));
+        }
         let (socket, our_end) = match sockets(session) {
             Ok(sockets) => sockets,
             Err(cause) => return Ok(Err(Error::Driver { action: "get a socket", cause })),

@@ -17,6 +17,8 @@ pub(super) enum Answer {
     Serve(u64),
     /// Offers an export with this description.
     Snapshot(&'static str),
+    /// Reports this branch. With `None`, it knows all suffixes except the one that asks for it.
+    Branch(Option<&'static str>),
     /// Admits single writers as the cluster does, but no writer ever times out.
     OneWriter,
     /// Like `OneWriter`, but a writer can only resume.
@@ -106,9 +108,11 @@ async fn negotiate(mut stream: TcpStream, state: Arc<Mutex<State>>) -> io::Resul
         let Some((length, rest)) = data.split_first_chunk() else { return Ok(()) };
         let name = str::from_utf8(&rest[..u32::from_be_bytes(*length) as usize]).unwrap();
         let answer = state.lock().unwrap().answer;
+        let wants_branch = name.ends_with("@ro,branch");
         let offer = match answer {
             Answer::Serve(size) => Ok(("vol", size)),
-            Answer::Snapshot(_) => Ok(("vol", SIZE)),
+            Answer::Branch(None) if wants_branch => Err(ERR_UNKNOWN),
+            Answer::Snapshot(_) | Answer::Branch(_) => Ok(("vol", SIZE)),
             Answer::OneWriter | Answer::OnlyResumes if asked == option::INFO => Ok(("vol", SIZE)),
             Answer::OnlyResumes if !name.ends_with(",resume") => Err(ERR_PLATFORM),
             Answer::OneWriter | Answer::OnlyResumes => {
@@ -120,7 +124,12 @@ async fn negotiate(mut stream: TcpStream, state: Arc<Mutex<State>>) -> io::Resul
             Answer::Old { .. } => Err(ERR_UNKNOWN),
             Answer::Silent => continue,
         };
-        let description = if let Answer::Snapshot(text) = answer { text } else { "" };
+        let description = match answer {
+            Answer::Snapshot(text) => text,
+            Answer::Branch(Some(text)) if wants_branch => text,
+            Answer::Branch(_) => "what a user has written",
+            _ => "",
+        };
         let replies = match offer {
             Ok((canonical, size)) => [
                 reply(asked, INFO, &[&[0, 0], &size.to_be_bytes()[..], &[0, 1]].concat()),

@@ -166,3 +166,24 @@ fn a_fenced_writer_never_writes_again() {
     assert_eq!(fixture.send("DELETE", "no-id", "").status, 204);
     assert_eq!(fixture.fence("no-id")["status"], 404);
 }
+
+#[test]
+fn a_reader_can_tell_that_its_volume_was_rolled_back_or_replaced() {
+    let fixture = Fixture::start(TIMEOUT);
+    let balancer = fixture.cluster.balancer();
+    let branch = || {
+        let reader = balancer.connect("v@ro,branch").unwrap();
+        reader.attached().export.description.clone().unwrap()
+    };
+    create(&fixture.control, "v");
+    let first = branch();
+    fixture.snapshot("v");
+    assert_eq!(fixture.send("POST", "v/resize", r#"{"size":16777216}"#).status, 200);
+    assert_eq!(branch(), first);
+    assert_eq!(status_after_refusals(|| fixture.roll_back("v")), 200);
+    let second = branch();
+    assert_eq!(fixture.send("DELETE", "v?with_snapshots=true&force=true", "").status, 204);
+    create(&fixture.control, "v");
+    let third = branch();
+    assert!(first != second && second != third && third != first, "{first}, {second}, {third}");
+}

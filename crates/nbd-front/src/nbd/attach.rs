@@ -310,7 +310,8 @@ async fn resolve(
         Some(volume) => volume,
         None => exports::create(front, shard, target.volume).await?.into(),
     };
-    let info = export_info(front, &target, Some(&volume))?;
+    let mut info = export_info(front, &target, Some(&volume))?;
+    let wants_branch = target.wants_branch && !volume.is_snapshot;
     // Close a session left over from an earlier attempt on this connection.
     if let Some(before) = opened.session.take() {
         before.close();
@@ -323,6 +324,10 @@ async fn resolve(
     } else {
         let request = OpenRequest { shard, volume, target, client: &opened.client, replaces };
         open::open(&request, &mut opened.session).await?;
+    }
+    // Ask only now, because a rollback ends the session from now on.
+    if wants_branch {
+        info.description = exports::describe_branch(shard, volume).await?;
     }
     Ok(info)
 }

@@ -3,6 +3,7 @@
 //! | export | access |
 //! | --- | --- |
 //! | `vol@ro` | read-only |
+//! | `vol@ro,branch` | the same, and the description names the volume's branch |
 //! | `vol@single` | the only writer, until its connection ends |
 //! | `vol@single:ID` | the only writer, over all connections with this writer ID |
 //! | `vol@single:ID,resume` | the same, if no other writer has attached since |
@@ -19,12 +20,19 @@ pub(super) struct Target<'a> {
     pub(super) access: Access,
     /// The client has cached data from an earlier connection, so it must still be the last writer.
     pub(super) resumes: bool,
+    /// The client wants the volume's branch in place of its description.
+    pub(super) wants_branch: bool,
 }
 
 impl<'a> Target<'a> {
     /// The volume with exactly this name, for a shared writer.
     pub(super) const fn plain(export: &'a str) -> Self {
-        Self { volume: volume_name(export), access: Access::Shared, resumes: false }
+        Self {
+            volume: volume_name(export),
+            access: Access::Shared,
+            resumes: false,
+            wants_branch: false,
+        }
     }
 
     /// The meaning of `export`, unless a volume has exactly this name.
@@ -33,7 +41,7 @@ impl<'a> Target<'a> {
             return Ok(Self::plain(export));
         };
         let (access, resumes) = match (suffix, suffix.strip_prefix("single:")) {
-            ("ro", _) => (Access::ReadOnly, false),
+            ("ro" | "ro,branch", _) => (Access::ReadOnly, false),
             ("single", _) => (Access::Single(None), false),
             ("single,resume", _) => return Err(InvalidWriterId),
             (_, Some(rest)) => {
@@ -42,7 +50,8 @@ impl<'a> Target<'a> {
             }
             (_, None) => return Ok(Self::plain(export)),
         };
-        Ok(Self { volume: volume_name(volume), access, resumes })
+        let wants_branch = suffix == "ro,branch";
+        Ok(Self { volume: volume_name(volume), access, resumes, wants_branch })
     }
 
     /// Whether an attach may create the volume. A reader and a resuming writer expect data. A new
@@ -74,6 +83,7 @@ mod tests {
             ("me@host", "me@host", Access::Shared, false, true),
             ("vol@RO", "vol@RO", Access::Shared, false, true),
             ("vol@ro", "vol", Access::ReadOnly, false, false),
+            ("vol@ro,branch", "vol", Access::ReadOnly, false, false),
             ("@ro", "default", Access::ReadOnly, false, false),
             ("me@host@single", "me@host", Access::Single(None), false, true),
             ("vol@ro@single", "vol@ro", Access::Single(None), false, false),
@@ -81,7 +91,8 @@ mod tests {
             (&format!("vol@single:{ID},resume"), "vol", device, true, false),
         ] {
             let target = Target::parse(export).unwrap();
-            assert_eq!(target, Target { volume, access, resumes }, "{export}");
+            let wants_branch = export.ends_with(",branch");
+            assert_eq!(target, Target { volume, access, resumes, wants_branch }, "{export}");
             assert_eq!(target.may_create(), may_create, "{export}");
         }
     }

@@ -176,6 +176,17 @@ async fn find_snapshot(
     }))
 }
 
+/// The description of `VOLUME@ro,branch`. A rollback or a new volume of the same name changes it.
+/// It is empty if the leader runs an earlier release.
+pub(super) async fn describe_branch(
+    shard: &ShardClient,
+    volume: VolumeId,
+) -> Result<String, ExportRefusal> {
+    let state = shard.writer(volume).await.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
+    // Devices compare this text. Never change it.
+    Ok(state.branch.map(|branch| format!("branch {}", branch.0)).unwrap_or_default())
+}
+
 /// Whether the shard's format level allows snapshots.
 async fn has_snapshots(shard: &ShardClient) -> Result<bool, ExportRefusal> {
     let state = shard.writer(VolumeId(0)).await.map_err(|GroupStopped| ExportRefusal::Shutdown)?;

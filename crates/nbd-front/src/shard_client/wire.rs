@@ -128,7 +128,7 @@ pub(super) async fn writer(
         // A member of an earlier release keeps its shard below the level of single writers.
         Err(status) if status.code() == Code::Unimplemented => {
             let (level, last_session) = (FormatLevel::FIRST, SessionId::NONE);
-            return Ok(WriterState { level, last_session, absent_holder: None });
+            return Ok(WriterState { level, last_session, absent_holder: None, branch: None });
         }
         Err(status) => return Err(failed_call(leader, &status)),
     };
@@ -138,7 +138,8 @@ pub(super) async fn writer(
             let last_session = SessionId(u128::from_be_bytes(session));
             let level = FormatLevel::reported(state.format_level);
             let absent_holder = Some(state.absent_holder).filter(|holder| !holder.is_empty());
-            Ok(WriterState { level, last_session, absent_holder })
+            let branch = (state.branch != 0).then_some(VolumeId(state.branch));
+            Ok(WriterState { level, last_session, absent_holder, branch })
         }
         Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
         None => Err(RunError::Lost),

@@ -267,6 +267,7 @@ impl Session for SessionService {
                 format_level: state.level.get(),
                 last_session: state.last_session.0.to_be_bytes().to_vec().into(),
                 absent_holder: state.absent_holder.unwrap_or_default(),
+                branch: state.branch.map_or(0, |branch| branch.0),
             }),
             Err(error) => Reply::NotLeader(redirect(shard, &error)?),
         };

@@ -82,6 +82,7 @@ impl HostedShard {
             level: reader.format_level(),
             last_session: self.right(volume).session,
             absent_holder: reader.held_right(volume).filter(is_absent).map(WriteRight::holder),
+            branch: reader.volume(volume).map(|volume| volume.branch),
         })
         .await
     }
