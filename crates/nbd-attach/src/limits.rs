@@ -73,5 +73,9 @@ pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The buffer for each direction of a device with TLS. It holds the kernel's usual largest request.
 pub(crate) const FORWARD_BYTES: usize = 128 << 10;
 
+/// How long the kernel may take to close the socket of a device with TLS whose server is lost. It
+/// only has to finish the request that it is sending, which usually takes milliseconds.
+pub(crate) const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The largest file that this crate reads as a record or a writer ID.
 pub(crate) const FILE_BYTES_MAX: u64 = 64 << 10;

@@ -3,6 +3,7 @@
 //! Events only tell the tasks to look. The kernel's tables and the records decide, so a lost or
 //! repeated event does no harm, and a new device manager continues where a killed one stopped.
 
+mod forwarder;
 mod probe;
 mod task;
 mod watchdog;

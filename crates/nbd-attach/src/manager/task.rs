@@ -8,23 +8,21 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::Instant;
 
-use nbd_tls::Stream;
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
-use tracing::{Instrument as _, debug, error, info, warn};
+use tracing::{error, info, warn};
 
 use super::Settings;
+use super::forwarder::Forwarder;
 use super::probe::Probe;
 use super::watchdog::{Verdict, Watchdog};
 use crate::device::Device;
 use crate::dial::{Claim, DialError, Session};
 use crate::driver::{Status, Timeouts};
 use crate::error::Error;
-use crate::limits::{
-    FORWARD_BYTES, LONG_OUTAGE, LONG_RETRY_DELAY, RETRY_DELAY, SHORT_OUTAGE, SUSPICION, TICK,
-};
+use crate::limits::{LONG_OUTAGE, LONG_RETRY_DELAY, RETRY_DELAY, SHORT_OUTAGE, SUSPICION, TICK};
 use crate::machine::{Growth, Machine};
 use crate::record::{Locked, Record};
 
@@ -43,8 +41,8 @@ pub(super) struct Task {
     timeouts: Timeouts,
     /// The return to `Patient`. It can wait for requests that need the next reconnect.
     relaxing: Option<JoinHandle<io::Result<()>>>,
-    /// For a device with TLS, the one task that owns its connection.
-    forwarder: JoinSet<()>,
+    /// For a device with TLS, the owner of its connection.
+    forwarder: Option<Forwarder>,
     /// At most one question for the size of the volume.
     size_query: JoinSet<Option<u64>>,
     size_asked_at: Instant,
@@ -78,7 +76,7 @@ impl Task {
             probe: Probe::new(settings.probe_interval),
             timeouts: Timeouts::Strict,
             relaxing: None,
-            forwarder: JoinSet::new(),
+            forwarder: None,
             size_query: JoinSet::new(),
             size_asked_at: Instant::now(),
         }
@@ -135,8 +133,9 @@ impl Task {
     }
 
     async fn reconnect(&mut self) -> Result<(), End> {
-        // Closing our end tells the kernel that the connection is dead.
-        self.forwarder.shutdown().await;
+        if let Some(forwarder) = self.forwarder.take() {
+            forwarder.close().await;
+        }
         let lost_at = Instant::now();
         let mut is_short = true;
         loop {
@@ -182,7 +181,7 @@ impl Task {
         match self.hand_over(&session).await {
             Ok(Ok(None)) => Ok(Ok(())),
             Ok(Ok(Some(kernel))) => {
-                self.forwarder.spawn(forward(kernel, session.stream).in_current_span());
+                self.forwarder = Some(Forwarder::start(kernel, session.stream));
                 Ok(Ok(()))
             }
             Ok(Err(error)) => Ok(Err(error.to_string())),
@@ -228,10 +227,10 @@ impl Task {
 
     async fn close_connection(&mut self) {
         warn!(next_timeout = ?self.watchdog.timeout(), "no answers: replacing the connection");
-        if self.forwarder.is_empty() {
-            self.make_strict().await;
+        match self.forwarder.take() {
+            Some(forwarder) => forwarder.close().await,
+            None => self.make_strict().await,
         }
-        self.forwarder.shutdown().await;
     }
 
     async fn make_strict(&mut self) {
@@ -337,13 +336,6 @@ fn sockets(session: &Session) -> io::Result<(OwnedFd, Option<UnixStream>)> {
     }
     let (kernel, ours) = UnixStream::pair()?;
     Ok((kernel.into_std()?.into(), Some(ours)))
-}
-
-/// Encrypts the kernel's requests and decrypts the replies, until either side closes.
-async fn forward(mut kernel: UnixStream, mut server: Stream) {
-    let (up, down) = (FORWARD_BYTES, FORWARD_BYTES);
-    let ended = tokio::io::copy_bidirectional_with_sizes(&mut kernel, &mut server, up, down).await;
-    debug!(?ended, "forwarding ended");
 }
 
 #[cfg(test)]
