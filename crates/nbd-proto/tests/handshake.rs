@@ -630,7 +630,7 @@ fn refusals_have_their_codes() {
         ] {
             let event = server.receive(&mut option_bytes(option, &data)).unwrap();
             assert!(matches!(event, Some(HandshakeEvent::Resolve { .. })));
-            assert_eq!(server.answer_export(Err(refusal)), None);
+            assert_eq!(server.answer_export(Err(refusal.clone())), None);
             assert_eq!(replies(&server.take_output())[0].0, code);
         }
         let event = server.receive(&mut option_bytes(option::LIST, b"")).unwrap();
