@@ -177,6 +177,10 @@ pub struct RemoveReplicaRequest {
     pub to: ::core::option::Option<ShardAddress>,
     #[prost(uint64, tag = "2")]
     pub replica: u64,
+    /// Unless 0, the call cancels the replacement of this replica. It fails with FAILED_PRECONDITION
+    /// if the replacement has ended, because the shard would lose both replicas.
+    #[prost(uint64, tag = "3")]
+    pub replaces: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveReplicaReply {}

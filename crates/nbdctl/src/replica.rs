@@ -206,7 +206,7 @@ async fn send_request(
         }
         Command::Remove { replica } => {
             let replica = *replica;
-            client.remove_replica(v1::RemoveReplicaRequest { to, replica }).await?;
+            client.remove_replica(v1::RemoveReplicaRequest { to, replica, replaces: 0 }).await?;
             format!("replica {replica} is removed\n")
         }
         Command::Replace { replica, node, at } => {

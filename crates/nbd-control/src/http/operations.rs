@@ -96,8 +96,12 @@ pub(super) async fn cancel(
     }
     let time = api.cluster.deadline();
     match &id {
-        OperationId::Add { shard, replica } => remove(&api.cluster, *shard, *replica, time).await?,
-        OperationId::Replace { shard, new, .. } => remove(&api.cluster, *shard, *new, time).await?,
+        OperationId::Add { shard, replica } => {
+            remove(&api.cluster, *shard, *replica, None, time).await?;
+        }
+        OperationId::Replace { shard, old, new } => {
+            remove(&api.cluster, *shard, *new, Some(*old), time).await?;
+        }
         OperationId::Drain { node } => clear_cordon(&api, node).await?,
         OperationId::Resync { .. } | OperationId::Flatten { .. } => {
             return Err(ErrorResponse::conflict("a resync or a flatten cannot be cancelled"));

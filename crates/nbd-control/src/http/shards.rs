@@ -277,18 +277,20 @@ pub(super) async fn remove_member(
     let shard = input::shard(&shard, api.shard_count())?;
     let deadline = api.deadline();
     let replica = known_member(&api, shard, &replica, deadline).await?;
-    remove(&api.cluster, shard, replica, deadline.left()).await?;
+    remove(&api.cluster, shard, replica, None, deadline.left()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Removes an existing replica. "Not found" after a retry counts as success.
+/// Removes an existing replica. "Not found" after a retry counts as success. With `replaces`,
+/// the leader removes the replica only while that replacement is in progress.
 pub(super) async fn remove(
     cluster: &Cluster,
     shard: ShardId,
     replica: u64,
+    replaces: Option<u64>,
     time: Duration,
 ) -> Result<(), CallError> {
-    let request = v1::RemoveReplicaRequest { to: None, replica };
+    let request = v1::RemoveReplicaRequest { to: None, replica, replaces: replaces.unwrap_or(0) };
     match cluster.remove_replica(shard, time, request).await {
         Ok(_) | Err(CallError::NotFound { repeated: true, .. }) => Ok(()),
         Err(error) => Err(error),
@@ -298,7 +300,8 @@ pub(super) async fn remove(
 /// Replace a replica
 ///
 /// Adds a replica on another node. Once the new replica is a voter, the old one is removed, whether
-/// it is up or not.
+/// it is up or not. Fails if the node has a replica already, and the shard would keep fewer voters
+/// than configured.
 #[utoipa::path(
     post, path = "/shards/{shard}/members/{replica}/replace", tag = "shards",
     operation_id = "replaceMember",

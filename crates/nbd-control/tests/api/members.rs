@@ -94,6 +94,36 @@ fn replacing_a_dead_replica_reports_progress() {
     client.write(0, &[9; 4096]).unwrap();
 }
 
+/// Asserts that the replica on `node` cannot be replaced by the one on `by`.
+#[track_caller]
+fn assert_refused(control: &ServerProcess, node: &str, by: &str, reason: &str) {
+    let path = format!("/api/v1/shards/0/members/{}/replace", replica_on(control, node).unwrap());
+    let refused = control.send("POST", &path, &[], &json!({"node": by}).to_string());
+    assert!(refused.status == 409 && refused.body.contains(reason), "{refused:?}");
+}
+
+#[test]
+fn a_voter_replaces_another_only_if_the_configured_number_remains() {
+    let mut cluster = Cluster::builder().replicas(3).start();
+    cluster.wait_until_serving();
+    let control = control(&cluster);
+    let voters = |shard: &Value| {
+        let members = shard["members"].as_array().unwrap();
+        members.iter().filter(|member| member["role"] != "learner").count()
+    };
+    assert_refused(&control, "nbd-1-3", "nbd-1-1", "nbdctl shard remove");
+    assert_eq!(get(&control, "operations")["items"], json!([]));
+    assert_eq!(voters(&get(&control, "shards/0")), 3);
+
+    join(&mut cluster, &control, "4MiB");
+    wait_for(&control, "shards/0", |shard| voters(shard) == 4);
+    let body = json!({"node": "nbd-1-4"}).to_string();
+    let begun = control.send("POST", "/api/v1/shards/0/members/3/replace", &[], &body);
+    assert_eq!(begun.status, 202, "{begun:?}");
+    wait_for(&control, "shards/0", |shard| voters(shard) == 3);
+    assert_eq!(replica_on(&control, "nbd-1-3"), None);
+}
+
 #[test]
 fn a_replacement_that_is_cancelled_changes_nothing() {
     let (mut cluster, control) = filled();
@@ -107,6 +137,10 @@ fn a_replacement_that_is_cancelled_changes_nothing() {
     let begun = control.send("POST", &path, &[], &body);
     let location = begun.header("location").unwrap_or_else(|| panic!("{begun:?}")).to_owned();
     let id = begun.json()["id"].clone();
+    assert_eq!(control.send("POST", &path, &[], &body).json()["id"], id, "a retry");
+    let other = cluster.at((follower + 1) % 3).name();
+    assert_refused(&control, other, "nbd-1-4", "already replaces");
+    assert_refused(&control, other, &name, "is being replaced itself");
     wait_for(&control, "operations", |page| {
         let items = page["items"].as_array().unwrap();
         items.iter().any(|operation| operation["id"] == id)

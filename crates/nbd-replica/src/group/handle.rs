@@ -17,7 +17,7 @@ use nbd_rpc::Credentials;
 use nbd_rpc::v1::{SpaceReport, TraceNote};
 use nbd_shard::{Checkpointed, ReplicaReply};
 use nbd_store::{ShardReader, ShardSnapshot};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, MutexGuard, Notify, mpsc, oneshot, watch};
 
 use crate::disk::space::shard::{Recount, ShardSpace};
 use crate::group::clock;
@@ -122,6 +122,7 @@ pub(crate) struct GroupHandle {
     /// Notified when an applied entry ends sessions.
     pub(super) ended: Arc<Notify>,
     volumes_changed: Arc<Notify>,
+    membership_lock: Arc<Mutex<()>>,
     reader: ShardReader,
 }
 
@@ -271,6 +272,11 @@ impl GroupHandle {
         let (reply, answer) = oneshot::channel();
         self.send_request(GroupRequest::Change(change, Reply::Once(reply))).await?;
         answer.await.map_err(|_| GroupStopped)
+    }
+
+    /// Keeps other tasks from removing or replacing a replica between a check and its change.
+    pub(crate) async fn lock_membership(&self) -> MutexGuard<'_, ()> {
+        self.membership_lock.lock().await
     }
 
     /// Asks the group task for the full Raft status.
@@ -458,6 +464,7 @@ pub(crate) fn mailbox(
         disk_reads: Arc::default(),
         ended: Arc::default(),
         volumes_changed: Arc::default(),
+        membership_lock: Arc::default(),
         reader,
     };
     let keeper = GroupKeeper { _mailbox: mailbox, _control: control_tx };

@@ -6,6 +6,7 @@
 mod barring;
 mod format_level;
 mod leader;
+mod replacement;
 mod rules;
 
 use std::collections::HashMap;
@@ -27,7 +28,6 @@ use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 use self::format_level::parse_level;
-use self::leader::ReplaceResult;
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
@@ -388,7 +388,7 @@ impl Admin for AdminService {
         request: Request<v1::RemoveReplicaRequest>,
     ) -> Result<Response<v1::RemoveReplicaReply>, Status> {
         at_leader!(self, request, remove_replica, |leader, message| {
-            leader.remove(replica_id(message.replica)?).await?;
+            leader.remove(replica_id(message.replica)?, optional_id(message.replaces)).await?;
             v1::RemoveReplicaReply {}
         })
     }
@@ -399,16 +399,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::ReplaceReplicaReply>, Status> {
         at_leader!(self, request, replace_replica, |leader, message| {
             let old = replica_id(message.replica)?;
-            leader.may_replace(old).await?;
-            let new = self.add(&leader, &message.node, &message.grpc).await?;
-            if new == old {
-                let text = "a replica cannot replace itself";
-                return Err(Status::invalid_argument(text));
-            }
-            if leader.replace(old, new).await? == ReplaceResult::Recorded {
-                info!(shard = %leader.group.shard(), %old, %new, "replacement started");
-                self.wake_controller(&leader);
-            }
+            let new = self.replace(&leader, old, &message.node, &message.grpc).await?;
             v1::ReplaceReplicaReply { replica: new.get() }
         })
     }

@@ -170,8 +170,9 @@ impl MembershipController {
                 continue;
             }
             let shard = self.group.shard();
-            match AdminLeader::new(&self.group).remove(old).await {
-                Ok(()) => {
+            match AdminLeader::new(&self.group).finish_replacement(old, new).await {
+                Ok(false) => continue,
+                Ok(true) => {
                     info!(%shard, %old, %new, "replica replaced");
                     continue;
                 }

@@ -122,6 +122,15 @@ fn a_replacement_survives_the_loss_of_the_leader() {
     assert_eq!(members().len(), 3);
     // Repeating the request is idempotent.
     assert_eq!(replace().unwrap().replica, new_id);
+    // A cancellation that arrives too late must not remove the new replica as well.
+    let cancel =
+        v1::RemoveReplicaRequest { to: request.to.clone(), replica: new_id, replaces: old };
+    let cancelled = caller.admin(|mut client| {
+        let cancel = cancel.clone();
+        async move { client.remove_replica(cancel).await }
+    });
+    assert!(cancelled.unwrap_err().message().contains("has ended meanwhile"));
+    assert_eq!(members().len(), 3);
     assert_eq!(client.read(0, 4096).unwrap(), [3; 4096]);
 }
 
@@ -134,6 +143,7 @@ fn the_leader_can_be_removed_while_all_other_nodes_are_cordoned() {
     let request = v1::RemoveReplicaRequest {
         to: Some(v1::ShardAddress { cluster: "test".to_owned(), ..Default::default() }),
         replica: caller.shard().members.unwrap().leader,
+        replaces: 0,
     };
     let removed = caller.admin(|mut client| {
         let request = request.clone();

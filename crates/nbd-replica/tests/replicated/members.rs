@@ -80,7 +80,7 @@ impl MembershipClient {
 
     #[track_caller]
     fn remove_id(&self, replica: u64) {
-        let request = v1::RemoveReplicaRequest { to: self.to(), replica };
+        let request = v1::RemoveReplicaRequest { to: self.to(), replica, replaces: 0 };
         self.call(|mut client| {
             let request = request.clone();
             async move { client.remove_replica(request).await }

@@ -70,7 +70,7 @@ impl AdminLeader {
         avoided(&reader.replicas(), &reader.cordoned())
     }
 
-    fn me(&self) -> Result<Formation, RpcStatus> {
+    pub(super) fn me(&self) -> Result<Formation, RpcStatus> {
         let formed = self.group.reader().formation();
         formed.ok_or_else(|| RpcStatus::unavailable("the shard is not formed here yet"))
     }
@@ -252,13 +252,12 @@ impl AdminLeader {
         }
     }
 
-    /// Removes a replica for an operator. Its node then does not join by itself.
-    pub(crate) async fn remove(&self, replica: ReplicaId) -> Result<(), RpcStatus> {
-        self.remove_replica(replica, true).await
-    }
-
     /// Removes a replica. To remove itself, the leader transfers leadership and asks for a retry.
-    async fn remove_replica(&self, replica: ReplicaId, bars: bool) -> Result<(), RpcStatus> {
+    pub(super) async fn remove_replica(
+        &self,
+        replica: ReplicaId,
+        bars: bool,
+    ) -> Result<(), RpcStatus> {
         let (Formation { replica: me, next_replica, .. }, status) =
             (self.me()?, self.status().await?);
         match removal(&status, me, replica, next_replica, &self.avoided())

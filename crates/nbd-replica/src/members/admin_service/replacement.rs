@@ -1,0 +1,181 @@
+//! Starts, finishes and cancels the replacement of a replica. None of these steps may leave the
+//! shard with fewer copies than the operator expects.
+//!
+//! Each step checks the members and then changes them, so it holds the group's membership lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use nbd_model::{Formation, NodeName, ReplicaId};
+use tonic::Status;
+use tracing::info;
+
+use super::leader::ReplaceResult;
+use super::{AdminLeader, AdminService};
+
+/// Why a replacement is refused. The messages are for operators.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Refusal {
+    #[error("node {node} already replaces replica {other}: choose another node")]
+    Taken { node: NodeName, other: ReplicaId },
+    #[error("replica {new} of node {node} is being replaced itself: choose another node")]
+    Leaving { node: NodeName, new: ReplicaId },
+    #[error(
+        "node {node} already has a replica, so the shard would keep only {left} of its \
+         {configured} configured voters: choose another node. If replica {old} should go anyway, \
+         run `nbdctl shard remove`, or first take its node out of the shard in cluster.toml"
+    )]
+    TooFew { node: NodeName, old: ReplicaId, left: usize, configured: usize },
+}
+
+/// Maps each replica that is being replaced to its replacement.
+type Plans = BTreeMap<ReplicaId, ReplicaId>;
+
+impl AdminService {
+    /// Lets a replica on `node` replace `old`, and returns the id of that replica.
+    pub(super) async fn replace(
+        &self,
+        leader: &AdminLeader,
+        old: ReplicaId,
+        node: &str,
+        grpc: &str,
+    ) -> Result<ReplicaId, Status> {
+        let (shard, reader) = (leader.group.shard(), leader.group.reader());
+        leader.may_replace(old).await?;
+        let was_member = reader.replicas().iter().any(|info| info.node.as_str() == node);
+        let new = self.add(leader, node, grpc).await?;
+        if new == old {
+            return Err(Status::invalid_argument("a replica cannot replace itself"));
+        }
+        let _lock = leader.group.lock_membership().await;
+        // A further node makes up for the old one, however many voters the shard has.
+        let configured = self.parts.addresses.cluster().current().replicas(shard).len();
+        let needed = if was_member { configured } else { 0 };
+        check(&leader.me()?, reader.replacements(), (old, new), needed)
+            .map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
+        if leader.replace(old, new).await? == ReplaceResult::Recorded {
+            info!(%shard, %old, %new, "replacement started");
+            self.wake_controller(leader);
+        }
+        Ok(new)
+    }
+}
+
+impl AdminLeader {
+    /// Removes `old`. Returns `false` if `new` no longer replaces it.
+    pub(crate) async fn finish_replacement(
+        &self,
+        old: ReplicaId,
+        new: ReplicaId,
+    ) -> Result<bool, Status> {
+        let _lock = self.group.lock_membership().await;
+        if self.group.reader().replacements().get(&old) != Some(&new) {
+            return Ok(false);
+        }
+        self.remove_replica(old, true).await.map(|()| true)
+    }
+
+    /// Removes a replica for an operator. Its node then does not join by itself. With `replaces`,
+    /// the operator only wants to cancel the replacement of that replica.
+    pub(super) async fn remove(
+        &self,
+        replica: ReplicaId,
+        replaces: Option<ReplicaId>,
+    ) -> Result<(), Status> {
+        let _lock = self.group.lock_membership().await;
+        let reader = self.group.reader();
+        if let Some(old) = replaces
+            && reader.replacements().get(&old) != Some(&replica)
+            && reader.membership().contains(replica)
+        {
+            return Err(Status::failed_precondition(format!(
+                "the replacement of replica {old} has ended meanwhile, so replica {replica} stays"
+            )));
+        }
+        self.remove_replica(replica, true).await
+    }
+}
+
+/// Checks that `new` can replace `old`, and that `configured` nodes vote after all replacements.
+fn check(
+    group: &Formation,
+    mut plans: Plans,
+    (old, new): (ReplicaId, ReplicaId),
+    configured: usize,
+) -> Result<(), Refusal> {
+    let node_of = |id| group.replicas.iter().find(|info| info.id == id).map(|info| &info.node);
+    // The log rejects a replica that has been removed meanwhile.
+    let Some(node) = node_of(new) else { return Ok(()) };
+    let is_retry = plans.insert(old, new) == Some(new);
+    if is_retry || node_of(old) == Some(node) {
+        return Ok(());
+    }
+    if plans.contains_key(&new) {
+        return Err(Refusal::Leaving { node: node.clone(), new });
+    }
+    if let Some((&other, _)) = plans.iter().find(|(of, by)| **of != old && **by == new) {
+        return Err(Refusal::Taken { node: node.clone(), other });
+    }
+    // Count nodes, because a promotion removes the voter from an earlier disk of the same node.
+    let voters = group.membership.voters().iter().chain(plans.values());
+    let staying = voters.filter(|id| !plans.contains_key(id)).filter_map(|id| node_of(*id));
+    let left = staying.collect::<BTreeSet<_>>().len();
+    if left < configured {
+        return Err(Refusal::TooFew { node: node.clone(), old, left, configured });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use nbd_model::{FormatLevel, Membership, ReplicaAddresses, ReplicaInfo};
+
+    use super::*;
+
+    fn id(id: usize) -> ReplicaId {
+        ReplicaId::new(id as u64).unwrap()
+    }
+
+    /// Checks the last of `plans` for three configured nodes. Each letter of `nodes` is the node of
+    /// one replica, counted from 1. The first `voters` replicas vote.
+    fn judge(nodes: &str, voters: usize, plans: &[(usize, usize)]) -> Result<(), Refusal> {
+        let info = |(n, node): (usize, char)| ReplicaInfo {
+            id: id(n),
+            node: node.to_string().parse().unwrap(),
+            directory: n as u128,
+            addresses: ReplicaAddresses::default(),
+        };
+        let learners = (voters + 1..=nodes.len()).map(id);
+        let group = Formation {
+            replica: id(1),
+            membership: Membership::new((1..=voters).map(id), learners).unwrap(),
+            replicas: (1..).zip(nodes.chars()).map(info).collect(),
+            next_replica: 9,
+            level: FormatLevel::FIRST,
+            cluster_id: None,
+        };
+        let plans: Vec<_> = plans.iter().map(|&(old, new)| (id(old), id(new))).collect();
+        let (last, earlier) = plans.split_last().unwrap();
+        check(&group, earlier.iter().copied().collect(), *last, 3)
+    }
+
+    #[test]
+    fn a_further_node_replaces_a_voter() {
+        assert_eq!(judge("abcd", 3, &[(3, 4)]), Ok(()));
+        assert_eq!(judge("abcd", 4, &[(3, 4)]), Ok(()), "it has joined by itself");
+        assert_eq!(judge("abcde", 3, &[(3, 4), (2, 5)]), Ok(()));
+        assert_eq!(judge("abc", 2, &[(2, 3), (2, 3)]), Ok(()), "a retry");
+        assert_eq!(judge("abb", 2, &[(2, 3)]), Ok(()), "a new disk of the same node");
+    }
+
+    #[test]
+    fn no_replacement_costs_a_copy() {
+        let too_few = |result| matches!(result, Err(Refusal::TooFew { left: 2, .. }));
+        assert!(too_few(judge("abc", 3, &[(3, 1)])));
+        assert!(too_few(judge("abc", 2, &[(2, 3)])), "the learner is the missing third voter");
+        assert!(too_few(judge("abcc", 3, &[(2, 4)])), "the learner is a new disk of a voter");
+        assert!(too_few(judge("abcd", 3, &[(3, 1)])), "an unrelated learner may never vote");
+        assert!(too_few(judge("abcd", 4, &[(3, 4), (2, 1)])));
+        assert!(matches!(judge("abcde", 5, &[(3, 4), (2, 4)]), Err(Refusal::Taken { .. })));
+        assert!(matches!(judge("abcde", 5, &[(3, 4), (4, 3)]), Err(Refusal::Leaving { .. })));
+    }
+}
