@@ -361,6 +361,11 @@ struct BlockedCheckpoint {
 }
 
 impl BlockedCheckpoint {
+    /// A repair may name the chunk by one of its snapshots, so the volume need not match.
+    fn note_restored(&mut self, (id, chunk): ChunkKey) {
+        self.chunks.retain(|(volume, at)| (volume.shard(), *at) != (id.shard(), chunk));
+    }
+
     fn should_retry(&self) -> bool {
         self.chunks.is_empty() || self.tried.elapsed() >= RESTORE_POLL
     }
@@ -403,7 +408,7 @@ impl CheckpointThread {
             }
             for job in jobs {
                 if let (Some(restored), Some(blocked)) = (self.run_job(job), &mut blocked) {
-                    blocked.chunks.remove(&restored);
+                    blocked.note_restored(restored);
                 }
             }
             if let Err(error) = self.space.refresh() {

@@ -305,6 +305,7 @@ impl Repairer {
             return Ok(true);
         }
         // A newer copy alone would replace the content of a snapshot.
+        let chunk = reader.history_key(chunk);
         Ok(reader.has_snapshot_after(chunk.0, LogIndex::ZERO)
             && self.restore_history(reader, source, chunk, upto).await?)
     }

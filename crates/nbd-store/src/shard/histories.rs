@@ -90,6 +90,25 @@ impl ShardReader {
         Ok(self.snapshots_within(key.0, &versions))
     }
 
+    /// The snapshots of `branch` whose content no finished checkpoint has stored, oldest first.
+    /// Each can combine a stored block with changes that a later write hides from the volume.
+    ///
+    /// # Errors
+    /// A failure of the database.
+    pub fn unflushed_snapshots(&self, branch: VolumeId) -> Result<Vec<VolumeId>, ReadError> {
+        let checkpointed = self.checkpointed()?;
+        let state = self.shard.state.read();
+        let after = |index| state.metadata.snapshots.oldest_after(branch, index);
+        let found = std::iter::successors(after(checkpointed), |older| after(older.index));
+        Ok(found.map(|snapshot| snapshot.id).collect())
+    }
+
+    /// The key of the history that has the chunk of a branch or snapshot.
+    #[must_use]
+    pub fn history_key(&self, (id, chunk): ChunkKey) -> ChunkKey {
+        (self.shard.state.read().stored_target(id).branch, chunk)
+    }
+
     /// Whether a snapshot of `branch` is newer than entry `index`. A later version of a chunk is
     /// then no substitute for the version of that entry.
     #[must_use]

@@ -2,7 +2,7 @@
 
 use nbd_model::{LogIndex, VolumeId};
 use nbd_service::workers::run_blocking;
-use nbd_store::{ChunkHistory, ChunkImage, ChunkKey, ShardReader};
+use nbd_store::{ChunkHistory, ChunkImage, ChunkKey, ReadError, ShardReader};
 use tracing::warn;
 
 use super::{Repairer, chunk_of, wait_until_applied};
@@ -61,11 +61,18 @@ impl Repairer {
     }
 }
 
-/// One snapshot for each stored version of the chunk. After an error, the scrub finds the damage.
+/// One snapshot for each stored version of the chunk, and for each version that the next checkpoint
+/// may build. After an error, the scrub finds the damage.
 pub(super) async fn snapshots_reading(reader: &ShardReader, chunk: ChunkKey) -> Vec<VolumeId> {
     if !reader.has_snapshot_after(chunk.0, LogIndex::ZERO) {
         return Vec::new();
     }
     let reader = reader.clone();
-    run_blocking(move || reader.snapshots_reading(chunk)).await.unwrap_or_default()
+    let find = move || {
+        let unflushed = reader.unflushed_snapshots(chunk.0)?;
+        let mut found = reader.snapshots_reading(chunk)?;
+        found.retain(|snapshot| !unflushed.contains(snapshot));
+        Ok::<_, ReadError>([found, unflushed].concat())
+    };
+    run_blocking(find).await.unwrap_or_default()
 }

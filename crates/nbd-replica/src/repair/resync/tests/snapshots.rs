@@ -76,6 +76,12 @@ impl Leader {
         ));
     }
 
+    /// Overwrites one sector of the block that [`damage_oldest`] damages.
+    fn write_part(&mut self) {
+        let (seq, offset) = (self.next_seq(), 4096 + 512);
+        self.propose(encode_write(self.session, Epoch::FIRST, seq, self.volume, offset, &[9; 512]));
+    }
+
     fn trim(&mut self, chunk: u64) {
         let seq = self.next_seq();
         self.propose(encode_trim(
@@ -528,6 +534,57 @@ async fn a_damaged_chunk_with_unflushed_snapshots_is_restored_with_its_history()
     leader.assert_equal(&node);
     node.checkpoints.attempt().await;
     leader.assert_equal(&node);
+}
+
+// Bug: the last change hid the damage from the repair, so the checkpoint stayed blocked.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_chunk_that_blocks_a_checkpoint_is_restored_whichever_snapshot_needs_it() {
+    let cases = [
+        "part snapshot whole",
+        "part snapshot whole snapshot",
+        "snapshot part snapshot whole snapshot",
+        "part snapshot trim",
+        "part snapshot clone whole",
+        "snapshot part snapshot rollback",
+        "snapshot clone part",
+        "snapshot clone part snapshot whole snapshot",
+    ];
+    for (steps, has_peer_flushed) in cases.into_iter().flat_map(|it| [(it, true), (it, false)]) {
+        let mut leader = Leader::new();
+        leader.raise_level();
+        leader.write(0, 1);
+        leader.node.checkpoints.attempt().await;
+        let (mut node, flushed) = (leader.follower(2).await, leader.log.len());
+        damage_oldest(&node);
+        for step in steps.split(' ') {
+            match step {
+                "part" => leader.write_part(),
+                "whole" => leader.write(0, 3),
+                "trim" => leader.trim(0),
+                "snapshot" => leader.snapshot(),
+                "clone" => leader.clone_oldest(),
+                _ => leader.roll_back_to_oldest(),
+            }
+        }
+        if has_peer_flushed {
+            leader.node.checkpoints.attempt().await;
+        }
+        leader.log[flushed..].iter().for_each(|command| _ = node.apply(command));
+        node.checkpoints.attempt().await;
+        let is_flushed = |node: &Node| node.reader.checkpointed().unwrap() == node.reader.applied();
+        assert!(!is_flushed(&node), "{steps}: nothing blocks the checkpoint");
+
+        let repairer = node.repairer(addresses("n1", leader.node.serve().await.0));
+        let blocking = node.damaged.1.as_mut().unwrap().recv();
+        let blocking = tokio::time::timeout(Duration::from_secs(20), blocking).await;
+        let blocking = blocking.unwrap().unwrap();
+        assert!(repairer.repair(blocking).await, "{steps}, {has_peer_flushed}");
+        node.checkpoints.attempt().await;
+        assert!(is_flushed(&node), "{steps}, {has_peer_flushed}: still blocked");
+        // A clone's checkpoint does not need the repair of its parent.
+        assert!(repairer.repair((leader.snapshots[0], ChunkIndex(0))).await, "{steps}");
+        leader.assert_equal(&node);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
