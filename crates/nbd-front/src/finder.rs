@@ -94,6 +94,8 @@ pub struct ShardStatus {
     pub streams: usize,
     /// The nodes that may lead next, the most likely one first. Empty while `is_confirmed` holds.
     pub candidates: Vec<Callee>,
+    /// No volume of the shard has `@` in its name. Stays known while the shard is down.
+    pub excludes_at_names: bool,
 }
 
 impl Finder {
@@ -387,6 +389,7 @@ fn status(shard: ShardId, routes: &Routes, route: Route) -> ShardStatus {
         candidates: if is_confirmed { Vec::new() } else { routes.candidates() },
         contacts: routes.contacts().count(),
         streams: routes.open_count(),
+        excludes_at_names: routes.excludes_at_names(),
     }
 }
 
@@ -503,7 +506,8 @@ fn view_from(view: v1::ShardView) -> Result<View, CallRefusal> {
         address_from(member.at.ok_or(CallRefusal::Malformed("a member without an address"))?)
     };
     let members = view.members.into_iter().map(member).collect::<Result<_, _>>()?;
-    Ok(View { replica, term: Term(view.term), leader, serving: view.serving, members })
+    let v1::ShardView { term, serving, excludes_at_names, .. } = view;
+    Ok(View { replica, term: Term(term), leader, serving, members, excludes_at_names })
 }
 
 fn address_from(at: v1::ReplicaAddress) -> Result<MemberAddress, CallRefusal> {
@@ -541,6 +545,7 @@ mod tests {
             term: 7,
             leader: Some(at(2, "n2:1")),
             serving: true,
+            excludes_at_names: false,
             members: vec![
                 v1::ShardMember { at: Some(at(1, "n1:1")), voter: true },
                 v1::ShardMember { at: Some(at(2, "n2:1")), voter: true },

@@ -93,6 +93,10 @@ pub trait LocalReplica: fmt::Debug + Send + Sync {
     /// Looks up the current state of a volume by name.
     fn describe<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Described, RunError>>;
 
+    /// Whether the replica knows that no volume has or can get `@` in its name. Unlike the other
+    /// methods, this one also works in a replica that does not lead.
+    fn excludes_at_names(&self) -> bool;
+
     /// Looks up a snapshot of `volume` by name.
     fn describe_snapshot<'a>(
         &'a self,

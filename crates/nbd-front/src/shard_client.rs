@@ -37,6 +37,7 @@ use tokio::time::{Instant, timeout};
 use tracing::info;
 
 use self::spare_relays::SpareRelays;
+use crate::finder::ShardStatus;
 use crate::local::{Described, LocalReplica, SnapshotDescription, WriterReport, WriterState};
 use crate::metrics::ShardMetrics;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
@@ -103,6 +104,8 @@ pub struct ShardClient {
     route: watch::Receiver<Route>,
     /// The replica in this process, if there is one.
     replica: Option<Arc<dyn LocalReplica>>,
+    /// What the nodes report, in a process without a replica.
+    status: Option<watch::Receiver<ShardStatus>>,
     access: Arc<ClusterAccess>,
     metrics: Arc<ShardMetrics>,
     spare_relays: Arc<SpareRelays>,
@@ -119,7 +122,19 @@ impl ShardClient {
         access: Arc<ClusterAccess>,
     ) -> Self {
         let metrics = Arc::new(ShardMetrics::new(shard));
-        Self { shard, route, replica, access, metrics, spare_relays: Arc::default() }
+        Self { shard, route, replica, status: None, access, metrics, spare_relays: Arc::default() }
+    }
+
+    /// Lets a process without a replica use what the shard's nodes have reported.
+    #[must_use]
+    pub fn informed_by(self, status: watch::Receiver<ShardStatus>) -> Self {
+        Self { status: Some(status), ..self }
+    }
+
+    /// Whether the shard is known to have no volume with `@` in its name. Needs no leader.
+    pub(crate) fn excludes_at_names(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.excludes_at_names())
+            || self.status.as_ref().is_some_and(|status| status.borrow().excludes_at_names)
     }
 
     pub(crate) const fn id(&self) -> ShardId {

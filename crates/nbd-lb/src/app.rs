@@ -266,7 +266,8 @@ fn front(config: &Config, finder: &Finder, shutdown: &Shutdown) -> Front {
         shutdown: shutdown.clone(),
     });
     let shards = config.cluster.shard_map().shards().filter_map(|(shard, _)| {
-        let client = ShardClient::new(shard, finder.route(shard)?, None, Arc::clone(&access));
+        let client = ShardClient::new(shard, finder.route(shard)?, None, Arc::clone(&access))
+            .informed_by(finder.status(shard)?);
         if access.cluster.security().has_tls() {
             tasks::spawn(prepare_failovers(&client, finder.status(shard)?));
         }

@@ -129,6 +129,7 @@ mod tests {
             contacts: 3,
             streams,
             candidates: vec![],
+            excludes_at_names: false,
         }
     }
 

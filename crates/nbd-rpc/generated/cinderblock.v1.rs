@@ -1603,6 +1603,9 @@ pub struct ShardView {
     /// The members as of the node's last applied entry, ordered by id.
     #[prost(message, repeated, tag = "5")]
     pub members: ::prost::alloc::vec::Vec<ShardMember>,
+    /// No volume of the shard has `@` in its name, and none can get such a name. False if unknown.
+    #[prost(bool, tag = "6")]
+    pub excludes_at_names: bool,
 }
 /// A replica and how to reach it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

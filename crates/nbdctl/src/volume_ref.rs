@@ -169,8 +169,14 @@ pub(crate) async fn find(
 ) -> Result<Existence, Failure> {
     let settings = Settings::load(api_flags)?;
     let tls = crate::nbd_address::certificates(&settings)?;
-    let volume = find_volume(settings, nbd, tls.as_ref(), export, leader_timeout).await?;
     let query = SnapshotQuery::new(nbd, tls.as_ref(), export);
+    // The control API would wait for the shard of the whole name, which a snapshot does not need.
+    if let Some(query) = &query
+        && let Ok(Some(snapshot)) = query.find(Duration::ZERO).await
+    {
+        return Ok(Existence::Exists(snapshot));
+    }
+    let volume = find_volume(settings, nbd, tls.as_ref(), export, leader_timeout).await?;
     let Some(query) = query.filter(|_| !matches!(volume, Existence::Exists(_))) else {
         return Ok(volume);
     };

@@ -55,6 +55,8 @@ pub struct View {
     /// The node itself leads and serves requests.
     pub serving: bool,
     pub members: Vec<MemberAddress>,
+    /// The node knows that no volume of the shard has or can get `@` in its name.
+    pub excludes_at_names: bool,
 }
 
 /// The contacts of one shard, and the route derived from their views.
@@ -65,6 +67,7 @@ pub struct Routes {
     route: Route,
     /// The highest [recovery number](Term::recovery) that any view has had.
     recovery: u64,
+    excludes_at_names: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -89,7 +92,7 @@ impl Routes {
     pub fn new(configured: impl IntoIterator<Item = String>) -> Self {
         let contact = || Contact { configured: true, ..Contact::default() };
         let contacts = configured.into_iter().map(|address| (address, contact())).collect();
-        Self { contacts, route: Route::default(), recovery: 0 }
+        Self { contacts, route: Route::default(), recovery: 0, excludes_at_names: false }
     }
 
     /// Replaces the configured contacts. A former one stays as long as a view reports it, so that
@@ -123,6 +126,12 @@ impl Routes {
     pub fn is_confirmed(&self) -> bool {
         let leader = self.route.leader.as_ref();
         leader.is_some_and(|leader| self.reports_serving(leader.replica) == Some(true))
+    }
+
+    /// Whether no volume of the shard has `@` in its name. The set of such names only shrinks, so
+    /// the answer stays valid while the shard is down.
+    pub(super) const fn excludes_at_names(&self) -> bool {
+        self.excludes_at_names
     }
 
     /// The nodes with an open stream. Followers campaign in this order: by their replica ids.
@@ -177,6 +186,12 @@ impl Routes {
 
     fn update(&mut self) {
         self.route = self.decide();
+        // A leader may take the knowledge back: a recovery can restore a deleted volume.
+        let views = || self.open().map(|(_, view)| view).filter(|view| self.is_current(view.term));
+        self.excludes_at_names = match views().filter(|it| it.serving).max_by_key(|it| it.term) {
+            Some(leader) => leader.excludes_at_names,
+            None => self.excludes_at_names || views().any(|view| view.excludes_at_names),
+        };
         self.prune_contacts();
         debug_assert!(self.contacts.len() <= CONTACTS_MAX.max(self.configured_count()));
     }

@@ -152,7 +152,7 @@ pub(super) async fn find<'a>(
         // A device would conclude that its volume was deleted, and fail for good.
         Access::ReadOnly | Access::Single(_) => OTHER_SHARD,
     })?;
-    if target.volume.contains('@') && has_snapshots(shard).await? {
+    if target.volume.contains('@') && (shard.excludes_at_names() || has_snapshots(shard).await?) {
         // The new volume would hide a snapshot, and a mistyped name would read as zeroes.
         return Err(missing);
     }

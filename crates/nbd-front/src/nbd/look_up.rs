@@ -33,6 +33,10 @@ pub(super) async fn look_up<'a>(front: &'a Front, name: &str) -> Result<Lookup<'
     let Some(home) = front.shards.get(&shard_of(name.as_bytes(), front.shard_count)) else {
         return Ok(search_clone(front, name).await);
     };
+    // Such a name usually means a volume of another shard, which must not depend on this one.
+    if name.contains('@') && home.excludes_at_names() {
+        return Ok(Lookup::Free(home));
+    }
     let stopped = |GroupStopped| ExportRefusal::Shutdown;
     let (shard, described) = match home.describe(name).await.map_err(stopped)? {
         Described::Redirect(clone) => {

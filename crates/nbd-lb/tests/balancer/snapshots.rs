@@ -1,12 +1,15 @@
 //! Clients of snapshots, and clients of volumes that are rolled back.
 
+use std::num::NonZeroU32;
+
+use nbd_model::{ShardId, shard_of};
 use nbd_proto::NbdError;
 use nbd_proto::constants::TransmissionFlags;
 use nbd_proto::constants::option_reply::{ERR_POLICY, ERR_UNKNOWN};
 use nbd_testkit::{ClientError, Cluster, NbdClient, Snapshots, Target, list_exports};
 
 use crate::endpoint::Endpoint;
-use crate::support::{start, wait_until};
+use crate::support::{Balancer, start, toml, wait_until};
 
 const SIZE: u64 = 1 << 20;
 
@@ -133,4 +136,33 @@ fn no_client_reads_across_a_rollback() {
     replaying.connect(device).unwrap().write(0, &[4; 4096]).unwrap();
     snapshots.roll_back("v", "monday");
     assert_refused(&replaying.target(), &format!("{device},resume"), ERR_POLICY, "lost its right");
+}
+
+// Bug: the front end waited for the shard of the whole name, which could have such a volume.
+#[test]
+fn readers_and_single_writers_need_only_the_shard_of_their_volume() {
+    let shards: [&[&str]; 2] = [&["nbd-1-1"], &["nbd-1-1", "nbd-1-2"]];
+    let mut cluster = start(Cluster::builder().shards(&shards).default_size("1MiB"));
+    let suffixes = ["ro", "monday", "monday@ro", "single:0000000000000000000000000000000a"];
+    let shard = |name: &str| shard_of(name.as_bytes(), NonZeroU32::new(2).unwrap()).0;
+    let fits = |name: &String| {
+        let mut exports = suffixes.iter().chain(&["tuesday"]).map(|it| format!("{name}@{it}"));
+        shard(name) == 0 && exports.all(|export| shard(&export) == 1)
+    };
+    let name = (0..10_000).map(|number| format!("v{number}")).find(fits).unwrap();
+    let (balancer, snapshots) = (Balancer::of(&toml(&cluster)), Snapshots::of(&cluster));
+    let mut writer = cluster.at(0).connect(&name).unwrap();
+    writer.write(0, &[1; 4096]).unwrap();
+    writer.disconnect().unwrap();
+    snapshots.create(&name, "monday");
+    wait_until("the shard to report its names", || balancer.status(ShardId(1)).excludes_at_names);
+
+    // The remaining node has a replica of shard 1, but no majority.
+    cluster.at_mut(1).kill_9();
+    for server in [balancer.target(), cluster.at(0).target()] {
+        for export in suffixes.map(|suffix| format!("{name}@{suffix}")) {
+            assert_eq!(server.connect(&export).unwrap().read(0, 4096).unwrap(), [1; 4096]);
+        }
+        assert_refused(&server, &format!("{name}@tuesday"), ERR_UNKNOWN, "has no snapshot");
+    }
 }

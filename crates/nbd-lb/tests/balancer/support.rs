@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Parser as _;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_front::Route;
+use nbd_front::finder::ShardStatus;
 use nbd_lb::{Args, Config, LoadBalancer};
 use nbd_model::ShardId;
 use nbd_service::ClusterConfig;
@@ -62,6 +63,10 @@ impl Balancer {
 
     fn balancer(&self) -> &LoadBalancer {
         self.balancer.as_ref().unwrap()
+    }
+
+    pub(crate) fn status(&self, shard: ShardId) -> ShardStatus {
+        self.balancer().finder().status(shard).unwrap().borrow().clone()
     }
 
     /// Waits for a route that satisfies `holds`.

@@ -215,6 +215,10 @@ impl LocalReplica for HostedShard {
         Box::pin(self.describe(name))
     }
 
+    fn excludes_at_names(&self) -> bool {
+        self.group.reader().excludes_at_names()
+    }
+
     fn describe_snapshot<'a>(
         &'a self,
         volume: VolumeId,

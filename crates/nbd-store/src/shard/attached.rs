@@ -1,6 +1,6 @@
 //! Queries about what a session has attached: a volume on one of its branches, or a snapshot.
 
-use nbd_model::{SessionId, SnapshotName, VolumeId};
+use nbd_model::{FormatLevel, SessionId, SnapshotName, VolumeId};
 
 use super::reader::ShardReader;
 
@@ -18,6 +18,17 @@ impl ShardReader {
     #[must_use]
     pub fn is_on_branch(&self, id: VolumeId, branch: VolumeId) -> bool {
         self.shard.state.read().target(id).is_some_and(|(target, _)| target.branch == branch)
+    }
+
+    /// Whether no volume has `@` in its name, and none can get such a name. Only a voter knows: a
+    /// joining replica has the shard's format level before it has the volumes.
+    #[must_use]
+    pub fn excludes_at_names(&self) -> bool {
+        let state = self.shard.state.read();
+        let members = &state.metadata.members;
+        state.replica.is_some_and(|me| members.membership.is_voter(me))
+            && members.level >= FormatLevel::SNAPSHOTS
+            && !state.metadata.volumes.has_at_names()
     }
 
     /// The name under which clients attach the volume or snapshot `id`.

@@ -27,6 +27,8 @@ pub(crate) struct Volumes {
     origins: Origins,
     /// The total size of all volumes.
     provisioned_bytes: u64,
+    /// The number of volumes with `@` in their names.
+    at_names: usize,
     /// The volumes that changed since the last freeze.
     changed: BTreeSet<VolumeId>,
 }
@@ -103,6 +105,11 @@ impl Volumes {
         self.provisioned_bytes
     }
 
+    /// Whether a volume has `@` in its name.
+    pub(crate) const fn has_at_names(&self) -> bool {
+        self.at_names > 0
+    }
+
     /// All volumes, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &VolumeInfo> {
         self.by_id.values()
@@ -146,6 +153,7 @@ impl Volumes {
         }
         self.provisioned_bytes += info.size;
         self.by_name.insert(Arc::clone(&info.name), info.id);
+        self.at_names += usize::from(info.name.contains('@'));
         if info.key != 0 {
             self.by_key.insert(info.key, info.id);
         }
@@ -196,6 +204,7 @@ impl Volumes {
         let info = self.by_id.remove(&id)?;
         self.origins.remove(&info);
         self.by_name.remove(&info.name);
+        self.at_names -= usize::from(info.name.contains('@'));
         self.by_key.remove(&info.key);
         self.held.remove(&id);
         self.schedules.remove(&id);

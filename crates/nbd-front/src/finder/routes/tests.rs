@@ -23,6 +23,7 @@ pub(crate) fn view(n: u64, term: u64, leader: Option<u64>) -> View {
         leader: leader.map(member),
         serving: leader == Some(n),
         members,
+        excludes_at_names: false,
     }
 }
 
@@ -398,4 +399,16 @@ fn the_candidates_are_the_reachable_nodes_as_a_later_route_names_them() {
     routes.lost(&address(1));
     let callee = |n| to(2, n, &address(n)).leader.unwrap().to_callee();
     assert_eq!(routes.candidates(), [callee(2), callee(3)]);
+}
+
+#[test]
+fn only_a_leader_takes_back_that_no_name_has_an_at_sign() {
+    let mut routes = Routes::new((1..=3).map(address));
+    routes.record_view(&address(2), view(2, 2, None));
+    assert!(!routes.excludes_at_names());
+    routes.record_view(&address(1), View { excludes_at_names: true, ..view(1, 2, None) });
+    routes.lost(&address(1));
+    assert!(routes.excludes_at_names(), "a voter has said so, and the shard is down");
+    routes.record_view(&address(2), view(2, 3, Some(2)));
+    assert!(!routes.excludes_at_names());
 }

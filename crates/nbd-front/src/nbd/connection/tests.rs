@@ -106,6 +106,10 @@ impl LocalReplica for Leader {
         })
     }
 
+    fn excludes_at_names(&self) -> bool {
+        false
+    }
+
     fn describe_snapshot<'a>(
         &'a self,
         _: VolumeId,

@@ -123,6 +123,7 @@ impl Watcher {
             leader,
             serving: route.serving,
             members: members(&reader.membership(), &replicas),
+            excludes_at_names: reader.excludes_at_names(),
         }
     }
 }

@@ -31,6 +31,21 @@ async fn volumes_with_an_at_sign_are_created_below_the_level_of_snapshots_and_co
     leader.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_excludes_names_with_an_at_sign_once_the_last_one_is_deleted() {
+    let leader = Leader::start().await;
+    let reader = leader.hosted.group.reader().clone();
+    assert!(!reader.excludes_at_names(), "the format level still allows such names");
+    leader.shard.run(&command::encode_create_volume("vol@ro", 8192, "").unwrap()).await.unwrap();
+    leader.raise_to(FormatLevel::SNAPSHOTS).await;
+    assert!(!reader.excludes_at_names());
+    let volume = leader.shard.describe("vol@ro").await.unwrap().volume().unwrap().id;
+    leader.hosted.group.run(command::encode_delete_volume(volume, false)).await.unwrap();
+    assert!(reader.excludes_at_names());
+    drop(reader);
+    leader.stop().await;
+}
+
 // Goal: a load balancer of an earlier release cannot hide a snapshot behind a new volume.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_front_end_creates_a_volume_with_the_name_of_a_snapshot() {
