@@ -82,8 +82,12 @@ pub(crate) async fn attach(
 
 /// Whether the faults of the scenario can explain a failed request.
 pub(crate) fn is_expected_error(scenario: &Scenario, error: &Error) -> bool {
-    let lacks_space = scenario.profile == Profile::FullDisks || scenario.has_small_disk();
-    matches!(error, Error::Lost(_)) || lacks_space && error.nbd_error() == Some(NbdError::NoSpc)
+    matches!(error, Error::Lost(_))
+        || may_lack_space(scenario) && error.nbd_error() == Some(NbdError::NoSpc)
+}
+
+fn may_lack_space(scenario: &Scenario) -> bool {
+    scenario.profile == Profile::FullDisks || scenario.has_small_disk()
 }
 
 /// A client of the one long-lived volume of a shard.
@@ -189,9 +193,15 @@ impl Client {
         }
         let (offset, len) = byte_range(&sectors);
         let kind = if self.only_writes { 0 } else { rng.random_range(0..24) };
+        // On a full disk, a trim may keep the blocks that it covers only in part.
+        let mut optional = None;
         let (command, action) = match kind {
             0..10 => (Command::Write { offset, len }, Action::Write(sectors.clone())),
-            10 => (Command::Trim { offset, len }, Action::Zero(trimmed(&sectors, VOLUME_SECTORS))),
+            10 if may_lack_space(&self.records.scenario) => {
+                optional = Some(self.begin(Action::Zero(sectors.clone())));
+                (Command::Trim { offset, len }, Action::Zero(trimmed(&sectors, VOLUME_SECTORS)))
+            }
+            10 => (Command::Trim { offset, len }, Action::Zero(sectors.clone())),
             11 => {
                 let command = Command::WriteZeroes { offset, len, no_hole: rng.random() };
                 (command, Action::Zero(sectors.clone()))
@@ -213,17 +223,24 @@ impl Client {
             content::fill(&mut payload, operation.value(), self.stamp(), sectors.start);
         }
         let result = connection.request(command, payload.freeze(), Vec::new()).await;
+        // Fencing leaves a completed operation as it is.
+        let fence = move |records: &Records| {
+            optional.into_iter().chain([operation]).for_each(|it| records.history.lock().fence(it));
+        };
         match &result {
-            Ok(_) => self.records.history.lock().complete(operation, Vec::new()),
+            Ok(_) => {
+                self.records.history.lock().complete(operation, Vec::new());
+                fence(&self.records);
+            }
             Err(Error::Lost(_)) => {
                 let records = Arc::clone(&self.records);
                 tokio::spawn(async move {
                     sleep(LATE_EFFECT_MAX).await;
-                    records.history.lock().fence(operation);
+                    fence(&records);
                 });
             }
             // A part of a failed write may have taken effect, but nothing may follow the reply.
-            Err(_) => self.records.history.lock().fence(operation),
+            Err(_) => fence(&self.records),
         }
         result.map(drop)
     }

@@ -49,6 +49,8 @@ pub struct LoadOptions {
     pub shared_sectors: usize,
     /// Maximum number of requests per second for each thread.
     pub pace: u32,
+    /// Trims cover only whole blocks, for releases in which a trim keeps partly covered blocks.
+    pub aligns_trims: bool,
     /// Seed for the threads' random choices.
     pub seed: u64,
 }
@@ -62,6 +64,7 @@ impl Default for LoadOptions {
             region_bytes: 2 << 20,
             shared_sectors: 48,
             pace: 400,
+            aligns_trims: false,
             seed: 1,
         }
     }

@@ -6,6 +6,7 @@
 //! - [`attachments`]: the registry of all attachments and their I/O totals.
 //! - [`read`]: reads under the leader's lease or after a barrier.
 //! - [`space`]: reserves disk space for mutations.
+//! - [`trim`]: zeroes the partly covered blocks of a trim.
 //! - [`snapshot_command`]: proposes the commands that take snapshots.
 //! - [`expiry`]: closes sessions whose front end never returns.
 //! - [`writers`]: decides when a silent single writer must yield.
@@ -16,6 +17,7 @@ mod local_attachment;
 pub(crate) mod read;
 mod snapshot_command;
 mod space;
+mod trim;
 mod writers;
 
 use std::fmt;

@@ -112,17 +112,12 @@ impl Writer {
         let (offset, len) = ((first * SECTOR) as u64, (sectors * SECTOR) as u64);
         let kind = self.rng.random_range(0..12);
         let version = if kind < 10 { number } else { ZERO };
-        let mut change = Change { number, first, end, version };
+        let change = Change { number, first, end, version };
         let sent = match kind {
             0..10 => {
                 client.send(&Command::Write { offset, len }, &self.content(first, end, number))
             }
-            10 => {
-                // A trim discards only whole 4 KiB blocks. Partial blocks keep their data.
-                change.first = first.next_multiple_of(8);
-                change.end = (end / 8 * 8).max(change.first);
-                client.send(&Command::Trim { offset, len }, &[])
-            }
+            10 => client.send(&Command::Trim { offset, len }, &[]),
             _ => {
                 let no_hole = self.rng.random();
                 client.send(&Command::WriteZeroes { offset, len, no_hole }, &[])

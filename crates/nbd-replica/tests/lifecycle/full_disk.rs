@@ -141,6 +141,13 @@ fn a_full_disk_refuses_only_new_allocations() {
     assert!(filler.fill() < 64, "a full disk accepted new chunks");
     // Zeroing and reading need no space.
     filler.client.write_zeroes(120 * MIB, MIB, false).unwrap();
+    // A trim zeroes its edges if they have space, and succeeds even if they have none.
+    filler.client.trim(PATCH.start as u64, PATCH.len() as u64).unwrap();
+    filler.chunks[0].as_mut().unwrap().patch = 0;
+    for chunk in 1900..1903 {
+        filler.client.trim((chunk * CHUNK_BYTES + PATCH.start) as u64, MIB).unwrap();
+    }
+    filler.check();
     assert_eq!(health(cluster.node())["status"], "ok");
 
     // Restart cleanly, then crash, while the disk is full.

@@ -55,6 +55,30 @@ impl Writer {
     }
 }
 
+// Bug: a trim kept the blocks that it covered only in part, so nbdfuse punched incomplete holes.
+#[test]
+fn a_trim_zeroes_its_whole_range_in_volumes_and_clones() {
+    const SIZE: usize = (256 << 10) + 1536;
+    let cluster = crate::cluster();
+    let api = Snapshots::of(&cluster);
+    api.create_volume("volume", SIZE as u64);
+    cluster.at(0).connect("volume").unwrap().write(0, &vec![7; SIZE]).unwrap();
+    api.create("volume", "full");
+    api.clone_volume("volume@full", "clone");
+    let ranges = [1024..9216, 12_300..12_307, 16_384..16_896, 65_000..200_000, SIZE - 700..SIZE];
+    for (at, export) in [(cluster.wait_leader(), "volume"), (cluster.followers()[0], "clone")] {
+        let (mut client, mut expected) = (cluster.at(at).connect(export).unwrap(), vec![7; SIZE]);
+        for range in ranges.clone() {
+            client.trim(range.start as u64, range.len() as u64).unwrap();
+            expected[range.clone()].fill(0);
+            assert!(client.read(0, SIZE).unwrap() == expected, "{export}: {range:?}");
+        }
+        assert!(client.block_status(4096, 4096).unwrap()[0].hole, "whole blocks are freed");
+    }
+    assert!(cluster.at(0).connect("volume@full").unwrap().read(0, SIZE).unwrap() == vec![7; SIZE]);
+    cluster.wait_until_equal();
+}
+
 #[test]
 fn a_wiped_replica_gets_all_snapshots_and_repairs_their_blocks() {
     // The limit makes the resync last for several rounds of the writer.

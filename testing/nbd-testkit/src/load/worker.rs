@@ -28,7 +28,7 @@ const ATTACH_MAX: Duration = Duration::from_secs(3);
 /// Share of requests that go to the shared region.
 const SHARED_PER_MILLE: u32 = 250;
 
-/// Sectors per block. A trim does not change blocks that it covers only partly.
+/// Sectors per block.
 const BLOCK_SECTORS: usize = 8;
 
 /// Maximum length of a trim or write-zeroes: 512 KiB, which spans several chunks.
@@ -236,21 +236,23 @@ impl Worker {
     }
 
     fn send_zeroes(&mut self) -> Result<(), StepError> {
-        let sectors = self.choose(self.result.region.len(), ZEROED_SECTORS_MAX);
+        let mut sectors = self.choose(self.result.region.len(), ZEROED_SECTORS_MAX);
+        let is_trim = self.random.random_bool(0.5);
+        if is_trim && self.shared.options.aligns_trims {
+            let start = sectors.start / BLOCK_SECTORS * BLOCK_SECTORS;
+            sectors = start..sectors.end.next_multiple_of(BLOCK_SECTORS);
+        }
         if self.result.region.is_busy(sectors.clone()) {
             return Ok(());
         }
         let (offset, len) = self.bytes_at(&sectors);
-        let (command, changed) = if self.random.random_bool(0.5) {
-            let start = sectors.start.next_multiple_of(BLOCK_SECTORS);
-            let end = (sectors.end / BLOCK_SECTORS * BLOCK_SECTORS).max(start);
-            (Command::Trim { offset, len }, start..end)
+        let command = if is_trim {
+            Command::Trim { offset, len }
         } else {
-            let no_hole = self.random.random();
-            (Command::WriteZeroes { offset, len, no_hole }, sectors)
+            Command::WriteZeroes { offset, len, no_hole: self.random.random() }
         };
-        self.result.region.begin(changed.clone(), ZERO);
-        self.transmit(InFlightRequest::Mutation(changed), &command, &[])
+        self.result.region.begin(sectors.clone(), ZERO);
+        self.transmit(InFlightRequest::Mutation(sectors), &command, &[])
     }
 
     fn transmit(

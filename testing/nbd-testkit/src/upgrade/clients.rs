@@ -48,6 +48,7 @@ impl Clients {
                 idle.push((replies, client.expect("attach an idle client")));
             }
         }
+        let options = LoadOptions { aligns_trims: true, ..options };
         Self { load: Load::start(&targets, options), targets, idle, fill: 0 }
     }
 

@@ -17,10 +17,10 @@ use nbd_session::{Query, QueryId};
 use tokio::sync::mpsc;
 use tracing::error;
 
-use super::HostedShard;
 use super::attachments::AttachmentGuard;
 use super::read::{CachedRead, FinishedRead, LocalQuery, QueryError, ReadTarget};
 use super::space::ExactReservation;
+use super::{HostedShard, trim};
 use crate::group::attachment::{Attachment, InFlightRequest};
 use crate::group::clock;
 use crate::group::handle::ReadPermit;
@@ -120,7 +120,7 @@ impl HostedAttachment {
             trace,
         };
         if let Some(reservation) = reservation {
-            return self.propose_reserved(bytes, mutation(Box::new(reservation))).await;
+            return self.propose_reserved(header, mutation(Box::new(reservation))).await;
         }
         self.reserve_later(*header, mutation(Box::new(())), is_throttled);
         Ok(())
@@ -180,7 +180,7 @@ impl HostedAttachment {
             self.reserve_later(header, unreserved, false);
             return Ok(());
         }
-        self.propose_reserved(written_bytes(&header), reserved).await
+        self.propose_reserved(&header, reserved).await
     }
 
     /// Verifies a mutation that may have waited in memory for a long time. No follower would store
@@ -198,10 +198,15 @@ impl HostedAttachment {
 
     async fn propose_reserved(
         &self,
-        bytes: u64,
+        header: &CommandHeader,
         reserved: ReservedMutation,
     ) -> Result<(), GroupStopped> {
         let ReservedMutation { seq, command, share, reservation, arrived_ns, trace } = reserved;
+        let keeps_edges =
+            || reservation.downcast_ref::<ExactReservation>().is_some_and(|it| it.keeps_edges);
+        let zeroes_edges = trim::has_edges(header) && !keeps_edges();
+        let command = if zeroes_edges { trim::with_zeroed_edges(header) } else { command };
+        let bytes = written_bytes(header);
         let in_flight = InFlightRequest::begin(self.attachment(), Timestamp(arrived_ns));
         let reservation =
             MutationReservation { _share: share, _space: reservation, in_flight, bytes, trace };

@@ -13,6 +13,7 @@ use nbd_store::{
 };
 use tracing::error;
 
+use super::trim;
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::space::fence::Ticket;
 use crate::disk::space::shard::ShardSpace;
@@ -35,10 +36,15 @@ pub(super) struct ExactReservation {
     _space: SpaceReservation,
     /// Must be checked when the mutation is proposed.
     pub(super) ticket: Ticket,
+    /// The disk has no space to zero the partly covered blocks of this trim.
+    pub(super) keeps_edges: bool,
 }
 
 const fn reservation_kind(header: &CommandHeader) -> ReservationKind {
     match header.kind {
+        CommandKind::Trim if trim::has_edges(header) => {
+            ReservationKind::WriteZeroes { no_hole: false }
+        }
         CommandKind::Trim => ReservationKind::Trim,
         CommandKind::WriteZeroes => ReservationKind::WriteZeroes { no_hole: header.no_hole },
         _ => ReservationKind::Write,
@@ -86,8 +92,14 @@ impl SpaceReservations {
     ) -> Result<ExactReservation, RequestFailure> {
         let (volume, range) = (header.volume, (header.offset, header.length));
         let ticket = shard.snapshots.ticket(volume).await;
-        let space = self.reserve_range(shard, reader, volume, range, reservation_kind(header));
-        Ok(ExactReservation { _space: space.await?, ticket })
+        let reserve = |kind| self.reserve_range(shard, reader, volume, range, kind);
+        let mut space = reserve(reservation_kind(header)).await;
+        // Users trim to free space, so the edges must not make a trim fail.
+        let keeps_edges = trim::has_edges(header) && matches!(space, Err(RequestFailure::NoSpace));
+        if keeps_edges {
+            space = reserve(ReservationKind::Trim).await;
+        }
+        Ok(ExactReservation { _space: space?, ticket, keeps_edges })
     }
 
     /// Like [`Self::reserve`], for any change of `len` bytes at `offset`. The caller must hold back

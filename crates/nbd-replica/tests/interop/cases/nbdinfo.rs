@@ -122,7 +122,7 @@ fn the_map_distinguishes_holes_zeroes_and_data() {
     let cluster = cluster("4MiB");
     let mut client = cluster.front().connect("volume").unwrap();
     client.write(0, &vec![1; 512 << 10]).unwrap();
-    // A trim skips partially covered blocks. Write-zeroes is exact to the byte.
+    // Partly covered blocks stay data.
     client.trim(5 * KIB, 12 * KIB).unwrap();
     client.write_zeroes(64 * KIB, 64 * KIB, false).unwrap();
     client.write_zeroes(200 * KIB, 8 * KIB, true).unwrap();
