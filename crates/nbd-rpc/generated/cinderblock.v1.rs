@@ -1755,7 +1755,8 @@ pub mod session_client {
         /// volume, opens the session of a reader or a single writer, closes a session, or ends the
         /// sessions of a node. These commands are rejected as bad, and are not proposed: a volume whose
         /// name belongs to another shard, a volume with `@` in its name from format level 4 on, and a
-        /// command above the shard's format level.
+        /// command above the shard's format level. In the first minutes after a recovery, a new volume is
+        /// rejected as unknown.
         pub fn run(
             &mut self,
             request: impl tonic::IntoRequest<super::RunRequest>,
@@ -1884,7 +1885,8 @@ pub mod session_server {
         /// volume, opens the session of a reader or a single writer, closes a session, or ends the
         /// sessions of a node. These commands are rejected as bad, and are not proposed: a volume whose
         /// name belongs to another shard, a volume with `@` in its name from format level 4 on, and a
-        /// command above the shard's format level.
+        /// command above the shard's format level. In the first minutes after a recovery, a new volume is
+        /// rejected as unknown.
         async fn run(
             &self,
             request: Request<super::RunRequest>,

@@ -31,6 +31,11 @@ const NAME_IN_USE: ExportRefusal = ExportRefusal::Platform(
     "a clone with this name is being created or deleted: try again in a few seconds",
 );
 
+const JUST_RECOVERED: ExportRefusal = ExportRefusal::Missing(
+    "no such volume, and a recent recovery of its shard may have lost it: restore it, or create it \
+     with `nbdctl volume create`",
+);
+
 const BAD_WRITER_ID: ExportRefusal = ExportRefusal::Invalid(
     "expected VOLUME@single:ID or VOLUME@single:ID,resume, where ID has 32 lower-case hexadecimal \
      digits and is not 0",
@@ -236,6 +241,7 @@ pub(super) async fn create(
         }
         Outcome::VolumeExists(volume) | Outcome::VolumeRepeated(volume) => Ok(*volume),
         Outcome::Rejected(Rejection::Redirected) => Err(NAME_IN_USE),
+        Outcome::Rejected(Rejection::UnknownVolume) => Err(JUST_RECOVERED),
         other => {
             warn!(outcome = ?other, "cannot create a volume");
             Err(ExportRefusal::Policy)

@@ -282,6 +282,7 @@ impl<'a> NodeContext<'a> {
         });
         let hosting = Arc::new(HostingContext {
             shard_count: config.cluster.shard_count(),
+            started: tokio::time::Instant::now(),
             reservations: SpaceReservations {
                 space: Arc::clone(space),
                 checkpoints: checkpoints.clone(),

@@ -8,6 +8,7 @@
 //! - [`space`]: reserves disk space for mutations.
 //! - [`trim`]: zeroes the partly covered blocks of a trim.
 //! - [`snapshot_command`]: proposes the commands that take snapshots.
+//! - [`recovered`]: pauses the creation of volumes by attaches after a recovery.
 //! - [`expiry`]: closes sessions whose front end never returns.
 //! - [`writers`]: decides when a silent single writer must yield.
 
@@ -15,6 +16,7 @@ mod attachments;
 mod expiry;
 mod local_attachment;
 pub(crate) mod read;
+mod recovered;
 mod snapshot_command;
 mod space;
 mod trim;
@@ -39,6 +41,7 @@ use nbd_model::{
 use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tracing::warn;
 
 use crate::flatten::Flattens;
@@ -57,6 +60,8 @@ pub(crate) use writers::{SilentWriters, time_silent_writers};
 pub(crate) struct HostingContext {
     /// The number of shards in the whole cluster.
     pub(crate) shard_count: NonZeroU32,
+    /// When this node began to serve.
+    pub(crate) started: Instant,
     pub(crate) reservations: SpaceReservations,
     pub(crate) flattens: Flattens,
     pub(crate) repair: Arc<dyn BlockRepair>,
@@ -148,6 +153,9 @@ impl HostedShard {
             }
             Some(Command::CreateVolume { body, .. }) if may_hide_snapshot(body.name) => {
                 return refused;
+            }
+            Some(Command::CreateVolume { body, .. }) if self.may_have_lost(body.name) => {
+                return Ok(Outcome::Rejected(Rejection::UnknownVolume));
             }
             Some(Command::OpenReader { .. } | Command::OpenWriter(_)) if !has_writers() => {
                 return refused;

@@ -52,6 +52,13 @@ fn wait_until_superseded(node: &NodeProcess) {
     });
 }
 
+/// Asserts that no attach replaces a volume that the recovery has lost with an empty one.
+#[track_caller]
+fn assert_not_created(server: &ServerProcess, name: &str) {
+    let error = server.connect(name).map(drop).unwrap_err();
+    assert!(error.to_string().contains("recent recovery"), "{error}");
+}
+
 fn elections_won(node: &NodeProcess) -> usize {
     let is_win = |line: &&str| line.contains("role changed") && line.contains("Leader");
     node.stderr().lines().filter(is_win).count()
@@ -161,6 +168,7 @@ fn a_lost_majority_that_returns_stops_serving_and_keeps_its_writes() {
     assert!(recover(&cluster, 0, &["--yes"], 3).1.contains("a running node uses"));
     cluster.at_mut(0).kill_9();
     attached.write(0, &[2; 4096]).unwrap();
+    drop(balancer.connect("newest").unwrap());
 
     let before = snapshot(cluster.at(0).data_directory());
     assert!(recover(&cluster, 0, &["--yes"], 3).1.contains("still has a leader"));
@@ -184,6 +192,7 @@ fn a_lost_majority_that_returns_stops_serving_and_keeps_its_writes() {
     for server in [&balancer, cluster.at(1), cluster.at(2)] {
         assert!(server.connect("vol").unwrap().read(0, 4096).unwrap() == [1; 4096]);
     }
+    assert_not_created(&balancer, "newest");
 
     // The old nodes remember the recovery while no recovered node runs.
     (0..3).for_each(|node| cluster.at_mut(node).kill_9());
@@ -203,6 +212,11 @@ fn a_lost_majority_that_returns_stops_serving_and_keeps_its_writes() {
     wait_until_healthy(&control);
     cluster.wait_until_serving();
     cluster.wait_until_equal();
+    // The pause outlasts a restart and a change of the leader, but does not stop an operator.
+    exits(&mut api(&control, "shard transfer 0"), 0);
+    assert_not_created(&balancer, "newest");
+    exits(&mut api(&control, "volume create newest --size 1MiB"), 0);
+    assert_eq!(balancer.connect("newest").unwrap().size(), 1 << 20);
 
     cluster.at_mut(0).kill_9();
     fs::write(cluster.at(0).data_directory().join("log/000000.seg"), "short").unwrap();
