@@ -16,6 +16,10 @@
 //! No request waits for the common half. If that half is exhausted, a request waits for its shard's
 //! quota, where every reply frees memory. A request larger than the quota tries the common half
 //! first, because it would otherwise block the other requests of its shard.
+//!
+//! Overwrites can wait for a full disk indefinitely, and hold all this memory meanwhile. Users must
+//! still be able to copy their data away, so a front end keeps a further quota for each shard's
+//! reads ([`ByteBudget::for_clients`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,6 +29,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 
 /// Requests up to this size use the budget for small requests.
 pub(crate) const SMALL_REQUEST_BYTES_MAX: u64 = 128 << 10;
+
+/// One part in this many of a front end's memory is kept for reads.
+const READS_DIVISOR: u64 = 16;
 
 /// A share of the budget, released on drop.
 #[derive(Debug)]
@@ -58,6 +65,8 @@ impl BytePermit {
 pub struct ByteBudget {
     small: Pool,
     large: Pool,
+    /// Only for reads that find no other memory.
+    reads: Option<Pool>,
 }
 
 /// The budget for one size class of requests.
@@ -114,6 +123,16 @@ impl Pool {
     fn permit(&self, permit: OwnedSemaphorePermit) -> BytePermit {
         BytePermit { permit, waiting: Some(Arc::clone(&self.waiting)) }
     }
+
+    async fn acquire(&self, bytes: u64) -> BytePermit {
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        let _waiting = WaiterGuard(&self.waiting);
+        let share = self.own.permits_for(bytes);
+        match Arc::clone(&self.own.semaphore).acquire_many_owned(share).await {
+            Ok(permit) => self.permit(permit),
+            Err(_) => unreachable!("the budget is never closed"),
+        }
+    }
 }
 
 /// Counts a request as waiting until dropped.
@@ -131,7 +150,7 @@ impl ByteBudget {
     #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         let (small, large) = split(bytes_max);
-        Self { small: Pool::new(small), large: Pool::new(large) }
+        Self { small: Pool::new(small), large: Pool::new(large), reads: None }
     }
 
     /// Divides `bytes_max` among the budgets of `count` shards.
@@ -140,7 +159,17 @@ impl ByteBudget {
         let (small, large) = split(bytes_max);
         let pools = Pool::shared(small, count).zip(Pool::shared(large, count));
         let undivided = is_planted(Fault::ShardsShareMemory).then(|| Self::new(bytes_max));
-        pools.map(move |(small, large)| undivided.clone().unwrap_or(Self { small, large }))
+        pools.map(move |(small, large)| {
+            undivided.clone().unwrap_or(Self { small, large, reads: None })
+        })
+    }
+
+    /// Like [`Self::shared`], but keeps a part of `bytes_max` for the reads of each shard.
+    pub(crate) fn for_clients(bytes_max: u64, count: usize) -> impl Iterator<Item = Self> {
+        let kept = bytes_max / READS_DIVISOR;
+        let each = u32::try_from(kept / count.max(1) as u64).unwrap_or(u32::MAX);
+        let budgets = Self::shared(bytes_max - kept, count);
+        budgets.map(move |budget| Self { reads: Some(Pool::new(each)), ..budget })
     }
 
     const fn pool(&self, bytes: u64) -> &Pool {
@@ -180,13 +209,16 @@ impl ByteBudget {
 
     /// Acquires `bytes` from the guaranteed quota. Waiters are served in FIFO order.
     pub async fn acquire(&self, bytes: u64) -> BytePermit {
-        let pool = self.pool(bytes);
-        pool.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waiting = WaiterGuard(&pool.waiting);
-        let share = pool.own.permits_for(bytes);
-        match Arc::clone(&pool.own.semaphore).acquire_many_owned(share).await {
-            Ok(permit) => pool.permit(permit),
-            Err(_) => unreachable!("the budget is never closed"),
+        self.pool(bytes).acquire(bytes).await
+    }
+
+    /// Like [`Self::acquire`], but takes the quota for reads if that is free first.
+    pub(crate) async fn acquire_for_read(&self, bytes: u64) -> BytePermit {
+        let Some(reads) = &self.reads else { return self.acquire(bytes).await };
+        tokio::select! {
+            biased;
+            permit = self.acquire(bytes) => permit,
+            permit = reads.acquire(bytes) => permit,
         }
     }
 }

@@ -90,7 +90,7 @@ impl Front {
         request_bytes_max: u64,
         shutdown: Shutdown,
     ) -> Self {
-        let budgets = ByteBudget::shared(request_bytes_max, shards.len());
+        let budgets = ByteBudget::for_clients(request_bytes_max, shards.len());
         let budgets = shards.keys().copied().zip(budgets).collect();
         let handover = HandOffController::new(&shutdown);
         Self {

@@ -552,7 +552,12 @@ impl Connection {
                 Some(permit) => Some(permit),
                 None => {
                     let budget = self.budget.clone();
-                    let permit = Box::pin(async move { budget.acquire(bytes).await });
+                    let permit = Box::pin(async move {
+                        match mutations {
+                            0 => budget.acquire_for_read(bytes).await,
+                            _ => budget.acquire(bytes).await,
+                        }
+                    });
                     self.stage = Stage::Budget { request, permit };
                     return Ok(false);
                 }

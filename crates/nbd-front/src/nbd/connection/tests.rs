@@ -492,7 +492,11 @@ async fn requests_that_wait_when_the_server_stops_get_no_answer() {
         let mut fixture = Fixture::new(replies).await;
         fixture.write().await;
         fixture.wait_for_mutations(1).await;
-        let memory = fixture.hold_memory();
+        let mut memory = fixture.hold_memory();
+        let for_read = || fixture.front.budgets[&SHARD].acquire_for_read(128 << 10);
+        while let Ok(permit) = tokio::time::timeout(Duration::ZERO, for_read()).await {
+            memory.push(permit);
+        }
         fixture.send(Command::Read { offset: 0, len: 4096, dont_fragment: false }).await;
         fixture.write().await;
         fixture.settle().await;

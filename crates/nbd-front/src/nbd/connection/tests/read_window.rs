@@ -6,7 +6,7 @@ use super::*;
 
 const MIB: u64 = 1 << 20;
 
-/// Sends many reads of `len` bytes, while other clients hold `held_mib` of the shard's 36 MiB for
+/// Sends many reads of `len` bytes, while other clients hold `held_mib` of the shard's 34 MiB for
 /// large requests. Asserts that exactly `expected` reads reach the leader.
 async fn assert_in_flight(len: u64, held_mib: usize, expected: usize) {
     let mut fixture = Fixture::new(ReplyStyle::Simple).await;
@@ -49,4 +49,22 @@ async fn a_client_with_unread_replies_keeps_the_narrow_window() {
     fixture.send(Command::Read { offset: CACHED_OFFSET, len: MIB / 8, dont_fragment: false }).await;
     in_time(fixture.client.peek(&mut [0])).await.unwrap();
     assert_reads_reach_leader(&mut fixture, MIB, 2).await;
+}
+
+// Bug: overwrites that waited for a full disk held all memory, so nobody could copy the data away.
+#[tokio::test]
+async fn reads_continue_while_writes_hold_all_their_memory() {
+    for (len, expected) in [(MIB / 8, 16), (MIB, 2), (8 * MIB, 1)] {
+        let mut fixture = Fixture::new(ReplyStyle::Simple).await;
+        let budget = fixture.front.budgets[&SHARD].clone();
+        let take_all = |bytes| Vec::from_iter(std::iter::from_fn(|| budget.try_acquire(bytes)));
+        let _held = [take_all(MIB), take_all(MIB / 8)];
+        let [large, small] = [MIB, MIB / 8].map(|bytes| budget.acquire(bytes));
+        tokio::select! {
+            biased;
+            _ = large => panic!("a large write got memory"),
+            _ = small => panic!("a small write got memory"),
+            () = assert_reads_reach_leader(&mut fixture, len, expected) => {}
+        }
+    }
 }
