@@ -99,9 +99,15 @@ pub struct Tuning {
     pub log_retention_bytes: ByteSize,
 
     /// How the leader confirms reads. `lease` answers locally while the leader holds a lease.
-    /// `quorum` asks a majority for each read, and needs no clocks. Use `quorum` in virtual
-    /// machines that are paused or live-migrated. Nodes can be switched one at a time.
-    #[arg(long, env = "NBD_READ_MODE", default_value = "lease", value_name = "lease|quorum")]
+    /// `quorum` asks a majority for each read, and needs no clocks. `exclusive` uses the lease only
+    /// for single writers and readers of snapshots. Use `quorum` or `exclusive` in virtual machines
+    /// that are paused or live-migrated. Nodes can be switched one at a time.
+    #[arg(
+        long,
+        env = "NBD_READ_MODE",
+        default_value = "lease",
+        value_name = "lease|exclusive|quorum"
+    )]
     pub read_mode: ReadModeArg,
 
     /// Maximum rate at which new or lagging replicas copy data to catch up. At least 1MiB.
@@ -205,6 +211,8 @@ impl Tuning {
 pub enum ReadModeArg {
     /// Answer locally while the leader holds a lease.
     Lease,
+    /// Use the lease only for single writers and readers of snapshots.
+    Exclusive,
     /// Ask a majority for each read.
     Quorum,
 }
@@ -212,7 +220,7 @@ pub enum ReadModeArg {
 impl From<ReadModeArg> for nbd_consensus::ReadMode {
     fn from(mode: ReadModeArg) -> Self {
         match mode {
-            ReadModeArg::Lease => Self::Lease,
+            ReadModeArg::Lease | ReadModeArg::Exclusive => Self::Lease,
             ReadModeArg::Quorum => Self::Quorum,
         }
     }
@@ -222,6 +230,7 @@ impl fmt::Display for ReadModeArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Lease => "lease",
+            Self::Exclusive => "exclusive",
             Self::Quorum => "quorum",
         })
     }

@@ -149,6 +149,19 @@ impl History {
         }
     }
 
+    /// Lets a read return older data, back to the last write that its client had completed.
+    pub fn allow_stale(&mut self, read: OperationId) {
+        let Operation { client, asked, .. } = self.operations[read.0];
+        let own_writes = self.operations.iter().filter_map(|it| match (&it.action, it.end) {
+            (Action::Write(_) | Action::Zero(_), End::Answered(end)) if it.client == client => {
+                Some(end).filter(|end| *end < asked)
+            }
+            _ => None,
+        });
+        let last = own_writes.max().unwrap_or(Moment::START);
+        self.operations[read.0].asked = Moment(last.0 + 1);
+    }
+
     /// Records that a volume shrank. The removed sectors count as zeroes from now on.
     pub fn shrunk(&mut self, volume: usize, sectors: Range<u64>) {
         self.take_effect(volume, Action::Zero(sectors));

@@ -241,6 +241,11 @@ pub struct Profile {
     pub piece_sectors: u64,
     /// Read modes, assigned to the nodes round-robin.
     pub read_modes: Vec<ReadMode>,
+    /// All reads may use the lease. Otherwise only exclusive sessions do, as in the service's read
+    /// mode `exclusive`.
+    pub shares_lease: bool,
+    /// The clock of a paused leader stops, as in a virtual machine.
+    pub stops_clocks: bool,
     /// How clocks differ in rate.
     pub drift: Drift,
     /// Bytes of log entries that nodes keep in memory.
@@ -331,6 +336,8 @@ impl Profile {
             chunk_trims_ppm: 0,
             piece_sectors: PIECE_SECTORS,
             read_modes: vec![if rng.chance(200_000) { ReadMode::Quorum } else { ReadMode::Lease }],
+            shares_lease: true,
+            stops_clocks: false,
             drift: if rng.chance(700_000) { Drift::Any } else { Drift::None },
             log_cache_bytes: if rng.chance(500_000) { 0 } else { 1 << 20 },
             retention_bytes: vec![[0, 64 << 10, 1 << 20][rng.random_range(0..3)]],
@@ -361,13 +368,14 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 32] = [
+    pub const NAMES: [&'static str; 33] = [
         "calm",
         "elections",
         "cut",
         "corner",
         "leases",
         "pauses",
+        "migrations",
         "sessions",
         "checkpoints",
         "log",
@@ -405,6 +413,7 @@ impl Profile {
     /// | `cut` | reads while the leader is cut off |
     /// | `corner` | reads while the leader is cut off and followers restart |
     /// | `pauses` | reads while the leader is paused |
+    /// | `migrations` | like `pauses`, but the leader's clock stops; the read mode is `exclusive` |
     /// | `leases` | a new leader right at the end of a lease |
     /// | `sessions` | sessions that reattach |
     /// | `checkpoints` | power loss during checkpoints |
@@ -455,6 +464,12 @@ impl Profile {
                     "corner" => &[(FaultKind::CornerLeader, 1_800 * MILLISECOND)],
                     _ => &[(FaultKind::PauseLeader, 1_200 * MILLISECOND)],
                 }
+            }
+            "migrations" => {
+                profile.stress_leases(&mut rng);
+                (profile.stops_clocks, profile.shares_lease) = (true, false);
+                (profile.single_writers, profile.operations) = (seed.is_multiple_of(2), 2_000);
+                &[(FaultKind::PauseLeader, 1_200 * MILLISECOND)]
             }
             "leases" => {
                 profile.stress_lease_expiry(&mut rng);

@@ -35,11 +35,15 @@ impl fmt::Display for SimTime {
 }
 
 /// A node's monotonic clock, with its own offset and rate. It keeps running while the node is
-/// paused.
+/// paused, unless it is [stopped](Self::stop).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeClock {
     offset: Nanos,
     rate_ppm: i64,
+    /// The true time that the clock has missed before its last stop.
+    missed: Nanos,
+    /// The start and the length of the last stop.
+    stop: (SimTime, Nanos),
 }
 
 impl NodeClock {
@@ -51,7 +55,18 @@ impl NodeClock {
     #[must_use]
     pub fn new(offset: Nanos, rate_ppm: i64) -> Self {
         assert!(rate_ppm.abs() <= DRIFT_PPM_MAX, "a drift of {rate_ppm} ppm is out of bounds");
-        Self { offset, rate_ppm }
+        Self { offset, rate_ppm, missed: 0, stop: (SimTime(0), 0) }
+    }
+
+    /// Stops the clock from `now` to `until`, like that of a paused virtual machine.
+    pub fn stop(&mut self, now: SimTime, until: SimTime) {
+        self.missed = self.missed_at(now);
+        self.stop = (now, until.0 - now.0);
+    }
+
+    fn missed_at(self, now: SimTime) -> Nanos {
+        let (start, length) = self.stop;
+        self.missed + now.0.saturating_sub(start.0).min(length)
     }
 
     const fn rate(self) -> u128 {
@@ -61,7 +76,7 @@ impl NodeClock {
     /// The clock's reading at the true time `now`.
     #[must_use]
     pub fn read(self, now: SimTime) -> Nanos {
-        self.offset + to_nanos(u128::from(now.0) * self.rate() / MILLION)
+        self.offset + to_nanos(u128::from(now.0 - self.missed_at(now)) * self.rate() / MILLION)
     }
 
     /// The true time that this clock needs to advance by `span`.

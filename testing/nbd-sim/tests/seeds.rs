@@ -1,5 +1,6 @@
 //! Runs fixed seeds, and checks that all guarantees hold and that runs are deterministic.
 
+use nbd_sim::failure::FailureKind;
 use nbd_sim::plant::Plant;
 use nbd_sim::profile::Profile;
 use nbd_sim::run::run;
@@ -75,6 +76,19 @@ fn named_profiles_pass() {
         let draw = |seed| Profile::named(name, seed).expect("the profile exists");
         all_clean(SEEDS_OF_PROFILE, draw, &format!(" --profile {name}"));
     }
+}
+
+// Goal: the profile `migrations` passes because of its read mode, and not because its pauses are
+// harmless.
+#[test]
+fn a_stopped_clock_makes_leased_reads_of_shared_writers_stale() {
+    let is_stale = |seed| {
+        let profile = Profile::named("migrations", seed).expect("the profile exists");
+        let profile = Profile { shares_lease: true, single_writers: false, ..profile };
+        let failure = run(seed, profile.without_snapshots(), Plant::Nothing, false).failure;
+        failure.is_some_and(|failure| matches!(failure.kind, FailureKind::NotLinearizable(_)))
+    };
+    assert!((1..=20).any(is_stale));
 }
 
 // Goal: a voter that is removed just after the start does not join again under its removed id.

@@ -283,6 +283,7 @@ impl<'a> NodeContext<'a> {
         let hosting = Arc::new(HostingContext {
             shard_count: config.cluster.shard_count(),
             started: tokio::time::Instant::now(),
+            shares_lease: config.tuning.read_mode != crate::config::ReadModeArg::Exclusive,
             reservations: SpaceReservations {
                 space: Arc::clone(space),
                 checkpoints: checkpoints.clone(),

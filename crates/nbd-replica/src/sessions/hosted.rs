@@ -45,7 +45,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use crate::flatten::Flattens;
-use crate::group::handle::GroupHandle;
+use crate::group::handle::{GroupHandle, ReadPermit};
 use crate::metrics::ReplyMetrics;
 
 pub(crate) use attachments::{Attachments, ShardIoTotals, end_attachments};
@@ -62,6 +62,8 @@ pub(crate) struct HostingContext {
     pub(crate) shard_count: NonZeroU32,
     /// When this node began to serve.
     pub(crate) started: Instant,
+    /// All reads may use the lease, and not only those of exclusive sessions.
+    pub(crate) shares_lease: bool,
     pub(crate) reservations: SpaceReservations,
     pub(crate) flattens: Flattens,
     pub(crate) repair: Arc<dyn BlockRepair>,
@@ -178,9 +180,18 @@ impl HostedShard {
         ShardClient::new(shard, route, Some(Arc::new(self.clone())), access)
     }
 
+    /// Permits a read under the lease, if the read mode allows it.
+    ///
+    /// A lease outlasts a pause in which the clock stops, although another replica leads by then.
+    /// An exclusive session still misses nothing: it writes only through its current attachment,
+    /// and each attachment begins with an entry that its leader has applied.
+    fn read_permit(&self, is_exclusive: bool) -> Option<ReadPermit> {
+        if is_exclusive || self.hosting.shares_lease { self.group.read_permit() } else { None }
+    }
+
     /// Reads in-memory state linearizably: under the lease, or else after a barrier.
     pub(crate) async fn read_as_leader<T>(&self, read: impl Fn() -> T) -> Result<T, RunError> {
-        if let Some(permit) = self.group.read_permit() {
+        if let Some(permit) = self.read_permit(false) {
             let found = read();
             if permit.is_valid() {
                 return Ok(found);

@@ -1,6 +1,6 @@
 //! Queries about what a session has attached: a volume on one of its branches, or a snapshot.
 
-use nbd_model::{FormatLevel, SessionId, SnapshotName, VolumeId};
+use nbd_model::{Access, FormatLevel, SessionId, SnapshotName, VolumeId};
 
 use super::reader::ShardReader;
 
@@ -12,6 +12,17 @@ impl ShardReader {
         let state = self.shard.state.read();
         let (target, _) = state.target(state.metadata.sessions.get(session)?.volume)?;
         Some(target.branch)
+    }
+
+    /// Whether no other session can change what `session` reads for as long as it is open. That
+    /// holds for a single writer, and for a reader of a snapshot.
+    #[must_use]
+    pub fn is_exclusive(&self, session: SessionId) -> bool {
+        let metadata = &self.shard.state.read().metadata;
+        metadata.sessions.get(session).is_some_and(|open| {
+            matches!(open.access, Access::Single(_))
+                || metadata.snapshots.get(open.volume).is_some()
+        })
     }
 
     /// Whether the volume or snapshot `id` exists, and reads from `branch`.

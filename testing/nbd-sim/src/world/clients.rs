@@ -340,6 +340,11 @@ impl World {
                     .fold(0, |sum: u64, value| sum.wrapping_mul(31).wrapping_add(value.0));
                 self.count("reads answered");
                 self.history.complete(operation, values);
+                if self.profile.stops_clocks && self.is_replaced(client) {
+                    // A leader with a stopped clock cannot know that its writer was replaced.
+                    self.count("reads of replaced writers");
+                    self.history.allow_stale(operation);
+                }
                 self.clients[client].outstanding.remove(&operation);
                 self.record(&TraceEvent::ReadAnswered { client, operation: operation.0, checksum });
             }

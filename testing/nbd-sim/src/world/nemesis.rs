@@ -323,6 +323,11 @@ impl World {
         self.refuse_connections(leader);
         let wait = self.nemesis.rng.span(300 * MILLISECOND, 900 * MILLISECOND);
         self.paused[leader] = self.paused[leader].max(self.schedule.now().plus(wait));
+        if self.profile.stops_clocks {
+            self.nodes[leader].clock.stop(self.schedule.now(), self.paused[leader]);
+            // The network of a migrated machine returns later than its processes.
+            self.isolate(leader, wait + 300 * MILLISECOND);
+        }
     }
 
     /// Notifies a node that its connection to a peer broke.

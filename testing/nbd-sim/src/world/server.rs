@@ -215,7 +215,9 @@ impl World {
         let len = (piece - offset % piece).min(end - offset);
         let job = ReadJob { connection, id, shard, volume, offset, len, end, leased: true };
         // The time of the last tick suffices, because the lease is checked again after the read.
-        if group.replica.read_lease().is_some_and(|until| running.coarse < until) {
+        let has_lease = group.replica.read_lease().is_some_and(|until| running.coarse < until);
+        if has_lease && (self.profile.shares_lease || group.reader.is_exclusive(attachment.session))
+        {
             self.count("reads under a lease");
             self.begin_read(n, job);
         } else {

@@ -11,7 +11,7 @@ use super::{NODES, SHARDS};
 
 /// Settings for rolling restarts. Every combination must be valid.
 const SETTINGS: [(&str, &[&str]); 8] = [
-    ("read-mode", &["lease", "quorum"]),
+    ("read-mode", &["lease", "exclusive", "quorum"]),
     ("log-bytes-max", &["24MiB", "32MiB", "64MiB"]),
     ("checkpoint-log-bytes", &["4MiB", "8MiB", "12MiB"]),
     ("log-cache-bytes", &["1MiB", "4MiB", "16MiB"]),

@@ -46,8 +46,9 @@ impl HostedAttachment {
     ) -> Self {
         let (session, volume) = (attaching.session, attaching.volume);
         let guard = shard.attached.register(attaching, answers.clone());
-        let target =
-            ReadTarget { id: volume, branch: shard.group.reader().session_branch(session) };
+        let reader = shard.group.reader();
+        let (branch, is_exclusive) = (reader.session_branch(session), reader.is_exclusive(session));
+        let target = ReadTarget { id: volume, branch, is_exclusive };
         guard.end_if_closed(target.branch.is_some());
         Self { shard, target, answers, guard }
     }
@@ -240,7 +241,7 @@ impl LocalAttachment for HostedAttachment {
         let trace = span.as_ref().map(Span::context);
         let local_query =
             LocalQuery { shard: self.shard.clone(), target: self.target, query, trace };
-        let permit = self.shard.group.read_permit();
+        let permit = self.shard.read_permit(self.target.is_exclusive);
         let arrived = permit.as_ref().map_or_else(clock::now, ReadPermit::since);
         let in_flight = InFlightRequest::begin(self.attachment(), arrived);
         let mut answer = QueryReply::new(self.answers.clone(), id, in_flight, query);

@@ -91,6 +91,8 @@ pub(crate) struct ReadTarget {
     pub(crate) id: VolumeId,
     /// `None` if the session had already ended when it attached.
     pub(crate) branch: Option<VolumeId>,
+    /// See [`ShardReader::is_exclusive`].
+    pub(crate) is_exclusive: bool,
 }
 
 impl ReadTarget {
@@ -127,7 +129,7 @@ impl LocalQuery {
     pub(crate) async fn answer(self) -> Result<QueryData, QueryError> {
         let mut damaged_since = None;
         loop {
-            let permit = self.shard.group.read_permit();
+            let permit = self.shard.read_permit(self.target.is_exclusive);
             if permit.is_none() {
                 let span = self.span("barrier");
                 self.shard.group.barrier().await?;
@@ -263,7 +265,7 @@ impl CachedRead {
         offset: u64,
         len: u64,
     ) -> Option<Self> {
-        let permit = shard.group.read_permit()?;
+        let permit = shard.read_permit(target.is_exclusive)?;
         let plan = target.resolve(shard.group.reader(), offset, len).ok()?;
         Some(Self { permit, plan })
     }

@@ -2,13 +2,16 @@
 
 use nbd_front::{AttachRequest, LocalAttachment as _, ReadBuffer};
 use nbd_model::command::{self, Rollback, encode_rollback_volume};
-use nbd_model::{FormatLevel, Labels, NewSnapshot, Outcome, Rejection, encode_create_snapshot};
+use nbd_model::{
+    FormatLevel, Labels, NewSnapshot, Outcome, Rejection, SessionInfo, encode_create_snapshot,
+};
 use nbd_relay::{Caller, RequestFailure};
 use nbd_session::Query;
 use nbd_testkit::NbdClient;
 use tokio::sync::mpsc;
 
-use super::support::{Client, Leader};
+use super::support::{Client, DEADLINE, Leader};
+use crate::config::{ReadModeArg, Tuning};
 use crate::sessions::hosted::HostedAttachment;
 use crate::sessions::hosted::read::{LocalQuery, QueryError};
 
@@ -87,5 +90,48 @@ async fn an_attachment_that_outlives_a_rollback_reads_nothing() {
         assert!(!attachment.try_read(0, 4096, false, &mut ReadBuffer::default()));
     }
     drop((client, shard));
+    leader.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_read_mode_exclusive_leases_only_to_single_writers_and_readers_of_snapshots() {
+    let tuning = Tuning { read_mode: ReadModeArg::Exclusive, ..Tuning::defaults() };
+    let leader = Leader::start_with(FormatLevel::SNAPSHOTS, None, tuning).await;
+    leader.raise_to(FormatLevel::SNAPSHOTS).await;
+    let (shard, address) = (leader.hosted.clone(), leader.nbd_address());
+    let (volumes, labels) = (&[leader.volume], &Labels::new());
+    let new = NewSnapshot { volumes, name: "monday", labels, key: None, now_ms: 0 };
+    shard.group.run(encode_create_snapshot(&new).unwrap()).await.unwrap();
+    shard.group.run(command::encode_create_volume("other", 4096, "").unwrap()).await.unwrap();
+    // The cache knows the holes of a snapshot only after its checkpoint.
+    shard.hosting.reservations.checkpoints.complete().await;
+    let mut clients = Vec::new();
+    let exports = [("vol@single", true), ("vol@monday", true), ("vol@ro", false), ("other", false)];
+    for (export, is_leased) in exports {
+        let earlier = shard.group.reader().sessions();
+        let attach = move || {
+            let mut client = NbdClient::connect(address, export).unwrap();
+            assert_eq!(client.read(0, 4096).unwrap(), [0; 4096]);
+            client
+        };
+        clients.push(nbd_service::workers::run_blocking(attach).await);
+        let is_new = |open: &SessionInfo| earlier.iter().all(|it| it.id != open.id);
+        let open = shard.group.reader().sessions().into_iter().find(is_new).unwrap();
+        let (session, epoch, volume) = (open.id, open.epoch, open.volume);
+        let request = AttachRequest { session, epoch, volume, caller: Caller::default() };
+        let attachment = HostedAttachment::new(shard.clone(), request, mpsc::channel(2).0);
+        let has_read_under_lease = async {
+            loop {
+                let permit = shard.group.read_permit();
+                let has_read = attachment.try_read(0, 4096, false, &mut ReadBuffer::default());
+                if permit.is_some_and(|permit| permit.is_valid()) {
+                    return has_read;
+                }
+                tokio::task::yield_now().await;
+            }
+        };
+        assert_eq!(tokio::time::timeout(DEADLINE, has_read_under_lease).await, Ok(is_leased));
+    }
+    drop((clients, shard));
     leader.stop().await;
 }

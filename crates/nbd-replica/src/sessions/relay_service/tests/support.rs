@@ -93,9 +93,17 @@ impl Leader {
         level_max: nbd_model::FormatLevel,
         disk: Option<Arc<dyn nbd_log::io::Disk>>,
     ) -> Self {
+        Self::start_with(level_max, disk, Tuning::defaults()).await
+    }
+
+    /// Like [`Self::start_on`], with other settings.
+    pub(super) async fn start_with(
+        level_max: nbd_model::FormatLevel,
+        disk: Option<Arc<dyn nbd_log::io::Disk>>,
+        mut tuning: Tuning,
+    ) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let cluster = ClusterConfig::from_toml(CLUSTER, Path::new("cluster.toml")).unwrap();
-        let mut tuning = Tuning::defaults();
         tuning.log_segment_bytes = nbd_service::ByteSize::new(16 << 20);
         tuning.log_bytes_max = nbd_service::ByteSize::new(256 << 20);
         tuning.checkpoint_log_bytes = nbd_service::ByteSize::new(64 << 20);
@@ -167,7 +175,7 @@ impl Leader {
     pub(super) async fn read(&self, offset: u64, len: u64) -> Vec<u8> {
         let query = Query::Read { offset, len, holes: false };
         let (shard, volume) = (self.hosted.clone(), self.volume);
-        let target = ReadTarget { id: volume, branch: Some(volume) };
+        let target = ReadTarget { id: volume, branch: Some(volume), is_exclusive: false };
         let local_query = LocalQuery { shard, target, query, trace: None };
         match local_query.answer().await.unwrap() {
             QueryData::Bytes(data) => data.bytes.into(),
