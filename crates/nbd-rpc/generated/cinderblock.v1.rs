@@ -314,6 +314,9 @@ pub struct ResyncStatus {
     /// Estimated time remaining, in milliseconds; 0 if unknown.
     #[prost(uint64, tag = "3")]
     pub eta_ms: u64,
+    /// The disk is full, although the replica has freed what its source no longer has.
+    #[prost(bool, tag = "4")]
+    pub waits_for_space: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScrubStatus {
@@ -3141,6 +3144,9 @@ pub struct GetNodeReply {
     /// The load balancers that have reported to this node in the last seconds. At most 128.
     #[prost(message, repeated, tag = "41")]
     pub balancers: ::prost::alloc::vec::Vec<BalancerTls>,
+    /// The node has its spare file, so a deletion frees space even if the disk is completely full.
+    #[prost(bool, tag = "50")]
+    pub has_spare_file: bool,
 }
 /// What a node has measured. The control API decides which values are a problem.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4205,6 +4211,9 @@ pub struct SpaceReport {
     /// Deleted snapshots may still free slots.
     #[prost(bool, tag = "11")]
     pub reclaims: bool,
+    /// Slots by which the node's log may still grow into the free space. `disk_slots` excludes them.
+    #[prost(uint64, tag = "12")]
+    pub log_slots: u64,
 }
 /// The content of `RaftMessage.traces`.
 #[derive(Clone, PartialEq, ::prost::Message)]
