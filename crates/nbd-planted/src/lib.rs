@@ -127,6 +127,8 @@ faults! {
         FirstAddressOnly = "first-address-only",
         /// The leader admits writes by the free space of its own disk alone.
         OwnDiskOnly = "own-disk-only",
+        /// Nodes on one file system all keep back the same bytes for the growth of their logs.
+        OwnLogOnly = "own-log-only",
         /// A replica rejects a command of a later format level, and continues.
         UnknownRejected = "unknown-rejected",
         /// A program writes its own format version as soon as it opens a data directory.

@@ -255,6 +255,8 @@ pub struct Config {
     pub(crate) isolation_exit: Option<Duration>,
     /// Whether the first scrub pass begins as soon as the node starts.
     pub(crate) scrubs_at_start: bool,
+    /// Replaces the ID of the file system that holds the data directory.
+    pub(crate) disk_id: Option<u64>,
 }
 
 /// A setting that cannot be used.
@@ -332,6 +334,7 @@ impl Config {
             level_max: nbd_service::format_level_max(),
             isolation_exit: None,
             scrubs_at_start: false,
+            disk_id: None,
         })
     }
 
@@ -381,6 +384,14 @@ impl Config {
     #[must_use]
     pub fn with_scrub_at_start(self, scrubs_at_start: bool) -> Self {
         Self { scrubs_at_start, ..self }
+    }
+
+    /// Sets the number by which replicas notice that they share a file system. Only for
+    /// simulations, whose disks are in memory.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_disk_id(self, disk_id: u64) -> Self {
+        Self { disk_id: Some(disk_id), ..self }
     }
 
     /// Makes the node exit after being isolated for `after`. Zero disables the exit.

@@ -68,6 +68,10 @@ pub const RECALL_FREE_PERCENT: u64 = 6;
 /// the space that these changes may need.
 pub const REPLICAS_PER_DISK: u64 = 5;
 
+/// Nodes on one file system whose logs all fit when they reserve their growth at the same time. A
+/// log reserves nothing while more space is free, so that an idle node stays small.
+pub const LOGS_PER_DISK: u64 = 8;
+
 /// Maximum number of slots whose space is returned in one step (256 MiB). During the step, the
 /// space is unusable and checkpoints wait.
 pub const RETURNED_SLOTS_MAX: u64 = 4096;

@@ -24,8 +24,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use nbd_log::io::Disk;
 use nbd_log::log::SegmentPool;
 use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES};
+use nbd_planted::{Fault, is_planted};
 
-use crate::limits::{HOLE_ROWS_PER_SLOT, META_BYTES_PER_CHUNK, META_HEADROOM_BYTES, SPARE_SLOTS};
+use crate::limits::{
+    GROWTH_SLOTS, HOLE_ROWS_PER_SLOT, LOGS_PER_DISK, META_BYTES_PER_CHUNK, META_HEADROOM_BYTES,
+    REPLICAS_PER_DISK, SPARE_SLOTS,
+};
 
 /// The kind of a mutation, which determines the space that it needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,6 +84,8 @@ pub struct SpaceStatus {
     pub file: u64,
     /// Slots that fit in the free disk space. Other nodes on the same disk count this space too.
     pub disk: u64,
+    /// Slots by which the log may still grow into the free disk space. `disk` excludes them.
+    pub log: u64,
     /// The size of the file system, or 0 if it is unknown.
     pub total: u64,
     /// Slots that are pending, reserved, or kept as spares.
@@ -220,11 +226,6 @@ impl ReservationKind {
     }
 }
 
-/// The number of bytes by which the log's files may still grow.
-pub(crate) fn log_growth(segments: &SegmentPool) -> u64 {
-    segments.bytes_max().saturating_sub(segments.file_bytes())
-}
-
 impl SpaceGauge {
     /// Creates a gauge that keeps `reserve_bytes` of `disk` free, and at least the headroom of the
     /// metadata database.
@@ -258,11 +259,26 @@ impl SpaceGauge {
     /// An I/O error.
     pub fn refresh(&self) -> io::Result<()> {
         // Set aside space for the log's growth, so that the log never runs out first.
-        let kept = self.reserve_bytes + log_growth(&self.segments);
+        let kept = self.reserve_bytes + self.segments.unreserved_bytes();
         let bytes = self.disk.space_available()?.saturating_sub(kept);
         self.disk_slots.store(bytes / (CHUNK_BYTES + META_BYTES_PER_CHUNK), Ordering::Relaxed);
         self.total_slots.store(self.disk.space_total()? / CHUNK_BYTES, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Like [`Self::refresh`]. If the disk may fill up soon, first allocates the space by which the
+    /// log may grow. Other nodes on the file system would otherwise count this space as theirs.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn reserve_log_and_refresh(&self) -> io::Result<()> {
+        let logs = (self.segments.bytes_max() / CHUNK_BYTES + GROWTH_SLOTS) * LOGS_PER_DISK;
+        let is_short =
+            self.disk_slots.load(Ordering::Relaxed) < logs + self.claimed() * REPLICAS_PER_DISK;
+        let reserves = is_short && !is_planted(Fault::OwnLogOnly);
+        let reserved =
+            if reserves { self.segments.reserve_growth(self.reserve_bytes) } else { Ok(()) };
+        self.refresh().and(reserved)
     }
 
     /// The bytes available for new chunks, as of the last refresh. Returns 0 if the last checkpoint
@@ -342,6 +358,7 @@ impl SpaceGauge {
         SpaceStatus {
             file: self.free_slots.load(Ordering::Relaxed),
             disk: self.disk_slots.load(Ordering::Relaxed),
+            log: self.segments.unreserved_bytes().div_ceil(CHUNK_BYTES),
             total: self.total_slots.load(Ordering::Relaxed),
             claimed: self.claimed().saturating_sub(allocated) + SPARE_SLOTS,
             trims_only: self.keeps_log_for_trims(),

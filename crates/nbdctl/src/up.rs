@@ -12,6 +12,7 @@
 //! - `welcome`: the message that is printed once the cluster is up.
 
 mod directory;
+mod log_size;
 mod plan;
 mod ports;
 mod processes;

@@ -87,7 +87,7 @@ pub(crate) fn is_expected_error(scenario: &Scenario, error: &Error) -> bool {
 }
 
 fn may_lack_space(scenario: &Scenario) -> bool {
-    scenario.profile == Profile::FullDisks || scenario.has_small_disk()
+    scenario.profile == Profile::FullDisks || scenario.has_small_disk() || scenario.shares_disk()
 }
 
 /// A client of the one long-lived volume of a shard.

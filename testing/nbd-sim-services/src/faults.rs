@@ -21,7 +21,7 @@ const STOP_MAX: u64 = 3 * SECOND;
 const BLOCK_BYTES: u64 = 4096;
 
 /// The size of a disk that no other program fills.
-const DISK_BYTES: u64 = 1 << 40;
+pub(crate) const DISK_BYTES: u64 = 1 << 40;
 
 const SMALL_DISK_BYTES: u64 = 60 << 20;
 
@@ -99,6 +99,8 @@ pub(crate) enum Fault {
     SmallerLog,
     /// A disk fills up during a resync, and its node is told to stop.
     FullDiskInResync,
+    /// All nodes share one disk. A client fills it, and then overwrites its data.
+    SharedDisk,
     /// Two nodes of one shard are isolated at once.
     TwoIsolatedNodes,
     /// A helper task of a node panics.
@@ -171,6 +173,7 @@ impl Fault {
                 Self::LostChunk,
                 Self::SmallerLog,
                 Self::FullDiskInResync,
+                Self::SharedDisk,
                 Self::TwoIsolatedNodes,
                 Self::Panic,
             ],
@@ -283,6 +286,7 @@ impl World {
             Fault::LostChunk => self.lose_chunk(machine)?,
             Fault::SmallerLog => self.shrink_log(machine)?,
             Fault::FullDiskInResync => self.fill_disk_in_resync(machine)?,
+            Fault::SharedDisk => self.fill_shared_disk()?,
             Fault::TwoIsolatedNodes => self.isolate_two_nodes()?,
             Fault::Panic => self.panic_in_helper(self.damaged_node)?,
         }

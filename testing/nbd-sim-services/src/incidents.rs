@@ -7,12 +7,14 @@
 //! - `balancers`: starts and takeovers of load balancers.
 //! - `disks`: replaced and full disks, lost chunks and smaller logs.
 //! - `exits`: nodes that must end by themselves.
+//! - `space`: small disks that clients fill.
 //! - `writers`: two instances of the machine of a single writer.
 
 mod addresses;
 mod balancers;
 mod disks;
 mod exits;
+mod space;
 mod writers;
 
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
+pub(crate) use self::space::share_space;
 use crate::client::{attach, name_in_shard};
 use crate::http::{Api, request};
 use crate::world::World;

@@ -71,6 +71,8 @@ pub(crate) struct Scenario {
     pub(crate) snapshots: bool,
     /// Each shard prefers its last two nodes as leaders.
     pub(crate) preferred_leaders: bool,
+    /// The size of the one disk of all nodes, if they share one.
+    pub(crate) shared_disk_bytes: Option<u64>,
 }
 
 impl Scenario {
@@ -122,6 +124,7 @@ impl Scenario {
             bursts,
             snapshots: !options.no_snapshots,
             preferred_leaders: matches!(profile, Mixed | FullDisks) && rng.random_bool(0.3),
+            shared_disk_bytes: None,
         };
         if scenario.preferred_leaders {
             // A node gets leadership only after it has been healthy for 10 s.
@@ -148,6 +151,13 @@ impl Scenario {
             // The longest world gets the lightest load.
             (self.clients, self.balancers, self.large_requests) = (1, 1, false);
         }
+        if fault == Fault::SharedDisk {
+            // This holds three logs, and a few MiB of data for each node. The exact size decides
+            // how much the last segment leaves free.
+            self.shared_disk_bytes = Some(rng.random_range(200 << 20..204 << 20));
+        }
+        // The incident needs to know how much data the disks hold.
+        self.large_requests &= fault != Fault::SharedDisk;
         // A spliced client loses its connection when its node stops.
         self.splice = fault == Fault::LostSuccessor && rng.random();
         self.host_names |= fault == Fault::Panic;
@@ -161,8 +171,14 @@ impl Scenario {
             [Fault::FullDiskInResync] => {
                 &["--log-retention-bytes=0", "--checkpoint-log-bytes=1MiB"]
             }
+            [Fault::SharedDisk] => &["--log-bytes-max=48MiB", "--checkpoint-log-bytes=24MiB"],
             _ => &[],
         }
+    }
+
+    /// Whether all nodes have their data directories on one file system.
+    pub(crate) const fn shares_disk(&self) -> bool {
+        self.shared_disk_bytes.is_some()
     }
 
     /// Whether faults never overlap. Shards that keep a majority must then keep answering.

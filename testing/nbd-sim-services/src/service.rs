@@ -119,6 +119,8 @@ impl Services {
         let config =
             config.with_level_max(records.releases.lock().level_max(&records.scenario, machine));
         let config = config.with_scrub_at_start(records.scenario.faults == [Fault::LostChunk]);
+        let shares_disk = records.scenario.shares_disk();
+        let config = config.with_disk_id(if shares_disk { 1 } else { machine as u64 });
         let before = damaged_log::identity(&disk);
         let started = Replica::start_on(Some(Arc::new(disk.clone())), config, self.metrics).await;
         let replica = match started {

@@ -22,6 +22,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::client::Client;
 use crate::faults::{Fault, Recovery};
+use crate::incidents::share_space;
 use crate::machine::Machine;
 use crate::network::Network;
 use crate::options::WorldOptions;
@@ -340,7 +341,12 @@ impl World {
         self.network.step();
         let mut order: Vec<&mut Machine> = self.machines.iter_mut().collect();
         order.shuffle(&mut self.rng);
-        order.into_iter().for_each(|machine| machine.step(self.now));
+        for machine in order {
+            if let Some(bytes) = self.scenario.shared_disk_bytes {
+                share_space(&self.disks, bytes);
+            }
+            machine.step(self.now);
+        }
         let exited = std::mem::take(&mut *self.records.exited_nodes.lock());
         exited.into_iter().try_for_each(|node| self.restart_isolated(node))?;
         self.recover(self.now)?;

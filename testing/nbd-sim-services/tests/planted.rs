@@ -24,7 +24,7 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
     Case { plant, world, first_seed, symptom }
 }
 
-const CASES: [Case; 28] = [
+const CASES: [Case; 29] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
     case("bad-sector-is-fatal", ("damage", "bad-sector"), 16, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
@@ -34,13 +34,14 @@ const CASES: [Case; 28] = [
     case("first-address-only", ("outage", "lost-resolver"), 6, "the work did not end"),
     case("format-early", ("upgrade", "downgrade"), 1, "locked out before"),
     case("held-volume-deleted", ("incident", "second-instance"), 1, "was deleted"),
-    case("install-ignores-stop", ("incident", "full-disk-in-resync"), 18, "after SIGTERM"),
+    case("install-ignores-stop", ("incident", "full-disk-in-resync"), 19, "after SIGTERM"),
     case("late-address-is-fatal", ("incident", "late-network"), 1, "cannot listen"),
     case("left-client-unnoticed", ("outage", "cut-off-balancer"), 40, "not linearizable"),
     case("lost-successor-ignored", ("incident", "lost-successor"), 1, "disconnected client"),
     case("missing-chunk-unrepaired", ("incident", "lost-chunk"), 1, "replicas differ"),
     case("new-address-ignored", ("incident", "moved-node"), 1, "must pass /readyz"),
     case("own-disk-only", ("outage", "small-disk"), 9, "has the members"),
+    case("own-log-only", ("incident", "shared-disk"), 5, "overwrites must continue"),
     case("panic-ignored", ("incident", "panic"), 1, "must end after a panic"),
     case("partial-block-unrepaired", ("damage", "damaged-range"), 5, "input/output error"),
     case("raise-unprepared", ("upgrade", "downgrade"), 4, "not locked out"),

@@ -25,6 +25,7 @@
 //! The token of an ended epoch can only be cloned from a pin. Once its reference count has dropped
 //! to one, the count cannot rise again.
 
+mod growth;
 mod prefill;
 mod slots;
 
@@ -37,6 +38,7 @@ use nbd_model::{LogIndex, ShardId};
 use nbd_planted::{Fault, is_planted};
 use parking_lot::Mutex;
 
+pub(super) use self::growth::GROWTH_FILE;
 pub use self::prefill::Prefilled;
 use self::prefill::UnfinishedSegment;
 use super::error::LogReadError;
@@ -109,6 +111,8 @@ pub(super) struct RecoveredSegments {
     pub(super) spares: Vec<SpareSegment>,
     /// The next unused file number.
     pub(super) next_file: u64,
+    /// The length of [`GROWTH_FILE`].
+    pub(super) reserved_bytes: u64,
 }
 
 /// The file and offset of a log position.
@@ -147,6 +151,8 @@ struct PoolState {
     files: u64,
     /// The next unused file number.
     next_file: u64,
+    /// The length of [`GROWTH_FILE`].
+    reserved_bytes: u64,
 }
 
 struct FreedSegments {
@@ -161,7 +167,7 @@ impl SegmentPool {
         found: RecoveredSegments,
         slots: LogSlots,
     ) -> Self {
-        let RecoveredSegments { live, active_end, spares, next_file } = found;
+        let RecoveredSegments { live, active_end, spares, next_file, reserved_bytes } = found;
         let files = (live.len() + spares.len()) as u64;
         let state = PoolState {
             retained: BTreeMap::new(),
@@ -175,6 +181,7 @@ impl SegmentPool {
             epoch: Arc::new(()),
             files,
             next_file,
+            reserved_bytes,
         };
         let (creating, hard_states) = (Mutex::new(None), Mutex::default());
         Self { disk, options, state: Mutex::new(state), creating, hard_states, slots }

@@ -32,8 +32,8 @@ use super::error::{AppendError, LogOpenError, RecoveryFinding};
 use super::format::{FORMAT_VERSION, ParsedSegmentHeader, SegmentHeader, parse_record};
 use super::options::LogOptions;
 use super::pool::{
-    IndexRanges, LOG_DIR, RecoveredSegments, Segment, SegmentPool, SpareSegment, include,
-    keep_together,
+    GROWTH_FILE, IndexRanges, LOG_DIR, RecoveredSegments, Segment, SegmentPool, SpareSegment,
+    include, keep_together,
 };
 use super::reader::LogReader;
 use super::record::{LogIdentity, LogPosition, ScannedRecord};
@@ -104,7 +104,7 @@ impl Log {
         visitor: Visitor<'_>,
     ) -> Result<Self, LogOpenError> {
         options.validate()?;
-        let (found, next_file) = find_segments(&*disk, identity, &options)?;
+        let (found, next_file, reserved_bytes) = find_segments(&*disk, identity, &options)?;
         let (live, spares) = classify_segments(found)?;
         let mut extents = VecDeque::new();
         let (tail, segments) = replay(&live, visitor, &mut extents)?;
@@ -117,7 +117,8 @@ impl Log {
         };
         // The pool assumes that a durable header records the first segment in `live` as the oldest
         // live one. This holds, because `classify_segments` read that number from durable headers.
-        let found = RecoveredSegments { live: segments, active_end, spares, next_file };
+        let found =
+            RecoveredSegments { live: segments, active_end, spares, next_file, reserved_bytes };
         let slots = LogSlots::new(Arc::clone(&disk), extents);
         let segments = Arc::new(SegmentPool::new(disk, options, found, slots));
         let cache = Arc::new(EntryCache::new(options.cache_bytes_max));
@@ -134,15 +135,15 @@ impl Log {
 }
 
 /// Opens and syncs every segment file and reads its header. Also returns the next unused file
-/// number.
+/// number, and the bytes that are reserved for further segments.
 fn find_segments(
     disk: &dyn Disk,
     identity: LogIdentity,
     options: &LogOptions,
-) -> Result<(Vec<SegmentFile>, u64), LogOpenError> {
+) -> Result<(Vec<SegmentFile>, u64, u64), LogOpenError> {
     disk.create_dir(LOG_DIR).map_err(|e| io_error("create", LOG_DIR, e))?;
     disk.sync_dir("").map_err(|e| io_error("sync the directory of", LOG_DIR, e))?;
-    let (mut found, mut next_file) = (Vec::new(), 0);
+    let (mut found, mut next_file, mut reserved_bytes) = (Vec::new(), 0, 0);
     for entry in disk.list(LOG_DIR).map_err(|e| io_error("list", LOG_DIR, e))? {
         let name = format!("{LOG_DIR}/{entry}");
         match file_number(&entry) {
@@ -150,12 +151,16 @@ fn find_segments(
                 next_file = next_file.max(number + 1);
                 found.push(open_segment(disk, name, identity, options)?);
             }
+            _ if name == GROWTH_FILE => {
+                let len = disk.open(&name, OpenMode::Existing).and_then(|file| file.len());
+                reserved_bytes = len.map_err(|e| io_error("open", &name, e))?;
+            }
             // A crash interrupted the prefilling of this file.
             Some((_, "new")) => disk.remove(&name).map_err(|e| io_error("remove", &name, e))?,
             _ => tracing::warn!(file = %disk.path(LOG_DIR).join(entry).display(), "not a log file"),
         }
     }
-    Ok((found, next_file))
+    Ok((found, next_file, reserved_bytes))
 }
 
 /// Whether recovery takes this entry of the log's directory for a segment.

@@ -382,6 +382,23 @@ fn a_prepared_spare_is_used() {
 }
 
 #[test]
+fn reserved_growth_survives_a_restart_and_a_full_disk() {
+    let disk = MemoryDisk::new(1);
+    disk.set_capacity(5 * SEGMENT);
+    let segments = open(&disk, 1).log.segments;
+    segments.reserve_growth(SEGMENT).unwrap();
+    assert_eq!(disk.space_available().unwrap(), SEGMENT);
+    drop(segments);
+    // Another program takes the rest.
+    disk.set_capacity(4 * SEGMENT);
+    let mut log = open(&disk, 2);
+    let unreserved = OPTIONS.log_bytes_max - 4 * SEGMENT;
+    assert_eq!(log.log.segments.unreserved_bytes(), unreserved);
+    fill_segments(&mut log, 1, 4);
+    assert_eq!(log.log.segments.unreserved_bytes(), unreserved);
+}
+
+#[test]
 fn the_pool_tracks_the_newest_hard_states() {
     let disk = MemoryDisk::new(1);
     let mut log = open(&disk, 1);

@@ -249,7 +249,7 @@ impl<'a> NodeContext<'a> {
             space: NodeSpace {
                 gauge: Arc::clone(&space),
                 checkpoints: checkpoints.clone(),
-                disk: disk_id(&config.data_dir),
+                disk: config.disk_id.unwrap_or_else(|| disk_id(&config.data_dir)),
                 shards: u32::try_from(handles.len()).unwrap_or(u32::MAX),
             },
         };

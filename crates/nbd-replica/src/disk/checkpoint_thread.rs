@@ -411,8 +411,8 @@ impl CheckpointThread {
                     blocked.note_restored(restored);
                 }
             }
-            if let Err(error) = self.space.refresh() {
-                warn!(%error, "cannot measure free disk space");
+            if let Err(error) = self.space.reserve_log_and_refresh() {
+                warn!(%error, "cannot measure free disk space, or reserve it for the log");
             }
             let asked = requested > *self.handle.shared.done.borrow();
             if self.checkpointer.dirty_log_bytes() == 0 {
@@ -650,7 +650,7 @@ impl CheckpointThread {
         let lent_slots = self.checkpointer.lent_slots();
         let measure = || {
             // The thread's loop reports a failure after the checkpoint.
-            _ = self.space.refresh();
+            _ = self.space.reserve_log_and_refresh();
             metrics.gauges(&self.segments, &self.space, lent_slots);
         };
         let plan = self.checkpointer.pace_plan();

@@ -32,6 +32,7 @@ pub(crate) mod shard;
 pub(crate) mod shortage;
 
 use std::fs;
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -54,8 +55,32 @@ pub(crate) struct NodeSpace {
 
 /// Identifies the file system of `data_dir`, to detect replicas that share one. 0 means unknown.
 pub(crate) fn disk_id(data_dir: &Path) -> u64 {
-    // Device numbers are unique only within one machine.
-    let machine = fs::read("/proc/sys/kernel/random/boot_id");
-    let (Ok(machine), Ok(data)) = (machine, fs::metadata(data_dir)) else { return 0 };
-    xxh3_64(&[&machine[..], &data.dev().to_le_bytes()].concat())
+    let machine = fs::read("/proc/sys/kernel/random/boot_id").ok();
+    identify(data_dir, machine).unwrap_or(0)
+}
+
+/// Device numbers are unique only within one machine, which `boot_id` identifies.
+fn identify(data_dir: &Path, boot_id: Option<Vec<u8>>) -> io::Result<u64> {
+    // A sandbox can hide the boot ID. Cloned machines may share its substitute. That only makes the
+    // leader count more cautiously.
+    let machine = match boot_id {
+        Some(boot_id) => boot_id,
+        None => {
+            let machine = fs::read("/etc/machine-id").unwrap_or_default();
+            [&machine[..], &rustix::fs::statvfs(data_dir)?.f_fsid.to_le_bytes()].concat()
+        }
+    };
+    Ok(xxh3_64(&[&machine[..], &fs::metadata(data_dir)?.dev().to_le_bytes()].concat()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_system_has_one_id_without_the_boot_id() {
+        let id = |path: &str| identify(Path::new(path), None).unwrap();
+        assert_eq!(id(env!("CARGO_MANIFEST_DIR")), id(concat!(env!("CARGO_MANIFEST_DIR"), "/src")));
+        assert_ne!(id(env!("CARGO_MANIFEST_DIR")), id("/proc"));
+    }
 }

@@ -14,7 +14,7 @@
 //! - [`relocation`]: a node changes its address.
 //! - [`repair`]: stored blocks are corrupted.
 //! - [`sessions`]: orphaned sessions are closed.
-//! - [`shared_disk`]: another program fills the disk.
+//! - [`shared_disk`]: other nodes or programs use the disk.
 //! - [`snapshots`]: a wiped replica gets snapshots and clones.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]

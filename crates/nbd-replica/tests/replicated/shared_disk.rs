@@ -1,7 +1,8 @@
-//! Another program fills a node's disk.
+//! A node shares its disk with other nodes, or with a program that fills it.
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -125,4 +126,38 @@ fn a_leader_with_the_only_full_disk_transfers_leadership() {
         let found = client.read(chunk * CHUNK, usize::try_from(CHUNK).unwrap()).unwrap();
         assert!(found == content(chunk, 5), "chunk {chunk} has the wrong content");
     }
+}
+
+// Goal: nodes that know nothing of each other do not give away the space of each other's logs.
+#[test]
+fn the_logs_of_unrelated_nodes_still_fit_a_full_disk() {
+    const LOG: u64 = 32 * MIB;
+    let disk = match SmallDisk::mount(128 * MIB) {
+        Ok(disk) => disk,
+        Err(reason) => return tools::skip(file!(), &reason),
+    };
+    let [filling, mut other] = ["filling", "other"].map(|name| {
+        let mut cluster = builder().default_size("128MiB").prepare();
+        cluster.node_mut().set_data_directory(&disk.path().join(name));
+        cluster.node_mut().set_argument("--log-bytes-max=32MiB");
+        cluster.node_mut().set_argument("--checkpoint-log-bytes=16MiB");
+        cluster.node_mut().start();
+        cluster
+    });
+    let mut client = other.node().connect("volume").unwrap();
+    client.write(0, &vec![1; 1 << 20]).unwrap();
+    let log_bytes = || {
+        let files = fs::read_dir(disk.path().join("other/log")).unwrap();
+        files.flat_map(|file| file?.metadata()).map(|it| it.blocks() * 512).sum::<u64>()
+    };
+    wait_until("the log to reserve its growth", || log_bytes() >= LOG);
+    assert!(other.node_mut().terminate().success());
+
+    let mut client = filling.node().connect("volume").unwrap();
+    let refused = (0..128).find_map(|at| client.write_zeroes(at * MIB, MIB, true).err()).unwrap();
+    assert_eq!(refused.nbd_error(), Some(NbdError::NoSpc), "{refused}");
+    other.node_mut().start();
+    let mut client = other.node().connect("volume").unwrap();
+    (0..40).for_each(|round| client.write(0, &vec![round; 1 << 20]).unwrap());
+    wait_until("the log to keep its size", || log_bytes() / MIB == LOG / MIB);
 }

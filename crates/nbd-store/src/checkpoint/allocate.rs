@@ -14,7 +14,6 @@ use crate::chunk::database::{self, ChunkTable};
 use crate::chunk::meta::{ChunkKey, ChunkMeta, Slot, StoredBlock};
 use crate::limits::{GROWTH_SLOTS, META_HEADROOM_BYTES};
 use crate::overlay::{BlockBase, OverlayChunk, ZeroKind};
-use crate::space::log_growth;
 
 /// The result of [`Checkpointer::place`] for one work item.
 pub(super) enum PlacementResult<'a> {
@@ -194,7 +193,7 @@ impl Checkpointer {
     pub(super) fn allocate_slots(&mut self, max: u64) -> Result<bool, CheckpointError> {
         let slots = self.slots.without_space(max);
         let (offset, bytes) = (slots.start * CHUNK_BYTES, (slots.end - slots.start) * CHUNK_BYTES);
-        let kept = META_HEADROOM_BYTES + log_growth(&self.segments);
+        let kept = META_HEADROOM_BYTES + self.segments.unreserved_bytes();
         if self.disk.space_available().map_err(data_error)? < bytes + kept {
             return Ok(false);
         }

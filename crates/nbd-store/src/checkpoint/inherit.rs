@@ -21,7 +21,6 @@ use crate::chunk::database::{self, ChunkTable, MetadataError};
 use crate::chunk::history;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
 use crate::limits::{META_HEADROOM_BYTES, RETURNED_SLOTS_MAX, SPARE_SLOTS};
-use crate::space::log_growth;
 
 impl Checkpointer {
     /// Handles the first chunk of a range that can need work, and returns the rest of the range.
@@ -74,7 +73,7 @@ impl Checkpointer {
         if let Some(known) = progress.has_space_for_holes {
             return Ok(known);
         }
-        let kept = META_HEADROOM_BYTES / 2 + log_growth(&self.segments);
+        let kept = META_HEADROOM_BYTES / 2 + self.segments.unreserved_bytes();
         let available = self.disk.space_available().map_err(data_error)?;
         Ok(*progress.has_space_for_holes.insert(available >= kept))
     }
@@ -82,7 +81,7 @@ impl Checkpointer {
     /// Returns the space of some free slots to the file system, between two transactions. A
     /// reservation counts free slots, but rows cannot use them. Returns `false` without progress.
     pub(super) fn make_space_for_holes(&mut self) -> Result<bool, CheckpointError> {
-        let wanted = META_HEADROOM_BYTES + log_growth(&self.segments);
+        let wanted = META_HEADROOM_BYTES + self.segments.unreserved_bytes();
         let lacking = wanted.saturating_sub(self.disk.space_available().map_err(data_error)?);
         let max = lacking.div_ceil(CHUNK_BYTES).min(self.slots.free().saturating_sub(SPARE_SLOTS));
         if max == 0 || self.cannot_punch {

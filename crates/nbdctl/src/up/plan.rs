@@ -71,6 +71,7 @@ pub(super) fn make(args: Args) -> Result<(Plan, Directory), Failure> {
     let Shape { cluster, added } =
         shape.map_err(|error| Failure::usage(error.context(error_context(&args.data_dir))))?;
     let Args { tuning, log_format, .. } = args;
+    let tuning = super::log_size::fit_to_disk(tuning, &data_dir, cluster.nodes().len());
     let ca_dir = None;
     let mut plan =
         Plan { cluster, is_new, added, nbd, http, api, data_dir, ca_dir, tuning, log_format };

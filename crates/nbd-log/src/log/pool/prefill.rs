@@ -58,6 +58,7 @@ impl SegmentPool {
         // A shard ends its retention only after the checkpoint that covers the entries.
         self.state.lock().free_unneeded();
         self.remove_surplus()?;
+        self.release_growth(0)?;
         if creating.is_none() {
             let state = self.state.lock();
             if !state.spares.is_empty() || state.files >= self.files_max() {
@@ -109,6 +110,7 @@ impl SegmentPool {
             file
         } else {
             let file = self.disk.open(&segment.name("new"), OpenMode::CreateNew)?;
+            self.release_growth(size)?;
             file.allocate(0, size)?;
             file
         };

@@ -288,7 +288,9 @@ impl SpaceKeeper {
 /// Whether the space suffices even if all `replicas` share the file system. Only the leader knows
 /// which of them do, and it adds up their claims.
 fn has_plenty(report: &SpaceReport, replicas: u64) -> bool {
-    let free = report.file_slots.saturating_add(report.disk_slots / replicas.max(1));
+    let other_logs = report.log_slots.saturating_mul(replicas.saturating_sub(1));
+    let shared = report.disk_slots.saturating_sub(other_logs) / replicas.max(1);
+    let free = report.file_slots.saturating_add(shared);
     let free = free.saturating_sub(report.claimed_slots) / u64::from(report.shards.max(1));
     // Only a successful checkpoint clears `trims_only`.
     !report.trims_only && free >= PLENTY_SLOTS
@@ -300,7 +302,8 @@ impl NodeSpace {
     fn report(&self, reader: &ShardReader, applied: LogIndex, allocated: u64) -> SpaceReport {
         // Read this first, so that the numbers include the slots of a finished reclaim.
         let reclaims = reader.is_reclaiming();
-        let SpaceStatus { file, disk, total, claimed, trims_only } = self.gauge.status(allocated);
+        let SpaceStatus { file, disk, log, total, claimed, trims_only } =
+            self.gauge.status(allocated);
         SpaceReport {
             applied: applied.0,
             disk: self.disk,
@@ -313,6 +316,7 @@ impl NodeSpace {
             answered: 0,
             total_slots: total,
             reclaims,
+            log_slots: log,
         }
     }
 

@@ -250,7 +250,13 @@ impl Ledger {
             let (left, needed, sharing) = if disk == 0 {
                 (disk_slots, beyond(&based.report), 1)
             } else {
-                let left = others().map(|report| report.disk_slots).min().unwrap_or_default();
+                // Each report excludes only the growth of its own log.
+                let logs = others().map(|report| report.log_slots).fold(0, u64::saturating_add);
+                let logs = if is_planted(Fault::OwnLogOnly) { 0 } else { logs };
+                let without_logs = |report: &SpaceReport| {
+                    report.disk_slots.saturating_sub(logs.saturating_sub(report.log_slots))
+                };
+                let left = others().map(without_logs).min().unwrap_or_default();
                 let needed = others().map(beyond).fold(0, u64::saturating_add);
                 // A silent replica keeps its share, because it may only be slow.
                 let sharing = self.reports.values().filter(|all| all.newest.report.disk == disk);
@@ -347,6 +353,19 @@ mod tests {
             ledger.on_report(id(replica), on(0, 10));
         }
         assert_eq!(ledger.allowance(&members()).limit, 320);
+    }
+
+    #[test]
+    fn the_growth_of_all_logs_on_one_disk_is_kept_back() {
+        // The disk has 1000 free slots.
+        let on = |disk, log_slots| SpaceReport { disk, log_slots, ..report(10, 1000 - log_slots) };
+        let mut ledger = leader([0, 0]);
+        ledger.on_own_report(id(1), on(7, 100), 0);
+        ledger.on_report(id(2), on(7, 300));
+        ledger.on_report(id(3), on(7, 0));
+        assert_eq!(ledger.allowance(&members()).limit, 200);
+        ledger.on_report(id(2), on(8, 300));
+        assert_eq!(ledger.allowance(&members()).limit, 450);
     }
 
     #[test]

@@ -1,0 +1,45 @@
+//! Fits the logs of all nodes to the one disk that they share.
+
+use std::path::Path;
+
+use nbd_replica::Tuning;
+use nbd_service::ByteSize;
+
+/// The smallest log that a node accepts.
+const SEGMENTS_MIN: u64 = 4;
+
+/// Lowers the default size of the log, if the logs would take more than half of the free space.
+/// Their growth is kept back from new data, so a small disk would otherwise accept none.
+pub(super) fn fit_to_disk(tuning: Tuning, data_dir: &Path, nodes: usize) -> Tuning {
+    let disk = data_dir.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
+    let free = disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+    fit(tuning, free / 2 / nodes.max(1) as u64)
+}
+
+fn fit(tuning: Tuning, bytes_each: u64) -> Tuning {
+    let sizes = |it: &Tuning| (it.log_segment_bytes, it.log_bytes_max, it.checkpoint_log_bytes);
+    if bytes_each >= tuning.log_bytes_max.bytes() || sizes(&tuning) != sizes(&Tuning::defaults()) {
+        return tuning;
+    }
+    let segment = tuning.log_segment_bytes.bytes();
+    let log = (bytes_each / segment).max(SEGMENTS_MIN) * segment;
+    let (log_bytes_max, checkpoint_log_bytes) = (ByteSize::new(log), ByteSize::new(log / 4));
+    Tuning { log_bytes_max, checkpoint_log_bytes, ..tuning }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_default_log_shrinks_on_a_small_disk() {
+        let flags = |tuning, mebibytes: u64| fit(tuning, mebibytes << 20).flags().join(" ");
+        assert_eq!(flags(Tuning::defaults(), 1024), "");
+        let small = "--log-bytes-max=384MiB --checkpoint-log-bytes=96MiB";
+        assert_eq!(flags(Tuning::defaults(), 433), small);
+        let smallest = "--log-bytes-max=256MiB --checkpoint-log-bytes=64MiB";
+        assert_eq!(flags(Tuning::defaults(), 0), smallest);
+        let chosen = Tuning { log_bytes_max: ByteSize::new(2 << 30), ..Tuning::defaults() };
+        assert_eq!(flags(chosen, 433), "--log-bytes-max=2GiB");
+    }
+}
