@@ -188,7 +188,7 @@ impl Overview {
     pub(crate) fn resync(&self, node: &str, shard: ShardId) -> Option<Resync> {
         let reply = self.nodes.get(node)?.answer.as_ref().ok()?;
         let status = reply.shards.iter().find(|hosted| hosted.shard == shard.0)?.status.as_ref()?;
-        let v1::ResyncStatus { bytes_done, bytes_total, eta_ms } = *status.resync.as_ref()?;
+        let v1::ResyncStatus { bytes_done, bytes_total, eta_ms, .. } = *status.resync.as_ref()?;
         let seconds_left = (eta_ms != 0).then(|| eta_ms.div_ceil(1000));
         Some(Resync { bytes_done, bytes_total, seconds_left })
     }

@@ -159,6 +159,8 @@ faults! {
         PanicIgnored = "panic-ignored",
         /// A node does not stop while the installation of a snapshot waits for disk space.
         InstallIgnoresStop = "install-ignores-stop",
+        /// A resync on a full disk starts again, without freeing what its source has deleted.
+        ResyncFreesLast = "resync-frees-last",
         /// The writes of an abandoned relay still reach the leader, which proposes them.
         AbandonedRelayDelivers = "abandoned-relay-delivers",
         /// A new device uses the ID in its writer file, so the earlier device can still resume.

@@ -20,10 +20,12 @@
 //!
 //! - `compare`: compares the digests of source and receiver.
 //! - `flattens`: the order of a pass, and when it must start again, if volumes were flattened.
+//! - `freeing`: frees what the source no longer has, if a pass has filled the disk.
 //! - `passes`: decides whether to copy the latest changes in another pass.
 
 mod compare;
 mod flattens;
+mod freeing;
 mod passes;
 
 use std::time::Duration;
@@ -37,6 +39,8 @@ pub use self::compare::{
 };
 use self::flattens::FlattenedBranches;
 pub use self::flattens::is_outdated;
+pub use self::freeing::SpaceObstacle;
+use self::freeing::{Freeing, SpaceAttempts};
 pub use self::passes::Pass;
 use self::passes::PassTracker;
 
@@ -91,6 +95,13 @@ pub enum ResyncStep {
     },
     /// Remove local chunks that the source does not have.
     Remove(SourceChunks),
+    /// Remove the preserved versions that the source no longer needs; see [`nbd_store::PruneScan`].
+    Prune {
+        /// The source's snapshot.
+        snapshot: Box<ShardSnapshot>,
+        /// The lowest branch that may change, or `None` for all.
+        first: Option<VolumeId>,
+    },
     /// Remove these chunks, because the source no longer has them.
     Discard {
         /// The chunks that a fetch did not find at the source.
@@ -172,6 +183,8 @@ pub enum ResyncStepResult {
     Notified,
     /// The pause has ended.
     Paused,
+    /// The step failed, because the receiver's disk is full.
+    NoSpace,
     /// The step failed, but a retry may succeed.
     Failed,
 }
@@ -201,6 +214,7 @@ pub struct Resync {
     passes: PassTracker,
     round: u32,
     failures: u32,
+    space: SpaceAttempts,
 }
 
 #[derive(Debug)]
@@ -210,6 +224,7 @@ enum Phase {
     AwaitingSnapshot { since: LogIndex },
     Copying(CopyPass),
     Comparing(Comparison),
+    Freeing(Freeing),
     Notified,
 }
 
@@ -253,7 +268,7 @@ impl Resync {
     /// Creates a resync. A pass that copies more than `pass_bytes_max` is followed by another pass,
     /// because clients may meanwhile have written more than the source's log retains.
     #[must_use]
-    pub const fn new(pass_bytes_max: u64) -> Self {
+    pub fn new(pass_bytes_max: u64) -> Self {
         Self {
             state: Phase::Start,
             gone: Vec::new(),
@@ -261,6 +276,7 @@ impl Resync {
             passes: PassTracker::new(pass_bytes_max),
             round: 0,
             failures: 0,
+            space: SpaceAttempts::default(),
         }
     }
 
@@ -268,6 +284,12 @@ impl Resync {
     #[must_use]
     pub const fn is_notified(&self) -> bool {
         matches!(self.state, Phase::Notified)
+    }
+
+    /// Why the resync waits for disk space, if it does.
+    #[must_use]
+    pub const fn obstacle(&self) -> Option<SpaceObstacle> {
+        self.space.obstacle()
     }
 
     /// Restarts after the source changed or the snapshot was rejected. Stored chunks are reused.
@@ -291,6 +313,10 @@ impl Resync {
         }
         match result {
             ResyncStepResult::Failed => return self.failed(),
+            ResyncStepResult::NoSpace if is_planted(Fault::ResyncFreesLast) => {
+                return self.failed();
+            }
+            ResyncStepResult::Paused if matches!(self.state, Phase::Freeing(_)) => {}
             ResyncStepResult::Paused => return self.next_step(),
             ResyncStepResult::Removed if !self.gone.is_empty() => {
                 (self.failures, self.gone) = (0, Vec::new());
@@ -320,6 +346,11 @@ impl Resync {
                 let (after, page) = (flattened.start(), None);
                 Phase::Copying(CopyPass { snapshot, since, checkpointed, flattened, after, page })
             }
+            (Phase::Freeing(freeing), result) => {
+                let since = freeing.since;
+                freeing.step(result).map_or(Phase::AwaitingSnapshot { since }, Phase::Freeing)
+            }
+            (state, ResyncStepResult::NoSpace) => self.free_space(state),
             (Phase::Copying(copy_pass), result) => self.copy_pass(now, copy_pass, result),
             (Phase::Comparing(comparison), result) => self.compare(comparison, result),
             (_, ResyncStepResult::Notified) => Phase::Notified,
@@ -327,6 +358,28 @@ impl Resync {
             (state, _) => state,
         };
         self.next_step()
+    }
+
+    /// Abandons the pass or the comparison that has filled the disk.
+    fn free_space(&mut self, state: Phase) -> Phase {
+        let freeing = match state {
+            Phase::Copying(CopyPass { snapshot, since, flattened, page, .. }) => {
+                let fetched =
+                    page.as_ref().and_then(|(all, _)| all.chunks(FETCH_CHUNKS_MAX).next());
+                let blocked = fetched.and_then(<[_]>::last).map(|it| (it.volume, it.chunk));
+                self.space.begin_freeing((snapshot, since), blocked, flattened.current())
+            }
+            Phase::Comparing(Comparison { snapshot, .. }) => {
+                let since = snapshot.applied;
+                self.space.begin_freeing((snapshot, since), None, None)
+            }
+            state => return state,
+        };
+        // The next pass or comparison finds these chunks again.
+        (self.gone, self.trimmed) = (Vec::new(), Vec::new());
+        // A repeated pass does not shrink, but clients are not the reason.
+        self.passes = PassTracker::new(self.passes.bytes_max());
+        Phase::Freeing(freeing)
     }
 
     fn copy_pass(
@@ -358,7 +411,8 @@ impl Resync {
             ResyncStepResult::Stored { gone } => {
                 self.gone = gone;
                 if let Some((chunks, _)) = &mut copy_pass.page {
-                    chunks.drain(..chunks.len().min(FETCH_CHUNKS_MAX));
+                    let stored = chunks.drain(..chunks.len().min(FETCH_CHUNKS_MAX));
+                    self.space.stored(stored.as_slice());
                 }
                 Phase::Copying(copy_pass)
             }
@@ -426,6 +480,7 @@ impl Resync {
     /// Chooses the next phase after the digest comparison has ended.
     fn finish_comparison(&mut self, comparison: Comparison) -> Phase {
         if comparison.differing.is_empty() && !comparison.stale {
+            self.space = SpaceAttempts::default();
             return Phase::Comparing(Comparison { verified: true, ..comparison });
         }
         let is_stale = comparison.stale;
@@ -467,6 +522,7 @@ impl Resync {
             Phase::Start
             | Phase::Flushing { .. }
             | Phase::AwaitingSnapshot { .. }
+            | Phase::Freeing(_)
             | Phase::Notified => None,
         }
     }
@@ -504,6 +560,7 @@ impl Resync {
             Phase::Comparing(comparison) => {
                 ResyncStep::Compare { after: comparison.after, upto: comparison.snapshot.applied }
             }
+            Phase::Freeing(freeing) => freeing.next_step(),
             Phase::Notified => ResyncStep::Pause(PAUSE_MAX),
         }
     }

@@ -62,7 +62,7 @@ pub mod transfer;
 pub use assigned_id::AssignedIdFile;
 pub use checkpoint::{
     CheckpointError, CheckpointGauge, CheckpointReport, Checkpointer, FormError, Pace, PacePlan,
-    PartialDamagePolicy, Progress, ReceiveError, Speed,
+    PartialDamagePolicy, Progress, PruneScan, ReceiveError, Speed,
 };
 pub use chunk::database::MetadataError;
 pub use chunk::meta::ChunkKey;

@@ -252,6 +252,9 @@ impl ManifestPage {
     /// with the index of its oldest one.
     pub const ONLY_HOLES: LogIndex = LogIndex(u64::MAX);
 
+    /// A manifest since this index lists only the chunks without current content.
+    pub const ONLY_TRIMMED: LogIndex = LogIndex(u64::MAX - 1);
+
     pub(crate) const fn empty(applied: LogIndex) -> Self {
         Self {
             applied,

@@ -278,7 +278,12 @@ fn status(reply: &v1::StatusReply) -> String {
     if let Some(resync) = &reply.resync {
         let (done, total) = (human::amount(resync.bytes_done), human::amount(resync.bytes_total));
         let eta = human::seconds(resync.eta_ms / 1000);
-        text += &format!("resync: {done} of {total}, about {eta} left\n");
+        let rest = if resync.waits_for_space {
+            "waiting for disk space".to_owned()
+        } else {
+            format!("about {eta} left")
+        };
+        text += &format!("resync: {done} of {total}, {rest}\n");
     }
     if let Some(scrub) = &reply.scrub {
         let running = if scrub.running { ", one is running" } else { "" };
@@ -325,7 +330,12 @@ mod tests {
             term: 7,
             applied: 5,
             committed: 9,
-            resync: Some(v1::ResyncStatus { bytes_done: 10, bytes_total: 40, eta_ms: 3000 }),
+            resync: Some(v1::ResyncStatus {
+                bytes_done: 10,
+                bytes_total: 40,
+                eta_ms: 3000,
+                waits_for_space: false,
+            }),
             ..Default::default()
         };
         reply.set_role(Role::Learner);

@@ -99,6 +99,8 @@ pub(crate) enum Fault {
     SmallerLog,
     /// A disk fills up during a resync, and its node is told to stop.
     FullDiskInResync,
+    /// While a node is away, a client frees and refills more than half of the small disks.
+    ReusedSpace,
     /// All nodes share one disk. A client fills it, and then overwrites its data.
     SharedDisk,
     /// Two nodes of one shard are isolated at once.
@@ -173,6 +175,7 @@ impl Fault {
                 Self::LostChunk,
                 Self::SmallerLog,
                 Self::FullDiskInResync,
+                Self::ReusedSpace,
                 Self::SharedDisk,
                 Self::TwoIsolatedNodes,
                 Self::Panic,
@@ -286,6 +289,7 @@ impl World {
             Fault::LostChunk => self.lose_chunk(machine)?,
             Fault::SmallerLog => self.shrink_log(machine)?,
             Fault::FullDiskInResync => self.fill_disk_in_resync(machine)?,
+            Fault::ReusedSpace => self.reuse_space(machine)?,
             Fault::SharedDisk => self.fill_shared_disk()?,
             Fault::TwoIsolatedNodes => self.isolate_two_nodes()?,
             Fault::Panic => self.panic_in_helper(self.damaged_node)?,

@@ -30,7 +30,7 @@ use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-pub(crate) use self::space::share_space;
+pub(crate) use self::space::{OWN_DISK_BYTES, share_space};
 use crate::client::{attach, name_in_shard};
 use crate::http::{Api, request};
 use crate::world::World;

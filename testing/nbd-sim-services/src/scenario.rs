@@ -157,7 +157,7 @@ impl Scenario {
             self.shared_disk_bytes = Some(rng.random_range(200 << 20..204 << 20));
         }
         // The incident needs to know how much data the disks hold.
-        self.large_requests &= fault != Fault::SharedDisk;
+        self.large_requests &= !matches!(fault, Fault::SharedDisk | Fault::ReusedSpace);
         // A spliced client loses its connection when its node stops.
         self.splice = fault == Fault::LostSuccessor && rng.random();
         self.host_names |= fault == Fault::Panic;
@@ -171,6 +171,7 @@ impl Scenario {
             [Fault::FullDiskInResync] => {
                 &["--log-retention-bytes=0", "--checkpoint-log-bytes=1MiB"]
             }
+            [Fault::ReusedSpace] => &["--log-bytes-max=16MiB"],
             [Fault::SharedDisk] => &["--log-bytes-max=48MiB", "--checkpoint-log-bytes=24MiB"],
             _ => &[],
         }

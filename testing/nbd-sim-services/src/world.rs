@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::client::Client;
 use crate::faults::{Fault, Recovery};
-use crate::incidents::share_space;
+use crate::incidents::{OWN_DISK_BYTES, share_space};
 use crate::machine::Machine;
 use crate::network::Network;
 use crate::options::WorldOptions;
@@ -152,6 +152,9 @@ impl World {
         };
         if world.scenario.has_small_disk() {
             world.shrink_disk(world.damaged_node);
+        }
+        if world.scenario.faults == [Fault::ReusedSpace] {
+            (1..=world.scenario.nodes).for_each(|node| world.fill_disk(node, OWN_DISK_BYTES));
         }
         if world.scenario.faults == [Fault::Panic] {
             world.machines[world.damaged_node - 1].panics = Some(PanicWatch::default());

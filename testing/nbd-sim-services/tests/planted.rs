@@ -24,7 +24,7 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
     Case { plant, world, first_seed, symptom }
 }
 
-const CASES: [Case; 29] = [
+const CASES: [Case; 30] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
     case("bad-sector-is-fatal", ("damage", "bad-sector"), 16, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
@@ -48,6 +48,7 @@ const CASES: [Case; 29] = [
     case("readiness-needs-all-shards", ("incident", "new-balancer"), 1, "must pass /readyz"),
     case("removed-replica-stays-out", ("membership", "kill"), 1, "has the members"),
     case("removed-replica-strands-clients", ("outage", "removed-node"), 1, "the work did not end"),
+    case("resync-frees-last", ("incident", "reused-space"), 1, "must catch up"),
     case("shards-share-memory", ("outage", "lost-majority"), 3, "has a healthy majority"),
     case("short-accept-queue", ("incident", "crowd"), 1, "must be attached"),
     case("spliced-clients-kept", ("incident", "lost-successor"), 1, "disconnected client"),

@@ -72,6 +72,23 @@ impl Snapshots {
         self.call("POST", &format!("/volumes/{volume}/rollback"), &request);
     }
 
+    /// Deletes a volume with its snapshots, and disconnects its clients.
+    #[track_caller]
+    pub fn delete_volume(&self, volume: &str) {
+        let path = format!("/volumes/{volume}?force=true&with_snapshots=true");
+        self.call("DELETE", &path, &Value::Null);
+    }
+
+    /// Flattens a volume, and waits until it has no parent.
+    #[track_caller]
+    pub fn flatten(&self, volume: &str) {
+        self.call("POST", &format!("/volumes/{volume}/flatten"), &json!({}));
+        wait_for("the end of the flatten", || {
+            let volume = self.get(&format!("/volumes/{volume}"));
+            if volume["parent"].is_null() { Ok(()) } else { Err(volume.to_string()) }
+        });
+    }
+
     #[track_caller]
     fn call(&self, method: &str, path: &str, body: &Value) -> Value {
         let body = if body.is_null() { String::new() } else { body.to_string() };

@@ -26,7 +26,7 @@ use nbd_shard::resync::SourceChunks;
 use nbd_shard::{Checkpointed, InstallPlan};
 use nbd_store::{
     CheckpointError, Checkpointer, ChunkHistory, ChunkImage, ChunkKey, DamagedChunk, FormError,
-    PartialDamagePolicy, ReceiveError, RecoveredShard, SourceIndexes, SpaceGauge,
+    PartialDamagePolicy, PruneScan, ReceiveError, RecoveredShard, SourceIndexes, SpaceGauge,
 };
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
@@ -84,6 +84,7 @@ enum StoreOperation {
     WriteChunks(ShardId, SourceIndexes, Vec<ChunkHistory>, JobReply<(), ReceiveError>),
     RemoveAbsent(ShardId, SourceChunks, LogIndex, JobReply<u64, ReceiveError>),
     Discard(ShardId, SourceIndexes, Vec<ChunkKey>, JobReply<(), ReceiveError>),
+    Prune(PruneScan, JobReply<Option<PruneScan>, ReceiveError>),
     Install(ShardId, Box<InstallPlan>, JobReply<(), ReceiveError>),
     Restore(ShardId, LogIndex, Box<ChunkImage>, JobReply<bool, ReceiveError>),
     RestoreHistory(ShardId, LogIndex, Box<ChunkHistory>, JobReply<bool, ReceiveError>),
@@ -262,6 +263,14 @@ impl CheckpointHandle {
         chunks: Vec<ChunkKey>,
     ) -> Result<(), JobError<ReceiveError>> {
         self.run(|reply| StoreOperation::Discard(shard, source, chunks, reply)).await
+    }
+
+    /// Durably removes some preserved versions that a peer no longer has.
+    pub(crate) async fn prune(
+        &self,
+        scan: PruneScan,
+    ) -> Result<Option<PruneScan>, JobError<ReceiveError>> {
+        self.run(|reply| StoreOperation::Prune(scan, reply)).await
     }
 
     /// Switches the shard to a snapshot, durably.
@@ -575,6 +584,10 @@ impl CheckpointThread {
             StoreOperation::Discard(shard, source, chunks, reply) => {
                 let done = store.discard_chunks(shard, source, &chunks);
                 self.send_result(done, reply, "removing chunks");
+            }
+            StoreOperation::Prune(scan, reply) => {
+                let done = store.prune(scan);
+                self.send_result(done, reply, "removing preserved versions");
             }
             StoreOperation::Install(shard, plan, reply) => {
                 let done = store.install(shard, &plan.snapshot, plan.hard_state);

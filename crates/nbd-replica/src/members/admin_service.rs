@@ -254,6 +254,7 @@ impl AdminService {
             bytes_done: progress.bytes_done,
             bytes_total: progress.bytes_total,
             eta_ms: progress.eta.map_or(0, |eta| u64::try_from(eta.as_millis()).unwrap_or(0)),
+            waits_for_space: progress.obstacle.is_some(),
         });
         v1::StatusReply {
             me: Some(self.parts.identity.to_wire(formation.map(|me| me.replica))),

@@ -12,6 +12,7 @@ use nbd_planted::{Fault, is_planted};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_to_bytes, replica_id};
 use nbd_rpc::{v1, with_timeout};
+use nbd_shard::resync::SpaceObstacle;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -205,6 +206,7 @@ impl RemovedShards {
 /// - A learner requests promotion once it has caught up.
 /// - A removed replica is replaced by a new one when the group readmits the node.
 /// - A replica that has lost acknowledged entries rejoins under a new id at once.
+/// - So does a voter whose old data leaves no space for its resync.
 #[derive(Debug)]
 pub(crate) struct MemberWatch {
     pub(crate) group: GroupHandle,
@@ -299,11 +301,13 @@ impl MemberWatch {
                 settled_at = Instant::now();
             }
             let is_outdated = self.group.status().outdated == Some(id);
-            if !is_outdated && (is_voter || is_learner) && has_leader {
+            let obstacle = self.resync.borrow().and_then(|progress| progress.obstacle);
+            let is_stuck = is_voter && obstacle == Some(SpaceObstacle::FormerParents);
+            if !is_outdated && !is_stuck && (is_voter || is_learner) && has_leader {
                 // Any later removal is deliberate, so the replica must not rejoin by itself.
                 self.given_up.forget().await;
             }
-            if is_outdated && settled_at.elapsed() >= GIVE_UP_AFTER {
+            if is_stuck || is_outdated && settled_at.elapsed() >= GIVE_UP_AFTER {
                 self.given_up.note(id).await;
                 let tried = self.rejoin(Some(id)).await;
                 if let Err(reasons) = tried

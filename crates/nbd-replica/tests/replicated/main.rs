@@ -13,6 +13,7 @@
 //! - [`members`]: replicas are removed and added.
 //! - [`relocation`]: a node changes its address.
 //! - [`repair`]: stored blocks are corrupted.
+//! - [`reused_space`]: a resync lacks space for both the old and the new data.
 //! - [`sessions`]: orphaned sessions are closed.
 //! - [`shared_disk`]: other nodes or programs use the disk.
 //! - [`snapshots`]: a wiped replica gets snapshots and clones.
@@ -34,6 +35,7 @@ mod members;
 mod mount;
 mod relocation;
 mod repair;
+mod reused_space;
 mod sessions;
 mod shared_disk;
 mod snapshots;

@@ -37,17 +37,27 @@ impl FlattenedBranches {
 
     /// The cursor before the next branch, or `None` for the walk over the whole shard.
     pub(super) fn start(&self) -> Option<ChunkKey> {
-        self.0.last().map(|branch| end_of(VolumeId(branch.0.saturating_sub(1))))
+        self.current().map(start_of)
+    }
+
+    /// The branch that is being copied, if any.
+    pub(super) fn current(&self) -> Option<VolumeId> {
+        self.0.last().copied()
     }
 
     /// The cursor after the branch that is being copied, if any.
     pub(super) fn end(&self) -> Option<ChunkKey> {
-        self.0.last().copied().map(end_of)
+        self.current().map(end_of)
     }
 
     pub(super) fn finish_branch(&mut self) {
         self.0.pop();
     }
+}
+
+/// A key between the chunks of `branch` and those of all lower branches.
+pub(super) const fn start_of(branch: VolumeId) -> ChunkKey {
+    end_of(VolumeId(branch.0.saturating_sub(1)))
 }
 
 /// A key after all chunks of `branch`.

@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use nbd_model::{ChunkIndex, Membership, Term, VolumeId};
-use nbd_store::ChunkDigest;
+use nbd_store::{ChunkDigest, ManifestPage};
 
 use super::passes::STAGNANT_PASSES_MAX;
 use super::*;
@@ -409,4 +409,70 @@ fn a_flatten_after_the_snapshot_needs_a_newer_one() {
     let equal = |last_flatten| compared_all(ChunkDifferences::default(), last_flatten);
     assert_eq!(after_copy_pass().step(SECOND, equal(100)), ResyncStep::Ready(snapshot(100)));
     assert_eq!(after_copy_pass().step(SECOND, equal(101)), again(100));
+}
+
+/// Runs a pass whose first fetch finds no space. `flattened` is as in the source's snapshot.
+fn fill_disk(resync: &mut Resync, flattened: &[VolumeId]) -> ResyncStep {
+    let (snapshot, flattened) = (snapshot(100), flattened.to_vec());
+    let got = ResyncStepResult::Snapshot { snapshot, bytes: 0, flattened, checkpointed: FLUSHED };
+    resync.step(SECOND, got);
+    let (chunks, present, last_flatten) = (stamps(&[1]), Vec::new(), LogIndex(50));
+    let page = ResyncStepResult::Page { chunks, present, next: None, last_flatten };
+    assert_eq!(resync.step(SECOND, page), fetch(&[1]));
+    resync.step(SECOND, ResyncStepResult::NoSpace)
+}
+
+fn awaiting_snapshot() -> Resync {
+    let mut resync = Resync::new(MIB);
+    resync.step(SECOND, ResyncStepResult::Checkpoint { applied: FLUSHED });
+    resync
+}
+
+#[test]
+fn a_full_disk_frees_the_whole_manifest_before_the_pass_starts_again() {
+    let mut resync = awaiting_snapshot();
+    let prune = ResyncStep::Prune { snapshot: snapshot(100), first: None };
+    assert_eq!(fill_disk(&mut resync, &[]), prune);
+    let trimmed = |after| ResyncStep::Page { since: ManifestPage::ONLY_TRIMMED, after };
+    for (result, next_step) in [
+        (ResyncStepResult::Removed, trimmed(None)),
+        (page(&[3], Some(9)), ResyncStep::Remove(absent(None, Some(9)))),
+        (ResyncStepResult::Removed, fetch(&[3])),
+        (ResyncStepResult::NoSpace, trimmed(Some(key(9)))),
+        (page(&[], None), ResyncStep::Remove(absent(Some(9), None))),
+        (ResyncStepResult::Removed, ResyncStep::Snapshot { since: FLUSHED }),
+    ] {
+        assert_eq!((resync.step(SECOND, result), resync.obstacle()), (next_step, None));
+    }
+    assert_eq!(fill_disk(&mut resync, &[]), ResyncStep::Pause(PAUSE_MAX));
+    assert_eq!(resync.step(SECOND, ResyncStepResult::Paused), prune);
+    resync.step(SECOND, ResyncStepResult::NoSpace);
+    resync.step(SECOND, got_snapshot(100, 0));
+    resync.step(SECOND, page(&[1], None));
+    assert_eq!(resync.obstacle(), Some(SpaceObstacle::DiskFull));
+    resync.step(SECOND, stored(&[]));
+    assert_eq!(resync.obstacle(), None);
+}
+
+#[test]
+fn a_full_disk_spares_the_possible_parents_of_a_flattened_branch() {
+    let mut resync = awaiting_snapshot();
+    let mut obstacles = Vec::new();
+    for _ in 0..3 {
+        let mut next_step = fill_disk(&mut resync, &[VOLUME]);
+        if let ResyncStep::Pause(_) = next_step {
+            next_step = resync.step(SECOND, ResyncStepResult::Paused);
+        }
+        assert_eq!(next_step, ResyncStep::Prune { snapshot: snapshot(100), first: Some(VOLUME) });
+        let (since, after) = (ManifestPage::ONLY_TRIMMED, Some(flattens::start_of(VOLUME)));
+        let next_step = resync.step(SECOND, ResyncStepResult::Removed);
+        assert_eq!(next_step, ResyncStep::Page { since, after });
+        // A later flatten may have other parents, so its page removes nothing.
+        let (chunks, present, last_flatten) = (Vec::new(), Vec::new(), LogIndex(101));
+        let page = ResyncStepResult::Page { chunks, present, next: None, last_flatten };
+        assert_eq!(resync.step(SECOND, page), ResyncStep::Snapshot { since: FLUSHED });
+        obstacles.push(resync.obstacle());
+    }
+    let expected = [None, Some(SpaceObstacle::DiskFull), Some(SpaceObstacle::FormerParents)];
+    assert_eq!(obstacles, expected);
 }

@@ -62,7 +62,7 @@ impl Checkpointer {
         for (branch, progress) in &changes {
             snapshots::put_reclaim(&txn, *branch, *progress)?;
         }
-        self.remove_versions(txn, &unneeded)?;
+        self.remove_versions(txn, &unneeded, Vec::new())?;
         self.reclaims_changed(changes);
         Ok(unneeded.len() as u64)
     }
@@ -105,11 +105,12 @@ impl Checkpointer {
         Ok((unneeded, changes))
     }
 
-    /// Removes the versions, commits `txn`, and frees their slots.
-    fn remove_versions(
+    /// Removes the versions, commits `txn`, and frees their slots. `changed` updates the cache.
+    pub(super) fn remove_versions(
         &mut self,
         txn: WriteTransaction,
         versions: &[(ChunkKey, Version)],
+        changed: Vec<(ChunkKey, Option<ChunkMeta>)>,
     ) -> Result<(), CheckpointError> {
         let mut table = VersionTable::new(&txn);
         for (key, version) in versions {
@@ -117,7 +118,7 @@ impl Checkpointer {
             self.slots.retire(version.meta.slot);
         }
         self.close_versions(table);
-        self.commit_chunks(txn, Vec::new())
+        self.commit_chunks(txn, changed)
     }
 
     /// Releases the snapshots whose deletion is frozen, and queues their branches. The caller must

@@ -172,7 +172,7 @@ pub(crate) struct DatabaseContents {
 }
 
 /// Ids that volumes of a shard may have.
-const fn shard_volumes(shard: ShardId) -> RangeInclusive<VolumeId> {
+pub(crate) const fn shard_volumes(shard: ShardId) -> RangeInclusive<VolumeId> {
     VolumeId::new(shard, 0)..=VolumeId::new(shard, u32::MAX)
 }
 

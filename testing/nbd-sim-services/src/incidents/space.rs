@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use nbd_client::Connection;
 use nbd_log::io::{Disk as _, MemoryDisk};
 use nbd_proto::{Command, NbdError};
-use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use serde_json::json;
+use rand::{RngExt as _, SeedableRng as _};
+use serde_json::{Value, json};
 
 use super::STEP_MAX;
 use crate::client::attach;
@@ -21,6 +21,12 @@ const MIB: u64 = 1 << 20;
 
 /// More than any of the disks holds.
 const VOLUME_BYTES: u64 = 256 * MIB;
+
+/// Holds a log of 16 MiB, the reserves, and about 36 MiB of data.
+pub(crate) const OWN_DISK_BYTES: u64 = 64 * MIB;
+
+/// Copying the data takes several seconds at the lowest rate of a resync.
+const RESYNC_MAX: u64 = 2 * STEP_MAX;
 
 /// Enough to let each log grow to its limit.
 const OVERWRITTEN_MIB: u64 = 60;
@@ -57,6 +63,37 @@ impl World {
             for _ in 0..OVERWRITTEN_MIB {
                 write(&connection, 1).await?;
             }
+            Ok(())
+        })
+    }
+
+    /// While a node is away, a client deletes a volume or a snapshot, and writes other data. The
+    /// node must catch up, although its disk cannot hold both the old and the new data.
+    pub(crate) fn reuse_space(&mut self, node: usize) -> anyhow::Result<()> {
+        // A resync copies the volumes in the order of their creation.
+        let new = self.attach_new_volume("new", OWN_DISK_BYTES)?;
+        let old = self.attach_new_volume("old", OWN_DISK_BYTES)?;
+        let (api, has_snapshot) = (Api::new(&self.scenario), self.fault_rng.random::<bool>());
+        let deleted = self.perform(STEP_MAX, "the old data must be written", async move {
+            if !has_snapshot {
+                write(&old, 24).await?;
+                return Ok("/volumes/old?force=true".to_owned());
+            }
+            write(&old, 12).await?;
+            let taken = api.call("POST", "/volumes/old/snapshots", json!({"name": "s"})).await?;
+            let id = taken.body["id"].as_str().with_context(|| format!("{taken:?}"))?;
+            write(&old, 12).await?;
+            Ok(format!("/snapshots/{id}"))
+        })?;
+        self.stop_node(node)?;
+        self.perform(STEP_MAX, "the freed space must take new data", async move {
+            api.call("DELETE", &deleted, Value::Null).await?;
+            write(&new, 20).await
+        })?;
+        self.restart(node)?;
+        self.perform(RESYNC_MAX, &format!("node {node} must catch up"), async move {
+            let follows = |it: &nbd_api::Member| it.alive && it.resync.is_none() && it.lag < 10;
+            while !api.members(0).await?.iter().all(follows) {}
             Ok(())
         })
     }

@@ -15,8 +15,8 @@ use nbd_shard::resync::{
 };
 use nbd_shard::{InstallPlan, ReplicaEvent, ReplicaReply};
 use nbd_store::{
-    ChunkDigest, ChunkHistory, ChunkKey, ManifestPage, RangeDigest, ReadError, ReceiveError,
-    ShardSnapshot, SnapshotDigests,
+    CheckpointError, ChunkDigest, ChunkHistory, ChunkKey, ManifestPage, PruneScan, RangeDigest,
+    ReadError, ReceiveError, ShardSnapshot, SnapshotDigests,
 };
 
 use super::node::initial_id;
@@ -221,6 +221,7 @@ impl World {
             ResyncStep::Checkpoint
             | ResyncStep::Remove(_)
             | ResyncStep::Discard { .. }
+            | ResyncStep::Prune { .. }
             | ResyncStep::Ready(_) => {
                 let wait = self.transfer_delay();
                 self.schedule_job(n, shard, wait);
@@ -428,6 +429,9 @@ impl World {
             Ok(Some(got)) => self.end_step(n, shard, got),
             Ok(None) => {}
             Err(StepError::Read) => self.end_step(n, shard, ResyncStepResult::Failed),
+            Err(StepError::Store(ReceiveError::Store(CheckpointError::NoSpace))) => {
+                self.end_step(n, shard, ResyncStepResult::NoSpace);
+            }
             Err(StepError::Store(error)) => {
                 if matches!(error, ReceiveError::Stale { .. }) {
                     self.count("transfers refused as overtaken");
@@ -464,6 +468,15 @@ impl World {
                 let Some(running) = &mut self.nodes[n].running else { return Ok(None) };
                 running.checkpointer.discard_chunks(shard, upto, &chunks)?;
                 self.count("chunks that the source lost while they were copied");
+                Ok(Some(ResyncStepResult::Removed))
+            }
+            ResyncStep::Prune { snapshot, first } => {
+                self.note_copy(n, shard);
+                let Some(running) = &mut self.nodes[n].running else { return Ok(None) };
+                let mut next = Some(PruneScan::new(shard, &snapshot, first)?);
+                while let Some(scan) = next {
+                    next = running.checkpointer.prune(scan)?;
+                }
                 Ok(Some(ResyncStepResult::Removed))
             }
             ResyncStep::Ready(snapshot) => {

@@ -11,7 +11,10 @@ use crate::limits::{
 };
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
-    let of_node = |(node, reply)| speed(node, reply).into_iter().chain(space(node, reply));
+    let of_node = |(node, reply)| {
+        let space = stalled_resync(node, reply).or_else(|| space(node, reply));
+        speed(node, reply).into_iter().chain(space)
+    };
     overview.reports().flat_map(of_node).collect()
 }
 
@@ -49,6 +52,17 @@ fn slow_write_ms(facts: &v1::NodeFacts) -> Option<u64> {
         }
     }
     None
+}
+
+fn stalled_resync(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
+    let waits = |shard: &v1::NodeShard| Some(shard.status.as_ref()?.resync?.waits_for_space);
+    let shard = reply.shards.iter().find(|shard| waits(shard) == Some(true))?.shard;
+    let message = format!("the resync of shard {shard} on {node} waits for disk space");
+    let advice = format!(
+        "delete other files on {node}, or grow its file system; if the disk is large enough, check \
+         `nbdctl node ok-to-stop {node}`, and restart the node with an empty data directory"
+    );
+    Some(warning("resync_lacks_space", Some(node), message, advice))
 }
 
 fn space(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {

@@ -9,6 +9,7 @@ use nbd_model::{LogIndex, ReplicaId};
 use nbd_rpc::v1::SpaceReport;
 use nbd_service::tasks;
 use nbd_service::workers::spawn_blocking;
+use nbd_store::limits::SPARE_SLOTS;
 use nbd_store::{ReadError, ShardReader, SpaceStatus};
 use tracing::{info, warn};
 
@@ -130,6 +131,10 @@ impl SpaceKeeper {
     pub(crate) fn on_report(&mut self, from: ReplicaId, report: SpaceReport, group: &GroupHandle) {
         let SpaceReport { question, answered, .. } = report;
         self.ledger.on_report(from, report);
+        if report.file_slots.saturating_add(report.disk_slots) < SPARE_SLOTS {
+            // Slower writes and paused flattens cannot help a resync that waits for space.
+            group.write_throttle().forget(from);
+        }
         if let Some(pending) = self.question.as_mut().filter(|asked| asked.number == answered) {
             pending.answered.push(from);
         }
@@ -211,12 +216,15 @@ impl SpaceKeeper {
             voter: !peer.learner,
             active: peer.active,
             matched: peer.matched,
+            // A new leader assumes at first that no follower has any entry.
+            needs_resync: peer.snapshot || (1..status.compacted.0).contains(&peer.matched.0),
         });
         let local = MemberProgress {
             replica: self.replica,
             voter: true,
             active: true,
             matched: status.last,
+            needs_resync: false,
         };
         let members: Vec<MemberProgress> = others.chain([local]).collect();
         let reserved = self.space.tally.reserved();
@@ -351,7 +359,8 @@ mod tests {
         let members = [1, 2, 3].map(|id| {
             let replica = ReplicaId::new(id).unwrap();
             ledger.on_report(replica, report);
-            MemberProgress { replica, voter: true, active: true, matched: LogIndex::ZERO }
+            let (matched, needs_resync) = (LogIndex::ZERO, false);
+            MemberProgress { replica, voter: true, active: true, matched, needs_resync }
         });
         ledger.allowance(&members).limit
     }

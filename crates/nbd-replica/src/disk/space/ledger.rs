@@ -67,6 +67,9 @@ pub(super) struct MemberProgress {
     pub(super) active: bool,
     /// The replica's log matches the leader's up to this index.
     pub(super) matched: LogIndex,
+    /// The replica cannot catch up from the log. Its free space then says little, because it still
+    /// holds data that was deleted.
+    pub(super) needs_resync: bool,
 }
 
 /// How much the leader may reserve.
@@ -182,6 +185,7 @@ impl Ledger {
             let limit = newest.get(&id).max(answers.get(&id)).copied().unwrap_or_default();
             let state = match &reports.newest {
                 BasedReport { report, .. } if report.trims_only => VoterState::LogFull,
+                BasedReport { .. } if voter.needs_resync => VoterState::Behind,
                 BasedReport { base: None, .. } if voter.matched < first => VoterState::Behind,
                 BasedReport { .. } => VoterState::Current,
             };
@@ -201,9 +205,10 @@ impl Ledger {
         }
     }
 
-    /// Finds an active voter whose disk is almost full. `members` includes this replica.
+    /// Finds a voter that follows the log, and whose disk is almost full. `members` includes this
+    /// replica.
     pub(super) fn shortage(&self, members: &[MemberProgress]) -> Option<Shortage> {
-        let voters = members.iter().filter(|member| member.voter && member.active);
+        let voters = members.iter().filter(|it| it.voter && it.active && !it.needs_resync);
         let newest = |id| Some((id, self.reports.get(&id)?.newest.report));
         Shortage::of(&voters.filter_map(|voter| newest(voter.replica)).collect::<Vec<_>>())
     }
@@ -287,8 +292,14 @@ mod tests {
 
     /// Three active voters.
     fn members() -> [MemberProgress; 3] {
-        let matched = LogIndex(u64::MAX);
-        [1, 2, 3].map(|n| MemberProgress { replica: id(n), voter: true, active: true, matched })
+        let (matched, needs_resync) = (LogIndex(u64::MAX), false);
+        [1, 2, 3].map(|n| MemberProgress {
+            replica: id(n),
+            voter: true,
+            active: true,
+            matched,
+            needs_resync,
+        })
     }
 
     fn report(applied: u64, free: u64) -> SpaceReport {
@@ -413,6 +424,16 @@ mod tests {
         members[2] = MemberProgress { voter: false, active: true, ..members[2] };
         members[1].active = true;
         assert_eq!(leader([500, 0]).allowance(&members).limit, 500, "a learner is ignored");
+    }
+
+    #[test]
+    fn a_voter_in_a_resync_limits_writes_only_if_the_majority_needs_it() {
+        let (mut ledger, mut members) = (leader([500, 0]), members());
+        ledger.on_report(id(3), SpaceReport { total_slots: 1000, ..report(10, 0) });
+        members[2].needs_resync = true;
+        assert_eq!((ledger.allowance(&members).limit, ledger.shortage(&members)), (500, None));
+        members[1].active = false;
+        assert_eq!(ledger.allowance(&members).limit, 0);
     }
 
     #[test]

@@ -159,7 +159,7 @@ impl AdminLeader {
     }
 
     /// Removes the replica `outdated`, and adds its node as a learner with a new id. The old
-    /// replica has lost acknowledged entries, so its vote must not count.
+    /// replica has lost acknowledged entries or gives them up, so its vote must not count.
     pub(super) async fn rejoin(
         &self,
         outdated: ReplicaId,

@@ -86,6 +86,7 @@ pub(crate) fn may_join(
 
 /// Whether a node may exchange its replica `outdated` for a new one. An outdated replica sends no
 /// Raft messages. So if the replica is active, the caller runs on a copy of its data directory.
+/// A replica in a resync is the exception: it gives up its data if the disk has no space for both.
 pub(crate) fn may_rejoin(
     status: &RaftStatus,
     me: ReplicaId,
@@ -93,7 +94,8 @@ pub(crate) fn may_rejoin(
     node: &NodeName,
     cordoned: &BTreeSet<NodeName>,
 ) -> Result<(), MembershipError> {
-    if is_alive(status, me, outdated) {
+    let is_resyncing = status.peers.iter().any(|peer| peer.replica == outdated && peer.snapshot);
+    if is_alive(status, me, outdated) && !is_resyncing {
         return Err(MembershipError::DuplicateDirectory {
             replica: outdated,
             node: node.to_string(),
@@ -377,11 +379,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_outdated_replica_rejoins_only_if_it_is_inactive() {
+    fn an_outdated_replica_rejoins_only_if_it_is_inactive_or_resyncs() {
         let (me, node) = (id(1), "b".parse().unwrap());
         let alive = status(&[(2, 100, true, false), (3, 100, true, false)]);
         let doubled = MembershipError::DuplicateDirectory { replica: id(2), node: "b".to_owned() };
         assert_eq!(may_rejoin(&alive, me, id(2), &node, &NONE), Err(doubled));
+        let mut resyncing = alive;
+        resyncing.peers[0].snapshot = true;
+        assert_eq!(may_rejoin(&resyncing, me, id(2), &node, &NONE), Ok(()));
         let silent = status(&[(2, 100, false, false), (3, 100, true, false)]);
         assert_eq!(may_rejoin(&silent, me, id(2), &node, &NONE), Ok(()));
         let cordoned = MembershipError::Cordoned { node: "b".to_owned() };

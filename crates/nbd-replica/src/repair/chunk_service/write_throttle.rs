@@ -8,8 +8,8 @@
 //! Scattered small writes would cause several full passes before this limit is low enough. Each
 //! large pass therefore also has a budget for them; see [`budget`].
 //!
-//! The limit is lifted when the replica has caught up or stops responding. Each throttled write
-//! waits in its own task, so that reads are not delayed.
+//! The limit is lifted when the replica has caught up, stops responding or has a full disk. Each
+//! throttled write waits in its own task, so that reads are not delayed.
 
 mod budget;
 
@@ -267,6 +267,14 @@ impl WriteThrottle {
             may_resume && now.duration_since(resync.last_call) < FORGOTTEN_AFTER
         });
         self.publish_limit(&resyncs);
+    }
+
+    /// Lifts the limits for `peer` until its next pass begins.
+    pub(crate) fn forget(&self, peer: ReplicaId) {
+        let mut resyncs = self.resyncs.lock();
+        if resyncs.remove(&peer).is_some() {
+            self.publish_limit(&resyncs);
+        }
     }
 
     /// Lifts all limits. Call this when the group stops.

@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use nbd_model::{LogIndex, ShardId};
@@ -16,8 +16,8 @@ use nbd_shard::resync::{
     unequal_ranges,
 };
 use nbd_store::{
-    CheckpointError, ChunkHistory, ChunkImage, ChunkKey, ChunkVersion, ManifestPage, ReadError,
-    ReceiveError, ShardReader, ShardSnapshot, SourceIndexes,
+    CheckpointError, ChunkHistory, ChunkImage, ChunkKey, ChunkVersion, ManifestPage, PruneScan,
+    ReadError, ReceiveError, ShardReader, ShardSnapshot, SourceIndexes,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -38,6 +38,10 @@ const STORE_BYTES: usize = 4 << 20;
 
 /// Number of versions at which a batch ends. Allocated zeroes have no data, but each needs a row.
 const STORE_VERSIONS: usize = 1024;
+
+/// Replaces [`STORE_VERSIONS`] once the disk was full. A batch needs its slots before it frees the
+/// old ones, so it must fit into the spare slots that no reservation takes.
+const STORE_VERSIONS_WHEN_FULL: usize = 32;
 
 /// Delay before retrying an installation that ran out of space.
 const INSTALL_PAUSE: Duration = Duration::from_secs(1);
@@ -66,6 +70,8 @@ pub(crate) struct ResyncDriver<G> {
     pub(super) meter: ProgressMeter,
     /// [`SourceIndexes::applied`] of the last page or chunk. A later step removes what these lack.
     source_applied: AtomicU64,
+    /// Number of versions at which a batch of the running resync ends.
+    store_versions: AtomicUsize,
 }
 
 /// Why a step failed.
@@ -107,7 +113,8 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         let reader = parts.group.reader().clone();
         let shard = reader.shard();
         let (meter, source_applied) = (ProgressMeter::new(shard), AtomicU64::new(0));
-        Self { parts, shard, reader, inbox, meter, source_applied }
+        let store_versions = AtomicUsize::new(STORE_VERSIONS);
+        Self { parts, shard, reader, inbox, meter, source_applied, store_versions }
     }
 
     /// Watches the progress. The value is `None` while no resync runs.
@@ -183,7 +190,9 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             info!(shard = %self.shard, %from, %index, %applied, "resync started");
         };
         log_start(&offer);
+        self.store_versions.store(STORE_VERSIONS, Ordering::Relaxed);
         loop {
+            self.meter.set_obstacle(plan.obstacle());
             if self.is_outdated(&offer) && !plan.is_notified() {
                 return ResyncResult::NotNeeded;
             }
@@ -211,6 +220,12 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             next_step = match result {
                 Ok(result) => plan.step(began.elapsed(), result),
                 Err(StepError::Store(JobError::Stopped)) => return ResyncResult::Stopped,
+                Err(StepError::Store(JobError::Refused(ReceiveError::Store(
+                    CheckpointError::NoSpace,
+                )))) => {
+                    self.store_versions.store(STORE_VERSIONS_WHEN_FULL, Ordering::Relaxed);
+                    plan.step(began.elapsed(), ResyncStepResult::NoSpace)
+                }
                 Err(error) => {
                     let from = &offer.source.node;
                     let reason = nbd_rpc::reason(&error);
@@ -377,6 +392,15 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                     .await?;
                 Ok(ResyncStepResult::Removed)
             }
+            ResyncStep::Prune { snapshot, first } => {
+                let shard = self.shard;
+                let scan = run_blocking(move || PruneScan::new(shard, &snapshot, first)).await;
+                let mut next = Some(scan.map_err(JobError::Refused)?);
+                while let Some(scan) = next {
+                    next = self.parts.checkpoints.prune(scan).await?;
+                }
+                Ok(ResyncStepResult::Removed)
+            }
             ResyncStep::Compare { after, upto } => self.compare(&source, after, upto).await,
             ResyncStep::Ready(snapshot) => self.ready(*snapshot).await,
             ResyncStep::Pause(pause) => {
@@ -459,7 +483,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     ) -> Result<Vec<ChunkHistory>, SourceError> {
         let (mut batch, mut bytes, mut versions) = (Vec::new(), 0, 0);
         while bytes < STORE_BYTES as u64
-            && versions < STORE_VERSIONS
+            && versions < self.store_versions.load(Ordering::Relaxed)
             && let Some(histories) = fetching.next().await?
         {
             for history in histories {

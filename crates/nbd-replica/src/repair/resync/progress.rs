@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use metrics::{Counter, Gauge, counter, gauge};
 use nbd_model::ShardId;
+use nbd_shard::resync::SpaceObstacle;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tracing::info;
+use tracing::{info, warn};
 
 /// Time between log lines.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -17,8 +18,10 @@ pub(crate) struct ResyncProgress {
     pub(crate) bytes_done: u64,
     /// Bytes of all chunks known so far. `bytes_done <= bytes_total`.
     pub(crate) bytes_total: u64,
-    /// Estimated remaining time. `None` until the pass has made progress.
+    /// Estimated remaining time. `None` until the pass has made progress, and while it waits.
     pub(crate) eta: Option<Duration>,
+    /// Why the resync waits for disk space, if it does.
+    pub(crate) obstacle: Option<SpaceObstacle>,
 }
 
 /// Measures the progress of a shard's current resync.
@@ -41,6 +44,7 @@ struct ResyncCounters {
     /// Size of the largest pass.
     total: u64,
     pass: Pass,
+    obstacle: Option<SpaceObstacle>,
 }
 
 /// A pass over the chunks that changed since the previous pass. All numbers are bytes.
@@ -87,7 +91,7 @@ impl std::fmt::Debug for ResyncMetrics {
 impl ResyncCounters {
     const fn new(now: Instant) -> Self {
         let pass = Pass { began: now, total: 0, done: 0, step: 0 };
-        Self { began: now, logged: now, received: 0, total: 0, pass }
+        Self { began: now, logged: now, received: 0, total: 0, pass, obstacle: None }
     }
 
     fn progress(&self, now: Instant) -> ResyncProgress {
@@ -97,7 +101,8 @@ impl ResyncCounters {
         let eta = now.duration_since(began).as_millis() * u128::from(left);
         let eta = eta.checked_div(u128::from(done));
         let eta = eta.map(|ms| Duration::from_millis(u64::try_from(ms).unwrap_or(u64::MAX)));
-        ResyncProgress { bytes_done: self.total - left, bytes_total: self.total, eta }
+        let (obstacle, eta) = (self.obstacle, eta.filter(|_| self.obstacle.is_none()));
+        ResyncProgress { bytes_done: self.total - left, bytes_total: self.total, eta, obstacle }
     }
 }
 
@@ -172,6 +177,28 @@ impl ProgressMeter {
         self.publish();
     }
 
+    /// Records whether the resync waits for disk space, and logs the start of a wait.
+    pub(crate) fn set_obstacle(&self, obstacle: Option<SpaceObstacle>) {
+        let before = std::mem::replace(&mut self.count.lock().obstacle, obstacle);
+        if before == obstacle {
+            return;
+        }
+        let shard = self.shard;
+        match obstacle {
+            Some(SpaceObstacle::DiskFull) => warn!(
+                %shard,
+                "the resync waits for disk space: delete other files, or grow the file system"
+            ),
+            Some(SpaceObstacle::FormerParents) => warn!(
+                %shard,
+                "a flattened volume does not fit beside the old data: a voter joins under a new id \
+                 once the others are a majority"
+            ),
+            None => info!(%shard, "the resync continues"),
+        }
+        self.publish();
+    }
+
     /// Clears the published progress, and returns the totals. Also used for abandoned resyncs.
     pub(crate) fn end(&self) -> ResyncTotals {
         self.published.send_replace(None);
@@ -190,9 +217,9 @@ impl ProgressMeter {
         self.metrics.total.set(float(now.bytes_total));
         self.metrics.eta.set(now.eta.unwrap_or_default().as_secs_f64());
         self.published.send_replace(Some(now));
-        if count.logged.elapsed() >= LOG_INTERVAL {
+        if count.logged.elapsed() >= LOG_INTERVAL && now.obstacle.is_none() {
             count.logged = Instant::now();
-            let ResyncProgress { bytes_done, bytes_total, eta } = now;
+            let ResyncProgress { bytes_done, bytes_total, eta, .. } = now;
             let eta = eta.unwrap_or_default();
             info!(shard = %self.shard, bytes_done, bytes_total, ?eta, "resync in progress");
         }
