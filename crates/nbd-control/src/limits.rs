@@ -78,6 +78,9 @@ pub const WRITABLE_MIN: u64 = 64 << 20;
 /// A disk is nearly full if less than this percentage of it is available for new data.
 pub const WRITABLE_PERCENT_MIN: u64 = 5;
 
+/// A node begins no checkpoint with less free disk space, unless it has its spare file.
+pub(crate) const CHECKPOINT_BYTES_MIN: u64 = 1 << 20;
+
 /// A disk hangs if one write has been running for this long. A checkpoint delays a write for less.
 pub const HUNG_WRITE_MS: u64 = 5000;
 

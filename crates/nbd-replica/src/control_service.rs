@@ -482,6 +482,7 @@ impl Control for ControlService {
             disk_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
             disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
             writable_bytes: space.map_or(0, |space| space.available_bytes()),
+            has_spare_file: space.is_some_and(|space| space.has_spare_file()),
             shards: shards.iter().map(shard).collect(),
             level_max: parts.identity.level_max.get(),
             shard_count: cluster.shard_count().get(),

@@ -56,6 +56,7 @@ mod recover;
 mod reset;
 mod restore;
 mod sources;
+mod spare;
 mod versions;
 mod work;
 
@@ -181,6 +182,8 @@ pub struct Checkpointer {
     source: Option<(ShardId, SourceIndexes)>,
     /// See [`Checkpointer::demanded_slots`].
     demanded_slots: u64,
+    /// Space that this process can use, although the file system reports none; see `spare.rs`.
+    unreported_bytes: u64,
     /// The file system cannot punch holes.
     cannot_punch: bool,
     /// The highest format level that this program supports.
@@ -300,6 +303,7 @@ impl Checkpointer {
             receiving,
             source: None,
             demanded_slots: 0,
+            unreported_bytes: 0,
             cannot_punch: false,
             level_max: parts.level_max,
             faults,
@@ -352,7 +356,7 @@ impl Checkpointer {
         pace: &mut dyn Pace,
     ) -> Result<CheckpointReport, CheckpointError> {
         let covered = self.gauge.dirty.covered();
-        let result = self.attempt(|this| this.try_run(partly_damaged, pace));
+        let result = self.attempt_with_spare(|this| this.try_run(partly_damaged, pace));
         self.gauge
             .space
             .set_checkpoint_lacks_space(matches!(result, Err(CheckpointError::NoSpace)));
@@ -472,7 +476,7 @@ impl Checkpointer {
 
     /// The number of chunks that the next transaction can change without filling the disk.
     fn changes_max(&self) -> Result<usize, CheckpointError> {
-        let available = self.disk.space_available().map_err(data_error)?;
+        let available = self.disk.space_available().map_err(data_error)?.max(self.unreported_bytes);
         if available < META_HEADROOM_BYTES_MIN {
             return Err(CheckpointError::NoSpace);
         }

@@ -96,6 +96,9 @@ pub const META_HEADROOM_BYTES: u64 = 4 * 1024 * 1024;
 /// Disk space below which no checkpoint begins, in bytes.
 pub const META_HEADROOM_BYTES_MIN: u64 = META_HEADROOM_BYTES / 4;
 
+/// Size of the spare file, whose space lets a deletion finish on a completely full disk.
+pub const SPARE_FILE_BYTES: u64 = META_HEADROOM_BYTES;
+
 /// Bytes that one changed chunk may need in the database while two transactions are kept: two leaf
 /// pages, plus a share of the other pages.
 pub const META_BYTES_PER_CHANGE: u64 = 16 * 1024;

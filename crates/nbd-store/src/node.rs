@@ -6,6 +6,7 @@
 //!   log/        the node log (see nbd-log)
 //!   meta.redb   chunk locations, volumes, sessions (see `chunk::database`)
 //!   data        chunks, in slots of 64 KiB
+//!   spare       4 MiB that let a deletion finish on a full disk (see `checkpoint::spare`)
 //!   given-up-N  a replica of shard N that joins under a new id (see `given_up`)
 //!   superseded-N-R  replica R was left out when shard N was recovered (see `superseded`)
 //!   cluster-id  the cluster ID of a restored copy (see `assigned_id`)

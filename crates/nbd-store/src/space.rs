@@ -28,7 +28,7 @@ use nbd_planted::{Fault, is_planted};
 
 use crate::limits::{
     GROWTH_SLOTS, HOLE_ROWS_PER_SLOT, LOGS_PER_DISK, META_BYTES_PER_CHUNK, META_HEADROOM_BYTES,
-    REPLICAS_PER_DISK, SPARE_SLOTS,
+    META_HEADROOM_BYTES_MIN, REPLICAS_PER_DISK, SPARE_SLOTS,
 };
 
 /// The kind of a mutation, which determines the space that it needs.
@@ -107,6 +107,8 @@ pub struct SpaceGauge {
     total_slots: AtomicU64,
     /// Slots that are free for the next checkpoint, or will be during it.
     free_slots: AtomicU64,
+    /// The length of the spare file.
+    spare_bytes: AtomicU64,
     /// Chunks in overlays, active and frozen.
     pending: AtomicU64,
     /// Slots in live reservations.
@@ -241,6 +243,7 @@ impl SpaceGauge {
             disk_slots: AtomicU64::new(0),
             total_slots: AtomicU64::new(0),
             free_slots: AtomicU64::new(0),
+            spare_bytes: AtomicU64::new(0),
             pending: AtomicU64::new(0),
             reserved: AtomicU64::new(0),
             cleared: AtomicBool::new(false),
@@ -365,6 +368,20 @@ impl SpaceGauge {
         }
     }
 
+    /// Whether a deletion frees space even if other programs have filled the disk completely.
+    #[must_use]
+    pub fn has_spare_file(&self) -> bool {
+        self.spare_bytes() > META_HEADROOM_BYTES_MIN
+    }
+
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        self.spare_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_spare_bytes(&self, bytes: u64) {
+        self.spare_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Records whether the last checkpoint ran out of space.
     pub(crate) fn set_checkpoint_lacks_space(&self, checkpoint_lacks_space: bool) {
         self.checkpoint_lacks_space.store(checkpoint_lacks_space, Ordering::Relaxed);
@@ -449,7 +466,8 @@ impl SpaceGauge {
     }
 
     /// Whether the last checkpoint ran out of space.
-    pub(crate) fn checkpoint_lacks_space(&self) -> bool {
+    #[must_use]
+    pub fn checkpoint_lacks_space(&self) -> bool {
         self.checkpoint_lacks_space.load(Ordering::Relaxed)
     }
 

@@ -420,6 +420,9 @@ impl CheckpointThread {
                     blocked.note_restored(restored);
                 }
             }
+            if let Err(error) = self.checkpointer.keep_spare_file() {
+                self.fail_if_fatal(&error, "allocating the spare file");
+            }
             if let Err(error) = self.space.reserve_log_and_refresh() {
                 warn!(%error, "cannot measure free disk space, or reserve it for the log");
             }
@@ -668,6 +671,7 @@ impl CheckpointThread {
         };
         let plan = self.checkpointer.pace_plan();
         let mut pace = Pacer::new(plan, &must_hurry, &measure, &self.segments, prefiller);
+        let lacked_space = self.space.checkpoint_lacks_space();
         match self.checkpointer.run_with_policy(policy, &mut pace) {
             Ok(report) => {
                 metrics.finished(started.elapsed(), &report);
@@ -677,7 +681,12 @@ impl CheckpointThread {
                 CheckpointResult::Finished
             }
             Err(CheckpointError::NoSpace) => {
-                info!("checkpoint out of space: refusing writes that need new space");
+                if !lacked_space {
+                    warn!(
+                        "checkpoint out of space: refusing writes that need new space until files \
+                         or volumes are deleted"
+                    );
+                }
                 CheckpointResult::NoSpace
             }
             Err(CheckpointError::Damaged { chunks }) => CheckpointResult::Damaged(chunks),

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use nbd_proto::NbdError;
-use nbd_testkit::{Cluster, ClusterBuilder, tools};
+use nbd_testkit::{Cluster, ClusterBuilder, Snapshots, tools};
 
 use crate::mount::SmallDisk;
 use crate::{MIB, make_leader, wait_until};
@@ -160,4 +160,37 @@ fn the_logs_of_unrelated_nodes_still_fit_a_full_disk() {
     let mut client = other.node().connect("volume").unwrap();
     (0..40).for_each(|round| client.write(0, &vec![round; 1 << 20]).unwrap());
     wait_until("the log to keep its size", || log_bytes() / MIB == LOG / MIB);
+}
+
+#[test]
+fn deletions_free_space_on_a_completely_full_disk() {
+    let disk = match SmallDisk::mount(96 * MIB) {
+        Ok(disk) => disk,
+        Err(reason) => return tools::skip(file!(), &reason),
+    };
+    let mut cluster = builder().prepare();
+    cluster.node_mut().set_data_directory(&disk.path().join("data"));
+    cluster.node_mut().start();
+    let api = Snapshots::of(&cluster);
+    let allocate = |cluster: &Cluster, volume, len| {
+        cluster.node().connect(volume).unwrap().write_zeroes(0, len, true)
+    };
+    allocate(&cluster, "kept", 20 * MIB).unwrap();
+    let snapshot = api.create("kept", "old");
+    cluster.node().connect("kept").unwrap().trim(0, 20 * MIB).unwrap();
+    allocate(&cluster, "deleted", 24 * MIB).unwrap();
+    cluster.node_mut().restart();
+
+    let deletions: [&dyn Fn(); 2] = [&|| api.delete_volume("deleted"), &|| api.delete(&snapshot)];
+    for (delete, name) in deletions.into_iter().zip(["first", "second"]) {
+        take_all_space(&disk.path().join(name));
+        let refused = allocate(&cluster, name, 60 * MIB).unwrap_err();
+        assert_eq!(refused.nbd_error(), Some(NbdError::NoSpc), "{refused}");
+        delete();
+        wait_until("the deletion to free space", || {
+            allocate(&cluster, "kept", 60 * MIB).is_err()
+                && cluster.node().metric("store_available_bytes") > Some(4e6)
+        });
+        allocate(&cluster, name, MIB).unwrap();
+    }
 }

@@ -49,7 +49,7 @@ impl Checkpointer {
     /// [`CheckpointError::NoSpace`] if the disk is too full for the metadata; the store stays
     /// usable. Other errors are fatal.
     pub fn reclaim(&mut self) -> Result<u64, CheckpointError> {
-        self.attempt(Self::reclaim_step)
+        self.attempt_with_spare(Self::reclaim_step)
     }
 
     /// See [`Self::reclaim`].

@@ -6,8 +6,8 @@ use nbd_service::ByteSize;
 
 use super::{Overview, duration, warning};
 use crate::limits::{
-    HUNG_WRITE_MS, SLOW_AGE_MS_MAX, SLOW_BYTES_PER_MS, SLOW_TOTAL_MS_MIN, SLOW_WRITE_MS,
-    SLOW_WRITES_MIN, WRITABLE_PERCENT_MIN,
+    CHECKPOINT_BYTES_MIN, HUNG_WRITE_MS, SLOW_AGE_MS_MAX, SLOW_BYTES_PER_MS, SLOW_TOTAL_MS_MIN,
+    SLOW_WRITE_MS, SLOW_WRITES_MIN, WRITABLE_PERCENT_MIN,
 };
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
@@ -70,8 +70,13 @@ fn space(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
     (percent < WRITABLE_PERCENT_MIN).then(|| {
         let left = ByteSize::new(reply.writable_bytes);
         let message = format!("the disk of {node} is nearly full: {left:#} is left for new data");
-        let advice = "delete or trim volumes, or grow the file system".to_owned();
-        warning("disk_nearly_full", Some(node), message, advice)
+        let advice = if reply.disk_free_bytes < CHECKPOINT_BYTES_MIN && !reply.has_spare_file {
+            "delete other files on this file system first, or grow it: deleting volumes or \
+             snapshots frees nothing while it is completely full"
+        } else {
+            "delete or trim volumes, or grow the file system"
+        };
+        warning("disk_nearly_full", Some(node), message, advice.to_owned())
     })
 }
 
@@ -137,6 +142,16 @@ mod tests {
             slow_write_ms(&v1::NodeFacts { long_writes: vec![write; 9], ..<_>::default() })
                 .is_some()
         );
+    }
+
+    #[test]
+    fn deleting_volumes_is_advised_only_if_it_frees_space() {
+        let helps = |disk_free_bytes, has_spare_file| {
+            let full = v1::GetNodeReply { disk_bytes: 1 << 30, ..<_>::default() };
+            let reply = v1::GetNodeReply { disk_free_bytes, has_spare_file, ..full };
+            space("n1", &reply).unwrap().advice.starts_with("delete or trim volumes")
+        };
+        assert_eq!([helps(0, false), helps(0, true), helps(2 << 20, false)], [false, true, true]);
     }
 
     #[test]
