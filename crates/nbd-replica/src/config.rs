@@ -93,6 +93,16 @@ pub struct Tuning {
     #[arg(long, env = "NBD_SPACE_RESERVE", default_value = "256MiB", value_name = "SIZE")]
     pub space_reserve: ByteSize,
 
+    /// What happens to automatic snapshots while a disk is almost full. `delete` removes the oldest
+    /// ones if that ends the shortage. `keep` prefers ENOSPC. The leader's setting applies.
+    #[arg(
+        long,
+        env = "NBD_SNAPSHOTS_WHEN_FULL",
+        default_value = "delete",
+        value_name = "delete|keep"
+    )]
+    pub snapshots_when_full: SnapshotsWhenFull,
+
     /// Extra log to keep for replicas that fall behind. A replica that is further behind copies the
     /// changed chunks instead. Capped at a quarter of the maximum log size; 0 keeps nothing.
     #[arg(long, env = "NBD_LOG_RETENTION_BYTES", default_value = "256MiB", value_name = "SIZE")]
@@ -182,7 +192,7 @@ impl Tuning {
     }
 
     /// Returns the name and the command-line value of each flag.
-    fn settings(&self) -> [(&'static str, String); 18] {
+    fn settings(&self) -> [(&'static str, String); 19] {
         [
             ("connections-max", self.connections_max.to_string()),
             ("request-bytes-max", self.request_bytes_max.to_string()),
@@ -192,6 +202,7 @@ impl Tuning {
             ("checkpoint-log-bytes", self.checkpoint_log_bytes.to_string()),
             ("direct-write-bytes", self.direct_write_bytes.to_string()),
             ("space-reserve", self.space_reserve.to_string()),
+            ("snapshots-when-full", self.snapshots_when_full.to_string()),
             ("log-retention-bytes", self.log_retention_bytes.to_string()),
             ("read-mode", self.read_mode.to_string()),
             ("resync-bytes-per-second", self.resync_bytes_per_second.to_string()),
@@ -232,6 +243,24 @@ impl fmt::Display for ReadModeArg {
             Self::Lease => "lease",
             Self::Exclusive => "exclusive",
             Self::Quorum => "quorum",
+        })
+    }
+}
+
+/// Values of `--snapshots-when-full`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum SnapshotsWhenFull {
+    /// Delete the oldest automatic snapshots, if that ends the shortage.
+    Delete,
+    /// Keep all snapshots, and refuse writes that need space.
+    Keep,
+}
+
+impl fmt::Display for SnapshotsWhenFull {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Delete => "delete",
+            Self::Keep => "keep",
         })
     }
 }

@@ -51,5 +51,5 @@ mod tls_reports;
 pub mod transport;
 
 pub use app::{Replica, StartError};
-pub use config::{Args, Config, InvalidConfig, Tuning};
+pub use config::{Args, Config, InvalidConfig, SnapshotsWhenFull, Tuning};
 pub use disk::failure::Failure;

@@ -20,15 +20,21 @@ use tracing::debug;
 
 use self::rotation::Rotation;
 use self::shortage::Relief;
+use crate::config::SnapshotsWhenFull;
 use crate::sessions::hosted::HostedShard;
 
 /// Pause between two checks of the schedules, and of the free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until the node stops.
-pub(crate) async fn run(shard: HostedShard) {
+pub(crate) async fn run(shard: HostedShard, when_full: SnapshotsWhenFull) {
+    let relief = async {
+        if when_full == SnapshotsWhenFull::Delete {
+            Relief::new(&shard).run().await;
+        }
+    };
     // A snapshot can wait for a checkpoint that lacks space. That must not delay the deletions.
-    let both = async { tokio::join!(Rotation::new(&shard).run(), Relief::new(&shard).run()) };
+    let both = async { tokio::join!(Rotation::new(&shard).run(), relief) };
     shard.hosting.shutdown.token().run_until_cancelled(both).await;
 }
 

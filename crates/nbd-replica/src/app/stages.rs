@@ -312,7 +312,7 @@ impl<'a> NodeContext<'a> {
             shutdown.spawn(expire_sessions(shard.clone()));
             shutdown.spawn(time_silent_writers(shard.clone()));
             shutdown.spawn(end_attachments(shard.clone()));
-            shutdown.spawn(crate::schedules::run(shard.clone()));
+            shutdown.spawn(crate::schedules::run(shard.clone(), config.tuning.snapshots_when_full));
         }
         HostedShards { hosted, clients, access }
     }

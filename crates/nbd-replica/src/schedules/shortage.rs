@@ -1,16 +1,18 @@
 //! Deletes the oldest automatic snapshots, one at a time, while a voter's disk is almost full.
+//! Deletes none if even all of them together would not end the shortage.
 
 use std::time::Duration;
 
 use metrics::Counter;
 use nbd_front::RunError;
-use nbd_model::{LogIndex, ReplicaId, SnapshotInfo, VolumeId};
+use nbd_model::{LogIndex, SnapshotInfo, VolumeId};
 use nbd_service::workers::run_blocking;
 use nbd_store::ShardReader;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::{CHECK_INTERVAL, delete_unused, deletion_counter, is_serving, plan};
+use crate::disk::space::shortage::Shortage;
 use crate::sessions::hosted::HostedShard;
 
 /// Snapshots to list under one lock of the shard.
@@ -52,24 +54,24 @@ impl<'a> Relief<'a> {
             let Some(shortage) = current() else { continue };
             // An interrupted deletion may still take effect.
             if group.reader().preserved_total() > 0
-                && self.delete_oldest(shortage.replica).await != Ok(false)
+                && self.delete_oldest(shortage).await != Ok(false)
             {
                 awaited = Some(group.reader().applied());
             }
         }
     }
 
-    /// Returns whether a snapshot was deleted. `full` is the replica that lacks space.
-    async fn delete_oldest(&self, full: ReplicaId) -> Result<bool, RunError> {
+    /// Returns whether a snapshot was deleted.
+    async fn delete_oldest(&self, shortage: Shortage) -> Result<bool, RunError> {
         let (reader, shard) = (self.shard.group.reader(), self.shard.group.shard());
-        let Some(snapshot) = self.choose().await else { return Ok(false) };
+        let Some(snapshot) = self.choose(shortage.missing_slots).await else { return Ok(false) };
         if !delete_unused(self.shard, &snapshot).await? {
             return Ok(false);
         }
         self.deleted.increment(1);
         let volume = reader.volume(snapshot.volume).map(|info| info.name);
         info!(
-            target: "audit", who = "schedule", %shard, replica = %full,
+            target: "audit", who = "schedule", %shard, replica = %shortage.replica,
             volume = volume.as_deref(), snapshot = %snapshot.name,
             "deleted an automatic snapshot, because the disk of a replica is almost full"
         );
@@ -77,13 +79,13 @@ impl<'a> Relief<'a> {
     }
 
     /// Finds the oldest automatic snapshot whose deletion helps, if the shortage outlasts the
-    /// search.
-    async fn choose(&self) -> Option<SnapshotInfo> {
+    /// search. The deletions must be able to free `slots` in total.
+    async fn choose(&self, slots: u64) -> Option<SnapshotInfo> {
         let (group, started) = (&self.shard.group, Instant::now());
         let reader = group.reader().clone();
         let search = run_blocking(move || {
             let expendable = plan::expendable(all_snapshots(&reader));
-            reader.oldest_freeable(&Vec::from_iter(expendable.iter().map(|it| it.id)))
+            reader.oldest_freeable(&Vec::from_iter(expendable.iter().map(|it| it.id)), slots)
         });
         match search.await {
             Ok(Some(id)) => {

@@ -17,6 +17,7 @@ use nbd_relay::RequestFailure;
 use nbd_store::limits::LAYERS_MAX;
 
 use super::support::{Client, DEADLINE, Leader};
+use crate::config::{SnapshotsWhenFull, Tuning};
 
 const CHUNK: usize = to_usize(CHUNK_BYTES);
 
@@ -54,16 +55,25 @@ async fn wait_until(what: &str, holds: impl Fn() -> bool) {
 
 /// Starts a leader at the level of snapshots.
 async fn start_on(disk: &MemoryDisk) -> Leader {
-    let leader = Leader::start_on(FormatLevel::LATEST, Some(Arc::new(disk.clone()))).await;
+    start_with(disk, Tuning::defaults()).await
+}
+
+async fn start_with(disk: &MemoryDisk, tuning: Tuning) -> Leader {
+    let leader =
+        Leader::start_with(FormatLevel::LATEST, Some(Arc::new(disk.clone())), tuning).await;
     leader.raise_to(FormatLevel::SNAPSHOTS).await;
     leader
 }
 
 /// Starts a leader whose disk has space for about `chunks` chunks.
 async fn start_small(chunks: u64) -> Leader {
+    start_small_with(chunks, Tuning::defaults()).await
+}
+
+async fn start_small_with(chunks: u64, tuning: Tuning) -> Leader {
     let (disk, mut capacity) = (MemoryDisk::new(1), 4 << 30);
     disk.set_capacity(capacity);
-    let leader = start_on(&disk).await;
+    let leader = start_with(&disk, tuning).await;
     let space = &leader.hosted.hosting.reservations.space;
     while space.available_bytes() > chunks * CHUNK_BYTES {
         capacity -= space.available_bytes() - chunks * CHUNK_BYTES;
@@ -142,7 +152,7 @@ async fn a_full_disk_costs_only_the_oldest_automatic_snapshot_that_frees_enough(
 async fn a_full_disk_spares_the_snapshots_whose_deletion_frees_nothing() {
     let leader = start_small(900).await;
     let reader = leader.hosted.group.reader().clone();
-    fill_and_roll_back(&leader, leader.volume, 700).await;
+    fill_and_roll_back(&leader, leader.volume, 300).await;
     let mut client = Client::open(&leader.shard, leader.volume).await;
     client.zero(0, CHUNK_BYTES).await;
     let (volumes, labels) = (&[leader.volume], &Labels::new());
@@ -150,11 +160,11 @@ async fn a_full_disk_spares_the_snapshots_whose_deletion_frees_nothing() {
     let mine = encode_create_snapshot(&mine).unwrap();
     leader.hosted.run_snapshot_command(volumes, mine).await.unwrap();
     take(&leader, "same-as-mine").await;
-    client.zero(0, CHUNK_BYTES).await;
-    // Neither of these two frees the chunk alone.
+    client.zero(0, 200 * CHUNK_BYTES).await;
+    // Neither of these two frees the chunks alone.
     take(&leader, "older").await;
     take(&leader, "same-as-older").await;
-    client.zero(0, CHUNK_BYTES).await;
+    client.zero(0, 200 * CHUNK_BYTES).await;
     take(&leader, "newest").await;
     leader.hosted.hosting.reservations.checkpoints.complete().await;
 
@@ -163,6 +173,33 @@ async fn a_full_disk_spares_the_snapshots_whose_deletion_frees_nothing() {
     assert_eq!(names, ["parent", "mine", "same-as-mine", "same-as-older", "newest"].map(Arc::from));
     drop((client, reader));
     leader.stop().await;
+}
+
+/// Starts a leader that lacks about 140 chunks, and whose older snapshot alone holds `freeable`.
+async fn short_of_space(freeable: u64, snapshots_when_full: SnapshotsWhenFull) -> Leader {
+    let leader = start_small_with(900, Tuning { snapshots_when_full, ..Tuning::defaults() }).await;
+    let mut client = Client::open(&leader.shard, leader.volume).await;
+    client.zero(0, (700 - freeable) * CHUNK_BYTES).await;
+    take(&leader, "older").await;
+    client.zero(0, freeable * CHUNK_BYTES).await;
+    take(&leader, "newest").await;
+    leader.hosted.hosting.reservations.checkpoints.complete().await;
+    wait_until("a shortage", || leader.hosted.group.space().shortage().is_some()).await;
+    leader
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_stays_if_it_cannot_end_the_shortage_or_the_operator_keeps_it() {
+    let futile = short_of_space(50, SnapshotsWhenFull::Delete).await;
+    let kept = short_of_space(300, SnapshotsWhenFull::Keep).await;
+    // This leader starts last, so its deletion shows that the others have had the time for one.
+    let count = |leader: &Leader| leader.hosted.group.reader().snapshot_count();
+    let helped = short_of_space(300, SnapshotsWhenFull::Delete).await;
+    wait_until("a deletion that ends the shortage", || count(&helped) == 1).await;
+    helped.stop().await;
+    assert_eq!((count(&futile), count(&kept)), (2, 2));
+    futile.stop().await;
+    kept.stop().await;
 }
 
 // Goal: flattens that nobody asked for do not fill the disk together.
