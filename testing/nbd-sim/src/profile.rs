@@ -259,6 +259,8 @@ pub struct Profile {
     pub transfer_delay_max: Nanos,
     /// Chunks in one manifest page of a resync.
     pub page_chunks: usize,
+    /// Probability that fetched chunks find no space while faults happen, in parts per million.
+    pub fetch_no_space_ppm: u32,
     /// `None` in runs that take no snapshots.
     pub snapshots: Option<SnapshotProfile>,
     pub network: NetworkProfile,
@@ -344,6 +346,7 @@ impl Profile {
             checkpoint_interval: rng.span(30 * MILLISECOND, 2 * SECOND),
             transfer_delay_max: 3 * MILLISECOND,
             page_chunks: 2,
+            fetch_no_space_ppm: 0,
             snapshots: None,
             network: NetworkProfile {
                 loss_ppm: 0,
@@ -400,6 +403,7 @@ impl Profile {
         "snapshots",
         "histories",
         "flattens",
+        "crowded",
         "direct",
         "megabytes",
     ];
@@ -439,6 +443,7 @@ impl Profile {
     /// | `snapshots` | many snapshots and clones while nodes lose power in checkpoints |
     /// | `histories` | snapshots and clones come and go while a replica copies them |
     /// | `flattens` | clones are flattened during resyncs, which the log may overtake |
+    /// | `crowded` | like `histories` or `flattens`, and resyncs often find their disk full |
     /// | `direct` | large and small writes while nodes lose power, and followers lag |
     /// | `megabytes` | like `direct`, with writes of up to 1 MiB |
     #[must_use]

@@ -91,6 +91,11 @@ impl Profile {
                 self.retention_bytes = vec![0, 4 << 20, 0];
                 &[FaultKind::Strand]
             }
+            "crowded" => {
+                self.add_situation(if rng.random() { "histories" } else { "flattens" }, rng);
+                self.fetch_no_space_ppm = 300_000;
+                &[]
+            }
             "direct" => {
                 self.sectors = 128 * rng.random_range(3..=16);
                 (self.hot_sectors, self.large_writes_ppm) = (self.sectors, 400_000);

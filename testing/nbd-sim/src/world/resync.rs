@@ -20,6 +20,7 @@ use nbd_store::{
 };
 
 use super::node::initial_id;
+use super::phases::Phase;
 use super::{ReplyTo, ScheduledEvent, World, operator};
 use crate::failure::FailureKind;
 use crate::random::Draw;
@@ -530,6 +531,11 @@ impl World {
                 if resync::is_outdated(last_flatten, upto) {
                     self.count("fetches outdated by a flatten");
                     return Ok(Some(ResyncStepResult::Outdated));
+                }
+                let ppm = self.profile.fetch_no_space_ppm;
+                if ppm > 0 && self.phase == Phase::Busy && self.rng.chance(ppm) {
+                    self.count("fetches without space");
+                    return Ok(Some(ResyncStepResult::NoSpace));
                 }
                 let resync = self.hosted(n, shard).and_then(|group| group.resync.as_mut());
                 let mut gone = resync.map_or_else(Vec::new, |r| std::mem::take(&mut r.requested));
