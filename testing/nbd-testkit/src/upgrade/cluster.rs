@@ -1,5 +1,6 @@
 //! A cluster on the data of a release, in which each process runs either version.
 
+use std::ops::Range;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -15,7 +16,7 @@ use crate::node::{NodeProcess, NodeSetup};
 use crate::ports::{Ports, ReleasePorts, free_port};
 use crate::server::{ServerProcess, ServerSetup};
 
-/// The replicas in the data of a release.
+/// The nodes in the data of a release. Each has a replica of every shard.
 pub(super) const REPLICAS: usize = 3;
 
 pub(super) const BALANCERS: usize = 2;
@@ -32,8 +33,7 @@ const LOG_OPTIONS: [&str; 5] = [
     "--log-cache-bytes=8MiB",
 ];
 
-/// Three replicas of one shard, a control API, and load balancers. Dropping it kills them and
-/// removes their files.
+/// Three nodes, a control API, and load balancers. Dropping it kills them and removes their files.
 #[derive(Debug)]
 pub(super) struct MixedCluster {
     // The processes end before their ports are released and their files are removed.
@@ -42,6 +42,7 @@ pub(super) struct MixedCluster {
     control: Process<ServerProcess>,
     /// The number of load balancer processes so far, used to name their logs.
     balancers_started: usize,
+    shards: usize,
     _ports: ReleasePorts,
     directory: TempDir,
 }
@@ -73,7 +74,8 @@ impl MixedCluster {
         install_programs(root, release, new);
         release.unpack_data(root);
         let cluster_file = root.join("cluster.toml");
-        let nodes = parse_nodes(&fs::read_to_string(&cluster_file).expect("read cluster.toml"));
+        let text = fs::read_to_string(&cluster_file).expect("read cluster.toml");
+        let (nodes, shards) = (parse_nodes(&text), text.matches("[[shards]]").count());
         assert_eq!(nodes.len(), REPLICAS, "the nodes in the data of {}", release.name());
         let replica = |(name, own): (String, Ports)| {
             ports.check(own);
@@ -110,7 +112,15 @@ impl MixedCluster {
         server.spawn();
         let control = Process { server, version };
         let balancers = Vec::new();
-        Self { replicas, balancers, control, balancers_started: 0, _ports: ports, directory }
+        Self {
+            replicas,
+            balancers,
+            control,
+            balancers_started: 0,
+            shards,
+            _ports: ports,
+            directory,
+        }
     }
 
     /// Starts these replicas, and waits until they and the control API are ready.
@@ -159,6 +169,10 @@ impl MixedCluster {
         server
     }
 
+    pub(super) const fn shards(&self) -> Range<usize> {
+        0..self.shards
+    }
+
     pub(super) fn replica(&self, index: usize) -> &NodeProcess {
         &self.replicas[index].server
     }
@@ -190,21 +204,23 @@ impl MixedCluster {
 
     /// Ends a replica, starts `version` in its place, and waits until that is a healthy voter.
     pub(super) fn replace_replica(&mut self, index: usize, end: End, version: Version) {
-        let before = self.replica_id(index);
+        let before = self.replica_ids(index);
         self.end_replica(index, end);
         self.spawn_replica(index, version).wait_ready();
         if end == End::Wipe {
-            wait_for("the wiped replica to replace its predecessor", || {
-                let members = self.members()?;
-                let remains = members.iter().any(|member| member["replica"] == before);
-                if remains { Err(format!("{members:?}")) } else { Ok(()) }
-            });
+            for (shard, &id) in self.shards().zip(&before) {
+                wait_for("the wiped replica to replace its predecessor", || {
+                    let members = self.members(shard)?;
+                    let remains = members.iter().any(|member| member["replica"] == id);
+                    if remains { Err(format!("{members:?}")) } else { Ok(()) }
+                });
+            }
             let copied = self.replica(index).metric("resync_chunks_total");
             assert!(copied > Some(0.0), "the wiped replica copied no chunks: {copied:?}");
         }
         self.wait_healthy();
         // Rejoining under a new id would hide that the program cannot read the data directory.
-        assert_eq!(self.replica_id(index) == before, end != End::Wipe, "only a wipe changes ids");
+        assert_eq!(self.replica_ids(index) == before, end != End::Wipe, "only a wipe changes ids");
     }
 
     pub(super) fn end_replica(&mut self, index: usize, end: End) {
@@ -248,35 +264,32 @@ impl MixedCluster {
         control.server.start();
     }
 
-    /// Transfers leadership to a replica, and waits until it commits as the leader.
+    /// Transfers the leadership of all shards to a node, and waits until it commits as the leader.
     pub(super) fn make_leader(&self, index: usize) {
         let replica = self.replica(index);
-        let transfer = ["shard", "transfer", "0", replica.name()];
         wait_for("a leadership transfer", || {
-            if self.is_leader(index) {
-                return Ok(());
-            }
+            let health = replica.health().ok_or("the node does not answer")?;
+            let Some(shard) = health.shards.iter().position(|shard| shard.role != "leader") else {
+                return if health.is_ok() { Ok(()) } else { Err(format!("{health:?}")) };
+            };
             // A replica ignores a transfer within an election timeout of its start, and the command
             // would then wait for the whole deadline of the control API.
             let mut command = self.command(self.control.version);
-            let output = output_within(TRANSFER_MAX, command.args(transfer));
-            if self.is_leader(index) { Ok(()) } else { Err(format!("{output:?}")) }
+            command.args(["shard", "transfer", &shard.to_string(), replica.name()]);
+            Err(format!("{:?}", output_within(TRANSFER_MAX, &mut command)))
         });
     }
 
-    fn is_leader(&self, index: usize) -> bool {
-        let health = self.replica(index).health();
-        health.is_some_and(|health| health.is_ok() && health.shards[0].role == "leader")
-    }
-
-    /// Waits until the shard has exactly three voters, and each of them applies new entries.
+    /// Waits until each shard has exactly three voters, and each of them applies new entries.
     pub(super) fn wait_healthy(&self) {
         wait_for("three healthy voters", || {
-            let members = self.members()?;
             let votes = |member: &Value| member["role"] == "voter" || member["role"] == "leader";
-            let is_complete = members.iter().all(|member| votes(member) && member["alive"] == true);
-            if members.len() != REPLICAS || !is_complete {
-                return Err(format!("{members:?}"));
+            for shard in self.shards() {
+                let members = self.members(shard)?;
+                let is_complete = members.iter().all(|it| votes(it) && it["alive"] == true);
+                if members.len() != REPLICAS || !is_complete {
+                    return Err(format!("{members:?}"));
+                }
             }
             self.replicas.iter().try_for_each(|replica| match replica.server.health() {
                 Some(health) if health.is_ok() => Ok(()),
@@ -294,18 +307,19 @@ impl MixedCluster {
         });
     }
 
-    /// The id of the replica on a node.
-    pub(super) fn replica_id(&self, index: usize) -> u64 {
-        wait_for("the id of a replica", || {
-            let members = self.members()?;
+    /// The ids of the replicas on a node, in the order of the shards.
+    pub(super) fn replica_ids(&self, index: usize) -> Vec<u64> {
+        let id_in = |shard| {
+            let members = self.members(shard)?;
             let own = members.iter().find(|member| member["node"] == self.replica(index).name());
             own.and_then(|member| member["replica"].as_u64()).ok_or_else(|| format!("{members:?}"))
-        })
+        };
+        wait_for("the ids of a node's replicas", || self.shards().map(id_in).collect())
     }
 
-    /// The members of the shard, as the control API reports them.
-    fn members(&self) -> Result<Vec<Value>, String> {
-        let output = self.try_nbdctl(self.control.version, &["shard", "show", "0"]);
+    /// The members of a shard, as the control API reports them.
+    fn members(&self, shard: usize) -> Result<Vec<Value>, String> {
+        let output = self.try_nbdctl(self.control.version, &["shard", "show", &shard.to_string()]);
         let shard: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         shard["members"].as_array().cloned().ok_or_else(|| format!("{output:?}"))
     }

@@ -28,7 +28,8 @@ pub(super) fn run(cluster: &MixedCluster, version: Version) {
 
     let sessions = nbdctl(&["session", "list"]);
     assert!(column(&sessions, "volume").iter().any(|name| *name == "load"), "{sessions}");
-    assert_eq!(column(&nbdctl(&["shard", "list"]), "shard"), [0]);
+    let shards = nbdctl(&["shard", "list"]);
+    assert_eq!(json!(column(&shards, "shard")), json!(Vec::from_iter(cluster.shards())));
     assert_eq!(column(&nbdctl(&["node", "list"]), "node").len(), REPLICAS);
     let node = cluster.replica(0).name();
     for (command, is_cordoned) in [("cordon", true), ("uncordon", false)] {

@@ -7,7 +7,7 @@ use super::Version::{New, Old};
 use super::cluster::{End, MixedCluster};
 use crate::ClientError;
 
-/// The format level of the release's data.
+/// The format level of the only release whose data is below [`TARGET_LEVEL`].
 const LEVEL: u64 = 1;
 
 const TARGET_LEVEL: u64 = 5;
@@ -22,13 +22,27 @@ const CHECK: [&str; 3] = ["cluster", "upgrade", "--check"];
 
 const RAISE: [&str; 2] = ["cluster", "upgrade"];
 
+/// Whether the new version has a higher format level than the cluster.
+pub(super) fn can_rise(cluster: &MixedCluster) -> bool {
+    let report = cluster.try_nbdctl(New, &CHECK);
+    let report: Value = serde_json::from_slice(&report.stdout).expect("a report of the levels");
+    let can_rise = report["level"] != TARGET_LEVEL;
+    check_level(cluster, &report, if can_rise { LEVEL } else { TARGET_LEVEL });
+    can_rise
+}
+
+/// Checks that the raise succeeds without effect in a cluster that has the level already.
+pub(super) fn check_kept(cluster: &MixedCluster) {
+    check_level(cluster, &cluster.nbdctl(New, &RAISE), TARGET_LEVEL);
+}
+
 /// Checks that `process` alone prevents the raise, and that the attempt changes nothing.
 pub(super) fn check_refused(cluster: &MixedCluster, process: &str) {
     for arguments in [&RAISE[..], &CHECK] {
         let output = cluster.try_nbdctl(New, arguments);
         assert_eq!(output.status.code(), Some(CONFLICT), "{arguments:?}: {output:?}");
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        check_level(&report, LEVEL);
+        check_level(cluster, &report, LEVEL);
         let blockers = report["blockers"].as_array().into_iter().flatten();
         let named: Vec<&Value> = blockers.map(|blocker| &blocker["process"]).collect();
         assert_eq!(named, [process], "{report}");
@@ -49,7 +63,7 @@ pub(super) fn raise(cluster: &MixedCluster) {
     }
     for (arguments, level) in [(&CHECK[..], LEVEL), (&CHECK, LEVEL), (&RAISE, TARGET_LEVEL)] {
         let report = cluster.nbdctl(New, arguments);
-        check_level(&report, level);
+        check_level(cluster, &report, level);
         assert_eq!(report["blockers"], json!([]));
     }
     let id = cluster.nbdctl(New, &["cluster", "id"]);
@@ -59,7 +73,7 @@ pub(super) fn raise(cluster: &MixedCluster) {
 /// Checks that the release refuses a replica's data directory, and that the new version still
 /// starts on it.
 pub(super) fn check_locked_out(cluster: &mut MixedCluster, replica: usize, end: End) {
-    let id = cluster.replica_id(replica);
+    let ids = cluster.replica_ids(replica);
     cluster.end_replica(replica, end);
     let logged = cluster.replica(replica).stderr().len();
     let status = cluster.spawn_replica(replica, Old).wait_exit();
@@ -67,11 +81,12 @@ pub(super) fn check_locked_out(cluster: &mut MixedCluster, replica: usize, end: 
     assert!(status.code() > Some(0) && message.contains(LOCKED_FORMAT), "{status}: {message}");
     cluster.spawn_replica(replica, New).wait_ready();
     cluster.wait_healthy();
-    assert_eq!(cluster.replica_id(replica), id, "the replica has rejoined");
-    check_level(&cluster.nbdctl(New, &CHECK), TARGET_LEVEL);
+    assert_eq!(cluster.replica_ids(replica), ids, "the replica has rejoined");
+    check_level(cluster, &cluster.nbdctl(New, &CHECK), TARGET_LEVEL);
 }
 
-fn check_level(report: &Value, level: u64) {
+fn check_level(cluster: &MixedCluster, report: &Value, level: u64) {
+    let shards: Value = cluster.shards().map(|it| json!({"shard": it, "level": level})).collect();
     let found = json!([report["level"], report["target_level"], report["shards"]]);
-    assert_eq!(found, json!([level, TARGET_LEVEL, [{"shard": 0, "level": level}]]), "{report}");
+    assert_eq!(found, json!([level, TARGET_LEVEL, shards]), "{report}");
 }

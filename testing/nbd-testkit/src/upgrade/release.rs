@@ -32,9 +32,11 @@ pub struct Release {
     name: String,
     directory: PathBuf,
     volumes: BTreeMap<String, Content>,
+    /// By export name.
+    snapshots: BTreeMap<String, Content>,
 }
 
-/// The content of a volume.
+/// The content of a volume or snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Content {
     size: u64,
@@ -59,12 +61,11 @@ impl Release {
     }
 
     fn read(directory: PathBuf) -> Self {
-        let file = directory.join("expected.json");
-        let text = fs::read(&file).unwrap_or_else(|e| panic!("read {}: {e}", file.display()));
-        let volumes = parse_expected(&text).filter(|volumes| !volumes.is_empty());
-        let volumes = volumes.unwrap_or_else(|| panic!("{} lists no volumes", file.display()));
+        let volumes = read_expected(&directory.join("expected.json"));
+        let file = directory.join("expected-snapshots.json");
+        let snapshots = if file.exists() { read_expected(&file) } else { BTreeMap::new() };
         let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Self { name, directory, volumes }
+        Self { name, directory, volumes, snapshots }
     }
 
     pub fn name(&self) -> &str {
@@ -74,6 +75,10 @@ impl Release {
     /// The names of the volumes in the release's data, sorted.
     pub(super) fn volume_names(&self) -> Vec<&str> {
         self.volumes.keys().map(String::as_str).collect()
+    }
+
+    pub(super) fn has_snapshots(&self) -> bool {
+        !self.snapshots.is_empty()
     }
 
     /// Writes the release's `nbdctl` to `path`.
@@ -92,16 +97,21 @@ impl Release {
         run(Command::new("tar").args(flags).arg(packed).current_dir(directory));
     }
 
-    /// Reads every volume of the release through the NBD server at `address`, and compares it with
-    /// `expected.json`.
+    /// Checks every volume and snapshot of the release through the NBD server at `address`.
     pub(super) fn check_content(&self, address: (&str, u16)) {
-        for (name, expected) in &self.volumes {
+        for (name, expected) in self.volumes.iter().chain(&self.snapshots) {
             let client = NbdClient::connect(address, name);
             let mut client = client.unwrap_or_else(|error| panic!("attach {name:?}: {error}"));
             assert_eq!(&read_content(&mut client), expected, "the content of {name:?} differs");
             client.disconnect().expect("disconnect");
         }
     }
+}
+
+fn read_expected(file: &Path) -> BTreeMap<String, Content> {
+    let text = fs::read(file).unwrap_or_else(|e| panic!("read {}: {e}", file.display()));
+    let exports = parse_expected(&text).filter(|exports| !exports.is_empty());
+    exports.unwrap_or_else(|| panic!("{} lists no sizes and checksums", file.display()))
 }
 
 fn parse_expected(text: &[u8]) -> Option<BTreeMap<String, Content>> {

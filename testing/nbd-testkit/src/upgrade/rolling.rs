@@ -42,8 +42,8 @@ impl RollOptions {
 }
 
 /// Starts `release` on its own data, and upgrades it to the `nbdctl` at `program` under a verified
-/// load. Half-way, the cluster returns to the release. At the end, the format level rises.
-/// Prints each step as it begins.
+/// load. Half-way, the cluster returns to the release. At the end, the format level rises if the
+/// release had a lower one. Prints each step as it begins.
 ///
 /// # Panics
 /// If a client gets an error, a wrong byte or a disconnect, or if a step fails.
@@ -61,7 +61,12 @@ pub fn roll(release: &Release, program: &Path, options: &RollOptions) -> Report 
     run.go_back();
     run.take_random_steps();
     run.go_forward();
-    run.raise_level();
+    if level::can_rise(&run.cluster) {
+        run.try_early_raise();
+        run.raise_level();
+    } else {
+        run.keep_level();
+    }
 
     let Run { clients, cluster, steps, .. } = run;
     let load = clients.finish(&cluster);
@@ -146,7 +151,7 @@ impl Run<'_> {
         }
     }
 
-    /// Replaces all processes with the new version. The last old process must prevent a raise.
+    /// Replaces all processes with the new version, except for one replica.
     fn go_forward(&mut self) {
         self.replace_control(New);
         self.replace_replica(0, End::Kill, New);
@@ -157,6 +162,18 @@ impl Run<'_> {
         if self.cluster.replica_version(2) == New {
             self.replace_replica(2, End::Stop, Old);
         }
+    }
+
+    /// Finishes the upgrade. Without a raise, the old version must still open the data.
+    fn keep_level(&mut self) {
+        self.replace_replica(2, End::Stop, New);
+        self.step("the format level stays", |cluster| level::check_kept(cluster));
+        self.replace_replica(0, End::Kill, Old);
+        self.replace_replica(0, End::Stop, New);
+    }
+
+    /// Finishes the upgrade. The last old process must prevent a raise.
+    fn try_early_raise(&mut self) {
         for leader in [2, 0] {
             self.make_leader(leader);
             self.check_refused(self.cluster.replica(2).name().to_owned());
