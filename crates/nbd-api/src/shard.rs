@@ -60,6 +60,14 @@ pub struct Member {
     pub alive: bool,
     /// Number of committed entries that the replica has not acknowledged.
     pub lag: u64,
+    /// Whether the replica answers, but has lacked the same committed entry for seconds. Absent if
+    /// it is false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stalled: bool,
+    /// Whether the replica has stopped, because its history differs from that of the majority.
+    /// Absent if it is false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub diverged: bool,
     /// Space available for new data, in bytes. Absent if the node is down.
     pub writable: Option<u64>,
     /// Progress of the replica's resync. Absent if no resync is running.

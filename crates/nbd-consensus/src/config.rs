@@ -51,6 +51,9 @@ pub struct GroupConfig {
     /// neither votes nor campaigns for an election timeout, because a leader's lease may still
     /// depend on it. Default: true.
     pub restarted: bool,
+    /// Whether the log may be an old copy. If so, the replica votes only once it has heard from all
+    /// other voters, or a leader has confirmed the log. Default: false.
+    pub is_copy: bool,
     /// Whether raft-rs draws each election timeout from `election_ticks..2 * election_ticks`, to
     /// avoid split votes. The generator is thread-local, so simulations disable jitter and give
     /// each replica a different `election_ticks_extra`. Default: true.
@@ -87,6 +90,7 @@ impl GroupConfig {
             heartbeat_ticks: 2,
             read_mode: ReadMode::Lease,
             restarted: true,
+            is_copy: false,
             election_ticks_jitter: true,
             election_ticks_extra: 0,
             entry_bytes_max: ENTRY_BYTES_MAX,

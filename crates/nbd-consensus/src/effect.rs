@@ -219,6 +219,8 @@ pub struct PeerStatus {
     pub learner: bool,
     /// Whether the follower was offered a snapshot and has not caught up yet.
     pub snapshot: bool,
+    /// Whether the follower answers, but has lacked the same committed entry for seconds.
+    pub stalled: bool,
 }
 
 /// The part of [`RaftStatus`] that is cheap enough to read after every step.

@@ -58,6 +58,10 @@ pub const VOTER_LAG_MAX: u64 = 512;
 /// response may have been lost.
 pub const SNAPSHOT_OFFER_TICKS: u32 = 40;
 
+/// Ticks after which a follower that answers, but takes no entry, counts as stalled: 5 s. A working
+/// follower gets the next entries with each heartbeat at the latest.
+pub const FOLLOWER_STALL_TICKS: u64 = 200;
+
 /// Election timeouts without contact to a majority before a leader steps down.
 ///
 /// raft-rs steps down after one timeout. A CPU overload of 300 ms would then cause an election,

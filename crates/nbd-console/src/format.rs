@@ -49,7 +49,9 @@ impl HasStatus for Node {
 impl HasStatus for Member {
     fn status(&self) -> Status {
         match (self.alive, self.resync) {
+            _ if self.diverged => Status { class: "bad", word: "Other history" },
             (false, _) => Status { class: "bad", word: "No answer" },
+            _ if self.stalled => Status { class: "bad", word: "Stalled" },
             (true, Some(_)) => Status { class: "warn", word: "Resyncing" },
             (true, None) => Status { class: "good", word: "Alive" },
         }

@@ -184,10 +184,15 @@ impl Overview {
         self.shards.iter().filter(hosted).map(|(shard, _)| *shard).collect()
     }
 
+    /// What the node reports about its replica of `shard`.
+    fn replica_status(&self, node: &str, shard: ShardId) -> Option<&v1::StatusReply> {
+        let reply = self.nodes.get(node)?.answer.as_ref().ok()?;
+        reply.shards.iter().find(|hosted| hosted.shard == shard.0)?.status.as_ref()
+    }
+
     /// The resync progress of the node's replica of `shard`.
     pub(crate) fn resync(&self, node: &str, shard: ShardId) -> Option<Resync> {
-        let reply = self.nodes.get(node)?.answer.as_ref().ok()?;
-        let status = reply.shards.iter().find(|hosted| hosted.shard == shard.0)?.status.as_ref()?;
+        let status = self.replica_status(node, shard)?;
         let v1::ResyncStatus { bytes_done, bytes_total, eta_ms, .. } = *status.resync.as_ref()?;
         let seconds_left = (eta_ms != 0).then(|| eta_ms.div_ceil(1000));
         Some(Resync { bytes_done, bytes_total, seconds_left })
@@ -234,7 +239,9 @@ impl Overview {
             member.resyncing.then_some(unknown)
         });
         let (alive, lag) = (member.active, member.lag);
-        Member { replica, node, role, alive, lag, writable, resync }
+        let stalled = member.stalled && resync.is_none();
+        let diverged = self.replica_status(&node, shard).is_some_and(|status| status.is_diverged);
+        Member { replica, node, role, alive, lag, stalled, diverged, writable, resync }
     }
 
     /// The health of each queried shard.

@@ -21,6 +21,6 @@ mod queue;
 
 pub use aligned::AlignedBuf;
 pub use copy_on_write::CopyOnWriteDisk;
-pub use disk::{Disk, DiskFile, DiskLock, OpenMode, is_out_of_space, is_unreadable};
+pub use disk::{Disk, DiskFile, DiskLock, FileBirth, OpenMode, is_out_of_space, is_unreadable};
 pub use file::{FileDisk, create_dir_durably};
 pub use memory::{CrashStyle, MemoryDisk};

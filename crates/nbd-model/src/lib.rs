@@ -13,6 +13,7 @@
 //! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
 //! - [`placement`][]: maps a volume name to its shard; [`shard_map`]: the nodes of each shard.
 //! - [`redirect`]: the names of clones that live outside the shard of their name.
+//! - [`timeline`]: shows whether two replicas have the same history.
 //! - [`level`]: which formats a shard may use; [`limits`]: the sizes and limits of the format.
 //! - [`checksum`], [`input`], [`tail`]: helpers for encoding and decoding.
 
@@ -41,6 +42,7 @@ pub mod shard_map;
 pub mod snapshot;
 pub mod snapshot_name;
 pub mod tail;
+pub mod timeline;
 pub mod writer;
 
 pub use cluster_id::{ClusterId, InvalidClusterId};
@@ -79,4 +81,5 @@ pub use schedule::{InvalidSchedule, Period, Schedule};
 pub use shard_map::{ShardMap, ShardMapError};
 pub use snapshot::{SnapshotInfo, is_new_volume_name, is_snapshot_name};
 pub use snapshot_name::SnapshotName;
+pub use timeline::Timeline;
 pub use writer::{Access, InvalidWriterId, WriteRight, WriterId};

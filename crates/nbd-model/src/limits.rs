@@ -71,6 +71,15 @@ pub const ROLLBACKS_KNOWN_MAX: usize = 16;
 /// Maximum number of open sessions in a shard. Each takes about 150 bytes of memory.
 pub const SESSIONS_MAX: usize = 65_536;
 
+/// Terms in a [timeline](crate::timeline). They take 7 KiB.
+pub const TIMELINE_TERMS_MAX: usize = 256;
+
+/// A term that exceeds the term of the previous entry by this much shows that the shard may have
+/// lost writes. Its leader ends all sessions. Replicas skip more terms than this when their log is
+/// discarded, and when they start as a restored copy. Two elections a second that never commit an
+/// entry would need nine hours.
+pub const TERM_JUMP_MIN: u64 = 1 << 16;
+
 /// Maximum number of in-flight mutations in a session. A sequence number this far below the highest
 /// applied one is rejected.
 pub const SESSION_WINDOW: u64 = 256;

@@ -155,6 +155,10 @@ faults! {
         SurplusSegmentsKept = "surplus-segments-kept",
         /// An isolated node exits without the permission of the leaders.
         ExitWithoutTurn = "exit-without-turn",
+        /// Replicas do not compare their histories, so they can differ after an old copy.
+        DivergenceUnnoticed = "divergence-unnoticed",
+        /// Sessions and the rights of single writers continue after a log was discarded.
+        SessionsSurviveLoss = "sessions-survive-loss",
         /// A panic ends only its own task.
         PanicIgnored = "panic-ignored",
         /// A node does not stop while the installation of a snapshot waits for disk space.

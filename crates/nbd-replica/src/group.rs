@@ -10,5 +10,6 @@ pub(crate) mod newcomers;
 pub(crate) mod peers;
 pub(crate) mod recent;
 pub(crate) mod reply;
+pub(crate) mod standing;
 pub(crate) mod task;
 pub(crate) mod trace;

@@ -155,6 +155,9 @@ pub struct Member {
     /// The member is receiving chunks instead of log entries.
     #[prost(bool, tag = "6")]
     pub resyncing: bool,
+    /// The member answers, but has lacked the same committed entry for seconds.
+    #[prost(bool, tag = "20")]
+    pub stalled: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddReplicaRequest {
@@ -222,6 +225,8 @@ pub struct TransferLeadershipReply {
 pub struct StatusRequest {
     #[prost(message, optional, tag = "1")]
     pub to: ::core::option::Option<ShardAddress>,
+    #[prost(bool, tag = "2")]
+    pub with_timeline: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusReply {
@@ -247,6 +252,19 @@ pub struct StatusReply {
     /// The node had no formed shard when its process started.
     #[prost(bool, tag = "9")]
     pub is_new_node: bool,
+    /// Where the terms begin in the applied log, as `nbd_model::Timeline` encodes it. Empty unless it
+    /// was requested, and in the replies of earlier releases.
+    #[prost(bytes = "bytes", tag = "20")]
+    pub timeline: ::prost::bytes::Bytes,
+    /// The nodes whose replicas have committed other entries than this one.
+    #[prost(string, repeated, tag = "21")]
+    pub conflicting_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The replica has stopped for good, because a majority has committed other entries.
+    #[prost(bool, tag = "22")]
+    pub is_diverged: bool,
+    /// The data directory is a copy, so the replica votes only if all other voters answer.
+    #[prost(bool, tag = "23")]
+    pub is_unchecked_copy: bool,
 }
 /// Nested message and enum types in `StatusReply`.
 pub mod status_reply {

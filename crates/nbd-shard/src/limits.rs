@@ -20,6 +20,10 @@ pub const DEFERRED_RESULTS_MAX: usize = 16;
 /// copied. This is half the Raft message size, so that a packed entry never fills a message.
 pub const ENTRY_PACK_BYTES_MAX: usize = 128 << 10;
 
+/// Maximum front ends and single writers whose sessions one entry ends after a loss of writes.
+/// Their commands take less than the 2 MiB of an entry.
+pub const OPENING_COMMANDS_MAX: usize = 4096;
+
 /// Maximum bytes proposed in one step: about the size of one durable log write.
 pub const PROPOSE_BYTES_MAX: usize = 4 << 20;
 

@@ -5,6 +5,9 @@
 //!
 //! The file has the ID as one line of text. It needs no checksum, because the node compares it with
 //! its configuration.
+//!
+//! The empty file `restored` exists until the copy's first start. A copy may lack writes that its
+//! clients remember, so that start makes the next leader end all sessions.
 
 use std::io;
 use std::sync::Arc;
@@ -15,10 +18,12 @@ use parking_lot::Mutex;
 
 use crate::chunk::database::Database;
 use crate::node::{OpenError, io_error, take_lock};
+use crate::origin;
 
 const FILE: &str = "cluster-id";
 /// The name of the file while it is being written.
 const UNFINISHED_FILE: &str = "cluster-id.new";
+const NEW_COPY_FILE: &str = "restored";
 const FILE_BYTES: usize = 33;
 
 /// The file `cluster-id` of a data directory. All methods may block.
@@ -71,12 +76,37 @@ impl AssignedIdFile {
     pub fn assign(&self, id: Option<ClusterId>, level_max: FormatLevel) -> Result<(), OpenError> {
         let _lock = take_lock(&*self.disk)?;
         let Some(id) = id else {
-            let removed = self.disk.remove(FILE).and_then(|()| self.disk.sync_dir(""));
+            let removed = self.note_start().and_then(|()| self.disk.remove(FILE));
+            let removed = removed.and_then(|()| self.disk.sync_dir(""));
             return removed.map_err(io_error("delete the file cluster-id"));
         };
         // Earlier releases would ignore the file, and talk to the original cluster.
         let database = Database::open(&*self.disk, std::iter::empty(), level_max)?;
         database.prepare(FormatLevel::CLUSTER_ID)?;
+        if self.read().ok() != Some(Some(id)) {
+            self.mark_as_new().map_err(io_error("write the file restored"))?;
+        }
+        origin::approve_all(&*self.disk).map_err(io_error("delete the files origin-N"))?;
         self.write(id).map_err(io_error("write the file cluster-id"))
+    }
+
+    /// Whether the directory has got its ID since its last start.
+    pub(crate) fn is_new(&self) -> io::Result<bool> {
+        Ok(self.disk.exists(NEW_COPY_FILE)? && self.disk.exists(FILE)?)
+    }
+
+    /// Makes [`Self::is_new`] false. Durable on return.
+    pub(crate) fn note_start(&self) -> io::Result<()> {
+        if self.disk.exists(NEW_COPY_FILE)? {
+            self.disk.remove(NEW_COPY_FILE)?;
+        }
+        self.disk.sync_dir("")
+    }
+
+    fn mark_as_new(&self) -> io::Result<()> {
+        if !self.disk.exists(NEW_COPY_FILE)? {
+            self.disk.open(NEW_COPY_FILE, OpenMode::CreateNew)?.sync()?;
+        }
+        self.disk.sync_dir("")
     }
 }

@@ -676,13 +676,15 @@ impl Checkpointer {
             let mut record = *old;
             record.hard_state = newer_vote(old.hard_state, newest);
             record.hard_state.commit = old.hard_state.commit;
-            if let Some((_, frozen)) = freeze.shards.iter().find(|(shard, _)| shard.id == id) {
+            if let Some((shard, frozen)) = freeze.shards.iter().find(|(shard, _)| shard.id == id) {
                 let metadata = &frozen.metadata;
                 record.hard_state.commit = old.hard_state.commit.max(metadata.applied);
                 record.applied = metadata.applied;
                 record.applied_term = metadata.applied_term;
                 record.counter = metadata.counter;
                 record.volumes_created = metadata.volumes_created;
+                let timeline = shard.state.read().timeline.clone();
+                database::timelines::put_timeline(txn, id, &record, timeline)?;
                 database::put_volumes(txn, &metadata.volumes)?;
                 snapshots::put_snapshots(txn, &metadata.snapshots)?;
                 database::put_sessions(txn, id, &metadata.sessions)?;

@@ -308,6 +308,7 @@ fn open_database(disk: &dyn Disk, level_max: FormatLevel) -> Result<Database, Op
 /// Deletes the files of the store. Other files are not the store's to delete.
 fn delete_contents(disk: &dyn Disk, shards: &[ShardId]) -> io::Result<()> {
     delete_log(disk)?;
+    crate::origin::approve_all(disk)?;
     let markers = shards.iter().map(|shard| crate::given_up::file_name(*shard));
     for name in markers.chain([DATA_FILE, DATABASE_FILE, SHARDS_FILE].map(String::from)) {
         if disk.exists(&name)? {

@@ -22,7 +22,7 @@ use nbd_log::io::{Disk, OpenMode};
 use nbd_model::checksum::Crc32c;
 use nbd_model::{ReplicaId, ShardId};
 
-use crate::SupersededMarkers;
+use crate::{OriginFiles, SupersededMarkers};
 
 const FILE_BYTES: usize = 16;
 
@@ -56,6 +56,12 @@ impl RejoinMarkers {
     #[must_use]
     pub fn superseded(&self) -> SupersededMarkers {
         SupersededMarkers::new(Arc::clone(&self.disk))
+    }
+
+    /// The files that show whether the same directory was copied.
+    #[must_use]
+    pub fn origins(&self) -> OriginFiles {
+        OriginFiles::new(Arc::clone(&self.disk))
     }
 
     /// Records that the replica abandons its id. Durable on return.

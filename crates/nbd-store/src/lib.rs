@@ -18,6 +18,7 @@
 //! - `damaged`: [`DamagedStore`] and [`discard_log`], for a directory that does not open.
 //! - [`offline`]: reads the directory of a stopped node without changing it.
 //! - [`forced`]: makes a surviving replica the only voter; `superseded` marks the other replicas.
+//! - `origin`: [`OriginFiles`], which show that a directory was copied.
 //! - `overlay`: the blocks that changed since the last checkpoint.
 //! - `shard`: the state machine, with [`ShardWriter`], [`ShardReader`] and [`ReadPlan`].
 //! - `tables`, `members`: the volumes, snapshots, sessions and replicas of a shard.
@@ -50,6 +51,7 @@ pub mod limits;
 mod members;
 pub mod node;
 pub mod offline;
+mod origin;
 mod overlay;
 pub mod recovery;
 mod shard;
@@ -71,6 +73,7 @@ pub use fault::StoreFault;
 pub use given_up::RejoinMarkers;
 pub use identity::{Identity, IdentityError};
 pub use node::{NodeStore, OpenError, StoreOptions, stored_shards};
+pub use origin::OriginFiles;
 pub use recovery::{EntryLocation, MissingEntries, RaftRecovered, RecoveredShard, TailEntry};
 pub use shard::list::{ListPosition, ListQuery, VolumeOrder};
 pub use shard::plan::{BlockLocation, DamagedBlock, ReadError, ReadPlan, RunKind};
@@ -80,7 +83,7 @@ pub use shard::{EntryContent, ShardWriter};
 pub use space::{
     ReservationKind, ReservationResult, ReservationTally, SpaceGauge, SpaceReservation, SpaceStatus,
 };
-pub use superseded::SupersededMarkers;
+pub use superseded::{SupersededMarkers, Supersession};
 pub use transfer::{
     ChunkDigest, ChunkHistory, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, ManifestPage,
     PreservedImage, RangeDigest, ScrubPage, ShardSnapshot, SnapshotDigests, SourceIndexes,

@@ -149,6 +149,12 @@ const _: () = assert!(GENTLE_BATCH_BYTES >= 2 * CHUNK_BYTES);
 /// least this number thus shows that a replica of the group has discarded its log.
 pub const TERMS_SKIPPED: u64 = 1 << 20;
 
+/// Terms that a restored copy skips at its first start, so that its leader ends all sessions. The
+/// margin allows for directories that were copied at different times.
+pub const TERMS_SKIPPED_BY_COPY: u64 = nbd_model::limits::TERM_JUMP_MIN + 4096;
+
+const _: () = assert!(TERMS_SKIPPED > TERMS_SKIPPED_BY_COPY);
+
 /// Maximum number of separate damaged ranges that an offline read records (16 MiB of memory).
 pub const DAMAGED_RANGES_MAX: usize = 1 << 20;
 

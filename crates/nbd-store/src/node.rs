@@ -8,8 +8,10 @@
 //!   data        chunks, in slots of 64 KiB
 //!   spare       4 MiB that let a deletion finish on a full disk (see `checkpoint::spare`)
 //!   given-up-N  a replica of shard N that joins under a new id (see `given_up`)
-//!   superseded-N-R  replica R was left out when shard N was recovered (see `superseded`)
+//!   superseded-N-R  shard N continues without replica R (see `superseded`)
+//!   origin-N    shows whether the directory was copied (see `origin`)
 //!   cluster-id  the cluster ID of a restored copy (see `assigned_id`)
+//!   restored    a restored copy that has not started yet (see `assigned_id`)
 //!   shards      a second copy of the list of shards (see `shard_list`)
 //! ```
 
@@ -208,6 +210,9 @@ pub enum OpenError {
     /// A crash has interrupted a forced recovery, and the disk is full or fails.
     #[error("cannot finish the interrupted `nbdctl recover`")]
     Recovery(#[source] CheckpointError),
+    /// A restored copy starts for the first time, and the disk is full or fails.
+    #[error("cannot prepare the restored copy for its first start")]
+    NewCopy(#[source] CheckpointError),
     /// The disk failed.
     #[error("cannot {action}")]
     Io {
@@ -235,16 +240,23 @@ pub(crate) fn io_error(action: &'static str) -> impl FnOnce(io::Error) -> OpenEr
 impl NodeStore {
     /// Opens a data directory, or initialises an empty one. Reads the whole log, and replays the
     /// committed entries after the last checkpoint. Finishes an interrupted [`crate::forced`]
-    /// recovery.
+    /// recovery, and prepares a restored copy.
     ///
     /// # Errors
     /// See [`OpenError`]. Only [`OpenError::Locked`] is worth a retry.
     pub fn open(disk: Arc<dyn Disk>, options: StoreOptions) -> Result<Self, OpenError> {
         let mut store = Self::open_as_is(Arc::clone(&disk), options.clone())?;
-        if store.checkpointer.unfinished_recoveries().is_empty() {
+        let is_new_copy =
+            store.assigned_id.is_new().map_err(io_error("list the data directory"))?;
+        if !store.checkpointer.unfinished_recoveries().is_empty() {
+            store.checkpointer.finish_recoveries().map_err(OpenError::Recovery)?;
+        } else if !is_new_copy {
             return Ok(store);
         }
-        store.checkpointer.finish_recoveries().map_err(OpenError::Recovery)?;
+        if is_new_copy {
+            store.checkpointer.skip_terms().map_err(OpenError::NewCopy)?;
+            store.assigned_id.note_start().map_err(io_error("delete the file restored"))?;
+        }
         drop(store);
         Self::open_as_is(disk, options)
     }
@@ -289,6 +301,7 @@ impl NodeStore {
                 shard: id,
                 replica: records[&id].replica,
                 metadata,
+                timeline: base.database().timeline(id, &records[&id])?,
                 sources: base.database().sources(id)?,
                 partly_flushed: records[&id].hard_state.commit,
                 active: Overlay::default(),

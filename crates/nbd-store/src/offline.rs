@@ -104,7 +104,7 @@ pub struct OfflineShard {
     pub is_voter: bool,
     /// The number of voters as of the entry `committed`.
     pub(crate) committed_voters: usize,
-    /// Whether the shard was recovered from another replica.
+    /// Whether the shard continues without this replica, after a recovery or with another history.
     pub is_superseded: bool,
     /// Whether a crash has interrupted a forced recovery after its decision.
     pub(crate) has_unfinished_recovery: bool,

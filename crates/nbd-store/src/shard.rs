@@ -13,6 +13,7 @@
 //!
 //! - [`state`]: applies commands. Each outcome depends only on the log.
 //! - [`writers`]: decides who may write to a volume.
+//! - [`lost_writes`]: the timeline of the log, and the end of all sessions after a loss.
 //! - [`unknown`]: finds commands of later releases, which must not be applied.
 //! - [`reader`]: lookups and [`reader::ShardReader::resolve`].
 //! - [`attached`]: the branch and the name of what a session has attached.
@@ -46,6 +47,7 @@ mod histories;
 mod hole_space;
 mod layers;
 pub(crate) mod list;
+mod lost_writes;
 mod missing_holes;
 pub(crate) mod pins;
 pub(crate) mod plan;
@@ -67,6 +69,7 @@ use nbd_log::log::{EntryKind, LogPosition, LogReader};
 use nbd_model::{LogIndex, Membership, MembershipChange, Outcome, ShardId, Term};
 use parking_lot::RwLock;
 
+use self::reader::ShardReader;
 use self::state::ShardState;
 use self::unknown::UnknownEntry;
 use crate::chunk::Base;
@@ -109,11 +112,11 @@ impl<'a> EntryContent<'a> {
         }
     }
 
-    /// The length of the commands in bytes, or 0 for other entries.
-    const fn data_len(self) -> u64 {
+    /// The encoded commands. Empty for other entries.
+    fn commands(self) -> &'a [u8] {
         match self {
-            Self::Command(data) => data.len() as u64,
-            Self::Membership(_) | Self::Empty => 0,
+            Self::Command(data) => data,
+            Self::Membership(_) | Self::Empty => &[],
         }
     }
 }
@@ -167,7 +170,7 @@ impl ShardWriter {
             self.shard.dirty.set_many_layers(true);
         }
         drop(state);
-        self.shard.dirty.advance(data_position.plus(entry.data_len()));
+        self.shard.dirty.advance(data_position.plus(entry.commands().len() as u64));
         Ok(outcomes)
     }
 
@@ -175,6 +178,12 @@ impl ShardWriter {
     #[must_use]
     pub fn membership(&self) -> Membership {
         self.shard.state.read().metadata.members.membership.clone()
+    }
+
+    /// A reader of the same shard.
+    #[must_use]
+    pub fn reader(&self) -> ShardReader {
+        ShardReader::new(Arc::clone(&self.shard))
     }
 
     /// The last entry applied.

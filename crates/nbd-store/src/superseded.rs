@@ -1,14 +1,23 @@
-//! Marker files for replicas whose shard was recovered from another replica.
+//! Marker files for replicas whose shard continues with other data.
 //!
-//! Such a replica must not serve again, even if it restarts while no recovered node answers. The
-//! marker is the empty file `superseded-SHARD-REPLICA`. Replica ids are never reused, so it does
-//! not affect a later replica in the same directory.
+//! Such a replica must not serve again, even if it restarts while no other node answers. The marker
+//! is the file `superseded-SHARD-REPLICA`, which is empty after a recovery. Replica ids are never
+//! reused, so it does not affect a later replica in the same directory.
 
 use std::io;
 use std::sync::Arc;
 
 use nbd_log::io::{Disk, OpenMode};
 use nbd_model::{ReplicaId, ShardId};
+
+/// Why a replica must not serve again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Supersession {
+    /// The shard was recovered from another replica.
+    Recovered,
+    /// A majority of the voters has committed other entries.
+    Diverged,
+}
 
 /// The markers of a data directory. All methods may block. Clones use the same files.
 #[derive(Debug, Clone)]
@@ -29,16 +38,25 @@ impl SupersededMarkers {
     ///
     /// # Errors
     /// An I/O error.
-    pub fn record(&self, shard: ShardId, replica: ReplicaId) -> io::Result<()> {
-        self.disk.open(&file_name(shard, replica), OpenMode::CreateOrOpen)?.sync()?;
+    pub fn record(&self, shard: ShardId, replica: ReplicaId, why: Supersession) -> io::Result<()> {
+        let file = self.disk.open(&file_name(shard, replica), OpenMode::CreateOrOpen)?;
+        if why == Supersession::Diverged {
+            file.write_at(b"diverged\n", 0)?;
+        }
+        file.sync()?;
         self.disk.sync_dir("")
     }
 
-    /// Whether the replica is marked.
+    /// Why the replica is marked, if it is.
     ///
     /// # Errors
     /// An I/O error.
-    pub fn has(&self, shard: ShardId, replica: ReplicaId) -> io::Result<bool> {
-        self.disk.exists(&file_name(shard, replica))
+    pub fn get(&self, shard: ShardId, replica: ReplicaId) -> io::Result<Option<Supersession>> {
+        let name = file_name(shard, replica);
+        if !self.disk.exists(&name)? {
+            return Ok(None);
+        }
+        let is_empty = self.disk.open(&name, OpenMode::Existing)?.len()? == 0;
+        Ok(Some(if is_empty { Supersession::Recovered } else { Supersession::Diverged }))
     }
 }

@@ -197,7 +197,10 @@ async fn send_request(
             let reply = client.members(v1::MembersRequest { to }).await?.into_inner();
             members(&reply)
         }
-        Command::Status => status(&client.status(v1::StatusRequest { to }).await?.into_inner()),
+        Command::Status => {
+            let request = v1::StatusRequest { to, with_timeline: false };
+            status(&client.status(request).await?.into_inner())
+        }
         Command::Add { node, at } => {
             let (node, grpc) = (node.clone(), at.to_string());
             let request = v1::AddReplicaRequest { to, node, grpc };

@@ -105,6 +105,10 @@ pub(crate) enum Fault {
     SharedDisk,
     /// Two nodes of one shard are isolated at once.
     TwoIsolatedNodes,
+    /// An old copy of a disk and a stale replica elect a leader, and the third replica returns.
+    ForkedHistory,
+    /// An operator discards a damaged log while a single writer is attached.
+    DiscardedLog,
     /// A helper task of a node panics.
     Panic,
 }
@@ -178,6 +182,8 @@ impl Fault {
                 Self::ReusedSpace,
                 Self::SharedDisk,
                 Self::TwoIsolatedNodes,
+                Self::ForkedHistory,
+                Self::DiscardedLog,
                 Self::Panic,
             ],
         }
@@ -292,6 +298,8 @@ impl World {
             Fault::ReusedSpace => self.reuse_space(machine)?,
             Fault::SharedDisk => self.fill_shared_disk()?,
             Fault::TwoIsolatedNodes => self.isolate_two_nodes()?,
+            Fault::ForkedHistory => self.fork_history()?,
+            Fault::DiscardedLog => self.discard_log_under_writer()?,
             Fault::Panic => self.panic_in_helper(self.damaged_node)?,
         }
         Ok(())

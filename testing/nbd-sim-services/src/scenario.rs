@@ -158,6 +158,9 @@ impl Scenario {
         }
         // The incident needs to know how much data the disks hold.
         self.large_requests &= !matches!(fault, Fault::SharedDisk | Fault::ReusedSpace);
+        if self.loses_writes() {
+            (self.clients, self.snapshots) = (0, false);
+        }
         // A spliced client loses its connection when its node stops.
         self.splice = fault == Fault::LostSuccessor && rng.random();
         self.host_names |= fault == Fault::Panic;
@@ -190,6 +193,11 @@ impl Scenario {
     /// Whether an isolated node may exit. All other faults end long before a leader permits that.
     pub(crate) fn isolates_nodes(&self) -> bool {
         matches!(self.faults[..], [Fault::BrokenLink | Fault::TwoIsolatedNodes])
+    }
+
+    /// Whether acknowledged writes get lost, so that the usual clients cannot take part.
+    pub(crate) fn loses_writes(&self) -> bool {
+        matches!(self.faults[..], [Fault::ForkedHistory | Fault::DiscardedLog])
     }
 
     pub(crate) fn has_small_disk(&self) -> bool {

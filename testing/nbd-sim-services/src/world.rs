@@ -250,7 +250,10 @@ impl World {
 
     /// Lets clients work under faults. Then all faults end, and every request must be answered.
     fn work(&mut self) -> anyhow::Result<()> {
-        let mut programs = vec![self.program(volumes::run)];
+        let mut programs = Vec::new();
+        if !self.scenario.loses_writes() {
+            programs.push(self.program(volumes::run));
+        }
         for number in 0..self.scenario.clients {
             programs.push(self.program(|records, rng| Client::new(number, records).work(rng)));
         }

@@ -24,10 +24,11 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
     Case { plant, world, first_seed, symptom }
 }
 
-const CASES: [Case; 30] = [
+const CASES: [Case; 32] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
     case("bad-sector-is-fatal", ("damage", "bad-sector"), 16, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
+    case("divergence-unnoticed", ("incident", "forked-history"), 1, "must be named"),
     case("exit-without-turn", ("incident", "two-isolated-nodes"), 1, "exited together"),
     case("failover-waits-for-resolver", ("outage", "lost-resolver"), 6, "has a healthy majority"),
     case("few-blocks-repaired", ("damage", "damaged-range"), 10, "input/output error"),
@@ -49,6 +50,7 @@ const CASES: [Case; 30] = [
     case("removed-replica-stays-out", ("membership", "kill"), 1, "has the members"),
     case("removed-replica-strands-clients", ("outage", "removed-node"), 1, "the work did not end"),
     case("resync-frees-last", ("incident", "reused-space"), 1, "must catch up"),
+    case("sessions-survive-loss", ("incident", "discarded-log"), 1, "on older data"),
     case("shards-share-memory", ("outage", "lost-majority"), 3, "has a healthy majority"),
     case("short-accept-queue", ("incident", "crowd"), 1, "must be attached"),
     case("spliced-clients-kept", ("incident", "lost-successor"), 1, "disconnected client"),

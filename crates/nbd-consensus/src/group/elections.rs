@@ -22,6 +22,7 @@ impl Group {
         }
         if self.is_leader() {
             self.mark_recent_peers_active();
+            self.track_advances();
             self.raw.tick();
             // Drop the heartbeats of raft-rs. `tick_heartbeat` sends heartbeats with a round id
             // instead.

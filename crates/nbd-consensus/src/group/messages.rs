@@ -35,7 +35,13 @@ impl Group {
                 self.config.verify_payload
             },
         };
-        guard.check(&message, |id| raft.prs().get(id).is_some())?;
+        let checked = guard.check(&message, |id| raft.prs().get(id).is_some());
+        if let Err(MessageError::CommitBeyondLog { only_other_voter: Some(_), .. }) = checked {
+            // The caller now trusts only this voter. The copy may list others that no longer exist.
+            self.copied_log = None;
+        }
+        checked?;
+        self.check_copy(&message);
         if let Some(why) = self.drop_reason(&message) {
             let (shard, from, kind) = (self.config.shard, message.from, message.msg_type);
             tracing::debug!(%shard, from, ?kind, why, "peer message dropped");
@@ -75,6 +81,7 @@ impl Group {
     /// is allowed during a lease, because the leader gave up its lease first.
     fn drop_reason(&self, message: &Message) -> Option<&'static str> {
         match message.msg_type {
+            _ if self.is_too_risky_for_copy(message) => Some("this log is a copy, and may be old"),
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 if self.election_timer.in_restart_wait() {
                     Some("too soon after the restart to vote")

@@ -198,6 +198,8 @@ fn shard() -> Shard {
         role,
         alive: true,
         lag: 0,
+        stalled: false,
+        diverged: false,
         writable: Some(64 << 30),
         resync: None,
     };

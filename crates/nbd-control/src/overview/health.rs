@@ -50,11 +50,17 @@ impl Overview {
 fn member_problem(member: &Member) -> Option<String> {
     let Member { replica, node, alive, lag, writable, resync, .. } = member;
     let who = format!("replica {replica} on {node}");
+    if member.diverged {
+        return Some(format!("{who} has stopped, because it has another history"));
+    }
     if !alive {
         return Some(format!("{who} is not responding"));
     }
     if resync.is_some() {
         return Some(format!("{who} is resyncing"));
+    }
+    if member.stalled {
+        return Some(format!("{who} is {lag} entries behind, and takes no entries: see its log"));
     }
     if *lag > LAG_MAX {
         return Some(format!("{who} is {lag} entries behind"));
@@ -83,6 +89,8 @@ mod tests {
             role: MemberRole::Voter,
             alive: true,
             lag: 0,
+            stalled: false,
+            diverged: false,
             writable: Some(1 << 40),
             resync: None,
         }
@@ -105,6 +113,8 @@ mod tests {
         assert!(many.starts_with("3 replicas vote, but only 2 are configured: "), "{many}");
         let gone = degraded_reason(&[voter(), Member { alive: false, ..voter() }]).unwrap();
         assert_eq!(gone, "replica 2 on n2 is not responding");
+        let stalled = degraded_reason(&[voter(), Member { lag: 3, stalled: true, ..voter() }]);
+        assert!(stalled.unwrap().starts_with("replica 2 on n2 is 3 entries behind, and takes no"));
         let full = degraded_reason(&[voter(), Member { writable: Some(4096), ..voter() }]).unwrap();
         assert_eq!(full, "replica 2 on n2 has 4KiB left to write to");
         let full = degraded_reason(&[voter(), Member { writable: Some(0), ..voter() }]).unwrap();

@@ -125,8 +125,10 @@ fn unreliability(voter: &Member) -> Option<String> {
     Some(match writable {
         None if *alive => format!("{node} does not answer the control API"),
         None => format!("{node} is down"),
+        _ if voter.diverged => format!("{node} has another history"),
         _ if !alive => format!("{node} does not answer the leader"),
         _ if resync.is_some() => format!("{node} is resyncing"),
+        _ if voter.stalled => format!("{node} takes no entries"),
         _ if *lag > CAUGHT_UP_LAG_MAX => format!("{node} is {lag} entries behind"),
         Some(0) => format!("the disk of {node} is full"),
         Some(_) => return None,
@@ -146,6 +148,8 @@ mod tests {
             role: MemberRole::Voter,
             alive: true,
             lag: 0,
+            stalled: false,
+            diverged: false,
             writable: Some(1 << 40),
             resync: None,
         }
@@ -164,6 +168,8 @@ mod tests {
             assert_eq!(reason(&members, &nodes[..spare]), None, "{count} voters");
             assert!(reason(&members, &nodes[..=spare]).is_some(), "{count} voters");
         }
+        let stalled = [voter(1), voter(2), Member { lag: 1, stalled: true, ..voter(3) }];
+        assert!(reason(&stalled, &["n1"]).unwrap().ends_with("n3 takes no entries"));
         let only = "shard 0 would lose its majority: it has only one voter";
         assert_eq!(reason(&[voter(1)], &["n1"]).unwrap(), only);
         let learner = Member { role: MemberRole::Learner, ..voter(3) };

@@ -7,6 +7,7 @@ mod certificates;
 pub(super) mod clocks;
 pub(super) mod configuration;
 mod disks;
+mod histories;
 mod links;
 
 use nbd_api::HealthWarning;
@@ -19,6 +20,7 @@ impl Overview {
     /// All warnings, the most urgent kinds first.
     pub(super) fn warnings(&self) -> Vec<HealthWarning> {
         let mut warnings = Vec::new();
+        warnings.extend(histories::warnings(self));
         warnings.extend(links::warnings(self));
         warnings.extend(disks::warnings(self));
         warnings.extend(certificates::warnings(self));

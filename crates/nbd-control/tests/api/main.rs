@@ -7,6 +7,7 @@ mod clones;
 mod console;
 mod failures;
 mod members;
+mod old_copies;
 mod process;
 mod redirects;
 mod reload;

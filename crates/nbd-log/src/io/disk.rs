@@ -49,12 +49,26 @@ pub trait Disk: Send + Sync + Debug + 'static {
         Ok(0)
     }
 
+    /// What tells the file from its copies. `None` if the disk does not record it.
+    fn birth(&self, _name: &str) -> io::Result<Option<FileBirth>> {
+        Ok(None)
+    }
+
     /// Takes an exclusive lock on the file without waiting, or fails with `WouldBlock`. The lock is
     /// held until the guard is dropped or the process exits.
     fn lock(&self, name: &str) -> io::Result<Box<dyn DiskLock>>;
 
     /// The full path, for messages only.
     fn path(&self, name: &str) -> PathBuf;
+}
+
+/// The properties of a file that change when it is copied, but not when it is written or renamed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FileBirth {
+    /// The number of the inode.
+    pub inode: u64,
+    /// Nanoseconds since the Unix epoch, or 0 if the file system records no birth times.
+    pub time: u128,
 }
 
 /// An open file. All offsets and lengths are in bytes; all methods may be called from any thread.

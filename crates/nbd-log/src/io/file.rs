@@ -1,16 +1,17 @@
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::num::NonZeroU64;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
+use std::time::UNIX_EPOCH;
 
 use rustix::fs::{Advice, FallocateFlags, OFlags};
 use rustix::io::{Errno, ReadWriteFlags, retry_on_intr};
 
-use super::disk::{Disk, DiskFile, DiskLock, OpenMode, assert_aligned, assert_name};
+use super::disk::{Disk, DiskFile, DiskLock, FileBirth, OpenMode, assert_aligned, assert_name};
 use super::file_system::FileSystem;
 use super::queue::WriteQueue;
 use crate::limits::{
@@ -129,6 +130,12 @@ impl Disk for FileDisk {
     fn space_total(&self) -> io::Result<u64> {
         let stat = retry_on_intr(|| rustix::fs::statvfs(&self.dir))?;
         Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
+    }
+
+    fn birth(&self, name: &str) -> io::Result<Option<FileBirth>> {
+        let metadata = fs::metadata(self.resolve(name))?;
+        let time = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        Ok(Some(FileBirth { inode: metadata.ino(), time: time.unwrap_or_default().as_nanos() }))
     }
 
     fn lock(&self, name: &str) -> io::Result<Box<dyn DiskLock>> {

@@ -285,7 +285,7 @@ impl Services {
         self.spawn(watch.run());
     }
 
-    /// Checks whether the shard was recovered without this node's replica, and starts the task that
+    /// Checks whether the shard continues without this node's replica, and starts the task that
     /// repeats the check. The group must start only afterwards.
     pub(super) async fn watch_supersession(&self, group: &GroupHandle, was_formed: bool) {
         let watch = SupersessionWatch {
@@ -293,7 +293,7 @@ impl Services {
             identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
             addresses: self.addresses.clone(),
-            markers: self.given_up.superseded(),
+            markers: self.given_up.clone(),
             failure: self.failure.clone(),
         };
         if was_formed {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nbd_consensus::{GroupConfig, limits};
 use nbd_log::log::LogReader;
-use nbd_model::{Formation, LogIndex, ShardId};
+use nbd_model::{Formation, LogIndex, SessionId, ShardId};
 use nbd_service::Shutdown;
 use nbd_service::tasks;
 use nbd_service::trace::Tracer;
@@ -95,7 +95,9 @@ impl ShardStarter {
         let mut next = Some((recovered, formation, mailbox));
         let mut was_formed = was_formed;
         while let Some((recovered, formation, mailbox)) = next.take() {
-            let parts = match self.parts(recovered, &formation, was_formed, resync.clone()) {
+            let is_copy = was_formed && handle.standing().is_unchecked_copy();
+            let parts = self.parts(recovered, &formation, was_formed, is_copy, resync.clone());
+            let parts = match parts {
                 Ok(parts) => parts,
                 Err(error) => {
                     error!(%shard, %error, "cannot start the group");
@@ -105,6 +107,7 @@ impl ShardStarter {
             };
             if let Some(renewal) = GroupTask::new(parts, handle.clone(), mailbox).run().await {
                 next = self.renew(shard, renewal).await;
+                handle.standing().forget_conflicts();
                 was_formed = false;
             }
         }
@@ -152,6 +155,7 @@ impl ShardStarter {
         recovered: RecoveredShard,
         formation: &Formation,
         was_formed: bool,
+        is_copy: bool,
         resync: ResyncHandle,
     ) -> Result<GroupParts, StartError> {
         let RecoveredShard { shard, writer, reader, mut raft, .. } = recovered;
@@ -168,6 +172,7 @@ impl ShardStarter {
         settings.verify_payload = nbd_model::verify_entry;
         settings.tick = RAFT_TICK;
         settings.restarted = was_formed;
+        settings.is_copy = is_copy;
         let log_bytes_max = self.config.tuning.log_bytes_max.bytes();
         settings.uncommitted_bytes_max =
             uncommitted_bytes_max(log_bytes_max, self.config.shards.len());
@@ -176,7 +181,8 @@ impl ShardStarter {
             debug!(%shard, "formed shard has an empty log");
         }
         let replica = ShardReplica::new(settings, writer, raft, retention)
-            .map_err(|source| StartError::Group { shard, source })?;
+            .map_err(|source| StartError::Group { shard, source })?
+            .with_nonce(SessionId(rand::random()));
         Ok(GroupParts {
             replica_id,
             replica,

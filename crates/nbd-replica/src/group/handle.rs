@@ -16,13 +16,14 @@ use nbd_model::{
 use nbd_rpc::Credentials;
 use nbd_rpc::v1::{SpaceReport, TraceNote};
 use nbd_shard::{Checkpointed, ReplicaReply};
-use nbd_store::{ShardReader, ShardSnapshot};
+use nbd_store::{ShardReader, ShardSnapshot, Supersession};
 use tokio::sync::{Mutex, MutexGuard, Notify, mpsc, oneshot, watch};
 
 use crate::disk::space::shard::{Recount, ShardSpace};
 use crate::group::clock;
 use crate::group::disk_reads::DiskReads;
 use crate::group::reply::Reply;
+use crate::group::standing::Standing;
 use crate::limits::{GROUP_CONTROL_MAX, GROUP_MAILBOX_MAX};
 use crate::repair::chunk_service::write_throttle::WriteThrottle;
 
@@ -114,8 +115,7 @@ pub(crate) struct GroupHandle {
     route: watch::Receiver<Route>,
     client_route: watch::Receiver<Route>,
     lease: Arc<LeaseCell>,
-    /// The id of a superseded replica, or 0.
-    superseded: Arc<AtomicU64>,
+    standing: Arc<Standing>,
     space: Arc<ShardSpace>,
     write_throttle: Arc<WriteThrottle>,
     disk_reads: Arc<DiskReads>,
@@ -156,14 +156,18 @@ impl GroupHandle {
         self.status.borrow().clone()
     }
 
-    /// Makes `replica` stop serving, because the shard was recovered without it. Takes effect with
-    /// the next event of the group task. See [`crate::members::supersession`].
-    pub(crate) fn supersede(&self, replica: ReplicaId) {
-        self.superseded.store(replica.get(), Ordering::Release);
+    pub(crate) fn standing(&self) -> &Standing {
+        &self.standing
     }
 
-    pub(crate) fn is_superseded(&self, replica: ReplicaId) -> bool {
-        self.superseded.load(Ordering::Acquire) == replica.get()
+    /// Why the node's present replica does not serve, if it is superseded.
+    pub(crate) fn supersession(&self) -> Option<Supersession> {
+        self.standing.supersession(self.reader.formation()?.replica)
+    }
+
+    /// Whether nothing is known against an exchange of data with `peer`.
+    pub(crate) fn shares_history_with(&self, peer: ReplicaId) -> bool {
+        self.supersession().is_none() && !self.standing.conflicts_with(peer)
     }
 
     /// The shard's limit for space reservations.
@@ -458,7 +462,7 @@ pub(crate) fn mailbox(
         route: route.subscribe(),
         client_route: route.subscribe(),
         lease: Arc::clone(&lease),
-        superseded: Arc::default(),
+        standing: Arc::default(),
         space: Arc::clone(&space),
         write_throttle: Arc::new(WriteThrottle::new(reader.shard(), pass_bytes_max)),
         disk_reads: Arc::default(),

@@ -23,7 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
-use nbd_consensus::{Role, SnapshotOffer, Timestamp};
+use bytes::Bytes;
+use nbd_consensus::{Role, SnapshotOffer, Timestamp, sender_of};
 use nbd_front::finder::send_changed;
 use nbd_front::{LeaderAddress, Route};
 use nbd_model::{Formation, NodeName, ReplicaId, ReplicaInfo, ShardId, Term};
@@ -258,7 +259,7 @@ impl GroupTask {
 
     fn on_control(&mut self, control: ControlEvent) {
         match control {
-            ControlEvent::Message(_) if self.is_superseded() => {}
+            ControlEvent::Message(bytes) if self.ignores(&bytes) => {}
             ControlEvent::Message(bytes) => self.step(ReplicaEvent::Message(bytes)),
             ControlEvent::Traces(notes) => self.trace.on_notes(notes),
             ControlEvent::Space { from, report } => {
@@ -331,7 +332,14 @@ impl GroupTask {
     /// A superseded replica exchanges no messages and answers no request. It keeps running, because
     /// it must relocate its uncommitted entries in the log that other shards share.
     fn is_superseded(&self) -> bool {
-        self.handle.is_superseded(self.parts.replica_id)
+        self.handle.standing().supersession(self.parts.replica_id).is_some()
+    }
+
+    /// Replicas with different histories exchange no messages, because Raft would mix their data.
+    fn ignores(&self, message: &Bytes) -> bool {
+        let standing = self.handle.standing();
+        let conflicts = || sender_of(message).is_some_and(|from| standing.conflicts_with(from));
+        self.is_superseded() || (standing.has_conflicts() && conflicts())
     }
 
     fn on_requests(&mut self, batch: &mut Vec<GroupRequest>) {
@@ -386,6 +394,7 @@ impl GroupTask {
             actions.send.clear();
             actions.log_writes.iter_mut().for_each(|write| write.acks.clear());
         }
+        actions.send.retain(|message| !self.handle.standing().conflicts_with(message.to));
         self.mailbox.lease.0.store(lease, Ordering::Release);
         if !actions.commit_times.is_empty() {
             // One clock read covers all entries applied in this step.
@@ -523,6 +532,7 @@ impl GroupTask {
         if self.is_superseded() {
             (summary.role, summary.leader, summary.serving) = (Role::Follower, None, false);
         }
+        self.handle.standing().set_unchecked_copy(self.parts.replica.is_unchecked_copy());
         self.space.set_role(summary.role, || self.parts.replica.status());
         let now = GroupStatus {
             role: summary.role,

@@ -22,6 +22,7 @@ use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::admin_server::Admin;
 use nbd_rpc::v1::status_reply::Role as WireRole;
 use nbd_rpc::{Credentials, not_begun, v1, with_timeout};
+use nbd_store::Supersession;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -266,6 +267,10 @@ impl AdminService {
             resync,
             scrub: Some(self.parts.scrub.to_wire()),
             is_new_node: self.parts.is_new_node,
+            timeline: Default::default(),
+            conflicting_nodes: group.standing().conflicting_nodes(),
+            is_diverged: group.supersession() == Some(Supersession::Diverged),
+            is_unchecked_copy: group.standing().is_unchecked_copy(),
         }
     }
 }
@@ -419,8 +424,13 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusReply>, Status> {
-        let to = request.into_inner().to.ok_or(CallRefusal::Malformed("no address"))?;
-        Ok(Response::new(self.status_of(self.shard(&to)?)))
+        let v1::StatusRequest { to, with_timeline } = request.into_inner();
+        let shard = self.shard(&to.ok_or(CallRefusal::Malformed("no address"))?)?;
+        let mut reply = self.status_of(shard);
+        if with_timeline {
+            reply.timeline = shard.group.reader().timeline().encode().into();
+        }
+        Ok(Response::new(reply))
     }
 
     async fn may_restart(

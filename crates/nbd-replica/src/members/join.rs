@@ -13,6 +13,7 @@ use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_to_bytes, replica_id};
 use nbd_rpc::{v1, with_timeout};
 use nbd_shard::resync::SpaceObstacle;
+use nbd_store::Supersession;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -141,8 +142,8 @@ pub(crate) enum Removal {
     Removed,
     /// The group has a replica on this node, but in another data directory.
     Replaced,
-    /// The shard was recovered from another replica.
-    Superseded,
+    /// The shard continues with other data.
+    Superseded(Supersession),
 }
 
 impl Removal {
@@ -167,7 +168,12 @@ impl Removal {
                 "this replica was replaced while the node ran with another data directory: restart \
                  the node with that directory, or empty this directory to join again"
             }
-            Self::Superseded => {
+            Self::Superseded(Supersession::Diverged) => {
+                "this replica has another history than the majority of its shard; it keeps its \
+                 data, and may hold lost writes: stop the node and save them with `nbdctl export \
+                 --data-dir`, then empty the directory to join again (docs/RECOVERY.md)"
+            }
+            Self::Superseded(Supersession::Recovered) => {
                 "the shard was recovered without this replica, which keeps its data and may hold \
                  lost writes: stop the node and save them with `nbdctl export --data-dir`, then \
                  empty the directory or run `nbdctl shard add` to join again (docs/RECOVERY.md)"
@@ -283,15 +289,15 @@ impl MemberWatch {
             tokio::time::sleep(WATCH_INTERVAL).await;
             let Some(me) = self.group.reader().formation() else { continue };
             let id = me.replica;
-            if self.group.is_superseded(id) {
-                self.removed.add(shard, Removal::Superseded);
+            if let Some(why) = self.group.standing().supersession(id) {
+                self.removed.add(shard, Removal::Superseded(why));
                 if settled_at.elapsed() >= DOUBT_AFTER {
                     self.rejoin_if_readmitted(id).await;
                     (settled_at, verified) = (Instant::now(), false);
                 }
                 continue;
             }
-            if self.removed.get(shard) == Some(Removal::Superseded) {
+            if let Some(Removal::Superseded(_)) = self.removed.get(shard) {
                 self.removed.remove(shard);
             }
             let is_voter = me.membership.is_voter(id);
@@ -372,7 +378,7 @@ impl MemberWatch {
         if self.removed.add(shard, removal) {
             match removal {
                 Removal::Removed => info!(%shard, replica = %id, "{}", removal.advice()),
-                Removal::Replaced | Removal::Superseded => {
+                Removal::Replaced | Removal::Superseded(_) => {
                     warn!(%shard, replica = %id, "{}", removal.advice())
                 }
             }

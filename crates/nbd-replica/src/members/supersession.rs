@@ -1,32 +1,42 @@
-//! Notices that an operator has recovered the shard without this node's replica.
+//! Notices that the shard continues with other data than this node's replica has.
 //!
-//! The replicas of a lost majority may return and elect a leader. The recovered group ignores their
-//! messages, so they must ask. A replica is superseded if another node of the shard has a higher
-//! [recovery number](Term::recovery), and does not list the replica. It then never serves again.
+//! Raft cannot see this, so replicas ask each other. A replica is superseded, and never serves
+//! again, in two cases:
+//!
+//! - An operator has recovered the shard without it. Another node then has a higher
+//!   [recovery number](Term::recovery), and does not list the replica.
+//! - Its [`Timeline`] conflicts with those of a majority of the voters. Until so many have
+//!   answered, the replica only ignores those with which it conflicts.
 //!
 //! | state of the replica | nodes that it asks |
 //! | --- | --- |
-//! | not started yet, or without a leader | all |
+//! | not started yet, without a leader, or in a conflict | all |
 //! | leader | those without an active replica |
-//! | follower | none |
+//! | follower | its leader, until both have applied the first two entries of the term |
 //!
 //! A healthy group thus makes no calls. Only answers count, never incoming calls. Each call names
 //! the cluster ID if the shard has one, so that nodes of other clusters refuse to answer.
+//!
+//! This task also keeps the record by which the next start notices a copied directory.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_front::Route;
 use nbd_log::io::is_out_of_space;
-use nbd_model::{NodeName, ReplicaId, Term};
+use nbd_model::{NodeName, ReplicaId, ReplicaInfo, Term, Timeline};
+use nbd_planted::{Fault, is_planted};
+use nbd_rpc::identity::directory_to_bytes;
 use nbd_rpc::v1;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_service::tasks::TaskSet;
 use nbd_service::workers::spawn_blocking;
-use nbd_store::SupersededMarkers;
+use nbd_store::{RejoinMarkers, Supersession};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::Channel;
-use tracing::warn;
+use tracing::{debug, info, warn};
 
 use crate::disk::failure::Failure;
 use crate::group::handle::GroupHandle;
@@ -47,60 +57,131 @@ pub(crate) struct SupersessionWatch {
     pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) peers: Arc<AdminPeers>,
     pub(crate) addresses: Addresses,
-    pub(crate) markers: SupersededMarkers,
+    pub(crate) markers: RejoinMarkers,
     pub(crate) failure: Failure,
 }
 
 /// What another node knows.
 enum Answer {
     /// Its group was recovered without this replica.
-    Superseded(NodeName),
-    /// This replica's group has a leader.
-    Led,
+    Recovered,
+    /// It has a replica of the same group.
+    Peer(Box<v1::StatusReply>),
     Other,
 }
 
 impl SupersessionWatch {
-    /// Reads the marker, and asks the other nodes once.
+    /// Reads the markers, and asks the other nodes once.
     pub(crate) async fn check_at_start(&self) {
         let (shard, Some(me)) = (self.group.shard(), self.replica()) else { return };
-        if self.on_disk(Box::new(move |markers| markers.has(shard, me))).await {
-            self.group.supersede(me);
-            warn!(%shard, replica = %me, "{}", Removal::Superseded.advice());
+        if let Some(why) = self.on_disk(move |it| it.superseded().get(shard, me)).await.flatten() {
+            self.group.standing().supersede(me, why);
+            warn!(%shard, replica = %me, "{}", Removal::Superseded(why).advice());
             return;
         }
-        let mut calls = self.ask(me, &[]);
-        while let Some(answer) = calls.join_next().await {
-            match answer {
-                Ok(Answer::Superseded(by)) => return self.supersede(me, &by).await,
-                // That leader keeps asking, so a dead node need not delay this start.
-                Ok(Answer::Led) => return,
-                Ok(Answer::Other) | Err(_) => {}
+        if self.on_disk(move |it| it.origins().is_copy(shard)).await == Some(true) {
+            self.group.standing().set_unchecked_copy(true);
+            info!(
+                %shard, replica = %me,
+                "the data directory is a copy: its replica votes once a leader has checked it, or \
+                 all other voters answer"
+            );
+        }
+        let mut calls = self.ask(me, |_| true);
+        while self.group.supersession().is_none()
+            && let Some(answer) = calls.join_next().await
+        {
+            let Ok((node, answer)) = answer else { continue };
+            let is_led = matches!(&answer, Answer::Peer(status) if status.leader != 0);
+            self.judge(me, &node, answer).await;
+            // That leader keeps asking, so a dead node need not delay this start.
+            if is_led && !self.group.standing().has_conflicts() {
+                return;
             }
         }
     }
 
     /// Repeats the questions forever.
     pub(crate) async fn run(self) {
+        let (shard, standing, mut routes) =
+            (self.group.shard(), self.group.standing(), self.group.route());
+        // The replica that was approved, and the last term whose leader has its history.
+        let (mut approved, mut compared) = (None, Term::ZERO);
         loop {
-            tokio::time::sleep(INTERVAL).await;
-            let Some(me) = self.replica().filter(|me| !self.group.is_superseded(*me)) else {
+            if !standing.is_unchecked_copy() && approved != self.replica() {
+                let written = self.on_disk(move |it| it.origins().approve(shard)).await;
+                approved = written.and(self.replica());
+            }
+            // A new leader with another history must not get far.
+            let is_new = |route: &Route| route.leader.is_some() && route.term != compared;
+            _ = timeout(INTERVAL, wait_for_change(&mut routes, is_new)).await;
+            let Some(me) = self.replica().filter(|_| self.group.supersession().is_none()) else {
                 continue;
             };
-            let is_leader = self.group.route().borrow().leader.as_ref().map(|leader| leader.local);
-            let active = match is_leader {
-                None => Vec::new(),
-                Some(true) => self.active_nodes().await,
-                Some(false) => continue,
+            let Route { term, leader, .. } = routes.borrow_and_update().clone();
+            let mut calls = match leader.as_ref().filter(|_| !standing.has_conflicts()) {
+                None => self.ask(me, |_| true),
+                Some(leader) if leader.local => {
+                    let active = self.active_nodes().await;
+                    self.ask(me, |node| !active.contains(node))
+                }
+                Some(_) if term == compared => continue,
+                Some(leader) => self.ask(me, |node| *node == leader.node),
             };
-            let mut calls = self.ask(me, &active);
-            while let Some(answer) = calls.join_next().await {
-                if let Ok(Answer::Superseded(by)) = answer {
-                    self.supersede(me, &by).await;
-                    break;
+            while self.group.supersession().is_none()
+                && let Some(answer) = calls.join_next().await
+            {
+                let Ok((node, answer)) = answer else { continue };
+                let is_leader = leader.as_ref().is_some_and(|leader| leader.node == node);
+                if self.judge(me, &node, answer).await >= Some(term) && is_leader {
+                    compared = term;
                 }
             }
         }
+    }
+
+    /// Acts on the answer of `node`. Returns the last term in which the two replicas are known to
+    /// have the same leader. A node of an earlier release agrees with all terms.
+    async fn judge(&self, me: ReplicaId, node: &NodeName, answer: Answer) -> Option<Term> {
+        let status = match answer {
+            Answer::Peer(status) => status,
+            Answer::Other => return None,
+            Answer::Recovered => {
+                self.supersede(me, node, Supersession::Recovered).await;
+                return None;
+            }
+        };
+        let (reader, standing) = (self.group.reader(), self.group.standing());
+        let (group, peer) = (reader.formation()?, status.me?);
+        // Without a cluster ID, only the directory shows that a replica is of another cluster.
+        let is_stranger = |known: &ReplicaInfo| {
+            known.id.get() == peer.id && directory_to_bytes(known.directory) != peer.directory
+        };
+        if group.replica != me || group.replicas.iter().any(is_stranger) {
+            return None;
+        }
+        let (mine, theirs) = (reader.timeline(), Timeline::decode(&status.timeline));
+        // A replica that has stopped is silent, and must not help to outvote another one.
+        let conflicts = theirs.as_ref().is_some_and(|theirs| theirs.conflicts_with(&mine))
+            && !status.is_diverged
+            && !is_planted(Fault::DivergenceUnnoticed);
+        let is_new = standing.set_conflict(node, ReplicaId::new(peer.id).filter(|_| conflicts));
+        if !conflicts {
+            return Some(theirs.map_or(Term(u64::MAX), |it| it.settled().min(mine.settled())));
+        }
+        if is_new {
+            warn!(
+                shard = %self.group.shard(), replica = %me, peer = %node,
+                "a peer has committed other entries than this replica, so the two ignore each \
+                 other: start all voters, and the majority decides (docs/RECOVERY.md)"
+            );
+        }
+        let voters = group.membership.voters().iter();
+        if voters.filter(|id| standing.conflicts_with(**id)).count() >= group.membership.majority()
+        {
+            self.supersede(me, node, Supersession::Diverged).await;
+        }
+        None
     }
 
     fn replica(&self) -> Option<ReplicaId> {
@@ -115,8 +196,12 @@ impl SupersessionWatch {
         replicas.into_iter().map(|info| info.node).collect()
     }
 
-    /// Calls the configured nodes and the members, except the nodes in `skipped`.
-    fn ask(&self, me: ReplicaId, skipped: &[NodeName]) -> TaskSet<Answer> {
+    /// Calls those of the configured nodes and the members that `is_asked` selects.
+    fn ask(
+        &self,
+        me: ReplicaId,
+        is_asked: impl Fn(&NodeName) -> bool,
+    ) -> TaskSet<(NodeName, Answer)> {
         let members = self.addresses.resolve(self.group.reader().replicas());
         let mut nodes: Vec<_> =
             members.into_iter().map(|it| (it.node, it.addresses.grpc)).collect();
@@ -125,62 +210,73 @@ impl SupersessionWatch {
                 nodes.extend(self.addresses.of(node).map(|at| (node.clone(), at.grpc)));
             }
         }
-        nodes.retain(|(node, _)| *node != self.identity.node && !skipped.contains(node));
+        nodes.retain(|(node, _)| *node != self.identity.node && is_asked(node));
         let (mut calls, term) = (TaskSet::new(), self.group.status().term);
         for (node, grpc) in nodes {
             let Ok(client) = self.peers.client(Some(&node), &grpc) else { continue };
             let (to, caller) = (self.identity.address(self.group.shard()), &self.identity.node);
             let request = v1::FormationRequest { to, node: caller.to_string(), nodes: Vec::new() };
             calls.spawn(async move {
-                ask_node(client, node, request, me, term).await.unwrap_or(Answer::Other)
+                let answer = ask_node(client, &node, request, me, term).await;
+                (node, answer.unwrap_or(Answer::Other))
             });
         }
         calls
     }
 
-    async fn supersede(&self, me: ReplicaId, by: &NodeName) {
+    async fn supersede(&self, me: ReplicaId, by: &NodeName, why: Supersession) {
         let shard = self.group.shard();
-        self.group.supersede(me);
-        self.on_disk(Box::new(move |markers| markers.record(shard, me).map(|()| true))).await;
-        warn!(%shard, replica = %me, told_by = %by, "{}", Removal::Superseded.advice());
+        self.group.standing().supersede(me, why);
+        self.on_disk(move |it| it.superseded().record(shard, me, why)).await;
+        warn!(%shard, replica = %me, told_by = %by, "{}", Removal::Superseded(why).advice());
     }
 
-    /// Returns `false` on errors. Any error except a full disk fails the node.
-    async fn on_disk(&self, work: MarkerWork) -> bool {
+    /// Returns `None` on errors. Any error except a full disk fails the node.
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&RejoinMarkers) -> io::Result<T> + Send + 'static,
+    ) -> Option<T> {
         let (shard, markers) = (self.group.shard(), self.markers.clone());
-        match spawn_blocking(move || work(&markers)).await {
-            Ok(Ok(result)) => return result,
-            Ok(Err(error)) if is_out_of_space(&error) => {
-                warn!(%shard, "disk full: cannot record that the replica is superseded");
+        match spawn_blocking(move || work(&markers)).await.ok()? {
+            Ok(result) => return Some(result),
+            Err(error) if is_out_of_space(&error) => {
+                debug!(%shard, "disk full: cannot write a marker of the replica");
             }
-            Ok(Err(error)) => {
-                self.failure.set(format!("cannot access the marker of shard {shard}: {error}"));
+            Err(error) => {
+                self.failure.set(format!("cannot access a marker of shard {shard}: {error}"));
             }
-            Err(_) => {}
         }
-        false
+        None
     }
 }
 
-type MarkerWork = Box<dyn FnOnce(&SupersededMarkers) -> io::Result<bool> + Send>;
+/// Waits until the route changes to one that `is_wanted`.
+async fn wait_for_change(routes: &mut watch::Receiver<Route>, is_wanted: impl Fn(&Route) -> bool) {
+    while routes.changed().await.is_ok() {
+        if is_wanted(&routes.borrow()) {
+            return;
+        }
+    }
+    std::future::pending().await
+}
 
 /// Asks `node` about the replica `me`, whose term is `term`. Returns `None` without a valid answer.
 async fn ask_node(
     mut client: AdminClient<Channel>,
-    node: NodeName,
+    node: &NodeName,
     request: v1::FormationRequest,
     me: ReplicaId,
     term: Term,
 ) -> Option<Answer> {
-    let status = v1::StatusRequest { to: request.to.clone() };
+    let status = v1::StatusRequest { to: request.to.clone(), with_timeline: true };
     let status = timeout(CALL_TIMEOUT, client.status(status)).await.ok()?.ok()?.into_inner();
-    status.me.filter(|it| it.node == node.as_str())?;
+    status.me.as_ref().filter(|it| it.node == node.as_str())?;
     let recovery = Term(status.term).recovery();
     if recovery <= term.recovery() {
-        return (recovery == term.recovery() && status.leader != 0).then_some(Answer::Led);
+        return (recovery == term.recovery()).then(|| Answer::Peer(Box::new(status)));
     }
     let reply = timeout(CALL_TIMEOUT, client.formation(request)).await.ok()?.ok()?;
-    is_left_out(&reply.into_inner().formed?, me).then_some(Answer::Superseded(node))
+    is_left_out(&reply.into_inner().formed?, me).then_some(Answer::Recovered)
 }
 
 /// A replica that has just joined the recovered group does not know its term yet. It is listed, or

@@ -136,10 +136,15 @@ impl ChunkService {
             let text = format!("shard {shard} knows no replica {from}");
             return Err(Status::failed_precondition(text));
         }
+        let group = self.parts.groups.get(&shard).cloned();
+        // The same indexes may name other entries here.
+        if group.as_ref().is_some_and(|group| !group.shares_history_with(from)) {
+            let text = format!("shard {shard} has another history here than at replica {from}");
+            return Err(Status::failed_precondition(text));
+        }
         let permit = Arc::clone(&self.calls).try_acquire_owned().map_err(|_| {
             CallRefusal::TooMany { what: "concurrent calls for chunks", limit: CALLS_MAX }
         })?;
-        let group = self.parts.groups.get(&shard).cloned();
         if let Some(group) = &group {
             group.write_throttle().record_call(Instant::now(), from);
         }

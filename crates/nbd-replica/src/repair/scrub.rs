@@ -280,6 +280,15 @@ impl ChunkCopy {
     }
 }
 
+/// Whether different entries up to `upto` have given two copies different content. Both checkpoints
+/// must cover `upto`.
+fn have_other_histories(mine: &ChunkCopy, theirs: &ChunkCopy, upto: LogIndex) -> bool {
+    let (ChunkCopy::Intact(mine), ChunkCopy::Intact(theirs)) = (mine, theirs) else { return false };
+    mine.last_index != theirs.last_index
+        && mine.last_index.max(theirs.last_index) <= upto
+        && mine.data != theirs.data
+}
+
 /// Compares the local copy with `theirs`, and uses `others` to break a tie. All checkpoints cover
 /// the same entries, so lag cannot explain a missing chunk.
 fn compare_copies(mine: &ChunkCopy, theirs: &ChunkCopy, others: &[ChunkCopy]) -> ScrubResult {
@@ -369,7 +378,8 @@ impl Scrubber {
         let reader = group.reader();
         let mut after = None;
         loop {
-            if self.is_resyncing(group.shard()) {
+            // A repair would replace the only copy of lost writes.
+            if self.is_resyncing(group.shard()) || group.supersession().is_some() {
                 return Ok(());
             }
             let local = reader.clone();
@@ -404,6 +414,7 @@ impl Scrubber {
         let shard = group.shard();
         let leader = group.route().borrow().leader.clone();
         let mut sources = self.parts.repairer.sources(shard);
+        sources.retain(|(info, _)| group.shares_history_with(info.id));
         if let Some(leader) = leader.filter(|leader| !leader.local) {
             sources.sort_by_key(|(info, _)| info.id != leader.replica);
         }
@@ -519,6 +530,13 @@ impl Scrubber {
         }
         // Read the local copy last, so that it is the newest.
         let mine = own_copy(reader, volume, chunk).await;
+        if have_other_histories(&mine, &theirs, upto) {
+            self.count_mismatch();
+            return error!(
+                %shard, %volume, %chunk, %with,
+                "two replicas have applied different writes to a chunk: see docs/RECOVERY.md"
+            );
+        }
         match compare_copies(&mine, &theirs, &third) {
             ScrubResult::Fine => {}
             ScrubResult::Adopt(image) => {
@@ -626,6 +644,15 @@ mod tests {
             compare_copies(&ChunkCopy::Missing, &intact(5, 1), &[intact(6, 2)]),
             ScrubResult::Fine
         );
+    }
+
+    #[test]
+    fn versions_that_both_checkpoints_cover_must_be_equal() {
+        let differ = |my, their, upto| have_other_histories(&my, &their, LogIndex(upto));
+        assert!(differ(intact(5, 1), intact(6, 2), 6) && differ(intact(6, 1), intact(5, 2), 9));
+        assert!(!differ(intact(5, 1), intact(6, 2), 5), "one has changed meanwhile");
+        assert!(!differ(intact(5, 1), intact(5, 2), 9), "a third copy decides");
+        assert!(!differ(intact(5, 1), intact(6, 1), 9));
     }
 
     #[test]

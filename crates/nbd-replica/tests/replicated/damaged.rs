@@ -257,3 +257,34 @@ fn a_removed_replica_with_a_damaged_log_stays_out() {
     assert!(node.tail().contains("start it with an empty directory"), "{}", node.tail());
     assert_eq!(checksums(node), before);
 }
+
+#[test]
+fn no_client_continues_after_a_log_was_discarded() {
+    const WRITER: &str = "v@single:0000000000000000000000000000000a";
+    let mut cluster = start(builder().replicas(1));
+    let balancer = cluster.balancer();
+    wait_until("single writers", || balancer.connect(WRITER).is_ok());
+    let mut clients = [WRITER, "v@ro", "shared"].map(|export| balancer.connect(export).unwrap());
+    // The checkpoint has the sessions, but not the write.
+    cluster.node_mut().restart();
+    clients[0].write(0, &[1; BLOCK]).unwrap();
+    let node = cluster.node_mut();
+    node.kill_9();
+    damage_log(node);
+    node.spawn();
+    assert_eq!(node.wait_exit().code(), Some(1));
+    let stderr = node.stderr();
+    let output = run_named_command(stderr.lines().rfind(|it| it.contains("run: ")).unwrap());
+    assert!(output.status.success(), "{output:?}");
+    node.start();
+
+    for client in &mut clients {
+        let read = client.read(0, BLOCK).map(|block| block[0]);
+        assert!(read.is_err(), "the client has read {read:?}");
+    }
+    assert!(balancer.connect(&format!("{WRITER},resume")).is_err());
+    // Later leaders leave the clients alone.
+    let mut writer = balancer.connect(WRITER).unwrap();
+    cluster.node_mut().restart();
+    assert_eq!(writer.read(0, BLOCK).unwrap(), [0; BLOCK]);
+}

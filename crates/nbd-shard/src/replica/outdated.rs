@@ -51,6 +51,12 @@ impl<R> ShardReplica<R> {
         matches!(self.data_state, DataState::Outdated)
     }
 
+    /// See [`Group::is_unchecked_copy`](nbd_consensus::Group::is_unchecked_copy).
+    #[must_use]
+    pub const fn is_unchecked_copy(&self) -> bool {
+        self.group.is_unchecked_copy()
+    }
+
     /// Whether the replica takes no part in its group because it may have forgotten votes.
     pub(super) const fn is_silent(&self) -> bool {
         matches!(self.data_state, DataState::Outdated | DataState::SilentFor { ticks: 1.., .. })

@@ -343,6 +343,8 @@ impl<R> ShardReplica<R> {
             None => {}
             // A single member has no other disks to probe.
             Some(DiskAction::ProbePeers) if self.group.status().membership.is_alone() => {}
+            // The term's second entry must be its opening.
+            Some(DiskAction::ProbePeers) if self.unopened_term().is_some() => {}
             Some(DiskAction::ProbePeers) => {
                 let proposal = Proposal { ticket: self.ticket(), data: Bytes::new() };
                 self.step_group(now, Input::Propose(vec![proposal]), actions);

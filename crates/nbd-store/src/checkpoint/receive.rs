@@ -588,7 +588,9 @@ impl Checkpointer {
         if is_new_replica {
             state.sources = SourceIndexes::default();
             state.partly_flushed = LogIndex::ZERO;
+            state.timeline = nbd_model::Timeline::default();
         }
+        state.timeline.end_at(record.applied, record.applied_term);
         // Update the cache before unlocking, because the overlays may have hidden stale entries.
         self.base.evict_snapshots(|(id, _)| id.shard() == shard);
         self.base.update_cache(changed, None);

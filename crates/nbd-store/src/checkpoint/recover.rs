@@ -1,13 +1,16 @@
 //! Makes a replica the only voter of its shard. [`crate::forced`] describes the steps.
+//! A restored copy changes its terms in the same way.
+
+use std::collections::BTreeMap;
 
 use nbd_log::log::HardState;
-use nbd_model::{Membership, ShardId, WriteRight};
+use nbd_model::{Membership, ShardId, Term, WriteRight};
 
 use super::{CheckpointError, Checkpointer};
 use crate::chunk::database::{self, MetadataError};
 use crate::chunk::record::ShardRecord;
 use crate::forced::is_unfinished;
-use crate::limits::{REPLICA_IDS_SKIPPED, VOLUME_IDS_SKIPPED};
+use crate::limits::{REPLICA_IDS_SKIPPED, TERMS_SKIPPED_BY_COPY, VOLUME_IDS_SKIPPED};
 use crate::shard::state::Metadata;
 
 impl Checkpointer {
@@ -25,6 +28,24 @@ impl Checkpointer {
             let commit = state.metadata.applied;
             record.hard_state = HardState { term, vote: replica.get(), commit };
         }
+        self.replace_records(records)
+    }
+
+    /// Raises the term of each replica so far that its next leader ends all sessions. The store
+    /// must be opened again before Raft uses it.
+    pub(crate) fn skip_terms(&mut self) -> Result<(), CheckpointError> {
+        let mut records = self.records.clone();
+        for record in records.values_mut().filter(|record| record.replica.is_some()) {
+            let term = Term(record.hard_state.term.0 + TERMS_SKIPPED_BY_COPY);
+            record.hard_state = HardState { term, vote: 0, ..record.hard_state };
+        }
+        self.replace_records(records)
+    }
+
+    fn replace_records(
+        &mut self,
+        records: BTreeMap<ShardId, ShardRecord>,
+    ) -> Result<(), CheckpointError> {
         self.attempt(|this| -> Result<(), CheckpointError> {
             this.changes_max()?;
             let txn = this.base.database().write()?;

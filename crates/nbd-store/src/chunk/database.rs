@@ -12,8 +12,8 @@
 //! | `slots` | region u32 | see [`super::slots`] |
 //! | `unbacked` | region u32 | see [`super::unbacked`]; created when space is first returned |
 //!
-//! [`snapshots`] has the tables that only a store with snapshots contains. [`redirects`] and
-//! [`sources`] have one more each.
+//! [`snapshots`] has the tables that only a store with snapshots contains. [`redirects`],
+//! [`sources`] and [`timelines`] have one more each.
 //!
 //! Commits have two phases and include redb's allocator state ("quick repair"). This costs one more
 //! sync per commit, but avoids a scan of the whole file after a crash.
@@ -22,6 +22,7 @@ pub(crate) mod format;
 pub(crate) mod redirects;
 pub(crate) mod snapshots;
 pub(crate) mod sources;
+pub(crate) mod timelines;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

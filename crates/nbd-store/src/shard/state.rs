@@ -11,7 +11,7 @@ use nbd_model::limits::{
 use nbd_model::outcome::shared_labels;
 use nbd_model::{
     Access, ByteRange, Command, Epoch, FormatLevel, Labels, LogIndex, Mutation, MutationKind,
-    Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term, VolumeId, VolumeInfo,
+    Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term, Timeline, VolumeId, VolumeInfo,
     VolumeResize, decode_all,
 };
 
@@ -85,6 +85,8 @@ pub(crate) struct ShardState {
     /// This replica's id, once the shard was formed.
     pub(crate) replica: Option<ReplicaId>,
     pub(crate) metadata: Metadata,
+    /// Ends at the last entry applied. It is no replicated state, because its gaps differ.
+    pub(crate) timeline: Timeline,
     /// The highest indexes of the replicas whose chunks a resync has taken.
     pub(crate) sources: SourceIndexes,
     /// The last entry of the newest checkpoint that may have committed only a part of its work.
@@ -152,6 +154,7 @@ impl ShardState {
         }
         self.metadata.applied = index;
         self.metadata.applied_term = term;
+        self.timeline.push(term, entry.commands());
         outcomes
     }
 

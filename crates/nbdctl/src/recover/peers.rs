@@ -85,8 +85,10 @@ async fn status(
     node: &NodeName,
 ) -> Result<v1::StatusReply, Status> {
     let mut client = AdminClient::new(channel.map_err(Status::invalid_argument)?);
-    let call =
-        tokio::time::timeout(CALL_TIMEOUT, client.status(v1::StatusRequest { to: Some(to) }));
+    let call = tokio::time::timeout(
+        CALL_TIMEOUT,
+        client.status(v1::StatusRequest { to: Some(to), with_timeline: false }),
+    );
     let late = |_| Status::deadline_exceeded(format!("no answer within {CALL_TIMEOUT:?}"));
     let reply = call.await.map_err(late)??.into_inner();
     match &reply.me {

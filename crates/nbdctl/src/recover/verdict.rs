@@ -41,7 +41,9 @@ pub(super) fn judge(shard: &OfflineShard, fitness: Fitness, peers: &[Peer]) -> V
         }
         (Fitness::Learner, _) => "this replica was still joining, so its data may be incomplete",
         (Fitness::Removed, _) => "this replica was removed from its group, so its data is old",
-        (Fitness::Superseded, _) => "the shard was already recovered from another node",
+        (Fitness::Superseded, _) => {
+            "the shard was already recovered from another node, or has another history there"
+        }
         (Fitness::Resyncing, _) => {
             "this replica was in the middle of a resync, so its volumes mix old and new data"
         }

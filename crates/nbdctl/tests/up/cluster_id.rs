@@ -139,6 +139,34 @@ fn a_restored_copy_and_its_original_refuse_each_other() {
     assert_eq!(first_block(&original_balancer), 2);
 }
 
+#[test]
+fn a_single_writer_does_not_resume_on_a_restored_copy() {
+    const WRITER: &str = "v@single:0000000000000000000000000000000a";
+    let builder = builder().replicas(3);
+    let (mut original, mut copy) = (builder.clone().start(), builder.prepare());
+    wait_until("single writers", || original.at(0).connect(WRITER).is_ok());
+    original.wait_until_equal();
+    let id = line(nbdctl().args(["cluster", "new-id"]));
+    for index in 0..3 {
+        original.at_mut(index).kill_9();
+        copy_directory(original.at(index).data_directory(), copy.at(index).data_directory());
+        exits(&mut set_id(copy.at(index), &id), 0);
+    }
+    pin(&copy, &id);
+    (0..2).for_each(|index| copy.at_mut(index).spawn());
+    copy.at_mut(0).wait_ready();
+    let resumes = |copy: &Cluster| copy.at(0).connect(&format!("{WRITER},resume")).is_ok();
+    assert!(!resumes(&copy));
+
+    // Neither a node that starts late nor a repeated command affects the copy's own writers.
+    drop(copy.at(0).connect(WRITER).unwrap());
+    copy.at_mut(2).start();
+    copy.at_mut(0).kill_9();
+    exits(&mut set_id(copy.at(0), &id), 0);
+    copy.at_mut(0).start();
+    assert!(resumes(&copy));
+}
+
 // Goal: a recovery keeps the ID, and supersedes only the replicas that have this ID.
 #[test]
 fn a_recovered_copy_does_not_supersede_its_original() {

@@ -367,6 +367,10 @@ impl World {
         let retention = retention[n % retention.len()];
         let replica = ShardReplica::new(config, writer, raft, retention);
         let replica = match replica {
+            // The other runs stand for earlier releases, whose leaders open no term.
+            Ok(replica) if self.profile.snapshots.is_some() => {
+                replica.with_nonce(nbd_model::SessionId(u128::MAX - u128::from(id.get())))
+            }
             Ok(replica) => replica,
             Err(error) => {
                 self.fail(FailureKind::StartFailed { node: n, reason: format!("{error:?}") });

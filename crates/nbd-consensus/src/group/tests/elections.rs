@@ -240,3 +240,59 @@ fn a_lease_ends_when_the_voters_change() {
     deliver(&mut group, &answer);
     assert_eq!(group.read_lease(), Some(NOW.after(Duration::from_micros(247_500))));
 }
+
+#[test]
+fn a_copy_votes_only_for_the_most_complete_log_of_all_voters() {
+    let ask = |group: &mut Group, from, index| {
+        let request = message(MessageType::MsgRequestPreVote, from, 2);
+        !deliver(group, &Message { index, log_term: 1, ..request }).send_now.is_empty()
+    };
+    let mut group = replica(|config| config.is_copy = true);
+    assert!(!ask(&mut group, 2, 4), "replica 3 may have more");
+    assert!(ask(&mut group, 3, 5));
+    assert!(!ask(&mut group, 2, 4));
+
+    group.step(NOW, Input::Campaign);
+    deliver(&mut group, &message(MessageType::MsgRequestPreVoteResponse, 2, 2));
+    assert_eq!(group.status().role, Role::PreCandidate, "its own log is empty");
+    assert!(group.is_unchecked_copy());
+}
+
+#[test]
+fn a_copy_is_checked_once_it_has_a_committed_entry_of_its_leader() {
+    let mut group = replica(|config| config.is_copy = true);
+    let heartbeat = |commit| Message { commit, ..message(MessageType::MsgHeartbeat, 2, 1) };
+    deliver(&mut group, &heartbeat(0));
+    let mut append = message(MessageType::MsgAppend, 2, 1);
+    append.entries.push(eraftpb::Entry { index: 1, term: 1, ..Default::default() });
+    deliver(&mut group, &append);
+    assert!(deliver(&mut group, &heartbeat(2)).refused.is_some());
+    assert!(group.is_unchecked_copy());
+    deliver(&mut group, &heartbeat(1));
+    assert!(!group.is_unchecked_copy());
+}
+
+#[test]
+fn a_follower_that_answers_but_takes_no_entries_is_stalled() {
+    let mut group = replica(|_| ());
+    group.step(NOW, Input::Campaign);
+    let voted = deliver(&mut group, &message(MessageType::MsgRequestPreVoteResponse, 2, 2));
+    group.step(NOW, Input::Persisted(voted.appends[0].ready));
+    let elected = deliver(&mut group, &message(MessageType::MsgRequestVoteResponse, 2, 2));
+    group.step(NOW, Input::Persisted(elected.appends[0].ready));
+    let stored = |from| Message { index: 1, ..message(MessageType::MsgAppendResponse, from, 2) };
+    deliver(&mut group, &stored(2));
+    let stalled_after = |group: &mut Group, count| {
+        for _ in 0..count {
+            for from in [2, 3] {
+                deliver(group, &message(MessageType::MsgHeartbeatResponse, from, 2));
+            }
+            ticks(group, 1);
+        }
+        Vec::from_iter(group.status().peers.iter().map(|peer| peer.stalled))
+    };
+    assert_eq!(stalled_after(&mut group, crate::limits::FOLLOWER_STALL_TICKS), [false, false]);
+    assert_eq!(stalled_after(&mut group, 1), [false, true]);
+    deliver(&mut group, &stored(3));
+    assert_eq!(stalled_after(&mut group, 1), [false, false]);
+}

@@ -131,7 +131,8 @@ impl AdminService {
         member: &ReplicaInfo,
         level: FormatLevel,
     ) -> Result<bool, Status> {
-        let request = v1::StatusRequest { to: self.parts.identity.address(shard) };
+        let request =
+            v1::StatusRequest { to: self.parts.identity.address(shard), with_timeline: false };
         let reply = self.client_of(member)?.status(with_timeout(CALL_TIMEOUT, request)).await;
         let reply = reply.map_err(|status| not_ready(member, &status))?.into_inner();
         let me = reply.me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;

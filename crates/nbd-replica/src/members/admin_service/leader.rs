@@ -363,6 +363,7 @@ fn members_reply(status: &RaftStatus, replicas: &[ReplicaInfo], me: ReplicaId) -
             matched: matched.0,
             lag: status.committed.0.saturating_sub(matched.0),
             resyncing: peer.is_some_and(|peer| peer.snapshot),
+            stalled: peer.is_some_and(|peer| peer.stalled),
         }
     };
     let members = replicas.iter().filter(|info| status.membership.contains(info.id));

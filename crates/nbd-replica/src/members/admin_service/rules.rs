@@ -354,6 +354,7 @@ pub(crate) mod tests {
                     active,
                     learner,
                     snapshot: false,
+                    stalled: false,
                 })
                 .collect(),
         }

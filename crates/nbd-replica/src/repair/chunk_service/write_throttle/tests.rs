@@ -13,7 +13,8 @@ fn id(id: u64) -> ReplicaId {
 /// A leader with a log from 100 to 900, and a follower that has its log up to `matched`.
 fn leader(matched: u64, active: bool) -> RaftStatus {
     let (replica, matched) = (id(2), LogIndex(matched));
-    let peer = PeerStatus { replica, matched, active, learner: true, snapshot: false };
+    let peer =
+        PeerStatus { replica, matched, active, learner: true, snapshot: false, stalled: false };
     RaftStatus {
         role: Role::Leader,
         term: Term(2),

@@ -1,0 +1,79 @@
+//! Warnings about replicas whose data may be older than that of their shard, or differs from it.
+
+use nbd_api::HealthWarning;
+use nbd_model::ShardId;
+use nbd_rpc::v1;
+
+use super::warning;
+use crate::overview::Overview;
+
+pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
+    let mut warnings = Vec::new();
+    for (node, reply) in overview.reports() {
+        for v1::NodeShard { shard, status, .. } in &reply.shards {
+            let is_down = overview.shards.get(&ShardId(*shard)).is_some_and(Result::is_err);
+            warnings.extend(status.as_ref().and_then(|it| of_replica(node, *shard, it, is_down)));
+        }
+    }
+    warnings
+}
+
+fn of_replica(
+    node: &str,
+    shard: u32,
+    status: &v1::StatusReply,
+    is_down: bool,
+) -> Option<HealthWarning> {
+    let who = format!("the replica of shard {shard} on {node}");
+    let (kind, message, advice) = if status.is_diverged {
+        (
+            "history_differs",
+            format!("{who} has another history than the majority, and may hold lost writes"),
+            "stop the node, save its volumes with `nbdctl export --data-dir`, and start it with \
+             an empty directory; see \"Different histories\" in RECOVERY.md"
+                .to_owned(),
+        )
+    } else if !is_down {
+        return None;
+    } else if !status.conflicting_nodes.is_empty() {
+        (
+            "history_differs",
+            format!("{who} has another history than {}", status.conflicting_nodes.join(", ")),
+            "start all voters, so that a majority decides; see \"Different histories\" in \
+             RECOVERY.md"
+                .to_owned(),
+        )
+    } else if status.is_unchecked_copy {
+        (
+            "directory_copied",
+            format!("{who} does not vote yet, because its data directory is a copy"),
+            format!(
+                "start all other voters; if the copy is certainly the newest state of {node}, \
+                 delete its file origin-{shard} and restart the node"
+            ),
+        )
+    } else {
+        return None;
+    };
+    Some(warning(kind, Some(node), message, advice))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_stopped_replica_matters_while_the_shard_serves() {
+        let kinds = |status: v1::StatusReply| {
+            [false, true].map(|is_down| of_replica("n1", 0, &status, is_down).map(|it| it.kind))
+        };
+        let differs = || Some("history_differs".to_owned());
+        assert_eq!(kinds(v1::StatusReply::default()), [None, None]);
+        let diverged = v1::StatusReply { is_diverged: true, ..<_>::default() };
+        assert_eq!(kinds(diverged), [differs(), differs()]);
+        let conflict = v1::StatusReply { conflicting_nodes: vec!["n2".into()], ..<_>::default() };
+        assert_eq!(kinds(conflict), [None, differs()]);
+        let copy = v1::StatusReply { is_unchecked_copy: true, ..<_>::default() };
+        assert_eq!(kinds(copy), [None, Some("directory_copied".to_owned())]);
+    }
+}

@@ -1,0 +1,71 @@
+//! What a node knows about the history of its replica, compared with the rest of the shard.
+//!
+//! [`SupersessionWatch`](crate::members::supersession::SupersessionWatch) finds it out. The group
+//! task follows it from its next event on.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use nbd_model::{NodeName, ReplicaId};
+use nbd_store::Supersession;
+use parking_lot::RwLock;
+
+#[derive(Debug, Default)]
+pub(crate) struct Standing {
+    /// The id of a superseded replica, or 0.
+    superseded: AtomicU64,
+    is_diverged: AtomicBool,
+    is_unchecked_copy: AtomicBool,
+    /// The replicas that have committed other entries than this one, by their nodes.
+    conflicts: RwLock<BTreeMap<NodeName, ReplicaId>>,
+}
+
+impl Standing {
+    /// Makes `replica` stop serving for good.
+    pub(crate) fn supersede(&self, replica: ReplicaId, why: Supersession) {
+        self.is_diverged.store(why == Supersession::Diverged, Ordering::Relaxed);
+        self.superseded.store(replica.get(), Ordering::Release);
+        self.forget_conflicts();
+    }
+
+    /// Why `replica` does not serve, if it is superseded.
+    pub(crate) fn supersession(&self, replica: ReplicaId) -> Option<Supersession> {
+        (self.superseded.load(Ordering::Acquire) == replica.get()).then(|| {
+            let is_diverged = self.is_diverged.load(Ordering::Relaxed);
+            if is_diverged { Supersession::Diverged } else { Supersession::Recovered }
+        })
+    }
+
+    /// Whether the data directory is a copy that no leader has confirmed yet.
+    pub(crate) fn is_unchecked_copy(&self) -> bool {
+        self.is_unchecked_copy.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_unchecked_copy(&self, is_unchecked: bool) {
+        self.is_unchecked_copy.store(is_unchecked, Ordering::Relaxed);
+    }
+
+    /// Records which replica of `node` conflicts with this one, if any. True if that is new.
+    pub(crate) fn set_conflict(&self, node: &NodeName, replica: Option<ReplicaId>) -> bool {
+        let mut conflicts = self.conflicts.write();
+        let before = conflicts.remove(node);
+        conflicts.extend(replica.map(|id| (node.clone(), id)));
+        replica != before
+    }
+
+    pub(crate) fn forget_conflicts(&self) {
+        self.conflicts.write().clear();
+    }
+
+    pub(crate) fn has_conflicts(&self) -> bool {
+        !self.conflicts.read().is_empty()
+    }
+
+    pub(crate) fn conflicts_with(&self, replica: ReplicaId) -> bool {
+        self.conflicts.read().values().any(|id| *id == replica)
+    }
+
+    pub(crate) fn conflicting_nodes(&self) -> Vec<String> {
+        self.conflicts.read().keys().map(ToString::to_string).collect()
+    }
+}
