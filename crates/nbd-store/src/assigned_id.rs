@@ -6,17 +6,21 @@
 //! The file has the ID as one line of text. It needs no checksum, because the node compares it with
 //! its configuration.
 //!
-//! The empty file `restored` exists until the copy's first start. A copy may lack writes that its
-//! clients remember, so that start makes the next leader end all sessions.
+//! The file `restored` exists until the copy's first start. A copy may lack writes that its clients
+//! remember, so that start makes the next leader end all sessions. The file has a line for each
+//! shard: its number, and the index and the term of its checkpoint. It thus has no effect once the
+//! replica has run, for example under an earlier release, which leaves the file.
 
 use std::io;
 use std::sync::Arc;
 
 use nbd_log::io::{Disk, OpenMode};
-use nbd_model::{ClusterId, FormatLevel};
+use nbd_model::limits::{TERM_JUMP_MIN, to_usize};
+use nbd_model::{ClusterId, FormatLevel, LogIndex, ShardId, Term};
 use parking_lot::Mutex;
 
 use crate::chunk::database::Database;
+use crate::chunk::record::ShardRecord;
 use crate::node::{OpenError, io_error, take_lock};
 use crate::origin;
 
@@ -24,7 +28,33 @@ const FILE: &str = "cluster-id";
 /// The name of the file while it is being written.
 const UNFINISHED_FILE: &str = "cluster-id.new";
 const NEW_COPY_FILE: &str = "restored";
+/// Enough for 16,000 shards.
+const NEW_COPY_BYTES_MAX: u64 = 1 << 20;
 const FILE_BYTES: usize = 33;
+
+/// A line of the file `restored`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RestoredShard {
+    pub(crate) shard: ShardId,
+    applied: LogIndex,
+    term: Term,
+}
+
+impl RestoredShard {
+    /// Whether the replica has neither run nor skipped its terms since. Its log may have a somewhat
+    /// later term than its checkpoint had.
+    pub(crate) fn is_untouched(&self, record: &ShardRecord) -> bool {
+        let skipped = record.hard_state.term.0.saturating_sub(self.term.0);
+        record.replica.is_some() && record.applied == self.applied && skipped < TERM_JUMP_MIN
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        let mut words = line.split(' ');
+        let shard = ShardId(words.next()?.parse().ok()?);
+        let applied = LogIndex(words.next()?.parse().ok()?);
+        Some(Self { shard, applied, term: Term(words.next()?.parse().ok()?) })
+    }
+}
 
 /// The file `cluster-id` of a data directory. All methods may block.
 #[derive(Debug, Clone)]
@@ -84,18 +114,26 @@ impl AssignedIdFile {
         let database = Database::open(&*self.disk, std::iter::empty(), level_max)?;
         database.prepare(FormatLevel::CLUSTER_ID)?;
         if self.read().ok() != Some(Some(id)) {
-            self.mark_as_new().map_err(io_error("write the file restored"))?;
+            let shards = database.contents(None)?.shards;
+            self.mark_as_new(&shards).map_err(io_error("write the file restored"))?;
         }
         origin::approve_all(&*self.disk).map_err(io_error("delete the files origin-N"))?;
         self.write(id).map_err(io_error("write the file cluster-id"))
     }
 
-    /// Whether the directory has got its ID since its last start.
-    pub(crate) fn is_new(&self) -> io::Result<bool> {
-        Ok(self.disk.exists(NEW_COPY_FILE)? && self.disk.exists(FILE)?)
+    /// The checkpoints that the shards had when the directory got its ID. Empty after the first
+    /// start.
+    pub(crate) fn restored(&self) -> io::Result<Vec<RestoredShard>> {
+        if !self.disk.exists(NEW_COPY_FILE)? || !self.disk.exists(FILE)? {
+            return Ok(Vec::new());
+        }
+        let file = self.disk.open(NEW_COPY_FILE, OpenMode::Existing)?;
+        let mut text = vec![0; to_usize(file.len()?.min(NEW_COPY_BYTES_MAX))];
+        file.read_exact_at(&mut text, 0)?;
+        Ok(String::from_utf8_lossy(&text).lines().filter_map(RestoredShard::parse).collect())
     }
 
-    /// Makes [`Self::is_new`] false. Durable on return.
+    /// Makes [`Self::restored`] empty. Durable on return.
     pub(crate) fn note_start(&self) -> io::Result<()> {
         if self.disk.exists(NEW_COPY_FILE)? {
             self.disk.remove(NEW_COPY_FILE)?;
@@ -103,10 +141,14 @@ impl AssignedIdFile {
         self.disk.sync_dir("")
     }
 
-    fn mark_as_new(&self) -> io::Result<()> {
-        if !self.disk.exists(NEW_COPY_FILE)? {
-            self.disk.open(NEW_COPY_FILE, OpenMode::CreateNew)?.sync()?;
-        }
+    fn mark_as_new(&self, shards: &[(ShardId, ShardRecord)]) -> io::Result<()> {
+        let line = |(shard, record): &(ShardId, ShardRecord)| {
+            format!("{shard} {} {}\n", record.applied, record.hard_state.term)
+        };
+        let file = self.disk.open(NEW_COPY_FILE, OpenMode::CreateOrOpen)?;
+        file.set_len(0)?;
+        file.write_at(shards.iter().map(line).collect::<String>().as_bytes(), 0)?;
+        file.sync()?;
         self.disk.sync_dir("")
     }
 }

@@ -246,15 +246,14 @@ impl NodeStore {
     /// See [`OpenError`]. Only [`OpenError::Locked`] is worth a retry.
     pub fn open(disk: Arc<dyn Disk>, options: StoreOptions) -> Result<Self, OpenError> {
         let mut store = Self::open_as_is(Arc::clone(&disk), options.clone())?;
-        let is_new_copy =
-            store.assigned_id.is_new().map_err(io_error("list the data directory"))?;
+        let restored = store.assigned_id.restored().map_err(io_error("read the file restored"))?;
         if !store.checkpointer.unfinished_recoveries().is_empty() {
             store.checkpointer.finish_recoveries().map_err(OpenError::Recovery)?;
-        } else if !is_new_copy {
+        } else if restored.is_empty() {
             return Ok(store);
         }
-        if is_new_copy {
-            store.checkpointer.skip_terms().map_err(OpenError::NewCopy)?;
+        if !restored.is_empty() {
+            store.checkpointer.skip_terms(&restored).map_err(OpenError::NewCopy)?;
             store.assigned_id.note_start().map_err(io_error("delete the file restored"))?;
         }
         drop(store);

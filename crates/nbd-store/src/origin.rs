@@ -1,8 +1,9 @@
 //! Notices that a data directory was copied, and may thus be an old state of its replicas.
 //!
-//! The file `origin-N` has one line of text: the inode and the birth time of the file `identity`
+//! The file `origin-N` has one line of text: the inode and the birth time of the file `meta.redb`
 //! when the replica of shard N was last known to be current. `cp`, `tar` and `rsync` create a new
-//! file, so both change. A snapshot of the whole file system keeps them, and is not noticed.
+//! file, so both change. The file `identity` would not do: it never changes, so `rsync` skips it.
+//! A snapshot of the whole file system keeps both values, and is not noticed.
 //!
 //! A replica whose file is missing or malformed counts as current.
 
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use nbd_log::io::{Disk, FileBirth, OpenMode};
 use nbd_model::ShardId;
 
-use crate::identity::IDENTITY_FILE;
+use crate::chunk::database::DATABASE_FILE;
 
 const PREFIX: &str = "origin-";
 
@@ -35,7 +36,7 @@ impl OriginFiles {
     /// # Errors
     /// An I/O error.
     pub fn is_copy(&self, shard: ShardId) -> io::Result<bool> {
-        let births = self.read(shard)?.zip(self.disk.birth(IDENTITY_FILE)?);
+        let births = self.read(shard)?.zip(self.disk.birth(DATABASE_FILE)?);
         Ok(births.is_some_and(|(recorded, now)| !is_same_file(recorded, now)))
     }
 
@@ -44,7 +45,7 @@ impl OriginFiles {
     /// # Errors
     /// An I/O error.
     pub fn approve(&self, shard: ShardId) -> io::Result<()> {
-        let Some(now) = self.disk.birth(IDENTITY_FILE)? else { return Ok(()) };
+        let Some(now) = self.disk.birth(DATABASE_FILE)? else { return Ok(()) };
         if self.read(shard)? == Some(now) {
             return Ok(());
         }
@@ -99,18 +100,18 @@ mod tests {
         let [first, moved, copy] = ["first", "moved", "copy"].map(|name| root.path().join(name));
         let files = |path| OriginFiles::new(Arc::new(FileDisk::open(path).unwrap()));
         fs::create_dir(&first).unwrap();
-        fs::write(first.join(IDENTITY_FILE), "").unwrap();
+        fs::write(first.join(DATABASE_FILE), "").unwrap();
         assert!(!files(&first).is_copy(ShardId(0)).unwrap(), "earlier releases write no file");
         (0..2).for_each(|shard| files(&first).approve(ShardId(shard)).unwrap());
         fs::rename(&first, &moved).unwrap();
         assert!(!files(&moved).is_copy(ShardId(0)).unwrap());
 
         // Birth times have the resolution of a clock tick.
-        let birth = |path| FileDisk::open(path).unwrap().birth(IDENTITY_FILE).unwrap().unwrap();
+        let birth = |path| FileDisk::open(path).unwrap().birth(DATABASE_FILE).unwrap().unwrap();
         while !copy.exists() || is_same_file(birth(&copy), birth(&moved)) {
             _ = fs::remove_dir_all(&copy);
             fs::create_dir(&copy).unwrap();
-            for name in [IDENTITY_FILE, "origin-0", "origin-1"] {
+            for name in [DATABASE_FILE, "origin-0", "origin-1"] {
                 fs::copy(moved.join(name), copy.join(name)).unwrap();
             }
         }

@@ -303,6 +303,7 @@ mod tests {
     #[test]
     fn a_member_is_shown_with_its_role_and_whether_it_lives() {
         let member = |id, voter, active, resyncing| v1::Member {
+            stalled: false,
             replica: Some(v1::ReplicaInfo { id, node: format!("n{id}"), ..Default::default() }),
             voter,
             active,

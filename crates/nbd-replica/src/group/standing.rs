@@ -16,8 +16,15 @@ pub(crate) struct Standing {
     superseded: AtomicU64,
     is_diverged: AtomicBool,
     is_unchecked_copy: AtomicBool,
-    /// The replicas that have committed other entries than this one, by their nodes.
-    conflicts: RwLock<BTreeMap<NodeName, ReplicaId>>,
+    conflicts: RwLock<BTreeMap<NodeName, Conflict>>,
+}
+
+/// A replica that has committed other entries than this one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Conflict {
+    pub(crate) id: ReplicaId,
+    /// Whether it is a voter in its own history.
+    pub(crate) votes: bool,
 }
 
 impl Standing {
@@ -46,11 +53,11 @@ impl Standing {
     }
 
     /// Records which replica of `node` conflicts with this one, if any. True if that is new.
-    pub(crate) fn set_conflict(&self, node: &NodeName, replica: Option<ReplicaId>) -> bool {
+    pub(crate) fn set_conflict(&self, node: &NodeName, conflict: Option<Conflict>) -> bool {
         let mut conflicts = self.conflicts.write();
         let before = conflicts.remove(node);
-        conflicts.extend(replica.map(|id| (node.clone(), id)));
-        replica != before
+        conflicts.extend(conflict.map(|it| (node.clone(), it)));
+        conflict.map(|it| it.id) != before.map(|it| it.id)
     }
 
     pub(crate) fn forget_conflicts(&self) {
@@ -62,7 +69,11 @@ impl Standing {
     }
 
     pub(crate) fn conflicts_with(&self, replica: ReplicaId) -> bool {
-        self.conflicts.read().values().any(|id| *id == replica)
+        self.conflicts.read().values().any(|conflict| conflict.id == replica)
+    }
+
+    pub(crate) fn conflicting_voters(&self) -> usize {
+        self.conflicts.read().values().filter(|conflict| conflict.votes).count()
     }
 
     pub(crate) fn conflicting_nodes(&self) -> Vec<String> {

@@ -12,16 +12,16 @@
 //! | --- | --- |
 //! | not started yet, without a leader, or in a conflict | all |
 //! | leader | those without an active replica |
-//! | follower | its leader, until both have applied the first two entries of the term |
+//! | follower | a leader that is new or was lost, and otherwise the leader every 10 s |
 //!
-//! A healthy group thus makes no calls. Only answers count, never incoming calls. Each call names
-//! the cluster ID if the shard has one, so that nodes of other clusters refuse to answer.
+//! Only answers count, never incoming calls. Each call names the cluster ID if the shard has one,
+//! so that nodes of other clusters refuse to answer.
 //!
 //! This task also keeps the record by which the next start notices a copied directory.
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nbd_front::Route;
 use nbd_log::io::is_out_of_space;
@@ -30,6 +30,7 @@ use nbd_planted::{Fault, is_planted};
 use nbd_rpc::identity::directory_to_bytes;
 use nbd_rpc::v1;
 use nbd_rpc::v1::admin_client::AdminClient;
+use nbd_rpc::v1::status_reply::Role;
 use nbd_service::tasks::TaskSet;
 use nbd_service::workers::spawn_blocking;
 use nbd_store::{RejoinMarkers, Supersession};
@@ -41,11 +42,16 @@ use tracing::{debug, info, warn};
 use crate::disk::failure::Failure;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
+use crate::group::standing::Conflict;
 use crate::members::formation::{AdminPeers, NodeIdentity};
 use crate::members::join::Removal;
 
 /// Pause between two rounds of questions.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a follower relies on a comparison with its leader. A paused follower can miss that its
+/// term has got a second leader.
+const COMPARISON_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// Time for a node to answer. An unreachable node can delay the start of a group by this much.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -105,16 +111,18 @@ impl SupersessionWatch {
     pub(crate) async fn run(self) {
         let (shard, standing, mut routes) =
             (self.group.shard(), self.group.standing(), self.group.route());
-        // The replica that was approved, and the last term whose leader has its history.
-        let (mut approved, mut compared) = (None, Term::ZERO);
+        // The replica that was approved, and when its present leader last had the same history.
+        let (mut approved, mut compared) = (None, None::<Instant>);
         loop {
             if !standing.is_unchecked_copy() && approved != self.replica() {
                 let written = self.on_disk(move |it| it.origins().approve(shard)).await;
-                approved = written.and(self.replica());
+                approved = written.and_then(|()| self.replica());
             }
             // A new leader with another history must not get far.
-            let is_new = |route: &Route| route.leader.is_some() && route.term != compared;
-            _ = timeout(INTERVAL, wait_for_change(&mut routes, is_new)).await;
+            let has_changed = timeout(INTERVAL, wait_for_new_leader(&mut routes)).await.is_ok();
+            if has_changed || routes.has_changed().unwrap_or(false) {
+                compared = None;
+            }
             let Some(me) = self.replica().filter(|_| self.group.supersession().is_none()) else {
                 continue;
             };
@@ -125,7 +133,7 @@ impl SupersessionWatch {
                     let active = self.active_nodes().await;
                     self.ask(me, |node| !active.contains(node))
                 }
-                Some(_) if term == compared => continue,
+                Some(_) if compared.is_some_and(|at| at.elapsed() < COMPARISON_AGE_MAX) => continue,
                 Some(leader) => self.ask(me, |node| *node == leader.node),
             };
             while self.group.supersession().is_none()
@@ -134,7 +142,7 @@ impl SupersessionWatch {
                 let Ok((node, answer)) = answer else { continue };
                 let is_leader = leader.as_ref().is_some_and(|leader| leader.node == node);
                 if self.judge(me, &node, answer).await >= Some(term) && is_leader {
-                    compared = term;
+                    compared = Some(Instant::now());
                 }
             }
         }
@@ -152,6 +160,7 @@ impl SupersessionWatch {
             }
         };
         let (reader, standing) = (self.group.reader(), self.group.standing());
+        let votes = matches!(status.role(), Role::Leader | Role::Follower | Role::Candidate);
         let (group, peer) = (reader.formation()?, status.me?);
         // Without a cluster ID, only the directory shows that a replica is of another cluster.
         let is_stranger = |known: &ReplicaInfo| {
@@ -165,7 +174,8 @@ impl SupersessionWatch {
         let conflicts = theirs.as_ref().is_some_and(|theirs| theirs.conflicts_with(&mine))
             && !status.is_diverged
             && !is_planted(Fault::DivergenceUnnoticed);
-        let is_new = standing.set_conflict(node, ReplicaId::new(peer.id).filter(|_| conflicts));
+        let replica = ReplicaId::new(peer.id).filter(|_| conflicts);
+        let is_new = standing.set_conflict(node, replica.map(|id| Conflict { id, votes }));
         if !conflicts {
             return Some(theirs.map_or(Term(u64::MAX), |it| it.settled().min(mine.settled())));
         }
@@ -176,9 +186,9 @@ impl SupersessionWatch {
                  other: start all voters, and the majority decides (docs/RECOVERY.md)"
             );
         }
-        let voters = group.membership.voters().iter();
-        if voters.filter(|id| standing.conflicts_with(**id)).count() >= group.membership.majority()
-        {
+        // The other history may have replaced voters, so each peer says whether it votes. Two sole
+        // voters must not stop each other.
+        if standing.conflicting_voters() >= group.membership.majority().max(2) {
             self.supersede(me, node, Supersession::Diverged).await;
         }
         None
@@ -250,10 +260,10 @@ impl SupersessionWatch {
     }
 }
 
-/// Waits until the route changes to one that `is_wanted`.
-async fn wait_for_change(routes: &mut watch::Receiver<Route>, is_wanted: impl Fn(&Route) -> bool) {
+/// Waits until the route changes to one with a leader, who may be the earlier one.
+async fn wait_for_new_leader(routes: &mut watch::Receiver<Route>) {
     while routes.changed().await.is_ok() {
-        if is_wanted(&routes.borrow()) {
+        if routes.borrow().leader.is_some() {
             return;
         }
     }

@@ -7,6 +7,7 @@ use nbd_log::log::HardState;
 use nbd_model::{Membership, ShardId, Term, WriteRight};
 
 use super::{CheckpointError, Checkpointer};
+use crate::assigned_id::RestoredShard;
 use crate::chunk::database::{self, MetadataError};
 use crate::chunk::record::ShardRecord;
 use crate::forced::is_unfinished;
@@ -31,11 +32,13 @@ impl Checkpointer {
         self.replace_records(records)
     }
 
-    /// Raises the term of each replica so far that its next leader ends all sessions. The store
-    /// must be opened again before Raft uses it.
-    pub(crate) fn skip_terms(&mut self) -> Result<(), CheckpointError> {
+    /// Raises the term of each restored replica so far that its next leader ends all sessions. The
+    /// store must be opened again before Raft uses it.
+    pub(crate) fn skip_terms(&mut self, shards: &[RestoredShard]) -> Result<(), CheckpointError> {
         let mut records = self.records.clone();
-        for record in records.values_mut().filter(|record| record.replica.is_some()) {
+        for restored in shards {
+            let record = records.get_mut(&restored.shard);
+            let Some(record) = record.filter(|it| restored.is_untouched(it)) else { continue };
             let term = Term(record.hard_state.term.0 + TERMS_SKIPPED_BY_COPY);
             record.hard_state = HardState { term, vote: 0, ..record.hard_state };
         }

@@ -22,7 +22,12 @@ impl ShardReader {
         let nodes: BTreeSet<_> = metadata.sessions.iter().map(|(_, it)| it.owner.node).collect();
         let end = |node| encode_end_sessions(Owner { node, incarnation: u64::MAX });
         let resumable = metadata.volumes.iter().filter(|volume| volume.right.writer.is_some());
-        let fences = resumable.map(|volume| encode_fence(volume.right.session, volume.id));
+        // Attached writers come first, in case the commands need several entries.
+        let (held, released): (Vec<_>, Vec<_>) = resumable.partition(|it| it.right.is_held);
+        let fences = held
+            .into_iter()
+            .chain(released)
+            .map(|volume| encode_fence(volume.right.session, volume.id));
         nodes.into_iter().map(end).chain(fences).collect()
     }
 }

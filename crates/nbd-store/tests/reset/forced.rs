@@ -176,7 +176,11 @@ fn an_unfit_replica_stays_in_its_group() {
 
     let superseded = survivor(&[]);
     let store = NodeStore::open(superseded.disk.dyn_disk(), two_shards()).unwrap();
-    store.rejoin_markers.superseded().record(SHARD, id(3)).unwrap();
+    store
+        .rejoin_markers
+        .superseded()
+        .record(SHARD, id(3), nbd_store::Supersession::Recovered)
+        .unwrap();
     drop(store);
     refuses(&superseded, Fitness::Superseded);
 

@@ -89,8 +89,8 @@ pub(super) fn set(dir: &Path, id: ClusterId, api_flags: &ApiFlags) -> Result<(),
     };
     file.assign(assigned, level_max).map_err(|error| failed(error.into()))?;
     if assigned.is_some() {
-        hand_over_file(dir)
-            .context("cannot set the owner of the file cluster-id")
+        hand_over_files(dir)
+            .context("cannot set the owner of the files cluster-id and restored")
             .map_err(failed)?;
     }
     if context.out.is_json() {
@@ -102,11 +102,13 @@ pub(super) fn set(dir: &Path, id: ClusterId, api_flags: &ApiFlags) -> Result<(),
     ))
 }
 
-/// Gives the file `cluster-id` to the user of the node, who could not read a file of root.
-fn hand_over_file(dir: &Path) -> io::Result<()> {
-    let (path, owner) = (dir.join("cluster-id"), fs::metadata(dir.join("identity"))?);
-    if fs::symlink_metadata(&path)?.uid() != owner.uid() {
-        lchown(&path, Some(owner.uid()), Some(owner.gid()))?;
+/// Gives the new files to the user of the node, who could not read a file of root.
+fn hand_over_files(dir: &Path) -> io::Result<()> {
+    let owner = fs::metadata(dir.join("identity"))?;
+    for path in ["cluster-id", "restored"].map(|name| dir.join(name)) {
+        if path.try_exists()? && fs::symlink_metadata(&path)?.uid() != owner.uid() {
+            lchown(&path, Some(owner.uid()), Some(owner.gid()))?;
+        }
     }
     Ok(())
 }

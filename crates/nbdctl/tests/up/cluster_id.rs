@@ -153,17 +153,22 @@ fn a_single_writer_does_not_resume_on_a_restored_copy() {
         exits(&mut set_id(copy.at(index), &id), 0);
     }
     pin(&copy, &id);
+    let marker = copy.at(0).data_directory().join("restored");
+    let marked = fs::read(&marker).unwrap();
     (0..2).for_each(|index| copy.at_mut(index).spawn());
     copy.at_mut(0).wait_ready();
     let resumes = |copy: &Cluster| copy.at(0).connect(&format!("{WRITER},resume")).is_ok();
     assert!(!resumes(&copy));
 
-    // Neither a node that starts late nor a repeated command affects the copy's own writers.
+    // The copy's own writers are not affected by a node that starts late, by a repeated command, or
+    // by the marker that a crash or an earlier release leaves.
     drop(copy.at(0).connect(WRITER).unwrap());
     copy.at_mut(2).start();
     copy.at_mut(0).kill_9();
     exits(&mut set_id(copy.at(0), &id), 0);
+    fs::write(marker, marked).unwrap();
     copy.at_mut(0).start();
+    copy.wait_until_equal();
     assert!(resumes(&copy));
 }
 

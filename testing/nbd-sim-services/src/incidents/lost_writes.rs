@@ -5,12 +5,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use bytes::Bytes;
 use nbd_client::{Address, Connection, Options};
 use nbd_log::io::{Disk, MemoryDisk};
 use nbd_model::FormatLevel;
-use nbd_sim::time::SECOND;
+use nbd_sim::time::{SECOND, SimTime};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
@@ -26,42 +26,53 @@ const WRITER: &str = "lost@single:0000000000000000000000000000000a";
 
 const BLOCK_BYTES: usize = 4096;
 
+/// How node 1 misses the new history.
+#[derive(Clone, Copy)]
+enum Absence {
+    Stopped,
+    CutOff,
+    Paused,
+}
+
 impl World {
     /// Node 3 starts from an old copy of its disk. When node 1 returns with the lost writes, it
     /// must stop, and health must name it.
     pub(crate) fn fork_history(&mut self) -> anyhow::Result<()> {
         self.create_volume()?;
         // Node 3 forgets its vote if the copy is from before an election.
-        let forgets_vote = self.fault_rng.random();
-        self.make_leader(0, if forgets_vote { 3 } else { 1 })?;
+        let [before, after] = [(); 2].map(|()| if self.fault_rng.random() { 1 } else { 3 });
+        self.make_leader(0, before)?;
         self.stop_node(2)?;
         let copy = self.disks[2].after_crash(0);
-        self.make_leader(0, 1)?;
+        self.make_leader(0, after)?;
         self.write_through(1)?;
-        // Node 1 either misses the new history as a running process, or restarts.
-        let restarts = self.fault_rng.random();
-        if restarts {
-            self.stop_node(1)?;
-        } else {
-            self.set_cut_off(1, true);
+        // Node 1 may be a follower, which learns of the last commit with a heartbeat.
+        self.run_for(SECOND / 2)?;
+        let absences = [Absence::Stopped, Absence::CutOff, Absence::Paused];
+        let absence = absences[self.fault_rng.random_range(0..absences.len())];
+        match absence {
+            Absence::Stopped => self.stop_node(1)?,
+            Absence::CutOff => self.set_cut_off(1, true),
+            Absence::Paused => self.machines[0].paused_until = SimTime(u64::MAX),
         }
         self.stop_node(3)?;
         self.disks[2] = copy;
         (2..=3).try_for_each(|node| self.restart(node))?;
         self.write_through(2)?;
-        if restarts {
-            self.restart(1)?;
-        } else {
-            self.set_cut_off(1, false);
+        match absence {
+            Absence::Stopped => self.restart(1)?,
+            Absence::CutOff => self.set_cut_off(1, false),
+            Absence::Paused => self.machines[0].paused_until = self.now,
         }
 
         let api = Api::new(&self.scenario);
-        self.perform(STEP_MAX, "the replica with another history must be named", async move {
+        self.perform(2 * STEP_MAX, "the replica with another history must be named", async move {
             loop {
                 let diverged = api.members(0).await?.into_iter().filter(|it| it.diverged);
                 match &diverged.map(|member| member.node).collect::<Vec<_>>()[..] {
                     [] => {}
-                    nodes => return Ok(ensure!(nodes == ["n1"], "{nodes:?} have stopped")),
+                    [node] if node == "n1" => return Ok(()),
+                    nodes => bail!("{nodes:?} have stopped"),
                 }
             }
         })?;

@@ -33,17 +33,15 @@ fn of_replica(
              an empty directory; see \"Different histories\" in RECOVERY.md"
                 .to_owned(),
         )
-    } else if !is_down {
-        return None;
     } else if !status.conflicting_nodes.is_empty() {
         (
             "history_differs",
             format!("{who} has another history than {}", status.conflicting_nodes.join(", ")),
-            "start all voters, so that a majority decides; see \"Different histories\" in \
-             RECOVERY.md"
+            "start all voters, so that a majority decides, and empty no directory before you \
+             have read \"Different histories\" in RECOVERY.md"
                 .to_owned(),
         )
-    } else if status.is_unchecked_copy {
+    } else if status.is_unchecked_copy && is_down {
         (
             "directory_copied",
             format!("{who} does not vote yet, because its data directory is a copy"),
@@ -63,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_stopped_replica_matters_while_the_shard_serves() {
+    fn a_copy_matters_only_while_its_shard_is_down() {
         let kinds = |status: v1::StatusReply| {
             [false, true].map(|is_down| of_replica("n1", 0, &status, is_down).map(|it| it.kind))
         };
@@ -72,7 +70,7 @@ mod tests {
         let diverged = v1::StatusReply { is_diverged: true, ..<_>::default() };
         assert_eq!(kinds(diverged), [differs(), differs()]);
         let conflict = v1::StatusReply { conflicting_nodes: vec!["n2".into()], ..<_>::default() };
-        assert_eq!(kinds(conflict), [None, differs()]);
+        assert_eq!(kinds(conflict), [differs(), differs()]);
         let copy = v1::StatusReply { is_unchecked_copy: true, ..<_>::default() };
         assert_eq!(kinds(copy), [None, Some("directory_copied".to_owned())]);
     }
