@@ -371,7 +371,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 33] = [
+    pub const NAMES: [&'static str; 34] = [
         "calm",
         "elections",
         "cut",

@@ -34,7 +34,7 @@ impl PruneScan {
         first: Option<VolumeId>,
     ) -> Result<Self, ReceiveError> {
         let metadata = snapshot::decode(shard, snapshot).ok_or(ReceiveError::BadSnapshot)?;
-        let next = (first.unwrap_or(*shard_volumes(shard).start()), ChunkIndex(0));
+        let next = (first.unwrap_or_else(|| *shard_volumes(shard).start()), ChunkIndex(0));
         Ok(Self { shard, known: metadata.known_references(), next })
     }
 }
