@@ -1,7 +1,9 @@
 //! What operators may do to the volume of a single writer.
 
+use std::io::Write as _;
 use std::time::{Duration, Instant};
 
+use nbd_proto::{Command, encode_disconnect};
 use nbd_testkit::http::Response;
 use nbd_testkit::{ClientError, Cluster, NbdClient, ServerProcess};
 use serde_json::{Value, json};
@@ -88,6 +90,14 @@ fn refusal(attached: Result<NbdClient, ClientError>) -> String {
     }
 }
 
+fn wait_until(what: &str, is_done: impl Fn() -> bool) {
+    let started = Instant::now();
+    while !is_done() {
+        assert!(started.elapsed().as_secs() < 60, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
 /// Repeats a request while it is refused with 409, and returns the next status.
 fn status_after_refusals(request: impl Fn() -> Response) -> u16 {
     let started = Instant::now();
@@ -140,6 +150,29 @@ fn a_silent_writer_yields_only_to_an_operator_or_a_single_writer() {
     let splicing = fixture.cluster.balancer_with(&["--mode=splice"]);
     assert_names_the_remedy(&refusal(splicing.connect("kept")));
     fixture.resume("kept").unwrap().write(0, &[2; 512]).unwrap();
+}
+
+// Goal: the kernel sends `NBD_CMD_DISC` and closes its socket, although it is owed a reply.
+#[test]
+fn a_disconnect_during_a_read_frees_the_volume() {
+    let mut fixture = Fixture::start(Duration::from_secs(3600));
+    create(&fixture.control, "v");
+    let mut balancer = fixture.cluster.balancer();
+    let mut writer = balancer.connect(&format!("v@single:{ID}")).unwrap();
+    fixture.cluster.at_mut(0).pause();
+    writer.send(&Command::Read { offset: 0, len: 512, dont_fragment: false }, &[]).unwrap();
+    // A flush needs no leader. Its reply shows that the read has begun.
+    writer.flush().unwrap();
+    // The load balancer finds the last requests together with the end of the connection.
+    balancer.pause();
+    writer.send(&Command::Write { offset: 0, len: 512 }, &[1; 512]).unwrap();
+    let mut disconnect = Default::default();
+    encode_disconnect(&mut disconnect, writer.attached().replies);
+    writer.stream().write_all(&disconnect).unwrap();
+    drop(writer);
+    balancer.resume();
+    fixture.cluster.at_mut(0).resume();
+    wait_until("a plain attach", || fixture.connect("v").is_ok());
 }
 
 #[test]

@@ -255,6 +255,9 @@ impl Connection {
         let shutdown = self.front.shutdown.token();
         let served = self.serve(&shutdown).await;
         self.update_meter();
+        if matches!(served, Err(ConnectionError::Left | ConnectionError::Io(_))) {
+            self.skip_to_disconnect();
+        }
         if let Err(end) = &served {
             self.in_flight.traces().for_each(|span| span.error(end.to_string()));
         }

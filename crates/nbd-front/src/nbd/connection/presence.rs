@@ -36,13 +36,14 @@
 use std::io;
 use std::time::Instant;
 
-use nbd_proto::ReplyStyle;
+use bytes::Buf as _;
 use nbd_proto::constants::{EXTENDED_REPLY_MAGIC, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC};
+use nbd_proto::{Decoded, ReplyStyle};
 use nbd_splice::{has_just_paused, pauses};
 use tokio::io::{Interest, Ready};
 
 use super::{Connection, ConnectionError, Stage};
-use crate::limits::{ABSENCE_MIN, RESET_MAX};
+use crate::limits::{ABSENCE_MIN, INPUT_READ_BYTES, RESET_MAX};
 use crate::shard_client::Signal;
 use crate::socket_end;
 
@@ -212,6 +213,29 @@ impl Connection {
     /// Handles a reset or EOF that the runtime may not have seen yet. Costs a system call.
     fn check_socket(&mut self) -> Result<(), ConnectionError> {
         self.note_ready(socket_end::ask_kernel(self.stream.tcp())?)
+    }
+
+    /// Discards the last requests of a client that has left, and records an `NBD_CMD_DISC` among
+    /// them. The kernel sends it and closes the socket without waiting for replies.
+    pub(super) fn skip_to_disconnect(&mut self) {
+        loop {
+            let payload = usize::try_from(self.decoder.payload_remaining()).unwrap_or(usize::MAX);
+            let skipped = payload.min(self.input.len());
+            self.input.advance(skipped);
+            self.decoder.payload_received(skipped);
+            if skipped == payload {
+                match self.decoder.decode(&mut self.input) {
+                    Ok(Decoded::Disconnect) => return self.client.note_disconnect(),
+                    Ok(Decoded::Request(_) | Decoded::Refused(_)) => continue,
+                    Ok(Decoded::NeedMore) => {}
+                    Err(_) => return,
+                }
+            }
+            // The socket keeps the bytes that arrived before the reset.
+            if !matches!(self.stream.receive(&mut self.input, INPUT_READ_BYTES), Ok(1..)) {
+                return;
+            }
+        }
     }
 
     /// Confirms the client's presence if `signal` causes waiting requests to be sent.
