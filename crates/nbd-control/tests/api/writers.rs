@@ -152,6 +152,28 @@ fn a_silent_writer_yields_only_to_an_operator_or_a_single_writer() {
     fixture.resume("kept").unwrap().write(0, &[2; 512]).unwrap();
 }
 
+#[test]
+fn a_rollback_that_meets_a_limit_leaves_a_silent_writer_its_volume() {
+    let fixture = Fixture::start(TIMEOUT);
+    create(&fixture.control, "v");
+    let roll_back =
+        |name: &str| fixture.send("POST", "v/rollback", &json!({"snapshot": name}).to_string());
+    // Each rollback to the newest snapshot makes the chain of branches longer.
+    let mut names = (0..100).map(|number| format!("s{number}"));
+    let too_deep = names.find(|name| {
+        let taken = fixture.send("POST", "v/snapshots", &json!({"name": name}).to_string());
+        assert_eq!(taken.status, 201, "{taken:?}");
+        roll_back(name).status != 200
+    });
+    let too_deep = too_deep.unwrap();
+    let limit = roll_back(&too_deep).json()["type"].clone();
+    assert_ne!(limit, "/problems/volume-attached");
+
+    fixture.lose("v", fixture.connect(&format!("v@single:{ID}")).unwrap());
+    wait_until("the writer timeout", || roll_back(&too_deep).json()["type"] == limit);
+    assert_names_the_remedy(&refusal(fixture.connect("v")));
+}
+
 // Goal: the kernel sends `NBD_CMD_DISC` and closes its socket, although it is owed a reply.
 #[test]
 fn a_disconnect_during_a_read_frees_the_volume() {

@@ -137,19 +137,25 @@ impl ControlLeader<'_> {
         let (force, now_ms) = (request.force, request.now_ms);
         // A retry changes nothing, so the clients that have come since do not matter.
         let is_retry = self.reader().volume(volume).and_then(|it| it.rollback_with(key)).is_some();
-        if !force && !is_retry {
+        let needs_idle = !force && !is_retry;
+        if needs_idle {
             self.check_not_held(volume).await?;
             self.close_lost(volume).await?;
-            // The log refuses a volume with sessions, and that must not cost the writer its right.
-            if self.reader().sessions_of(volume) == 0 {
-                self.shard.free_silent_right(volume).await.map_err(|error| run_error(&error))?;
-            }
         }
         loop {
             let existing = self.reader().snapshots_of(volume);
             let name = proposal.map(|proposal| choose_name(&existing, None, proposal));
             let keep_as = name.as_deref();
             let rollback = Rollback { volume, snapshot, keep_as, force, key, now_ms };
+            // A rollback that the log refuses must not cost a silent writer its right.
+            if needs_idle && self.reader().sessions_of(volume) == 0 {
+                match self.reader().rollback_refusal(&rollback) {
+                    Some(Outcome::SnapshotExists(_)) => continue,
+                    Some(refusal) => return self.rollback_reply(&rollback, refusal),
+                    None => {}
+                }
+                self.shard.free_silent_right(volume).await.map_err(|error| run_error(&error))?;
+            }
             let command = command::encode_rollback_volume(&rollback).map_err(encode_error)?;
             let outcome = self.shard.run_snapshot_command(&[volume], command).await;
             match outcome.map_err(|error| run_error(&error))? {

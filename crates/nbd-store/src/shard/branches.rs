@@ -239,6 +239,13 @@ impl Metadata {
 }
 
 impl ShardReader {
+    /// The outcome of `rollback` if it would have no effect even on a volume without clients.
+    #[must_use]
+    pub fn rollback_refusal(&self, rollback: &Rollback<'_>) -> Option<Outcome> {
+        let forced = Rollback { force: true, ..*rollback };
+        self.shard.state.read().metadata.check_rollback(&forced).err().map(|outcome| *outcome)
+    }
+
     /// The snapshot from which `volume` inherits chunks. The snapshot may be hidden.
     #[must_use]
     pub fn parent_of(&self, volume: VolumeId) -> Option<SnapshotInfo> {
