@@ -19,12 +19,14 @@
 //! - `manager`: the device manager. [`program`] is its entry point.
 //! - `dial`, `tcp`: find a server and open a session; socket options and the kernel's TCP table.
 //! - `driver`, `device`: the kernel's driver, and how its timeouts are used.
+//! - [`direct_read`]: the child process that reads from an idle device.
 //! - `first_session`, `writer_file`: how a new device replaces the machine's earlier one.
 //! - `record`, `writer_id`: the state directory; the ID.
 //! - [`risks`]: setups that can hang the machine.
 
 mod device;
 mod dial;
+pub mod direct_read;
 mod driver;
 mod error;
 mod first_session;

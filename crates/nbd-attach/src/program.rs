@@ -14,7 +14,7 @@ use crate::limits::STALL_TIMEOUT;
 use crate::machine::Machine;
 use crate::manager::{self, Settings};
 use crate::record::STATE_DIRECTORY;
-use crate::risks;
+use crate::{direct_read, risks};
 
 /// Threads that encrypt. Every stack is locked in memory, so large machines get no more.
 const WORKER_THREADS_MAX: usize = 4;
@@ -46,6 +46,10 @@ pub struct Args {
     /// Log lines as text or as JSON.
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
     log_format: LogFormat,
+
+    /// Only read the first block of this device, past the page cache.
+    #[arg(long, hide = true, value_name = "PATH")]
+    read_block: Option<PathBuf>,
 }
 
 /// Runs until SIGTERM or SIGINT.
@@ -53,6 +57,9 @@ pub struct Args {
 /// # Errors
 /// The nbd module is not loaded, or the state directory is not usable or has a device manager.
 pub fn run(args: Args) -> Result<(), Failure> {
+    if let Some(path) = &args.read_block {
+        return Ok(direct_read::read(path).with_context(|| format!("read {}", path.display()))?);
+    }
     panics::install();
     telemetry::init_logging(args.log_format, None)?;
     open_files::raise_limit();

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
-use std::process::{self, Stdio};
 use std::{fs, io, thread};
 
 use rustix::fs::{Mode, OFlags};
@@ -13,6 +12,7 @@ use tracing::warn;
 use super::netlink::{Attribute, Command, Netlink};
 use super::{Activity, Driver, Setup, Status, Timeouts};
 use crate::device::{Device, SYS_BLOCK};
+use crate::direct_read;
 use crate::limits::{DEAD_CONNECTION_TIMEOUT, RESEND_CHECK};
 use crate::writer_id::WriterId;
 
@@ -98,16 +98,8 @@ impl Driver for Kernel {
     }
 
     fn read_block(&self, device: Device) -> io::Result<()> {
-        // No signal ends a read that waits for a connection. In this process, the read would keep a
-        // killed device manager from ending, and its lock would keep the next one out.
-        let mut dd = process::Command::new("dd");
-        dd.arg(format!("if={device}")).args(["bs=4096", "count=1", "iflag=direct", "status=none"]);
-        let output = dd.stdout(Stdio::null()).output();
-        let output = output.map_err(|error| io::Error::other(format!("cannot run dd: {error}")))?;
-        if output.status.success() {
-            return Ok(());
-        }
-        Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()))
+        // This path names the running program even after an upgrade has replaced its file.
+        direct_read::in_child(Path::new("/proc/self/exe"), Path::new(&device.to_string()))
     }
 
     fn disconnect(&self, device: Device) -> io::Result<()> {

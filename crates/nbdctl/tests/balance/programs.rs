@@ -1,7 +1,10 @@
 //! `nbdctl probe`, and `nbdctl` as a multi-call binary.
 
 use std::os::unix::fs::symlink;
+use std::path::Path;
 use std::process::{Command, Output};
+
+use nbd_attach::direct_read;
 
 use crate::process::{Stack, nbdctl};
 
@@ -39,6 +42,22 @@ fn links_run_the_named_service() {
     }
     let output = nbdctl().arg("--version").output().unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).starts_with("nbdctl "));
+}
+
+// Goal: the device manager reads idle devices with its own program, whatever its file name is.
+#[test]
+fn the_child_of_the_device_manager_reads_a_block() {
+    // `/tmp` can be a file system without `O_DIRECT`.
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (program, file) = (Path::new(env!("CARGO_BIN_EXE_nbdctl")), directory.path().join("disk"));
+    let error = direct_read::in_child(program, &file).unwrap_err().to_string();
+    assert!(error.contains("disk") && error.contains("No such file"), "{error}");
+    std::fs::write(&file, [1; 8192]).unwrap();
+    for name in ["nbdctl", "nbd-attach", "exe"] {
+        let link = directory.path().join(name);
+        symlink(program, &link).unwrap();
+        direct_read::in_child(&link, &file).unwrap();
+    }
 }
 
 // Goal: `nbdctl service NAME` differs from a link in nothing. Flags that `nbdctl` also has, such as

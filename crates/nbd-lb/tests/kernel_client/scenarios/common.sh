@@ -58,7 +58,13 @@ check_ext4() {
     cmp /tmp/data /mnt/data
     umount /mnt
     e2fsck -fn "$DEV" > /tmp/e2fsck.log 2>&1 || die "e2fsck found damage"
-    if dmesg | grep -E 'I/O error|EXT4-fs error'; then die "the kernel logged errors"; fi
+    # The detach of another device can fail a read of the device manager.
+    local errors="I/O error.*$NAME|$NAME.*I/O error|EXT4-fs error"
+    if dmesg | grep -E "$errors"; then die "the kernel logged errors"; fi
+}
+
+check_idle_reads() {
+    if grep 'cannot read the idle device' /tmp/manager.log; then die "an idle read failed"; fi
 }
 
 # Keeps 8 requests in flight, and reads back what it has written.

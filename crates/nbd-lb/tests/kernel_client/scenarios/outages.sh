@@ -43,4 +43,5 @@ start_fio
 mark kill-0
 stop_fio "load balancer killed after the outage" 3000
 check_ext4
+check_idle_reads
 nbdctl detach "$DEV"

@@ -3,6 +3,11 @@ nbdctl attach "$NBD_EXPORT" --block-size 4096 2> /tmp/attach.log | grep "is $DEV
 grep -q "no device manager runs" /tmp/attach.log
 start_manager --grow-interval 0s
 grep -Eq '^VmLck:\s+[1-9]' "/proc/$MANAGER/status" || die "memory is not locked"
+
+step "the device manager reads from the idle device"
+idle=$(completed)
+was_read() { [ "$(completed)" -gt "$idle" ]; }
+wait_for was_read
 mount_ext4
 refuses 3 "is mounted" nbdctl detach "$DEV"
 
@@ -32,6 +37,7 @@ umount /tmp/monday
 e2fsck -fn /dev/nbd1 > /tmp/e2fsck.log 2>&1 || die "e2fsck found damage in the snapshot"
 stop_fio "snapshot read"
 if cmp -s /mnt/fio /tmp/fio.monday; then die "the volume has not changed"; fi
+check_idle_reads
 nbdctl detach /dev/nbd1
 
 step "kill the device manager"

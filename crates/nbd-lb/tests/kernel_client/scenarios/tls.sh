@@ -21,6 +21,7 @@ mark "kill-$used"
 stop_fio "TLS: load balancer killed" 3000
 mark "start-$used"
 check_ext4
+check_idle_reads
 nbdctl detach "$DEV"
 wait_for is_free
 

@@ -68,6 +68,8 @@ mark kill-0
 wait_for has_state reconnecting
 write a3 2> /tmp/late.log &
 late=$!
-wait_for grep -q 'State:.D' /proc/[0-9]*/status
+# The device manager's read of the idle device can wait too, so the name must match.
+write_waits() { grep -qs '^[0-9]* (dd) D ' /proc/[0-9]*/stat; }
+wait_for write_waits
 nbdctl detach "$DEV" --force
 if wait $late; then die "a write without a connection succeeded"; fi
