@@ -9,6 +9,7 @@
 //! 4. Attach with the new ID. No earlier device can resume from now on.
 //!
 //! If the earlier device resumes before step 4, it keeps the volume, and the new one is refused.
+//! Each resume would end the session of that device again, so a refusal repeats only step 4.
 
 use std::time::{Duration, Instant};
 
@@ -29,14 +30,18 @@ impl Target {
     /// No server grants the volume within `retry_for`, or the file cannot be written.
     pub async fn first_session(
         &self,
-        mut file: Option<WriterFile>,
+        mut file: Option<&mut WriterFile>,
         socket_timeout: Duration,
         retry_for: Duration,
     ) -> Result<Session, Error> {
         let (started_at, mut retry_for) = (Instant::now(), retry_for);
+        if let Some(file) = file.take_if(|_| self.read_only) {
+            file.store_reader(self.writer_id)?;
+        }
+        let mut must_resume = true;
         loop {
             let attempt = async {
-                if let Some(file) = &mut file {
+                if must_resume && let Some(file) = &mut file {
                     let earlier = self.resume_earlier(file, socket_timeout).await?;
                     file.store(self.writer_id, earlier.as_ref().map(|(id, _)| *id))?;
                     if let Some((_, session)) = earlier {
@@ -50,9 +55,11 @@ impl Target {
                 Ok(self.dial(Claim::First, None, socket_timeout).await?)
             };
             match attempt.await {
-                Err(Error::Dial(DialError::Unavailable(_) | DialError::Refused(_)))
+                Err(Error::Dial(error @ (DialError::Unavailable(_) | DialError::Refused(_))))
                     if started_at.elapsed() < retry_for =>
                 {
+                    // A server that has failed may have lost the disconnect.
+                    must_resume = matches!(error, DialError::Unavailable(_));
                     sleep(LONG_RETRY_DELAY).await;
                 }
                 dialled => return dialled,
@@ -66,9 +73,6 @@ impl Target {
         file: &WriterFile,
         socket_timeout: Duration,
     ) -> Result<Option<(WriterId, Session)>, DialError> {
-        if self.read_only {
-            return Ok(None);
-        }
         let ids: Vec<_> = file.ids().filter(|id| *id != self.writer_id).collect();
         for writer_id in ids {
             let earlier = Self { writer_id, ..self.clone() };

@@ -93,13 +93,13 @@ impl Machine {
     pub async fn attach(
         &self,
         target: Target,
-        file: Option<WriterFile>,
+        mut file: Option<WriterFile>,
         options: AttachOptions,
     ) -> Result<Device, Error> {
         if !self.driver.has_ids().map_err(Error::driver("be used"))? {
             return Err(Error::OldKernel);
         }
-        let writer_id = file.iter().flat_map(WriterFile::ids).next().unwrap_or(target.writer_id);
+        let writer_id = file.as_ref().and_then(WriterFile::newest).unwrap_or(target.writer_id);
         if let Some((device, record)) = self.attachment_of(writer_id).await? {
             let record = record.filter(|record| record.failure.is_none());
             let is_same = record
@@ -113,7 +113,8 @@ impl Machine {
             return Err(Error::NoManager);
         }
         let socket_timeout = if is_managed { STALL_TIMEOUT } else { UNMANAGED_TIMEOUT };
-        let session = target.first_session(file, socket_timeout, options.retry_for).await?;
+        let session =
+            target.first_session(file.as_mut(), socket_timeout, options.retry_for).await?;
         let id = target.writer_id;
         let device = match self.start(target, options, &session).await {
             Ok(device) => device,

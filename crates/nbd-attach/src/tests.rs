@@ -163,14 +163,14 @@ async fn a_machine_gets_its_volume_back_after_interrupted_attaches() {
     let (server, file) = (&crashed.servers[0], &crashed.directory.path().join("writer.toml"));
     server.answer(Answer::OneWriter);
     crashed.boot(server, file).await.unwrap();
-    let newest = || WriterFile::open(file).unwrap().ids().next();
-    let holder = newest().unwrap();
+    let holder = WriterFile::open(file).unwrap().newest().unwrap();
+    let content = || fs::read(file).unwrap();
     for _ in 0..3 {
         server.answer(Answer::OnlyResumes);
-        let (rebooted, before) = (Fixture::new(), newest());
+        let (rebooted, before) = (Fixture::new(), content());
         tokio::select! {
             biased;
-            () = wait_until("a new ID", || newest() != before) => {}
+            () = wait_until("a new ID", || content() != before) => {}
             attached = rebooted.boot(server, file) => panic!("{attached:?}"),
         }
         server.answer(Answer::Refuse(ERR_PLATFORM));
@@ -184,6 +184,51 @@ async fn a_machine_gets_its_volume_back_after_interrupted_attaches() {
     Fixture::new().boot(server, file).await.unwrap();
     let resumed = earlier.dial(Claim::Resume, None, SETTINGS.stall_timeout).await;
     assert!(matches!(resumed, Err(DialError::Refused(_))), "{resumed:?}");
+}
+
+// Goal: a refused attach interrupts the living first instance of its machine only once.
+#[tokio::test]
+async fn a_refused_attach_resumes_the_earlier_writer_once() {
+    let (first, second) = (Fixture::new(), Fixture::new());
+    let (server, file) = (&first.servers[0], &first.directory.path().join("writer.toml"));
+    first.boot(server, file).await.unwrap();
+    server.answer(Answer::Held);
+    assert!(matches!(second.boot(server, file).await, Err(Error::Dial(DialError::Refused(_)))));
+    let sessions = server.sessions();
+    assert_eq!(sessions[1..], [format!("{},resume", sessions[0])]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn attaches_at_once_with_one_writer_file_make_one_device() {
+    let fixture = Fixture::new();
+    let (server, file) = (&fixture.servers[0], &fixture.directory.path().join("writer.toml"));
+    server.answer(Answer::OneWriter);
+    let (runtime, start) = (tokio::runtime::Handle::current(), std::sync::Barrier::new(4));
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                start.wait();
+                assert_eq!(runtime.block_on(fixture.boot(server, file)).unwrap(), DEVICE);
+            });
+        }
+    });
+    let stored = WriterFile::open(file).unwrap().newest().unwrap();
+    assert_eq!(server.sessions(), [format!("vol@single:{stored}")]);
+}
+
+// Goal: after a crash, an operator looks at the volume before the machine writes again.
+#[tokio::test]
+async fn a_read_only_device_leaves_the_holder_in_the_writer_file() {
+    let (crashed, mut reading) = (Fixture::new(), Fixture::new());
+    let (server, file) = (&crashed.servers[0], &crashed.directory.path().join("writer.toml"));
+    server.answer(Answer::OneWriter);
+    crashed.boot(server, file).await.unwrap();
+    reading.target.read_only = true;
+    for _ in 0..2 {
+        assert_eq!(reading.boot(&reading.servers[0], file).await.unwrap(), DEVICE);
+    }
+    assert_eq!(reading.sessions().len(), 1, "a repeated attach changes nothing");
+    Fixture::new().boot(server, file).await.unwrap();
 }
 
 // Goal: a device can be ended although `attach` was killed before it wrote the record.

@@ -23,6 +23,8 @@ pub(super) enum Answer {
     OneWriter,
     /// Like `OneWriter`, but a writer can only resume.
     OnlyResumes,
+    /// Refuses new writers, as if the last one always resumed first.
+    Held,
     Refuse(u32),
     /// Describes the volume, but refuses `NBD_OPT_GO`.
     RefuseSession(u32),
@@ -113,7 +115,10 @@ async fn negotiate(mut stream: TcpStream, state: Arc<Mutex<State>>) -> io::Resul
             Answer::Serve(size) => Ok(("vol", size)),
             Answer::Branch(None) if wants_branch => Err(ERR_UNKNOWN),
             Answer::Snapshot(_) | Answer::Branch(_) => Ok(("vol", SIZE)),
-            Answer::OneWriter | Answer::OnlyResumes if asked == option::INFO => Ok(("vol", SIZE)),
+            Answer::OneWriter | Answer::OnlyResumes | Answer::Held if asked == option::INFO => {
+                Ok(("vol", SIZE))
+            }
+            Answer::Held => name.ends_with(",resume").then_some(("vol", SIZE)).ok_or(ERR_POLICY),
             Answer::OnlyResumes if !name.ends_with(",resume") => Err(ERR_PLATFORM),
             Answer::OneWriter | Answer::OnlyResumes => {
                 state.lock().unwrap().admits_writer(name).then_some(("vol", SIZE)).ok_or(ERR_POLICY)

@@ -68,7 +68,7 @@ impl Device {
             servers: vec![endpoint(server, NBD).to_string()],
             tls: None,
         };
-        target.first_session(Some(WriterFile::open(file)?), TIMEOUT, TIMEOUT).await?;
+        target.first_session(Some(&mut WriterFile::open(file)?), TIMEOUT, TIMEOUT).await?;
         Ok(Self(target))
     }
 
