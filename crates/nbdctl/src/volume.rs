@@ -211,8 +211,9 @@ Examples:
   nbdctl volume rm vol1 --with-snapshots
 
 Without --force, a volume with attached clients is not deleted, and the exit code is 3. A device
-that has lost its connection counts as attached until the writer timeout ends. A volume with
-snapshots needs --with-snapshots. The space of a deleted volume becomes free soon after.";
+that writes also counts as attached without a connection, until the writer timeout ends. A read-only
+device does not. A volume with snapshots needs --with-snapshots. The space of a deleted volume
+becomes free soon after.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Sort {
