@@ -49,6 +49,11 @@ impl BytePermit {
         self.waiting.as_ref().is_some_and(|waiting| waiting.load(Ordering::Relaxed) > 0)
     }
 
+    /// The bytes that this permit holds.
+    pub(crate) fn bytes(&self) -> usize {
+        self.permit.num_permits()
+    }
+
     /// Splits off a permit for `bytes`, or for all remaining bytes if there are fewer.
     #[must_use]
     pub fn split(&mut self, bytes: u64) -> Self {

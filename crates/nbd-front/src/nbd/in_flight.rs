@@ -98,6 +98,9 @@ impl InFlight {
 
     /// Records that `bytes` of a reply are queued. Returns the reply address and the part of the
     /// request's permit that covers these bytes.
+    ///
+    /// A reply can exceed its permit. The last bytes then get the permit, so that a stalled client
+    /// cannot release it while the rest of the reply waits in memory.
     pub(crate) fn reply_queued(
         &mut self,
         token: usize,
@@ -107,7 +110,10 @@ impl InFlight {
             panic!("request {token} is not in flight");
         };
         pending.reply_bytes -= bytes;
-        let share = pending.permit.as_mut().map(|permit| permit.split(bytes as u64));
+        let share = pending.permit.as_mut().map(|permit| {
+            let surplus = permit.bytes().saturating_sub(pending.reply_bytes);
+            permit.split(bytes.min(surplus) as u64)
+        });
         (pending.to, share)
     }
 
@@ -177,6 +183,16 @@ mod tests {
         assert!(!table.has_capacity(window + 1, 1));
         table.finish_part(oldest, None).unwrap();
         assert!(table.has_capacity(window + 1, 1));
+    }
+
+    #[tokio::test]
+    async fn the_last_pieces_of_an_oversized_reply_hold_its_permit() {
+        let permit = crate::budget::ByteBudget::new(1 << 20).acquire(100).await;
+        let mut table = InFlight::default();
+        let request = PendingRequest { permit: Some(permit), reply_bytes: 240, ..pending(1, None) };
+        let token = table.insert(request);
+        let shares = [80; 3].map(|bytes| table.reply_queued(token, bytes).1.unwrap().bytes());
+        assert_eq!(shares, [0, 20, 80]);
     }
 
     #[test]
