@@ -119,7 +119,11 @@ fn check(
     let voters = group.membership.voters().iter().chain(plans.values());
     let staying = voters.filter(|id| !plans.contains_key(id)).filter_map(|id| node_of(*id));
     let left = staying.collect::<BTreeSet<_>>().len();
-    if left < configured {
+    // A learner adds a copy, so it may replace a voter of a shard that has too few already.
+    let voting = group.membership.voters().iter().filter_map(|id| node_of(*id));
+    let adds_copy =
+        !group.membership.is_voter(new) && left >= voting.collect::<BTreeSet<_>>().len();
+    if left < configured && !adds_copy {
         return Err(Refusal::TooFew { node: node.clone(), old, left, configured });
     }
     Ok(())
@@ -164,6 +168,7 @@ mod tests {
         assert_eq!(judge("abcd", 4, &[(3, 4)]), Ok(()), "it has joined by itself");
         assert_eq!(judge("abcde", 3, &[(3, 4), (2, 5)]), Ok(()));
         assert_eq!(judge("abc", 2, &[(2, 3), (2, 3)]), Ok(()), "a retry");
+        assert_eq!(judge("abc", 2, &[(2, 3)]), Ok(()), "a configured node that is still joining");
         assert_eq!(judge("abb", 2, &[(2, 3)]), Ok(()), "a new disk of the same node");
     }
 
@@ -171,7 +176,6 @@ mod tests {
     fn no_replacement_costs_a_copy() {
         let too_few = |result| matches!(result, Err(Refusal::TooFew { left: 2, .. }));
         assert!(too_few(judge("abc", 3, &[(3, 1)])));
-        assert!(too_few(judge("abc", 2, &[(2, 3)])), "the learner is the missing third voter");
         assert!(too_few(judge("abcc", 3, &[(2, 4)])), "the learner is a new disk of a voter");
         assert!(too_few(judge("abcd", 3, &[(3, 1)])), "an unrelated learner may never vote");
         assert!(too_few(judge("abcd", 4, &[(3, 4), (2, 1)])));
