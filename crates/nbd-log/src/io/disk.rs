@@ -77,6 +77,11 @@ pub trait DiskFile: Send + Sync + Debug {
     /// The file's length.
     fn len(&self) -> io::Result<u64>;
 
+    /// The disk space that the file occupies. A file with holes occupies less than its length.
+    fn allocated_bytes(&self) -> io::Result<u64> {
+        self.len()
+    }
+
     /// Fills `buf` from `offset`; may block. Fails with `UnexpectedEof` if the file is too short.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
 

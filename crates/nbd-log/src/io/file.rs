@@ -253,6 +253,10 @@ impl DiskFile for OpenFile {
         Ok(self.cached.metadata()?.len())
     }
 
+    fn allocated_bytes(&self) -> io::Result<u64> {
+        Ok(self.cached.metadata()?.blocks().saturating_mul(512))
+    }
+
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.cached.read_exact_at(buf, offset)
     }

@@ -38,7 +38,7 @@ use nbd_model::{LogIndex, ShardId};
 use nbd_planted::{Fault, is_planted};
 use parking_lot::Mutex;
 
-pub(super) use self::growth::GROWTH_FILE;
+pub(super) use self::growth::{GROWTH_FILE, reserved_in};
 pub use self::prefill::Prefilled;
 use self::prefill::UnfinishedSegment;
 use super::error::LogReadError;

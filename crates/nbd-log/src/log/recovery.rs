@@ -33,7 +33,7 @@ use super::format::{FORMAT_VERSION, ParsedSegmentHeader, SegmentHeader, parse_re
 use super::options::LogOptions;
 use super::pool::{
     GROWTH_FILE, IndexRanges, LOG_DIR, RecoveredSegments, Segment, SegmentPool, SpareSegment,
-    include, keep_together,
+    include, keep_together, reserved_in,
 };
 use super::reader::LogReader;
 use super::record::{LogIdentity, LogPosition, ScannedRecord};
@@ -152,7 +152,7 @@ fn find_segments(
                 found.push(open_segment(disk, name, identity, options)?);
             }
             _ if name == GROWTH_FILE => {
-                let len = disk.open(&name, OpenMode::Existing).and_then(|file| file.len());
+                let len = disk.open(&name, OpenMode::Existing).and_then(|it| reserved_in(&*it));
                 reserved_bytes = len.map_err(|e| io_error("open", &name, e))?;
             }
             // A crash interrupted the prefilling of this file.

@@ -7,10 +7,17 @@
 use std::io;
 
 use super::SegmentPool;
-use crate::io::{OpenMode, is_out_of_space};
+use crate::io::{DiskFile, OpenMode, is_out_of_space};
 
 /// Earlier releases take this name for an unfinished segment, and delete the file.
 pub(in crate::log) const GROWTH_FILE: &str = "log/000000000000.new";
+
+/// The bytes that the file reserves. A copy of the directory may have holes there, which reserve
+/// nothing.
+pub(in crate::log) fn reserved_in(file: &dyn DiskFile) -> io::Result<u64> {
+    let len = file.len()?;
+    Ok(if file.allocated_bytes()? < len { 0 } else { len })
+}
 
 impl SegmentPool {
     /// The bytes of the disk's free space that the log may still take.
@@ -35,6 +42,10 @@ impl SegmentPool {
             let reserved = self.state.lock().reserved_bytes;
             let file = self.disk.open(GROWTH_FILE, OpenMode::CreateOrOpen)?;
             match file.allocate(reserved, size) {
+                // Some file systems cannot allocate space ahead, and only extend the file.
+                Ok(()) if file.allocated_bytes()? < reserved + size => {
+                    return file.set_len(reserved);
+                }
                 Ok(()) => self.state.lock().reserved_bytes += size,
                 // Another program was faster. The file may have got a part of the space.
                 Err(error) if is_out_of_space(&error) => return file.set_len(reserved),
@@ -57,5 +68,22 @@ impl SegmentPool {
             file.sync()?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::{Disk as _, FileDisk};
+
+    #[test]
+    fn a_file_with_holes_reserves_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let file =
+            FileDisk::open(directory.path()).unwrap().open("f", OpenMode::CreateNew).unwrap();
+        file.allocate(0, 1 << 20).unwrap();
+        assert_eq!(reserved_in(&*file).unwrap(), 1 << 20);
+        file.set_len(2 << 20).unwrap();
+        assert_eq!(reserved_in(&*file).unwrap(), 0);
     }
 }
