@@ -348,6 +348,9 @@ impl Resync {
             }
             (Phase::Freeing(freeing), result) => {
                 let since = freeing.since;
+                if freeing.removes() && matches!(result, ResyncStepResult::NoSpace) {
+                    self.space.cannot_free();
+                }
                 freeing.step(result).map_or(Phase::AwaitingSnapshot { since }, Phase::Freeing)
             }
             (state, ResyncStepResult::NoSpace) => self.free_space(state),
@@ -412,7 +415,7 @@ impl Resync {
                 self.gone = gone;
                 if let Some((chunks, _)) = &mut copy_pass.page {
                     let stored = chunks.drain(..chunks.len().min(FETCH_CHUNKS_MAX));
-                    self.space.stored(stored.as_slice());
+                    self.space.stored(stored.as_slice(), copy_pass.flattened.current().is_some());
                 }
                 Phase::Copying(copy_pass)
             }

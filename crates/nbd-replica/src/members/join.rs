@@ -283,7 +283,7 @@ impl MemberWatch {
     async fn watch(mut self) {
         let shard = self.group.shard();
         let (mut settled_at, mut verified) = (Instant::now(), false);
-        let mut logged: Option<Instant> = None;
+        let (mut logged, mut has_started_over) = (None::<Instant>, false);
         self.given_up.load().await;
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
@@ -308,7 +308,10 @@ impl MemberWatch {
             }
             let is_outdated = self.group.status().outdated == Some(id);
             let obstacle = self.resync.borrow().and_then(|progress| progress.obstacle);
-            let is_stuck = is_voter && obstacle == Some(SpaceObstacle::FormerParents);
+            // A learner can have old chunks too, if it crashed while it deleted them. It starts
+            // over only once, because its disk may simply be too small.
+            let is_stuck = (is_voter || (is_learner && !has_started_over))
+                && obstacle == Some(SpaceObstacle::FormerParents);
             if !is_outdated && !is_stuck && (is_voter || is_learner) && has_leader {
                 // Any later removal is deliberate, so the replica must not rejoin by itself.
                 self.given_up.forget().await;
@@ -316,6 +319,7 @@ impl MemberWatch {
             if is_stuck || is_outdated && settled_at.elapsed() >= GIVE_UP_AFTER {
                 self.given_up.note(id).await;
                 let tried = self.rejoin(Some(id)).await;
+                has_started_over |= is_stuck && tried.is_ok();
                 if let Err(reasons) = tried
                     && logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
                 {

@@ -70,11 +70,19 @@ impl SpaceAttempts {
         }
     }
 
-    /// Records that a pass has stored `chunks`.
-    pub(super) fn stored(&mut self, chunks: &[ChunkVersion]) {
-        if chunks.iter().any(|it| Some((it.volume, it.chunk)) == self.blocked) {
+    /// Records that a pass has stored `chunks`, which may be of a flattened branch. The blocked
+    /// chunk may be gone by now, so it suffices that the pass has come further.
+    pub(super) fn stored(&mut self, chunks: &[ChunkVersion], are_flattened: bool) {
+        let Some(blocked) = self.blocked else { return };
+        let is_beyond = |key: ChunkKey| !are_flattened && (self.spares_branches || key > blocked);
+        if chunks.iter().map(|it| (it.volume, it.chunk)).any(|it| it == blocked || is_beyond(it)) {
             *self = Self::default();
         }
+    }
+
+    /// Records that not even a removal has space. An empty replica would not help then.
+    pub(super) const fn cannot_free(&mut self) {
+        self.spares_branches = false;
     }
 
     /// Records that the pass for `snapshot` could not store `blocked`, and begins a walk.
@@ -96,6 +104,11 @@ impl SpaceAttempts {
 }
 
 impl Freeing {
+    /// Whether the current step only removes data.
+    pub(super) const fn removes(&self) -> bool {
+        matches!(self.stage, Stage::Prune | Stage::Remove { .. })
+    }
+
     pub(super) fn next_step(&self) -> ResyncStep {
         match &self.stage {
             Stage::Pause => ResyncStep::Pause(PAUSE_MAX),

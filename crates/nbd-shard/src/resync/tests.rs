@@ -476,3 +476,21 @@ fn a_full_disk_spares_the_possible_parents_of_a_flattened_branch() {
     let expected = [None, Some(SpaceObstacle::DiskFull), Some(SpaceObstacle::FormerParents)];
     assert_eq!(obstacles, expected);
 }
+
+#[test]
+fn parents_are_not_the_obstacle_if_no_removal_has_space() {
+    let mut resync = awaiting_snapshot();
+    for _ in 0..5 {
+        if let ResyncStep::Pause(_) = fill_disk(&mut resync, &[VOLUME]) {
+            resync.step(SECOND, ResyncStepResult::Paused);
+        }
+        resync.step(SECOND, ResyncStepResult::NoSpace);
+        assert_ne!(resync.obstacle(), Some(SpaceObstacle::FormerParents));
+    }
+    assert_eq!(resync.obstacle(), Some(SpaceObstacle::DiskFull));
+    // The chunk that did not fit is gone.
+    resync.step(SECOND, got_snapshot(100, 0));
+    resync.step(SECOND, page(&[2], None));
+    resync.step(SECOND, stored(&[]));
+    assert_eq!(resync.obstacle(), None);
+}
