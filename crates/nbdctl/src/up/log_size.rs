@@ -1,5 +1,7 @@
 //! Fits the logs of all nodes to the one disk that they share.
 
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use nbd_replica::Tuning;
@@ -13,7 +15,14 @@ const SEGMENTS_MIN: u64 = 4;
 pub(super) fn fit_to_disk(tuning: Tuning, data_dir: &Path, nodes: usize) -> Tuning {
     let disk = data_dir.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
     let free = disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-    fit(tuning, free / 2 / nodes.max(1) as u64)
+    fit(tuning, free.saturating_add(bytes_of_logs(data_dir)) / 2 / nodes.max(1) as u64)
+}
+
+/// The space that the logs have already. Without it, each restart would shrink them further.
+fn bytes_of_logs(data_dir: &Path) -> u64 {
+    let list = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
+    let files = list(data_dir).flat_map(|node| list(&node.path().join("log")));
+    files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.blocks() * 512).sum()
 }
 
 fn fit(tuning: Tuning, bytes_each: u64) -> Tuning {
@@ -30,6 +39,17 @@ fn fit(tuning: Tuning, bytes_each: u64) -> Tuning {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn existing_logs_count_as_free_space() {
+        let directory = tempfile::tempdir().unwrap();
+        for node in ["a", "b"].map(|name| directory.path().join(name)) {
+            fs::create_dir_all(node.join("log")).unwrap();
+            fs::write(node.join("log/000000.seg"), [1; 8192]).unwrap();
+            fs::write(node.join("data"), [1; 8192]).unwrap();
+        }
+        assert_eq!(bytes_of_logs(directory.path()), 2 * 8192);
+    }
 
     #[test]
     fn only_the_default_log_shrinks_on_a_small_disk() {
