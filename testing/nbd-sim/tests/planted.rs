@@ -61,14 +61,14 @@ const CASES: [(&str, &str, u64); 43] = [
 /// snapshots, so that changes of this workload do not move their seeds.
 const SNAPSHOT_CASES: [(&str, &str, u64); 10] = [
     ("direct-unprepared", "direct", 1),
-    ("early-reclaim", "histories", 7),
-    ("flatten-unnoticed", "flattens", 41),
+    ("early-reclaim", "histories", 11),
+    ("flatten-unnoticed", "flattens", 82),
     ("layer-left-open", "snapshots", 1),
     ("never-reclaimed", "snapshots", 1),
-    ("overwrite-first", "snapshots", 3),
-    ("parent-freed", "snapshots", 3),
+    ("overwrite-first", "snapshots", 5),
+    ("parent-freed", "snapshots", 5),
     ("partial-history", "histories", 3),
-    ("reverse-walk", "flattens", 12),
+    ("reverse-walk", "flattens", 13),
     ("shared-freed", "snapshots", 4),
 ];
 

@@ -60,8 +60,8 @@ fn a_run_uses_snapshots_and_clones() {
 
 #[test]
 fn a_run_has_writes_of_the_largest_size() {
-    let profile = Profile::named("megabytes", 1).expect("the profile exists");
-    let counts = run(1, profile, Plant::Nothing, false).counts;
+    let profile = Profile::named("megabytes", 3).expect("the profile exists");
+    let counts = run(3, profile, Plant::Nothing, false).counts;
     assert!(counts.contains_key("writes of 1 MiB"), "{counts:#?}");
 }
 
