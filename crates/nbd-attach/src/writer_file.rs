@@ -139,5 +139,6 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "root:x:0:0").unwrap();
         WriterFile::open(file.path()).unwrap_err();
+        assert_eq!(fs::read_to_string(&file).unwrap(), "root:x:0:0");
     }
 }
