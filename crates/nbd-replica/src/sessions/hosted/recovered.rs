@@ -3,8 +3,8 @@
 //! A recovered shard may lack the newest volumes. Their clients reconnect at once. They would read
 //! zeroes from a new, empty volume, which would also keep a restore from using the name.
 //!
-//! Nothing records the time of a recovery. But the survivor and the nodes that join it start
-//! afterwards, and the term counts the elections since.
+//! Nothing records the time of a recovery. But the survivor starts afterwards, as do most nodes
+//! that join it, and the term counts the elections since.
 
 use std::time::Duration;
 
