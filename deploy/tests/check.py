@@ -17,7 +17,7 @@ missing, the script skips the check and prints what to install.
 | nbdctl | Python package PyYAML | in each container, the variables of nbdctl name the control API and an NBD server |
 | systemd | systemd-analyze (Debian: systemd) | the units are valid |
 | keepalived | keepalived | the example configuration is valid |
-"""
+"""  # noqa: E501 (table rows cannot be wrapped)
 
 import argparse
 import getpass
@@ -28,6 +28,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable, Iterator
+from typing import Any
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"
@@ -38,20 +40,23 @@ KUBERNETES_VERSIONS = ["1.31", "1.33"]
 # The flag of a network interface that supports multicast.
 IFF_MULTICAST = 0x1000
 
+# A mapping from a YAML or JSON file.
+Document = dict[str, Any]
+
 
 class Skip(Exception):
     """The check cannot run on this machine."""
 
 
-def tool(name, package):
+def tool(name: str, package: str) -> str:
     path = shutil.which(name)
     if path is None:
         raise Skip(f"needs {name} (Debian: {package})")
     return path
 
 
-def run(*command, cwd=ROOT, env=None):
-    result = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, timeout=120)
+def run(*command: str | pathlib.Path, cwd: pathlib.Path = ROOT) -> str:
+    result = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=120)
     if result.returncode != 0:
         words = " ".join(str(word) for word in command)
         raise AssertionError(f"{words}\n{result.stdout}{result.stderr}".rstrip())
@@ -61,13 +66,26 @@ def run(*command, cwd=ROOT, env=None):
 # --- monitoring ---------------------------------------------------------------------------------
 
 # PromQL keywords. Functions and aggregations are recognized by their parentheses instead.
-PROMQL_KEYWORDS = {"by", "without", "on", "ignoring", "group_left", "group_right", "and", "or", "unless",
-                "bool", "offset", "inf", "nan"}
+PROMQL_KEYWORDS = {
+    "by",
+    "without",
+    "on",
+    "ignoring",
+    "group_left",
+    "group_right",
+    "and",
+    "or",
+    "unless",
+    "bool",
+    "offset",
+    "inf",
+    "nan",
+}
 # Metrics that Prometheus itself generates.
 PROMETHEUS_METRICS = {"up", "ALERTS"}
 
 
-def metrics_in(expression):
+def metrics_in(expression: str) -> set[str]:
     """The names of the metrics that a PromQL expression reads."""
     text = re.sub(r'"(?:[^"\\]|\\.)*"', "", expression)
     text = re.sub(r"\{[^}]*\}|\[[^\]]*\]", "", text)
@@ -76,7 +94,7 @@ def metrics_in(expression):
     return {name for name in names if name.lower() not in PROMQL_KEYWORDS}
 
 
-def metrics_in_source():
+def metrics_in_source() -> set[str]:
     """The names that the code registers: `counter!("name"`, `gauge!(..`, `histogram!(..`."""
     names = set()
     for file in ROOT.glob("crates/*/src/**/*.rs"):
@@ -88,7 +106,7 @@ def metrics_in_source():
     return names
 
 
-def metrics_in_scrapes(files):
+def metrics_in_scrapes(files: list[str]) -> set[str]:
     names = set()
     for file in files:
         for line in pathlib.Path(file).read_text().splitlines():
@@ -97,7 +115,7 @@ def metrics_in_scrapes(files):
     return names
 
 
-def dashboard_expressions(dashboard):
+def dashboard_expressions(dashboard: Document) -> Iterator[tuple[str, str]]:
     """Yields the location and the text of each expression."""
     for panel in dashboard["panels"]:
         for target in panel.get("targets", []):
@@ -111,19 +129,22 @@ def dashboard_expressions(dashboard):
             yield f"variable {variable['name']}", f"group by ({match.group(2)}) ({match.group(1)})"
 
 
-def expand_variables(expression):
+def expand_variables(expression: str) -> str:
     expression = expression.replace("$__rate_interval", "1m")
     expression = re.sub(r"\$(shard|node)\b", ".*", expression)
     assert "$" not in expression, f"unknown variable: {expression}"
     return expression
 
 
-def check_monitoring(arguments):
+def check_monitoring(arguments: argparse.Namespace) -> None:
     promtool = tool("promtool", "prometheus")
     prometheus = DEPLOY / "prometheus"
     run(promtool, "check", "config", "prometheus.yml", cwd=prometheus)
     run(promtool, "check", "config", "--syntax-only", "prometheus-tls.yml", cwd=prometheus)
-    targets = lambda name: re.findall(r"(?:job_name|targets): .*", (prometheus / name).read_text())
+
+    def targets(name: str) -> list[str]:
+        return re.findall(r"(?:job_name|targets): .*", (prometheus / name).read_text())
+
     assert targets("prometheus-tls.yml") == targets("prometheus.yml"), "the targets differ with TLS"
     run(promtool, "check", "rules", "alerts.yml", cwd=prometheus)
     run(promtool, "test", "rules", "alerts_test.yml", cwd=prometheus)
@@ -134,7 +155,9 @@ def check_monitoring(arguments):
     patterns = re.findall(r'alertname(?:: |=~?")([\w.*]+)', tests)
     patterns += re.findall(r'alertname="(\w+)"', tests)
     for alert in alerts:
-        assert any(re.fullmatch(p, alert) for p in patterns), f"alerts_test.yml does not test {alert}"
+        assert any(re.fullmatch(p, alert) for p in patterns), (
+            f"alerts_test.yml does not test {alert}"
+        )
 
     uses = []
     for expression in re.findall(r"expr: (?:>-\n((?: {10,}.*\n)+)|(.*)\n)", rules):
@@ -143,11 +166,15 @@ def check_monitoring(arguments):
         dashboard = json.loads(file.read_text())
         identifiers = [panel["id"] for panel in dashboard["panels"]]
         assert len(identifiers) == len(set(identifiers)), f"{file.name}: duplicate panel id"
-        uses += [(f"{file.name}: {location}", expand_variables(expression))
-                 for location, expression in dashboard_expressions(dashboard)]
+        uses += [
+            (f"{file.name}: {location}", expand_variables(expression))
+            for location, expression in dashboard_expressions(dashboard)
+        ]
     with tempfile.NamedTemporaryFile("w", suffix=".yml") as temporary:
-        recorded = [{"record": f"dashboard:{number}", "expr": expression}
-                    for number, (_, expression) in enumerate(uses)]
+        recorded = [
+            {"record": f"dashboard:{number}", "expr": expression}
+            for number, (_, expression) in enumerate(uses)
+        ]
         json.dump({"groups": [{"name": "dashboard", "rules": recorded}]}, temporary)
         temporary.flush()
         run(promtool, "check", "rules", "--lint=none", temporary.name)
@@ -166,12 +193,17 @@ def check_monitoring(arguments):
 # --- compose ------------------------------------------------------------------------------------
 
 
-def check_compose(_arguments):
+def check_compose(_arguments: argparse.Namespace) -> None:
     commands = []
     if shutil.which("docker-compose"):
         commands.append(["docker-compose"])
-    if shutil.which("docker") and subprocess.run(
-            ["docker", "compose", "version"], capture_output=True, check=False).returncode == 0:
+    if (
+        shutil.which("docker")
+        and subprocess.run(
+            ["docker", "compose", "version"], capture_output=True, check=False
+        ).returncode
+        == 0
+    ):
         commands.append(["docker", "compose"])
     if not commands:
         raise Skip("needs docker-compose, or docker with compose v2")
@@ -187,11 +219,19 @@ def check_compose(_arguments):
 # --- kubernetes ---------------------------------------------------------------------------------
 
 
-def selects(selector, labels):
+def name_of(document: Document) -> str:
+    return str(document["metadata"]["name"])
+
+
+def template(workload: Document) -> Document:
+    return dict(workload["spec"]["template"])
+
+
+def selects(selector: dict[str, str], labels: dict[str, str]) -> bool:
     return selector.items() <= labels.items()
 
 
-def check_kubernetes(_arguments):
+def check_kubernetes(_arguments: argparse.Namespace) -> None:
     try:
         import kubernetes_validate
         import yaml
@@ -200,31 +240,44 @@ def check_kubernetes(_arguments):
     folder = DEPLOY / "kubernetes"
     kustomization = yaml.safe_load((folder / "kustomization.yaml").read_text())
     files = {file.name for file in folder.glob("*.yaml")} - {"kustomization.yaml"}
-    optional = set(kustomization.get("metadata", {}).get("annotations", {})
-                   .get("cinderblock/not-applied", "").split())
-    assert files == set(kustomization["resources"]) | optional, "kustomization.yaml names other files"
+    optional = set(
+        kustomization.get("metadata", {})
+        .get("annotations", {})
+        .get("cinderblock/not-applied", "")
+        .split()
+    )
+    assert files == set(kustomization["resources"]) | optional, (
+        "kustomization.yaml names other files"
+    )
     objects = []
     for name in sorted(files):
         for document in yaml.safe_load_all((folder / name).read_text()):
-            custom = "." in document["apiVersion"].split("/")[0] and "k8s.io" not in document["apiVersion"]
+            custom = (
+                "." in document["apiVersion"].split("/")[0]
+                and "k8s.io" not in document["apiVersion"]
+            )
             for version in [] if custom else KUBERNETES_VERSIONS:
                 kubernetes_validate.validate(document, version, strict=True)
             objects.append(document)
 
-    of_kind = lambda *kinds: [o for o in objects if o["kind"] in kinds]
-    name_of = lambda o: o["metadata"]["name"]
+    def of_kind(*kinds: str) -> list[Document]:
+        return [o for o in objects if o["kind"] in kinds]
+
     workloads = of_kind("StatefulSet", "Deployment")
-    template = lambda w: w["spec"]["template"]
     services = {name_of(s): s for s in of_kind("Service")}
     for workload in workloads:
         where, labels = name_of(workload), template(workload)["metadata"]["labels"]
         assert selects(workload["spec"]["selector"]["matchLabels"], labels), where
         pod = template(workload)["spec"]
-        assert pod["securityContext"]["runAsNonRoot"] and not pod["automountServiceAccountToken"], where
+        assert pod["securityContext"]["runAsNonRoot"] and not pod["automountServiceAccountToken"], (
+            where
+        )
         for container in pod["containers"]:
             limits = container["securityContext"]
             assert limits["capabilities"]["drop"] == ["ALL"], where
-            assert limits["readOnlyRootFilesystem"] and not limits["allowPrivilegeEscalation"], where
+            assert limits["readOnlyRootFilesystem"] and not limits["allowPrivilegeEscalation"], (
+                where
+            )
             assert {"startupProbe", "livenessProbe", "readinessProbe"} <= container.keys(), where
             ports = {port["name"] for port in container["ports"]}
             for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
@@ -232,12 +285,18 @@ def check_kubernetes(_arguments):
             mounts = {m["name"] for m in container.get("volumeMounts", [])}
             claims = {name_of(c) for c in workload["spec"].get("volumeClaimTemplates", [])}
             assert mounts == claims | {v["name"] for v in pod.get("volumes", [])}, where
-        budgets = [b for b in of_kind("PodDisruptionBudget")
-                   if selects(b["spec"]["selector"]["matchLabels"], labels)]
+        budgets = [
+            b
+            for b in of_kind("PodDisruptionBudget")
+            if selects(b["spec"]["selector"]["matchLabels"], labels)
+        ]
         assert len(budgets) == 1, f"{where}: {len(budgets)} disruption budgets"
     for name, service in services.items():
-        behind = [w for w in workloads
-                  if selects(service["spec"]["selector"], template(w)["metadata"]["labels"])]
+        behind = [
+            w
+            for w in workloads
+            if selects(service["spec"]["selector"], template(w)["metadata"]["labels"])
+        ]
         assert behind, f"service {name} selects nothing"
         for port in service["spec"]["ports"]:
             for workload in behind:
@@ -247,8 +306,12 @@ def check_kubernetes(_arguments):
             continue  # Clients choose a pod by name.
         for workload in behind:
             # Without the hook, a stopping pod refuses clients that the service still sends to it.
-            hook = template(workload)["spec"]["containers"][0].get("lifecycle", {}).get("preStop", {})
-            assert hook.get("sleep", {}).get("seconds", 0) >= 5, f"{name_of(workload)}: no preStop.sleep"
+            hook = (
+                template(workload)["spec"]["containers"][0].get("lifecycle", {}).get("preStop", {})
+            )
+            assert hook.get("sleep", {}).get("seconds", 0) >= 5, (
+                f"{name_of(workload)}: no preStop.sleep"
+            )
 
     # Each name in NBD_SHARDS must consist of a pod and its headless service.
     config = next(o for o in of_kind("ConfigMap") if name_of(o) == "cinderblock")["data"]
@@ -259,7 +322,9 @@ def check_kubernetes(_arguments):
         headless = services[governing]["spec"]
         assert headless["clusterIP"] == "None" and headless["publishNotReadyAddresses"], governing
         first = spec["ordinals"]["start"]
-        names = [f"{name_of(workload)}-{n}.{governing}" for n in range(first, first + spec["replicas"])]
+        names = [
+            f"{name_of(workload)}-{n}.{governing}" for n in range(first, first + spec["replicas"])
+        ]
         pods.append(names)
         environment = template(workload)["spec"]["containers"][0]["env"]
         node = next(e["value"] for e in environment if e["name"] == "NBD_NODE")
@@ -268,7 +333,7 @@ def check_kubernetes(_arguments):
     print(f"{len(objects)} objects fit Kubernetes {', '.join(KUBERNETES_VERSIONS)}")
 
 
-def check_kubernetes_tls(_arguments):
+def check_kubernetes_tls(_arguments: argparse.Namespace) -> None:
     try:
         import kubernetes_validate
         import yaml
@@ -295,22 +360,24 @@ def check_kubernetes_tls(_arguments):
     print(f"{len(objects)} objects fit, and use {len(used)} Secrets")
 
 
-def tls_secret(pod_name, pod):
+def tls_secret(pod_name: str, pod: Document) -> str:
     """The Secret that a pod sees at NBD_TLS. Variables expand in order, as in Kubernetes."""
-    container, variables = pod["containers"][0], {}
+    container = pod["containers"][0]
+    variables: dict[str, str] = {}
     for entry in container["env"]:
         value = entry.get("value", pod_name)
         variables[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], value)
     assert variables["NBDCTL_TLS"] == variables["NBD_TLS"], pod_name
     assert "fsGroup" in pod["securityContext"], f"{pod_name} cannot read its key"
     mount = next(m for m in container["volumeMounts"] if m["mountPath"] == variables["NBD_TLS"])
-    return next(v["secret"]["secretName"] for v in pod["volumes"] if v["name"] == mount["name"])
+    volume = next(v for v in pod["volumes"] if v["name"] == mount["name"])
+    return str(volume["secret"]["secretName"])
 
 
-# --- nbdctl ---------------------------------------------------------------------------------------
+# --- nbdctl -------------------------------------------------------------------------------------
 
 
-def check_nbdctl(_arguments):
+def check_nbdctl(_arguments: argparse.Namespace) -> None:
     try:
         import yaml
     except ImportError as missing:
@@ -321,7 +388,7 @@ def check_nbdctl(_arguments):
     print("all containers name the control API and an NBD server")
 
 
-def check_nbdctl_in_compose(services):
+def check_nbdctl_in_compose(services: dict[str, Document]) -> None:
     control = services["nbd-control"]
     api_port = control["environment"]["NBD_CONTROL_HTTP"].split(":")[1]
     assert "nbd-control" in control["environment"]["NBD_CONTROL_ALLOWED_HOSTS"]
@@ -335,9 +402,13 @@ def check_nbdctl_in_compose(services):
             assert set(service["networks"]) & set(server["networks"]), f"{name}: no common network"
 
 
-def check_nbdctl_in_kubernetes(objects):
-    of_kind = lambda *kinds: {o["metadata"]["name"]: o for o in objects if o["kind"] in kinds}
-    ports = lambda name: {p["name"]: p["port"] for p in of_kind("Service")[name]["spec"]["ports"]}
+def check_nbdctl_in_kubernetes(objects: list[Document]) -> None:
+    def of_kind(*kinds: str) -> dict[str, Document]:
+        return {o["metadata"]["name"]: o for o in objects if o["kind"] in kinds}
+
+    def ports(name: str) -> dict[str, int]:
+        return {p["name"]: p["port"] for p in of_kind("Service")[name]["spec"]["ports"]}
+
     config = of_kind("ConfigMap")["cinderblock"]["data"]
     api = f"http://nbd-control:{ports('nbd-control')['http']}"
     assert config["NBDCTL_SERVER"] == api.removesuffix(":80"), "NBDCTL_SERVER"
@@ -350,7 +421,7 @@ def check_nbdctl_in_kubernetes(objects):
 # --- systemd ------------------------------------------------------------------------------------
 
 
-def check_systemd(_arguments):
+def check_systemd(_arguments: argparse.Namespace) -> None:
     analyze = tool("systemd-analyze", "systemd")
     units = sorted((DEPLOY / "systemd").glob("*.service"))
     assert units, "no units"
@@ -359,7 +430,9 @@ def check_systemd(_arguments):
         for unit in units:
             text = unit.read_text().replace("/usr/bin/nbd", f"{temporary}/nbd")
             if "AmbientCapabilities=CAP_" in text:
-                assert "PrivateUsers=yes" not in text, f"{unit.name}: its capabilities have no effect"
+                assert "PrivateUsers=yes" not in text, (
+                    f"{unit.name}: its capabilities have no effect"
+                )
             name = unit.name.replace("@.", "@nbd-1-1.")
             (pathlib.Path(temporary) / name).write_text(text)
         for program in ("nbd-replica", "nbd-lb", "nbd-control", "nbd-attach", "nbdctl"):
@@ -367,15 +440,21 @@ def check_systemd(_arguments):
             path.write_text("#!/bin/sh\n")
             path.chmod(0o755)
         names = [unit.name.replace("@.", "@nbd-1-1.") for unit in units]
-        result = subprocess.run([analyze, "verify", "--man=no", *names], cwd=temporary,
-                                capture_output=True, text=True, timeout=120, check=False)
+        result = subprocess.run(
+            [analyze, "verify", "--man=no", *names],
+            cwd=temporary,
+            capture_output=True,
+            text=True,
+            timeout=120,
+            check=False,
+        )
         # Ignore errors in the machine's other units.
         ours = [line for line in (result.stdout + result.stderr).splitlines() if "nbd-" in line]
         assert not ours, "\n".join(ours)
     print(f"{len(units)} units are valid")
 
 
-def check_keepalived(_arguments):
+def check_keepalived(_arguments: argparse.Namespace) -> None:
     keepalived = tool("keepalived", "keepalived")
     text = (DEPLOY / "keepalived" / "keepalived.conf").read_text()
     # keepalived needs an existing program, user and interface.
@@ -392,7 +471,7 @@ def check_keepalived(_arguments):
     print("the example is valid")
 
 
-CHECKS = {
+CHECKS: dict[str, Callable[[argparse.Namespace], None]] = {
     "monitoring": check_monitoring,
     "compose": check_compose,
     "kubernetes": check_kubernetes,
@@ -403,7 +482,7 @@ CHECKS = {
 }
 
 
-def main():
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("checks", nargs="*", metavar="CHECK", help=", ".join(CHECKS))
     parser.add_argument("--metrics", nargs="+", metavar="SCRAPE", help="saved output of /metrics")

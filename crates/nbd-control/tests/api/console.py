@@ -9,15 +9,16 @@ import time
 from importlib.resources import files
 from urllib.parse import urlsplit
 
-# Selenium must not download a browser, send statistics or reach its driver through a proxy.
-os.environ.update(SE_OFFLINE="true", SE_AVOID_STATS="true", no_proxy="*")
-for variable in ["http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"]:
-    os.environ.pop(variable, None)
-
 from selenium import webdriver
 from selenium.common.exceptions import WebDriverException
 from selenium.webdriver import ActionChains, Keys
 from selenium.webdriver.common.by import By
+from selenium.webdriver.remote.webelement import WebElement
+
+# Selenium must not download a browser, send statistics or reach its driver through a proxy.
+os.environ.update(SE_OFFLINE="true", SE_AVOID_STATS="true", no_proxy="*")
+for variable in ["http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"]:
+    os.environ.pop(variable, None)
 
 MODE, SERVER, CHROMIUM, DRIVER = sys.argv[1:]
 HAS_JAVASCRIPT = MODE == "with-javascript"
@@ -31,7 +32,7 @@ HEALTHY = "All "
 NAME = "<b>it's</b>/&?#" + "x" * 70
 
 
-def start_browser():
+def start_browser() -> webdriver.Chrome:
     options = webdriver.ChromeOptions()
     options.binary_location = CHROMIUM
     for argument in [
@@ -48,7 +49,7 @@ def start_browser():
         f"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE {urlsplit(SERVER).hostname}",
     ]:
         options.add_argument(argument)
-    preferences = {"credentials_enable_service": False}
+    preferences: dict[str, bool | int] = {"credentials_enable_service": False}
     if not HAS_JAVASCRIPT:
         preferences["profile.managed_default_content_settings.javascript"] = 2
     options.add_experimental_option("prefs", preferences)
@@ -56,17 +57,17 @@ def start_browser():
     return webdriver.Chrome(options, webdriver.ChromeService(DRIVER))
 
 
-def ask(request):
+def ask(request: str) -> None:
     """Lets console.rs act on the cluster."""
     print(request)
     assert sys.stdin.readline() == "done\n"
 
 
-def find(selector):
+def find(selector: str) -> WebElement:
     return browser.find_element(By.CSS_SELECTOR, selector)
 
 
-def wait_for(selector, wanted, reload=False):
+def wait_for(selector: str, wanted: str, reload: bool = False) -> None:
     """Waits until an element contains the text."""
     deadline = time.monotonic() + DEADLINE_S
     while True:
@@ -84,33 +85,33 @@ def wait_for(selector, wanted, reload=False):
             browser.refresh()
 
 
-def watch_for(selector, wanted):
+def watch_for(selector: str, wanted: str) -> None:
     """Waits for a change of the cluster. Only a user without JavaScript has to reload."""
     wait_for(selector, wanted, reload=not HAS_JAVASCRIPT)
 
 
-def follow(link, heading):
+def follow(link: str, heading: str) -> None:
     browser.find_element(By.LINK_TEXT, link).click()
     wait_for("h1", heading)
 
 
-def press(*keys):
+def press(*keys: str) -> None:
     ActionChains(browser).send_keys(*keys).perform()
 
 
-def fill(selector, text):
+def fill(selector: str, text: str) -> None:
     find(selector).clear()
     find(selector).send_keys(text)
 
 
-def emulate(width, scheme):
+def emulate(width: int, scheme: str) -> None:
     metrics = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
     features = [{"name": "prefers-color-scheme", "value": scheme}]
     browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
 
 
-def inspect():
+def inspect() -> None:
     """Checks the page on a phone in the dark scheme, and on a desktop in the light scheme."""
     if not HAS_JAVASCRIPT:
         return
@@ -127,7 +128,7 @@ def inspect():
         assert browser.execute_script(overflow) <= 0, f"{where}: the page scrolls sideways"
 
 
-def log_in():
+def log_in() -> None:
     browser.get(f"{SERVER}/console")
     wait_for("h1", "Log in")
     inspect()
@@ -137,7 +138,7 @@ def log_in():
     inspect()
 
 
-def create_by_keyboard():
+def create_by_keyboard() -> None:
     follow("Volumes", "Volumes")
     wait_for(".empty", "There are no volumes yet.")
     # The first stop skips the navigation.
@@ -154,14 +155,14 @@ def create_by_keyboard():
     wait_for(".properties", NAME)
 
 
-def grow():
+def grow() -> None:
     follow("Grow", "Grow volume")
     fill("#size", "1.5GiB" + Keys.ENTER)
     wait_for("#notice", "The volume has its new size.")
     wait_for("#size", "1.5 GiB")
 
 
-def take_and_delete_snapshots():
+def take_and_delete_snapshots() -> None:
     follow("Take snapshot", "Take snapshot of")
     fill("#name", "a b" + Keys.ENTER)
     wait_for("#failure", "Correct the marked fields.")
@@ -178,7 +179,7 @@ def take_and_delete_snapshots():
     wait_for("#snapshot-list tbody tr:only-child", "monday")
 
 
-def watch_a_client():
+def watch_a_client() -> None:
     delete = browser.find_element(By.LINK_TEXT, "Delete")
     if HAS_JAVASCRIPT:
         browser.execute_script("arguments[0].focus()", delete)
@@ -193,7 +194,7 @@ def watch_a_client():
         inspect()
 
 
-def search_and_delete():
+def search_and_delete() -> None:
     fill("[name=prefix]", "other" + Keys.ENTER)
     wait_for(".empty", "No volume matches.")
     fill("[name=prefix]", "<b>" + Keys.ENTER)
@@ -211,7 +212,7 @@ def search_and_delete():
     wait_for(".empty", "There are no volumes yet.")
 
 
-def lose_nodes():
+def lose_nodes() -> None:
     browser.get(f"{SERVER}/console")
     watch_for("#sentence", HEALTHY)
     leader = browser.page_source.split('data-label="Leader">')[1].split("<")[0]
@@ -226,7 +227,7 @@ def lose_nodes():
     inspect()
 
 
-def check_log():
+def check_log() -> None:
     """Fails for errors of the script and for violations of the content security policy."""
     errors = [entry for entry in browser.get_log("browser") if entry["source"] != "network"]
     assert not errors, errors

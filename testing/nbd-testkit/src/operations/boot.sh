@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # The first process of a machine, in new namespaces. It mounts the file systems and runs systemd.
 #
 # ROOT     the root directory, which survives reboots

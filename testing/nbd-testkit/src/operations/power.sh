@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Runs one machine until standard input closes, which also happens when the test is killed.
 # The variables are those of boot.sh, and CGROUP, a control group that does not exist yet.
 set -eu

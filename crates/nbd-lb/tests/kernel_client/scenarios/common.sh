@@ -1,4 +1,6 @@
+# shellcheck shell=bash
 # The start of every scenario of devices.rs. It runs as root in the guest.
+# shellcheck source=testing/kernel-nbd/guest/lib.sh
 . /run/job/lib.sh
 PATH=/run/job/files:$PATH
 ln -s nbdctl /run/job/files/nbd-attach
@@ -20,7 +22,7 @@ wait_for() {
 refuses() {
     local code=0
     "${@:3}" > /tmp/refusal.log 2>&1 || code=$?
-    [ $code = "$1" ] && grep -q "$2" /tmp/refusal.log || die "exit code $code: ${*:3}"
+    { [ $code = "$1" ] && grep -q "$2" /tmp/refusal.log; } || die "exit code $code: ${*:3}"
 }
 
 now_ms() { echo $((${EPOCHREALTIME/[.,]/} / 1000)); }
@@ -83,7 +85,7 @@ stop_fio() {
     # fio waits for its in-flight requests before it ends.
     kill -INT "$FIO" || die "fio has ended"
     wait "$FIO" || true
-    grep -q '"error" : 0,' /tmp/fio.json && ! grep -q verify: /tmp/fio.log || die "fio failed"
+    { grep -q '"error" : 0,' /tmp/fio.json && ! grep -q verify: /tmp/fio.log; } || die "fio failed"
     local pause
     pause=$(awk '/"lat_ns"/ { inside = 1 }
         inside && /"max"/ { if ($3 + 0 > max) max = $3 + 0; inside = 0 }

@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 start_manager --stall-timeout 5m
 nbdctl attach "$NBD_EXPORT"
 mount_ext4

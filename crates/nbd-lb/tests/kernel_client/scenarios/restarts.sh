@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 step "attach without a device manager"
 nbdctl attach "$NBD_EXPORT" --block-size 4096 2> /tmp/attach.log | grep "is $DEV"
 grep -q "no device manager runs" /tmp/attach.log

@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 export NBDCTL_TLS=/run/job/files/device
 refuses 1 "needs the device manager" nbdctl attach "$NBD_EXPORT"
 start_manager

@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Each state directory stands for one machine. Each machine knows only one load balancer.
 on_a() { export NBD_ATTACH_STATE_DIR=/run/a NBDCTL_NBD=$SERVER0; DEV=/dev/nbd0 NAME=nbd0; }
 on_b() { export NBD_ATTACH_STATE_DIR=/run/b NBDCTL_NBD=$SERVER1; DEV=/dev/nbd1 NAME=nbd1; }

@@ -27,7 +27,7 @@ NO_HOLE = 2
 class Client:
     """An NBD client that applies each mutation to the model of its volume too."""
 
-    def __init__(self, port, name, model):
+    def __init__(self, port: int, name: str, model: bytearray) -> None:
         self.name, self.model = name, model
         self.stream = socket.create_connection(("127.0.0.1", port)).makefile("rwb")
         self.stream.read(18)
@@ -36,16 +36,20 @@ class Client:
         self.stream.flush()
         assert struct.unpack(">QH", self.stream.read(10))[0] == len(model)
 
-    def send(self, kind, offset, length, payload=b"", flags=0):
+    def send(
+        self, kind: int, offset: int, length: int, payload: bytes = b"", flags: int = 0
+    ) -> None:
         self.stream.write(struct.pack(">IHHQQI", 0x25609513, flags, kind, 1, offset, length))
         self.stream.write(payload)
         self.stream.flush()
 
-    def request(self, *request, **options):
-        self.send(*request, **options)
+    def request(
+        self, kind: int, offset: int, length: int, payload: bytes = b"", flags: int = 0
+    ) -> None:
+        self.send(kind, offset, length, payload, flags)
         assert struct.unpack(">IIQ", self.stream.read(16))[1] == 0
 
-    def write(self, offset, length, tag):
+    def write(self, offset: int, length: int, tag: str) -> None:
         # Each 512 bytes differ from all others, and still compress well.
         starts = range(offset, offset + length, 512)
         pieces = (f"{self.name} {tag} {at}".encode().ljust(512, tag[:1].encode()) for at in starts)
@@ -53,15 +57,15 @@ class Client:
         self.request(WRITE, offset, length, data)
         self.model[offset : offset + length] = data
 
-    def clear(self, kind, offset, length, flags=0):
+    def clear(self, kind: int, offset: int, length: int, flags: int = 0) -> None:
         self.request(kind, offset, length, flags=flags)
         self.model[offset : offset + length] = bytes(length)
 
-    def close(self):
+    def close(self) -> None:
         self.send(DISCONNECT, 0, 0)
         self.stream.read()
 
-    def check(self):
+    def check(self) -> None:
         self.request(READ, 0, len(self.model))
         assert self.stream.read(len(self.model)) == self.model
 
@@ -69,9 +73,10 @@ class Client:
 class Cluster:
     """Three replicas, a load balancer and a control API."""
 
-    def __init__(self, program, directory):
+    def __init__(self, program: pathlib.Path, directory: pathlib.Path) -> None:
         self.program, self.directory = program, directory
-        self.processes, self.models = {}, {}
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.models: dict[str, bytearray] = {}
         listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(12)]
         ports = [listener.getsockname()[1] for listener in listeners]
         for listener in listeners:
@@ -81,20 +86,20 @@ class Cluster:
         text = 'name = "golden"\n'
         for index, node in enumerate(NODES):
             text += f'[[nodes]]\nname = "{node}"\n'
-            for key, port in zip(["nbd", "grpc", "http"], ports[3 * index :]):
+            for key, port in zip(["nbd", "grpc", "http"], ports[3 * index :], strict=False):
                 text += f'{key} = "127.0.0.1:{port}"\n'
         (directory / "cluster.toml").write_text(f"{text}[[shards]]\nreplicas = {NODES}\n")
 
-    def spawn(self, name, service, *options):
+    def spawn(self, name: str, service: str, *options: str) -> None:
         command = [service, "--cluster=cluster.toml", *options]
         self.processes[name] = subprocess.Popen(
             command, executable=self.program, cwd=self.directory, stderr=subprocess.DEVNULL
         )
 
-    def spawn_replica(self, node):
+    def spawn_replica(self, node: str) -> None:
         self.spawn(node, "nbd-replica", f"--node={node}", f"--data-dir={node}", *LOG_OPTIONS)
 
-    def start(self):
+    def start(self) -> None:
         for node in NODES:
             self.spawn_replica(node)
         address = "127.0.0.1:{}".format
@@ -104,38 +109,39 @@ class Cluster:
         for port in [*self.http.values(), self.balancer_http, self.api]:
             wait_for(port, "/readyz")
 
-    def nbdctl(self, *arguments):
-        command = [self.program, f"--server=http://127.0.0.1:{self.api}", "-o", "json", *arguments]
+    def nbdctl(self, *arguments: str) -> bytes:
+        server = f"--server=http://127.0.0.1:{self.api}"
+        command = [str(self.program), server, "-o", "json", *arguments]
         return subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout
 
-    def create(self, name, size, *options):
+    def create(self, name: str, size: int, *options: str) -> Client:
         self.nbdctl("volume", "create", name, f"--size={size}", *options)
         self.models[name] = bytearray(size)
         return self.attach(name)
 
-    def attach(self, name):
+    def attach(self, name: str) -> Client:
         return Client(self.nbd, name, self.models[name])
 
-    def delete(self, name):
+    def delete(self, name: str) -> None:
         self.nbdctl("volume", "rm", "--yes", "--force", name)
         del self.models[name]
 
-    def kill(self):
+    def kill(self) -> None:
         for process in self.processes.values():
             process.kill()
             process.wait()
 
 
-def wait_for(port, path):
+def wait_for(port: int, path: str) -> bytes:
     for _ in range(600):
         try:
-            return urllib.request.urlopen(f"http://127.0.0.1:{port}{path}").read()
+            return bytes(urllib.request.urlopen(f"http://127.0.0.1:{port}{path}").read())
         except OSError:
             time.sleep(0.1)
     sys.exit(f"{path} at port {port} does not succeed")
 
 
-def fill(cluster):
+def fill(cluster: Cluster) -> list[Client]:
     """Returns the clients that stay attached."""
     plain = cluster.create("plain", 1024 * KIB)
     plain.write(0, 200 * KIB, "first")
@@ -177,10 +183,10 @@ def fill(cluster):
     return [plain, labelled]
 
 
-def main():
+def main() -> None:
     archive = pathlib.Path(__file__).resolve().with_name("files.tar.gz")
-    with tempfile.TemporaryDirectory() as directory:
-        directory = pathlib.Path(directory)
+    with tempfile.TemporaryDirectory() as temporary:
+        directory = pathlib.Path(temporary)
         cluster = Cluster(pathlib.Path(sys.argv[1]).resolve(), directory)
         try:
             cluster.start()
@@ -195,7 +201,7 @@ def main():
         for name, model in cluster.models.items():
             (directory / "expected" / name).write_bytes(model)
         options = ["--sparse", "--hole-detection=raw", "--sort=name", "--owner=0", "--group=0"]
-        tar = ["tar", *options, "-I", "gzip -9", "-cf", archive, "nbd-1-1", "expected"]
+        tar = ["tar", *options, "-I", "gzip -9", "-cf", str(archive), "nbd-1-1", "expected"]
         subprocess.run(tar, cwd=directory, check=True)
 
 
