@@ -130,7 +130,6 @@ fn holds_unless_planted<T: PartialEq + std::fmt::Debug>(fault: Fault, check: fn(
     plant(None);
 }
 
-// R1
 #[test]
 fn starttls_discards_what_was_negotiated_before() {
     let negotiate = || {
@@ -145,7 +144,6 @@ fn starttls_discards_what_was_negotiated_before() {
     holds_unless_planted(Fault::PlaintextStateKept, negotiate, (ReplyStyle::Simple, None));
 }
 
-// R1
 #[test]
 fn plain_bytes_behind_starttls_end_the_handshake_unanswered() {
     let inject = || {
@@ -158,7 +156,6 @@ fn plain_bytes_behind_starttls_end_the_handshake_unanswered() {
     holds_unless_planted(Fault::PlaintextStateKept, inject, refused);
 }
 
-// R2
 #[test]
 fn a_server_that_requires_tls_answers_no_plain_option() {
     let answered = || {

@@ -1,7 +1,7 @@
 //! Who may call what on a node port.
 //!
-//! **R3.** The certificate decides who a peer is. The server checks [`RULES`] before it dispatches
-//! a call, and services compare the names in messages with the [`Credentials`].
+//! The certificate decides who a peer is. The server checks [`RULES`] before it dispatches a call,
+//! and services compare the names in messages with the [`Credentials`].
 //!
 //! A plain connection has no certificate and may do everything. The policy `require` ends that.
 

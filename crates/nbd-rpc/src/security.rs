@@ -110,7 +110,7 @@ impl Shared {
         }
     }
 
-    /// **R2.** With `require`, neither side of a connection falls back to plain.
+    /// With `require`, neither side of a connection falls back to plain.
     fn forbids_plain(&self) -> bool {
         self.mode() == Mode::Require && !is_planted(Fault::FallbackUnderRequire)
     }

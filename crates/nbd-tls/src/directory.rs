@@ -229,7 +229,7 @@ impl Tls {
         problems
     }
 
-    /// **R5.** A process that loads a revocation closes the connections of this certificate.
+    /// A process that loads a revocation closes the connections of this certificate.
     fn close_streams(&self, is_revoked: impl Fn(&Certificate) -> bool) {
         let open: Vec<_> = self.0.streams.lock().iter().filter_map(Weak::upgrade).collect();
         for stream in open.iter().filter(|stream| stream.peer().is_some_and(&is_revoked)) {

@@ -1,7 +1,7 @@
 //! Decides which files of a TLS directory take effect.
 //!
-//! **R4.** An unusable or expired file replaces no valid one. Operators copy directories file by
-//! file, so every mixture of old, new, missing and cut-off files must be harmless:
+//! An unusable or expired file replaces no valid one. Operators copy directories file by file, so
+//! every mixture of old, new, missing and cut-off files must be harmless:
 //!
 //! | file | takes effect |
 //! | --- | --- |

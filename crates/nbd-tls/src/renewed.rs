@@ -9,7 +9,7 @@ impl Tls {
     /// Checks that `pem` can replace the certificate of this process.
     ///
     /// # Errors
-    /// No trusted CA vouches for the certificate now, or it has another role or name (**R6**).
+    /// No trusted CA vouches for the certificate now, or it has another role or name.
     pub fn check_renewed(&self, pem: &str) -> Result<Certificate, Reason> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes());
         let der = der.map_err(|_| Reason::BadCertificate)?;

@@ -42,7 +42,7 @@ pub(super) async fn renew(
         let detail = "this control API renews no certificates: start it with --ca DIR";
         return Err(ErrorResponse::conflict(detail));
     };
-    // R6: the verified certificate alone says whose certificate is renewed.
+    // The verified certificate alone says whose certificate is renewed.
     let signed = workers::run_blocking(move || ca.sign_renewal(&caller.serial, &request)).await;
     signed.map(|certificate| Json(RenewedCertificate { certificate })).map_err(explain)
 }

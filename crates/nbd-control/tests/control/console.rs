@@ -99,7 +99,7 @@ fn pages_need_a_login() {
     wait_for("the end of the login", || get("/console").status == 303);
 }
 
-// Goal: R12. Only a POST of an administrator from the console's own pages changes anything.
+// Goal: only a POST of an administrator from the console's own pages changes anything.
 #[test]
 fn gets_readers_and_other_sites_change_nothing() {
     let (fixture, _directory) = with_tokens();

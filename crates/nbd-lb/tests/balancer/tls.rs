@@ -86,7 +86,7 @@ fn assert_closed(client: &mut NbdClient) {
     }
 }
 
-// R2
+// Goal: `require` never falls back to a plain connection.
 #[test]
 fn the_policy_applies_to_new_clients_and_keeps_attached_ones() {
     let fixture = Fixture::start(Mode::Off, &[]);
@@ -141,7 +141,7 @@ fn each_refusal_has_a_log_line_with_its_reason() {
     assert!(!fixture.balancer.log().contains("PRIVATE KEY"));
 }
 
-// R1: plain bytes either arrive with STARTTLS, or in place of the TLS handshake.
+// Plain bytes either arrive with STARTTLS, or in place of the TLS handshake.
 #[test]
 fn plain_bytes_behind_starttls_end_the_connection() {
     let fixture = Fixture::start(Mode::Allow, &[]);
@@ -165,7 +165,7 @@ fn plain_bytes_behind_starttls_end_the_connection() {
     assert!(!fixture.balancer.log().contains("injected"));
 }
 
-// R4 and R5
+// Goal: bad files are harmless, and a revocation disconnects.
 #[test]
 fn changing_files_disturb_only_a_revoked_client() {
     let fixture = Fixture::start(Mode::Require, &[]);

@@ -9,7 +9,7 @@
 //!          2                                        RemoveRedirect
 //! ```
 //!
-//! **M14.** A name has one volume, and an acknowledged volume has its name. Three facts ensure it:
+//! A name has one volume, and an acknowledged volume has its name. Three facts ensure it:
 //!
 //! 1. The log of the home shard gives a name to one volume or one redirect.
 //! 2. A clone becomes visible only after its redirect is stored.

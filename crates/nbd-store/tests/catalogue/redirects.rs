@@ -1,4 +1,4 @@
-//! Redirects and pending clones: their commands, their storage, and the rule M14.
+//! Redirects and pending clones: their commands, their storage, and one volume for each name.
 
 #[path = "redirects/cluster.rs"]
 mod cluster;

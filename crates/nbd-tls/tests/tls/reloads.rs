@@ -1,4 +1,4 @@
-//! Files that change while connections are open: rules R4 and R5.
+//! Files that change while connections are open. Only a revocation may end a connection.
 
 use std::fs;
 use std::io::{Read as _, Seek as _};
@@ -48,7 +48,6 @@ async fn connection_survives_bad_files() -> bool {
     works(&mut open).await
 }
 
-// R4
 #[tokio::test]
 async fn a_bad_file_changes_nothing() {
     assert!(connection_survives_bad_files().await);
@@ -56,7 +55,6 @@ async fn a_bad_file_changes_nothing() {
     assert!(!connection_survives_bad_files().await, "the test misses the planted fault");
 }
 
-// R4
 #[test]
 fn an_invalid_certificate_replaces_only_an_invalid_one_and_is_logged_once() {
     let mut log = Arc::new(tempfile::tempfile().unwrap());
@@ -89,7 +87,6 @@ fn an_invalid_certificate_replaces_only_an_invalid_one_and_is_logged_once() {
     assert_eq!((server.reload(), server.defect()), (Vec::new(), None));
 }
 
-// R4
 #[test]
 fn every_mixture_of_two_directories_leaves_a_valid_certificate() {
     let (old, new) = (Ca::new(), Ca::new());
@@ -149,7 +146,6 @@ async fn connection_survives_revocation() -> bool {
     works(&mut revoked).await
 }
 
-// R5
 #[tokio::test]
 async fn a_revocation_closes_only_the_connections_of_its_certificate() {
     assert!(!connection_survives_revocation().await);
@@ -157,7 +153,6 @@ async fn a_revocation_closes_only_the_connections_of_its_certificate() {
     assert!(connection_survives_revocation().await, "the test misses the planted fault");
 }
 
-// R5
 #[tokio::test]
 async fn following_finds_changes_and_wakes_a_waiting_stream() {
     let ca = Ca::new();
@@ -190,7 +185,6 @@ fn files_with_a_bom_with_crlf_or_with_a_second_key_work() {
     assert_eq!(state(&ca.process(BALANCER)), before);
 }
 
-// R9
 #[test]
 fn errors_name_the_file_and_never_quote_a_key() {
     let ca = Ca::new();

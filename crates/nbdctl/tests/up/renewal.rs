@@ -110,7 +110,7 @@ fn processes_renew_their_certificates_and_show_no_secret() {
         run(TOKEN, &["volume", "create", "vol1", "--key=k"]).output().unwrap().status.success()
     });
 
-    // R9, with three mistakes: a wrong token, and a key in a request and in the policy.
+    // No mistake may print a secret: a wrong token, and a key in a request and in the policy.
     let key = text(&ca.directory(NODE), "server-key.pem");
     outputs.push(fails(&mut run(WRONG_TOKEN, &["health"])).1);
     let (status, body) = ask(&control, &ca.directory(NODE), &key);

@@ -1,4 +1,4 @@
-//! **R3.** The certificate decides who a peer is.
+//! The certificate decides who a peer is.
 
 use nbd_model::checksum::crc32c;
 use nbd_planted::{Fault, plant};

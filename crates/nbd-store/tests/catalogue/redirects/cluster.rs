@@ -209,7 +209,7 @@ impl Cluster {
         protocol::settle(self, &clone, state, at_home).await.map(drop)
     }
 
-    /// Checks M14: a name has one volume, and an acknowledged volume has its name.
+    /// Checks that a name has one volume, and an acknowledged volume has its name.
     pub(super) fn check_name(&self) -> Result<(), String> {
         let listed = (0..3).flat_map(|shard| self.reader(ShardId(shard)).volumes());
         let listed: Vec<_> = listed.filter(|it| &*it.name == NAME).map(|it| it.id).collect();

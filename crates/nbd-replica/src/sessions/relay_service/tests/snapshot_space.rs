@@ -97,7 +97,7 @@ fn is_written(event: &SessionEvent) -> bool {
     }
 }
 
-// Goal: the log gets no write for which a checkpoint has no slot (M1).
+// Goal: the log gets no write for which a checkpoint has no slot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_overwrite_is_counted_again_if_a_snapshot_overtakes_it() {
     for fault in [None, Some(Fault::CountOutlivesSnapshot)] {
