@@ -175,27 +175,31 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_blocked_worker_is_woken_by_a_notification() {
-        let (wakeup, woken) = (Arc::new(Wakeup::default()), Arc::new(Wakeup::default()));
-        let (ours, done_signal) = (Arc::clone(&wakeup), Arc::clone(&woken));
-        let began = Instant::now();
-        let worker = Worker::spawn("worker".into(), async move {
-            ours.wait(Duration::from_secs(60)).await;
-            done_signal.notify();
-        });
-        wakeup.notify();
-        assert!(worker.unwrap().join().await);
-        // The notification is already pending, so this returns immediately.
-        woken.wait(Duration::from_secs(60)).await;
-        assert!(began.elapsed() < Duration::from_secs(30));
-    }
-
-    #[tokio::test]
     async fn a_wait_without_a_notification_times_out() {
         let worker = Worker::spawn("worker".into(), async {
             Wakeup::default().wait(Duration::from_millis(5)).await;
             pause(Duration::from_micros(10)).await;
         });
         assert!(worker.unwrap().join().await);
+    }
+
+    mod timed {
+        use super::*;
+
+        #[tokio::test]
+        async fn a_blocked_worker_is_woken_by_a_notification() {
+            let (wakeup, woken) = (Arc::new(Wakeup::default()), Arc::new(Wakeup::default()));
+            let (ours, done_signal) = (Arc::clone(&wakeup), Arc::clone(&woken));
+            let began = Instant::now();
+            let worker = Worker::spawn("worker".into(), async move {
+                ours.wait(Duration::from_secs(60)).await;
+                done_signal.notify();
+            });
+            wakeup.notify();
+            assert!(worker.unwrap().join().await);
+            // The notification is already pending, so this returns immediately.
+            woken.wait(Duration::from_secs(60)).await;
+            assert!(began.elapsed() < Duration::from_secs(30));
+        }
     }
 }

@@ -1,5 +1,5 @@
 //! Checks the exact effects of each rule. Groups have one voter unless a test states otherwise.
-//! Tests with several replicas are in `tests/cluster/`.
+//! Tests with several replicas are in `tests/it/`.
 
 use super::*;
 use crate::effect::{Append, CommittedEntry, OutMessage, Role};

@@ -94,27 +94,6 @@ async fn a_span_tree_is_exported_intact() {
 }
 
 #[tokio::test]
-async fn an_exporter_that_cannot_be_reached_neither_blocks_nor_grows() {
-    let (listener, endpoint) = listen().await;
-    drop(listener);
-    let recorder = PrometheusBuilder::new().build_recorder();
-    let tracer = metrics::with_local_recorder(&recorder, || tracer(&endpoint));
-    let started = Instant::now();
-    for _ in 0..4 * QUEUE_SPANS_MAX {
-        drop(tracer.root("write", Kind::Server).unwrap());
-    }
-    // Far below the time that a single attempt to connect may take.
-    assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
-    // The exporter's task has not run yet: it shares the thread with this test.
-    let dropped = format!("trace_spans_dropped_total {}\n", 3 * QUEUE_SPANS_MAX);
-    let page = recorder.handle().render();
-    assert!(page.contains(&dropped), "the queue has its limit: {page}");
-    let stopping = Instant::now();
-    tracer.shutdown_within(Duration::from_millis(500)).await;
-    assert!(stopping.elapsed() < Duration::from_secs(2), "the deadline holds");
-}
-
-#[tokio::test]
 async fn export_resumes_when_the_collector_returns() {
     let (listener, endpoint) = listen().await;
     let address = listener.local_addr().unwrap();
@@ -206,4 +185,29 @@ async fn exporter_metrics_are_registered_and_described() {
         assert!(lines.iter().all(|line| page.contains(line)), "{page}");
     }
     drop(tracer);
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_exporter_that_cannot_be_reached_neither_blocks_nor_grows() {
+        let (listener, endpoint) = listen().await;
+        drop(listener);
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let tracer = metrics::with_local_recorder(&recorder, || tracer(&endpoint));
+        let started = Instant::now();
+        for _ in 0..4 * QUEUE_SPANS_MAX {
+            drop(tracer.root("write", Kind::Server).unwrap());
+        }
+        // Far below the time that a single attempt to connect may take.
+        assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
+        // The exporter's task has not run yet: it shares the thread with this test.
+        let dropped = format!("trace_spans_dropped_total {}\n", 3 * QUEUE_SPANS_MAX);
+        let page = recorder.handle().render();
+        assert!(page.contains(&dropped), "the queue has its limit: {page}");
+        let stopping = Instant::now();
+        tracer.shutdown_within(Duration::from_millis(500)).await;
+        assert!(stopping.elapsed() < Duration::from_secs(2), "the deadline holds");
+    }
 }

@@ -1,0 +1,5 @@
+//! Tests of the rendered pages.
+
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
+
+mod pages;

@@ -1,0 +1,296 @@
+//! Renders pages from values in the JSON format of the control API.
+
+use nbd_console::pages::*;
+use nbd_console::{Action, FormPage, FormValues, Frame, PAGE_ROWS, assets, link};
+use serde_json::{Value, from_value, json};
+
+/// Text that would end an attribute and start an element if it were not escaped.
+const MARKUP: &str = "\"'><img src=x>&</textarea>";
+
+fn frame(may_change: bool) -> Frame {
+    let (cluster, now) = ("demo".to_owned(), "2026-01-31T12:00:00Z".parse().unwrap());
+    Frame { cluster, may_read: true, may_change, now, ..Frame::default() }
+}
+
+fn list(items: Value) -> Value {
+    json!({"items": items, "next": "abc"})
+}
+
+fn volume(text: &str) -> Value {
+    json!({"name": text, "id": "0000000000000001", "shard": 0, "size": 10_u64 << 30,
+        "description": text, "labels": {"team": text}, "created": "2026-01-30T08:15:00Z",
+        "snapshots": {"count": 1, "allocated": 1 << 29}, "snapshot_schedule": text,
+        "allocated": 1 << 30, "sessions": 1, "attached": 1, "leader": text})
+}
+
+fn snapshot(text: &str) -> nbd_api::Snapshot {
+    let value = json!({"id": "0000000000000002", "name": text, "volume": text, "export": text,
+        "shard": 0, "size": 1 << 30, "labels": {}, "automatic": false, "sessions": 1,
+        "clone_count": 1, "clones": [text]});
+    from_value(value).unwrap()
+}
+
+fn session(text: &str) -> Value {
+    let counts = json!({"reads": 1, "read_bytes": 1, "writes": 1, "write_bytes": 1, "read_us": 1,
+        "write_us": 1});
+    let time = "2026-01-31T11:00:00Z";
+    json!({"id": "abc", "volume": text, "shard": 0, "epoch": 1, "attachment": {"client": text,
+        "via": text, "leader": text, "since": time, "attached": time, "counts": counts,
+        "pending": 0}})
+}
+
+fn node(text: &str) -> Value {
+    json!({"node": text, "state": "up", "cordoned": false, "version": text, "disk": 1000,
+        "writable": 250, "grpc": text, "shards": []})
+}
+
+fn shard(number: usize, text: &str) -> Value {
+    let member = json!({"replica": 1, "node": text, "role": "leader", "alive": true, "lag": 0});
+    json!({"shard": number, "health": "ok", "leader": text, "term": 1, "committed": 1,
+        "volumes": 10, "provisioned": 0, "allocated": 0, "sessions": 0, "members": [member]})
+}
+
+fn operation(text: &str) -> Value {
+    json!({"id": text, "kind": "replace", "state": "running", "message": text, "node": text,
+        "progress": {"done": 1 << 30, "total": 4_u64 << 30, "unit": "bytes", "seconds_left": 200},
+        "cancellable": true})
+}
+
+/// The start page of a cluster whose shards have this health.
+fn start(shards: Value, warnings: Value) -> StartPage {
+    let health = json!({"status": "ok", "shards": shards, "warnings": warnings});
+    let mut health: nbd_api::ClusterHealth = from_value(health).unwrap();
+    health.status = health.shards.iter().map(|shard| shard.status).max().unwrap();
+    let cluster = json!({"name": "demo", "version": "1", "health": health.status, "shards": 1,
+        "nodes": 3, "nodes_up": 1, "volumes": 10_000, "provisioned": 0, "allocated": 0,
+        "sessions": 0});
+    StartPage {
+        frame: frame(true),
+        cluster: from_value(cluster).unwrap(),
+        health,
+        shards: vec![from_value(shard(0, "n1")).unwrap()],
+        nodes: vec![from_value(node("n1")).unwrap()],
+        operations: Vec::new(),
+        activity: None,
+    }
+}
+
+/// Each page that shows the cluster, with `text` in all places for free text.
+fn pages(frame: &Frame, text: &str) -> Vec<String> {
+    let health = json!([{"shard": 0, "status": "degraded", "reason": text, "advice": text}]);
+    let warnings = json!([{"kind": "disk_slow", "message": text, "advice": text}]);
+    let shards: Vec<nbd_api::Shard> = vec![from_value(shard(0, text)).unwrap()];
+    let sessions = || from_value(list(json!([session(text)]))).unwrap();
+    let [prefix, label, sort, cursor] = [text; 4].map(str::to_owned);
+    let frame = || frame.clone();
+    let pages: [&dyn ToString; 7] = [
+        &StartPage {
+            frame: frame(),
+            shards: shards.clone(),
+            nodes: vec![from_value(node(text)).unwrap()],
+            operations: vec![from_value(operation(text)).unwrap()],
+            ..start(health.clone(), warnings)
+        },
+        &VolumesPage {
+            frame: frame(),
+            query: VolumeQuery { prefix, label, sort, cursor },
+            volumes: Ok(from_value(list(json!([volume(text)]))).unwrap()),
+        },
+        &VolumePage {
+            frame: frame(),
+            details: from_value(volume(text)).unwrap(),
+            sessions: sessions(),
+            snapshots: vec![snapshot(text)],
+            shows_all_snapshots: false,
+            activity: None,
+        },
+        &ClientsPage {
+            frame: frame(),
+            volume: text.to_owned(),
+            cursor: text.to_owned(),
+            sessions: sessions(),
+        },
+        &ShardsPage {
+            frame: frame(),
+            page: 0,
+            has_more: false,
+            health: from_value(health).unwrap(),
+            shards,
+        },
+        &NodesPage { frame: frame(), nodes: from_value(list(json!([node(text)]))).unwrap() },
+        &OperationsPage {
+            frame: frame(),
+            operations: from_value(list(json!([operation(text)]))).unwrap(),
+        },
+    ];
+    pages.map(ToString::to_string).into()
+}
+
+/// The form at `path`, with `text` for all parameters and values.
+fn form(path: &str, text: &str) -> FormPage {
+    FormPage {
+        frame: frame(true),
+        action: Action::parse(path, |_| Some(text)).unwrap(),
+        values: FormValues::parse(|_| Some(text)),
+        volume: from_value(volume(text)).unwrap(),
+        snapshot: Some(snapshot(text)),
+        default_size: 1 << 30,
+        nodes: vec![text.to_owned()],
+        cautions: vec![text.to_owned()],
+        problem: None,
+    }
+}
+
+/// The text of the element with this id, which must have no children.
+fn text_of(page: &impl ToString, id: &str) -> String {
+    let html = page.to_string();
+    let (_, rest) = html.split_once(&format!("id=\"{id}\">")).unwrap();
+    rest.split('<').next().unwrap().replace("&#39;", "'")
+}
+
+#[test]
+fn text_of_users_stays_text() {
+    let [user, server, grafana] = [MARKUP; 3].map(|text| Some(text.to_owned()));
+    let frame = Frame { cluster: MARKUP.to_owned(), user, server, grafana, ..frame(true) };
+    let problem = json!({"type": "/problems/invalid", "title": MARKUP, "status": 422,
+        "detail": MARKUP, "errors": [{"field": "/size", "detail": MARKUP}]});
+    let problem: nbd_api::Problem = from_value(problem).unwrap();
+    let mut all = pages(&frame, MARKUP);
+    for path in Action::PATHS {
+        let problem = Some(problem.clone());
+        all.push(FormPage { frame: frame.clone(), problem, ..form(path, MARKUP) }.to_string());
+    }
+    all.push(ProblemPage { frame: frame.clone(), problem, may_retry: true }.to_string());
+    all.push(LoginPage { frame, next: MARKUP.to_owned(), is_refused: true }.to_string());
+    for html in all {
+        assert!(html.contains("&#60;img src=x&#62;"), "{html}");
+        assert!(!html.contains("<img") && !html.contains("\"'"), "{html}");
+        // The content security policy would block these.
+        assert!(!html.contains("style=") && html.matches("<script").count() == 1, "{html}");
+    }
+}
+
+#[test]
+fn readers_see_no_actions() {
+    let offered = |may_change| {
+        let html = pages(&frame(may_change), "x").concat();
+        Action::PATHS.into_iter().filter(|path| html.contains(path)).count()
+    };
+    // A node is either drained or uncordoned.
+    assert_eq!((offered(true), offered(false)), (Action::PATHS.len() - 1, 0));
+}
+
+#[test]
+fn the_first_sentence_names_the_worst_problem_and_its_cause() {
+    let ok = json!({"shard": 0, "status": "ok"});
+    let shard = |number: u32, status: &str, down: &[&str]| {
+        let reason = "n2 lags";
+        json!({"shard": number, "status": status, "reason": reason, "down_nodes": down})
+    };
+    for (shards, sentence) in [
+        (json!([ok]), "All is well."),
+        (json!([ok, shard(1, "degraded", &[])]), "Shard 1 is degraded but serves I/O: n2 lags."),
+        (
+            json!([shard(0, "degraded", &["n1"]), shard(1, "degraded", &["n1"])]),
+            "Shards 0 and 1 are degraded but serve I/O: n1 does not answer.",
+        ),
+        (
+            json!([shard(0, "degraded", &["n1"]), shard(1, "down", &["n4", "n5"])]),
+            "Shard 1 has no majority, so its volumes wait: n4 and n5 do not answer.",
+        ),
+        (
+            json!([shard(0, "down", &[])]),
+            "Shard 0 has no leader that answers, so its volumes wait.",
+        ),
+    ] {
+        assert_eq!(text_of(&start(shards, json!([])), "sentence"), sentence);
+    }
+    let mut dark = start(json!([shard(0, "down", &["n1"])]), json!([]));
+    dark.cluster.nodes_up = 0;
+    assert_eq!(text_of(&dark, "sentence"), "No node answers, so all volumes may be waiting.");
+}
+
+#[test]
+fn remedies_are_the_advice_and_the_warnings_of_the_api() {
+    let shard = |number: u32| json!({"shard": number, "status": "ok", "advice": "run `a b`"});
+    let warning = json!({"kind": "disk_slow", "message": "a disk is slow", "advice": "check it"});
+    let page = start(json!([shard(0), shard(1)]), json!([warning]));
+    assert_eq!(text_of(&page, "sentence"), "All shards are healthy, but a disk is slow.");
+    let html = page.to_string();
+    assert!(html.contains("<li>Shards 0, 1: run <code>a b</code>.</li>"), "{html}");
+    assert!(html.contains("<li>A disk is slow: check it.</li>"), "{html}");
+    assert!(html.contains("verdict warn"), "{html}");
+}
+
+#[test]
+fn each_form_shows_its_command() {
+    assert_eq!(
+        Action::PATHS.map(|path| text_of(&form(path, "a b"), "command")),
+        [
+            "nbdctl volume create 'a b' --size 'a b' --description 'a b' --label 'a b'",
+            "nbdctl volume grow 'a b' 'a b'",
+            "nbdctl volume rm 'a b'",
+            "nbdctl snapshot create 'a b' 'a b' --label 'a b'",
+            "nbdctl snapshot rm 'a b@a b'",
+            "nbdctl session end 'a b' --shard 'a b'",
+            "nbdctl shard replace 'a b' 'a b' 'a b'",
+            "nbdctl node drain 'a b'",
+            "nbdctl node uncordon 'a b'",
+            "nbdctl operation cancel 'a b'",
+        ]
+    );
+    let empty = FormPage { values: FormValues::default(), ..form(Action::PATHS[0], "x") };
+    assert_eq!(text_of(&empty, "command"), "nbdctl volume create NAME");
+}
+
+#[test]
+fn each_action_leads_to_a_notice() {
+    for path in Action::PATHS {
+        let FormPage { action, values, .. } = form(path, "x");
+        assert!(link::is_within(&action.link(), path));
+        let result = action.result_link(&values);
+        assert!(Action::notice(result.split_once("done=").unwrap().1).is_some(), "{result}");
+    }
+}
+
+#[test]
+fn a_volume_shows_its_newest_snapshots_or_all() {
+    let page = |shows_all_snapshots| VolumePage {
+        frame: frame(true),
+        details: from_value(volume("v")).unwrap(),
+        sessions: from_value(list(json!([]))).unwrap(),
+        snapshots: (0..11).map(|number| snapshot(&format!("s{number:02}"))).collect(),
+        shows_all_snapshots,
+        activity: None,
+    };
+    let (newest, all) = (page(false).to_string(), page(true).to_string());
+    assert!(newest.find("s10").unwrap() < newest.find("s01").unwrap() && !newest.contains("s00"));
+    assert!(newest.contains("snapshots=all") && newest.contains("GiB with snapshots"), "{newest}");
+    assert!(all.contains("s00") && !all.contains("snapshots=all"), "{all}");
+}
+
+#[test]
+fn links_carry_any_name() {
+    assert_eq!(link::volume("../a b&é#"), "/console/volumes/show?name=../a%20b%26%C3%A9%23");
+    assert!(!link::is_within("/consoles", link::START));
+}
+
+#[test]
+fn a_page_with_all_its_files_has_at_most_80_kb() {
+    let files: usize = assets::ALL.iter().map(|asset| asset.text.len()).sum();
+    let health = |number| {
+        json!({"shard": number, "status": "degraded", "advice": format!("start node-{number}"),
+            "down_nodes": [format!("node-{number}")]})
+    };
+    let crowded = StartPage {
+        shards: from_value((0..1000).map(|number| shard(number, "node-1")).collect()).unwrap(),
+        operations: vec![from_value(operation("replace-100-2-4")).unwrap(); 1000],
+        ..start((0..1000).map(health).collect(), json!([]))
+    };
+    let volumes = vec![volume("k8s/pvc-0b6f2a4e-7c1d-4f0a-9a55-3d2e8c7b1f90"); PAGE_ROWS];
+    let volumes = Ok(from_value(list(volumes.into())).unwrap());
+    let full = VolumesPage { frame: frame(true), query: VolumeQuery::default(), volumes };
+    for html in [crowded.to_string(), full.to_string()] {
+        assert!(files + html.len() <= 80_000, "{files} + {} bytes", html.len());
+    }
+}

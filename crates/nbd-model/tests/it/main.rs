@@ -1,0 +1,3 @@
+//! Tests of the shared types through their public interface.
+
+mod placement;

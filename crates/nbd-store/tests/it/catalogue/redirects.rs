@@ -1,0 +1,229 @@
+//! Redirects and pending clones: their commands, their storage, and one volume for each name.
+
+mod cluster;
+
+use bytes::Bytes;
+use nbd_log::io::MemoryDisk;
+use nbd_log::log::HardState;
+use nbd_model::command::{encode_clone_volume, encode_redirect_step};
+use nbd_model::{
+    FormatLevel, Labels, NameHolder, NewClone, Outcome, Redirect, RedirectStep, Rejection, ShardId,
+    VolumeId, encode_create_volume, encode_set_format_level,
+};
+use nbd_planted::{Fault, plant};
+use nbd_store::{ListQuery, ShardReader, StoreOptions, VolumeOrder};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use self::cluster::{Cluster, Process};
+use super::{propose, rejected};
+use crate::common::{Node, SHARD, options};
+
+const NAME: &str = "clone";
+const HOME: ShardId = ShardId(0);
+const OTHER: ShardId = ShardId(1);
+
+/// Opens a store at the latest format level, with a volume named `source`.
+fn open_shard(disk: &MemoryDisk, shard: ShardId) -> Node {
+    let mut node =
+        Node::open_with(disk, StoreOptions { shards: vec![shard], ..options() }).unwrap();
+    while node.reader.format_level() < FormatLevel::SNAPSHOTS {
+        let raise = encode_set_format_level(node.reader.format_level().next(), &[]);
+        assert_eq!(propose(&mut node, raise), Outcome::Done);
+    }
+    propose(&mut node, encode_create_volume("source", 4096, "").unwrap());
+    node
+}
+
+/// The command that clones the volume `source` as [`NAME`].
+fn clone_command(reader: &ShardReader, key: u128, needs_redirect: bool) -> Bytes {
+    let (source, labels) = (reader.volume_by_name("source").unwrap().id, &Labels::new());
+    let key = Some(key);
+    let new = NewClone {
+        source,
+        source_name: "source",
+        name: NAME,
+        description: "",
+        labels,
+        key,
+        now_ms: 0,
+        needs_redirect,
+    };
+    encode_clone_volume(&new).unwrap()
+}
+
+fn step(step: RedirectStep, name: &str, volume: VolumeId) -> Bytes {
+    encode_redirect_step(step, &Redirect { name: name.into(), volume }).unwrap()
+}
+
+#[test]
+fn a_redirect_holds_its_name_until_its_own_removal() {
+    let mut node = open_shard(&MemoryDisk::new(1), HOME);
+    let (first, second) = (VolumeId::new(OTHER, 7), VolumeId::new(OTHER, 8));
+    let source = node.reader.volume_by_name("source").unwrap().id;
+    let held = Outcome::NameHolder(NameHolder::Redirect(first));
+    let plain = encode_create_volume(NAME, 4096, "").unwrap();
+    for (command, expected) in [
+        (step(RedirectStep::Set, "source", first), Outcome::NameHolder(NameHolder::Volume(source))),
+        (step(RedirectStep::Set, NAME, source), rejected(Rejection::BadCommand)),
+        (step(RedirectStep::Confirm, NAME, first), rejected(Rejection::BadCommand)),
+        (step(RedirectStep::Set, NAME, first), held.clone()),
+        (step(RedirectStep::Set, NAME, first), held.clone()),
+        (step(RedirectStep::Set, NAME, second), held.clone()),
+        (step(RedirectStep::Remove, NAME, second), held),
+        (plain.clone(), rejected(Rejection::Redirected)),
+        (clone_command(&node.reader, 1, false), rejected(Rejection::Redirected)),
+        (step(RedirectStep::Remove, NAME, first), Outcome::NameHolder(NameHolder::Nobody)),
+    ] {
+        assert_eq!(propose(&mut node, command), expected);
+    }
+    assert!(matches!(propose(&mut node, plain), Outcome::VolumeCreated(_)));
+}
+
+#[test]
+fn a_shard_below_level_4_stores_no_redirect() {
+    let mut node = Node::open(&MemoryDisk::new(1)).unwrap();
+    let set = step(RedirectStep::Set, NAME, VolumeId::new(OTHER, 7));
+    assert_eq!(propose(&mut node, set), rejected(Rejection::LevelTooLow));
+}
+
+#[test]
+fn redirects_survive_checkpoints_and_travel_in_a_resync() {
+    let clone = VolumeId::new(OTHER, 7);
+    let names = |node: &Node, after, limit| -> Vec<_> {
+        node.reader.redirects_after(after, limit).iter().map(|it| it.name.to_string()).collect()
+    };
+    let disks = [MemoryDisk::new(1), MemoryDisk::new(2)];
+    let [mut source, mut target] = [0, 1].map(|at| open_shard(&disks[at], SHARD));
+    propose(&mut target, step(RedirectStep::Set, "stale", clone));
+    target.checkpoint().unwrap();
+    for name in ["a", "b", "c", "d"] {
+        propose(&mut source, step(RedirectStep::Set, name, clone));
+    }
+    source.checkpoint().unwrap();
+    propose(&mut source, step(RedirectStep::Remove, "b", clone));
+    source.checkpoint().unwrap();
+    let snapshot = source.reader.snapshot().unwrap();
+    target.checkpointer.install(SHARD, &snapshot, HardState::default()).unwrap();
+    drop((source, target));
+    for disk in &disks {
+        let node = open_shard(disk, SHARD);
+        assert_eq!(names(&node, "", 10), ["a", "c", "d"]);
+        assert_eq!(names(&node, "a", 1), ["c"]);
+        assert_eq!(node.reader.redirect("d"), Some(clone));
+    }
+}
+
+#[test]
+fn a_pending_clone_is_hidden_and_the_first_decision_about_it_stays() {
+    let cluster = Cluster::new();
+    let create = |key| match cluster.apply(OTHER, clone_command(&cluster.reader(OTHER), key, true))
+    {
+        Outcome::VolumeCreated(clone) => clone.id,
+        other => panic!("{other:?}"),
+    };
+    let decide = |steps: [RedirectStep; 2], id, holder| {
+        for decision in steps {
+            assert_eq!(cluster.apply(OTHER, step(decision, NAME, id)), Outcome::NameHolder(holder));
+        }
+    };
+    let times_shown = || {
+        let reader = cluster.reader(OTHER);
+        let list = |order| reader.list(&ListQuery { order, limit: 9, ..ListQuery::default() }).0;
+        let found = reader.volume_by_name(NAME).into_iter().collect();
+        let all = [found, reader.volumes(), list(VolumeOrder::Name), list(VolumeOrder::Size)];
+        all.concat().iter().filter(|volume| &*volume.name == NAME).count()
+    };
+    let first = create(1);
+    decide([RedirectStep::Discard, RedirectStep::Confirm], first, NameHolder::Nobody);
+    assert_eq!(cluster.reader(OTHER).snapshot_count(), 0, "the clone's own snapshot is gone");
+    let second = create(1);
+    cluster.restart(OTHER, true);
+    decide([RedirectStep::Confirm, RedirectStep::Discard], first, NameHolder::Pending(second));
+    assert_eq!(times_shown(), 0);
+    decide([RedirectStep::Confirm, RedirectStep::Discard], second, NameHolder::Volume(second));
+    cluster.restart(OTHER, true);
+    assert_eq!(times_shown(), 4);
+}
+
+/// Stops a creator, and then a deleter, after each number of steps.
+fn stop_at_each_step() -> Result<(), String> {
+    let cluster = Cluster::new();
+    let mut keys = 1..;
+    let mut creator = || Process::new(cluster.create_clone(OTHER, keys.next().unwrap()));
+    let deleter = || Process::new(cluster.delete());
+    let stop_after = |steps, mut process: Process<'_>| {
+        let is_unfinished = (0..steps).all(|_| process.step());
+        cluster.check_name()?;
+        cluster.check_clean_up().map(|()| is_unfinished)
+    };
+    for steps in 1.. {
+        let is_creator_unfinished = stop_after(steps, creator())?;
+        creator().finish();
+        assert!(cluster.find().is_some(), "the name is usable after {steps} steps");
+        let is_deleter_unfinished = stop_after(steps, deleter())?;
+        deleter().finish();
+        assert_eq!(cluster.holders(), [NameHolder::Nobody; 3]);
+        if !is_creator_unfinished && !is_deleter_unfinished {
+            assert_eq!(steps, 7, "each has three calls");
+            break;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_creator_or_deleter_may_stop_after_any_step() {
+    stop_at_each_step().unwrap();
+}
+
+#[test]
+fn the_planted_fault_redirect_first_is_found() {
+    assert_eq!(Fault::OF_REDIRECTS, [("redirect-first", Fault::RedirectFirst)]);
+    plant(Some(Fault::RedirectFirst));
+    let failure = stop_at_each_step().unwrap_err();
+    assert!(failure.contains("the name leads to None"), "{failure}");
+}
+
+#[test]
+fn a_leader_restores_a_redirect_that_a_recovery_has_lost() {
+    let cluster = Cluster::new();
+    Process::new(cluster.create_clone(OTHER, 1)).finish();
+    let clone = cluster.find().unwrap();
+    cluster.apply(HOME, step(RedirectStep::Remove, NAME, clone));
+    cluster.check_clean_up().unwrap();
+    assert_eq!(cluster.find(), Some(clone));
+}
+
+// Goal: creators with few keys, deleters and impatient leaders compete for one name. Calls fail
+// or arrive late, processes stop, and stores restart.
+#[test]
+fn no_race_gives_a_name_two_volumes() {
+    let (cluster, mut rng) = (Cluster::new(), StdRng::seed_from_u64(7));
+    for round in 0..20 {
+        cluster.set_loss(0.05);
+        let mut processes = Vec::new();
+        for _ in 0..1000 {
+            let other = ShardId(rng.random_range(1..3));
+            let at = rng.random_range(0..processes.len().max(1));
+            match rng.random_range(0..100) {
+                0..5 => processes
+                    .push(Process::new(cluster.create_clone(other, rng.random_range(1..3)))),
+                5 => processes.push(Process::new(cluster.create_volume())),
+                6..10 => processes.push(Process::new(cluster.delete())),
+                10..13 => processes.push(Process::new(cluster.clean_up(other, rng.random()))),
+                13 => processes.push(Process::new(cluster.clean_up(HOME, true))),
+                14 => _ = cluster.deliver_late(),
+                _ if processes.is_empty() => {}
+                15 => drop(processes.swap_remove(at)),
+                _ if !processes[at].step() => drop(processes.swap_remove(at)),
+                _ => {}
+            }
+            cluster.check_name().unwrap();
+        }
+        cluster.restart(ShardId(round % 3), rng.random());
+        cluster.set_loss(0.0);
+        cluster.check_clean_up().unwrap();
+    }
+    assert!(cluster.acknowledged() > 100, "only {} creations", cluster.acknowledged());
+}

@@ -1,0 +1,5 @@
+//! The tests of the long tier.
+
+#[cfg(feature = "planted-faults")]
+mod planted;
+mod seeds;

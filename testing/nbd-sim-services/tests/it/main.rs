@@ -1,0 +1,4 @@
+//! Tests that run the simulation.
+
+mod long;
+mod seeds;

@@ -1,0 +1,4 @@
+//! The tests of the long tier.
+
+#[cfg(feature = "planted-faults")]
+mod planted;
