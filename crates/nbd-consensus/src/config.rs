@@ -73,9 +73,6 @@ pub struct GroupConfig {
     /// Bytes of applied entries cached for lagging followers. Unapplied entries always stay in
     /// memory. A group with a single member caches no applied entries. Default: 16 MiB.
     pub cache_bytes_max: usize,
-    /// The planted fault to enable, for tests only. Default: none.
-    #[cfg(feature = "planted-faults")]
-    pub fault: Option<crate::fault::Fault>,
 }
 
 impl GroupConfig {
@@ -97,8 +94,6 @@ impl GroupConfig {
             verify_payload: |_| Ok(()),
             uncommitted_bytes_max: UNCOMMITTED_BYTES_MAX,
             cache_bytes_max: CACHE_BYTES_MAX,
-            #[cfg(feature = "planted-faults")]
-            fault: None,
         }
     }
 

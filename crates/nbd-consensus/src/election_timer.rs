@@ -1,7 +1,8 @@
 //! Decides, by counting ticks, when a follower may vote and when it campaigns early.
 
+use nbd_planted::{Fault, is_planted};
+
 use crate::config::GroupConfig;
-use crate::fault::Fault;
 
 /// Ticks between the early campaigns of consecutive ranks, so that one replica can win before the
 /// next one starts. Also the retry interval of rank 0.
@@ -44,7 +45,7 @@ struct EarlyCampaign {
 
 impl ElectionTimer {
     pub(crate) fn new(config: &GroupConfig) -> Self {
-        let must_wait = config.restarted && !config.has_fault(Fault::NoWaitAfterRestart);
+        let must_wait = config.restarted && !is_planted(Fault::NoWaitAfterRestart);
         Self {
             election_ticks: config.election_ticks,
             // The first tick may come at once.

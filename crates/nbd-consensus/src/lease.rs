@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use nbd_model::ReplicaId;
+use nbd_planted::{Fault, is_planted};
 
 use crate::config::GroupConfig;
-use crate::fault::Fault;
 use crate::input::Timestamp;
 use crate::reads::RoundId;
 
@@ -35,7 +35,7 @@ pub(crate) struct Lease {
 
 impl Lease {
     pub(crate) fn new(config: &GroupConfig) -> Self {
-        let length = if config.has_fault(Fault::LeaseOverlong) {
+        let length = if is_planted(Fault::LeaseOverlong) {
             config.tick.saturating_mul(config.election_ticks)
         } else {
             config.tick.saturating_mul(config.election_ticks - 1) / 10 * 9

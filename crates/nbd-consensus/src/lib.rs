@@ -58,7 +58,6 @@
 //! - `message_flags`: extra information on Raft messages, mostly about leases.
 //! - `membership`: the encoding and history of membership changes.
 //! - `guard`, `codec`: validation and encoding of peer messages.
-//! - `fault`: planted faults, with which tests break the rules above.
 //! - [`error`], [`limits`]: error types and limits.
 
 #![warn(missing_docs)]
@@ -72,7 +71,6 @@ pub mod limits;
 
 mod codec;
 mod election_timer;
-mod fault;
 mod guard;
 mod lease;
 mod log_cache;
@@ -91,8 +89,6 @@ pub use effect::{
     RaftStatus, RaftSummary, RejectReason, Role, SnapshotOffer,
 };
 pub use error::{GroupError, MessageError};
-#[cfg(feature = "planted-faults")]
-pub use fault::Fault;
 pub use group::Group;
 pub use input::{Entry, EntryKind, Input, Proposal, ReadyNumber, Ticket, Timestamp};
 pub use membership::decode_change;

@@ -1,6 +1,7 @@
-//! Planted faults: bugs of earlier versions that a simulation enables to prove that it finds them.
+//! Planted faults: deliberate bugs that a test enables to prove that its checks find them.
 //!
-//! Production code calls [`is_planted`] at the location of each former bug:
+//! A fault breaks a safety rule, or brings back a bug of an earlier version. Production code calls
+//! [`is_planted`] at the location of each fault:
 //!
 //! ```
 //! use nbd_planted::{Fault, is_planted};
@@ -12,7 +13,8 @@
 //! Without the cargo feature `planted-faults`, [`is_planted`] always returns `false`, and the
 //! compiler removes the faulty code. `cargo xtask deps` checks that a normal build lacks the
 //! feature. With the feature, the enabled fault is thread-local, because each simulation runs on
-//! its own thread.
+//! its own thread. A test must call [`plant`] on the thread that runs the faulty code. The fault
+//! then affects all nodes on that thread.
 //!
 //! The feature `trial-level` is the other hook that only tests get; see [`HAS_TRIAL_LEVEL`].
 
@@ -27,7 +29,7 @@ macro_rules! faults {
         $(#[$list_doc:meta])*
         $list:ident { $($(#[$doc:meta])* $fault:ident = $name:literal,)* }
     )*) => {
-        /// A bug of an earlier version that a simulation can enable.
+        /// A deliberate bug that a test can enable.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Fault {$($(
             $(#[$doc])*
@@ -43,6 +45,72 @@ macro_rules! faults {
 }
 
 faults! {
+    /// The broken safety rules of consensus, with their names. `nbd-sim` finds them.
+    OF_CONSENSUS {
+        /// Votes and vote requests are sent before the vote is durable.
+        VoteBeforePersist = "vote-before-persist",
+        /// The replica votes immediately after a restart.
+        NoWaitAfterRestart = "no-wait-after-restart",
+        /// A broken connection to the leader is treated as proof that the leader died.
+        VoteInsideLease = "vote-inside-lease",
+        /// A lease is counted from the arrival of the answers, and lasts a whole election timeout.
+        LeaseOverlong = "lease-overlong",
+        /// Entries are acknowledged before they are durable.
+        AppendAckBeforePersist = "ack-before-persist",
+        /// A follower stores entries without verifying their payloads.
+        PayloadUnverified = "payload-unverified",
+    }
+
+    /// The broken safety rules of the store, with their names. `nbd-sim` finds them.
+    OF_STORE {
+        /// The state machine accepts mutations of an older epoch.
+        EpochAtAdmissionOnly = "epoch-at-admission-only",
+        /// The state machine applies a repeated sequence number again.
+        NoResultWindow = "no-result-window",
+        /// A retired slot is reused before its transaction is durable.
+        SlotReusedEarly = "slot-reused-early",
+        /// Log segments are freed before their data is durable in the data file.
+        LogFreedBeforeSync = "log-freed-before-sync",
+        /// A partly overwritten block is flushed in place.
+        PartialBlockInPlace = "partial-block-in-place",
+        /// Resync data is accepted although the local checkpoint is newer than the source's.
+        OvertakenTransferTaken = "overtaken-transfer-taken",
+        /// The chunks of a deleted volume stay in the data file.
+        DeletedChunksKept = "deleted-chunks-kept",
+        /// Bytes that shrinking removed reappear when the volume grows.
+        ShrunkBytesKept = "shrunk-bytes-kept",
+    }
+
+    /// The broken safety rules of client sessions, with their names. `nbd-sim` finds them.
+    ///
+    /// Two obvious candidates are missing:
+    ///
+    /// - Resending pending mutations in another order is harmless. They are concurrent, so NBD
+    ///   allows any order.
+    /// - Resuming with the same epoch fences nothing, but each sequence number still takes effect
+    ///   once. It is still a bug: a delayed open could revive a closed session and its in-flight
+    ///   requests. That case is too hard to trigger, so `ReplayWithoutResume` stands in for it.
+    OF_SESSIONS {
+        /// A session forwards replies from abandoned attachments.
+        ForwardStaleReply = "stale-reply-forwarded",
+        /// Each attachment opens a new session and resends all pending requests as new. Earlier
+        /// copies are neither fenced nor detected as duplicates.
+        ReplayWithoutResume = "replay-without-resume",
+        /// A session resends and renumbers pending mutations in reverse order. An unapplied one may
+        /// get an applied one's number and be skipped, while the applied one runs twice.
+        ReplayReordered = "replay-reordered",
+        /// A partial read restarts from its beginning, but the reply counts as the remainder.
+        PartialReadRestarted = "partial-read-restarted",
+    }
+
+    /// The faults in the servers and disks that `nbd-sim` models itself, with their names.
+    OF_MODELS {
+        /// The lease is not checked again after the data was read.
+        LeaseNotCheckedAfterRead = "lease-not-checked-after-read",
+        /// Entries count as persisted before their payloads have left the disk's own cache.
+        PersistedWithoutPayload = "persisted-without-payload",
+    }
+
     /// The faults that `nbd-sim` finds, with their names.
     OF_STATE_MACHINES {
         /// Recovery truncates the log at a transient bit flip instead of reading the bytes again.

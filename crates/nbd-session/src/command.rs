@@ -3,8 +3,9 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use nbd_model::Epoch;
 use nbd_model::command::COMMAND_HEADER_BYTES;
+use nbd_model::{Epoch, SessionId};
+use nbd_planted::{Fault, is_planted};
 
 /// Where the epoch lies in a command's header: four bytes, little-endian.
 const EPOCH_AT: Range<usize> = 24..28;
@@ -19,9 +20,11 @@ pub fn with_epoch(command: Bytes, epoch: Epoch) -> Bytes {
     patched(command, EPOCH_AT, &epoch.0.to_le_bytes())
 }
 
-/// Replaces the session and sequence number of `command`. Only planted faults use this.
-#[cfg(feature = "planted-faults")]
-pub(crate) fn with_identity(command: Bytes, session: nbd_model::SessionId, seq: u64) -> Bytes {
+/// Replaces the session and sequence number of `command`, if a planted fault changes them.
+pub(crate) fn with_planted_identity(command: Bytes, session: SessionId, seq: u64) -> Bytes {
+    if !is_planted(Fault::ReplayWithoutResume) && !is_planted(Fault::ReplayReordered) {
+        return command;
+    }
     let command = patched(command, 8..24, &session.0.to_le_bytes());
     patched(command, 32..40, &seq.to_le_bytes())
 }

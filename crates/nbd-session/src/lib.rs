@@ -19,16 +19,13 @@
 //!
 //! - [`session`]: [`ClientSession`], the state machine.
 //! - [`command`]: [`with_epoch`], which patches a command for resending.
-//! - [`fault`]: planted faults.
 
 #![warn(missing_docs)]
 
 pub mod command;
-pub mod fault;
 pub mod session;
 
 pub use command::with_epoch;
-pub use fault::Fault;
 pub use session::{
     AttachmentState, ClientSession, MutationResult, PieceResult, Query, QueryId, Resend,
 };

@@ -6,9 +6,9 @@ use std::collections::btree_map::Entry;
 use bytes::Bytes;
 use nbd_model::limits::{SESSION_WINDOW, VOLUME_SIZE_MULTIPLE};
 use nbd_model::{Epoch, Outcome, Rejection, SessionId};
+use nbd_planted::{Fault, is_planted};
 
-use crate::command::with_epoch;
-use crate::fault::{Fault, Faults};
+use crate::command::{with_epoch, with_planted_identity};
 
 /// The unit of consistency: a sector is read atomically.
 const SECTOR_BYTES: u64 = VOLUME_SIZE_MULTIPLE;
@@ -179,7 +179,6 @@ pub struct ClientSession<T> {
     mutations: BTreeMap<u64, PendingMutation<T>>,
     next_query: u64,
     queries: BTreeMap<QueryId, PendingQuery<T>>,
-    faults: Faults,
 }
 
 impl<T> ClientSession<T> {
@@ -194,7 +193,6 @@ impl<T> ClientSession<T> {
             mutations: BTreeMap::new(),
             next_query: 1,
             queries: BTreeMap::new(),
-            faults: Faults(None),
         }
     }
 
@@ -207,13 +205,6 @@ impl<T> ClientSession<T> {
         session.epoch = epoch;
         session.next_seq = next_seq;
         session
-    }
-
-    /// Enables a planted fault, for tests only.
-    #[must_use]
-    pub const fn with_fault(mut self, fault: Option<Fault>) -> Self {
-        self.faults = Faults(fault);
-        self
     }
 
     /// The session's id in the log.
@@ -247,7 +238,7 @@ impl<T> ClientSession<T> {
     /// If the session is gone, or was resumed 2^32 times.
     pub fn begin_attach(&mut self) -> Epoch {
         assert!(self.attachment != AttachmentState::Gone, "an ended session cannot attach");
-        if self.faults.skips_resume() && self.epoch != Epoch(0) {
+        if is_planted(Fault::ReplayWithoutResume) && self.epoch != Epoch(0) {
             (self.id, self.epoch) = (SessionId(self.id.0.wrapping_add(1)), Epoch(0));
         }
         self.epoch = Epoch(self.epoch.0.checked_add(1).expect("epochs last for decades"));
@@ -262,20 +253,20 @@ impl<T> ClientSession<T> {
             return None;
         }
         self.attachment = AttachmentState::Attached(epoch);
-        if self.faults.reorders_replay() {
+        if is_planted(Fault::ReplayReordered) {
             let seqs: Vec<u64> = self.mutations.keys().copied().collect();
             let pending = std::mem::take(&mut self.mutations).into_values();
             self.mutations = seqs.into_iter().zip(pending.rev()).collect();
         }
-        let (id, faults) = (self.id, self.faults);
+        let id = self.id;
         let mutations = self.mutations.iter_mut().map(|(seq, mutation)| {
             let command = with_epoch(std::mem::take(&mut mutation.command), epoch);
-            mutation.command = faults.stamped(command, id, *seq);
+            mutation.command = with_planted_identity(command, id, *seq);
             (*seq, mutation.command.clone())
         });
         let mutations = mutations.collect();
         let queries = self.queries.iter().map(|(id, pending)| {
-            let done = if faults.restarts_reads() { 0 } else { pending.done };
+            let done = if is_planted(Fault::PartialReadRestarted) { 0 } else { pending.done };
             (*id, pending.query.rest(done))
         });
         let queries = queries.collect();
@@ -349,7 +340,7 @@ impl<T> ClientSession<T> {
         }
         let (command, now) = match self.attachment {
             AttachmentState::Attached(epoch) => {
-                let command = self.faults.stamped(with_epoch(command, epoch), self.id, seq);
+                let command = with_planted_identity(with_epoch(command, epoch), self.id, seq);
                 (command.clone(), Some(command))
             }
             _ => (command, None),
@@ -462,7 +453,7 @@ impl<T> ClientSession<T> {
     }
 
     fn is_current(&self, epoch: Epoch) -> bool {
-        let stale = epoch < self.epoch && self.faults.forwards_stale_replies();
+        let stale = epoch < self.epoch && is_planted(Fault::ForwardStaleReply);
         stale || self.attachment == AttachmentState::Attached(epoch)
     }
 }

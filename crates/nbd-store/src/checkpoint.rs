@@ -67,6 +67,7 @@ use nbd_log::io::Disk;
 use nbd_log::log::{HardStates, LogReader, SegmentPool};
 use nbd_model::limits::BLOCK_BYTES;
 use nbd_model::{FormatLevel, LogIndex, ShardId, VolumeId};
+use nbd_planted::{Fault, is_planted};
 use redb::WriteTransaction;
 
 use self::allocate::PlacementResult;
@@ -86,7 +87,6 @@ use crate::chunk::meta::{ChunkKey, ChunkMeta, Slot};
 use crate::chunk::record::ShardRecord;
 use crate::chunk::slots::SlotMap;
 use crate::dirty::DirtyLog;
-use crate::fault::Faults;
 use crate::limits::{CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_BYTES_MIN};
 use crate::members::Members;
 use crate::overlay::LayerStack;
@@ -188,7 +188,6 @@ pub struct Checkpointer {
     cannot_punch: bool,
     /// The highest format level that this program supports.
     level_max: FormatLevel,
-    faults: Faults,
     failed: bool,
 }
 
@@ -209,7 +208,6 @@ pub(crate) struct CheckpointerParts {
     pub(crate) space: Arc<SpaceGauge>,
     pub(crate) log_bytes: u64,
     pub(crate) level_max: FormatLevel,
-    pub(crate) faults: Faults,
 }
 
 /// The frozen state of each shard that takes part in a checkpoint.
@@ -267,7 +265,7 @@ impl Checkpointer {
             shards,
             records,
             members,
-            mut slots,
+            slots,
             log,
             segments,
             gate,
@@ -282,8 +280,6 @@ impl Checkpointer {
         let gauge = CheckpointGauge { dirty, space, log_bytes };
         let (batch, counts) = (Batch::default(), CountChanges::new());
         let (receiving, failed) = (BTreeMap::new(), false);
-        let faults = parts.faults;
-        slots.reuse_early(faults.reuses_slots_early());
         Self {
             disk,
             base,
@@ -306,7 +302,6 @@ impl Checkpointer {
             unreported_bytes: 0,
             cannot_punch: false,
             level_max: parts.level_max,
-            faults,
             failed,
         }
     }
@@ -542,7 +537,7 @@ impl Checkpointer {
             if lacks_slots && !lacks_rows && !self.has_reclaimable() {
                 return Err(CheckpointError::NoSpace);
             }
-            if self.faults.frees_log_early() {
+            if is_planted(Fault::LogFreedBeforeSync) {
                 let applied = freeze.shards.iter().map(|(s, f)| (s.id, f.metadata.applied));
                 applied.clone().for_each(|(shard, index)| self.segments.retain(shard, index));
                 self.segments.free_through(&applied.collect(), &self.segments.hard_states());

@@ -41,7 +41,6 @@ pub mod checkpoint;
 mod chunk;
 mod damaged;
 mod dirty;
-mod fault;
 pub mod forced;
 mod given_up;
 #[cfg(test)]
@@ -69,7 +68,6 @@ pub use checkpoint::{
 pub use chunk::database::MetadataError;
 pub use chunk::meta::ChunkKey;
 pub use damaged::{Damage, DamagedStore, DiscardLogError, ShardRollback, discard_log};
-pub use fault::StoreFault;
 pub use given_up::RejoinMarkers;
 pub use identity::{Identity, IdentityError};
 pub use node::{NodeStore, OpenError, StoreOptions, stored_shards};

@@ -43,7 +43,6 @@ use crate::chunk::database::{self, Database, MetadataError};
 use crate::chunk::record::ShardRecord;
 use crate::chunk::slots::SlotMap;
 use crate::dirty::DirtyLog;
-use crate::fault::{Faults, StoreFault};
 use crate::given_up::RejoinMarkers;
 use crate::identity::{Identity, IdentityError, LOCK_FILE};
 use crate::overlay::Overlay;
@@ -84,8 +83,6 @@ pub struct StoreOptions {
     pub level_max: FormatLevel,
     /// Decodes a membership entry during replay. Returns `None` if the entry changes nothing.
     pub decode_change: fn(&[u8]) -> Option<MembershipChange>,
-    /// A planted fault. Always `None` without the feature `planted-faults`.
-    pub fault: Option<StoreFault>,
     /// The seed for the directory id and the nonces of log segments. Take it from the operating
     /// system.
     pub rng_seed: [u8; 32],
@@ -112,7 +109,6 @@ impl StoreOptions {
             space_reserve_bytes: 0,
             level_max,
             decode_change,
-            fault: None,
             rng_seed: [0; 32],
         }
     }
@@ -307,7 +303,6 @@ impl NodeStore {
                 frozen: None,
                 pin: Pin::new(&gate),
                 level_max: options.level_max,
-                faults: Faults(options.fault),
             };
             let shard = Arc::new(Shard {
                 id,
@@ -343,7 +338,6 @@ impl NodeStore {
             space: Arc::clone(&space),
             log_bytes: options.checkpoint_log_bytes,
             level_max: options.level_max,
-            faults: Faults(options.fault),
         });
         Ok(Self {
             log,

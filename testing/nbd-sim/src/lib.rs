@@ -6,7 +6,6 @@ pub mod history;
 pub mod ledger;
 pub mod linear;
 pub mod network;
-pub mod plant;
 pub mod profile;
 pub mod random;
 pub mod run;

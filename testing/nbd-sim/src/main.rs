@@ -8,8 +8,8 @@ use std::time::Instant;
 use clap::Parser;
 #[cfg(feature = "planted-faults")]
 use clap::builder::PossibleValuesParser;
+use nbd_planted::Fault;
 use nbd_sim::failure::Failure;
-use nbd_sim::plant::Plant;
 use nbd_sim::profile::Profile;
 use nbd_sim::run;
 use nbd_sim::seeds;
@@ -43,7 +43,10 @@ struct Arguments {
     no_shrink: bool,
     /// Enable this deliberate bug.
     #[cfg(feature = "planted-faults")]
-    #[arg(long, value_parser = PossibleValuesParser::new(Plant::all().map(|(name, _)| name)))]
+    #[arg(
+        long,
+        value_parser = PossibleValuesParser::new(run::planted_faults().map(|(name, _)| name))
+    )]
     plant: Option<String>,
     /// Number of threads. Each thread runs one seed at a time.
     #[arg(long, default_value_t = 2)]
@@ -59,15 +62,15 @@ impl Arguments {
     }
 
     #[cfg(feature = "planted-faults")]
-    fn plant(&self) -> Plant {
-        let named = |name: &str| Plant::all().find(|(of, _)| *of == name);
+    fn plant(&self) -> Option<Fault> {
+        let named = |name: &str| run::planted_faults().find(|(of, _)| *of == name);
         let found = self.plant.as_deref().and_then(named);
-        found.map_or(Plant::Nothing, |(_, plant)| plant)
+        found.map(|(_, plant)| plant)
     }
 
     #[cfg(not(feature = "planted-faults"))]
-    const fn plant(&self) -> Plant {
-        Plant::Nothing
+    const fn plant(&self) -> Option<Fault> {
+        None
     }
 
     fn replay(&self, seed: u64) -> String {

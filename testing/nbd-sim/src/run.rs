@@ -2,8 +2,9 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use nbd_planted::Fault;
+
 use crate::failure::{Failure, FailureKind};
-use crate::plant::Plant;
 use crate::profile::Profile;
 use crate::time::SimTime;
 use crate::world::{EventCounts, World};
@@ -26,7 +27,7 @@ pub struct RunReport {
 
 /// Runs the simulation of one seed. A panic is reported as a failure.
 #[must_use]
-pub fn run(seed: u64, profile: Profile, plant: Plant, with_text: bool) -> RunReport {
+pub fn run(seed: u64, profile: Profile, plant: Option<Fault>, with_text: bool) -> RunReport {
     let mut world = World::new(seed, profile, plant, with_text);
     let failure = match catch_unwind(AssertUnwindSafe(|| world.run())) {
         Ok(failure) => failure,
@@ -46,4 +47,20 @@ pub fn run(seed: u64, profile: Profile, plant: Plant, with_text: bool) -> RunRep
         counts: world.counts().clone(),
         lines: world.trace().lines().to_vec(),
     }
+}
+
+/// The planted faults that a run can find, with their names.
+#[cfg(feature = "planted-faults")]
+pub fn planted_faults() -> impl Iterator<Item = (&'static str, Fault)> {
+    let lists = [
+        Fault::OF_CONSENSUS,
+        Fault::OF_STORE,
+        Fault::OF_SESSIONS,
+        Fault::OF_MODELS,
+        Fault::OF_STATE_MACHINES,
+        Fault::OF_SNAPSHOTS,
+        Fault::OF_DIRECT_WRITES,
+        Fault::OF_PACING,
+    ];
+    lists.into_iter().flatten().copied()
 }

@@ -1,7 +1,8 @@
 //! Reduces a failing profile to a smaller one that still fails.
 
+use nbd_planted::Fault;
+
 use crate::failure::Failure;
-use crate::plant::Plant;
 use crate::profile::Profile;
 use crate::run;
 
@@ -19,7 +20,7 @@ pub struct Shrunk {
 /// Removes kinds of faults, snapshots and requests, while the run still fails. A smaller profile
 /// gives a different run, so the cause is usually, but not always, the same.
 #[must_use]
-pub fn shrink(seed: u64, profile: Profile, failure: Failure, plant: Plant) -> Shrunk {
+pub fn shrink(seed: u64, profile: Profile, failure: Failure, plant: Option<Fault>) -> Shrunk {
     let mut best = Shrunk { profile, failure };
     let mut tries = 0;
     loop {

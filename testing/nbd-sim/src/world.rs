@@ -51,6 +51,7 @@ use nbd_consensus::{OutMessage, Role, Timestamp};
 use nbd_model::{
     Epoch, LogIndex, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, VolumeId,
 };
+use nbd_planted::Fault;
 use nbd_session::{Query, QueryId};
 use nbd_shard::{Actions, LogTail, ReplicaEvent, ReplicaReply};
 use nbd_store::{ChunkKey, SpaceReservation};
@@ -67,7 +68,6 @@ use crate::failure::{Failure, FailureKind};
 use crate::history::{History, OperationId};
 use crate::ledger::Ledger;
 use crate::network::{ConnectionId, Host, Network, Packet, Side};
-use crate::plant::Plant;
 use crate::profile::Profile;
 use crate::random::{Draw, Purpose, Streams};
 use crate::schedule::Schedule;
@@ -170,7 +170,6 @@ pub type EventCounts = BTreeMap<&'static str, u64>;
 #[derive(Debug)]
 pub struct World {
     profile: Profile,
-    plant: Plant,
     schedule: Schedule<ScheduledEvent>,
     network: Network<Message>,
     nodes: Vec<Node>,
@@ -207,13 +206,12 @@ pub struct World {
 impl World {
     /// Creates a world whose nodes start with empty disks.
     #[must_use]
-    pub fn new(seed: u64, profile: Profile, plant: Plant, with_text: bool) -> Self {
-        nbd_planted::plant(plant.earlier());
+    pub fn new(seed: u64, profile: Profile, plant: Option<Fault>, with_text: bool) -> Self {
+        nbd_planted::plant(plant);
         let streams = Streams::new(seed);
         let hosts = profile.nodes + profile.balancers;
         let network = Network::new(hosts, profile.network.clone(), streams.of(Purpose::Network));
         let mut world = Self {
-            plant,
             schedule: Schedule::default(),
             network,
             nodes: Vec::new(),
@@ -546,7 +544,7 @@ mod tests {
 
     fn world() -> World {
         let profile = Profile::named("calm", 1).expect("the profile exists");
-        World::new(1, profile, Plant::Nothing, false)
+        World::new(1, profile, None, false)
     }
 
     #[test]

@@ -1,13 +1,13 @@
 //! Tick handling: a leader's heartbeats and lease, and a follower's campaigns.
 
 use nbd_model::{LogIndex, ReplicaId};
+use nbd_planted::{Fault, is_planted};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Group;
 use crate::config::ReadMode;
 use crate::effect::{Effects, RejectReason};
-use crate::fault::Fault;
 use crate::input::Ticket;
 use crate::limits::{READS_WAITING_MAX, SNAPSHOT_OFFER_TICKS, STEP_DOWN_ELECTIONS};
 use crate::message_flags;
@@ -93,7 +93,7 @@ impl Group {
         else {
             return;
         };
-        let ignores_lease = self.config.has_fault(Fault::VoteInsideLease);
+        let ignores_lease = is_planted(Fault::VoteInsideLease);
         if !self.election_timer.leader_has_leases() || ignores_lease {
             if known.is_some() {
                 // Without a leader raft-rs grants votes again.
@@ -207,7 +207,7 @@ impl Group {
         else {
             return;
         };
-        if round.sent > self.now || self.config.has_fault(Fault::LeaseOverlong) {
+        if round.sent > self.now || is_planted(Fault::LeaseOverlong) {
             round.sent = self.now;
         }
         self.lease.record_ack(voter, round, members.majority() - 1);

@@ -29,7 +29,7 @@ impl Group {
             voter: raft.promotable(),
             last: raft.raft_log.last_index(),
             entry_bytes_max: self.config.entry_bytes_max,
-            verify_payload: if self.config.has_fault(crate::fault::Fault::PayloadUnverified) {
+            verify_payload: if is_planted(Fault::PayloadUnverified) {
                 |_| Ok(())
             } else {
                 self.config.verify_payload

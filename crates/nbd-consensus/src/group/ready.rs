@@ -1,13 +1,12 @@
 //! Converts each `Ready` of raft-rs into effects.
 
 use nbd_model::LogIndex;
-use nbd_planted::is_planted;
+use nbd_planted::{Fault, is_planted};
 use raft::eraftpb::{self, EntryType, MessageType};
 
 use super::Group;
 use crate::codec;
 use crate::effect::{Append, CommittedEntry, Effects, RejectReason};
-use crate::fault::Fault;
 use crate::message_flags;
 
 impl Group {
@@ -75,8 +74,8 @@ impl Group {
             if reports_commit.contains(&message.msg_type) {
                 message.commit = message.commit.min(self.raw.raft.raft_log.persisted);
             }
-            let early = self.fault_sends_early(message.msg_type)
-                || (may_bypass && bypass_disk(&mut message));
+            let early =
+                fault_sends_early(message.msg_type) || (may_bypass && bypass_disk(&mut message));
             let out = if early { &mut effects.send_now } else { &mut send_after_persist };
             encoder.encode(message, out);
         }
@@ -121,16 +120,16 @@ impl Group {
             effects.apply.push(CommittedEntry { entry, ticket, change, membership });
         }
     }
+}
 
-    /// Whether a planted fault sends this message before the state that it promises is durable.
-    fn fault_sends_early(&self, kind: MessageType) -> bool {
-        match kind {
-            MessageType::MsgRequestVote | MessageType::MsgRequestVoteResponse => {
-                self.config.has_fault(Fault::VoteBeforePersist)
-            }
-            MessageType::MsgAppendResponse => self.config.has_fault(Fault::AppendAckBeforePersist),
-            _ => false,
+/// Whether a planted fault sends this message before the state that it promises is durable.
+fn fault_sends_early(kind: MessageType) -> bool {
+    match kind {
+        MessageType::MsgRequestVote | MessageType::MsgRequestVoteResponse => {
+            is_planted(Fault::VoteBeforePersist)
         }
+        MessageType::MsgAppendResponse => is_planted(Fault::AppendAckBeforePersist),
+        _ => false,
     }
 }
 
@@ -138,7 +137,7 @@ impl Group {
 /// leader's reads and quorum checks need these responses, and must not depend on follower disks.
 fn bypass_disk(message: &mut eraftpb::Message) -> bool {
     if message.msg_type != MessageType::MsgHeartbeatResponse
-        || is_planted(nbd_planted::Fault::InstallWaitsForIdleLog)
+        || is_planted(Fault::InstallWaitsForIdleLog)
     {
         return false;
     }

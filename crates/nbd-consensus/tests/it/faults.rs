@@ -2,7 +2,8 @@
 
 use std::panic::catch_unwind;
 
-use nbd_consensus::{Fault, GroupConfig, ReadMode};
+use nbd_consensus::ReadMode;
+use nbd_planted::{Fault, plant};
 
 use crate::leases;
 use crate::random::{RunConfig, random_run};
@@ -11,6 +12,7 @@ use crate::random::{RunConfig, random_run};
 const SEEDS_MAX: u64 = 20;
 
 fn is_caught(fault: Fault) -> bool {
+    plant(Some(fault));
     let caught = |seed: &u64| {
         let kind = RunConfig {
             replicas: 3,
@@ -18,7 +20,7 @@ fn is_caught(fault: Fault) -> bool {
             read_mode: ReadMode::Lease,
             upgraded: false,
         };
-        catch_unwind(|| random_run(kind, *seed, move |config| config.fault = Some(fault))).is_err()
+        catch_unwind(|| random_run(kind, *seed)).is_err()
     };
     let seed = (0..SEEDS_MAX).find(caught);
     println!("{fault:?} is caught by seed {seed:?}");
@@ -37,18 +39,18 @@ fn acknowledgements_before_they_are_durable() {
 
 #[test]
 fn votes_right_after_a_restart() {
-    let fault = |config: &mut GroupConfig| config.fault = Some(Fault::NoWaitAfterRestart);
-    assert!(catch_unwind(|| leases::restart_inside_a_lease(fault)).is_err());
+    plant(Some(Fault::NoWaitAfterRestart));
+    assert!(catch_unwind(leases::restart_inside_a_lease).is_err());
 }
 
 #[test]
 fn votes_inside_a_lease() {
-    let fault = |config: &mut GroupConfig| config.fault = Some(Fault::VoteInsideLease);
-    assert!(catch_unwind(|| leases::connections_break(fault)).is_err());
+    plant(Some(Fault::VoteInsideLease));
+    assert!(catch_unwind(leases::connections_break).is_err());
 }
 
 #[test]
 fn leases_that_last_too_long() {
-    let fault = |config: &mut GroupConfig| config.fault = Some(Fault::LeaseOverlong);
-    assert!(catch_unwind(|| leases::answers_that_come_late(fault)).is_err());
+    plant(Some(Fault::LeaseOverlong));
+    assert!(catch_unwind(leases::answers_that_come_late).is_err());
 }

@@ -99,8 +99,8 @@ fn a_single_voter_has_a_permanent_lease() {
 }
 
 // Goal: a restarted replica does not vote while the leader's lease may still depend on it.
-pub(crate) fn restart_inside_a_lease(change: impl Fn(&mut GroupConfig) + 'static) {
-    let mut cluster = three(change);
+pub(crate) fn restart_inside_a_lease() {
+    let mut cluster = three(|_| ());
     // The third replica loses the leader and campaigns repeatedly. The second stays connected.
     cluster.cut.extend([(0, 2), (2, 0)]);
     cluster.step(2, Input::LeaderLost);
@@ -118,12 +118,12 @@ pub(crate) fn restart_inside_a_lease(change: impl Fn(&mut GroupConfig) + 'static
 
 #[test]
 fn a_restarted_replica_waits_before_it_votes() {
-    restart_inside_a_lease(|_| ());
+    restart_inside_a_lease();
 }
 
 // Goal: a lease counts from when the heartbeat was sent, however late its answers are.
-pub(crate) fn answers_that_come_late(change: impl Fn(&mut GroupConfig) + 'static) {
-    let mut cluster = three(change);
+pub(crate) fn answers_that_come_late() {
+    let mut cluster = three(|_| ());
     cluster.run(1);
     while cluster.pending_for(0) == 0 {
         cluster.advance(TICK);
@@ -147,7 +147,7 @@ pub(crate) fn answers_that_come_late(change: impl Fn(&mut GroupConfig) + 'static
 
 #[test]
 fn late_answers_lengthen_no_lease() {
-    answers_that_come_late(|_| ());
+    answers_that_come_late();
 }
 
 // Goal: a broken connection to the leader removes only the random election delay.
@@ -170,8 +170,8 @@ fn a_hint_makes_failover_quick() {
     with.check_end();
 }
 
-pub(crate) fn connections_break(change: impl Fn(&mut GroupConfig) + 'static) {
-    let mut cluster = three(change);
+pub(crate) fn connections_break() {
+    let mut cluster = three(|_| ());
     cluster.run(1);
     cluster.isolate(0);
     cluster.step(1, Input::LeaderLost);
@@ -185,7 +185,7 @@ pub(crate) fn connections_break(change: impl Fn(&mut GroupConfig) + 'static) {
 
 #[test]
 fn a_broken_connection_does_not_end_the_lease() {
-    connections_break(|_| ());
+    connections_break();
 }
 
 #[test]

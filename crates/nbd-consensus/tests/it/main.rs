@@ -1,6 +1,5 @@
 //! Tests of whole groups, which check Raft's guarantees at every step.
 
-#[cfg(feature = "planted-faults")]
 mod faults;
 mod harness;
 mod leases;

@@ -1,6 +1,6 @@
 //! Long random runs.
 
-use nbd_consensus::{GroupConfig, Input, ReadMode};
+use nbd_consensus::{Input, ReadMode};
 use nbd_model::{MembershipChange, ReplicaId};
 
 use crate::harness::Cluster;
@@ -133,16 +133,11 @@ fn random_event(cluster: &mut Cluster, kind: RunConfig) {
 // most one leader holds a lease, and each proposal has exactly one, correct outcome.
 // Method: inject seeded network faults, crashes, slow disks, late applies, clock drift, membership
 // changes and compaction. Check every effect, then heal the cluster and compare the replicas.
-pub(crate) fn random_run(
-    kind: RunConfig,
-    seed: u64,
-    change: impl Fn(&mut GroupConfig) + 'static,
-) -> RunStats {
+pub(crate) fn random_run(kind: RunConfig, seed: u64) -> RunStats {
     println!("{kind:?}, seed {seed}");
     let mut cluster = Cluster::new(kind.replicas, seed, move |config| {
         config.cache_bytes_max = 4000;
         config.read_mode = kind.read_mode;
-        change(config);
     });
     cluster.compacts_eagerly = kind.changes_members;
     if kind.upgraded {
@@ -174,13 +169,13 @@ fn sum(runs: &[RunStats], of: fn(&RunStats) -> usize) -> usize {
 #[test]
 fn three_fixed_members() {
     let three = kind(3, false, ReadMode::Lease);
-    let runs: Vec<_> = (0..40).map(|seed| random_run(three, seed, |_| ())).collect();
+    let runs: Vec<_> = (0..40).map(|seed| random_run(three, seed)).collect();
     // Check that the runs exercised enough behavior.
     assert!(sum(&runs, |run| run.committed) > 1000, "{runs:?}");
     assert!(sum(&runs, |run| run.elections) > 40, "{runs:?}");
     assert!(sum(&runs, |run| run.reads) > 100, "{runs:?}");
     assert!(sum(&runs, |run| run.leases) > 1000, "{runs:?}");
-    assert_eq!(random_run(three, 7, |_| ()), runs[7], "a seed gives the same run again");
+    assert_eq!(random_run(three, 7), runs[7], "a seed gives the same run again");
 }
 
 #[test]
@@ -188,7 +183,7 @@ fn changing_members() {
     let mut runs = Vec::new();
     for (seed, replicas) in (200..260).zip((1..=4).cycle()) {
         let mode = if seed % 3 == 0 { ReadMode::Quorum } else { ReadMode::Lease };
-        runs.push(random_run(kind(replicas, true, mode), seed, |_| ()));
+        runs.push(random_run(kind(replicas, true, mode), seed));
     }
     assert!(sum(&runs, |run| run.changed) > 1000, "{runs:?}");
     assert!(sum(&runs, |run| run.installed) > 200, "{runs:?}");
@@ -202,7 +197,7 @@ fn versions_and_read_modes_that_change() {
     for (seed, replicas) in (300..340).zip([3, 3, 5].into_iter().cycle()) {
         let mode = if seed % 2 == 0 { ReadMode::Quorum } else { ReadMode::Lease };
         let kind = RunConfig { upgraded: true, ..kind(replicas, seed % 4 < 2, mode) };
-        runs.push(random_run(kind, seed, |_| ()));
+        runs.push(random_run(kind, seed));
     }
     assert!(sum(&runs, |run| run.leases) > 1000, "{runs:?}");
     assert!(sum(&runs, |run| run.elections) > 100, "{runs:?}");
@@ -211,7 +206,7 @@ fn versions_and_read_modes_that_change() {
 #[test]
 fn one_and_five_fixed_members() {
     for seed in 100..115 {
-        random_run(kind(5, false, ReadMode::Quorum), seed, |_| ());
-        random_run(kind(1, false, ReadMode::Lease), seed, |_| ());
+        random_run(kind(5, false, ReadMode::Quorum), seed);
+        random_run(kind(1, false, ReadMode::Lease), seed);
     }
 }

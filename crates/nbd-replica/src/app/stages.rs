@@ -408,7 +408,6 @@ pub(super) async fn open_store(
         space_reserve_bytes: config.tuning.space_reserve.bytes(),
         level_max: config.level_max,
         decode_change: nbd_consensus::decode_change,
-        fault: None,
         rng_seed: rand::random(),
     };
     let path = config.data_dir.clone();

@@ -29,7 +29,6 @@ pub(super) fn store_with(entries: usize) -> NodeStore {
         space_reserve_bytes: 0,
         level_max: FormatLevel::LATEST,
         decode_change: nbd_consensus::decode_change,
-        fault: None,
         rng_seed: [1; 32],
     };
     let mut store = NodeStore::open(Arc::new(MemoryDisk::new(1)), options).unwrap();

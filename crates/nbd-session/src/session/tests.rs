@@ -342,8 +342,8 @@ fn pick_busy<T>(queues: &BTreeMap<Epoch, VecDeque<T>>, pick: u8) -> Option<Epoch
 }
 
 impl World {
-    fn new(fault: Option<Fault>) -> Self {
-        let session = ClientSession::new(ID).with_fault(fault);
+    fn new() -> Self {
+        let session = ClientSession::new(ID);
         let (shard, answered, reads) = (Shard::default(), Vec::new(), Vec::new());
         Self { session, shard, answered, submitted: 0, reads, wrong: None }
     }
@@ -513,7 +513,7 @@ proptest! {
     fn each_mutation_is_applied_once_and_answered_once(
         steps in prop::collection::vec(step(), 1..400),
     ) {
-        let mut world = World::new(None);
+        let mut world = World::new();
         let mut done = 0;
         for step in steps {
             world.step(step);
@@ -530,7 +530,6 @@ proptest! {
 }
 
 /// Shows that `World::check` detects a broken session rule.
-#[cfg(feature = "planted-faults")]
 #[test]
 fn every_planted_fault_is_found() {
     let good = Step::Attach { logged: true, answered: true };
@@ -548,7 +547,8 @@ fn every_planted_fault_is_found() {
         (Fault::PartialReadRestarted, &lost_piece),
     ] {
         for (planted, found) in [(None, false), (Some(fault), true)] {
-            let mut world = World::new(planted);
+            nbd_planted::plant(planted);
+            let mut world = World::new();
             steps.iter().for_each(|step| world.step(*step));
             world.settle();
             assert_eq!(world.check().is_err(), found, "{planted:?}: {:?}", world.check());

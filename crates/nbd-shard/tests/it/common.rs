@@ -103,7 +103,6 @@ fn options(at: usize) -> StoreOptions {
         space_reserve_bytes: 0,
         level_max: FormatLevel::LATEST,
         decode_change: nbd_consensus::decode_change,
-        fault: None,
         rng_seed: [7; 32],
     }
 }

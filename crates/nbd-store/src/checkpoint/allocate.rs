@@ -138,7 +138,7 @@ impl Checkpointer {
         // Overwriting in place is safe only for blocks whose whole content is in the log.
         let is_shared = old.is_some_and(|old| self.needed_version(key.0, &old, index).is_some())
             && !is_planted(Fault::OverwriteFirst);
-        let is_split = change.is_split() && !self.faults.splits_in_place();
+        let is_split = change.is_split() && !is_planted(Fault::PartialBlockInPlace);
         let is_lent = old.is_some_and(|old| self.slots.is_lent(old.slot))
             && !is_planted(Fault::LogSlotOverwritten);
         let moves = old.is_none_or(|old| old.is_hole()) || is_shared || is_split || is_lent;

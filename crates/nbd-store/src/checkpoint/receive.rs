@@ -23,6 +23,7 @@ use nbd_log::io::AlignedBuf;
 use nbd_log::log::{HardState, LogPosition};
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
 use nbd_model::{FormatLevel, Formation, LogIndex, ShardId};
+use nbd_planted::{Fault, is_planted};
 use redb::WriteTransaction;
 
 use super::batch::write_with_fallback;
@@ -414,7 +415,7 @@ impl Checkpointer {
     ) -> Result<(), ReceiveError> {
         let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
         let applied = self.records[&shard].applied.max(target.state.read().sources.upto);
-        if applied > upto && !self.faults.accepts_stale_resync() {
+        if applied > upto && !is_planted(Fault::OvertakenTransferTaken) {
             return Err(ReceiveError::Stale { snapshot: upto, applied });
         }
         Ok(())

@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use nbd_model::limits::to_usize;
+use nbd_planted::{Fault, is_planted};
 
 use self::loans::Loans;
 use super::meta::Slot;
@@ -54,8 +55,6 @@ pub(crate) struct SlotMap {
     loans: Loans,
     /// Space was allocated for unbacked slots, and the data file was not synced since.
     allocated: bool,
-    /// Planted fault: retired slots become free at once.
-    reuses_early: bool,
 }
 
 impl SlotMap {
@@ -65,11 +64,6 @@ impl SlotMap {
         map.grow(len);
         map.min_free = len;
         map
-    }
-
-    /// Sets the planted fault that frees retired slots at once.
-    pub(crate) const fn reuse_early(&mut self, reuses_early: bool) {
-        self.reuses_early = reuses_early;
     }
 
     /// Loads a stored bitmap. Returns `false` if it marks a slot past the end of the file as used.
@@ -254,7 +248,7 @@ impl SlotMap {
         }
         assert!(self.is_used(slot), "slot {} is retired but not in use", slot.0);
         self.mark_dirty(slot);
-        if self.reuses_early {
+        if is_planted(Fault::SlotReusedEarly) {
             self.release(vec![slot]);
         } else {
             self.retired.push(slot);

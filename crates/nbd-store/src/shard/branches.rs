@@ -16,6 +16,7 @@ use nbd_model::{
     ChunkIndex, FlattenStep, KnownRollback, LogIndex, Outcome, Rejection, Rollback, SessionId,
     SnapshotInfo, VolumeId, VolumeInfo, WriteRight,
 };
+use nbd_planted::{Fault, is_planted};
 
 use super::reader::ShardReader;
 use super::state::{Metadata, ShardState};
@@ -126,7 +127,7 @@ impl ShardState {
     /// Ends the branch of `old`, which the table of volumes no longer has. The next checkpoint
     /// removes the chunks that are older than `index`, and preserves those that snapshots need.
     pub(super) fn retire_branch(&mut self, old: &VolumeInfo, index: LogIndex) {
-        if !self.faults.keeps_deleted_chunks() {
+        if !is_planted(Fault::DeletedChunksKept) {
             self.active.delete(old.branch, index);
         }
         if old.has_inherited {

@@ -14,6 +14,7 @@ use nbd_model::{
     Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term, Timeline, VolumeId, VolumeInfo,
     VolumeResize, decode_all,
 };
+use nbd_planted::{Fault, is_planted};
 
 use super::EntryContent;
 use super::pins::Pin;
@@ -21,7 +22,6 @@ use crate::chunk::database::{DatabaseContents, MetadataError};
 use crate::chunk::history::{KnownReferences, References};
 use crate::chunk::record::ShardRecord;
 use crate::chunk::{Base, Target};
-use crate::fault::Faults;
 use crate::members::Members;
 use crate::overlay::{Overlay, ZeroKind};
 use crate::tables::redirects::{RedirectChanges, Redirects};
@@ -99,7 +99,6 @@ pub(crate) struct ShardState {
     pub(crate) pin: Arc<Pin>,
     /// The highest format level that this program supports.
     pub(crate) level_max: FormatLevel,
-    pub(crate) faults: Faults,
 }
 
 impl FrozenMetadata {
@@ -253,7 +252,7 @@ impl ShardState {
         let Some(session) = self.metadata.sessions.get_mut(mutation.session) else {
             return Outcome::Rejected(Rejection::UnknownSession);
         };
-        if mutation.epoch < session.epoch && !self.faults.takes_old_epochs() {
+        if mutation.epoch < session.epoch && !is_planted(Fault::EpochAtAdmissionOnly) {
             return Outcome::Rejected(Rejection::StaleEpoch);
         }
         if mutation.epoch > session.epoch {
@@ -262,7 +261,7 @@ impl ShardState {
         let seen = session.status(mutation.seq);
         let is_new = seen == SeqStatus::New;
         match seen {
-            SeqStatus::Applied(Outcome::Done) if self.faults.applies_again() => {}
+            SeqStatus::Applied(Outcome::Done) if is_planted(Fault::NoResultWindow) => {}
             SeqStatus::Applied(outcome) => return outcome,
             SeqStatus::TooOld => return Outcome::Rejected(Rejection::BadCommand),
             SeqStatus::New => {}
@@ -305,7 +304,7 @@ impl ShardState {
         if size < old && !force {
             return Outcome::Rejected(Rejection::Shrinks);
         }
-        if size < old && !self.faults.keeps_shrunk_bytes() {
+        if size < old && !is_planted(Fault::ShrunkBytesKept) {
             // The removed range must read as zero if the volume grows again.
             let removed = ByteRange::between(size, old);
             self.active.write_zeroes(branch, index, removed, old, ZeroKind::Hole);

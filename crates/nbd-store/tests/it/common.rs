@@ -47,7 +47,6 @@ pub(crate) fn options() -> StoreOptions {
         space_reserve_bytes: 0,
         level_max: FormatLevel::LATEST,
         decode_change,
-        fault: None,
         rng_seed: [7; 32],
     }
 }

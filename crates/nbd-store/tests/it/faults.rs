@@ -1,26 +1,22 @@
 //! Checks that each planted fault really causes the bug that other tests must detect.
-#![cfg(feature = "planted-faults")]
 
 mod branches;
 mod snapshots;
 
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_model::{Epoch, Outcome, encode_open_session, encode_write};
-use nbd_store::{StoreFault, StoreOptions};
+use nbd_planted::{Fault, plant};
 
-use crate::common::{self, BLOCK, CHUNK, Model, Node, OWNER, Op, SESSION, options};
+use crate::common::{self, BLOCK, CHUNK, Model, Node, OWNER, Op, SESSION};
 
 const SIZE: usize = 40 * CHUNK;
 
-fn with(fault: Option<StoreFault>) -> StoreOptions {
-    StoreOptions { fault, ..options() }
-}
-
 /// Whether a power loss at some point of a checkpoint corrupts the volume.
-fn breaks(fault: Option<StoreFault>, before: &[Op], after: &[Op]) -> bool {
+fn breaks(fault: Option<Fault>, before: &[Op], after: &[Op]) -> bool {
+    plant(fault);
     for n in 1.. {
         let disk = MemoryDisk::new(5);
-        let mut node = Node::open_with(&disk, with(fault)).unwrap();
+        let mut node = Node::open(&disk).unwrap();
         let volume = node.prepare("v", SIZE as u64).unwrap();
         let (mut model, mut seq) = (Model::new(SIZE), 0);
         for ops in [before, after] {
@@ -38,7 +34,7 @@ fn breaks(fault: Option<StoreFault>, before: &[Op], after: &[Op]) -> bool {
         }
         drop(node);
         let disk = disk.after_crash_as(CrashStyle::Kept, 1);
-        let Ok(node) = Node::open_with(&disk, with(fault)) else { return true };
+        let Ok(node) = Node::open(&disk) else { return true };
         if model.check(&node, volume).is_err() {
             return true;
         }
@@ -58,7 +54,7 @@ fn faults_of_checkpoints_lose_data_when_power_fails() {
     // Chunk 0 moves, and chunk 1 gets its old slot.
     let moved = (vec![whole(0, 1)], vec![part, whole(1, 3)]);
     for (fault, (before, after)) in
-        [(StoreFault::PartialBlockInPlace, &split), (StoreFault::SlotReusedEarly, &moved)]
+        [(Fault::PartialBlockInPlace, &split), (Fault::SlotReusedEarly, &moved)]
     {
         assert!(!breaks(None, before, after), "data is lost even without {fault:?}");
         assert!(breaks(Some(fault), before, after), "{fault:?}");
@@ -68,8 +64,9 @@ fn faults_of_checkpoints_lose_data_when_power_fails() {
 #[test]
 fn freeing_the_log_early_loses_data() {
     let survives = |fault| {
+        plant(fault);
         let disk = MemoryDisk::new(5);
-        let mut node = Node::open_with(&disk, with(fault)).unwrap();
+        let mut node = Node::open(&disk).unwrap();
         let volume = node.prepare("v", SIZE as u64).unwrap();
         let mut model = Model::new(SIZE);
         for (seq, chunk) in (1..).zip(0..30) {
@@ -93,16 +90,18 @@ fn freeing_the_log_early_loses_data() {
             .unwrap();
         drop(node);
         let disk = disk.after_crash_as(CrashStyle::Clean, 1);
-        Node::open_with(&disk, with(None)).is_ok_and(|node| model.check(&node, volume).is_ok())
+        plant(None);
+        Node::open(&disk).is_ok_and(|node| model.check(&node, volume).is_ok())
     };
     assert!(survives(None));
-    assert!(!survives(Some(StoreFault::LogFreedBeforeSync)));
+    assert!(!survives(Some(Fault::LogFreedBeforeSync)));
 }
 
 #[test]
 fn session_faults_apply_duplicate_and_stale_writes() {
     let first_byte = |fault| {
-        let mut node = Node::open_with(&MemoryDisk::new(1), with(Some(fault))).unwrap();
+        plant(Some(fault));
+        let mut node = Node::open(&MemoryDisk::new(1)).unwrap();
         let volume = node.prepare("v", SIZE as u64).unwrap();
         let write =
             |epoch, seq, fill| encode_write(SESSION, Epoch(epoch), seq, volume, 0, &[fill; BLOCK]);
@@ -111,12 +110,12 @@ fn session_faults_apply_duplicate_and_stale_writes() {
         let resume = encode_open_session(SESSION, Epoch(2), volume, OWNER);
         assert_eq!(node.propose(resume).unwrap(), [Outcome::SessionOpened]);
         let late = match fault {
-            StoreFault::NoResultWindow => write(2, 1, 1),
+            Fault::NoResultWindow => write(2, 1, 1),
             _ => write(1, 3, 3),
         };
         assert_eq!(node.propose(late).unwrap(), [Outcome::Done]);
         node.read(volume, 0, 1).unwrap()[0]
     };
-    assert_eq!(first_byte(StoreFault::NoResultWindow), 1);
-    assert_eq!(first_byte(StoreFault::EpochAtAdmissionOnly), 3);
+    assert_eq!(first_byte(Fault::NoResultWindow), 1);
+    assert_eq!(first_byte(Fault::EpochAtAdmissionOnly), 3);
 }

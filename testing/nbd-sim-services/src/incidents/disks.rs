@@ -131,7 +131,6 @@ fn remove_chunk(
         space_reserve_bytes: 0,
         level_max: FormatLevel::LATEST,
         decode_change: nbd_consensus::decode_change,
-        fault: None,
         rng_seed: rand::random(),
     };
     let mut store = NodeStore::open(Arc::new(disk.clone()), options)?;

@@ -69,7 +69,7 @@ impl World {
     fn opens_without_direct_writes(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         let level_max = FormatLevel::SNAPSHOTS;
-        let options = StoreOptions { level_max, ..node.options(&self.profile, None) };
+        let options = StoreOptions { level_max, ..node.options(&self.profile) };
         NodeStore::open(Arc::new(node.disk.after_crash_as(CrashStyle::Clean, 0)), options).is_ok()
     }
 

@@ -7,6 +7,7 @@ use nbd_model::{
     Epoch, Outcome, Owner, Rejection, SessionId, ShardId, encode_close_session,
     encode_create_volume, encode_end_sessions,
 };
+use nbd_planted::{Fault, is_planted};
 use nbd_session::{AttachmentState, ClientSession, MutationResult, PieceResult, Query, QueryId};
 use rand::RngExt;
 
@@ -123,7 +124,6 @@ impl World {
     }
 
     pub(super) fn attach_session(&mut self, client: usize, session: ClientSession<OperationId>) {
-        let session = session.with_fault(self.plant.session());
         let last_received = self.schedule.now();
         let link = FrontSession {
             session,
@@ -172,7 +172,7 @@ impl World {
 
     /// Closes a client's connection to the leader.
     pub(super) fn close_attachment(&mut self, client: usize) {
-        let forwards = self.plant.forwards_stale_replies();
+        let forwards = is_planted(Fault::ForwardStaleReply);
         let Some(link) = &mut self.clients[client].link else { return };
         let Some(connection) = link.connection.take() else { return };
         if forwards {
@@ -569,7 +569,7 @@ impl World {
     /// A correct front end ignores replies on an abandoned connection. The planted fault passes
     /// them to the session.
     fn on_stale_reply(&mut self, connection: ConnectionId, packet: Packet<Message>) {
-        if !self.plant.forwards_stale_replies() {
+        if !is_planted(Fault::ForwardStaleReply) {
             return;
         }
         let Packet::Data(message @ (Message::MutationDone { .. } | Message::ReadPiece { .. })) =

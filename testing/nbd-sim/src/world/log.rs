@@ -7,6 +7,7 @@ use nbd_consensus::Entry;
 use nbd_log::log::{LogWriter, Record};
 use nbd_model::ShardId;
 use nbd_model::checksum::crc32c;
+use nbd_planted::{Fault, is_planted};
 use nbd_shard::limits::APPENDS_OUTSTANDING_MAX;
 use nbd_shard::log_write::{AppendFn, take_copies, take_urgent, write_prefix};
 use nbd_shard::{Checkpointed, FetchPlan, LogWrite, Persisted, ReplicaEvent, raft_kind};
@@ -167,7 +168,7 @@ impl World {
 
     /// Planted fault: the disk acknowledges log writes that are still in its volatile cache.
     fn cache_log_write(&mut self, n: usize) {
-        if !self.plant.has_volatile_cache() {
+        if !is_planted(Fault::PersistedWithoutPayload) {
             return;
         }
         let node = &mut self.nodes[n];

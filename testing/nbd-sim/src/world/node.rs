@@ -117,11 +117,7 @@ impl Node {
         self.running.as_ref()?.groups.get(&shard)
     }
 
-    pub(super) fn options(
-        &self,
-        profile: &Profile,
-        fault: Option<nbd_store::StoreFault>,
-    ) -> StoreOptions {
+    pub(super) fn options(&self, profile: &Profile) -> StoreOptions {
         let mut seed = [0; 32];
         seed[..4].copy_from_slice(&self.incarnation.to_le_bytes());
         seed[4..4 + self.name.as_str().len()].copy_from_slice(self.name.as_str().as_bytes());
@@ -137,7 +133,6 @@ impl Node {
             space_reserve_bytes: 0,
             level_max: FormatLevel::LATEST,
             decode_change,
-            fault,
             rng_seed: seed,
         }
     }
@@ -248,7 +243,6 @@ impl World {
 
     /// Opens a node's store, and starts the recovered replicas.
     pub(super) fn start_node(&mut self, n: usize) {
-        let fault = self.plant.store();
         // Each node gets a different election timeout, so that split votes cannot repeat forever.
         let taken: Vec<u32> = self.nodes.iter().map(|node| node.extra_ticks).collect();
         let node = &mut self.nodes[n];
@@ -266,8 +260,7 @@ impl World {
         if let Some((read, bit)) = node.misread.take() {
             node.disk.flip_bit_in_read(node.disk.reads() + read, bit);
         }
-        let store =
-            NodeStore::open(Arc::new(node.disk.clone()), node.options(&self.profile, fault));
+        let store = NodeStore::open(Arc::new(node.disk.clone()), node.options(&self.profile));
         let store = match store {
             Ok(store) => store,
             Err(_) if node.disk_full => {
@@ -358,10 +351,6 @@ impl World {
         // Small compared with the log, which cannot free unapplied entries.
         config.uncommitted_bytes_max = to_usize(self.profile.segment_bytes / 2);
         config.entry_bytes_max = config.uncommitted_bytes_max;
-        #[cfg(feature = "planted-faults")]
-        if let crate::plant::Plant::Consensus(fault) = self.plant {
-            config.fault = Some(fault);
-        }
         let (mirror, compacted) = (LogMirror::of(&raft), raft.compacted.0);
         let retention = &self.profile.retention_bytes;
         let retention = retention[n % retention.len()];

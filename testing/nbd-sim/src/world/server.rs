@@ -10,6 +10,7 @@ use nbd_model::{
     CommandKind, Epoch, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, VolumeId,
     encode_open_session,
 };
+use nbd_planted::{Fault, is_planted};
 use nbd_session::{Query, QueryId};
 use nbd_shard::{ReplicaEvent, ReplicaReply};
 use nbd_store::{ReadError, ReservationKind, ReservationResult, SpaceReservation};
@@ -276,7 +277,8 @@ impl World {
         let Some(running) = &self.nodes[n].running else { return };
         let Some(group) = running.groups.get(&job.shard) else { return };
         let lease = group.replica.read_lease();
-        let holds = lease.is_some_and(|until| local < until.0) || self.plant.skips_lease_recheck();
+        let holds = lease.is_some_and(|until| local < until.0)
+            || is_planted(Fault::LeaseNotCheckedAfterRead);
         if job.leased && !holds {
             self.count("leases lost during a read");
             let shard = job.shard;

@@ -1,7 +1,6 @@
 //! Runs fixed seeds, and checks that all guarantees hold and that runs are deterministic.
 
 use nbd_sim::failure::FailureKind;
-use nbd_sim::plant::Plant;
 use nbd_sim::profile::Profile;
 use nbd_sim::run::run;
 use nbd_sim::seeds;
@@ -14,8 +13,8 @@ const SEEDS_OF_PROFILE: u64 = 6;
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     for seed in [1, 7, 42] {
-        let once = run(seed, Profile::draw(seed), Plant::Nothing, false);
-        let again = run(seed, Profile::draw(seed), Plant::Nothing, false);
+        let once = run(seed, Profile::draw(seed), None, false);
+        let again = run(seed, Profile::draw(seed), None, false);
         assert!(once.operations > 0 && once.events > 0, "seed {seed}: nothing happened");
         assert_eq!(once.trace_hash, again.trace_hash, "seed {seed}");
         assert_eq!(once.events, again.events, "seed {seed}");
@@ -24,26 +23,25 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn different_seeds_give_different_traces() {
-    let traces =
-        [1, 2].map(|seed| run(seed, Profile::draw(seed), Plant::Nothing, false).trace_hash);
+    let traces = [1, 2].map(|seed| run(seed, Profile::draw(seed), None, false).trace_hash);
     assert_ne!(traces[0], traces[1]);
 }
 
 #[test]
 fn the_trace_names_events_and_nodes() {
     let profile = Profile::named("calm", 1).expect("the profile exists");
-    let traced = run(1, profile.clone(), Plant::Nothing, true);
+    let traced = run(1, profile.clone(), None, true);
     for text in ["NodeStarted { node: 0,", "Tick { node: 1 }", "role: Leader"] {
         assert!(traced.lines.iter().any(|line| line.contains(text)), "no line has {text:?}");
     }
-    assert_eq!(traced.trace_hash, run(1, profile, Plant::Nothing, false).trace_hash);
+    assert_eq!(traced.trace_hash, run(1, profile, None, false).trace_hash);
 }
 
 // Goal: a run could pass because the user's commands never reach the log, or nobody checks them.
 #[test]
 fn a_run_uses_snapshots_and_clones() {
     let profile = Profile::named("snapshots", 1).expect("the profile exists");
-    let counts = run(1, Profile { large_writes_ppm: 0, ..profile }, Plant::Nothing, false).counts;
+    let counts = run(1, Profile { large_writes_ppm: 0, ..profile }, None, false).counts;
     for what in [
         "snapshots taken",
         "snapshots deleted",
@@ -61,7 +59,7 @@ fn a_run_uses_snapshots_and_clones() {
 #[test]
 fn a_run_has_writes_of_the_largest_size() {
     let profile = Profile::named("megabytes", 3).expect("the profile exists");
-    let counts = run(3, profile, Plant::Nothing, false).counts;
+    let counts = run(3, profile, None, false).counts;
     assert!(counts.contains_key("writes of 1 MiB"), "{counts:#?}");
 }
 
@@ -85,7 +83,7 @@ fn a_stopped_clock_makes_leased_reads_of_shared_writers_stale() {
     let is_stale = |seed| {
         let profile = Profile::named("migrations", seed).expect("the profile exists");
         let profile = Profile { shares_lease: true, single_writers: false, ..profile };
-        let failure = run(seed, profile.without_snapshots(), Plant::Nothing, false).failure;
+        let failure = run(seed, profile.without_snapshots(), None, false).failure;
         failure.is_some_and(|failure| matches!(failure.kind, FailureKind::NotLinearizable(_)))
     };
     assert!((1..=20).any(is_stale));
@@ -95,7 +93,7 @@ fn a_stopped_clock_makes_leased_reads_of_shared_writers_stale() {
 #[test]
 fn an_early_removal_is_final() {
     let seed = 20_261_227_103_432;
-    let outcome = run(seed, Profile::draw(seed).without_snapshots(), Plant::Nothing, false);
+    let outcome = run(seed, Profile::draw(seed).without_snapshots(), None, false);
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
@@ -104,7 +102,7 @@ fn an_early_removal_is_final() {
 fn a_run_with_many_concurrent_requests_is_decided() {
     let seed = 3_284_023_561;
     let profile = Profile { large_writes_ppm: 0, ..Profile::draw(seed) };
-    let outcome = run(seed, profile, Plant::Nothing, false);
+    let outcome = run(seed, profile, None, false);
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
@@ -112,14 +110,14 @@ fn a_run_with_many_concurrent_requests_is_decided() {
 #[test]
 fn a_stagnant_resync_ends_once_writes_are_throttled() {
     let seed = 73_019_289_225;
-    let outcome = run(seed, Profile::draw(seed), Plant::Nothing, false);
+    let outcome = run(seed, Profile::draw(seed), None, false);
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
 /// Runs seeds 1 to `seeds` on two threads. A failure prints the command that replays it.
 fn all_clean(seeds: u64, draw: impl Fn(u64) -> Profile + Sync, options: &str) {
     seeds::for_each(1..seeds + 1, 2, |seed| {
-        let outcome = run(seed, draw(seed), Plant::Nothing, false);
+        let outcome = run(seed, draw(seed), None, false);
         if let Some(failure) = outcome.failure {
             panic!(
                 "seed {seed} fails {failure}\n\

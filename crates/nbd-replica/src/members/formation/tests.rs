@@ -185,7 +185,6 @@ mod loopback {
                 space_reserve_bytes: 0,
                 level_max: FormatLevel::LATEST,
                 decode_change: nbd_consensus::decode_change,
-                fault: None,
                 rng_seed: rand::random(),
             };
             let store = NodeStore::open(Arc::new(disk.clone()), options).unwrap();

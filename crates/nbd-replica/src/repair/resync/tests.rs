@@ -95,7 +95,6 @@ impl Node {
             space_reserve_bytes: 0,
             level_max: FormatLevel::LATEST,
             decode_change: nbd_consensus::decode_change,
-            fault: None,
             rng_seed: [n.to_le_bytes()[0]; 32],
         };
         let store = NodeStore::open(Arc::new(disk.clone()), options).unwrap();

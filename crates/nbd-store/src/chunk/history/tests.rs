@@ -167,7 +167,6 @@ fn references_of_other_branches_do_not_count() {
     assert!(!known.needs(BRANCH, &version) && known.needs(VolumeId(2), &version));
 }
 
-#[cfg(feature = "planted-faults")]
 #[test]
 fn reclaim_after_an_interrupted_checkpoint_must_keep_later_versions() {
     let steps =

@@ -1,4 +1,4 @@
-//! Redirects and pending clones: their commands, their storage, and one volume for each name.
+//! Redirects and pending clones: their commands, their storage, and that a name has one volume.
 
 mod cluster;
 

@@ -148,7 +148,6 @@ fn overwrites_continue_on_a_full_disk() {
     assert!(overwrites_on_a_full_disk());
 }
 
-#[cfg(feature = "planted-faults")]
 #[test]
 fn the_planted_faults_of_the_reserve_are_found() {
     use nbd_planted::{Fault, plant};

@@ -171,7 +171,6 @@ fn a_paced_checkpoint_ends_before_the_log_is_full() {
     assert!(!log_fills());
 }
 
-#[cfg(feature = "planted-faults")]
 #[test]
 fn pace_ignores_fill_is_detected() {
     nbd_planted::plant(Some(nbd_planted::Fault::PaceIgnoresFill));

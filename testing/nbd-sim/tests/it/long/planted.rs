@@ -2,9 +2,9 @@
 
 use std::sync::OnceLock;
 
-use nbd_sim::plant::Plant;
+use nbd_planted::{Fault, is_planted};
 use nbd_sim::profile::Profile;
-use nbd_sim::run::run;
+use nbd_sim::run::{planted_faults, run};
 use nbd_sim::seeds;
 
 /// Each planted fault, the profile that is most likely to detect it, and a seed that does.
@@ -79,7 +79,7 @@ const SEEDS: u64 = 1000;
 fn every_planted_fault_has_a_case() {
     let mut covered: Vec<_> = CASES.iter().chain(&SNAPSHOT_CASES).map(|(name, ..)| *name).collect();
     covered.sort_unstable();
-    let mut all: Vec<_> = Plant::all().map(|(name, _)| name).collect();
+    let mut all: Vec<_> = planted_faults().map(|(name, _)| name).collect();
     all.sort_unstable();
     assert_eq!(covered, all);
 }
@@ -87,10 +87,16 @@ fn every_planted_fault_has_a_case() {
 #[test]
 fn every_planted_fault_is_detected() {
     // A planted fault may trigger an assertion in the product. Do not print these panics.
-    std::panic::set_hook(Box::new(|_| ()));
+    // Other tests share the hook, so it must still print theirs.
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if !planted_faults().any(|(_, fault)| is_planted(fault)) {
+            print(panic);
+        }
+    }));
     let mut missed = Vec::new();
     for (name, profile, first) in CASES.into_iter().chain(SNAPSHOT_CASES) {
-        let (_, plant) = Plant::all().find(|(of, _)| *of == name).expect("the fault exists");
+        let (_, plant) = planted_faults().find(|(of, _)| *of == name).expect("the fault exists");
         let takes_snapshots = SNAPSHOT_CASES.iter().any(|(of, ..)| *of == name);
         let draw = |seed| {
             let drawn = Profile::named(profile, seed).expect("the profile exists");
@@ -105,7 +111,7 @@ fn every_planted_fault_is_detected() {
         let what = failure.lines().next().unwrap_or_default();
         println!("{name}: seed {seed} of {profile} fails {what}");
         // The same seed must pass without the planted fault.
-        if let Some(failure) = run(seed, draw(seed), Plant::Nothing, false).failure {
+        if let Some(failure) = run(seed, draw(seed), None, false).failure {
             missed.push(format!("{name}: seed {seed} of {profile} fails without it: {failure}"));
         }
     }
@@ -115,11 +121,12 @@ fn every_planted_fault_is_detected() {
 
 /// Finds a seed that fails with the planted fault, among [`SEEDS`] seeds from `first`.
 fn first_failure(
-    plant: Plant,
+    plant: Fault,
     first: u64,
     draw: impl Fn(u64) -> Profile + Sync,
 ) -> Option<(u64, String)> {
-    let attempt = |seed| Some((seed, run(seed, draw(seed), plant, false).failure?.to_string()));
+    let attempt =
+        |seed| Some((seed, run(seed, draw(seed), Some(plant), false).failure?.to_string()));
     attempt(first).or_else(|| {
         let found = OnceLock::new();
         seeds::for_each(first + 1..first + SEEDS, 2, |seed| {
