@@ -145,7 +145,10 @@ impl Flattener<'_> {
         let (flattens, reader, id) = (&hosting.flattens, group.reader().clone(), volume.id);
         if !flattens.is_counted(volume) {
             let reader = reader.clone();
-            flattens.set_total(volume, run_blocking(move || reader.inherited_bytes(id)).await?);
+            flattens.set_total(
+                volume,
+                run_blocking(move || reader.stored().inherited_bytes(id)).await?,
+            );
         }
         // The end of each flatten would restart the pass of the resync, which might then never end.
         // The copies would also lengthen the passes, which would throttle clients.
@@ -153,7 +156,7 @@ impl Flattener<'_> {
             return Err(StepError::Waits(FlattenWait::Resync));
         }
         let slots_max = flattens.step_slots();
-        let step = run_blocking(move || reader.next_flatten_step(id, slots_max)).await?;
+        let step = run_blocking(move || reader.stored().next_flatten_step(id, slots_max)).await?;
         let Some(step) = step else { return Ok(()) };
         let bytes = step.slots * CHUNK_BYTES;
         flattens.pace(bytes).await;

@@ -301,10 +301,10 @@ async fn digest_handler(
 /// Hashes all chunks as of the last checkpoint. **Blocks.**
 fn digest(reader: &ShardReader) -> Result<ShardDigest, ReadError> {
     loop {
-        let applied = reader.snapshot()?.applied;
+        let applied = reader.stored().snapshot()?.applied;
         let digest = digest_of_chunks(reader)?;
         // Retry if a checkpoint changed the chunks during the scan.
-        if reader.snapshot()?.applied == applied {
+        if reader.stored().snapshot()?.applied == applied {
             let (shard, digest) = (reader.shard().0, format!("{digest:016x}"));
             return Ok(ShardDigest { shard, applied: applied.0, digest });
         }
@@ -314,7 +314,7 @@ fn digest(reader: &ShardReader) -> Result<ShardDigest, ReadError> {
 fn digest_of_chunks(reader: &ShardReader) -> Result<u64, ReadError> {
     let (mut all, mut after) = (Xxh3::new(), None);
     loop {
-        let ranges = reader.digests(after, DIGEST_RANGES_MAX)?;
+        let ranges = reader.stored().digests(after, DIGEST_RANGES_MAX)?;
         let Some(last) = ranges.last() else { return Ok(all.digest()) };
         after = Some((last.volume, last.first));
         for range in &ranges {

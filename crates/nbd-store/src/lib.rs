@@ -21,6 +21,7 @@
 //! - `origin`: [`OriginFiles`], which show that a directory was copied.
 //! - `overlay`: the blocks that changed since the last checkpoint.
 //! - `shard`: the state machine, with [`ShardWriter`], [`ShardReader`] and [`ReadPlan`].
+//!   [`StoredShard`] has the queries that read the disk.
 //! - `tables`, `members`: the volumes, snapshots, sessions and replicas of a shard.
 //! - `chunk`: the data file, its slots, the metadata database, and the versions of snapshots.
 //! - [`checkpoint`]: flushing, and the rules that make it safe.
@@ -76,6 +77,7 @@ pub use recovery::{EntryLocation, MissingEntries, RaftRecovered, RecoveredShard,
 pub use shard::list::{ListPosition, ListQuery, VolumeOrder};
 pub use shard::plan::{BlockLocation, DamagedBlock, ReadError, ReadPlan, RunKind};
 pub use shard::reader::ShardReader;
+pub use shard::stored::StoredShard;
 pub use shard::unknown::{UnknownCommand, UnknownEntry};
 pub use shard::{EntryContent, ShardWriter};
 pub use space::{

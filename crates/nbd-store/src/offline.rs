@@ -120,7 +120,8 @@ impl OfflineShard {
     /// A failure of the metadata database.
     pub fn is_ahead_of_log(&self) -> Result<bool, ReadError> {
         let applied = self.reader.applied();
-        Ok(self.reader.content_index() > applied || self.reader.newest_stored_change()? > applied)
+        Ok(self.reader.content_index() > applied
+            || self.reader.stored().newest_stored_change()? > applied)
     }
 }
 
@@ -249,9 +250,9 @@ impl OfflineVolume {
     /// The extents from `offset` on: at least one, covering at most `len` bytes.
     ///
     /// # Errors
-    /// As [`ShardReader::block_status`].
+    /// As [`crate::StoredShard::block_status`].
     pub fn extents(&self, offset: u64, len: u64) -> Result<Vec<Extent>, ReadError> {
-        self.reader.block_status(self.info.id, offset, len, EXTENTS_MAX)
+        self.reader.stored().block_status(self.info.id, offset, len, EXTENTS_MAX)
     }
 
     /// Fills `buf`, and verifies all checksums. Damaged blocks read as zeroes, and are recorded for

@@ -15,22 +15,20 @@
 //! - [`writers`]: decides who may write to a volume.
 //! - [`lost_writes`]: the timeline of the log, and the end of all sessions after a loss.
 //! - [`unknown`]: finds commands of later releases, which must not be applied.
-//! - [`reader`]: lookups and [`reader::ShardReader::resolve`].
+//! - [`reader`]: lookups and [`reader::ShardReader::resolve`], without I/O.
+//! - [`stored`]: [`stored::StoredShard`], with all queries that read the disk.
 //! - [`attached`]: the branch and the name of what a session has attached.
 //! - [`layers`]: finds the newest unflushed content of a block.
 //! - [`volume_snapshots`]: takes, deletes and lists the snapshots of volumes.
-//! - [`freeable`]: finds the snapshots whose deletion frees space.
 //! - [`schedules`]: stores and lists the schedules of volumes.
-//! - [`branches`]: clones, rollback and flatten; [`flatten`]: plans the steps of a flatten.
+//! - [`branches`]: clones, rollback and flatten.
 //! - [`ancestry`]: finds the content that a volume or snapshot inherits.
 //! - [`hole_space`]: the space that the trims of a clone need.
 //! - [`redirects`]: the names of clones that live outside the shard of their name.
 //! - [`plan`]: [`plan::ReadPlan`], which fetches and verifies without the lock.
 //! - [`list`]: volumes, page by page.
 //! - [`status`]: which ranges are holes or zeroes.
-//! - [`source`], [`histories`], [`snapshot`]: data for the resync, scrub and repair of replicas.
-//! - [`digests`]: hashes by which replicas compare their chunks.
-//! - [`missing_holes`]: compares the hole rows, which digests omit.
+//! - [`snapshot`]: the state without chunks, as a resync transfers it.
 //! - [`pins`]: keeps slots and log segments unchanged while reads use them.
 //!
 //! **Invariant.** The lock is never held across I/O, and only the writer and the checkpointer take
@@ -39,25 +37,20 @@
 mod ancestry;
 mod attached;
 mod branches;
-mod digests;
-mod flatten;
 mod flattened;
-mod freeable;
-mod histories;
 mod hole_space;
 mod layers;
 pub(crate) mod list;
 mod lost_writes;
-mod missing_holes;
 pub(crate) mod pins;
 pub(crate) mod plan;
 pub(crate) mod reader;
 mod redirects;
 mod schedules;
 pub(crate) mod snapshot;
-mod source;
 pub(crate) mod state;
 pub(crate) mod status;
+pub(crate) mod stored;
 pub(crate) mod unknown;
 mod volume_snapshots;
 mod writers;

@@ -295,7 +295,7 @@ impl SpaceGauge {
     }
 
     /// Reserves space without blocking if there is clearly enough. After `None`, call
-    /// [`crate::ShardReader::reserve`] on a thread that may block.
+    /// [`crate::StoredShard::reserve`] on a thread that may block.
     #[must_use]
     pub fn try_reserve(
         self: &Arc<Self>,
@@ -355,7 +355,7 @@ impl SpaceGauge {
     }
 
     /// The space report for other nodes. `allocated` is the number of pending chunks that already
-    /// have a slot; see [`crate::ShardReader::pending_allocated`].
+    /// have a slot; see [`crate::StoredShard::pending_allocated`].
     #[must_use]
     pub fn status(&self, allocated: u64) -> SpaceStatus {
         SpaceStatus {

@@ -4,9 +4,9 @@
 //!
 //! ```text
 //!   source                                           receiver
-//!   ShardReader::snapshot   ── at index A ─────────▶ kept until the end
-//!   ShardReader::manifest   ── what changed ───────▶ fetches, remove_absent
-//!   ShardReader::read_chunk ── current content ────▶ Checkpointer::write_chunks
+//!   StoredShard::snapshot   ── at index A ─────────▶ kept until the end
+//!   StoredShard::manifest   ── what changed ───────▶ fetches, remove_absent
+//!   StoredShard::read_chunk ── current content ────▶ Checkpointer::write_chunks
 //!                                                    Checkpointer::install(snapshot)
 //!   the log after A         ───────────────────────▶ ShardWriter::apply
 //! ```
@@ -18,7 +18,7 @@
 //! all committed entries.
 //!
 //! A snapshot of a volume that is taken after A must not show the later writes in a fetched chunk.
-//! A source with such snapshots therefore sends whole histories, with `ShardReader::read_history`
+//! A source with such snapshots therefore sends whole histories, with `StoredShard::read_history`
 //! and `Checkpointer::write_histories`. `SnapshotDigests` verify the preserved versions.
 
 use std::ops::Range;

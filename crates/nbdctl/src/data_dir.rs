@@ -155,7 +155,7 @@ pub(crate) fn volumes(store: &OfflineStore) -> Vec<ListedVolume> {
                 snapshot_schedule: (!info.schedule.is_none()).then(|| info.schedule.to_string()),
             };
             // Damaged metadata of one volume must not hide the others.
-            let allocated = reader.allocated_bytes(info.id).ok();
+            let allocated = reader.stored().allocated_bytes(info.id).ok();
             let count = u32::try_from(reader.snapshots_of(info.id).len()).unwrap_or(u32::MAX);
             let snapshots = SnapshotUse { count, allocated: reader.preserved_bytes(info.id) };
             listed.push(ListedVolume { volume, allocated, attached: None, snapshots });

@@ -117,7 +117,7 @@ impl ControlLeader<'_> {
         let attached = self.shard.attached.by_volume();
         self.read_blocking(move |reader| {
             let used = |id: VolumeId| v1::VolumeUse {
-                allocated: reader.allocated_bytes(id).ok(),
+                allocated: reader.stored().allocated_bytes(id).ok(),
                 attached: attached.get(&id).copied().unwrap_or(0),
                 snapshots: Some(snapshot_use(reader, id)),
             };
@@ -212,7 +212,7 @@ impl ControlLeader<'_> {
             .await?;
         let (info, sessions) = found.ok_or_else(|| self.not_here(&request.name))?;
         let id = info.id;
-        let allocated = self.allocated(move |reader| reader.allocated_bytes(id)).await?;
+        let allocated = self.allocated(move |reader| reader.stored().allocated_bytes(id)).await?;
         let attached = Some(self.shard.attached.count_of(id));
         let snapshots = Some(snapshot_use(self.reader(), id));
         Ok(v1::GetVolumeReply {
@@ -516,7 +516,7 @@ impl ControlLeader<'_> {
         level_max: FormatLevel,
     ) -> Result<v1::GetShardReply, Status> {
         let members = admin.members_of(&self.shard.group).await?;
-        let allocated = self.allocated(ShardReader::allocated_total).await?;
+        let allocated = self.allocated(|reader| reader.stored().allocated_total()).await?;
         let reader = self.reader();
         let cordoned = reader.cordoned().iter().map(ToString::to_string).collect();
         let replacement = |(old, new): (nbd_model::ReplicaId, nbd_model::ReplicaId)| {

@@ -735,7 +735,7 @@ impl CheckpointThread {
     fn announce_with(&self, must_relocate: impl Fn(ShardId) -> bool) {
         for group in &self.groups {
             let shard = group.shard();
-            match group.reader().snapshot() {
+            match group.reader().stored().snapshot() {
                 Ok(at) => {
                     let first_kept = self.segments.first_kept(shard);
                     group.checkpointed(Checkpointed {

@@ -48,7 +48,7 @@ pub(super) async fn is_ample(shard: &HostedShard, volume: VolumeId) -> bool {
 
 async fn inherited_bytes(shard: &HostedShard, volume: VolumeId) -> Option<u64> {
     let reader = shard.group.reader().clone();
-    run_blocking(move || reader.inherited_bytes(volume)).await.ok()
+    run_blocking(move || reader.stored().inherited_bytes(volume)).await.ok()
 }
 
 fn free_bytes(shard: &HostedShard) -> u64 {

@@ -7,7 +7,6 @@ use std::time::Duration;
 use metrics::{Gauge, gauge};
 use nbd_consensus::{PeerStatus, Role};
 use nbd_service::workers::spawn_blocking;
-use nbd_store::ShardReader;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -95,7 +94,7 @@ async fn update_usage(groups: &[GroupHandle]) {
             .set(float(reader.snapshot_count() as u64));
         gauge!("shard_preserved_bytes", "shard" => shard.clone())
             .set(float(reader.preserved_total()));
-        let result = spawn_blocking(move || ShardReader::allocated_total(&reader));
+        let result = spawn_blocking(move || reader.stored().allocated_total());
         match result.await {
             Ok(Ok(bytes)) => gauge!("shard_allocated_bytes", "shard" => shard).set(float(bytes)),
             // Client reads get the same database error, and report it.

@@ -330,7 +330,7 @@ impl Repairer {
 
     async fn is_undamaged(&self, reader: &ShardReader, (volume, chunk): ChunkKey) -> bool {
         let reader = reader.clone();
-        let result = spawn_blocking(move || reader.is_undamaged(volume, chunk)).await;
+        let result = spawn_blocking(move || reader.stored().is_undamaged(volume, chunk)).await;
         matches!(result, Ok(Ok(true)))
     }
 
@@ -367,7 +367,7 @@ async fn within<T>(
 /// Returns the last entry that the local checkpoint covers.
 async fn checkpointed(reader: &ShardReader) -> Option<LogIndex> {
     let reader = reader.clone();
-    spawn_blocking(move || reader.checkpointed()).await.ok()?.ok()
+    spawn_blocking(move || reader.stored().checkpointed()).await.ok()?.ok()
 }
 
 /// Returns the damaged blocks that have no intact copy yet.
@@ -387,9 +387,9 @@ async fn locate(
         let (mut chunks, mut wanted) = (Vec::new(), Vec::new());
         for blocks in damaged.chunk_by(|one, next| chunk_of(one.block) == chunk_of(next.block)) {
             let chunk = chunk_of(blocks[0].block);
-            let Ok(volume) = reader.owner_of((volume, chunk)) else { continue };
+            let Ok(volume) = reader.stored().owner_of((volume, chunk)) else { continue };
             chunks.push((volume, chunk));
-            let Ok(Some(min_last_index)) = reader.chunk_last_index((volume, chunk)) else {
+            let Ok(Some(min_last_index)) = reader.stored().chunk_last_index((volume, chunk)) else {
                 continue;
             };
             wanted.extend(blocks.iter().filter_map(|&DamagedBlock { block, crc, .. }| {

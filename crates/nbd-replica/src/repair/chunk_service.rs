@@ -163,7 +163,7 @@ impl ChunkService {
         let mut wanted = if fresh { call.reader.applied().max(at_least) } else { at_least };
         for attempt in 0..2 {
             let reader = call.reader.clone();
-            let snapshot = read_store(move || reader.snapshot()).await?;
+            let snapshot = read_store(move || reader.stored().snapshot()).await?;
             if snapshot.applied >= wanted && snapshot.membership.contains(call.from) {
                 return Ok(snapshot);
             }
@@ -198,7 +198,7 @@ fn read_error(error: &ReadError) -> Status {
 fn measure(reader: &ShardReader, since: LogIndex) -> Result<(u64, u64), ReadError> {
     let (mut chunks, mut bytes, mut after) = (0, 0, None);
     loop {
-        let page = reader.manifest(since, after, MANIFEST_CHUNKS_MAX)?;
+        let page = reader.stored().manifest(since, after, MANIFEST_CHUNKS_MAX)?;
         chunks += page.chunks.len() as u64;
         bytes += page.chunks.iter().map(|chunk| chunk.bytes).sum::<u64>();
         match page.next {
@@ -256,7 +256,9 @@ impl Chunks for ChunkService {
         let call = self.admit(to)?;
         let max = page_size(chunks_max, MANIFEST_CHUNKS_MAX);
         let page = call
-            .read(move |reader| reader.manifest(LogIndex(since), after.map(key_from_wire), max))
+            .read(move |reader| {
+                reader.stored().manifest(LogIndex(since), after.map(key_from_wire), max)
+            })
             .await?;
         Ok(Response::new(v1::ManifestReply {
             chunks: page.chunks.iter().map(stamp_to_wire).collect(),
@@ -309,7 +311,8 @@ impl Chunks for ChunkService {
         let v1::DigestsRequest { to, after, ranges_max } = request.into_inner();
         let call = self.admit(to)?;
         let max = page_size(ranges_max, DIGEST_RANGES_MAX);
-        let ranges = call.read(move |reader| reader.digests(after.map(key_from_wire), max)).await?;
+        let ranges =
+            call.read(move |reader| reader.stored().digests(after.map(key_from_wire), max)).await?;
         let next = ranges.last().map(|range| key_to_wire((range.volume, range.first)));
         let ranges = ranges.iter().map(range_to_wire).collect();
         Ok(Response::new(v1::DigestsReply { ranges, next }))
@@ -326,7 +329,7 @@ impl Chunks for ChunkService {
         let (branch, upto) = (VolumeId(volume), LogIndex(snapshots_upto));
         let read = move |reader: &ShardReader| {
             let current = DigestsAt::read(reader, branch, range.clone())?;
-            Ok((current, reader.snapshot_digests(branch, range, upto)?))
+            Ok((current, reader.stored().snapshot_digests(branch, range, upto)?))
         };
         let (found, snapshots) = call.read(read).await?;
         Ok(Response::new(v1::ChunkDigestsReply {
@@ -350,7 +353,7 @@ impl Chunks for ChunkService {
         let blocks = call
             .read(move |reader| {
                 let found = blocks.into_iter().map(|wanted| {
-                    let found = reader.read_block(WantedBlock {
+                    let found = reader.stored().read_block(WantedBlock {
                         volume: VolumeId(wanted.volume),
                         block: wanted.block,
                         crc: wanted.crc,
@@ -383,9 +386,9 @@ impl DigestsAt {
         volume: VolumeId,
         range: std::ops::Range<ChunkIndex>,
     ) -> Result<Self, ReadError> {
-        let before = reader.checkpointed()?;
-        let chunks = reader.chunk_digests(volume, range)?;
-        let after = reader.newest_stored()?;
+        let before = reader.stored().checkpointed()?;
+        let chunks = reader.stored().chunk_digests(volume, range)?;
+        let after = reader.stored().newest_stored()?;
         Ok(Self { before, after, chunks })
     }
 }

@@ -99,11 +99,12 @@ impl Comparer {
     ) -> Result<Differences, CompareError> {
         let (mut differing, mut after) = (Differences::default(), None);
         let local = reader.clone();
-        let upto = run_blocking(move || local.checkpointed()).await?;
+        let upto = run_blocking(move || local.stored().checkpointed()).await?;
         loop {
             let theirs = source.digests(after).await?;
             let local = reader.clone();
-            let mine = run_blocking(move || local.digests(after, DIGEST_RANGES_MAX)).await?;
+            let mine =
+                run_blocking(move || local.stored().digests(after, DIGEST_RANGES_MAX)).await?;
             let (ranges, next) = unequal_ranges(&theirs, &mine);
             for (volume, first) in ranges {
                 let range = digest_range_from(first);
@@ -140,7 +141,7 @@ impl Comparer {
         self.checkpoints.attempt().await;
         // A missing chunk counts as lost only if the source covers all that is stored here.
         let local = reader.clone();
-        source.cover(run_blocking(move || local.newest_stored()).await?).await?;
+        source.cover(run_blocking(move || local.stored().newest_stored()).await?).await?;
         let Differences { current, snapshots, holes } = self.differing(reader, &source).await?;
         let differing: BTreeSet<ChunkKey> =
             current.into_iter().chain(snapshots).chain(holes).collect();
@@ -174,7 +175,7 @@ async fn covered_by_both(
     source: &ChunkSource,
 ) -> Result<LogIndex, CompareError> {
     let local = reader.clone();
-    let applied = run_blocking(move || local.checkpointed()).await?;
+    let applied = run_blocking(move || local.stored().checkpointed()).await?;
     source.cover(applied).await?;
     Ok(applied)
 }
@@ -383,7 +384,7 @@ impl Scrubber {
                 return Ok(());
             }
             let local = reader.clone();
-            let page = run_blocking(move || local.scrub(after, PAGE_CHUNKS)).await?;
+            let page = run_blocking(move || local.stored().scrub(after, PAGE_CHUNKS)).await?;
             self.metrics.bytes.increment(page.bytes);
             for damaged in page.damaged {
                 self.count_mismatch();
@@ -563,7 +564,7 @@ impl Scrubber {
 
 async fn own_copy(reader: &ShardReader, volume: VolumeId, chunk: ChunkIndex) -> ChunkCopy {
     let local = reader.clone();
-    match run_blocking(move || local.read_chunk(volume, chunk)).await {
+    match run_blocking(move || local.stored().read_chunk(volume, chunk)).await {
         Ok(Some(image)) => ChunkCopy::Intact(Box::new(image)),
         Err(ReadError::Corrupt { .. }) => ChunkCopy::Damaged,
         Ok(None) => ChunkCopy::Missing,

@@ -85,7 +85,9 @@ impl<'a> Relief<'a> {
         let reader = group.reader().clone();
         let search = run_blocking(move || {
             let expendable = plan::expendable(all_snapshots(&reader));
-            reader.oldest_freeable(&Vec::from_iter(expendable.iter().map(|it| it.id)), slots)
+            reader
+                .stored()
+                .oldest_freeable(&Vec::from_iter(expendable.iter().map(|it| it.id)), slots)
         });
         match search.await {
             Ok(Some(id)) => {

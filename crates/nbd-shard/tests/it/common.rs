@@ -354,7 +354,7 @@ impl Cluster {
     pub(crate) fn take_checkpoint(&mut self, at: usize) -> Checkpointed {
         let node = &mut self.nodes[at];
         node.checkpointer.run().unwrap();
-        let snapshot = node.reader.snapshot().unwrap();
+        let snapshot = node.reader.stored().snapshot().unwrap();
         let (applied, term) = (snapshot.applied, snapshot.applied_term);
         let first_kept = node.segments.first_kept(SHARD).unwrap_or_else(|| applied.next());
         let blocks_log = node.segments.is_blocked_by(SHARD);
@@ -365,7 +365,8 @@ impl Cluster {
     pub(crate) fn copy_chunks(&mut self, from: usize, to: usize) -> ShardSnapshot {
         let since = self.nodes[to].replica.applied();
         self.nodes[to].checkpointer.run().unwrap();
-        let source = self.nodes[from].reader.clone();
+        let reader = self.nodes[from].reader.clone();
+        let source = reader.stored();
         let snapshot = source.snapshot().unwrap();
         self.step(from, ReplicaEvent::Copying { peer: id(to), upto: snapshot.applied });
         let page = source.manifest(since, None, 1000).unwrap();

@@ -290,7 +290,7 @@ fn a_follower_beyond_the_log_switches_to_a_snapshot() {
     for at in [0, 2] {
         cluster.checkpoint(at);
     }
-    let digests = |at: usize| cluster.nodes[at].reader.digests(None, 100).unwrap();
+    let digests = |at: usize| cluster.nodes[at].reader.stored().digests(None, 100).unwrap();
     assert_eq!(digests(0), digests(2));
 }
 
@@ -389,6 +389,6 @@ fn entries_that_cannot_be_committed_do_not_hold_up_the_log() {
         assert!(cluster.nodes[at].replica.applied() >= tail, "replica {at}");
         cluster.checkpoint(at);
     }
-    let digests = |at: usize| cluster.nodes[at].reader.digests(None, 100).unwrap();
+    let digests = |at: usize| cluster.nodes[at].reader.stored().digests(None, 100).unwrap();
     assert_eq!(digests(0), digests(1));
 }

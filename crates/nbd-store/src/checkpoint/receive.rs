@@ -207,7 +207,7 @@ impl Checkpointer {
         let with_damage = images.iter().filter(|image| image.damaged != 0);
         let intact_here: BTreeSet<ChunkKey> = with_damage
             .map(|image| (image.volume, image.chunk))
-            .filter(|&(volume, chunk)| reader.is_undamaged(volume, chunk).unwrap_or(false))
+            .filter(|&(volume, chunk)| reader.stored().is_undamaged(volume, chunk).unwrap_or(false))
             .collect();
         self.receiving.entry(shard).or_default();
         self.attempt_from(shard, source, |this| {

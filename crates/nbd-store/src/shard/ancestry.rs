@@ -15,10 +15,9 @@ use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 
 use super::layers::Overlays;
 use super::plan::{BlockSource, ReadError};
-use super::reader::ShardReader;
 use super::state::ShardState;
 use crate::chunk::history::Version;
-use crate::chunk::meta::{ChunkKey, ChunkMeta};
+use crate::chunk::meta::ChunkMeta;
 use crate::chunk::{Base, Target};
 use crate::overlay::Overlay;
 
@@ -138,33 +137,5 @@ pub(super) fn stored_chunk(
     match base.cached_in(target, chunk) {
         Some(meta) => Ok(meta),
         None => Ok(base.load_in(target, [chunk])?.pop().and_then(|(_, meta)| meta)),
-    }
-}
-
-impl ShardReader {
-    /// The id under which scrub and repair address a chunk of a volume or snapshot. That is the
-    /// volume's branch, the snapshot itself, or the ancestor that has the chunk. **Blocks** on the
-    /// metadata database.
-    ///
-    /// # Errors
-    /// [`ReadError::UnknownVolume`], or a failure of the database.
-    pub fn owner_of(&self, (id, chunk): ChunkKey) -> Result<VolumeId, ReadError> {
-        let (target, ancestors) = {
-            let state = self.shard.state.read();
-            let (target, _) = state.target(id).ok_or(ReadError::UnknownVolume)?;
-            (target, state.ancestors(target)?)
-        };
-        let key_of = |target: Target| target.index.map_or(target.branch, |_| target.id);
-        for level in std::iter::once(target).chain(ancestors) {
-            if self.chunk_last_index((key_of(level), chunk))?.is_some() {
-                return Ok(key_of(level));
-            }
-        }
-        Ok(key_of(target))
-    }
-
-    /// Whether the chunk of a branch has unflushed changes.
-    pub(super) fn has_changed(&self, (branch, chunk): ChunkKey) -> bool {
-        !Overlays::of(&self.shard.state.read(), branch).chunk(chunk).is_empty()
     }
 }

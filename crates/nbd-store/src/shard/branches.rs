@@ -280,4 +280,11 @@ impl ShardReader {
     pub fn flattening(&self) -> Vec<VolumeInfo> {
         self.shard.state.read().metadata.volumes.flattening().cloned().collect()
     }
+
+    /// Whether any volume or snapshot has a parent. Otherwise no hole row hides anything.
+    #[must_use]
+    pub fn has_parents(&self) -> bool {
+        let metadata = &self.shard.state.read().metadata;
+        metadata.snapshots.records().any(|it| metadata.dependants(it.info.id).next().is_some())
+    }
 }

@@ -70,7 +70,7 @@ impl Extents {
     }
 }
 
-/// See [`super::reader::ShardReader::block_status`]. `chain` has the target, and then its
+/// See [`crate::StoredShard::block_status`]. `chain` has the target, and then its
 /// ancestors. The scan ends early after `budget` runs and chunks, always between two chunks.
 ///
 /// This function looks up each run in the overlays first, then in the base layer. A checkpoint

@@ -2,22 +2,20 @@
 //! snapshot wherever they take the id of a volume.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 
 use nbd_model::command::{CreateSnapshotBody, UpdateSnapshotBody};
 use nbd_model::limits::{CHUNK_BYTES, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
 use nbd_model::outcome::shared_labels;
 use nbd_model::{
-    ChunkIndex, Labels, LogIndex, Outcome, Rejection, SessionId, SnapshotInfo, VolumeId, VolumeInfo,
+    Labels, LogIndex, Outcome, Rejection, SessionId, SnapshotInfo, VolumeId, VolumeInfo,
 };
 use nbd_planted::{Fault, is_planted};
 
 use super::layers::Overlays;
-use super::plan::ReadError;
 use super::reader::ShardReader;
 use super::state::{Metadata, ShardState, changed_labels};
 use crate::chunk::Target;
-use crate::space::ReservationKind;
+use crate::chunk::meta::ChunkKey;
 
 impl ShardState {
     /// Takes a snapshot of each volume, or of none. The time does not depend on the volumes' data.
@@ -296,41 +294,16 @@ impl ShardReader {
         self.shard.state.read().newest_reference(volume, LogIndex(u64::MAX))
     }
 
-    /// The number of chunks in the range that need a new slot, if the volume's newest snapshot has
-    /// the index `snapshot`. **Blocks** on the metadata database.
-    pub(super) fn slots_needed_after(
-        &self,
-        snapshot: LogIndex,
-        target: Target,
-        chunks: &Range<ChunkIndex>,
-        kind: ReservationKind,
-    ) -> Result<u64, ReadError> {
-        let volume = target.branch;
-        let (claimed, is_changed, has_parent) = {
-            let state = self.shard.state.read();
-            let overlays = Overlays::of(&state, volume);
-            let open = overlays.active.open().into_iter();
-            let claimed: Vec<_> = open.flat_map(|layer| layer.chunks_within(chunks)).collect();
-            (
-                claimed,
-                !overlays.chunk(chunks.start).is_empty(),
-                !state.ancestors(target)?.is_empty(),
-            )
-        };
-        let reader = self.shard.base.database().read()?;
-        // The range of a trim is a single chunk. Trimming a part of a hole leaves a hole.
-        if kind == ReservationKind::Trim
-            && !is_changed
-            && reader.chunk((volume, chunks.start))?.map_or(!has_parent, |stored| stored.is_hole())
-        {
-            return Ok(0);
-        }
-        let mut needed = chunks.end.0 - chunks.start.0 - claimed.len() as u64;
-        for row in reader.range(volume, chunks)? {
-            let (chunk, stored) = row?;
-            let has_own_slot = stored.last_index > snapshot && !stored.is_hole();
-            needed -= u64::from(has_own_slot && claimed.binary_search(&chunk).is_err());
-        }
-        Ok(needed)
+    /// The key of the history that has the chunk of a branch or snapshot.
+    #[must_use]
+    pub fn history_key(&self, (id, chunk): ChunkKey) -> ChunkKey {
+        (self.shard.state.read().stored_target(id).branch, chunk)
+    }
+
+    /// Whether a snapshot of `branch` is newer than entry `index`. A later version of a chunk is
+    /// then no substitute for the version of that entry.
+    #[must_use]
+    pub fn has_snapshot_after(&self, branch: VolumeId, index: LogIndex) -> bool {
+        self.shared_until(branch) > Some(index)
     }
 }

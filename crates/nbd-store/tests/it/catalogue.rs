@@ -65,7 +65,7 @@ fn reopen(node: Node, disk: &MemoryDisk) -> Node {
 
 /// The runs of chunks in the data file, as volume and number of chunks.
 fn stored_chunks(node: &Node) -> Vec<(VolumeId, u64)> {
-    let page = node.reader.manifest(LogIndex::ZERO, None, usize::MAX).unwrap();
+    let page = node.reader.stored().manifest(LogIndex::ZERO, None, usize::MAX).unwrap();
     assert_eq!(page.next, None);
     page.present.iter().map(|run| (run.volume, run.end.0 - run.start.0)).collect()
 }
@@ -330,11 +330,11 @@ fn a_large_volume_is_freed_in_several_transactions() {
     let whole = vec![0xcd; SIZE as usize];
     let write = encode_write(session_of(other), Epoch(1), 1, other, 0, &whole);
     assert_eq!(propose(&mut node, write), Outcome::Done);
-    assert_eq!(node.reader.allocated_bytes(large).unwrap(), CHUNKS * CHUNK as u64);
+    assert_eq!(node.reader.stored().allocated_bytes(large).unwrap(), CHUNKS * CHUNK as u64);
     node.checkpoint().unwrap();
     assert_eq!(stored_chunks(&node), [(large, CHUNKS), (other, 7)]);
-    assert_eq!(node.reader.allocated_bytes(large).unwrap(), CHUNKS * CHUNK as u64);
-    assert_eq!(node.reader.allocated_total().unwrap(), (CHUNKS + 7) * CHUNK as u64);
+    assert_eq!(node.reader.stored().allocated_bytes(large).unwrap(), CHUNKS * CHUNK as u64);
+    assert_eq!(node.reader.stored().allocated_total().unwrap(), (CHUNKS + 7) * CHUNK as u64);
     propose(&mut node, encode_delete_volume(large, true));
     drop(node);
 
@@ -361,9 +361,9 @@ fn a_large_volume_is_freed_in_several_transactions() {
         assert_eq!(node.read(other, 0, SIZE as usize).unwrap(), whole);
         node.checkpoint().unwrap();
         assert_eq!(stored_chunks(&node), [(other, 7)], "after a crash at {n}");
-        assert_eq!(node.reader.allocated_bytes(large).unwrap(), 0);
-        assert_eq!(node.reader.allocated_total().unwrap(), 7 * CHUNK as u64);
-        assert_eq!(node.reader.scrub(None, 100).unwrap().damaged, []);
+        assert_eq!(node.reader.stored().allocated_bytes(large).unwrap(), 0);
+        assert_eq!(node.reader.stored().allocated_total().unwrap(), 7 * CHUNK as u64);
+        assert_eq!(node.reader.stored().scrub(None, 100).unwrap().damaged, []);
         runs += 1;
         if !crashed {
             done.unwrap();
@@ -483,7 +483,8 @@ impl Catalogue {
             if node.reader.sessions_of(info.id) != usize::from(self.attached.contains_key(name)) {
                 return Err(format!("volume {name} has other sessions"));
             }
-            let page = node.reader.allocated_bytes(info.id).map_err(|error| error.to_string())?;
+            let page =
+                node.reader.stored().allocated_bytes(info.id).map_err(|error| error.to_string())?;
             if page > info.size.next_multiple_of(CHUNK as u64) + SIZE + CHUNK as u64 {
                 return Err(format!("volume {name} takes up {page} bytes"));
             }
@@ -507,12 +508,12 @@ impl Catalogue {
             let used = |blocks: &[_]| blocks.iter().any(|status| *status != hole);
             let expected = model.status.chunks(16).filter(|blocks| used(blocks)).count() as u64;
             assert_eq!(counted.remove(&info.id).unwrap_or(0), expected);
-            let bytes = node.reader.allocated_bytes(info.id).unwrap();
+            let bytes = node.reader.stored().allocated_bytes(info.id).unwrap();
             assert_eq!(bytes, expected * CHUNK as u64);
             total += bytes;
         }
         assert!(counted.is_empty(), "chunks of volumes that are gone: {counted:?}");
-        assert_eq!(node.reader.allocated_total().unwrap(), total);
+        assert_eq!(node.reader.stored().allocated_total().unwrap(), total);
     }
 }
 

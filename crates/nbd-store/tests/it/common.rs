@@ -375,7 +375,7 @@ impl Model {
         offset: u64,
         len: u64,
     ) -> Result<(), String> {
-        let extents = node.reader.block_status(volume, offset, len, usize::MAX);
+        let extents = node.reader.stored().block_status(volume, offset, len, usize::MAX);
         let extents = extents.map_err(|e| format!("{e:?}"))?;
         let mut at = offset;
         for pair in extents.windows(2) {

@@ -139,8 +139,10 @@ mod timed {
                             (acknowledged..=begun).contains(&number),
                             "read a stale or unwritten value"
                         );
-                        let status =
-                            reader.block_status(volume, offset, REGISTER as u64, 10).unwrap();
+                        let status = reader
+                            .stored()
+                            .block_status(volume, offset, REGISTER as u64, 10)
+                            .unwrap();
                         assert_eq!(status.iter().map(|e| e.len).sum::<u64>(), REGISTER as u64);
                         reads += 1;
                     }
@@ -156,9 +158,11 @@ mod timed {
                 // place.
                 let mut images = 0;
                 while !stop.load(Ordering::Relaxed) {
-                    assert_eq!(reader.scrub(None, 1000).unwrap().damaged, []);
-                    for stamp in reader.manifest(LogIndex::ZERO, None, 1000).unwrap().chunks {
-                        let image = reader.read_chunk(stamp.volume, stamp.chunk).unwrap();
+                    assert_eq!(reader.stored().scrub(None, 1000).unwrap().damaged, []);
+                    for stamp in
+                        reader.stored().manifest(LogIndex::ZERO, None, 1000).unwrap().chunks
+                    {
+                        let image = reader.stored().read_chunk(stamp.volume, stamp.chunk).unwrap();
                         if let Some(image) = image {
                             assert!(image.is_intact() && image.last_index >= stamp.last_index);
                             images += 1;

@@ -215,9 +215,9 @@ fn an_interrupted_checkpoint_leaves_nothing_damaged() {
 
         let disk = disk.after_crash_as(CrashStyle::Blocks, seed);
         let node = Node::open_follower(&disk, common::options()).unwrap();
-        let page = node.reader.scrub(None, 100).unwrap();
+        let page = node.reader.stored().scrub(None, 100).unwrap();
         assert_eq!(page.damaged, [], "seed {seed}");
-        let image = node.reader.read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
+        let image = node.reader.stored().read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
         assert!(image.is_intact());
         let is = |fill| image.data == common::pattern(fill, 0, CHUNK as u64);
         assert!(is(1) || is(2), "the chunk is neither old nor new");

@@ -62,16 +62,18 @@ fn apply(node: &mut Node, history: &History, through: usize) {
 
 /// Copies the chunks that `node` lacks, page by page. Calls `between` after each page.
 fn fetch(node: &mut Node, source: &Node, mut between: impl FnMut(&mut Node)) -> ShardSnapshot {
-    let snapshot = source.reader.snapshot().unwrap();
-    let (since, upto) = (node.reader.snapshot().unwrap().applied, snapshot.applied);
+    let snapshot = source.reader.stored().snapshot().unwrap();
+    let (since, upto) = (node.reader.stored().snapshot().unwrap().applied, snapshot.applied);
     let mut after = None;
     loop {
-        let page = source.reader.manifest(since, after, 4).unwrap();
+        let page = source.reader.stored().manifest(since, after, 4).unwrap();
         let missing = page.chunks.iter().filter(|stamp| {
-            !node.reader.has_chunk(stamp.volume, stamp.chunk, stamp.last_index).unwrap()
+            !node.reader.stored().has_chunk(stamp.volume, stamp.chunk, stamp.last_index).unwrap()
         });
         let images = missing
-            .map(|stamp| source.reader.read_chunk(stamp.volume, stamp.chunk).unwrap().unwrap())
+            .map(|stamp| {
+                source.reader.stored().read_chunk(stamp.volume, stamp.chunk).unwrap().unwrap()
+            })
             .collect();
         node.checkpointer.write_chunks(SHARD, upto, images).unwrap();
         node.checkpointer.remove_absent(SHARD, upto, after, page.next, &page.present).unwrap();
@@ -92,7 +94,7 @@ fn finish(
     model: &Model,
 ) {
     let hard_state = HardState { term: TERM, vote: 2, commit: snapshot.applied };
-    let digests = |node: &Node| node.reader.digests(None, 100).unwrap();
+    let digests = |node: &Node| node.reader.stored().digests(None, 100).unwrap();
     node.checkpointer.install(SHARD, snapshot, hard_state).unwrap();
     assert_eq!(digests(&node), digests(source));
     model.check(&node, VOLUME).unwrap();

@@ -29,7 +29,7 @@ fn block_status_covers_a_fragmented_range() {
         change(&mut node, volume, seq + 1, Op::Write { offset: seq << 16, len: 4096, fill: seq });
     }
     for _ in 0..2 {
-        let extents = node.reader.block_status(volume, 512, 30 << 20, 1000).unwrap();
+        let extents = node.reader.stored().block_status(volume, 512, 30 << 20, 1000).unwrap();
         let (first, second) = (extents[0], extents[1]);
         assert_eq!((first.len, first.status), (4096 - 512, BlockStatus::DATA));
         assert_eq!((second.len, second.status), (15 * 4096, BlockStatus::HOLE));
@@ -77,10 +77,10 @@ mod timed {
                 at = offset + BLOCK as u64;
             }
             expected.push((SIZE - at, BlockStatus::HOLE));
-            let extents = node.reader.block_status(volume, 0, SIZE, usize::MAX).unwrap();
+            let extents = node.reader.stored().block_status(volume, 0, SIZE, usize::MAX).unwrap();
             let found: Vec<_> = extents.iter().map(|extent| (extent.len, extent.status)).collect();
             assert_eq!(found, expected, "round {round}");
-            let some = node.reader.block_status(volume, TIB, SIZE - TIB, 3).unwrap();
+            let some = node.reader.stored().block_status(volume, TIB, SIZE - TIB, 3).unwrap();
             assert_eq!(some.len(), 3);
             let took = start.elapsed();
             assert!(took.as_millis() < 200, "{took:?}");

@@ -56,7 +56,8 @@ fn check_volumes(node: &Node, directory: &Path) {
         (188, 68, BlockStatus::HOLE),
         (512, 8, BlockStatus::ZERO),
     ] {
-        let extents = node.reader.block_status(PLAIN, first_kib << 10, len_kib << 10, 9).unwrap();
+        let extents =
+            node.reader.stored().block_status(PLAIN, first_kib << 10, len_kib << 10, 9).unwrap();
         let statuses: Vec<_> = extents.iter().map(|extent| extent.status).collect();
         assert_eq!(statuses, [status], "at {first_kib} KiB");
     }

@@ -282,7 +282,7 @@ fn replay_with_events(
     node.checkpoint().unwrap();
     model.check(&node, volume).unwrap();
     let all = ChunkIndex(0)..ChunkIndex(100);
-    let chunks = node.reader.chunk_digests(volume, all).unwrap();
+    let chunks = node.reader.stored().chunk_digests(volume, all).unwrap();
     chunks.iter().map(|chunk| (chunk.chunk.0, chunk.last_index, chunk.digest)).collect()
 }
 
@@ -341,7 +341,7 @@ fn whole(chunk: u64, fill: u64) -> Op {
 fn scrub(node: &Node) -> (u64, Vec<DamagedChunk>) {
     let (mut bytes, mut damaged, mut after) = (0, Vec::new(), None::<ChunkKey>);
     loop {
-        let page = node.reader.scrub(after, 2).unwrap();
+        let page = node.reader.stored().scrub(after, 2).unwrap();
         bytes += page.bytes;
         damaged.extend(page.damaged);
         after = page.next;
@@ -362,7 +362,10 @@ fn a_scrub_finds_damage_and_a_peer_repairs_it() {
     disks[0].flip_bit("data", CHUNK as u64 + 2 * BLOCK as u64 + 9);
     let bad = DamagedChunk { volume, chunk: ChunkIndex(1), last_index: LogIndex(4) };
     assert_eq!(scrub(&node), (3 * CHUNK as u64, vec![bad]));
-    assert!(matches!(node.reader.read_chunk(volume, bad.chunk), Err(ReadError::Corrupt { .. })));
+    assert!(matches!(
+        node.reader.stored().read_chunk(volume, bad.chunk),
+        Err(ReadError::Corrupt { .. })
+    ));
 
     // The peer can supply the block for a read that hits the damage.
     let block = 16 + 2;
@@ -370,15 +373,15 @@ fn a_scrub_finds_damage_and_a_peer_repairs_it() {
     let ReadError::Corrupt { block: found, crc: Some(crc), .. } = error else { panic!("{error}") };
     assert_eq!(found, block);
     let wanted = WantedBlock { volume, block, crc, min_last_index: bad.last_index };
-    let (good, _) = peer.reader.read_block(wanted).unwrap().unwrap();
+    let (good, _) = peer.reader.stored().read_block(wanted).unwrap().unwrap();
     assert!(good == model.bytes[block as usize * BLOCK..][..BLOCK]);
-    assert_eq!(node.reader.read_block(wanted).unwrap(), None);
-    assert_eq!(peer.reader.read_block(WantedBlock { crc: !crc, ..wanted }).unwrap(), None);
+    assert_eq!(node.reader.stored().read_block(wanted).unwrap(), None);
+    assert_eq!(peer.reader.stored().read_block(WantedBlock { crc: !crc, ..wanted }).unwrap(), None);
     let newer = WantedBlock { min_last_index: bad.last_index.next(), ..wanted };
-    assert_eq!(peer.reader.read_block(newer).unwrap(), None);
+    assert_eq!(peer.reader.stored().read_block(newer).unwrap(), None);
 
     // The peer's copy also repairs the whole chunk.
-    let image = peer.reader.read_chunk(volume, bad.chunk).unwrap().unwrap();
+    let image = peer.reader.stored().read_chunk(volume, bad.chunk).unwrap().unwrap();
     assert_eq!(image.last_index, bad.last_index);
     assert!(node.checkpointer.restore_chunk(SHARD, peer.index, &image).unwrap());
     assert_eq!(scrub(&node).1, []);
@@ -386,14 +389,17 @@ fn a_scrub_finds_damage_and_a_peer_repairs_it() {
     drop(node);
     let node = Node::open(&disks[0].after_crash_as(CrashStyle::Clean, 1)).unwrap();
     model.check(&node, volume).unwrap();
-    assert_eq!(node.reader.digests(None, 9).unwrap(), peer.reader.digests(None, 9).unwrap());
+    assert_eq!(
+        node.reader.stored().digests(None, 9).unwrap(),
+        peer.reader.stored().digests(None, 9).unwrap()
+    );
 }
 
 #[test]
 fn an_older_copy_of_a_chunk_is_rejected() {
     let (_, [mut node, peer], volume, mut model) = pair(&[whole(0, 1), whole(1, 2)]);
     let upto = peer.index;
-    let image = peer.reader.read_chunk(volume, ChunkIndex(1)).unwrap().unwrap();
+    let image = peer.reader.stored().read_chunk(volume, ChunkIndex(1)).unwrap().unwrap();
     let part = Op::Write { offset: CHUNK as u64 + 10, len: 20, fill: 7 };
     assert_eq!(propose(&mut node, part.encode(3, volume)), Outcome::Done);
     model.apply(part);
@@ -428,7 +434,7 @@ fn a_newer_copy_is_accepted_only_after_its_entries_are_applied() {
         model.apply(op);
     }
     peer.checkpoint().unwrap();
-    let image = peer.reader.read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
+    let image = peer.reader.stored().read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
     assert_eq!(propose(&mut node, part(3, 5).encode(3, volume)), Outcome::Done);
     let restored = node.checkpointer.restore_chunk(SHARD, peer.index, &image).unwrap();
     assert!(!restored, "a reader would see the second change, and then the first");
@@ -448,12 +454,13 @@ fn a_newer_copy_is_accepted_only_after_its_entries_are_applied() {
 #[test]
 fn a_missing_chunk_is_restored_unless_it_may_have_been_removed() {
     let (_, [mut node, peer], volume, mut model) = pair(&[whole(0, 1), whole(1, 2)]);
-    let (upto, image) = (peer.index, peer.reader.read_chunk(volume, ChunkIndex(1)).unwrap());
+    let (upto, image) =
+        (peer.index, peer.reader.stored().read_chunk(volume, ChunkIndex(1)).unwrap());
     let image = image.unwrap();
     // As if a defect had removed the chunk from this replica alone.
     let present = [ChunkRun { volume, start: ChunkIndex(0), end: ChunkIndex(1) }];
     assert_eq!(node.checkpointer.remove_absent(SHARD, upto, None, None, &present).unwrap(), 1);
-    assert_eq!(node.reader.read_chunk(volume, ChunkIndex(1)).unwrap(), None);
+    assert_eq!(node.reader.stored().read_chunk(volume, ChunkIndex(1)).unwrap(), None);
     assert!(node.checkpointer.restore_chunk(SHARD, upto, &image).unwrap());
     model.check(&node, volume).unwrap();
     let trim = Op::Trim { offset: CHUNK as u64, len: CHUNK as u64 };
@@ -477,7 +484,7 @@ fn a_partly_overwritten_damaged_block_keeps_the_log() {
         assert_eq!(propose(node, op.encode(3, volume)), Outcome::Done);
     }
     model.apply(op);
-    let upto = peer.reader.manifest(LogIndex::ZERO, None, 1).unwrap().applied;
+    let upto = peer.reader.stored().manifest(LogIndex::ZERO, None, 1).unwrap().applied;
     for _ in 0..2 {
         let refused = node
             .checkpointer
@@ -488,7 +495,7 @@ fn a_partly_overwritten_damaged_block_keeps_the_log() {
         assert_eq!(chunks.iter().map(|c| c.chunk).collect::<Vec<_>>(), [ChunkIndex(0)]);
     }
     // The peer's checkpoint lacks the partial write, but the local log still has it.
-    let image = peer.reader.read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
+    let image = peer.reader.stored().read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
     assert!(node.checkpointer.restore_chunk(SHARD, upto, &image).unwrap());
     let report =
         node.checkpointer.run_with_policy(PartialDamagePolicy::Refuse, &mut |_| ()).unwrap();
@@ -514,10 +521,13 @@ fn damage_found_by_a_checkpoint_is_reported_and_repairable() {
     assert_eq!(scrub(&node).1, [expected]);
     peer.checkpoint().unwrap();
     let upto = peer.index;
-    let image = peer.reader.read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
+    let image = peer.reader.stored().read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
     assert!(node.checkpointer.restore_chunk(SHARD, upto, &image).unwrap());
     model.check(&node, volume).unwrap();
-    assert_eq!(node.reader.digests(None, 9).unwrap(), peer.reader.digests(None, 9).unwrap());
+    assert_eq!(
+        node.reader.stored().digests(None, 9).unwrap(),
+        peer.reader.stored().digests(None, 9).unwrap()
+    );
 }
 
 #[test]
@@ -542,14 +552,17 @@ fn blocks_are_found_in_every_layer() {
         crc: crc32c(bytes),
         min_last_index: LogIndex::ZERO,
     };
-    let find = |block, bytes: &[u8]| node.reader.read_block(wanted(block, bytes)).unwrap();
+    let find = |block, bytes: &[u8]| node.reader.stored().read_block(wanted(block, bytes)).unwrap();
     for (block, bytes) in [(0, &flushed), (0, &merged), (1, &in_log)] {
         assert_eq!(find(block, bytes).unwrap().0, bytes[..]);
     }
     assert_eq!(find(2, &flushed), None);
     let foreign = VolumeId(volume.0 + (1 << 32));
     assert_eq!(
-        node.reader.read_block(WantedBlock { volume: foreign, ..wanted(0, &flushed) }).unwrap(),
+        node.reader
+            .stored()
+            .read_block(WantedBlock { volume: foreign, ..wanted(0, &flushed) })
+            .unwrap(),
         None
     );
 }
@@ -566,7 +579,7 @@ fn chunks_are_listed_page_by_page() {
     node.checkpoint().unwrap();
     let (mut after, mut stamps, mut runs) = (None, Vec::new(), Vec::new());
     loop {
-        let page = node.reader.manifest(LogIndex(3), after, 2).unwrap();
+        let page = node.reader.stored().manifest(LogIndex(3), after, 2).unwrap();
         assert_eq!(page.applied, LogIndex(9));
         assert!(page.chunks.len() <= 2);
         stamps.extend(page.chunks.iter().map(|stamp| (stamp.chunk.0, stamp.last_index.0)));
@@ -579,11 +592,12 @@ fn chunks_are_listed_page_by_page() {
     assert_eq!(stamps, [(1, 4), (2, 5), (5, 6), (1023, 7), (1024, 8), (2999, 9)]);
     assert_eq!(runs, [0, 1, 2, 5, 1023, 1024, 2999]);
     let (mut after, mut ranges) = (None, Vec::new());
-    while let Some(range) = node.reader.digests(after, 1).unwrap().first() {
+    while let Some(range) = node.reader.stored().digests(after, 1).unwrap().first() {
         ranges.push((range.first.0, range.newest.0));
         after = Some((range.volume, range.first));
     }
     assert_eq!(ranges, [(0, 7), (1024, 8), (2048, 9)]);
-    let digests = node.reader.chunk_digests(volume, ChunkIndex(2)..ChunkIndex(1024)).unwrap();
+    let digests =
+        node.reader.stored().chunk_digests(volume, ChunkIndex(2)..ChunkIndex(1024)).unwrap();
     assert_eq!(digests.iter().map(|d| d.chunk.0).collect::<Vec<_>>(), [2, 5, 1023]);
 }

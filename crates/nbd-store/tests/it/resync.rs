@@ -194,21 +194,22 @@ impl<'a> ResyncPass<'a> {
             let got = match want {
                 // Skip the checkpoint, as if there were no space for one.
                 ResyncStep::Checkpoint => {
-                    let applied = node.reader.manifest(LogIndex::ZERO, None, 1).unwrap().applied;
+                    let applied =
+                        node.reader.stored().manifest(LogIndex::ZERO, None, 1).unwrap().applied;
                     ResyncStepResult::Checkpoint { applied }
                 }
                 ResyncStep::Snapshot { .. } => {
-                    let snapshot = self.source.reader.snapshot().unwrap();
+                    let snapshot = self.source.reader.stored().snapshot().unwrap();
                     taken = Some(snapshot.clone());
                     ResyncStepResult::Snapshot {
                         snapshot: Box::new(snapshot),
                         bytes: 0,
                         flattened: Vec::new(),
-                        checkpointed: node.reader.checkpointed().unwrap(),
+                        checkpointed: node.reader.stored().checkpointed().unwrap(),
                     }
                 }
                 ResyncStep::Page { since, after } => {
-                    let page = self.source.reader.manifest(since, after, 3).unwrap();
+                    let page = self.source.reader.stored().manifest(since, after, 3).unwrap();
                     ResyncStepResult::Page {
                         last_flatten: page.last_flatten,
                         chunks: page.chunks,
@@ -249,11 +250,11 @@ impl<'a> ResyncPass<'a> {
         let (mut images, mut gone) = (Vec::new(), Vec::new());
         for &ChunkVersion { volume, chunk, last_index, .. } in chunks {
             self.advance_source();
-            if node.reader.has_chunk(volume, chunk, last_index).unwrap() {
+            if node.reader.stored().has_chunk(volume, chunk, last_index).unwrap() {
                 self.skipped += 1;
                 continue;
             }
-            match self.source.reader.read_chunk(volume, chunk).unwrap() {
+            match self.source.reader.stored().read_chunk(volume, chunk).unwrap() {
                 Some(image) => images.push(image),
                 None => gone.push((volume, chunk)),
             }
@@ -273,14 +274,14 @@ fn install(node: &mut Node, snapshot: &ShardSnapshot) -> Result<(), ReceiveError
 }
 
 fn assert_same_state(source: &Node, receiver: &Node) {
-    let digests = |node: &Node| node.reader.digests(None, 100).unwrap();
+    let digests = |node: &Node| node.reader.stored().digests(None, 100).unwrap();
     let chunks = |node: &Node| {
         let volume = source.reader.volumes()[0].id;
-        node.reader.chunk_digests(volume, ChunkIndex(0)..ChunkIndex(100)).unwrap()
+        node.reader.stored().chunk_digests(volume, ChunkIndex(0)..ChunkIndex(100)).unwrap()
     };
     assert_eq!(chunks(receiver), chunks(source));
     assert_eq!(digests(receiver), digests(source));
-    let of = |node: &Node| node.reader.snapshot().unwrap();
+    let of = |node: &Node| node.reader.stored().snapshot().unwrap();
     assert_eq!(of(receiver), of(source), "volumes, sessions, counter, members");
     assert_eq!(receiver.reader.volumes(), source.reader.volumes());
     assert_eq!(receiver.reader.counter(), 42);
@@ -436,17 +437,17 @@ fn a_chunk_recreated_by_the_old_log_is_removed_again() {
     let end = history.entries.len();
     follow(&mut source, &history, end, end);
     source.checkpoint().unwrap();
-    let snapshot = source.reader.snapshot().unwrap();
-    let page = source.reader.manifest(LogIndex(4), None, 100).unwrap();
+    let snapshot = source.reader.stored().snapshot().unwrap();
+    let page = source.reader.stored().manifest(LogIndex(4), None, 100).unwrap();
     assert_eq!(page.chunks.len(), 1);
-    let image = source.reader.read_chunk(volume, ChunkIndex(11)).unwrap().unwrap();
+    let image = source.reader.stored().read_chunk(volume, ChunkIndex(11)).unwrap().unwrap();
     let (store, upto) = (&mut node.checkpointer, snapshot.applied);
     store.write_chunks(SHARD, upto, vec![image]).unwrap();
     let removed = store.remove_absent(SHARD, upto, None, page.next, &page.present).unwrap();
     assert_eq!(removed, 1, "chunk 9");
     apply(&mut node, &history, 6);
     node.checkpoint().unwrap();
-    assert_eq!(node.reader.manifest(LogIndex(0), None, 100).unwrap().chunks.len(), 4);
+    assert_eq!(node.reader.stored().manifest(LogIndex(0), None, 100).unwrap().chunks.len(), 4);
     finish(&mut node, &mut source, &history, &snapshot);
 }
 
@@ -469,10 +470,10 @@ fn a_transfer_that_the_log_has_overtaken_is_refused() {
     // The source answers before it trims chunk 3 and writes chunk 9.
     follow(&mut source, &history, 4, 4);
     source.checkpoint().unwrap();
-    let upto = source.reader.snapshot().unwrap().applied;
-    let page = source.reader.manifest(LogIndex::ZERO, None, 100).unwrap();
+    let upto = source.reader.stored().snapshot().unwrap().applied;
+    let page = source.reader.stored().manifest(LogIndex::ZERO, None, 100).unwrap();
     assert_eq!(page.chunks.len(), 2);
-    let image = |at| source.reader.read_chunk(volume, ChunkIndex(at)).unwrap().unwrap();
+    let image = |at| source.reader.stored().read_chunk(volume, ChunkIndex(at)).unwrap().unwrap();
     let images = vec![image(3), image(5)];
     // The answer arrives after the receiver has applied and checkpointed these later entries.
     let end = history.entries.len();
@@ -522,7 +523,7 @@ fn the_last_entry_of_the_old_log_is_discarded_too() {
     let mut source = reopen(&source_disk).unwrap();
     source.propose(encode_add_counter(42)).unwrap();
     source.checkpoint().unwrap();
-    let snapshot = source.reader.snapshot().unwrap();
+    let snapshot = source.reader.stored().snapshot().unwrap();
     for padding in 0..4096_usize {
         let disk = MemoryDisk::new(2);
         let mut node = reopen(&disk).unwrap();
@@ -553,11 +554,11 @@ fn chunks_fetched_before_a_crash_are_not_fetched_again() {
     let setup = setup(300);
     let (mut source, disk, mut history) = setup.open(1);
     let mut node = reopen(&disk).unwrap();
-    let since = node.reader.manifest(LogIndex::ZERO, None, 1).unwrap().applied;
-    let page = source.reader.manifest(since, None, 100).unwrap();
+    let since = node.reader.stored().manifest(LogIndex::ZERO, None, 1).unwrap().applied;
+    let page = source.reader.stored().manifest(since, None, 100).unwrap();
     assert_eq!(page.next, None);
     let images = page.chunks.iter().map(|stamp| {
-        let image = source.reader.read_chunk(stamp.volume, stamp.chunk).unwrap().unwrap();
+        let image = source.reader.stored().read_chunk(stamp.volume, stamp.chunk).unwrap().unwrap();
         assert_eq!((image.last_index, image.data.len() as u64), (stamp.last_index, stamp.bytes));
         image
     });
@@ -567,7 +568,8 @@ fn chunks_fetched_before_a_crash_are_not_fetched_again() {
     let mut node = reopen(&disk.after_crash_as(CrashStyle::Clean, 1)).unwrap();
     node.checkpoint().unwrap();
     for stamp in &page.chunks {
-        let has = node.reader.has_chunk(stamp.volume, stamp.chunk, stamp.last_index).unwrap();
+        let has =
+            node.reader.stored().has_chunk(stamp.volume, stamp.chunk, stamp.last_index).unwrap();
         assert!(has, "{stamp:?}");
     }
     let mut pass = ResyncPass::new(&mut source, &mut history);
@@ -604,9 +606,9 @@ fn damaged_foreign_and_stale_data_is_rejected() {
     let setup = setup(500);
     let (source, disk, history) = setup.open(1);
     let mut node = reopen(&disk).unwrap();
-    let page = source.reader.manifest(LogIndex::ZERO, None, 1).unwrap();
+    let page = source.reader.stored().manifest(LogIndex::ZERO, None, 1).unwrap();
     let stamp = page.chunks[0];
-    let good = source.reader.read_chunk(stamp.volume, stamp.chunk).unwrap().unwrap();
+    let good = source.reader.stored().read_chunk(stamp.volume, stamp.chunk).unwrap().unwrap();
     let mut bad = vec![good.clone(); 6];
     let mut data = good.data.to_vec();
     data[100] ^= 1;
@@ -621,14 +623,14 @@ fn damaged_foreign_and_stale_data_is_rejected() {
         let result = node.checkpointer.write_chunks(SHARD, page.applied, images);
         assert!(matches!(result, Err(ReceiveError::BadChunk { .. })), "{result:?}");
     }
-    assert!(!node.reader.has_chunk(stamp.volume, stamp.chunk, stamp.last_index).unwrap());
+    assert!(!node.reader.stored().has_chunk(stamp.volume, stamp.chunk, stamp.last_index).unwrap());
 
-    let snapshot = source.reader.snapshot().unwrap();
+    let snapshot = source.reader.stored().snapshot().unwrap();
     let mut body = snapshot.body.to_vec();
     body[50] ^= 1;
     let damaged = ShardSnapshot { body: body.into(), ..snapshot.clone() };
     assert!(matches!(install(&mut node, &damaged), Err(ReceiveError::BadSnapshot)));
-    let old = node.reader.snapshot().unwrap();
+    let old = node.reader.stored().snapshot().unwrap();
     apply(&mut node, &history, 25);
     assert!(matches!(install(&mut node, &old), Err(ReceiveError::Stale { .. })));
     // These rejections are not disk failures, so the store keeps working.

@@ -111,7 +111,7 @@ fn new_data_is_refused_if_the_returned_space_is_gone() {
     store.trim(0..300);
     let mutation = |node: &Node, chunks: usize| {
         let len = (chunks * CHUNK) as u64;
-        node.reader.reserve(store.volume, 0, len, ReservationKind::Write).unwrap()
+        node.reader.stored().reserve(store.volume, 0, len, ReservationKind::Write).unwrap()
     };
     return_unused_space(&mut store.node);
     assert!(matches!(mutation(&store.node, 250), ReservationResult::Reserved(_)));
@@ -190,7 +190,8 @@ fn holes_are_punched_only_after_the_metadata_commit() {
         let used = CAPACITY - disk.space_available().unwrap();
         disk.set_capacity(used + 8 * MIB);
         let mut node = Node::open(&disk).unwrap();
-        let result = node.reader.reserve(store.volume, 0, SIZE as u64, ReservationKind::Write);
+        let result =
+            node.reader.stored().reserve(store.volume, 0, SIZE as u64, ReservationKind::Write);
         if let ReservationResult::Reserved(_) = result.unwrap() {
             reserved += 1;
             for (seq, chunk) in (store.seq + 1..).zip(0..CHUNKS) {

@@ -269,9 +269,9 @@ fn an_unreadable_sector_is_a_damaged_block() {
     );
     assert_eq!(damaged_blocks(&node, volume, &model, SIZE), [2], "one read covers them all");
     // The scrub and a chunk transfer report the damage without failing the shard.
-    let page = node.reader.scrub(None, 100).unwrap();
+    let page = node.reader.stored().scrub(None, 100).unwrap();
     assert_eq!(page.damaged.iter().map(|damaged| damaged.chunk.0).collect::<Vec<_>>(), [0]);
-    let image = node.reader.read_chunk(volume, page.damaged[0].chunk);
+    let image = node.reader.stored().read_chunk(volume, page.damaged[0].chunk);
     assert!(matches!(image, Err(ReadError::Corrupt { block: 2, .. })));
 
     // A write to another block moves the chunk. The checkpoint still succeeds.

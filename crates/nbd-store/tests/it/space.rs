@@ -29,7 +29,7 @@ fn reserve(
     kind: ReservationKind,
 ) -> Option<SpaceReservation> {
     for _ in 0..3 {
-        match node.reader.reserve(volume, offset, len, kind).unwrap() {
+        match node.reader.stored().reserve(volume, offset, len, kind).unwrap() {
             ReservationResult::Reserved(reservation) => return Some(reservation),
             ReservationResult::RetryLater | ReservationResult::NoSpace => return None,
             ReservationResult::NeedCheckpoint => node.checkpoint().unwrap(),
@@ -262,7 +262,7 @@ fn a_checkpoint_without_space_leaves_log_space_for_trims() {
     store.disk.set_capacity(28 * MIB - whole_disk + taken);
     let request_space = |node: &Node, op: Op| {
         let (offset, len) = op.range();
-        node.reader.reserve(volume, offset, len, WRITE).unwrap()
+        node.reader.stored().reserve(volume, offset, len, WRITE).unwrap()
     };
     let mut overwrites = 0;
     let (refused, result) = loop {
@@ -309,7 +309,7 @@ fn overwriting_an_unflushed_chunk_needs_no_more_space() {
         assert_eq!(node.propose(op.encode(seq, volume)).unwrap(), [Outcome::Done]);
     };
     let needed = |node: &Node, chunks: usize, kind| {
-        node.reader.slots_needed(volume, 0, (chunks * CHUNK) as u64, kind).unwrap()
+        node.reader.stored().slots_needed(volume, 0, (chunks * CHUNK) as u64, kind).unwrap()
     };
     let zeroes = ReservationKind::WriteZeroes { no_hole: true };
     change(node, 1, Op::Write { offset: 0, len: 4096, fill: 1 });

@@ -137,6 +137,9 @@ fn remove_chunk(
     let reader = &store.shards[0].reader;
     let found = reader.volumes().into_iter().find(|info| *info.name == *volume);
     let volume = found.context("the node lacks the volume")?.id;
-    ensure!(reader.read_chunk(volume, chunk)?.is_some(), "the node has not stored the chunk");
+    ensure!(
+        reader.stored().read_chunk(volume, chunk)?.is_some(),
+        "the node has not stored the chunk"
+    );
     Ok(store.checkpointer.discard_chunks(ShardId(0), reader.applied(), &[(volume, chunk)])?)
 }

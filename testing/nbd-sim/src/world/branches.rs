@@ -87,7 +87,7 @@ impl World {
         let reader = self.reader(self.leader_of(shard)?, shard)?;
         let volume = reader.flattening().choose(&mut self.user.rng)?.id;
         let slots_max = 1 << self.user.rng.random_range(0..5);
-        let step = reader.next_flatten_step(volume, slots_max).ok()??;
+        let step = reader.stored().next_flatten_step(volume, slots_max).ok()??;
         self.submit(shard, encode_copy_inherited(&step), "steps of flattens");
         Some(())
     }

@@ -27,14 +27,16 @@ impl World {
         reader: &ShardReader,
         key: ChunkKey,
     ) -> Option<ChunkHistory> {
-        match reader.read_for_resync(key) {
+        match reader.stored().read_for_resync(key) {
             Ok(history) if !history.is_damaged() => return Some(history),
             _ => self.check_damage_is_expected(n, &key),
         }
-        for id in [key.0].into_iter().chain(reader.snapshots_reading(key).unwrap_or_default()) {
+        for id in
+            [key.0].into_iter().chain(reader.stored().snapshots_reading(key).unwrap_or_default())
+        {
             self.repair_chunk(n, reader.shard(), id, key.1);
         }
-        let history = reader.read_for_resync(key).ok()?;
+        let history = reader.stored().read_for_resync(key).ok()?;
         if history.is_damaged() {
             self.count("chunks copied with damaged blocks");
             self.copied_damaged.insert(key);
@@ -96,7 +98,7 @@ impl World {
     pub(super) fn repair_block(&mut self, n: usize, shard: ShardId, volume: VolumeId, block: u64) {
         let chunk = ChunkIndex(block / BLOCKS_PER_CHUNK as u64);
         if let Some(Ok(owner)) =
-            self.reader(n, shard).map(|reader| reader.owner_of((volume, chunk)))
+            self.reader(n, shard).map(|reader| reader.stored().owner_of((volume, chunk)))
         {
             self.repair_chunk(n, shard, owner, chunk);
         }
@@ -115,7 +117,7 @@ impl World {
             }
             let running = self.nodes[peer].running.as_ref();
             let Some(group) = running.and_then(|r| r.groups.get(&shard)) else { continue };
-            let Ok(Some(image)) = group.reader.read_chunk(volume, chunk) else { continue };
+            let Ok(Some(image)) = group.reader.stored().read_chunk(volume, chunk) else { continue };
             let Some(running) = &mut self.nodes[n].running else { return };
             match running.checkpointer.replace_chunk(shard, &image) {
                 Ok(true) => {

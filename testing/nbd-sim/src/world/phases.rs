@@ -261,7 +261,8 @@ impl World {
             |error: ReadError| FailureKind::Unreadable { node, reason: error.to_string() };
         let mut after = None;
         loop {
-            let page = reader.manifest(LogIndex::ZERO, after, 1 << 16).map_err(unreadable)?;
+            let page =
+                reader.stored().manifest(LogIndex::ZERO, after, 1 << 16).map_err(unreadable)?;
             let kept = page.present.iter().find(|run| !expected.contains_key(&run.volume));
             if let Some(run) = kept {
                 return Err(FailureKind::ChunksKept { node, volume: run.volume });
@@ -282,7 +283,7 @@ impl World {
     fn scrub(&mut self, n: usize) {
         for shard in (0..self.profile.shards).map(ShardId) {
             let Some(reader) = self.reader(n, shard) else { continue };
-            if let Ok(page) = reader.scrub(None, 1 << 16) {
+            if let Ok(page) = reader.stored().scrub(None, 1 << 16) {
                 self.repair(n, &page.damaged);
             }
         }
@@ -299,7 +300,7 @@ impl World {
             let mut first: Option<(usize, Vec<RangeDigest>)> = None;
             for n in 0..self.nodes.len() {
                 let Some(reader) = self.reader(n, shard) else { continue };
-                let Ok(digests) = reader.digests(None, 1 << 16) else { continue };
+                let Ok(digests) = reader.stored().digests(None, 1 << 16) else { continue };
                 match &first {
                     None => first = Some((n, digests)),
                     Some((other, expected)) if *expected != digests => {

@@ -239,7 +239,10 @@ impl World {
             }
             ResyncStep::Fetch { chunks, .. } => {
                 let is_missing = |stamp: &nbd_store::ChunkVersion| {
-                    !reader.has_chunk(stamp.volume, stamp.chunk, stamp.last_index).unwrap_or(false)
+                    !reader
+                        .stored()
+                        .has_chunk(stamp.volume, stamp.chunk, stamp.last_index)
+                        .unwrap_or(false)
                 };
                 let missing = chunks.into_iter().filter(is_missing);
                 let missing: Vec<_> = missing.map(|stamp| (stamp.volume, stamp.chunk)).collect();
@@ -364,20 +367,21 @@ impl World {
                     snapshot.applied >= reader.last_flatten().max(*at_least)
                         && snapshot.membership.contains(id)
                 };
-                let found = reader.snapshot().ok().filter(fits);
+                let found = reader.stored().snapshot().ok().filter(fits);
                 if found.is_none() {
                     self.checkpoint(source);
                 }
-                let found = found.or_else(|| reader.snapshot().ok().filter(fits));
+                let found = found.or_else(|| reader.stored().snapshot().ok().filter(fits));
                 let snapshot = found?;
                 let copying = ReplicaEvent::Copying { peer: id, upto: snapshot.applied };
                 self.step(source, shard, copying);
                 // One page holds all chunks.
-                let changed = reader.manifest(*since, None, usize::MAX).ok()?.chunks;
+                let changed = reader.stored().manifest(*since, None, usize::MAX).ok()?.chunks;
                 let bytes = changed.iter().map(|chunk| chunk.bytes).sum();
                 Some(SourceReply::Snapshot(snapshot, bytes))
             }
             SourceRequest::Manifest { since, after } => reader
+                .stored()
                 .manifest(*since, *after, self.profile.page_chunks)
                 .ok()
                 .map(SourceReply::Page),
@@ -388,14 +392,18 @@ impl World {
                 Some(SourceReply::Histories(histories, reader.last_flatten()))
             }
             SourceRequest::Digests { after } => {
-                let digests = reader.digests(*after, PAGE_RANGES).ok()?;
+                let digests = reader.stored().digests(*after, PAGE_RANGES).ok()?;
                 Some(SourceReply::Digests(digests, reader.last_flatten()))
             }
             SourceRequest::ChunkDigests { ranges, upto } => {
                 let read = |&(volume, first): &ChunkKey| -> Result<_, ReadError> {
-                    let current = reader.chunk_digests(volume, digest_range_from(first))?;
-                    let snapshots =
-                        reader.snapshot_digests(volume, digest_range_from(first), *upto)?;
+                    let current =
+                        reader.stored().chunk_digests(volume, digest_range_from(first))?;
+                    let snapshots = reader.stored().snapshot_digests(
+                        volume,
+                        digest_range_from(first),
+                        *upto,
+                    )?;
                     Ok(((volume, first), current, snapshots))
                 };
                 let found: Result<Vec<_>, _> = ranges.iter().map(read).collect();
@@ -455,7 +463,9 @@ impl World {
             ResyncStep::Checkpoint => {
                 self.checkpoint(n);
                 let Some(reader) = self.reader(n, shard) else { return Ok(None) };
-                Ok(Some(ResyncStepResult::Checkpoint { applied: reader.snapshot()?.applied }))
+                Ok(Some(ResyncStepResult::Checkpoint {
+                    applied: reader.stored().snapshot()?.applied,
+                }))
             }
             ResyncStep::Remove(absent) => {
                 let resync::SourceChunks { upto, after, next, present } = absent;
@@ -517,7 +527,7 @@ impl World {
                     snapshot: Box::new(snapshot),
                     bytes,
                     flattened,
-                    checkpointed: reader.checkpointed()?,
+                    checkpointed: reader.stored().checkpointed()?,
                 }))
             }
             (ResyncStep::Page { .. }, SourceReply::Page(page)) => {
@@ -547,7 +557,7 @@ impl World {
                 Ok(Some(ResyncStepResult::Stored { gone }))
             }
             (ResyncStep::Compare { after, upto }, SourceReply::Digests(theirs, last_flatten)) => {
-                let mine = reader.digests(after, PAGE_RANGES)?;
+                let mine = reader.stored().digests(after, PAGE_RANGES)?;
                 let (ranges, next) = unequal_ranges(&theirs, &mine);
                 if ranges.is_empty() {
                     return Ok(Some(compared(Vec::new(), Vec::new(), last_flatten, next)));
@@ -562,12 +572,15 @@ impl World {
                 let (mut differing, mut gone) = (Vec::new(), Vec::new());
                 for ((volume, first), theirs, snapshots) in theirs {
                     let range = digest_range_from(first);
-                    let mine =
-                        reader.snapshot_digests_at(volume, range.clone(), &snapshots.indexes)?;
+                    let mine = reader.stored().snapshot_digests_at(
+                        volume,
+                        range.clone(),
+                        &snapshots.indexes,
+                    )?;
                     differing.extend(
                         mine.iter().flat_map(|mine| compare_snapshots(volume, &snapshots, mine)),
                     );
-                    let mine = reader.chunk_digests(volume, range)?;
+                    let mine = reader.stored().chunk_digests(volume, range)?;
                     let found = compare_chunks(volume, &theirs, &mine, upto);
                     differing.extend(found.differing);
                     gone.extend(found.gone);

@@ -170,7 +170,7 @@ impl World {
         for is_last in [false, true] {
             let running = self.nodes[n].running.as_ref()?;
             let reader = running.groups.get(&shard)?.reader.clone();
-            match reader.reserve(header.volume, header.offset, header.length, kind) {
+            match reader.stored().reserve(header.volume, header.offset, header.length, kind) {
                 Ok(ReservationResult::Reserved(reservation)) => return Some(reservation),
                 Ok(ReservationResult::NeedCheckpoint) if !is_last => self.checkpoint(n),
                 Ok(_) | Err(_) => return None,

@@ -339,7 +339,7 @@ impl NodeSpace {
         let (reserved, applied) = (space.tally.reserved(), reader.applied());
         let (node, reader) = (self.clone(), reader.clone());
         let count = move || {
-            let allocated = reader.pending_allocated()?;
+            let allocated = reader.stored().pending_allocated()?;
             node.gauge.refresh().map_err(ReadError::Io)?;
             Ok::<_, ReadError>(node.report(&reader, applied, allocated))
         };

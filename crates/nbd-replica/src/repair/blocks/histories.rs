@@ -69,8 +69,8 @@ pub(super) async fn snapshots_reading(reader: &ShardReader, chunk: ChunkKey) -> 
     }
     let reader = reader.clone();
     let find = move || {
-        let unflushed = reader.unflushed_snapshots(chunk.0)?;
-        let mut found = reader.snapshots_reading(chunk)?;
+        let unflushed = reader.stored().unflushed_snapshots(chunk.0)?;
+        let mut found = reader.stored().snapshots_reading(chunk)?;
         found.retain(|snapshot| !unflushed.contains(snapshot));
         Ok::<_, ReadError>([found, unflushed].concat())
     };

@@ -98,9 +98,9 @@ fn read_chunks(reader: &ShardReader, keys: &[ChunkKey], kind: FetchKind) -> Chun
         read.covered += 1;
         let alone = |current| ChunkHistory { current, ..ChunkHistory::empty(key) };
         let found = match kind {
-            FetchKind::Intact => reader.read_chunk(key.0, key.1).map(alone),
-            FetchKind::Current => reader.read_chunk_with_damaged(key.0, key.1).map(alone),
-            FetchKind::History => reader.read_for_resync(key),
+            FetchKind::Intact => reader.stored().read_chunk(key.0, key.1).map(alone),
+            FetchKind::Current => reader.stored().read_chunk_with_damaged(key.0, key.1).map(alone),
+            FetchKind::History => reader.stored().read_for_resync(key),
         };
         match found {
             Ok(history) => {

@@ -49,7 +49,8 @@ pub(crate) async fn snapshot_mismatches(
         return Ok(Some(Vec::new()));
     }
     let (reader, indexes) = (reader.clone(), theirs.indexes.clone());
-    let mine = run_blocking(move || reader.snapshot_digests_at(branch, range, &indexes)).await?;
+    let mine =
+        run_blocking(move || reader.stored().snapshot_digests_at(branch, range, &indexes)).await?;
     Ok(mine.map(|mine| compare_snapshots(branch, theirs, &mine)))
 }
 

@@ -424,7 +424,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     /// The last entry that the durable checkpoint covers.
     async fn checkpointed(&self) -> Result<LogIndex, StepError> {
         let reader = self.reader.clone();
-        Ok(run_blocking(move || reader.checkpointed()).await?)
+        Ok(run_blocking(move || reader.stored().checkpointed()).await?)
     }
 
     /// Returns the chunks that the local store lacks in the listed version.
@@ -434,7 +434,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             let (mut missing, mut found) = (Vec::new(), 0);
             for version in chunks {
                 let ChunkVersion { volume, chunk, last_index, bytes } = version;
-                if reader.has_chunk(volume, chunk, last_index)? {
+                if reader.stored().has_chunk(volume, chunk, last_index)? {
                     found += bytes;
                 } else {
                     missing.push((volume, chunk));
@@ -529,7 +529,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     ) -> Result<ResyncStepResult, StepError> {
         let theirs = source.digests(after).await?;
         let reader = self.reader.clone();
-        let mine = run_blocking(move || reader.digests(after, DIGEST_RANGES_MAX)).await?;
+        let mine = run_blocking(move || reader.stored().digests(after, DIGEST_RANGES_MAX)).await?;
         let (ranges, next) = unequal_ranges(&theirs, &mine);
         let (mut differing, mut gone) = (Vec::new(), Vec::new());
         for (volume, first) in ranges {

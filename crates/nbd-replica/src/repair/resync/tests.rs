@@ -238,7 +238,7 @@ impl Node {
 
     async fn offer(&self, n: u64, address: SocketAddr) -> Offer {
         self.checkpoints.attempt().await;
-        let at = self.reader.snapshot().unwrap();
+        let at = self.reader.stored().snapshot().unwrap();
         let snapshot = SnapshotOffer { from: id(n), index: at.applied, term: at.applied_term };
         Offer { snapshot, source: info(n, &address.to_string()) }
     }
@@ -446,7 +446,7 @@ async fn a_chunk_that_the_source_lost_after_it_was_listed_is_removed() {
     assert_eq!(got, ResyncStepResult::Stored { gone: vec![key(1)] });
     let discard = ResyncStep::Discard { chunks: vec![key(1)], upto };
     assert_eq!(driver.execute(&offer, discard, false).await.unwrap(), ResyncStepResult::Removed);
-    let left = receiver.reader.chunk_digests(volume, key(0).1..key(9).1).unwrap();
+    let left = receiver.reader.stored().chunk_digests(volume, key(0).1..key(9).1).unwrap();
     assert_eq!(left.iter().map(|digest| digest.chunk.0).collect::<Vec<_>>(), [0, 2]);
 }
 
@@ -474,7 +474,7 @@ async fn a_node_with_a_full_disk_stops_in_the_last_step() {
     let (mut source, receiver) = (Node::new(1), Node::new(2));
     source.create_volume();
     source.checkpoints.attempt().await;
-    let snapshot = source.reader.snapshot().unwrap();
+    let snapshot = source.reader.stored().snapshot().unwrap();
     let hard_state = HardState { term: TERM, vote: 0, commit: snapshot.applied };
     receiver.disk.set_capacity(0);
     let (driver, _) = receiver.driver(0);
@@ -508,7 +508,7 @@ async fn a_snapshot_that_the_store_refuses_takes_another_pass() {
         assert_eq!(receiver.apply(&zeroes), [Outcome::Done]);
     }
     receiver.checkpoints.attempt().await;
-    let snapshot = source.reader.snapshot().unwrap();
+    let snapshot = source.reader.stored().snapshot().unwrap();
     let hard_state = HardState { term: TERM, vote: 0, commit: snapshot.applied };
     assert_eq!(driver.install(InstallPlan { snapshot, hard_state }).await, ResyncResult::Refused);
     assert!(!receiver.failure.is_set(), "the node must not fail");
@@ -543,7 +543,7 @@ async fn a_catalogue_larger_than_a_message_arrives() {
     source.write(volume, 0..3, 0);
     let (address, _stop) = source.serve().await;
     let offer = source.offer(1, address).await;
-    assert!(source.reader.snapshot().unwrap().body.len() > nbd_rpc::MESSAGE_BYTES_MAX);
+    assert!(source.reader.stored().snapshot().unwrap().body.len() > nbd_rpc::MESSAGE_BYTES_MAX);
     let (driver, _) = receiver.driver(0);
     assert_eq!(resync(&driver, offer).await, 3 * CHUNK);
     assert_eq!(receiver.reader.volumes(), source.reader.volumes());
@@ -557,7 +557,7 @@ async fn snapshot_limits_match_the_largest_records() {
     let mut node = Node::new(1);
     let body_bytes = async |node: &Node| {
         node.checkpoints.attempt().await;
-        node.reader.snapshot().unwrap().body.len()
+        node.reader.stored().snapshot().unwrap().body.len()
     };
     let volume = node.create_volume();
     let with_one = body_bytes(&node).await;

@@ -20,7 +20,7 @@ pub(super) async fn missing(
         let page = source.manifest(ManifestPage::ONLY_HOLES, after).await?;
         let rows = page.chunks.iter().map(|it| ((it.volume, it.chunk), it.last_index));
         let (local, rows) = (reader.clone(), Vec::from_iter(rows));
-        missing.extend(run_blocking(move || local.missing_holes(&rows)).await?);
+        missing.extend(run_blocking(move || local.stored().missing_holes(&rows)).await?);
         (after, has_more) = (page.next, page.next.is_some());
     }
     Ok(missing)
@@ -56,5 +56,5 @@ async fn lacks_hole_of(
     let (history, _) = peer.fetch_history(key).await?;
     let holes = history.images().filter(|image| image.is_hole());
     let (local, rows) = (reader.clone(), Vec::from_iter(holes.map(|it| (key, it.last_index))));
-    Ok(!run_blocking(move || local.missing_holes(&rows)).await?.is_empty())
+    Ok(!run_blocking(move || local.stored().missing_holes(&rows)).await?.is_empty())
 }

@@ -228,7 +228,7 @@ impl LocalQuery {
             }
             Query::BlockStatus { offset, len, extents_max } => {
                 let extents =
-                    reader.block_status(self.target.id, offset, len, extents_max as usize);
+                    reader.stored().block_status(self.target.id, offset, len, extents_max as usize);
                 if !self.target.is_current(reader) {
                     return Err(ReadError::UnknownVolume);
                 }

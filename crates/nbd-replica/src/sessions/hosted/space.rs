@@ -120,7 +120,7 @@ impl SpaceReservations {
             }
             // The reservation may include slots for chunks that already have one.
             let reader = reader.clone();
-            let needed = move || reader.slots_needed(volume, offset, len, kind);
+            let needed = move || reader.stored().slots_needed(volume, offset, len, kind);
             let slots = run_blocking(needed).await.map_err(|error| failed(&error))?;
             reservation.shrink_to(slots);
             if shard.try_count(&mut reservation, kind) {
@@ -170,7 +170,7 @@ impl SpaceReservations {
         let mut attempts = 0;
         loop {
             let reader = reader.clone();
-            let reserve = move || reader.reserve(volume, offset, len, kind);
+            let reserve = move || reader.stored().reserve(volume, offset, len, kind);
             match run_blocking(reserve).await.map_err(|error| failed(&error))? {
                 ReservationResult::Reserved(reservation) => return Ok(reservation),
                 ReservationResult::RetryLater => tokio::time::sleep(BLOCKED_POLL).await,

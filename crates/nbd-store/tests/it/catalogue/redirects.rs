@@ -103,7 +103,7 @@ fn redirects_survive_checkpoints_and_travel_in_a_resync() {
     source.checkpoint().unwrap();
     propose(&mut source, step(RedirectStep::Remove, "b", clone));
     source.checkpoint().unwrap();
-    let snapshot = source.reader.snapshot().unwrap();
+    let snapshot = source.reader.stored().snapshot().unwrap();
     target.checkpointer.install(SHARD, &snapshot, HardState::default()).unwrap();
     drop((source, target));
     for disk in &disks {

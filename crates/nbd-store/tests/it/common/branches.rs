@@ -242,7 +242,7 @@ impl Store {
     /// Begins or continues a flatten. Returns `false` if the volume has no parent.
     fn flatten(&mut self, n: usize, slots_max: u64) -> Result<bool, Failure> {
         let id = self.volume(n);
-        match self.node.reader.next_flatten_step(id, slots_max).unwrap() {
+        match self.node.reader.stored().next_flatten_step(id, slots_max).unwrap() {
             Some(step) => self.propose(encode_copy_inherited(&step))?,
             None if self.node.reader.parent_of(id).is_none() => return Ok(false),
             None => self.propose(encode_flatten_volume(id))?,
@@ -305,14 +305,15 @@ impl Store {
     }
 
     pub(crate) fn digests(&self) -> Vec<RangeDigest> {
-        self.node.reader.digests(None, usize::MAX).unwrap()
+        self.node.reader.stored().digests(None, usize::MAX).unwrap()
     }
 
     /// The chunks for which the scrub would take a hole row from `peer`.
     pub(crate) fn missing_holes(&self, peer: &Self) -> Vec<ChunkKey> {
-        let page = peer.node.reader.manifest(ManifestPage::ONLY_HOLES, None, usize::MAX).unwrap();
+        let page =
+            peer.node.reader.stored().manifest(ManifestPage::ONLY_HOLES, None, usize::MAX).unwrap();
         let rows = page.chunks.iter().map(|it| ((it.volume, it.chunk), it.last_index));
-        self.node.reader.missing_holes(&Vec::from_iter(rows)).unwrap()
+        self.node.reader.stored().missing_holes(&Vec::from_iter(rows)).unwrap()
     }
 
     /// The number of slots that the allocator counts as in use.
@@ -331,7 +332,7 @@ impl Store {
             self.propose(encode_delete_volume_when_unused(id, false)).unwrap();
         }
         self.check_slots()?;
-        let rows = self.node.reader.manifest(LogIndex::ZERO, None, 1).unwrap().present;
+        let rows = self.node.reader.stored().manifest(LogIndex::ZERO, None, 1).unwrap().present;
         if rows.is_empty() { Ok(()) } else { Err(format!("rows remain: {rows:?}")) }
     }
 
@@ -339,7 +340,7 @@ impl Store {
         self.settle();
         let chunks = self.expected.volumes.values().flat_map(|model| model.status.chunks(16));
         let needed = chunks.filter(|blocks| blocks.iter().any(|it| !it.hole)).count() as u64;
-        let counted = self.node.reader.allocated_total().unwrap() / CHUNK as u64;
+        let counted = self.node.reader.stored().allocated_total().unwrap() / CHUNK as u64;
         match self.slots_in_use() {
             used if [used, counted] == [needed; 2] => self.check(),
             used => Err(format!("{used} slots in use and {counted} counted, for {needed} chunks")),
@@ -382,7 +383,7 @@ pub(crate) fn resync(
 ) {
     let mut since = receiver.node.checkpointer.run().unwrap().applied[&SHARD];
     let snapshot = loop {
-        let snapshot = source.node.reader.snapshot().unwrap();
+        let snapshot = source.node.reader.stored().snapshot().unwrap();
         copy_pass(source, receiver, since..snapshot.applied, &mut advance);
         // Only a flatten that the snapshot does not cover can make the pass miss content.
         if source.node.reader.last_flatten() <= snapshot.applied {
@@ -403,11 +404,11 @@ fn copy_pass(
 ) {
     let mut after = None;
     loop {
-        let page = source.node.reader.manifest(since, after, 4).unwrap();
+        let page = source.node.reader.stored().manifest(since, after, 4).unwrap();
         for &ChunkVersion { volume, chunk, last_index, .. } in &page.chunks {
             advance(source);
-            if !receiver.node.reader.has_chunk(volume, chunk, last_index).unwrap() {
-                let history = source.node.reader.read_for_resync((volume, chunk)).unwrap();
+            if !receiver.node.reader.stored().has_chunk(volume, chunk, last_index).unwrap() {
+                let history = source.node.reader.stored().read_for_resync((volume, chunk)).unwrap();
                 receiver.node.checkpointer.write_fetched(SHARD, upto, vec![history]).unwrap();
             }
         }

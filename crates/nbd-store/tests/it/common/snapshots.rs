@@ -229,7 +229,7 @@ pub(crate) fn resync_under_load(seed: u64, size: usize) -> Result<(), String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let (mut source, mut receiver) = (Store::new(seed, size), Store::new(seed + 1, size));
     source.run(&workload(seed, size, 40));
-    let snapshot = source.node.reader.snapshot().unwrap();
+    let snapshot = source.node.reader.stored().snapshot().unwrap();
     let upto = snapshot.applied;
     receiver.follow(&source, LogIndex(rng.random_range(3..upto.0)));
     let since = receiver.node.checkpointer.run().unwrap().applied[&SHARD];
@@ -241,11 +241,11 @@ pub(crate) fn resync_under_load(seed: u64, size: usize) -> Result<(), String> {
     };
     let mut after = None;
     loop {
-        let page = source.node.reader.manifest(since, after, 2).unwrap();
+        let page = source.node.reader.stored().manifest(since, after, 2).unwrap();
         for &ChunkVersion { volume, chunk, last_index, .. } in &page.chunks {
             advance(&mut source, &mut receiver);
-            if !receiver.node.reader.has_chunk(volume, chunk, last_index).unwrap() {
-                let history = source.node.reader.read_history(volume, chunk).unwrap();
+            if !receiver.node.reader.stored().has_chunk(volume, chunk, last_index).unwrap() {
+                let history = source.node.reader.stored().read_history(volume, chunk).unwrap();
                 receiver.node.checkpointer.write_histories(SHARD, upto, &[history]).unwrap();
             }
         }

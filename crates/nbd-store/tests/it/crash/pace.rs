@@ -205,7 +205,7 @@ fn the_scrub_finds_damage_in_a_chunk_that_the_running_checkpoint_changes() {
     disk.flip_bit("data", BLOCK as u64);
     node.propose(write(2, BLOCK as u64)).unwrap();
     let mut damaged = Vec::new();
-    let mut scrub = |_| damaged = node.reader.scrub(None, 100).unwrap().damaged;
+    let mut scrub = |_| damaged = node.reader.stored().scrub(None, 100).unwrap().damaged;
     node.checkpointer.run_paced(&mut scrub).unwrap();
     assert_eq!(damaged.len(), 1);
 }

@@ -30,9 +30,10 @@ fn stored_chunks_are_never_newer_than_their_reported_index() {
     disk.set_capacity(CAPACITY - disk.space_available().unwrap() + META_HEADROOM_BYTES);
 
     let observe = |reader: &ShardReader| -> (bool, LogIndex) {
-        assert_eq!(reader.checkpointed().unwrap(), written);
-        let stored = reader.chunk_digests(volume, ChunkIndex(0)..ChunkIndex(CHUNKS)).unwrap();
-        (stored.len() as u64 == CHUNKS, reader.newest_stored().unwrap())
+        assert_eq!(reader.stored().checkpointed().unwrap(), written);
+        let stored =
+            reader.stored().chunk_digests(volume, ChunkIndex(0)..ChunkIndex(CHUNKS)).unwrap();
+        (stored.len() as u64 == CHUNKS, reader.stored().newest_stored().unwrap())
     };
     let (mut seen, mut crashed) = (Vec::new(), None);
     let mut step = |_| {

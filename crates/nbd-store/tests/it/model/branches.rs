@@ -204,12 +204,12 @@ fn a_flatten_skips_empty_ranges_and_accepts_each_step_once() {
         panic!()
     };
     let id = clone.id;
-    assert_eq!(node.reader.inherited_bytes(id).unwrap(), 2 * CHUNK as u64);
-    assert_eq!(node.reader.next_flatten_step(id, 1).unwrap(), None);
+    assert_eq!(node.reader.stored().inherited_bytes(id).unwrap(), 2 * CHUNK as u64);
+    assert_eq!(node.reader.stored().next_flatten_step(id, 1).unwrap(), None);
     for end in [far / CHUNK as u64, CHUNKS_PER_VOLUME_MAX] {
         propose(&mut node, encode_flatten_volume(id));
         assert_eq!(node.reader.flattening().len(), 1);
-        let step = node.reader.next_flatten_step(id, 1).unwrap().unwrap();
+        let step = node.reader.stored().next_flatten_step(id, 1).unwrap().unwrap();
         assert_eq!((step.end, step.slots), (ChunkIndex(end), 1));
         let moved = Outcome::Rejected(Rejection::FlattenMoved);
         let of_old_branch = FlattenStep { branch: VolumeId(0), ..step };

@@ -143,7 +143,7 @@ fn snapshots_are_limited_and_many_ask_for_a_checkpoint() {
 fn a_lookup_before_the_snapshot_exists_does_not_hide_its_content() {
     let mut store = Store::new(1, SIZE);
     let future = store.expected.volume.next();
-    assert_eq!(store.node.reader.read_chunk(future, ChunkIndex(0)).unwrap(), None);
+    assert_eq!(store.node.reader.stored().read_chunk(future, ChunkIndex(0)).unwrap(), None);
     store.run(&[whole(0, 1), Step::Snapshot, whole(0, 2), Step::Checkpoint]);
     assert_eq!(store.snapshot(0), future);
     store.check().unwrap();

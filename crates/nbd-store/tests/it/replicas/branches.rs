@@ -72,8 +72,8 @@ fn a_resync_transfers_a_hole_row_that_is_older_than_its_last_trim() {
 #[test]
 fn an_installation_restores_a_hole_row_that_the_old_log_has_filled() {
     let (source, mut receiver, write) = source_with_an_old_hole_row();
-    let snapshot = source.node.reader.snapshot().unwrap();
-    let present = source.node.reader.manifest(LogIndex::ZERO, None, 9).unwrap().present;
+    let snapshot = source.node.reader.stored().snapshot().unwrap();
+    let present = source.node.reader.stored().manifest(LogIndex::ZERO, None, 9).unwrap().present;
     let checkpointer = &mut receiver.node.checkpointer;
     checkpointer.remove_absent(SHARD, snapshot.applied, None, None, &present).unwrap();
     receiver.follow(&source, write);
@@ -91,14 +91,14 @@ fn a_damaged_inherited_block_is_repaired_in_its_owner() {
     let clone = store.volume(1);
     let error = store.node.read(clone, 0, CHUNK).unwrap_err();
     let ReadError::Corrupt { block, crc: Some(crc), .. } = error else { panic!("{error}") };
-    let volume = store.node.reader.owner_of((clone, FIRST)).unwrap();
+    let volume = store.node.reader.stored().owner_of((clone, FIRST)).unwrap();
     assert_eq!(volume, store.node.reader.parent_of(clone).unwrap().id);
     let damaged = scrub(&store.node).1;
     assert_eq!(Vec::from_iter(damaged.iter().map(|it| (it.volume, it.chunk))), [(volume, FIRST)]);
 
     let wanted = WantedBlock { volume, block, crc, min_last_index: damaged[0].last_index };
-    assert!(peer.node.reader.read_block(wanted).unwrap().is_some());
-    let image = peer.node.reader.read_chunk(volume, FIRST).unwrap().unwrap();
+    assert!(peer.node.reader.stored().read_block(wanted).unwrap().is_some());
+    let image = peer.node.reader.stored().read_chunk(volume, FIRST).unwrap().unwrap();
     assert!(store.node.checkpointer.restore_chunk(SHARD, peer.node.index, &image).unwrap());
     store.check().unwrap();
     store.check_all_is_freed().unwrap();
@@ -113,9 +113,9 @@ fn a_copy_of_a_damaged_block_is_reported_under_the_branch() {
     let damaged = store.node.checkpointer.run().unwrap().damaged;
     let branch = store.node.reader.volume(store.volume(0)).unwrap().branch;
     assert_eq!(Vec::from_iter(damaged.iter().map(|it| it.volume)), [branch]);
-    assert_eq!(store.node.reader.owner_of((store.volume(0), FIRST)).unwrap(), branch);
+    assert_eq!(store.node.reader.stored().owner_of((store.volume(0), FIRST)).unwrap(), branch);
     peer.settle();
-    let image = peer.node.reader.read_chunk(branch, FIRST).unwrap().unwrap();
+    let image = peer.node.reader.stored().read_chunk(branch, FIRST).unwrap().unwrap();
     assert!(store.node.checkpointer.restore_chunk(SHARD, peer.node.index, &image).unwrap());
     store.check_all_is_freed().unwrap();
 }
@@ -126,7 +126,7 @@ fn another_thread_reads_a_clone_while_its_parent_is_freed() {
         let mut store = Store::after(&[whole(0, 0, 1), block(0, 33, 2), Step::CloneVolume(0)]);
         let (id, reader) = (store.volume(1), store.node.reader.clone());
         let (bytes, is_done) = (store.expected.volumes[&id].bytes.clone(), AtomicBool::new(false));
-        let extents = reader.block_status(id, 0, SIZE as u64, usize::MAX).unwrap();
+        let extents = reader.stored().block_status(id, 0, SIZE as u64, usize::MAX).unwrap();
         let end = [Step::Flatten(1), Step::DeleteVolume(0), Step::Checkpoint, Step::Reclaim];
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -134,7 +134,10 @@ fn another_thread_reads_a_clone_while_its_parent_is_freed() {
                 while !is_done.load(Ordering::Relaxed) {
                     reader.resolve(id, 0, SIZE as u64).unwrap().read_blocking(&mut found).unwrap();
                     assert!(found == bytes);
-                    assert_eq!(reader.block_status(id, 0, SIZE as u64, 99).unwrap(), extents);
+                    assert_eq!(
+                        reader.stored().block_status(id, 0, SIZE as u64, 99).unwrap(),
+                        extents
+                    );
                 }
             });
             let result = store.try_run(&[&[whole(0, 0, 3), Step::Checkpoint][..], &end].concat());
@@ -152,7 +155,7 @@ fn a_missing_hole_row_is_found_and_restored() {
         let steps = [&trimmed, later, &[Step::Checkpoint]].concat();
         let (mut store, peer) = (Store::after(&steps), Store::after(&steps));
         let (key, upto) = ((store.volume(1), FIRST), peer.node.index);
-        let history = peer.node.reader.read_for_resync(key).unwrap();
+        let history = peer.node.reader.stored().read_for_resync(key).unwrap();
         let current = history.current.clone().filter(|image| !image.is_hole());
         let partial = ChunkHistory { current, ..ChunkHistory::empty(key) };
         assert!(store.node.checkpointer.restore_history(SHARD, upto, partial).unwrap());

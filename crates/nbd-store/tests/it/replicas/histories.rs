@@ -26,14 +26,15 @@ fn pair() -> ([Store; 2], ChunkKey) {
 /// Whether the snapshots read the same on both replicas, or `None` if they cannot be compared.
 fn snapshots_agree(mine: &Store, theirs: &Store) -> Option<bool> {
     let (volume, all) = (mine.expected.volume, ChunkIndex(0)..ChunkIndex(3));
-    let upto = mine.node.reader.checkpointed().unwrap();
-    let theirs = theirs.node.reader.snapshot_digests(volume, all.clone(), upto).unwrap();
-    let mine = mine.node.reader.snapshot_digests_at(volume, all, &theirs.indexes).unwrap();
+    let upto = mine.node.reader.stored().checkpointed().unwrap();
+    let theirs = theirs.node.reader.stored().snapshot_digests(volume, all.clone(), upto).unwrap();
+    let mine = mine.node.reader.stored().snapshot_digests_at(volume, all, &theirs.indexes).unwrap();
     mine.map(|mine| mine == theirs)
 }
 
 fn ranges_agree(one: &Store, other: &Store) -> bool {
-    one.node.reader.digests(None, 9).unwrap() == other.node.reader.digests(None, 9).unwrap()
+    one.node.reader.stored().digests(None, 9).unwrap()
+        == other.node.reader.stored().digests(None, 9).unwrap()
 }
 
 #[test]
@@ -79,7 +80,7 @@ fn a_wrong_or_missing_version_is_noticed_and_restored() {
     for store in [&mut store, &mut peer] {
         store.run(&[Step::Delete(1), Step::Snapshot, Step::Snapshot, TRIM_FIRST, Step::Checkpoint]);
     }
-    let (good, upto) = (peer.node.reader.read_for_resync(key).unwrap(), peer.node.index);
+    let (good, upto) = (peer.node.reader.stored().read_for_resync(key).unwrap(), peer.node.index);
     for (case, defect) in defects.into_iter().enumerate() {
         let mut bad = good.clone();
         defect(&mut bad);
@@ -97,9 +98,10 @@ fn a_wrong_or_missing_version_is_noticed_and_restored() {
 #[test]
 fn a_history_is_restored_only_between_the_checkpoint_and_the_applied_entry() {
     let ([mut store, mut peer], key) = pair();
-    let (old, old_upto) = (peer.node.reader.read_for_resync(key).unwrap(), peer.node.index);
+    let (old, old_upto) =
+        (peer.node.reader.stored().read_for_resync(key).unwrap(), peer.node.index);
     peer.run(&[Step::Snapshot, TRIM_FIRST, Step::Checkpoint]);
-    let ahead = peer.node.reader.read_for_resync(key).unwrap();
+    let ahead = peer.node.reader.stored().read_for_resync(key).unwrap();
     assert!(!store.node.checkpointer.restore_history(SHARD, old_upto, ahead).unwrap());
     store.run(&[Step::Snapshot, TRIM_FIRST, Step::Checkpoint]);
     assert!(!store.node.checkpointer.restore_history(SHARD, old_upto, old).unwrap());
@@ -110,7 +112,7 @@ fn a_history_is_restored_only_between_the_checkpoint_and_the_applied_entry() {
 fn a_received_history_needs_slots_only_for_new_and_damaged_versions() {
     let ([mut store, peer], key) = pair();
     store.disk.flip_bit("data", 9);
-    let history = peer.node.reader.read_for_resync(key).unwrap();
+    let history = peer.node.reader.stored().read_for_resync(key).unwrap();
     store.node.checkpointer.write_fetched(SHARD, peer.node.index, vec![history]).unwrap();
     // Slot 4 is the first free one. Moving the two intact versions would also use 5 and 6.
     (5..7).for_each(|slot| store.disk.flip_bit("data", slot * CHUNK as u64));
@@ -122,15 +124,15 @@ fn a_received_history_needs_slots_only_for_new_and_damaged_versions() {
 fn a_peer_finds_a_block_by_the_branch_and_the_version() {
     let ([store, peer], key) = pair();
     store.disk.flip_bit("data", BLOCK as u64);
-    let mut history = store.node.reader.read_for_resync(key).unwrap();
+    let mut history = store.node.reader.stored().read_for_resync(key).unwrap();
     let image = &mut history.preserved[0].image;
     let wanted = image.wanted_blocks().next().unwrap();
-    let (block, version) = peer.node.reader.read_block(wanted).unwrap().unwrap();
+    let (block, version) = peer.node.reader.stored().read_block(wanted).unwrap().unwrap();
     image.repair_block(wanted.block, &block);
     assert!(version == image.last_index && image.is_intact());
     let other = WantedBlock { min_last_index: history.preserved[1].image.last_index, ..wanted };
-    assert_eq!(peer.node.reader.read_block(other).unwrap(), None);
-    let readers = store.node.reader.snapshots_reading(key).unwrap();
+    assert_eq!(peer.node.reader.stored().read_block(other).unwrap(), None);
+    let readers = store.node.reader.stored().snapshots_reading(key).unwrap();
     assert_eq!(readers, [store.snapshot(0), store.snapshot(1)]);
 }
 
@@ -140,7 +142,7 @@ fn an_old_trim_adds_no_bytes_to_a_pass() {
     let ([mut store, _], _) = pair();
     store.run(&[TRIM_FIRST, Step::Checkpoint]);
     let bytes = |since| {
-        let page = store.node.reader.manifest(since, None, 9).unwrap();
+        let page = store.node.reader.stored().manifest(since, None, 9).unwrap();
         Vec::from_iter(page.chunks.iter().map(|it| it.bytes / CHUNK as u64))
     };
     assert_eq!((bytes(LogIndex::ZERO), bytes(store.node.index)), (vec![2, 1], vec![0]));

@@ -159,7 +159,7 @@ fn a_snapshot_has_the_version_of_its_shard_and_not_of_its_program() {
     let mut snapshot_after = |command: &Bytes| {
         commit(&mut source, command).unwrap();
         source.checkpoint().unwrap();
-        source.reader.snapshot().unwrap()
+        source.reader.stored().snapshot().unwrap()
     };
     let (before, after) = (snapshot_after(&encode_add_counter(1)), snapshot_after(&raise(NEW)));
     assert_eq!((before.body[0], after.body[0]), (2, 3));

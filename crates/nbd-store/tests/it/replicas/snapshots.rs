@@ -45,13 +45,14 @@ fn a_scrub_finds_a_damaged_version_and_a_peer_repairs_it() {
     let error = store.node.read(id, 0, CHUNK).unwrap_err();
     let ReadError::Corrupt { volume, block, crc: Some(crc), .. } = error else { panic!("{error}") };
     let wanted = WantedBlock { volume, block, crc, min_last_index: damaged[0].last_index };
-    let (good, _) = peer.node.reader.read_block(wanted).unwrap().unwrap();
+    let (good, _) = peer.node.reader.stored().read_block(wanted).unwrap().unwrap();
     assert!(good == store.expected.snapshots[&id].bytes[BLOCK..2 * BLOCK]);
 
-    let mut other = peer.node.reader.read_chunk(store.snapshot(1), FIRST).unwrap().unwrap();
+    let mut other =
+        peer.node.reader.stored().read_chunk(store.snapshot(1), FIRST).unwrap().unwrap();
     other.volume = id;
     assert!(!store.node.checkpointer.replace_chunk(SHARD, &other).unwrap(), "another version");
-    let image = peer.node.reader.read_chunk(id, FIRST).unwrap().unwrap();
+    let image = peer.node.reader.stored().read_chunk(id, FIRST).unwrap().unwrap();
     assert!(store.node.checkpointer.restore_chunk(SHARD, peer.node.index, &image).unwrap());
     assert_eq!(scrub(&store.node).1, []);
     store.check().unwrap();
@@ -72,14 +73,14 @@ fn a_repair_of_the_volume_keeps_its_snapshots() {
         // Each repair moves the chunk to the other one of the first two slots.
         store.disk.flip_bit("data", if through == id { CHUNK as u64 } else { 0 });
         assert!(store.node.read(id, 0, CHUNK).is_err());
-        let image = peer.node.reader.read_chunk(through, FIRST).unwrap().unwrap();
+        let image = peer.node.reader.stored().read_chunk(through, FIRST).unwrap().unwrap();
         assert!(store.node.checkpointer.replace_chunk(SHARD, &image).unwrap());
         store.check().unwrap();
     }
     // A newer copy would replace the content of the snapshot.
     store.run(&[whole(0, 2)]);
     peer.run(&[whole(0, 2), Step::Checkpoint]);
-    let newer = peer.node.reader.read_chunk(volume, FIRST).unwrap().unwrap();
+    let newer = peer.node.reader.stored().read_chunk(volume, FIRST).unwrap().unwrap();
     assert!(!store.node.checkpointer.restore_chunk(SHARD, peer.node.index, &newer).unwrap());
     store.run(&[Step::Checkpoint]);
     store.check().unwrap();
@@ -98,12 +99,13 @@ fn a_resync_of_single_versions_is_refused_while_snapshots_exist() {
     let [mut store, mut source] =
         pair(&[whole(0, 1), Step::Snapshot, whole(0, 2), Step::Checkpoint]);
     let volume = source.expected.volume;
-    let refused = source.node.reader.read_chunk_with_damaged(volume, FIRST);
+    let refused = source.node.reader.stored().read_chunk_with_damaged(volume, FIRST);
     assert!(matches!(refused, Err(ReadError::HasSnapshots)), "{refused:?}");
 
     source.run(&[Step::Delete(0), whole(0, 3), Step::Checkpoint]);
-    let image = source.node.reader.read_chunk_with_damaged(volume, FIRST).unwrap().unwrap();
-    let snapshot = source.node.reader.snapshot().unwrap();
+    let image =
+        source.node.reader.stored().read_chunk_with_damaged(volume, FIRST).unwrap().unwrap();
+    let snapshot = source.node.reader.stored().snapshot().unwrap();
     store.node.checkpointer.write_chunks(SHARD, snapshot.applied, vec![image]).unwrap();
     store.node.checkpointer.install(SHARD, &snapshot, HardState::default()).unwrap();
     source.expected.check(&store.node).unwrap();
@@ -116,7 +118,7 @@ fn a_history_is_validated_and_its_damage_replaces_no_good_copy() {
     let [mut store, source] = pair(&[&steps[..], &[Step::Checkpoint]].concat());
     source.disk.flip_bit("data", 9);
     let (volume, upto) = (source.expected.volume, source.node.index);
-    let history = source.node.reader.read_history(volume, FIRST).unwrap();
+    let history = source.node.reader.stored().read_history(volume, FIRST).unwrap();
     assert_eq!(Vec::from_iter(history.preserved.iter().map(|it| it.image.damaged)), [1, 0]);
     let defects: [fn(&mut ChunkHistory); 4] = [
         |history| history.preserved.reverse(),
@@ -146,11 +148,12 @@ fn the_history_of_a_torn_chunk_is_intact_and_skips_no_snapshot() {
         source.disk.crash_at(source.disk.sync_points() + n);
         _ = source.try_run(&[Step::Checkpoint]);
         let source = source.restart(|disk| disk.after_crash_as(CrashStyle::Kept, n));
-        let history = source.node.reader.read_history(volume, FIRST).unwrap();
-        let stored = source.node.reader.chunk_digests(volume, FIRST..FIRST.next()).unwrap();
+        let history = source.node.reader.stored().read_history(volume, FIRST).unwrap();
+        let stored =
+            source.node.reader.stored().chunk_digests(volume, FIRST..FIRST.next()).unwrap();
         torn += u32::from(history.current.as_ref().unwrap().last_index > stored[0].last_index);
         store.node.checkpointer.write_histories(SHARD, upto, &[history]).unwrap();
-        let is_whole = store.node.reader.read_chunk_with_damaged(volume, FIRST).is_ok();
+        let is_whole = store.node.reader.stored().read_chunk_with_damaged(volume, FIRST).is_ok();
         assert_eq!(is_whole, store.preserved() == 0, "a version of a future snapshot counts");
         store.follow(&source, source.node.index);
         store.run(&[Step::Checkpoint]);
@@ -176,7 +179,7 @@ fn a_reset_leaves_only_whole_histories() {
         // An emptied shard has only the entry that `open` adds.
         if node.reader.applied() == LogIndex(1) {
             assert_eq!(node.reader.snapshot_count(), 0);
-            let bytes = node.reader.allocated_total().unwrap();
+            let bytes = node.reader.stored().allocated_total().unwrap();
             assert!(bytes == 0 || !is_finished, "{bytes} bytes remain");
             left_over += u32::from(bytes > 0);
             node.prepare("v", SIZE as u64).unwrap();

@@ -15,7 +15,8 @@ fn unfinished_resync() -> (Store, Store) {
     let (mut source, mut receiver) = (Store::after(&CLONED), Store::after(&CLONED));
     source.run(&[Step::Flatten(1), whole(0, 0, 3)]);
     source.settle();
-    let read = |n| source.node.reader.read_for_resync((source.volume(n), ChunkIndex(0))).unwrap();
+    let read =
+        |n| source.node.reader.stored().read_for_resync((source.volume(n), ChunkIndex(0))).unwrap();
     let histories = vec![read(1), read(0)];
     receiver.node.checkpointer.write_fetched(SHARD, source.node.index, histories).unwrap();
     (source, receiver.restart(MemoryDisk::clone))
@@ -25,7 +26,8 @@ fn unfinished_resync() -> (Store, Store) {
 #[test]
 fn a_source_before_a_flatten_cannot_follow_one_after_it() {
     let (source, mut receiver) = unfinished_resync();
-    let page = Store::after(&CLONED).node.reader.manifest(LogIndex::ZERO, None, 9).unwrap();
+    let page =
+        Store::after(&CLONED).node.reader.stored().manifest(LogIndex::ZERO, None, 9).unwrap();
     let checkpointer = &mut receiver.node.checkpointer;
     let removed = checkpointer.remove_absent(SHARD, page.applied, None, None, &page.present);
     assert_eq!(catch_up(source, receiver, 1), Ok(()));
@@ -36,7 +38,7 @@ fn a_source_before_a_flatten_cannot_follow_one_after_it() {
 #[test]
 fn a_receiver_reports_the_flatten_of_its_source() {
     let (source, receiver) = unfinished_resync();
-    let page = receiver.node.reader.manifest(LogIndex::ZERO, None, 9).unwrap();
+    let page = receiver.node.reader.stored().manifest(LogIndex::ZERO, None, 9).unwrap();
     assert!(page.last_flatten >= source.node.reader.last_flatten());
     assert_eq!(page.content_index, source.node.index);
 }

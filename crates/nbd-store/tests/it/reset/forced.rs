@@ -186,7 +186,8 @@ fn an_unfit_replica_stays_in_its_group() {
 
     let resyncing = survivor(&[]);
     let mut node = open(&resyncing.disk);
-    let mut image = node.reader.read_chunk(resyncing.volume, ChunkIndex(0)).unwrap().unwrap();
+    let mut image =
+        node.reader.stored().read_chunk(resyncing.volume, ChunkIndex(0)).unwrap().unwrap();
     image.last_index = LogIndex(99);
     node.checkpointer.write_chunks(SHARD, LogIndex(99), vec![image]).unwrap();
     drop(node);

@@ -95,7 +95,8 @@ fn recover_copy(store: &Store) -> Result<(), RecoverError> {
 fn a_replica_with_a_version_of_a_future_snapshot_is_not_recovered() {
     let [mut store, mut source] = voters();
     source.run(&[Step::Snapshot, TRIM, Step::Checkpoint]);
-    let history = source.node.reader.read_for_resync((source.expected.volume, ChunkIndex(1)));
+    let history =
+        source.node.reader.stored().read_for_resync((source.expected.volume, ChunkIndex(1)));
     store
         .node
         .checkpointer
@@ -111,7 +112,8 @@ fn ahead_by_a_deletion() -> Store {
     let [mut store, mut source] = voters();
     store.run(&[whole(0, 2)]);
     source.run(&[whole(0, 2), Step::Checkpoint, Step::Delete(0)]);
-    let history = source.node.reader.read_for_resync((source.expected.volume, ChunkIndex(0)));
+    let history =
+        source.node.reader.stored().read_for_resync((source.expected.volume, ChunkIndex(0)));
     let indexes = SourceIndexes { upto: store.node.index, applied: source.node.index };
     store.node.checkpointer.write_fetched(SHARD, indexes, vec![history.unwrap()]).unwrap();
     store

@@ -18,7 +18,10 @@ fn a_clone_occupies_only_what_it_changes_or_copies() {
         store.run(steps);
         store.settle();
         let (reader, clone) = (&store.node.reader, store.expected.volumes.keys().last().unwrap());
-        let bytes = (reader.allocated_bytes(*clone).unwrap(), reader.allocated_total().unwrap());
+        let bytes = (
+            reader.stored().allocated_bytes(*clone).unwrap(),
+            reader.stored().allocated_total().unwrap(),
+        );
         assert_eq!(bytes, (of_clone * CHUNK as u64, used * CHUNK as u64), "{steps:?}");
         assert_eq!(store.slots_in_use(), used, "{steps:?}");
         store.check().unwrap();
@@ -44,6 +47,7 @@ fn an_inherited_chunk_needs_a_slot_once() {
             store
                 .node
                 .reader
+                .stored()
                 .slots_needed(store.volume(1), offset as u64, len as u64, kind)
                 .unwrap()
         };
@@ -115,7 +119,7 @@ fn a_full_disk_refuses_only_the_trims_that_add_hole_rows() {
     for kind in [ReservationKind::Trim, ReservationKind::WriteZeroes { no_hole: false }] {
         let fits = |volume, chunks: u64| {
             let (volume, len) = (store.volume(volume), chunks * CHUNK as u64);
-            let result = store.node.reader.reserve(volume, 0, len, kind).unwrap();
+            let result = store.node.reader.stored().reserve(volume, 0, len, kind).unwrap();
             matches!(result, ReservationResult::Reserved(_))
         };
         assert!(!fits(1, 2) && !fits(1, LARGE), "inherited chunks");
@@ -129,7 +133,7 @@ fn hole_rows_claim_space_until_their_checkpoint() {
     let mut store = large_clone();
     let (clone, reader) = (store.volume(1), store.node.reader.clone());
     store.node.propose(encode_resize_volume(clone, None, SIZE, true, 0)).unwrap();
-    let needed = || reader.slots_needed(clone, 0, SIZE, ReservationKind::Trim).unwrap();
+    let needed = || reader.stored().slots_needed(clone, 0, SIZE, ReservationKind::Trim).unwrap();
     assert_eq!(needed(), 2, "the parent's chunks are not flushed");
     store.run(&[Step::Checkpoint]);
     assert_eq!(needed(), 2);

@@ -25,7 +25,7 @@ fn a_version_stays_until_its_last_snapshot_is_deleted() {
         store.run(steps);
         store.run(&[Step::Checkpoint]);
         assert_eq!((store.preserved(), store.slots_in_use()), (preserved, used), "{steps:?}");
-        assert_eq!(store.node.reader.allocated_total().unwrap(), used * CHUNK as u64);
+        assert_eq!(store.node.reader.stored().allocated_total().unwrap(), used * CHUNK as u64);
         store.check().unwrap();
     };
     expect(&[whole(0, 1), whole(1, 1), whole(2, 1), Step::Snapshot], 0, 3);
@@ -47,7 +47,12 @@ fn a_shared_chunk_needs_a_slot_once() {
     let needed = |store: &Store| {
         let needed = |offset: usize, len: usize, kind| {
             let volume = store.expected.volume;
-            store.node.reader.slots_needed(volume, offset as u64, len as u64, kind).unwrap()
+            store
+                .node
+                .reader
+                .stored()
+                .slots_needed(volume, offset as u64, len as u64, kind)
+                .unwrap()
         };
         let trim = |offset, len| needed(offset, len, ReservationKind::Trim);
         let writes = [needed(0, 3 * CHUNK, WRITE), needed(0, 200 * CHUNK, WRITE)];
@@ -61,9 +66,13 @@ fn a_shared_chunk_needs_a_slot_once() {
     assert_eq!((needed(&store), at_once(&store)), (([3, 200], [0, 2, 0]), 1));
     store.run(&[whole(0, 2)]);
     assert_eq!(needed(&store), ([2, 199], [0, 1, 0]));
-    assert_eq!(store.node.reader.pending_allocated().unwrap(), 0, "the old slot is shared");
+    assert_eq!(
+        store.node.reader.stored().pending_allocated().unwrap(),
+        0,
+        "the old slot is shared"
+    );
     store.run(&[Step::Checkpoint, whole(0, 3)]);
-    assert_eq!(store.node.reader.pending_allocated().unwrap(), 1);
+    assert_eq!(store.node.reader.stored().pending_allocated().unwrap(), 1);
     let store = store.restart(MemoryDisk::clone);
     assert_eq!((needed(&store), at_once(&store)), (([2, 199], [0, 1, 0]), 1));
 }
@@ -139,5 +148,5 @@ fn a_long_reclaim_takes_several_steps_and_survives_a_restart() {
     assert!(node.checkpointer.has_reclaimable());
     assert_eq!(node.checkpointer.reclaim().unwrap(), (CHUNKS - 100) as u64);
     assert!(!node.checkpointer.has_reclaimable());
-    assert_eq!(node.reader.allocated_total().unwrap(), 0);
+    assert_eq!(node.reader.stored().allocated_total().unwrap(), 0);
 }

@@ -32,7 +32,7 @@ async fn a_replica_that_rejoins_during_a_resync_gets_all_blocks() {
     let (driver, handle) = receiver.driver(0);
     let mut driver = Box::pin(Arc::into_inner(driver).unwrap().run());
     handle.offered(offer.snapshot, offer.source.clone());
-    let first_chunk = || receiver.reader.read_chunk(volume, ChunkIndex(0)).unwrap();
+    let first_chunk = || receiver.reader.stored().read_chunk(volume, ChunkIndex(0)).unwrap();
     drive_until(driver.as_mut(), || first_chunk().is_some()).await;
     tokio::select! {
         () = handle.abandon() => {}

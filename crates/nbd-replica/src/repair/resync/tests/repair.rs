@@ -73,7 +73,7 @@ impl Pair {
 async fn a_damaged_data_file_is_repaired_from_a_peer() {
     let mut pair = Pair::new(4).await;
     pair.damage_all(16);
-    let page = pair.node.reader.scrub(None, 100).unwrap();
+    let page = pair.node.reader.stored().scrub(None, 100).unwrap();
     assert_eq!(page.damaged.len(), 4);
     let (damaged, _) = pair.read(2 * CHUNK, BLOCK);
     let found = pair.repairer.fetch(pair.volume, &damaged).await.unwrap();
@@ -85,7 +85,7 @@ async fn a_damaged_data_file_is_repaired_from_a_peer() {
     for damaged in page.damaged {
         assert!(pair.repairer.repair((damaged.volume, damaged.chunk)).await);
     }
-    assert!(pair.node.reader.scrub(None, 100).unwrap().damaged.is_empty());
+    assert!(pair.node.reader.stored().scrub(None, 100).unwrap().damaged.is_empty());
     assert!(pair.node.content(pair.volume) == pair.peer.content(pair.volume));
 }
 
@@ -135,7 +135,7 @@ async fn a_checkpoint_waits_until_a_partly_overwritten_block_is_restored() {
     let mut pair = Pair::new(2).await;
     pair.damage_all(16);
     pair.write_part(BLOCK + 100, b"newer");
-    let covered = |node: &Node| node.reader.checkpointed().unwrap();
+    let covered = |node: &Node| node.reader.stored().checkpointed().unwrap();
     let before = covered(&pair.node);
     pair.node.checkpoints.attempt().await;
     assert_eq!(covered(&pair.node), before, "the log has the only copy of the new part");

@@ -147,7 +147,8 @@ impl Leader {
 
     fn flatten(&mut self) {
         self.propose(encode_flatten_volume(self.volume));
-        while let Some(step) = self.node.reader.next_flatten_step(self.volume, 64).unwrap() {
+        while let Some(step) = self.node.reader.stored().next_flatten_step(self.volume, 64).unwrap()
+        {
             self.propose(encode_copy_inherited(&step));
         }
     }
@@ -247,7 +248,7 @@ async fn at_each_step(prepare: impl Fn(&mut Leader), work: impl Fn(&mut Leader))
             return;
         }
         leader.assert_equal(&receiver);
-        let digests = |node: &Node| node.reader.digests(None, 9).unwrap();
+        let digests = |node: &Node| node.reader.stored().digests(None, 9).unwrap();
         assert_eq!(digests(&receiver), digests(&leader.node), "step {at}");
     }
 }
@@ -449,7 +450,7 @@ async fn a_removal_records_what_the_source_has_applied() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_source_ends_a_flatten_before_the_comparison() {
     let ((leader, mut behind, chunks), mut receiver) = (around_a_flatten().await, Node::new(2));
-    let read = |key| leader.node.reader.read_for_resync(key).unwrap();
+    let read = |key| leader.node.reader.stored().read_for_resync(key).unwrap();
     let (histories, (driver, _)) = (chunks.into_iter().map(read).collect(), receiver.driver(0));
     receiver.checkpoints.write_chunks(SHARD, LogIndex::ZERO.into(), histories).await.unwrap();
 
@@ -571,7 +572,8 @@ async fn a_chunk_that_blocks_a_checkpoint_is_restored_whichever_snapshot_needs_i
         }
         leader.log[flushed..].iter().for_each(|command| _ = node.apply(command));
         node.checkpoints.attempt().await;
-        let is_flushed = |node: &Node| node.reader.checkpointed().unwrap() == node.reader.applied();
+        let is_flushed =
+            |node: &Node| node.reader.stored().checkpointed().unwrap() == node.reader.applied();
         assert!(!is_flushed(&node), "{steps}: nothing blocks the checkpoint");
 
         let repairer = node.repairer(addresses("n1", leader.node.serve().await.0));
@@ -594,7 +596,8 @@ async fn a_comparison_finds_a_missing_version_and_a_third_replica_decides() {
     let (source, others) = (client(&leader.node, 1).await, [client(&third, 3).await]);
     let comparer = Comparer { peers: peers(), checkpoints: node.checkpoints.clone() };
     let differences = async || comparer.differing(&node.reader, &source).await.unwrap();
-    let (upto, mut partial) = (node.reader.applied(), node.reader.read_for_resync(key).unwrap());
+    let (upto, mut partial) =
+        (node.reader.applied(), node.reader.stored().read_for_resync(key).unwrap());
     partial.preserved.remove(0);
     let lose_version = async |node: &Node| {
         node.checkpoints.write_chunks(SHARD, upto.into(), vec![partial.clone()]).await.unwrap();
@@ -635,7 +638,10 @@ async fn a_learner_ahead_of_the_leaders_checkpoint_finds_its_lost_chunk() {
     leader.write(2, 5);
     let fetch = ResyncStep::Refetch { chunks: vec![leader.key(0)], upto };
     learner.driver(0).0.execute(&offer, fetch, false).await.unwrap();
-    assert!(learner.reader.newest_stored().unwrap() > leader.node.reader.checkpointed().unwrap());
+    assert!(
+        learner.reader.stored().newest_stored().unwrap()
+            > leader.node.reader.stored().checkpointed().unwrap()
+    );
 
     let comparer = Comparer { peers: peers(), checkpoints: learner.checkpoints.clone() };
     let (name, address) = ("n1".parse().unwrap(), leader.node.serve().await.0.to_string());

@@ -6,22 +6,15 @@
 
 use nbd_model::{ChunkIndex, LogIndex, SnapshotInfo};
 
-use super::plan::ReadError;
-use super::reader::ShardReader;
+use super::StoredShard;
 use crate::chunk::Target;
 use crate::chunk::database::MetadataError;
 use crate::chunk::database::snapshots::HistoryReader;
 use crate::chunk::history;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
+use crate::shard::plan::ReadError;
 
-impl ShardReader {
-    /// Whether any volume or snapshot has a parent. Otherwise no hole row hides anything.
-    #[must_use]
-    pub fn has_parents(&self) -> bool {
-        let metadata = &self.shard.state.read().metadata;
-        metadata.snapshots.records().any(|it| metadata.dependants(it.info.id).next().is_some())
-    }
-
+impl StoredShard<'_> {
     /// Takes the hole rows of a peer, each with its last index. Returns the chunks in which a
     /// volume or snapshot wrongly inherits content here. Skips rows that the checkpoint does not
     /// cover. **Blocks** on the metadata database.

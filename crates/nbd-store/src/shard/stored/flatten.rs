@@ -8,12 +8,14 @@ use std::sync::Arc;
 use nbd_model::limits::CHUNK_BYTES;
 use nbd_model::{ChunkIndex, FlattenStep, VolumeId, VolumeInfo};
 
-use super::plan::ReadError;
-use super::reader::ShardReader;
-use super::status;
+use super::StoredShard;
+use crate::chunk::meta::ChunkKey;
 use crate::limits::{FLATTEN_SCAN_MIN, STATUS_CHUNKS_MAX};
+use crate::shard::layers::Overlays;
+use crate::shard::plan::ReadError;
+use crate::shard::status;
 
-impl ShardReader {
+impl StoredShard<'_> {
     /// The next step of the flatten of `volume`, or `None` if no flatten is running. The step needs
     /// at most `slots_max` slots. A range without inherited chunks takes no time, however long it
     /// is. A `slots_max` of 0 counts as 1.
@@ -25,7 +27,7 @@ impl ShardReader {
         volume: VolumeId,
         slots_max: u64,
     ) -> Result<Option<FlattenStep>, ReadError> {
-        let Some(volume) = self.volume(volume) else { return Ok(None) };
+        let Some(volume) = self.reader.volume(volume) else { return Ok(None) };
         volume.flatten_next.map_or(Ok(None), |first| self.plan_step(&volume, first, slots_max))
     }
 
@@ -35,7 +37,7 @@ impl ShardReader {
     /// # Errors
     /// As [`Self::next_flatten_step`].
     pub fn inherited_bytes(&self, volume: VolumeId) -> Result<u64, ReadError> {
-        let Some(volume) = self.volume(volume) else { return Ok(0) };
+        let Some(volume) = self.reader.volume(volume) else { return Ok(0) };
         let (mut first, mut slots) = (volume.flatten_next.unwrap_or(ChunkIndex(0)), 0);
         while let Some(step) = self.plan_step(&volume, first, STATUS_CHUNKS_MAX)? {
             (first, slots) = (step.end, slots + step.slots);
@@ -64,7 +66,7 @@ impl ShardReader {
             return Ok(None);
         }
         let budget = slots_max.max(FLATTEN_SCAN_MIN);
-        let extents = status::block_status(&self.shard, &chain, at..size, usize::MAX, budget)?;
+        let extents = status::block_status(self.shard, &chain, at..size, usize::MAX, budget)?;
         let own = self.shard.base.database().read()?;
         let (id, branch, mut next, mut slots) = (volume.id, volume.branch, first.0, 0);
         let step = |end, slots| FlattenStep { volume: id, branch, first, end, slots };
@@ -82,5 +84,10 @@ impl ShardReader {
             }
         }
         Ok(Some(step(ChunkIndex(at.div_ceil(CHUNK_BYTES)), slots)))
+    }
+
+    /// Whether the chunk of a branch has unflushed changes.
+    fn has_changed(&self, (branch, chunk): ChunkKey) -> bool {
+        !Overlays::of(&self.shard.state.read(), branch).chunk(chunk).is_empty()
     }
 }

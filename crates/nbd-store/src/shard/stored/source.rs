@@ -24,15 +24,16 @@ use nbd_model::limits::{
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use nbd_planted::{Fault, is_planted};
 
-use super::ancestry::Ancestry;
-use super::layers::Overlays;
-use super::plan::{BlockKind, BlockSource, DamagedBlock, ReadError, ReadPlan};
-use super::reader::ShardReader;
-use super::snapshot;
+use super::StoredShard;
+use crate::chunk::Target;
 use crate::chunk::database::MetadataError;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::PAGE_CHUNKS_MAX;
 use crate::overlay::{Layer, LayerStack, OverlayChunk};
+use crate::shard::ancestry::Ancestry;
+use crate::shard::layers::Overlays;
+use crate::shard::plan::{BlockKind, BlockSource, DamagedBlock, ReadError, ReadPlan};
+use crate::shard::snapshot;
 use crate::transfer::{
     ChunkImage, DamagedChunk, LOST_BLOCK_CRC, ManifestPage, ScrubPage, ShardSnapshot, WantedBlock,
     ensure_mismatch,
@@ -58,7 +59,7 @@ pub(super) enum AsOf {
     Now,
 }
 
-impl ShardReader {
+impl StoredShard<'_> {
     /// The shard's state as of the last durable checkpoint, without chunks.
     ///
     /// # Errors
@@ -69,7 +70,7 @@ impl ShardReader {
         snapshot::encode(&contents).ok_or(ReadError::Metadata(missing))
     }
 
-    /// The last entry that a durable checkpoint covers. Cheaper than [`ShardReader::snapshot`],
+    /// The last entry that a durable checkpoint covers. Cheaper than [`StoredShard::snapshot`],
     /// which reads all metadata of the shard.
     ///
     /// # Errors
@@ -80,7 +81,7 @@ impl ShardReader {
     }
 
     /// The last entry that may have removed a stored chunk. This entry is after
-    /// [`ShardReader::checkpointed`] if a checkpoint has committed only a part of its work, or if a
+    /// [`StoredShard::checkpointed`] if a checkpoint has committed only a part of its work, or if a
     /// resync has taken newer chunks. Resyncs count only from the format level of snapshots on.
     ///
     /// # Errors
@@ -107,16 +108,9 @@ impl ShardReader {
         max: usize,
     ) -> Result<ManifestPage, ReadError> {
         let page = self.list_chunks(since, after, max)?;
-        let (last_flatten, content_index) = (self.last_flatten(), self.content_index());
+        let (last_flatten, content_index) =
+            (self.reader.last_flatten(), self.reader.content_index());
         Ok(ManifestPage { last_flatten, content_index, ..page })
-    }
-
-    /// The last entry that this replica or a source of its chunks has applied. The chunks may lack
-    /// what the entries up to this one have deleted. Below format level 4, sources do not count.
-    #[must_use]
-    pub fn content_index(&self) -> LogIndex {
-        let state = self.shard.state.read();
-        state.metadata.applied.max(state.sources.applied)
     }
 
     fn list_chunks(
@@ -374,10 +368,31 @@ impl ShardReader {
         }
         let offset = chunk.0 * CHUNK_BYTES + blocks.start as u64 * BLOCK_BYTES;
         let len = blocks.len() as u64 * BLOCK_BYTES;
-        let plan = ReadPlan::new(Arc::clone(&self.shard), pin, target, offset, len, sources);
+        let plan = ReadPlan::new(Arc::clone(self.shard), pin, target, offset, len, sources);
         let mut plan = plan.inheriting(ancestry);
         plan.load_metadata()?;
         Ok(Some(ChunkView { plan, last_index, is_changing }))
+    }
+
+    /// The id under which scrub and repair address a chunk of a volume or snapshot. That is the
+    /// volume's branch, the snapshot itself, or the ancestor that has the chunk. **Blocks** on the
+    /// metadata database.
+    ///
+    /// # Errors
+    /// [`ReadError::UnknownVolume`], or a failure of the database.
+    pub fn owner_of(&self, (id, chunk): ChunkKey) -> Result<VolumeId, ReadError> {
+        let (target, ancestors) = {
+            let state = self.shard.state.read();
+            let (target, _) = state.target(id).ok_or(ReadError::UnknownVolume)?;
+            (target, state.ancestors(target)?)
+        };
+        let key_of = |target: Target| target.index.map_or(target.branch, |_| target.id);
+        for level in std::iter::once(target).chain(ancestors) {
+            if self.chunk_last_index((key_of(level), chunk))?.is_some() {
+                return Ok(key_of(level));
+            }
+        }
+        Ok(key_of(target))
     }
 }
 

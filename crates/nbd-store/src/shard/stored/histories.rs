@@ -9,9 +9,7 @@ use std::sync::Arc;
 use nbd_model::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
 use nbd_model::{ChunkIndex, FormatLevel, LogIndex, VolumeId};
 
-use super::pins::Pin;
-use super::plan::{BlockSource, ReadError, ReadPlan};
-use super::reader::ShardReader;
+use super::StoredShard;
 use super::source::{AsOf, ChunkView, image_of};
 use crate::chunk::Target;
 use crate::chunk::database::MetadataError;
@@ -19,9 +17,11 @@ use crate::chunk::database::snapshots::HistoryReader;
 use crate::chunk::history::Version;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::PAGE_CHUNKS_MAX;
+use crate::shard::pins::Pin;
+use crate::shard::plan::{BlockSource, ReadError, ReadPlan};
 use crate::transfer::{ChunkHistory, ChunkImage, ManifestPage, PreservedImage};
 
-impl ShardReader {
+impl StoredShard<'_> {
     /// Reads a chunk with all versions that snapshots need, and marks damaged blocks in the images.
     /// The history may be newer than its version in the manifest, and may be empty.
     ///
@@ -103,19 +103,6 @@ impl ShardReader {
         Ok(found.map(|snapshot| snapshot.id).collect())
     }
 
-    /// The key of the history that has the chunk of a branch or snapshot.
-    #[must_use]
-    pub fn history_key(&self, (id, chunk): ChunkKey) -> ChunkKey {
-        (self.shard.state.read().stored_target(id).branch, chunk)
-    }
-
-    /// Whether a snapshot of `branch` is newer than entry `index`. A later version of a chunk is
-    /// then no substitute for the version of that entry.
-    #[must_use]
-    pub fn has_snapshot_after(&self, branch: VolumeId, index: LogIndex) -> bool {
-        self.shared_until(branch) > Some(index)
-    }
-
     fn snapshots_within(&self, branch: VolumeId, versions: &[Version]) -> Vec<VolumeId> {
         let state = self.shard.state.read();
         let newest = |it: &Version| state.metadata.snapshots.newest_within(branch, &it.span());
@@ -150,8 +137,7 @@ impl ShardReader {
             return Ok(Some(ChunkImage::hole(key, meta.last_index)));
         }
         let sources = (0..BLOCKS_PER_CHUNK).map(|block| BlockSource::in_base(Some(meta), block));
-        let (shard, pin, target) =
-            (Arc::clone(&self.shard), Arc::clone(pin), Target::branch(key.0));
+        let (shard, pin, target) = (Arc::clone(self.shard), Arc::clone(pin), Target::branch(key.0));
         let offset = key.1.0 * CHUNK_BYTES;
         let plan = ReadPlan::new(shard, pin, target, offset, CHUNK_BYTES, sources.collect());
         read_whole(key, ChunkView { plan, last_index: meta.last_index, is_changing: false })
@@ -247,7 +233,7 @@ impl ShardReader {
                 && (metadata.volumes.by_branch(key.0).is_some()
                     || !metadata.volumes.has_branch(key.0))
         };
-        if may_have_hole_rows || self.has_snapshot_after(key.0, LogIndex::ZERO) {
+        if may_have_hole_rows || self.reader.has_snapshot_after(key.0, LogIndex::ZERO) {
             return Ok(true);
         }
         if self.shard.base.preserved_counts().of(key.0) == 0 {

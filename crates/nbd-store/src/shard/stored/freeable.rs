@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use nbd_model::{ChunkIndex, LogIndex, SessionId, VolumeId};
 
-use super::plan::ReadError;
-use super::reader::ShardReader;
+use super::StoredShard;
 use crate::chunk::history::References;
 use crate::chunk::meta::Slot;
 use crate::limits::RECLAIM_VERSIONS_MAX;
+use crate::shard::plan::ReadError;
 
 /// The ids of some snapshots of one branch, by their indexes.
 type ByIndex = BTreeMap<LogIndex, VolumeId>;
 
-impl ShardReader {
+impl StoredShard<'_> {
     /// The oldest of `candidates` that has a slot which only candidates need, as of the last
     /// checkpoint. The slot is free once all candidates that share it are deleted. Parents and
     /// snapshots with sessions do not count as candidates. Returns `None` if deleting all

@@ -7,9 +7,9 @@
 //!
 //! | digests | cover | a difference means |
 //! | --- | --- | --- |
-//! | [`ShardReader::digests`] | current and needed versions of a range | look closer |
-//! | [`ShardReader::chunk_digests`] | the current version of each chunk | damage, or a newer entry |
-//! | [`ShardReader::snapshot_digests`] | each chunk at indexes that both replicas have | damage |
+//! | [`StoredShard::digests`] | current and needed versions of a range | look closer |
+//! | [`StoredShard::chunk_digests`] | each chunk's current version | damage, or a newer entry |
+//! | [`StoredShard::snapshot_digests`] | each chunk at indexes that both replicas have | damage |
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,13 +18,13 @@ use nbd_model::limits::BLOCKS_PER_CHUNK;
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::plan::ReadError;
-use super::reader::ShardReader;
+use super::StoredShard;
 use crate::chunk::database::MetadataError;
 use crate::chunk::database::snapshots::HistoryReader;
 use crate::chunk::history::{KnownReferences, Version};
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::{DIGEST_CHUNKS, PAGE_CHUNKS_MAX};
+use crate::shard::plan::ReadError;
 use crate::transfer::{ChunkDigest, LOST_BLOCK_CRC, RangeDigest, SnapshotDigests};
 
 /// Hashes the versions of one chunk that some snapshot indexes read.
@@ -35,7 +35,7 @@ struct HistoryHash {
     has_lost_block: bool,
 }
 
-impl ShardReader {
+impl StoredShard<'_> {
     /// Returns up to `max` digests of non-empty ranges, starting after the range that contains
     /// `after`. An empty result marks the end.
     ///
