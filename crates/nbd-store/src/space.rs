@@ -107,7 +107,7 @@ pub struct SpaceGauge {
     total_slots: AtomicU64,
     /// Slots that are free for the next checkpoint, or will be during it.
     free_slots: AtomicU64,
-    /// The length of the spare file.
+    /// The space that the spare file holds.
     spare_bytes: AtomicU64,
     /// Chunks in overlays, active and frozen.
     pending: AtomicU64,

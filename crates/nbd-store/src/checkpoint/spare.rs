@@ -26,7 +26,9 @@ impl Checkpointer {
                 return Ok(());
             }
             let file = this.disk.open(SPARE_FILE, OpenMode::CreateOrOpen).map_err(data_error)?;
-            this.gauge.space.set_spare_bytes(file.len().map_err(data_error)?);
+            // A copy of the directory may have holes in the file, which hold no space.
+            let allocated = file.allocated_bytes().map_err(data_error)?;
+            this.gauge.space.set_spare_bytes(allocated.min(file.len().map_err(data_error)?));
             // Checkpoints have priority over the file.
             if this.available()? >= SPARE_FILE_BYTES + META_HEADROOM_BYTES {
                 this.fill_spare(&*file)?;
@@ -103,7 +105,10 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Allocates as much of the file as fits, and returns its new length.
+    /// Allocates as much of the file as fits, and returns the bytes that it got.
+    ///
+    /// This trusts each successful allocation. A file system that compresses or cannot allocate
+    /// reports less, so a measurement would make the node fill the file again for ever.
     fn fill_spare(&self, file: &dyn DiskFile) -> Result<u64, CheckpointError> {
         let mut len = 0;
         while len < SPARE_FILE_BYTES {

@@ -2,6 +2,7 @@
 
 mod branches;
 mod snapshots;
+mod spare;
 
 use std::sync::Arc;
 
