@@ -26,7 +26,7 @@ where
     open_files::raise_limit();
     // Must run before other threads start, so that they inherit the state.
     io_flusher::enable();
-    nbd_heap::trim_when_idle()?;
+    nbd_sys::heap::trim_when_idle()?;
     let metrics = telemetry::metrics_recorder()?;
     block_on(serve(metrics))
 }

@@ -93,7 +93,7 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
     nbd_service::open_files::raise_limit();
     // Must run before any other thread or process starts.
     nbd_service::io_flusher::enable();
-    nbd_heap::trim_when_idle()?;
+    nbd_sys::heap::trim_when_idle()?;
     let (processes, restart) = (args.processes, args.restart);
     let (plan, _directory) = plan::make(args)?;
     // One thread is enough, because this runtime only supervises the services.

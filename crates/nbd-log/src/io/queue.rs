@@ -12,7 +12,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use nbd_aio::{Context, WRITES_MAX};
+use nbd_sys::aio::{Context, WRITES_MAX};
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::retry_on_intr;

@@ -3,8 +3,6 @@
 //! glibc keeps freed memory for later allocations. After a burst of clients, a process would keep
 //! its peak size for good. Trimming locks the heap and causes page faults later, so a busy process
 //! never trims: it reuses the memory anyway.
-//!
-//! This crate is separate so that its users can forbid unsafe code.
 
 use std::time::Duration;
 use std::{io, thread};

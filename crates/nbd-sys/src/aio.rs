@@ -1,7 +1,7 @@
 //! Submits many disk writes with one system call, through Linux native AIO.
 //!
 //! The writes then share their context switches and interrupts. `io_uring` would do the same, but
-//! Docker forbids it by default. This crate is separate so that its users can forbid unsafe code.
+//! Docker forbids it by default.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
