@@ -16,12 +16,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use nbd_net::canonical;
+use nbd_net::splice::{ByteCounters, Pipes, forward, send};
+use nbd_net::{canonical, set_options};
 use nbd_service::http::serve_http;
 use nbd_service::listen::{BoundListener, ListenError, bind};
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::{Readiness, Shutdown, health};
-use nbd_splice::{ByteCounters, Pipes, forward, send, set_options};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;

@@ -8,7 +8,7 @@
 //!  client ─▶ app ─▶ choice: ranks the backends
 //!                     │ race: connects in that order, 250 ms apart; the first greeting wins
 //!                     ▼
-//!                   backend ═══ nbd-splice ═══▶ nbd-lb
+//!                   backend ═════ splice ═════▶ nbd-lb
 //! ```
 //!
 //! After the greeting, the proxy copies bytes until either side closes. It keeps no requests for

@@ -96,7 +96,7 @@ pub const STALL_POLL: Duration = Duration::from_millis(500);
 
 /// After this long without a leader, or without reading from the client, the connection probes the
 /// client before forwarding requests to a leader. Equals the threshold for a process pause.
-pub const ABSENCE_MIN: Duration = nbd_splice::PAUSE_MIN;
+pub const ABSENCE_MIN: Duration = nbd_net::PAUSE_MIN;
 
 /// If a write's payload took this long to arrive, the connection probes the client, which may have
 /// repeated the write elsewhere. 5 s is long for a payload, and well below clients' retry timeouts.

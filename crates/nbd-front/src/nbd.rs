@@ -32,10 +32,10 @@ use std::collections::HashMap;
 use std::num::NonZeroU32;
 
 use nbd_model::ShardId;
+use nbd_net::splice::Pipes;
 use nbd_rpc::ShardCountCheck;
 use nbd_service::trace::Tracer;
 use nbd_service::{LiveCluster, Shutdown};
-use nbd_splice::Pipes;
 use nbd_tls::Tls;
 use tokio::sync::watch;
 

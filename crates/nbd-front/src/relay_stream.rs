@@ -6,11 +6,10 @@ use std::io;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use nbd_net::Connector;
+use nbd_net::{Connector, SILENCE_MAX};
 use nbd_planted::{Fault, is_planted};
 use nbd_relay::{Decoder, Frame, FrameError, HEADER_BYTES, PREAMBLE};
 use nbd_rpc::{Callee, Credentials, NodeConnection, Security};
-use nbd_splice::SILENCE_MAX;
 use nbd_tls::Stream;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt as _, Interest, Ready};

@@ -4,11 +4,21 @@
 //!   to cached ones when the resolver does not answer.
 //! - [`mod@listen`]: [`listen()`] opens a listening socket, and waits until the machine has the
 //!   address.
+//! - [`splice`]: forwards bytes between two connections within the kernel.
+//! - [`set_options`]: socket options for client traffic.
+//! - [`PeerWatch`]: detects that the peer's machine is dead.
+//! - [`pauses()`]: detects that this process was paused.
 //!
 //! This crate does not know what is sent over a connection.
 
 pub mod connect;
 pub mod listen;
+mod pauses;
+mod peer_watch;
+mod socket_diag;
+pub mod splice;
 
 pub use connect::{AddressCheck, Connector, RevalidatingConnection};
 pub use listen::{canonical, listen};
+pub use pauses::{PAUSE_MIN, Pauses, has_just_paused, pauses};
+pub use peer_watch::{PeerWatch, SILENCE_MAX, peer_answers, set_options};

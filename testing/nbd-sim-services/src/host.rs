@@ -10,9 +10,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use nbd_net::Connector;
+use nbd_net::{Connector, Pauses};
 use nbd_sim_os::{SILENT, address};
-use nbd_splice::Pauses;
 
 /// How long a slow resolver needs for one name: the default timeout of glibc.
 const SLOW_LOOKUP: Duration = Duration::from_secs(5);

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use nbd_model::{Access, SessionId};
+use nbd_net::splice::Unsent;
 use nbd_proto::{
     ExportInfo, ExportName, ExportRefusal, HandshakeEvent, Negotiated, ResolvePurpose,
     ServerHandshake,
 };
-use nbd_splice::Unsent;
 use nbd_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -50,6 +50,7 @@ use std::time::Instant;
 use bytes::BytesMut;
 use nbd_model::CommandKind as LogKind;
 use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
+use nbd_net::{PeerWatch, SILENCE_MAX};
 use nbd_proto::limits::BLOCK_STATUS_EXTENTS_MAX;
 use nbd_proto::{
     Command, CommandKind, Decoded, NbdError, Negotiated, RefusedRequest, ReplyEncoder, ReplyTo,
@@ -57,7 +58,6 @@ use nbd_proto::{
 };
 use nbd_relay::RequestFailure;
 use nbd_service::trace::Span;
-use nbd_splice::{PeerWatch, SILENCE_MAX};
 use nbd_tls::Stream;
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

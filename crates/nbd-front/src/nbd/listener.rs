@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_net::canonical;
-use nbd_splice::set_options;
+use nbd_net::{canonical, set_options};
 use tokio::net::{TcpListener, TcpStream};
 use tracing::{Instrument, Span, debug, info, info_span, warn};
 

@@ -15,7 +15,7 @@
 //!
 //! Readers and single writers are never spliced.
 //!
-//! [`backend`] selects the replica. `nbd-splice` forwards the bytes.
+//! [`backend`] selects the replica. [`nbd_net::splice`] forwards the bytes.
 
 mod backend;
 
@@ -24,8 +24,8 @@ use std::net::Shutdown;
 use std::sync::Arc;
 
 use nbd_model::{ShardId, VolumeId};
+use nbd_net::splice::{ByteCounters, Unsent, forward_until};
 use nbd_proto::{ExportInfo, ExportRefusal, ReplyStyle};
-use nbd_splice::{ByteCounters, Unsent, forward_until};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::sync::watch;

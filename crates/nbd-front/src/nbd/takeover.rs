@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use nbd_net::canonical;
+use nbd_net::splice::Unsent;
 use nbd_proto::{ExportName, Negotiated};
-use nbd_splice::Unsent;
 use tokio::net::TcpStream;
 use tracing::{Instrument as _, info_span};
 

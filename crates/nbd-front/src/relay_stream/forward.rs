@@ -17,10 +17,9 @@
 use std::io;
 use std::time::Duration;
 
-use nbd_net::Connector;
+use nbd_net::{Connector, SILENCE_MAX, pauses};
 use nbd_relay::{ALIVE_INTERVAL, FromCaller, Hello};
 use nbd_rpc::Security;
-use nbd_splice::{SILENCE_MAX, pauses};
 use socket2::SockRef;
 
 use super::{ReceiveStatus, RelayStream};

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
 use nbd_model::Outcome;
-use nbd_net::Connector;
+use nbd_net::{Connector, pauses};
 use nbd_relay::{
     ALIVE_INTERVAL, AttachReply, FrameError, FromCaller, FromLeader, Hello, MalformedMessage,
     put_mutation,
 };
 use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
-use nbd_splice::pauses;
 use tokio::io::Ready;
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::debug;

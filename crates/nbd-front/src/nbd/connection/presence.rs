@@ -37,9 +37,9 @@ use std::io;
 use std::time::Instant;
 
 use bytes::Buf as _;
+use nbd_net::{has_just_paused, pauses};
 use nbd_proto::constants::{EXTENDED_REPLY_MAGIC, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC};
 use nbd_proto::{Decoded, ReplyStyle};
-use nbd_splice::{has_just_paused, pauses};
 use tokio::io::{Interest, Ready};
 
 use super::{Connection, ConnectionError, Stage};

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use nbd_splice::peer_answers;
+use nbd_net::peer_answers;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 

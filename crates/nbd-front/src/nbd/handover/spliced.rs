@@ -16,9 +16,9 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nbd_model::{NodeName, VolumeId};
+use nbd_net::splice::{UNSENT_BYTES_MAX, Unsent};
 use nbd_proto::ExportName;
 use nbd_proto::limits::EXPORT_NAME_BYTES_MAX;
-use nbd_splice::{UNSENT_BYTES_MAX, Unsent};
 
 use super::snapshot::MalformedSnapshot;
 use crate::limits::INPUT_READ_BYTES;

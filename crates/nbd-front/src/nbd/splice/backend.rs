@@ -4,14 +4,13 @@ use std::io;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use nbd_net::Connector;
+use nbd_net::{Connector, set_options};
 use nbd_proto::limits::{BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, REQUEST_PAYLOAD_BYTES_MAX};
 use nbd_proto::option::InfoRequests;
 use nbd_proto::{
     Attached, BlockSize, ClientEvent, ClientGoal, ClientHandshake, ClientHandshakeError,
     ClientOptions, ExportInfo, ExportRefusal, ReplyStyle,
 };
-use nbd_splice::set_options;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;

@@ -1,7 +1,7 @@
 //! Tests of each place where a write can wait while its client leaves.
 
+use nbd_net::Pauses;
 use nbd_relay::{AttachReply, FromLeader};
-use nbd_splice::Pauses;
 
 use super::*;
 

@@ -47,8 +47,17 @@ const FULL_UNANSWERED_MIN: u8 = 3;
 /// because sending a reply on an idle connection restarts the timeout.
 const FALLBACK_USER_TIMEOUT: Duration = Duration::from_secs(12);
 
+/// Enables `TCP_NODELAY` and TCP keepalive.
+///
+/// # Errors
+/// When the system refuses an option.
+pub fn set_options(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    set_keepalive(stream)
+}
+
 /// Enables TCP keepalive.
-pub(crate) fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
+fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_IDLE)
         .with_interval(KEEPALIVE_INTERVAL)
@@ -132,7 +141,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::tests::{fill, pair};
+    use crate::splice::tests::{fill, pair};
 
     /// Drops all packets that come to this socket, as if its machine was cut off.
     fn cut_off(stream: &TcpStream) {

@@ -10,8 +10,8 @@ use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::pipe::{Pipe, Pipes};
-use crate::{LINGER, send_all};
+use super::pipe::{Pipe, Pipes};
+use super::{LINGER, send_all};
 
 /// Bytes read from one socket and not yet written to the other. Keeping them outside of [`pump`]
 /// makes that function cancel safe.
@@ -103,7 +103,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
-    use crate::tests::pair;
+    use crate::splice::tests::pair;
 
     fn bytes(count: u32) -> Vec<u8> {
         (0..count).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect()

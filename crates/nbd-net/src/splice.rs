@@ -5,7 +5,7 @@
 //!         ◀══ socket ◀ pipe ◀ socket ══             other; no byte passes through this process
 //! ```
 //!
-//! The crate does not interpret the bytes. A side that stops reading applies back-pressure to the
+//! The module does not interpret the bytes. A side that stops reading applies back-pressure to the
 //! other, so no buffer grows. A half-close is forwarded, and the opposite direction continues.
 //!
 //! The bytes of a client that has left are discarded. The client may have repeated its requests
@@ -17,15 +17,9 @@
 //! - [`forward`]: forwards both directions until they end.
 //! - [`forward_until`]: can also be interrupted, for a takeover.
 //! - `pump`: forwards one direction. `pipe`: the pool of kernel pipes.
-//! - [`set_options`]: socket options for client traffic.
-//! - [`PeerWatch`]: detects that the peer's machine is dead.
-//! - [`pauses()`]: detects that this process was paused.
 
-mod pauses;
-mod peer_watch;
 mod pipe;
 mod pump;
-mod socket_diag;
 
 use std::future::Future;
 use std::io;
@@ -40,13 +34,11 @@ use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
-pub use self::pauses::{PAUSE_MIN, Pauses, has_just_paused, pauses};
-use self::pauses::{is_pause, now_ms};
-use self::peer_watch::set_keepalive;
-pub use self::peer_watch::{PeerWatch, SILENCE_MAX, peer_answers};
 use self::pipe::PIPE_BYTES;
 pub use self::pipe::Pipes;
 use self::pump::{Direction, pump};
+use crate::pauses::{has_just_paused, is_pause, now_ms, pauses};
+use crate::peer_watch::{PeerWatch, SILENCE_MAX};
 
 /// How long a closing connection waits for the client to read its last bytes and close.
 pub const LINGER: Duration = Duration::from_secs(1);
@@ -200,8 +192,8 @@ fn gone(which: &str) -> io::Error {
 }
 
 /// Whether the client has closed the connection, and its unforwarded bytes are stale. They count as
-/// stale if forwarding stopped at least [`PAUSE_MIN`] ago. The client may have continued over
-/// another connection since.
+/// stale if forwarding stopped at least [`crate::PAUSE_MIN`] ago. The client may have continued
+/// over another connection since.
 fn has_left_old_bytes(client: &TcpStream, unsent: &Unsent) -> io::Result<bool> {
     if unsent.since_ms == 0 || !is_pause(unsent.since_ms, now_ms()) {
         return Ok(false);
@@ -258,17 +250,8 @@ async fn send_all(to: &TcpStream, bytes: &mut BytesMut, sent: impl Fn(u64)) -> i
     Ok(())
 }
 
-/// Enables `TCP_NODELAY` and TCP keepalive.
-///
-/// # Errors
-/// When the system refuses an option.
-pub fn set_options(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    set_keepalive(stream)
-}
-
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::sync::atomic::AtomicU64;
     use std::sync::atomic::Ordering::Relaxed;
     use std::time::Instant;
