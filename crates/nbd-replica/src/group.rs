@@ -12,4 +12,6 @@ pub(crate) mod recent;
 pub(crate) mod reply;
 pub(crate) mod standing;
 pub(crate) mod task;
+pub(crate) mod throttle;
 pub(crate) mod trace;
+pub(crate) mod write_throttle;

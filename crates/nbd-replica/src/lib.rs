@@ -22,10 +22,8 @@
 //! | [`transport`] | Raft messages between nodes |
 //! | `members` | formation, membership changes, leadership transfers, exit of isolated nodes |
 //! | `repair` | resync, scrub, repair of damaged blocks |
-//! | `flatten` | the leader's task that copies inherited data into volumes |
-//! | `schedules` | takes and deletes automatic snapshots |
+//! | `jobs` | the leader's background work: schedules, flattens, redirects, timeouts |
 //! | `control_service` | the gRPC service behind the control API |
-//! | `redirects` | cleans up unfinished clones and the redirects of deleted ones |
 //! | `diagnostics` | measurements for health warnings, and the content of support bundles |
 //! | `tls_reports` | keeps the TLS state of load balancers for the control API |
 //! | `http`, `metrics` | `/health`, `/debug/digest` and the metrics |
@@ -36,16 +34,14 @@ pub mod config;
 mod control_service;
 mod diagnostics;
 mod disk;
-mod flatten;
 mod group;
 mod http;
+mod jobs;
 mod limits;
 mod members;
 mod metrics;
 pub mod program;
-mod redirects;
 mod repair;
-mod schedules;
 mod sessions;
 mod tls_reports;
 pub mod transport;

@@ -30,6 +30,8 @@ use crate::disk::failure::Failure;
 use crate::group::gauges;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::{Addresses, GroupEvents};
+use crate::group::throttle::Throttle;
+use crate::jobs::JobParts;
 use crate::members::admin_service::{AdminParts, AdminService, AdminShard};
 use crate::members::cluster_id::IdKeeper;
 use crate::members::formation::{
@@ -43,10 +45,9 @@ use crate::members::preferred_leader::PreferredLeader;
 use crate::members::restart_turns::RestartTurns;
 use crate::members::supersession::SupersessionWatch;
 use crate::members::waker::ControllerWaker;
-use crate::redirects::RedirectKeeper;
 use crate::repair::blocks::{RepairParts, Repairer};
 use crate::repair::chunk_service::{ChunkService, ChunkServiceParts};
-use crate::repair::resync::{ChunkPeers, ResyncParts, ResyncProgress, Throttle};
+use crate::repair::resync::{ChunkPeers, ResyncParts, ResyncProgress};
 use crate::repair::scrub::{Comparer, ScrubParts, ScrubState, Scrubber};
 use crate::sessions::hosted::{BlockRepair, HostedShard};
 use crate::sessions::node_port::{GrpcConnections, NodePort};
@@ -376,7 +377,6 @@ impl Services {
             addresses: self.addresses.clone(),
             checkpoints: self.checkpoints.clone(),
         });
-        self.keep_redirects(&parts.hosted);
         let hosted = |(id, hosted): (ShardId, HostedShard)| {
             (id, ControlShard { hosted, controller: controllers[&id].clone() })
         };
@@ -465,13 +465,13 @@ impl Services {
         }
     }
 
-    /// Starts the tasks that clean up unfinished clones and the redirects of deleted ones.
-    fn keep_redirects(&self, shards: &HashMap<ShardId, HostedShard>) {
-        for group in &self.groups {
-            let (shard, cluster) = (shards[&group.shard()].clone(), self.identity.cluster.clone());
-            let keeper = RedirectKeeper::new(shard, cluster, self.addresses());
-            let stop = self.stop.clone();
-            self.spawn(async move { _ = stop.run_until_cancelled(keeper.run()).await });
+    pub(super) fn job_parts(&self, config: &Config) -> JobParts {
+        JobParts {
+            when_full: config.tuning.snapshots_when_full,
+            cluster: self.identity.cluster.clone(),
+            addresses: self.addresses(),
+            services: self.tasks.clone(),
+            stop: self.stop.clone(),
         }
     }
 

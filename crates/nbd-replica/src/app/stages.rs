@@ -34,15 +34,15 @@ use crate::disk::failure::Failure;
 use crate::disk::log_thread;
 use crate::disk::space::{NodeSpace, disk_id};
 use crate::disk::write_times::WriteTimes;
-use crate::flatten::{self, Flattens};
 use crate::group::handle::{self, GroupHandle, GroupKeeper};
 use crate::group::peers::Addresses;
 use crate::http::{Health, ShardProbe};
+use crate::jobs;
 use crate::members::cluster_id;
 use crate::metrics::ReplyMetrics;
 use crate::sessions::hosted::{
-    Attachments, CorruptReads, DetachedSessions, HostedShard, HostingContext, SilentWriters,
-    SpaceReservations, end_attachments, expire_sessions, time_silent_writers,
+    Attachments, CorruptReads, DetachedSessions, Flattens, HostedShard, HostingContext,
+    SilentWriters, SpaceReservations, end_attachments,
 };
 use crate::sessions::node_port::NodePort;
 use crate::sessions::relay_service::{RelayService, owner_number};
@@ -268,7 +268,7 @@ impl<'a> NodeContext<'a> {
         })
     }
 
-    /// Makes the shards available to front ends, and starts the tasks that clean up sessions.
+    /// Makes the shards available to front ends, and starts their background work.
     fn host_shards(&self, running: &RunningGroups) -> HostedShards {
         let Self { config, shutdown, checkpoints, tracer, .. } = self;
         let RunningGroups { handles, services, space, .. } = running;
@@ -308,11 +308,8 @@ impl<'a> NodeContext<'a> {
             hosted.iter().map(|(id, shard)| (*id, client(shard))).collect();
         for (id, shard) in &hosted {
             shutdown.spawn(end_earlier_sessions(clients[id].clone()));
-            shutdown.spawn(flatten::run(shard.clone()));
-            shutdown.spawn(expire_sessions(shard.clone()));
-            shutdown.spawn(time_silent_writers(shard.clone()));
+            jobs::start(shard, services.job_parts(config));
             shutdown.spawn(end_attachments(shard.clone()));
-            shutdown.spawn(crate::schedules::run(shard.clone(), config.tuning.snapshots_when_full));
         }
         HostedShards { hosted, clients, access }
     }

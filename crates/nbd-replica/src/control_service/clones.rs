@@ -14,7 +14,7 @@ use super::leader::{
 };
 use super::snapshots::choose_name;
 use super::{check, wire};
-use crate::flatten::{Shortfall, check_room};
+use crate::jobs::flatten::{Shortfall, check_room};
 
 /// Maximum number of flattens in the status of a shard.
 const FLATTENS_LISTED_MAX: usize = 100;

@@ -24,8 +24,8 @@ use crate::group::clock;
 use crate::group::disk_reads::DiskReads;
 use crate::group::reply::Reply;
 use crate::group::standing::Standing;
+use crate::group::write_throttle::WriteThrottle;
 use crate::limits::{GROUP_CONTROL_MAX, GROUP_MAILBOX_MAX};
-use crate::repair::chunk_service::write_throttle::WriteThrottle;
 
 /// A request to the group. Waits in the mailbox while the replica accepts no proposals.
 #[derive(Debug)]

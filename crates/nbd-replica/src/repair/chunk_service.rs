@@ -7,7 +7,6 @@ pub(crate) mod convert;
 mod fetch;
 pub(crate) mod histories;
 pub(crate) mod snapshot;
-pub(crate) mod write_throttle;
 
 use std::collections::HashMap;
 use std::sync::Arc;

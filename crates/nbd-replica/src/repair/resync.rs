@@ -15,13 +15,12 @@
 //! - `driver`: executes the steps.
 //! - [`source`]: the client for a peer's chunk service.
 //! - [`compare`]: compares the digests of two running replicas.
-//! - [`progress`], [`throttle`]: progress reports and the rate limit.
+//! - [`progress`]: progress reports.
 
 pub(crate) mod compare;
 mod driver;
 pub(crate) mod progress;
 pub(crate) mod source;
-pub(crate) mod throttle;
 
 use std::sync::Arc;
 
@@ -36,7 +35,6 @@ use tokio::sync::{Notify, mpsc, oneshot};
 pub(crate) use self::driver::{ResyncDriver, ResyncParts};
 pub(crate) use self::progress::ResyncProgress;
 pub(crate) use self::source::ChunkPeers;
-pub(crate) use self::throttle::Throttle;
 use crate::group::handle::GroupHandle;
 
 /// The driver's interface to its group. Tests use a fake.

@@ -31,11 +31,12 @@ use tracing::{debug, error, info, warn};
 use self::snapshots::Verdict;
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::group::handle::GroupHandle;
+use crate::group::throttle::Throttle;
 use crate::repair::blocks::{Repairer, wait_until_applied};
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
 use crate::repair::resync::compare::{mismatches, snapshot_mismatches};
 use crate::repair::resync::source::{ChunkSource, SourceError};
-use crate::repair::resync::{ChunkPeers, ResyncProgress, Throttle};
+use crate::repair::resync::{ChunkPeers, ResyncProgress};
 
 /// Chunks to read in one batch: up to 4 MiB.
 const PAGE_CHUNKS: usize = 64;

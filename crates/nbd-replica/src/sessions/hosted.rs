@@ -9,11 +9,13 @@
 //! - [`trim`]: zeroes the partly covered blocks of a trim.
 //! - [`snapshot_command`]: proposes the commands that take snapshots.
 //! - [`recovered`]: pauses the creation of volumes by attaches after a recovery.
-//! - [`expiry`]: closes sessions whose front end never returns.
+//! - [`expiry`]: records how long sessions have had no attachment.
+//! - [`flattens`]: the pace and the progress of flattens.
 //! - [`writers`]: decides when a silent single writer must yield.
 
 mod attachments;
 mod expiry;
+mod flattens;
 mod local_attachment;
 pub(crate) mod read;
 mod recovered;
@@ -44,16 +46,16 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::flatten::Flattens;
 use crate::group::handle::{GroupHandle, ReadPermit};
 use crate::metrics::ReplyMetrics;
 
 pub(crate) use attachments::{Attachments, ShardIoTotals, end_attachments};
-pub(crate) use expiry::{DetachedSessions, expire_sessions};
+pub(crate) use expiry::DetachedSessions;
+pub(crate) use flattens::Flattens;
 pub(crate) use local_attachment::{HostedAttachment, query_span_name};
 pub(crate) use read::{BlockFetch, BlockFetchError, BlockRepair};
 pub(crate) use space::SpaceReservations;
-pub(crate) use writers::{SilentWriters, time_silent_writers};
+pub(crate) use writers::SilentWriters;
 
 /// The services that all hosted shards of a node share.
 #[derive(Debug)]

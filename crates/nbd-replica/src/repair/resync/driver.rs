@@ -26,10 +26,10 @@ use tracing::{debug, info, warn};
 use super::compare::snapshot_mismatches;
 use super::progress::{ProgressMeter, ResyncProgress, ResyncTotals};
 use super::source::{ChunkPeers, ChunkSource, HistoryStream, SourceError};
-use super::throttle::Throttle;
 use super::{GroupMessage, Offer, ResyncGroup, ResyncInbox};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::disk::failure::Failure;
+use crate::group::throttle::Throttle;
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
 
 /// Size of a batch of chunks to store. Such a job takes about 10 ms, and may delay a checkpoint for

@@ -35,6 +35,7 @@ use super::*;
 use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX};
 use crate::disk::failure::Failure;
 use crate::group::peers::Addresses;
+use crate::group::throttle::Throttle;
 use crate::repair::blocks::{RepairParts, Repairer};
 use crate::repair::chunk_service::snapshot::{
     BODY_BYTES_MAX, PIECE_BYTES_MAX, SESSION_RECORD_BYTES_MAX, SnapshotMessages,

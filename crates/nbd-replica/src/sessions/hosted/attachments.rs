@@ -131,7 +131,7 @@ impl Attachments {
     }
 
     /// Returns the number of attached sessions.
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.registry.lock().live.len()
     }
 

@@ -1,9 +1,5 @@
-//! Closes sessions whose front end never returns.
-//!
-//! A session stays in the replicated state until its front end closes it, or restarts and ends it.
-//! A front end that is gone for good does neither. So the leader closes sessions that have had no
-//! attachment for long. If the front end does return, it finds the session closed and disconnects
-//! the client. In-flight requests are never applied late or twice.
+//! Records how long each open session has had no attachment. `jobs::expiry` closes such a session
+//! after the expiry time.
 //!
 //! Much earlier, after about 10 s, a session counts as lost. A lost session does not prevent the
 //! deletion of its volume.
@@ -12,19 +8,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{counter, gauge};
-use nbd_model::{Epoch, Outcome, SessionId, SessionInfo, encode_close_session};
+use nbd_model::{Epoch, SessionId, SessionInfo};
 use parking_lot::Mutex;
-use tokio::time::{Instant, MissedTickBehavior};
-use tracing::info;
-
-use super::HostedShard;
-
-/// Maximum interval between scans of a shard's sessions.
-const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
-
-/// Minimum number of scans within the expiry time.
-const SCANS_PER_EXPIRY: u32 = 8;
 
 /// Time without an attachment after which a session counts as lost. Together with the scan
 /// interval, this is under 10 s. A live front end resumes its sessions much sooner.
@@ -84,6 +69,30 @@ impl DetachedSessions {
         Self { expiry, absent: Arc::default() }
     }
 
+    pub(crate) const fn expiry(&self) -> Duration {
+        self.expiry
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.absent.lock().sessions.is_empty()
+    }
+
+    pub(crate) fn clear(&self) {
+        *self.absent.lock() = DetachTimes::default();
+    }
+
+    /// Adds the time since the last scan, and returns the sessions that have expired.
+    pub(crate) fn scan(
+        &self,
+        passed: Duration,
+        open: &[SessionInfo],
+        is_attached: impl Fn(SessionId) -> bool,
+    ) -> Vec<(SessionId, Epoch)> {
+        let mut absent = self.absent.lock();
+        absent.scan(passed, open, is_attached);
+        absent.detached_for(self.expiry)
+    }
+
     /// The epoch of a session that has had no attachment for `time`.
     pub(super) fn for_at_least(&self, session: SessionId, time: Duration) -> Option<Epoch> {
         let &(epoch, detached) = self.absent.lock().sessions.get(&session)?;
@@ -96,62 +105,6 @@ impl DetachedSessions {
         let &(epoch, time) = absent.sessions.get(&session)?;
         let expires_in = self.expiry.saturating_sub(time);
         (time >= LOST_MIN).then_some(LostSession { epoch, expires_in })
-    }
-}
-
-/// Closes sessions that stay detached for the expiry time while this node leads. Runs until the
-/// node stops.
-pub(crate) async fn expire_sessions(shard: HostedShard) {
-    let stopping = shard.hosting.shutdown.token();
-    let label = shard.group.shard().to_string();
-    let open_sessions = gauge!("shard_sessions", "shard" => label.clone());
-    let expired = counter!("shard_sessions_expired_total", "shard" => label);
-    let route = shard.group.route();
-    let DetachedSessions { expiry, absent } = &shard.detached;
-    let pause = (*expiry / SCANS_PER_EXPIRY).min(SCAN_INTERVAL_MAX);
-    let mut ticks = tokio::time::interval(pause);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut last = Instant::now();
-    loop {
-        let now = tokio::select! {
-            () = stopping.cancelled() => return,
-            now = ticks.tick() => now,
-        };
-        let reader = shard.group.reader();
-        let open = reader.session_count();
-        #[expect(clippy::cast_precision_loss, reason = "gauges are floats; 2^53 is far away")]
-        open_sessions.set(open as f64);
-        // Do not count a pause of this process, because no front end could attach during it.
-        let passed = (now - last).min(2 * pause);
-        last = now;
-        let due = {
-            let mut absent = absent.lock();
-            if !route.borrow().serving {
-                *absent = DetachTimes::default();
-                continue;
-            }
-            // Avoid listing the sessions while all of them are attached.
-            if absent.sessions.is_empty() && open == shard.attached.count() {
-                continue;
-            }
-            absent.scan(passed, &reader.sessions(), |id| shard.attached.contains(id));
-            absent.detached_for(*expiry)
-        };
-        for (session, epoch) in due {
-            // Close only the observed epoch, so that a session resumed just now survives.
-            match shard.group.run(encode_close_session(session, epoch)).await {
-                Ok(Outcome::SessionClosed) => {
-                    expired.increment(1);
-                    info!(shard = %shard.group.shard(), %session, "a session has expired");
-                }
-                Ok(outcome) => info!(%session, ?outcome, "session expiry rejected"),
-                // The next leader restarts the timers.
-                Err(error) => {
-                    info!(%session, %error, "session expiry left to the next leader");
-                    break;
-                }
-            }
-        }
     }
 }
 

@@ -17,16 +17,12 @@ use nbd_model::{
     encode_close_session, encode_hold_right,
 };
 use parking_lot::Mutex;
-use tokio::time::{Instant, MissedTickBehavior};
 use tracing::info;
 
 use super::HostedShard;
 
 /// Reports of a front end within the timeout. At 30 s, a report is due every 2.5 s.
 const REPORTS_PER_TIMEOUT: u32 = 12;
-
-/// Maximum interval between scans. Silence is noticed at most two intervals late.
-const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// The leader's record of how long each single writer has been silent. Clones share state.
 #[derive(Debug, Clone)]
@@ -41,7 +37,7 @@ impl SilentWriters {
         Self { timeout, silent: Arc::default() }
     }
 
-    fn report_interval(&self) -> Duration {
+    pub(crate) fn report_interval(&self) -> Duration {
         self.timeout / REPORTS_PER_TIMEOUT
     }
 
@@ -55,7 +51,7 @@ impl SilentWriters {
     }
 
     /// Adds the time since the last scan, and returns the rights whose timeout has just passed.
-    fn scan(
+    pub(crate) fn scan(
         &self,
         passed: Duration,
         mut held: Vec<(VolumeId, SessionId)>,
@@ -155,33 +151,8 @@ impl HostedShard {
 
     /// Whether a load balancer of an earlier release has taken over the session. Such a load
     /// balancer sends no reports, so its attachment must count instead.
-    fn cannot_report(&self, session: SessionId) -> bool {
+    pub(crate) fn cannot_report(&self, session: SessionId) -> bool {
         self.attached.of(session).is_some_and(|at| at.caller.level_max < FormatLevel::WRITERS)
-    }
-}
-
-/// Measures the silence of single writers while this node leads. Runs until the node stops.
-pub(crate) async fn time_silent_writers(shard: HostedShard) {
-    let (stopping, route) = (shard.hosting.shutdown.token(), shard.group.route());
-    let pause = shard.writers.report_interval().min(SCAN_INTERVAL_MAX);
-    let mut ticks = tokio::time::interval(pause);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut last, mut led_term) = (Instant::now(), None);
-    loop {
-        let now = tokio::select! {
-            () = stopping.cancelled() => return,
-            now = ticks.tick() => now,
-        };
-        // Do not count a pause of this process, because no report could arrive during it.
-        let passed = (now - std::mem::replace(&mut last, now)).min(2 * pause);
-        let term = Some(route.borrow()).filter(|route| route.serving).map(|route| route.term);
-        // Another leader may have received the reports since the last scan.
-        let has_led = std::mem::replace(&mut led_term, term) == term && term.is_some();
-        let mut held = if has_led { shard.group.reader().held_rights() } else { Vec::new() };
-        held.retain(|(_, session)| !shard.cannot_report(*session));
-        for (volume, session) in shard.writers.scan(passed, held) {
-            info!(volume = volume.0, %session, "writer is silent: a single writer may replace it");
-        }
     }
 }
 

@@ -7,7 +7,7 @@ use nbd_model::{ShardId, VolumeId, VolumeInfo};
 use nbd_rpc::v1::{self, FlattenWait};
 use parking_lot::Mutex;
 
-use crate::repair::resync::Throttle;
+use crate::group::throttle::Throttle;
 
 /// Steps in a second at the full rate. Small steps keep the progress even.
 const STEPS_PER_SECOND: u64 = 8;
@@ -50,24 +50,24 @@ impl Flattens {
     }
 
     /// The maximum number of slots of a step.
-    pub(super) fn step_slots(&self) -> u64 {
+    pub(crate) fn step_slots(&self) -> u64 {
         (self.bytes_per_second / STEPS_PER_SECOND / CHUNK_BYTES).clamp(1, STEP_SLOTS_MAX)
     }
 
     /// Waits until a step that copies `bytes` may begin.
-    pub(super) async fn pace(&self, bytes: u64) {
+    pub(crate) async fn pace(&self, bytes: u64) {
         self.throttle.take(bytes).await;
     }
 
-    pub(super) fn is_counted(&self, volume: &VolumeInfo) -> bool {
+    pub(crate) fn is_counted(&self, volume: &VolumeInfo) -> bool {
         self.change(volume, |progress| progress.total.is_some())
     }
 
-    pub(super) fn set_total(&self, volume: &VolumeInfo, bytes: u64) {
+    pub(crate) fn set_total(&self, volume: &VolumeInfo, bytes: u64) {
         self.change(volume, |progress| progress.total = Some(bytes));
     }
 
-    pub(super) fn advance(&self, volume: &VolumeInfo, bytes: u64) {
+    pub(crate) fn advance(&self, volume: &VolumeInfo, bytes: u64) {
         self.change(volume, |progress| {
             progress.done += bytes;
             progress.wait = FlattenWait::Unspecified;
@@ -75,12 +75,12 @@ impl Flattens {
     }
 
     /// Records why a flatten does not advance. Returns whether the reason is new.
-    pub(super) fn set_wait(&self, volume: &VolumeInfo, wait: FlattenWait) -> bool {
+    pub(crate) fn set_wait(&self, volume: &VolumeInfo, wait: FlattenWait) -> bool {
         self.change(volume, |progress| std::mem::replace(&mut progress.wait, wait) != wait)
     }
 
     /// Forgets the flattens of `shard` that are not in `running`.
-    pub(super) fn retain(&self, shard: ShardId, running: &[VolumeInfo]) {
+    pub(crate) fn retain(&self, shard: ShardId, running: &[VolumeInfo]) {
         let running: BTreeSet<_> = running.iter().map(|volume| volume.branch).collect();
         self.progress
             .lock()

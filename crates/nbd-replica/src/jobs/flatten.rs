@@ -4,10 +4,8 @@
 //! so a new leader simply continues. A step carries no data: each replica copies the chunks in its
 //! next checkpoint. Like a write, a step needs a space reservation on all voters.
 //!
-//! - [`progress`]: what the control API reports.
-//! - [`room`]: whether the replicas have the space for a whole flatten.
+//! [`room`] checks whether the replicas have the space for a whole flatten.
 
-mod progress;
 mod room;
 
 use std::collections::BTreeMap;
@@ -23,7 +21,6 @@ use nbd_store::{ReadError, ShardReader};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
-pub(crate) use self::progress::Flattens;
 pub(crate) use self::room::{Shortfall, check_room};
 use crate::sessions::hosted::HostedShard;
 

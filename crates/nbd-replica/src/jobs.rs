@@ -1,0 +1,49 @@
+//! The background work of a shard's leader. Each replica runs all jobs, and they change the shard
+//! only while that replica leads.
+//!
+//! - [`flatten`]: copies inherited data into volumes.
+//! - [`expiry`]: closes sessions whose front end never returns.
+//! - [`writers`]: measures the silence of single writers.
+//! - [`schedules`]: takes and deletes automatic snapshots.
+//! - [`redirects`]: cleans up unfinished clones and the redirects of deleted ones.
+
+mod expiry;
+pub(crate) mod flatten;
+mod redirects;
+mod schedules;
+mod writers;
+
+use nbd_rpc::KnownCluster;
+use nbd_service::tasks;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use self::redirects::RedirectKeeper;
+use crate::config::SnapshotsWhenFull;
+use crate::group::peers::Addresses;
+use crate::sessions::hosted::HostedShard;
+
+/// What the jobs need besides their shard.
+pub(crate) struct JobParts {
+    pub(crate) when_full: SnapshotsWhenFull,
+    pub(crate) cluster: KnownCluster,
+    pub(crate) addresses: Addresses,
+    /// The tasks of the node's services, which stop after the groups.
+    pub(crate) services: TaskTracker,
+    /// Stops the tasks of `services`.
+    pub(crate) stop: CancellationToken,
+}
+
+/// Starts all jobs of `shard`. [`redirects`] stops with the node's services. The other jobs stop
+/// when the shutdown begins.
+pub(crate) fn start(shard: &HostedShard, parts: JobParts) {
+    let JobParts { when_full, cluster, addresses, services, stop } = parts;
+    let shutdown = &shard.hosting.shutdown;
+    shutdown.spawn(flatten::run(shard.clone()));
+    shutdown.spawn(expiry::run(shard.clone()));
+    shutdown.spawn(writers::run(shard.clone()));
+    shutdown.spawn(schedules::run(shard.clone(), when_full));
+    let keeper = RedirectKeeper::new(shard.clone(), cluster, addresses);
+    let redirects = async move { _ = stop.run_until_cancelled(keeper.run()).await };
+    tasks::spawn(services.track_future(redirects));
+}
