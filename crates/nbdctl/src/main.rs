@@ -1,17 +1,6 @@
 //! `nbdctl`: the command-line tool of Cinderblock.
 //!
-//! Commands:
-//! - `up` runs a whole cluster on this machine.
-//! - `service` (in `program`) runs one service, as does a link with the name of the service.
-//! - `volume`, `snapshot`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top`
-//!   use the control API.
-//! - `copy` (import, export, backup and restore) and `attach` access volumes over NBD.
-//! - `tls` shows which processes and clients use TLS.
-//! - `support_bundle` collects what the control API knows in an archive.
-//! - `replica` calls one replica directly, without a control API.
-//! - `recover` changes the data directory of a stopped node after the loss of a majority.
-//! - `ca` creates, renews and revokes the certificates of a cluster.
-//! - `probe` sends one HTTP request.
+//! [`commands`] has the subcommands. They import the shared modules, and these import no command.
 //!
 //! Shared layers, each of which imports only earlier ones:
 //! - `human` formats sizes, times and names.
@@ -24,42 +13,20 @@
 //! - `labels` parses and formats labels.
 //! - `once` makes a request safe to repeat after a lost response.
 //! - `data_dir` opens the data directory of a stopped node.
-//! - `aliases` accepts the argument order of other tools.
 //! - `nbd_address` parses `--nbd`.
-//! - `describe` prints the command lines for the man pages.
+//! - `user_dirs` finds the user's directories for state and certificates.
 
-mod aliases;
 mod api;
-mod attach;
-mod ca;
-mod child;
-mod cluster;
-mod completions;
-mod copy;
+mod commands;
 mod data_dir;
-mod describe;
 mod failure;
-mod health;
 mod human;
 mod labels;
 mod nbd_address;
-mod node;
 mod once;
-mod operation;
 mod output;
-mod probe;
-mod program;
-mod recover;
-mod replica;
-mod session;
-mod shard;
 mod shell;
-mod snapshot;
-mod support_bundle;
-mod tls;
-mod top;
-mod up;
-mod volume;
+mod user_dirs;
 mod volume_ref;
 
 use std::process::ExitCode;
@@ -68,8 +35,13 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use nbd_service::exit::parse_words;
 
 use self::api::ApiFlags;
+use self::commands::program::Service;
+use self::commands::{
+    aliases, attach, ca, child, cluster, completions, copy, describe, health, node, operation,
+    probe, program, recover, replica, session, shard, snapshot, support_bundle, tls, top, up,
+    volume,
+};
 use self::failure::{EXIT_CODES, Failure};
-use self::program::Service;
 
 /// The text of `--version`, from the build script. `-V` omits the commit.
 const LONG_VERSION: &str = env!("LONG_VERSION");

@@ -8,8 +8,8 @@ use nbd_service::cluster::NBD_PORT;
 use nbd_tls::Tls;
 
 use crate::api::{ApiFlags, Settings};
-use crate::ca::install::libnbd_directory;
 use crate::failure::Failure;
+use crate::user_dirs::libnbd_directory;
 
 /// The server that a command connects to.
 #[derive(Debug, Clone)]

@@ -15,8 +15,8 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::api::{ApiResponse, Client, Url};
-use crate::copy::state_directory;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
+use crate::user_dirs::state_directory;
 
 /// Posts `body` with `key`, or else with a key of its own. The same request counts as a repetition
 /// for the time `repeated_within` after a lost response.

@@ -4,10 +4,10 @@ use nbd_api::{Cluster, ClusterHealth, HealthStatus};
 use nbd_service::stderr;
 
 use crate::api::{ApiFlags, Url};
+use crate::commands::shard;
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output};
-use crate::shard;
 
 pub(crate) const HELP: &str = "\
 Warnings name causes, such as a slow disk, a broken link or a wrong clock. They do not change the
@@ -41,7 +41,9 @@ pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
         } else {
             context.out.print(&advice(&health))?;
         }
-        crate::cluster::id::remarks(&cluster).iter().for_each(|line| stderr::print_line(line));
+        crate::commands::cluster::id::remarks(&cluster)
+            .iter()
+            .for_each(|line| stderr::print_line(line));
     }
     match health.status {
         HealthStatus::Ok => Ok(()),

@@ -108,7 +108,8 @@ fn inspect(
         return Err(Failure::usage(message).hint("check --cluster"));
     }
     let selected = select(&store, &args.shards)?;
-    let peers = peers::ask(&store, &selected, cluster, crate::replica::security(tls, name)?)?;
+    let peers =
+        peers::ask(&store, &selected, cluster, crate::commands::replica::security(tls, name)?)?;
     let (mut report, mut confirmed) = (Report::new(&store.identity, dir), Vec::new());
     for (shard, peers) in selected.into_iter().zip(peers) {
         let fitness = shard.fitness().map_err(|error| {

@@ -60,7 +60,6 @@ use crate::volume_ref::{self, Existence, VolumeRef};
 pub(crate) use self::backup::Args as BackupArgs;
 pub(crate) use self::export::Args as ExportArgs;
 pub(crate) use self::import::Args as ImportArgs;
-pub(crate) use self::journal::state_directory;
 pub(crate) use self::restore::Args as RestoreArgs;
 
 /// The only format that does not need qemu.

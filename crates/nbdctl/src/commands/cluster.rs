@@ -8,10 +8,10 @@ use clap::Subcommand;
 use nbd_api::{Upgrade, UpgradeBlocker};
 
 use crate::api::{ApiFlags, Url};
+use crate::commands::shard::optional;
 use crate::failure::{CONFLICT, Failure, UNAVAILABLE};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output};
-use crate::shard::optional;
 
 /// Flags of `nbdctl cluster`.
 #[derive(Debug, clap::Args)]

@@ -13,10 +13,10 @@ use nbd_service::ByteSize;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{size_line, url};
-use crate::copy::state_directory;
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
 use crate::output::CommandContext;
 use crate::shell;
+use crate::user_dirs::state_directory;
 
 /// After this time, an identical command counts as a new request.
 pub(super) const REPEATED_WITHIN: Duration = Duration::from_secs(24 * 3600);

@@ -7,9 +7,9 @@ use nbd_api::{
 use nbd_service::HostPort;
 
 use crate::api::{ApiFlags, ListScope, Url};
+use crate::commands::operation;
 use crate::failure::Failure;
 use crate::human;
-use crate::operation;
 use crate::output::{Cell, Column, CommandContext, Output, Style, terminal};
 
 /// Flags of `nbdctl shard`.

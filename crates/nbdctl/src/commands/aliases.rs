@@ -51,7 +51,7 @@ fn normalize_command(command: &clap::Command, mut words: Vec<OsString>) -> Vec<O
         *word = "--version".into();
     }
     if words.get(1).is_some_and(|word| word == "service") {
-        crate::program::separate_flags(&mut words);
+        crate::commands::program::separate_flags(&mut words);
         return words;
     }
     let mut words = kind_first(command, words);

@@ -10,7 +10,7 @@ use nbd_service::HostPort;
 use super::plan::Plan;
 use super::shape::counted;
 use super::supervisor::{BALANCER, ServiceState, Supervisor};
-use crate::attach::example_device;
+use crate::commands::attach::example_device;
 use crate::shell;
 
 /// Timeout for counting the volumes.

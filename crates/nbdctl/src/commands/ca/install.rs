@@ -1,20 +1,12 @@
 //! The directory in which libnbd looks for a client's certificate.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use nbd_ca::{Authority, Role};
 
 use super::flags::CertificateFlags;
 use crate::failure::{CONFLICT, Failure};
-
-/// The directory that libnbd uses for `nbds://` if the URI names none.
-pub(crate) fn libnbd_directory() -> PathBuf {
-    let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
-    match home {
-        Some(home) if !rustix::process::geteuid().is_root() => Path::new(&home).join(".pki/libnbd"),
-        _ => PathBuf::from("/etc/pki/libnbd"),
-    }
-}
+use crate::user_dirs::libnbd_directory;
 
 /// The directory that `--install` asks for, if any.
 ///

@@ -8,10 +8,11 @@ use nbd_model::is_snapshot_name;
 use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
 
 use crate::api::{ApiFlags, Client, Url, VolumeLookup};
+use crate::commands::volume;
 use crate::failure::{Failure, NOT_FOUND};
 use crate::labels::{self, Label};
 use crate::output::{Cell, Column, CommandContext, Output, terminal};
-use crate::{human, once, shell, volume};
+use crate::{human, once, shell};
 
 /// After a lost response, the same command counts as a retry for this long. A later command wants
 /// the later content of the volume.

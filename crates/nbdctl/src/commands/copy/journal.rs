@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::file::Identity;
 use super::progress::Progress;
 use crate::failure::{CONFLICT, Failure};
+use crate::user_dirs::state_directory;
 
 /// Maximum number of samples. Above this limit, every second sample is dropped.
 const SAMPLES_MAX: usize = 64;
@@ -218,20 +219,6 @@ fn unsaved_warning(error: &anyhow::Error) -> String {
         "cannot save the progress, so an interrupted import must start again with --overwrite: \
          {error:#}"
     )
-}
-
-/// The user's state directory for `nbdctl`. It may not exist yet.
-///
-/// # Errors
-/// `XDG_STATE_HOME` is not set, and `HOME` is not a directory.
-pub(crate) fn state_directory() -> Result<PathBuf> {
-    let named = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    // When running as root, do not create a missing home directory.
-    let home = || named("HOME").map(PathBuf::from).filter(|home| home.is_dir());
-    let state = named("XDG_STATE_HOME").map(PathBuf::from);
-    let state = state.or_else(|| Some(home()?.join(".local/state")));
-    let state = state.context("no state directory; set XDG_STATE_HOME or HOME")?;
-    Ok(state.join("cinderblock"))
 }
 
 /// The path of the journal for an export to `part`.

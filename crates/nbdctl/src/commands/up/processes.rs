@@ -1,6 +1,6 @@
 //! Runs each service in its own process, so that users can kill one to test failover.
 //!
-//! The processes always exit with `nbdctl` (see [`child`](crate::child)). Each has its own process
+//! The processes always exit with `nbdctl` ([`crate::commands::child`]). Each has its own process
 //! group, so Ctrl-C reaches only `nbdctl`, which stops them in order. `nbdctl` forwards their logs
 //! to its standard error, and adds the name of the service.
 

@@ -11,7 +11,7 @@ use clap::{CommandFactory as _, FromArgMatches, ValueEnum};
 use nbd_service::Failure;
 use nbd_service::exit::{parse_words, report};
 
-use crate::child;
+use crate::commands::child;
 
 /// Flags of `nbdctl service`.
 #[derive(Debug, clap::Args)]

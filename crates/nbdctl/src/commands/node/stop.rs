@@ -7,9 +7,10 @@ use nbd_api::{StopBlocker, StopCheck};
 use nbd_service::stderr;
 
 use crate::api::{Client, Url};
+use crate::commands::operation;
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::human;
 use crate::output::{CommandContext, Output};
-use crate::{human, operation};
 
 /// How long a drain repeats a failed check. A new leader has not yet heard from all voters.
 const SETTLE_TIME: Duration = Duration::from_secs(2);

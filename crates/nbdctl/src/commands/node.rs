@@ -8,10 +8,10 @@ use clap::Subcommand;
 use nbd_api::{MemberRole, Node, NodeState};
 
 use crate::api::{ApiFlags, ListScope, Url};
+use crate::commands::shard::{optional, role};
 use crate::failure::Failure;
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, Style};
-use crate::shard::{optional, role};
 
 /// Flags of `nbdctl node`.
 #[derive(Debug, clap::Args)]

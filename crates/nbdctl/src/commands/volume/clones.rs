@@ -6,10 +6,11 @@ use nbd_api::{CreateVolume, Parent, RollbackVolume, RolledBack, Volume};
 use super::grow::REPEATED_WITHIN;
 use super::{key, url};
 use crate::api::Url;
+use crate::commands::operation;
 use crate::failure::Failure;
 use crate::labels::Label;
 use crate::output::{CommandContext, terminal};
-use crate::{human, once, operation, shell};
+use crate::{human, once, shell};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -7,10 +7,11 @@ use clap::{Arg, Parser as _};
 use serde::Deserialize;
 
 use super::typed::{CursorWord, typed};
-use crate::aliases;
 use crate::api::{ApiFlags, Client, ListScope, Settings, Url};
+use crate::commands::aliases;
+use crate::commands::snapshot;
 use crate::failure::{Failure, UNAVAILABLE};
-use crate::{human, snapshot};
+use crate::human;
 
 /// Timeout for the control API. Short, because the user is waiting at the prompt.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);

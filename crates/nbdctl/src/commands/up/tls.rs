@@ -13,7 +13,7 @@ use nbd_tls::Tls;
 use nbd_tls::files::POLICY;
 
 use super::plan::Plan;
-use crate::ca::{DIRECTORY_OF_UP, LOOPBACK_HOSTS};
+use crate::commands::ca::{DIRECTORY_OF_UP, LOOPBACK_HOSTS};
 use crate::shell;
 
 /// The name of the client in the welcome message.

@@ -6,9 +6,9 @@ use nbd_api::RecentIo;
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
 use super::sample::{DirectionRate, Rate, Rates, Sample, VolumeSort};
+use crate::commands::shard::{health, optional};
 use crate::human;
 use crate::output::{Cell, Column, Style, Table};
-use crate::shard::{health, optional};
 
 /// The refresh intervals that `+` and `-` step through.
 const INTERVALS: [Duration; 8] = [

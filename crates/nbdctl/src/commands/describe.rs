@@ -8,8 +8,8 @@ use std::io::Write as _;
 use clap::{Arg, Command, ValueEnum as _};
 use serde_json::{Value, json};
 
+use crate::commands::program::Service;
 use crate::failure::Failure;
-use crate::program::Service;
 
 pub(crate) fn run() -> Result<(), Failure> {
     let services = Service::value_variants().iter().map(|service| service.command());

@@ -7,7 +7,7 @@
 //! - `kubernetes`: TLS directories as Secrets.
 
 mod flags;
-pub(crate) mod install;
+mod install;
 mod kubernetes;
 mod owner;
 mod report;

@@ -1,0 +1,42 @@
+//! The subcommands.
+//!
+//! - `up` runs a whole cluster on this machine.
+//! - `service` (in `program`) runs one service, as does a link with the name of the service.
+//! - `volume`, `snapshot`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top`
+//!   use the control API.
+//! - `copy` (import, export, backup and restore) and `attach` access volumes over NBD.
+//! - `tls` shows which processes and clients use TLS.
+//! - `support_bundle` collects what the control API knows in an archive.
+//! - `replica` calls one replica directly, without a control API.
+//! - `recover` changes the data directory of a stopped node after the loss of a majority.
+//! - `ca` creates, renews and revokes the certificates of a cluster.
+//! - `probe` sends one HTTP request.
+//! - `completions` completes command lines in a shell.
+//! - `child` executes a program that ends with its parent.
+//! - `describe` prints the command lines for the man pages.
+//!
+//! `aliases` lets the commands accept the argument order of other tools.
+
+pub(crate) mod aliases;
+pub(crate) mod attach;
+pub(crate) mod ca;
+pub(crate) mod child;
+pub(crate) mod cluster;
+pub(crate) mod completions;
+pub(crate) mod copy;
+pub(crate) mod describe;
+pub(crate) mod health;
+pub(crate) mod node;
+pub(crate) mod operation;
+pub(crate) mod probe;
+pub(crate) mod program;
+pub(crate) mod recover;
+pub(crate) mod replica;
+pub(crate) mod session;
+pub(crate) mod shard;
+pub(crate) mod snapshot;
+pub(crate) mod support_bundle;
+pub(crate) mod tls;
+pub(crate) mod top;
+pub(crate) mod up;
+pub(crate) mod volume;
