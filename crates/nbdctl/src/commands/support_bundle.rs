@@ -1,9 +1,8 @@
 //! `nbdctl support-bundle`: collects what a maintainer needs in one archive.
 //!
-//! `collect` asks the control API, and `tar` writes the archive.
+//! `collect` asks the control API.
 
 mod collect;
-mod tar;
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -57,7 +56,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         check_target(&path)?;
     }
     let bundle = collect::collect(client.settings(), args.timeout.get())?;
-    let archive = archive(&bundle, client.settings(), out.now);
+    let archive = archive(&bundle, client.settings(), out.now)?;
     for line in &bundle.missing {
         stderr::print_line(&format!("warning: not collected: {line}"));
     }
@@ -112,15 +111,22 @@ fn cannot_write(path: &Path, error: &io::Error) -> Failure {
     Failure::new(FAILED, format!("cannot write {}: {why}", path.display()))
 }
 
-fn archive(bundle: &Bundle, settings: &Settings, now: Timestamp) -> Vec<u8> {
+fn archive(bundle: &Bundle, settings: &Settings, now: Timestamp) -> io::Result<Vec<u8>> {
     let about =
         format!("time: {now}\nserver: {}\nnbdctl: {}\n", settings.server, crate::LONG_VERSION);
     let missing: String = bundle.missing.iter().map(|line| format!("{line}\n")).collect();
     let own = [("about.txt", about.as_str()), ("missing.txt", missing.as_str())];
     let collected = bundle.files.iter().map(|(name, text)| (name.as_str(), text.as_str()));
-    let mut archive = tar::Archive::new(now.as_second().try_into().unwrap_or_default());
+    let mut archive = tar::Builder::new(Vec::new());
     for (name, text) in own.into_iter().chain(collected) {
-        archive.add(&format!("{ROOT}/{name}"), text.as_bytes());
+        let mut header = tar::Header::new_ustar();
+        header.set_entry_type(tar::EntryType::Regular);
+        header.set_mode(0o600);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(now.as_second().try_into().unwrap_or_default());
+        header.set_size(text.len() as u64);
+        archive.append_data(&mut header, format!("{ROOT}/{name}"), text.as_bytes())?;
     }
-    archive.finish()
+    archive.into_inner()
 }

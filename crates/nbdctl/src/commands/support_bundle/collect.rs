@@ -218,7 +218,7 @@ fn pretty(value: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{ROOT, tar};
+    use super::super::ROOT;
     use super::*;
 
     #[test]
@@ -231,7 +231,8 @@ mod tests {
         let expected = ["nbd-1-1.nbd", "_.", "_._.._etc", "_a_b", "+4", "NBD-1-1.nbd+5", "__"];
         assert_eq!(paths[..7], expected.map(|name| format!("nodes/{name}")));
         assert_ne!(paths[7], paths[8]);
+        let name_bytes_max = tar::Header::new_ustar().as_old().name.len();
         // The number of a duplicate can have seven more digits.
-        assert!(format!("{ROOT}/{}/settings.txt", paths[8]).len() + 7 <= tar::NAME_BYTES_MAX);
+        assert!(format!("{ROOT}/{}/settings.txt", paths[8]).len() + 7 <= name_bytes_max);
     }
 }
