@@ -3,9 +3,9 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 
+use indicatif::ProgressBar;
 use nbd_api::operation::ProgressUnit;
 use nbd_api::{Operation, Progress};
-use unicode_width::UnicodeWidthStr as _;
 
 use super::terminal;
 use crate::human;
@@ -22,47 +22,41 @@ pub(crate) struct ProgressLine {
     at_terminal: bool,
     /// The message and step that were printed last. Unused on a terminal.
     last: Option<(String, u64)>,
-    drawn: bool,
+    /// The line on the terminal, while it is visible.
+    bar: Option<ProgressBar>,
 }
 
 impl ProgressLine {
     pub(crate) fn new() -> Self {
-        Self { at_terminal: io::stderr().is_terminal(), last: None, drawn: false }
+        Self { at_terminal: io::stderr().is_terminal(), last: None, bar: None }
     }
 
     /// Shows the current state. Ignores write errors.
     pub(crate) fn show(&mut self, operation: &Operation) {
-        let mut stderr = io::stderr();
         if self.at_terminal {
-            // Truncate to the current width, because a wrapped line cannot be redrawn.
-            let (width, _) = terminal::size(&stderr);
-            let line = fit(&line(operation), width.saturating_sub(1));
-            let _ = write!(stderr, "\r\x1b[K{line}").and_then(|()| stderr.flush());
-            self.drawn = true;
+            self.bar.get_or_insert_with(terminal::progress_bar).set_message(line(operation));
             return;
         }
         let step = operation.progress.map_or(0, |progress| percent(&progress) / STEP);
         let now = (operation.message.clone(), step);
         if self.last.as_ref() != Some(&now) {
             self.last = Some(now);
-            let _ = writeln!(stderr, "{}", line(operation));
+            let _ = writeln!(io::stderr(), "{}", line(operation));
         }
     }
-}
 
-impl ProgressLine {
     /// Replaces the progress line with a permanent message.
     pub(crate) fn print_line(&mut self, text: &str) {
-        let clear = if self.drawn { "\r\x1b[K" } else { "" };
+        self.bar = None;
         // Progress output is best effort.
-        let _ = writeln!(io::stderr(), "{clear}{text}");
-        self.drawn = false;
+        let _ = writeln!(io::stderr(), "{text}");
     }
 }
 
 impl Drop for ProgressLine {
     fn drop(&mut self) {
-        if self.drawn {
+        if let Some(bar) = self.bar.take() {
+            bar.abandon();
             let _ = writeln!(io::stderr());
         }
     }
@@ -101,19 +95,6 @@ fn percent(progress: &Progress) -> u64 {
     u64::try_from(percent.min(100)).unwrap_or(100)
 }
 
-/// Truncates a line to `width` columns.
-fn fit(line: &str, width: usize) -> String {
-    let mut fitting = String::new();
-    for c in line.chars() {
-        fitting.push(c);
-        if fitting.width() > width {
-            fitting.pop();
-            break;
-        }
-    }
-    fitting
-}
-
 #[cfg(test)]
 mod tests {
     use nbd_api::{OperationKind, OperationState};
@@ -142,7 +123,6 @@ mod tests {
             "replace-0-2-4: [#####...............]  25%  1GiB of 4GiB, 35s left  fetching"
         );
         assert_eq!(line(&operation(None)), "replace-0-2-4: fetching");
-        assert_eq!(fit("fetching 磁盘", 10), "fetching ");
     }
 
     #[test]

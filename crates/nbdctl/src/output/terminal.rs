@@ -1,8 +1,10 @@
-//! Terminal size, colour support and confirmation prompts.
+//! Terminal size, colour support, progress bars and confirmation prompts.
 
 use std::env;
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::os::fd::AsFd;
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::failure::{FAILED, Failure};
 
@@ -24,6 +26,18 @@ pub(crate) fn size(terminal: impl AsFd) -> (usize, usize) {
         }
         _ => SIZE_DEFAULT,
     }
+}
+
+/// Creates a progress bar on standard error, which must be a terminal. Its position is a
+/// percentage. It shows only its message until it gets another style. Dropping the bar erases it.
+pub(crate) fn progress_bar() -> ProgressBar {
+    // The default target would skip quick updates, and draw nothing if `TERM` is not set.
+    let target = ProgressDrawTarget::term_like(Box::new(console::Term::buffered_stderr()));
+    ProgressBar::with_draw_target(Some(100), target).with_style(progress_style("{wide_msg}"))
+}
+
+pub(crate) fn progress_style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).expect("the template is valid").progress_chars("#-")
 }
 
 /// Asks the user for confirmation, unless `yes` is set or standard input is not a terminal.

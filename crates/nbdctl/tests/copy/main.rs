@@ -331,7 +331,7 @@ fn a_terminal_gets_a_bar_and_others_get_lines() {
     let output = running.wait_with_output().unwrap();
     let shown = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{shown}");
-    assert!(shown.contains("\r\u{1b}[K[") && shown.contains("of 64MiB"), "{shown:?}");
+    assert!(shown.contains("\r\u{1b}[2K[") && shown.contains("of 64MiB"), "{shown:?}");
 }
 
 #[test]

@@ -5,9 +5,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use rustix::termios::tcgetwinsize;
+use indicatif::ProgressBar;
 
 use crate::human;
+use crate::output::terminal;
 
 /// How often the bar is redrawn.
 const DRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -40,8 +41,8 @@ enum Mode {
 
 #[derive(Debug, Default)]
 struct DisplayState {
-    /// The bar is on the current line of the terminal.
-    drawn: bool,
+    /// The bar on the terminal, while it is visible.
+    bar: Option<ProgressBar>,
     /// Recent pairs of elapsed time and completed bytes, oldest first.
     samples: Vec<(Duration, u64)>,
     started_at: Option<Instant>,
@@ -74,7 +75,7 @@ impl Progress {
         self.total.store(total, Ordering::Relaxed);
         self.done.store(done, Ordering::Relaxed);
         let mut screen = self.screen();
-        *screen = DisplayState { drawn: screen.drawn, ..DisplayState::default() };
+        *screen = DisplayState { bar: screen.bar.take(), ..DisplayState::default() };
     }
 
     pub(super) fn advance(&self, bytes: u64) {
@@ -122,12 +123,8 @@ impl Progress {
         let view = ProgressSnapshot { total, done, rate };
         match self.mode {
             Mode::Bar => {
-                // Some terminals do not report their width.
-                let width = tcgetwinsize(std::io::stderr()).map_or(0, |size| size.ws_col);
-                let width = if width == 0 { 80 } else { width };
-                // The copy continues even if the terminal is closed.
-                let _ = write!(std::io::stderr(), "\r\x1b[K{}", view.bar(usize::from(width)));
-                screen.drawn = true;
+                let (width, _) = terminal::size(std::io::stderr());
+                view.draw(screen.bar.get_or_insert_with(terminal::progress_bar), width);
             }
             Mode::Lines
                 if now.duration_since(*screen.last_line_at.get_or_insert(now)) >= LINE_INTERVAL =>
@@ -150,15 +147,13 @@ impl Progress {
     pub(super) fn warn(&self, text: &str) {
         let text = nbd_rpc::strip_os_error_codes(text);
         let mut screen = self.screen();
-        let clear = if std::mem::take(&mut screen.drawn) { "\r\x1b[K" } else { "" };
-        let _ = writeln!(std::io::stderr(), "{clear}{text}");
+        screen.bar = None;
+        let _ = writeln!(std::io::stderr(), "{text}");
     }
 
     /// Erases the bar.
     pub(super) fn clear(&self) {
-        if std::mem::take(&mut self.screen().drawn) {
-            let _ = write!(std::io::stderr(), "\r\x1b[K");
-        }
+        self.screen().bar = None;
     }
 
     fn screen(&self) -> std::sync::MutexGuard<'_, DisplayState> {
@@ -184,16 +179,16 @@ impl ProgressSnapshot {
         text
     }
 
-    /// A bar followed by the text, limited to `width` columns.
-    fn bar(&self, width: usize) -> String {
+    /// Draws the text, after a bar if `width` columns have room for one.
+    fn draw(&self, bar: &ProgressBar, width: usize) {
         let text = self.text();
-        // Leave the last column empty, because some terminals would wrap the line.
-        let bar_width = width.saturating_sub(text.len() + 4).min(40);
-        if self.total == 0 || bar_width < 5 {
-            return text.chars().take(width.saturating_sub(1)).collect();
-        }
-        let full = usize::try_from(self.percent()).unwrap_or(100).min(100) * bar_width / 100;
-        format!("[{}{}] {text}", "#".repeat(full), "-".repeat(bar_width - full))
+        let template = match width.saturating_sub(text.len() + 4).min(40) {
+            columns @ 5.. if self.total > 0 => format!("[{{bar:{columns}}}] {{wide_msg}}"),
+            _ => "{wide_msg}".to_owned(),
+        };
+        bar.set_style(terminal::progress_style(&template));
+        bar.set_message(text);
+        bar.set_position(self.percent());
     }
 
     /// Rounds down, so 100 means complete.
@@ -243,16 +238,6 @@ mod tests {
         assert_eq!(ProgressSnapshot { total: 0, ..HALF }.text(), "512MiB, 50MiB/s");
         let nearly = ProgressSnapshot { done: (1 << 30) - 1, rate: None, ..HALF };
         assert_eq!(nearly.percent(), 99);
-    }
-
-    #[test]
-    fn a_bar_fits_its_terminal() {
-        let wide = HALF.bar(120);
-        assert!(wide.starts_with(&format!("[{}{}]", "#".repeat(20), "-".repeat(20))), "{wide}");
-        for width in [0, 1, 10, 53, 60, 80, 200] {
-            let line = HALF.bar(width);
-            assert!(line.len() < width.max(1), "{width}: {line}");
-        }
     }
 
     #[test]
