@@ -192,7 +192,7 @@ fn member_rule(graph: &Graph, position: usize, name: &str, kind: Kind) -> Option
         return Some("it is for development only; make it a dev-dependency");
     }
     let below = graph.members[position..].iter().any(|other| other == name);
-    below.then_some("a crate depends only on members listed above it in the root Cargo.toml")
+    below.then_some("a crate depends only on members listed before it in the root Cargo.toml")
 }
 
 #[cfg(test)]
