@@ -213,6 +213,19 @@ mod tests {
         assert_eq!(metadata["workspace_members"], serde_json::json!([ids[1], ids[2], ids[0]]));
     }
 
+    // Cargo passes the levels of single packages from `release` on to `dist`.
+    #[test]
+    fn shipped_programs_are_fully_optimized() {
+        let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
+        let (release, dist) = (&manifest["profile"]["release"], &manifest["profile"]["dist"]);
+        let full = toml::Value::Integer(3);
+        assert_eq!(dist["opt-level"], full);
+        assert_eq!(dist.get("package"), None);
+        for (name, settings) in release["package"].as_table().unwrap() {
+            assert_eq!(settings.get("opt-level").unwrap_or(&full), &full, "{name}");
+        }
+    }
+
     /// Builds cargo metadata in which the first `members` packages are workspace members.
     fn metadata(members: usize, packages: &[Package<'_>]) -> Value {
         let id = |name: &str| format!("registry+x#{name}@1.0.0");

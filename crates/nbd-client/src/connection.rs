@@ -82,7 +82,7 @@ impl Connection {
         export: &'a ExportName,
         options: &'a Options,
     ) -> Pin<Box<dyn Future<Output = Result<Self, ConnectError>> + Send + 'a>> {
-        // The box makes this crate compile the connection's task. The caller may be unoptimized.
+        // The box makes this crate compile the connection's task, at its own optimization level.
         Box::pin(Self::connect(address, export, options))
     }
 

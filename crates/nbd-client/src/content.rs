@@ -1,7 +1,7 @@
 //! Work on every byte of a buffer.
 //!
-//! The profile `release` does not optimize `nbdctl`, so its copies call these functions. They must
-//! stay concrete and must not be inlined, or the caller would compile them.
+//! The profile `release` optimizes `nbdctl` for size, so its copies call these functions. They
+//! must stay concrete and must not be inlined, or the caller would compile them.
 
 /// Whether all bytes are zero.
 #[must_use]

@@ -115,7 +115,7 @@ pub async fn forward_until<Up: Fn(u64) + Sync, Down: Fn(u64) + Sync>(
 type Counter<'a> = &'a (dyn Fn(u64) + Sync);
 type Interrupt<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 
-/// The box makes this crate compile the loops of forwarding. The caller may be unoptimized.
+/// The box makes this crate compile the loops of forwarding, at its own optimization level.
 fn forward_boxed<'a>(
     client: &'a TcpStream,
     server: &'a TcpStream,

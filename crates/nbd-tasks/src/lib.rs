@@ -5,7 +5,7 @@
 //! up to three more small allocations.
 //!
 //! Services use this crate as `nbd_service::tasks`. It is separate, because the profile `release`
-//! optimizes this code, but not `nbd-service`.
+//! optimizes this code for speed, and `nbd-service` for size.
 
 use std::any::Any;
 use std::fmt;
