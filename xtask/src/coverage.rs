@@ -108,8 +108,8 @@ fn build(root: &Path, directory: &Path) -> anyhow::Result<()> {
     build.env("RUSTC_WORKSPACE_WRAPPER", wrapper).env(WRAPPING, "1");
     // Instrumented build scripts would write their profiles into the source tree.
     build.env("LLVM_PROFILE_FILE", directory.join("build/%m.profraw"));
-    // With a test among the targets, dependencies get the same features as in `cargo xtask test`.
-    build.args(["build", "--locked", "--workspace", "--test", "seeds", "--bin", PROGRAM]);
+    // With `--examples`, dependencies get the same features as in `cargo xtask test`.
+    build.args(["build", "--locked", "--workspace", "--examples", "--bin", PROGRAM]);
     process::run(&mut build)
 }
 

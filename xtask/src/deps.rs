@@ -17,7 +17,7 @@ use crate::process;
 const DEVELOPMENT_ONLY: [&str; 8] = [
     "nbd-testkit",
     "nbd-codegen",
-    "nbd-compose",
+    "nbd-system",
     "nbd-sim",
     "nbd-sim-os",
     "nbd-sim-services",
@@ -191,6 +191,9 @@ fn member_rule(graph: &Graph, position: usize, name: &str, kind: Kind) -> Option
     if DEVELOPMENT_ONLY.contains(&name) && !DEVELOPMENT_ONLY.contains(&member) {
         return Some("it is for development only; make it a dev-dependency");
     }
+    if member == "xtask" && graph.members.iter().any(|other| other == name) {
+        return Some("each command would wait for its build; start a program instead");
+    }
     let below = graph.members[position..].iter().any(|other| other == name);
     below.then_some("a crate depends only on members listed before it in the root Cargo.toml")
 }
@@ -284,8 +287,15 @@ mod tests {
         let found = broken(2, &[("nbd-testkit", &[]), ("nbd-replica", &[("nbd-testkit", None)])]);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].contains("make it a dev-dependency"));
-        let found = broken(2, &[("nbd-testkit", &[]), ("xtask", &[("nbd-testkit", None)])]);
+        let found = broken(2, &[("nbd-testkit", &[]), ("nbd-system", &[("nbd-testkit", None)])]);
         assert_eq!(found, [""; 0]);
+    }
+
+    #[test]
+    fn only_the_tests_of_xtask_link_other_members() {
+        let found = |kind| broken(2, &[("nbd-testkit", &[]), ("xtask", &[("nbd-testkit", kind)])]);
+        assert!(found(None)[0].contains("start a program instead"));
+        assert_eq!(found(Some("dev")), [""; 0]);
     }
 
     #[test]

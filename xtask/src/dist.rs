@@ -22,10 +22,10 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, ensure};
 
-pub(crate) use self::image::{TAG, has_docker};
+use self::image::has_docker;
 use self::manual::Manual;
 use self::program::Program;
-pub(crate) use self::program::{build_static, commit};
+pub(crate) use self::program::build_static;
 use crate::{process, test};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -37,23 +37,17 @@ const SERVICES: [&str; 4] = ["nbd-replica", "nbd-lb", "nbd-control", "nbd-attach
 const INSTALLED_BYTES_MAX: u64 = 45_000_000;
 
 /// The file with the checksums of all packages.
-pub(crate) const CHECKSUMS: &str = "SHA256SUMS";
+const CHECKSUMS: &str = "SHA256SUMS";
 
 #[derive(Debug, clap::Args)]
-#[group(skip)]
 pub(crate) struct Args {
     /// Package this `nbdctl`, which was built from this checkout and runs on this machine. Default:
     /// a new static build with the profile `dist`.
     #[arg(long, value_name = "FILE")]
-    pub(crate) program: Option<PathBuf>,
-}
-
-/// The packages for this machine. A package is `None` if it was skipped.
-#[derive(Debug)]
-pub(crate) struct Packages {
-    pub(crate) archive: PathBuf,
-    pub(crate) deb: Option<PathBuf>,
-    pub(crate) image: Option<PathBuf>,
+    program: Option<PathBuf>,
+    /// Write the packages to this directory, and remove its older packages. Default: target/dist.
+    #[arg(long, value_name = "DIRECTORY")]
+    output: Option<PathBuf>,
 }
 
 /// What a package is made from.
@@ -69,12 +63,12 @@ struct Release<'a> {
     time: u64,
 }
 
+/// Writes all packages and their checksums.
 pub(crate) fn run(root: &Path, args: &Args) -> anyhow::Result<()> {
-    make(root, args, &test::target_directory(root)?.join("dist")).map(drop)
-}
-
-/// Writes all packages and their checksums to `output`.
-pub(crate) fn make(root: &Path, args: &Args, output: &Path) -> anyhow::Result<Packages> {
+    let output = &match &args.output {
+        Some(output) => std::path::absolute(output)?,
+        None => test::target_directory(root)?.join("dist"),
+    };
     let program = match &args.program {
         Some(path) => Program::inspect(path)?,
         None => Program::build(root, &process::host()?)?,
@@ -84,7 +78,7 @@ pub(crate) fn make(root: &Path, args: &Args, output: &Path) -> anyhow::Result<Pa
     remove_old_packages(output)?;
 
     let archive = archive::make(&release, output)?;
-    let deb = if nbd_testkit::tools::tool("dpkg-deb").is_some() {
+    let deb = if crate::tools::find("dpkg-deb").is_some() {
         let (deb, bytes) = deb::make(&release, output)?;
         println!("installed size of the deb: {}", megabytes(bytes));
         // A given program may be a debug build.
@@ -104,8 +98,7 @@ pub(crate) fn make(root: &Path, args: &Args, output: &Path) -> anyhow::Result<Pa
         None => arm_archive(&release, output)?,
     };
     let files = [Some(&archive), deb.as_ref(), image.as_ref(), arm.as_ref()];
-    write_checksums(output, &files.into_iter().flatten().collect::<Vec<_>>())?;
-    Ok(Packages { archive, deb, image })
+    write_checksums(output, &files.into_iter().flatten().collect::<Vec<_>>())
 }
 
 impl<'a> Release<'a> {

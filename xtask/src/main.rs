@@ -3,37 +3,32 @@
 //! CI runs only `cargo xtask ci`, so a local run makes the same checks. Each command prints the
 //! child processes that it runs.
 //!
-//! - [`mod@test`] installs missing test tools, runs all tests and prints the totals.
+//! - [`mod@test`] installs missing test tools, runs a tier and prints the totals.
 //! - [`ci`] runs the static checks, then the tests.
 //! - [`deps`] checks the dependency rules.
 //! - [`tidy`] checks style rules, and [`drawings`] compares drawings in documents and modules.
+//! - [`scripts`] lints the Python and shell scripts.
 //! - [`proto`] generates the gRPC code.
-//! - [`dist`] makes the packages, and [`install_test`] installs and tests them.
+//! - [`dist`] makes the packages.
 //! - [`mod@bench`] runs the benchmarks.
-//! - [`chaos`] injects random faults into a cluster under load.
-//! - [`compose`] injects faults into the containers of `compose.yaml`.
-//! - [`upgrade`] upgrades a cluster of each earlier release under load.
-//! - [`operations`] runs the procedures of `docs/OPERATIONS.md` under load.
+//! - [`system`] starts the scenarios: chaos, containers, upgrades, operations and installation.
 //! - [`sim`] simulates a cluster in one thread, for any number of seeds.
 //! - [`coverage`] measures which lines the simulated services execute.
 
 mod bench;
-mod chaos;
 mod ci;
-mod compose;
 mod coverage;
 mod deps;
 mod dist;
 mod drawings;
-mod install_test;
-mod operations;
 mod process;
 mod proto;
+mod scripts;
 mod sim;
+mod system;
 mod test;
 mod tidy;
 mod tools;
-mod upgrade;
 
 use std::process::ExitCode;
 
@@ -49,16 +44,9 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run every test; the last line is `N passed, N failed, N skipped`.
-    Test {
-        /// Do not install missing test tools; skip the tests that need them.
-        #[arg(long)]
-        no_install: bool,
-        /// Passed on to `cargo test`, as in `-- placement`.
-        #[arg(last = true)]
-        args: Vec<String>,
-    },
-    /// Check format, lints, docs, deps and tidy, then run all tests. Each check counts as one test.
+    /// Run the standard tier; the last line is `N passed, N failed, N skipped`.
+    Test(test::Args),
+    /// Check format, lints, docs, deps and tidy, and run both tiers. Each check counts as one test.
     Ci {
         /// Do not install missing test tools; skip the tests that need them.
         #[arg(long)]
@@ -73,7 +61,7 @@ enum Command {
     /// Make the archive, the deb and the container image in target/dist.
     Dist(dist::Args),
     /// Install each package and `cargo install`, and test them away from the checkout.
-    InstallTest(install_test::Args),
+    InstallTest(system::Args),
     /// Run the benchmarks in release mode.
     Bench {
         /// Passed on to the benchmark program: `--rounds 3`, or `failover --kills 50`.
@@ -82,15 +70,15 @@ enum Command {
     },
     /// Inject faults into replicas, disks, the network and load balancers under a verified load.
     /// Uses release builds.
-    Chaos(chaos::Args),
+    Chaos(system::Args),
     /// Build the production image, and inject faults into the cluster of compose.yaml. Needs Docker
     /// and compose, but no image registry.
-    ComposeTest(compose::Args),
+    ComposeTest(system::ComposeArgs),
     /// Upgrade a cluster of each earlier release under a verified load, one process at a time.
-    UpgradeTest(upgrade::Args),
+    UpgradeTest(system::Args),
     /// Run the procedures of docs/OPERATIONS.md on machines with systemd, under a verified load.
     /// Needs root.
-    OperationsTest(operations::Args),
+    OperationsTest(system::Args),
     /// Run the simulation, fully optimized.
     Sim {
         /// Passed on to the simulation: `--seeds 10000`, or `--seed 4711` to repeat one run. Put
@@ -121,25 +109,24 @@ fn main() -> ExitCode {
 fn run(command: Command) -> anyhow::Result<bool> {
     let root = process::workspace_root();
     match command {
-        Command::Test { no_install, args } => {
-            let totals = match args.as_slice() {
-                [] => test::run_all(&root, !no_install, Vec::new()),
-                args => test::run_selected(&root, !no_install, args),
-            };
-            Ok(totals.report())
-        }
+        Command::Test(args) => Ok(test::run(&root, &args).report()),
         Command::Ci { no_install } => Ok(ci::run(&root, no_install).report()),
         Command::Deps => deps::check(&root).map(|()| true),
         Command::Tidy => tidy::check(&root).and_then(|()| drawings::check(&root)).map(|()| true),
         Command::Proto => proto::run(&root).map(|()| true),
         Command::Dist(args) => dist::run(&root, &args).map(|()| true),
-        Command::InstallTest(args) => install_test::run(&root, &args).map(test::Totals::report),
+        Command::InstallTest(args) => system::run(&root, "install-test", &tools::INSTALL, &args),
         Command::Bench { args } => bench::run(&root, &args).map(|()| true),
         Command::Sim { args } => sim::run(&root, &args).map(|()| true),
         Command::Coverage { args } => coverage::run(&root, &args),
-        Command::ComposeTest(args) => compose::run(&root, args).map(|()| true),
-        Command::UpgradeTest(args) => upgrade::run(&root, args).map(|()| true),
-        Command::OperationsTest(args) => operations::run(&root, args).map(test::Totals::report),
-        Command::Chaos(args) => chaos::run(&root, args),
+        Command::ComposeTest(args) => system::compose(&root, args).map(|()| true),
+        Command::UpgradeTest(args) => system::run(&root, "upgrade-test", &[], &args),
+        Command::OperationsTest(args) => system::run(
+            &root,
+            "operations-test",
+            &[&tools::MACHINES[..], &[tools::KEEPALIVED]].concat(),
+            &args,
+        ),
+        Command::Chaos(args) => system::run(&root, "chaos", &[], &args),
     }
 }

@@ -1,5 +1,6 @@
 //! Child processes.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -13,7 +14,12 @@ pub(crate) fn workspace_root() -> PathBuf {
 
 /// Returns a command that runs in `root`, with the same `cargo` that started this program.
 pub(crate) fn cargo(root: &Path) -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo_like(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()), root)
+}
+
+/// Returns a command for a program that is cargo, or starts it.
+pub(crate) fn cargo_like(program: impl AsRef<OsStr>, root: &Path) -> Command {
+    let mut command = Command::new(program);
     // `PROTOC` would override the protoc that raft's build bundles.
     command.current_dir(root).env_remove("PROTOC");
     // cargo sets these variables for xtask, and the build script of `ring` watches them. Passing

@@ -1,5 +1,6 @@
 //! `cargo xtask tidy`: checks style rules that the compiler, clippy and rustfmt do not cover.
 
+mod layout;
 mod wraps;
 
 use std::fmt;
@@ -49,6 +50,9 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
                 fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
             let name = file.strip_prefix(root).unwrap_or(&file);
             findings.extend(check_file(name, &text));
+            let finding = |rule: &str| Finding { file: name.into(), line: 1, message: rule.into() };
+            findings.extend(layout::broken_rule(name, &text).map(finding));
+            findings.extend(layout::disabled_tests(&file, &text).map(finding));
             files += 1;
         }
     }

@@ -5,8 +5,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{operations, process, test};
+use crate::process;
+use crate::test::{self, Tier};
 
+pub(crate) mod nextest;
 mod python;
 
 /// A program that tests run, and the Debian package that has it.
@@ -20,7 +22,8 @@ pub(crate) const fn tool(binary: &'static str, package: &'static str) -> Tool {
     Tool { binary, package }
 }
 
-const TOOLS: [Tool; 22] = [
+/// The programs of the standard tier.
+const TOOLS: [Tool; 18] = [
     tool("nbdinfo", "libnbd-bin"),
     tool("nbdcopy", "libnbd-bin"),
     // Part of libnbd-bin on bookworm and later; it mounts through fusermount3.
@@ -33,16 +36,23 @@ const TOOLS: [Tool; 22] = [
     tool("qemu-nbd", "qemu-utils"),
     tool("fio", "fio"),
     tool("openssl", "openssl"),
-    // For the Python tools.
-    tool("python3", "python3-venv"),
     tool("mke2fs", "e2fsprogs"),
     tool("e2fsck", "e2fsprogs"),
     tool("debugfs", "e2fsprogs"),
     // Provides a terminal for interactive commands such as `nbdctl top`.
     tool("tmux", "tmux"),
-    // Unpacks earlier releases for the upgrade tests.
-    tool("zstd", "zstd"),
     tool("curl", "curl"),
+    // Packs images, and unpacks earlier releases.
+    tool("zstd", "zstd"),
+    // Builds networks in namespaces.
+    tool("ip", "iproute2"),
+];
+
+const PYTHON: Tool = tool("python3", "python3-venv");
+
+/// The further programs of the long tier.
+const LONG: [Tool; 5] = [
+    PYTHON,
     // For the web console.
     tool("chromium", "chromium"),
     tool("chromedriver", "chromium-driver"),
@@ -50,14 +60,42 @@ const TOOLS: [Tool; 22] = [
     tool("systemd-analyze", "systemd"),
 ];
 
-/// Installs missing system programs and Python tools. Never fails, because tests skip themselves if
-/// a tool is missing.
-pub(crate) fn ensure(root: &Path, may_install: bool) {
-    ensure_programs(&[&TOOLS[..], &operations::TOOLS].concat(), may_install);
-    match test::target_directory(root) {
-        Ok(target) => python::ensure(&target, may_install),
-        Err(error) => println!("no directory for Python tools: {error:#}"),
+/// The programs of the machines in the operations test, beyond those of a minimal Debian system.
+pub(crate) const MACHINES: [Tool; 5] = [
+    tool("systemctl", "systemd"),
+    tool("ip", "iproute2"),
+    tool("nft", "nftables"),
+    tool("curl", "curl"),
+    tool("jq", "jq"),
+];
+
+/// Only the full operations test needs it.
+pub(crate) const KEEPALIVED: Tool = tool("keepalived", "keepalived");
+
+/// The programs of the installation test.
+pub(crate) const INSTALL: [Tool; 2] =
+    [tool("nbdcopy", "libnbd-bin"), tool("debootstrap", "debootstrap")];
+
+/// Installs the missing tools of `tiers`. Never fails, because tests skip themselves if a tool is
+/// missing.
+pub(crate) fn ensure(root: &Path, target: &Path, tiers: &[Tier], may_install: bool) {
+    if !tiers.contains(&Tier::Long) {
+        return ensure_programs(&TOOLS, may_install);
     }
+    ensure_programs(&[&TOOLS[..], &LONG, &MACHINES].concat(), may_install);
+    python::ensure(target, &python::TOOLS, may_install);
+    let mut prepare = Command::new(root.join("testing/kernel-nbd/kernel-nbd"));
+    if may_install && let Err(error) = process::output(prepare.arg("prepare")) {
+        println!("could not prepare the kernel guest: {error:#}");
+    }
+}
+
+/// Installs the linters of scripts. Returns the directory with those for Python.
+pub(crate) fn ensure_linters(root: &Path, may_install: bool) -> anyhow::Result<PathBuf> {
+    let target = test::target_directory(root)?;
+    ensure_programs(&[PYTHON, tool("shellcheck", "shellcheck")], may_install);
+    python::ensure(&target, &[python::LINTERS], may_install);
+    Ok(python::directory(&target, python::LINTERS[0].0).join("bin"))
 }
 
 /// Installs missing system programs when run as root on a Debian-like system. Otherwise prints the
@@ -101,12 +139,12 @@ fn packages(tools: &[Tool]) -> Vec<&'static str> {
     tools.iter().map(|tool| tool.package).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-pub(crate) fn is_root() -> bool {
+fn is_root() -> bool {
     std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
 }
 
 /// Searches `PATH` and the `sbin` directories, which Debian puts only into root's `PATH`.
-fn find(binary: &str) -> Option<PathBuf> {
+pub(crate) fn find(binary: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
     let directories = std::env::split_paths(&path).chain(system);

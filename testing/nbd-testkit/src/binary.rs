@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::env;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::{LazyLock, Mutex};
 
 /// Environment variable that names a directory of prebuilt programs. `cargo xtask test` sets it.
@@ -29,17 +29,55 @@ pub fn binary(name: &str) -> PathBuf {
     built.entry(name.to_owned()).or_insert_with(|| build(name)).clone()
 }
 
+/// A command for `nbdctl`, [`without_settings`] and with pipes for its output.
+pub fn nbdctl() -> Command {
+    let mut command = without_settings(binary("nbdctl"));
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+/// A command without input, which inherits none of the product's variables from the developer.
+pub fn without_settings(program: impl AsRef<Path>) -> Command {
+    let mut command = Command::new(program.as_ref());
+    remove_variables(&mut command, &["NBD", "RUST_LOG"]);
+    command.stdin(Stdio::null());
+    command
+}
+
+/// The directory of the root manifest.
+pub fn checkout() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is in testing/")
+}
+
+/// The target directory in which the running program was built.
+pub fn target_directory() -> PathBuf {
+    profile_directory().parent().expect("a profile is in the target directory").to_owned()
+}
+
+/// A command for cargo, in the checkout.
+pub fn cargo() -> Command {
+    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    // The build script of `ring` watches these variables, which cargo has set for this program.
+    remove_variables(&mut cargo, &["CARGO_PKG_", "CARGO_MANIFEST_"]);
+    cargo.current_dir(checkout());
+    cargo
+}
+
+fn remove_variables(command: &mut Command, prefixes: &[&str]) {
+    for (name, _) in env::vars_os() {
+        if prefixes.iter().any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes())) {
+            command.env_remove(name);
+        }
+    }
+}
+
 fn build(name: &str) -> PathBuf {
     let profile_directory = profile_directory();
-    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
-    cargo.args(["build", "--quiet", "--locked", "--package", name, "--bin", name]);
-    if profile_directory.ends_with("release") {
-        cargo.arg("--release");
-    }
-    if let Some(target) = profile_directory.parent() {
-        cargo.arg("--target-dir").arg(target);
-    }
+    let mut cargo = cargo();
+    cargo.args(["build", "--quiet", "--locked", "--workspace", "--bin", name]);
+    // `--examples` enables the features of dev-dependencies, as `cargo test --workspace` does.
+    cargo.arg(if profile_directory.ends_with("release") { "--release" } else { "--examples" });
+    cargo.arg("--target-dir").arg(target_directory());
     let status = cargo.status().expect("start cargo");
     assert!(status.success(), "cargo build of {name}: {status}");
     profile_directory.join(name)

@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// If this environment variable is set, a failed test keeps the cluster's files and prints their
 /// path.
-pub(crate) const KEEP: &str = "CINDERBLOCK_KEEP";
+pub const KEEP: &str = "CINDERBLOCK_KEEP";
 
 /// What a node logs when it finds its data directory damaged.
 pub const DAMAGE_LOGGED: &str = "data directory is damaged";
@@ -385,19 +385,11 @@ fn with_node(known: &str, name: &str, ports: &Ports) -> String {
     )
 }
 
-/// Calls `poll` until it succeeds.
+/// Repeats `attempt` for as long as a cluster may need to recover.
 ///
 /// # Panics
 /// On timeout, with the last error.
-pub(crate) fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
-    let started = Instant::now();
-    loop {
-        match poll() {
-            Ok(answer) => return answer,
-            Err(reason) if started.elapsed() > DEADLINE => {
-                panic!("waited {DEADLINE:?} for {what}: {reason}")
-            }
-            Err(_) => thread::sleep(POLL_INTERVAL),
-        }
-    }
+pub fn wait_for<T>(what: &str, attempt: impl FnMut() -> Result<T, String>) -> T {
+    crate::poll(DEADLINE, POLL_INTERVAL, attempt)
+        .unwrap_or_else(|reason| panic!("waited {DEADLINE:?} for {what}: {reason}"))
 }

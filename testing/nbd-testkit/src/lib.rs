@@ -10,9 +10,6 @@
 //!   own ports. Both are killed when dropped.
 //! - [`Network`]: proxies between the nodes, which cut, hold or delay traffic in either direction.
 //! - [`load`]: concurrent clients that verify every reply. [`history`]: a linearizability checker.
-//! - [`chaos`]: a cluster under load, with a seeded schedule of faults.
-//! - [`upgrade`]: a cluster under load, whose processes change between two versions.
-//! - [`operations`]: machines with systemd, on which the procedures of the manual run under load.
 //! - [`NbdClient`]: an NBD client built on `nbd-proto`, with pipelining, TLS and raw socket
 //!   access.
 //! - [`read_some()`]: a socket read that retries after signals.
@@ -25,22 +22,21 @@
 //! - [`Ext4Image`]: creates and checks ext4 images with known files.
 //! - `SpanCollector`: receives traces for inspection. Needs the feature `spans`.
 //! - [`process`]: memory use and signals, by process id.
-//! - [`seed()`]: the seed for a random test.
+//! - [`wait_until`], [`poll`]: wait for a condition, with a deadline.
+//! - [`seed()`]: the seed for a random test. [`noise`]: random data.
 
-pub mod chaos;
 pub mod history;
 pub mod http;
 pub mod load;
-pub mod operations;
 pub mod process;
 pub mod schemathesis;
 pub mod tools;
-pub mod upgrade;
 
 mod binary;
 mod ca;
 mod client;
 mod cluster;
+mod data;
 mod ext4;
 mod health;
 mod network;
@@ -54,26 +50,29 @@ mod snapshots;
 #[cfg(feature = "spans")]
 mod spans;
 mod started;
+mod wait;
 
 pub use {nbd_ca, nbd_tls};
 
-pub use self::binary::binary;
+pub use self::binary::{binary, cargo, checkout, nbdctl, target_directory, without_settings};
 pub use self::ca::TestCa;
 pub use self::client::{
     ClientError, ClientStream, ConnectOptions, ErrorReply, NbdClient, Reply, RequestResult,
     list_exports, list_known_exports,
 };
-pub use self::cluster::{Cluster, ClusterBuilder, DAMAGE_LOGGED};
+pub use self::cluster::{Cluster, ClusterBuilder, DAMAGE_LOGGED, KEEP, wait_for};
+pub use self::data::{is_zero, noise};
 pub use self::ext4::Ext4Image;
 pub use self::health::{Health, ShardDigest, ShardHealth};
 pub use self::network::{Fault, Network};
-pub use self::node::NodeProcess;
-pub use self::ports::{free_port, free_ports_at};
+pub use self::node::{NodeProcess, NodeSetup};
+pub use self::ports::{Ports, ReleasePorts, free_port, free_ports_at};
 pub use self::read_some::read_some;
 pub use self::seed::seed;
-pub use self::server::{ServerProcess, Target};
+pub use self::server::{ServerProcess, ServerSetup, Target};
 pub use self::silent::SilentAddress;
 pub use self::snapshots::Snapshots;
 #[cfg(feature = "spans")]
 pub use self::spans::{ReceivedSpan, SpanCollector, write_tree};
 pub use self::started::StartedProcess;
+pub use self::wait::{DEADLINE, poll, wait_until, wait_within};

@@ -221,6 +221,11 @@ impl Load {
         }
     }
 
+    /// Like [`wait_for_answers`](Self::wait_for_answers), but panics if the load fails.
+    pub fn expect_answers(&self, answers: u64) {
+        self.wait_for_answers(answers).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+
     /// Stops the threads without waiting for replies. In-flight requests count as lost.
     ///
     /// # Errors

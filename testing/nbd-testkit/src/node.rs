@@ -19,21 +19,22 @@ pub struct NodeProcess {
     cluster_file: PathBuf,
 }
 
+/// How to start a node.
 #[derive(Debug)]
-pub(crate) struct NodeSetup {
-    pub(crate) name: String,
-    pub(crate) ports: Ports,
-    pub(crate) program: PathBuf,
-    pub(crate) cluster_file: PathBuf,
+pub struct NodeSetup {
+    pub name: String,
+    pub ports: Ports,
+    pub program: PathBuf,
+    pub cluster_file: PathBuf,
     /// Holds the data directory and the captured output of this node.
-    pub(crate) directory: PathBuf,
-    pub(crate) arguments: Vec<String>,
-    pub(crate) environment: Vec<(String, String)>,
+    pub directory: PathBuf,
+    pub arguments: Vec<String>,
+    pub environment: Vec<(String, String)>,
 }
 
 impl NodeProcess {
     /// Creates the node without starting it.
-    pub(crate) fn new(setup: NodeSetup) -> Self {
+    pub fn new(setup: NodeSetup) -> Self {
         let NodeSetup { name, ports, program, cluster_file, directory, arguments, environment } =
             setup;
         let data_directory = directory.join("data");

@@ -22,10 +22,10 @@ const RELEASE_PORTS_WAIT_MAX: Duration = Duration::from_secs(20 * 60);
 
 /// The ports of one node on 127.0.0.1. They stay the same across restarts.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Ports {
-    pub(crate) nbd: u16,
-    pub(crate) grpc: u16,
-    pub(crate) http: u16,
+pub struct Ports {
+    pub nbd: u16,
+    pub grpc: u16,
+    pub http: u16,
 }
 
 /// Reserves three ports with [`free_port`].
@@ -66,13 +66,13 @@ pub fn free_ports_at(offsets: &[u16]) -> u16 {
 
 /// The exclusive use of the ports in the data of earlier releases, until this value is dropped.
 #[derive(Debug)]
-pub(crate) struct ReleasePorts {
+pub struct ReleasePorts {
     _lock: UnixListener,
 }
 
 impl ReleasePorts {
     /// Waits until no other test uses the ports, in this process or in another one.
-    pub(crate) fn claim() -> Self {
+    pub fn claim() -> Self {
         let started = Instant::now();
         loop {
             if let Some(lock) = lock("cinderblock-test-release-ports") {
@@ -85,7 +85,7 @@ impl ReleasePorts {
     }
 
     /// Panics unless a node's ports are among the claimed ones, and no other program uses them.
-    pub(crate) fn check(&self, Ports { nbd, grpc, http }: Ports) {
+    pub fn check(&self, Ports { nbd, grpc, http }: Ports) {
         for port in [nbd, grpc, http] {
             assert!(RELEASE_PORTS.contains(&port), "port {port} is outside {RELEASE_PORTS:?}");
             assert!(is_free(port), "the upgrade test needs port {port}: stop the program on it");

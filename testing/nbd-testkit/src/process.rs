@@ -1,6 +1,8 @@
 //! Signals and resource usage of other processes, by process id.
 
 use std::fs;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -100,9 +102,30 @@ fn parse_kib(status: &str, key: &str) -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse().ok()
 }
 
+/// Kills a process group if this process dies first. After a timeout, the test runner kills only
+/// the group of the test itself.
+#[derive(Debug)]
+pub struct GroupGuard(Child);
+
+impl GroupGuard {
+    /// Guards the group that `leader` leads, until the guard is dropped.
+    pub fn new(leader: &Child) -> Self {
+        let mut shell = Command::new("sh");
+        shell.arg("-c").arg(format!("read -r _; kill -s KILL -- -{}", leader.id()));
+        Self(shell.stdin(Stdio::piped()).process_group(0).spawn().expect("start sh"))
+    }
+}
+
+impl Drop for GroupGuard {
+    fn drop(&mut self) {
+        // Errors are ignored because the shell may have exited.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
 
     use super::*;
 
@@ -149,5 +172,14 @@ mod tests {
         while cpu_time(pid) == before {
             std::hint::spin_loop();
         }
+    }
+
+    #[test]
+    fn a_group_is_killed_when_its_guard_loses_the_test() {
+        let mut leader = Command::new("sleep").arg("60").process_group(0).spawn().unwrap();
+        let mut guard = GroupGuard::new(&leader);
+        // The death of a test closes this pipe.
+        drop(guard.0.stdin.take());
+        assert_eq!(leader.wait().unwrap().code(), None);
     }
 }

@@ -47,18 +47,19 @@ pub struct ServerProcess {
     client_tls: Option<Tls>,
 }
 
+/// How to start a server.
 #[derive(Debug)]
-pub(crate) struct ServerSetup {
-    pub(crate) name: String,
+pub struct ServerSetup {
+    pub name: String,
     /// The NBD port on 127.0.0.1. Must match the arguments or the cluster file.
-    pub(crate) nbd: u16,
+    pub nbd: u16,
     /// The HTTP port on 127.0.0.1. Must match the arguments or the cluster file.
-    pub(crate) http: u16,
-    pub(crate) program: PathBuf,
-    pub(crate) arguments: Vec<String>,
-    pub(crate) environment: Vec<(String, String)>,
+    pub http: u16,
+    pub program: PathBuf,
+    pub arguments: Vec<String>,
+    pub environment: Vec<(String, String)>,
     /// Directory for the captured output. Created if missing.
-    pub(crate) directory: PathBuf,
+    pub directory: PathBuf,
 }
 
 /// A server that a load attaches to. Counts deliberate stops, so that the load can distinguish
@@ -80,7 +81,7 @@ impl Target {
     }
 
     /// Like [`external`](Self::external), for a server in another network namespace.
-    pub(crate) fn remote(name: &str, host: &'static str, port: u16) -> Self {
+    pub fn remote(name: &str, host: &'static str, port: u16) -> Self {
         Self { name: name.to_owned(), host, port, stop_count: Arc::default(), tls: None }
     }
 
@@ -125,7 +126,7 @@ impl Target {
 
 impl ServerProcess {
     /// Creates the server without starting it.
-    pub(crate) fn new(setup: ServerSetup) -> Self {
+    pub fn new(setup: ServerSetup) -> Self {
         let ServerSetup { name, nbd, http, program, arguments, environment, directory } = setup;
         fs::create_dir_all(&directory).expect("create a directory for a process's output");
         let stderr = directory.join("stderr");
@@ -158,7 +159,7 @@ impl ServerProcess {
     }
 
     /// Changes the program for the next start.
-    pub(crate) fn set_program(&mut self, program: PathBuf) {
+    pub fn set_program(&mut self, program: PathBuf) {
         self.program = program;
     }
 

@@ -7,9 +7,9 @@ use super::tree::Tree;
 use super::{Release, VERSION};
 use crate::process;
 
-pub(crate) const TAG: &str = concat!("cinderblock:", env!("CARGO_PKG_VERSION"));
+const TAG: &str = concat!("cinderblock:", env!("CARGO_PKG_VERSION"));
 
-pub(crate) fn has_docker() -> bool {
+pub(super) fn has_docker() -> bool {
     process::output(Command::new("docker").arg("version")).is_ok()
 }
 

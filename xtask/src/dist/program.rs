@@ -90,13 +90,13 @@ pub(super) fn missing_for_arm() -> Option<String> {
     if !libraries.is_ok_and(|path| Path::new(String::from_utf8_lossy(&path).trim()).is_dir()) {
         return Some(format!("it needs `rustup target add {ARM}`"));
     }
-    let has_linker = std::env::var_os(ARM_LINKER_VARIABLE).is_some()
-        || nbd_testkit::tools::tool(ARM_LINKER).is_some();
+    let has_linker =
+        std::env::var_os(ARM_LINKER_VARIABLE).is_some() || crate::tools::find(ARM_LINKER).is_some();
     (!has_linker).then(|| format!("it needs {ARM_LINKER} (Debian: gcc-aarch64-linux-gnu)"))
 }
 
 /// The commit of the checkout, abbreviated as in `nbdctl --version`.
-pub(crate) fn commit(root: &Path) -> Option<String> {
+fn commit(root: &Path) -> Option<String> {
     Some(git(root, &["rev-parse", "HEAD"])?.get(..12)?.to_owned())
 }
 

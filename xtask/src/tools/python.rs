@@ -11,16 +11,19 @@ type Package = (&'static str, &'static str);
 
 /// The packages of each environment, which has the name of its first package. Versions are pinned,
 /// so that generated test cases and checks do not change unexpectedly.
-const TOOLS: [&[Package]; 3] = [
+pub(super) const TOOLS: [&[Package]; 3] = [
     &[("schemathesis", "4.32.5")],
     &[("kubernetes-validate", "1.37.0")],
     // The second package contains axe, which checks the accessibility of web pages.
     &[("selenium", "4.50.0"), ("selenium-axe-python", "2.2.0")],
 ];
 
+/// The environment that checks the Python scripts.
+pub(super) const LINTERS: &[Package] = &[("ruff", "0.17.8"), ("mypy", "2.5.0")];
+
 /// Installs missing tools, or prints why it cannot.
-pub(super) fn ensure(target: &Path, may_install: bool) {
-    for packages in TOOLS {
+pub(super) fn ensure(target: &Path, tools: &[&[Package]], may_install: bool) {
+    for packages in tools {
         let (name, version) = packages[0];
         let directory = directory(target, name);
         if is_installed(&directory, packages) {
@@ -40,7 +43,7 @@ pub(super) fn ensure(target: &Path, may_install: bool) {
 }
 
 /// Must match the path in `nbd_testkit::tools::python_tool`.
-fn directory(target: &Path, name: &str) -> PathBuf {
+pub(super) fn directory(target: &Path, name: &str) -> PathBuf {
     target.join("tools").join(name)
 }
 

@@ -241,6 +241,22 @@ mod tests {
     }
 
     #[test]
+    fn a_bar_fits_its_terminal() {
+        let screen = |width: u16| {
+            let screen = indicatif::InMemoryTerm::new(10, width);
+            let target = indicatif::ProgressDrawTarget::term_like(Box::new(screen.clone()));
+            let bar = ProgressBar::with_draw_target(Some(100), target);
+            HALF.draw(&bar, width.into());
+            screen.contents()
+        };
+        let wide = screen(120);
+        assert!(wide.starts_with(&format!("[{}{}]", "#".repeat(20), "-".repeat(20))), "{wide}");
+        for width in [1, 10, 53, 60, 80, 200] {
+            assert!(screen(width).lines().count() <= 1, "{width}: {}", screen(width));
+        }
+    }
+
+    #[test]
     fn amounts_are_short() {
         assert_eq!((bytes(0), bytes(1023)), ("0".to_owned(), "1023B".to_owned()));
         assert_eq!((bytes(1536), bytes(1 << 40)), ("1.5KiB".to_owned(), "1TiB".to_owned()));

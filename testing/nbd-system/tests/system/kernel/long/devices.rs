@@ -1,0 +1,103 @@
+//! `nbdctl attach` and the device manager, in the guest.
+//!
+//! The scripts in `scenarios/` do the work and the checks. They ask the host for faults through
+//! marks, such as `kill-0`, and report how long I/O paused. `--nocapture` shows these pauses.
+
+use std::fs;
+use std::path::Path;
+
+use nbd_testkit::nbd_ca::{Mode, Policy, Role, Validity};
+use nbd_testkit::{Cluster, ServerProcess, Snapshots, TestCa, binary};
+
+use crate::kernel::long::{VOLUME, rig, run_guest};
+
+/// A cluster with two load balancers.
+struct Host {
+    balancers: [ServerProcess; 2],
+    cluster: Cluster,
+    volume_bytes: u64,
+}
+
+impl Host {
+    fn start(balancer_flags: &[&str]) -> Self {
+        let builder = Cluster::builder().replicas(3).default_size("128MiB");
+        let cluster = builder.argument("--writer-timeout=6s").start();
+        let balancers = [(); 2].map(|()| cluster.balancer_with(balancer_flags));
+        cluster.at(0).connect(VOLUME).unwrap().disconnect().unwrap();
+        Self { balancers, cluster, volume_bytes: 128 << 20 }
+    }
+
+    /// `files` appear in the guest's `/run/job/files`.
+    fn run(mut self, rig: &Path, scenario: &str, files: &[&Path]) {
+        let script = self.cluster.directory().join("scenario");
+        fs::write(&script, [include_str!("../scenarios/common.sh"), scenario].concat()).unwrap();
+        let mut flags = vec![format!("--file={}:nbdctl", binary("nbdctl").display())];
+        flags.extend(files.iter().map(|file| format!("--file={}", file.display())));
+        // The guest keeps the program in memory.
+        flags.push("--mem=1536".to_owned());
+        for (number, balancer) in self.balancers.iter().enumerate() {
+            flags.push(format!("--set=PORT{number}={}", balancer.nbd_address().1));
+        }
+        let output = run_guest(rig, script.to_str().unwrap(), &flags, |mark| self.act(mark));
+        for result in output.lines().filter_map(|line| line.strip_prefix("@@RESULT ")) {
+            println!("{result}");
+        }
+    }
+
+    fn act(&mut self, mark: &str) {
+        let (action, object) = mark.split_once('-').unwrap();
+        let balancer = object.parse().ok().map(|number: usize| &mut self.balancers[number]);
+        match (action, object, balancer) {
+            ("kill", _, Some(balancer)) => balancer.kill_9(),
+            ("start", _, Some(balancer)) => balancer.start(),
+            ("freeze", _, Some(balancer)) => balancer.pause(),
+            ("thaw", _, Some(balancer)) => balancer.resume(),
+            ("freeze", "nodes", _) => self.cluster.nodes().iter_mut().for_each(|node| node.pause()),
+            ("thaw", "nodes", _) => self.cluster.nodes().iter_mut().for_each(|node| node.resume()),
+            ("restart", "leader", _) => {
+                let leader = self.cluster.wait_leader();
+                self.cluster.at_mut(leader).kill_9();
+                self.cluster.at_mut(leader).start();
+            }
+            ("grow", "volume", _) => {
+                self.volume_bytes += 64 << 20;
+                let path = format!("/api/v1/volumes/{VOLUME}/resize");
+                let json = [("Content-Type", "application/json")];
+                let body = format!(r#"{{"size": {}}}"#, self.volume_bytes);
+                assert_eq!(self.cluster.control().send("POST", &path, &json, &body).status, 200);
+            }
+            ("take", "snapshot", _) => drop(Snapshots::of(&self.cluster).create(VOLUME, "monday")),
+            _ => panic!("unknown mark {mark}"),
+        }
+    }
+}
+
+#[test]
+fn ext4_outlasts_its_load_balancer_and_manager_and_grows() {
+    let Some(rig) = rig() else { return };
+    Host::start(&[]).run(rig, include_str!("../scenarios/restarts.sh"), &[]);
+}
+
+#[test]
+fn ext4_outlasts_failovers_frozen_servers_and_outages() {
+    let Some(rig) = rig() else { return };
+    Host::start(&[]).run(rig, include_str!("../scenarios/outages.sh"), &[]);
+}
+
+#[test]
+fn two_machines_never_write_together() {
+    let Some(rig) = rig() else { return };
+    Host::start(&[]).run(rig, include_str!("../scenarios/writers.sh"), &[]);
+}
+
+#[test]
+fn a_device_with_tls_outlasts_its_manager() {
+    let Some(rig) = rig() else { return };
+    let policy = Policy { clients: Mode::Require, ..Policy::all(Mode::Allow) };
+    let ca = TestCa::new("test", &[], policy);
+    // The guest knows this machine as `host`.
+    let hosts = ["host".to_owned()];
+    let balancer = ca.authority().issue(Role::Balancer, "front", &hosts, Validity::default());
+    let flag = format!("--tls={}", balancer.unwrap().directory.display());
+    Host::start(&[&flag]).run(rig, include_str!("../scenarios/tls.sh"), &[&ca.client("device")]);
+}

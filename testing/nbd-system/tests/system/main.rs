@@ -1,0 +1,19 @@
+//! Tests with real processes, ordered by subject. `docs/TESTING.md` explains the modules named
+//! `long` and `timed`.
+
+#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+
+mod balancer;
+mod control;
+mod copy;
+mod hostile;
+mod interop;
+mod kernel;
+mod lifecycle;
+mod replication;
+mod scenarios;
+mod snapshots;
+mod support;
+mod tls;
+mod traces;
+mod up;

@@ -1,0 +1,62 @@
+//! Validates the files under `deploy/` with `deploy/tests/check.py`. A check is skipped if its tool
+//! is missing.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use nbd_testkit::require_tools;
+use nbd_testkit::tools::{python_tool, skip};
+
+/// The Python interpreter that has the packages for the checks, or else the system's.
+fn python() -> PathBuf {
+    let beside = |tool: PathBuf| Some(tool.parent()?.join("python3"));
+    python_tool("kubernetes-validate").and_then(beside).unwrap_or_else(|| "python3".into())
+}
+
+fn check(name: &str) {
+    let root = nbd_testkit::checkout();
+    let output = Command::new(python())
+        .arg("deploy/tests/check.py")
+        .arg(name)
+        .current_dir(root)
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stdout}{error}");
+    if let Some((_, reason)) = stdout.split_once("SKIPPED: ") {
+        skip(file!(), reason.lines().next().unwrap_or_default());
+        return;
+    }
+    assert!(stdout.contains("1 passed, 0 failed, 0 skipped"), "{stdout}");
+}
+
+#[test]
+fn rules_and_dashboard_name_metrics_that_exist() {
+    require_tools!["python3"];
+    check("monitoring");
+}
+
+#[test]
+fn compose_accepts_its_files() {
+    require_tools!["python3"];
+    check("compose");
+}
+
+#[test]
+fn manifests_fit_the_schemas_of_kubernetes() {
+    require_tools!["python3"];
+    check("kubernetes");
+}
+
+#[test]
+fn units_are_valid() {
+    require_tools!["python3"];
+    check("systemd");
+}
+
+#[test]
+fn nbdctl_has_its_addresses_in_every_container() {
+    require_tools!["python3"];
+    check("nbdctl");
+}

@@ -1,0 +1,11 @@
+//! Snapshots, clones and rollbacks, through each part of the product.
+
+mod api;
+mod balancer;
+mod clones;
+mod commands;
+mod copy;
+mod interop;
+mod redirects;
+mod replication;
+mod schedules;

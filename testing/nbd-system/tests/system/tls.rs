@@ -1,0 +1,10 @@
+//! TLS for clients, between processes and for the control API, and the cluster CA.
+
+mod balancer;
+mod ca;
+mod https;
+pub(crate) mod interop;
+mod mutual;
+mod renewal;
+mod status;
+mod up;

@@ -1,0 +1,15 @@
+//! End-to-end tests of `nbdctl up`.
+
+mod backup;
+mod cluster_id;
+mod data_dir;
+mod lost_output;
+pub(crate) mod managed;
+mod one_process;
+mod printed_commands;
+mod processes;
+mod recover;
+mod shape;
+mod start_errors;
+pub(crate) mod support;
+mod support_bundle;
