@@ -87,7 +87,7 @@ enum ControlCallTarget<'a> {
 }
 
 /// Creates the service for the node's gRPC server.
-pub(crate) fn service(parts: ControlParts) -> ControlServer<ControlService> {
+pub(crate) fn service(parts: ControlParts) -> ControlServer {
     let channels = Channels::new(parts.identity.cluster.security());
     let parts = Arc::new(parts);
     let tracer = parts.shards.values().next().map(|shard| shard.hosted.hosting.tracer.clone());

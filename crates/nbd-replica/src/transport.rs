@@ -353,7 +353,7 @@ impl TransportHandle {
 
     /// The receiving side, for [`nbd_rpc::server`].
     #[must_use]
-    pub fn service(&self) -> RaftTransportServer<TransportService> {
+    pub fn service(&self) -> RaftTransportServer {
         RaftTransportServer::new(TransportService::new(Arc::clone(&self.shared)))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)

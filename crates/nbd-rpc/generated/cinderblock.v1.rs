@@ -395,1131 +395,374 @@ pub struct PrepareFormatLevelRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PrepareFormatLevelReply {}
-/// Generated client implementations.
 pub mod admin_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
+    use tonic::transport::Channel;
+    use tonic::{Request, Response, Status};
+    use crate::BoxFuture;
+    use crate::client::Client;
     /// Every replica serves this API. The shard's leader answers calls that change state or read
     /// committed state. Other replicas forward such a call, at most once.
     #[derive(Debug, Clone)]
-    pub struct AdminClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> AdminClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
+    pub struct AdminClient<T = Channel>(Client<T>);
+    impl AdminClient {
+        pub fn new(channel: Channel) -> Self {
+            Self(Client::new(channel))
         }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> AdminClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            AdminClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Enable decompressing responses.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
         /// Reports whether this node has formed its replica of a shard. The node answers as soon as it
         /// listens, and never forwards the call. The reply changes once, from fresh to formed.
-        pub async fn formation(
+        pub fn formation(
             &mut self,
             request: impl tonic::IntoRequest<super::FormationRequest>,
-        ) -> std::result::Result<tonic::Response<super::FormationReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/Formation",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Admin", "Formation"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::FormationReply>, Status>> {
+            self.call_formation(request.into_request())
+        }
+        fn call_formation(
+            &mut self,
+            request: Request<super::FormationRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FormationReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/Formation", request)
         }
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
         /// a live replica in another directory, or lacks the shard's format level. Also fails after an
         /// operator has removed the node, until `AddReplica` or `ReplaceReplica` names it.
-        pub async fn join(
+        pub fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
-        ) -> std::result::Result<tonic::Response<super::JoinReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/Join",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("cinderblock.v1.Admin", "Join"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::JoinReply>, Status>> {
+            self.call_join(request.into_request())
+        }
+        fn call_join(
+            &mut self,
+            request: Request<super::JoinRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::JoinReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/Join", request)
         }
         /// A learner asks to become a voter, after catching up and comparing its data with the leader's.
         /// If the learner replaces a dead replica of the same node, the dead replica is removed first.
-        pub async fn promote(
+        pub fn promote(
             &mut self,
             request: impl tonic::IntoRequest<super::PromoteRequest>,
-        ) -> std::result::Result<tonic::Response<super::PromoteReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/Promote",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Admin", "Promote"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::PromoteReply>, Status>> {
+            self.call_promote(request.into_request())
+        }
+        fn call_promote(
+            &mut self,
+            request: Request<super::PromoteRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::PromoteReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/Promote", request)
         }
         /// Returns the committed membership of the group, and the progress of each member.
-        pub async fn members(
+        pub fn members(
             &mut self,
             request: impl tonic::IntoRequest<super::MembersRequest>,
-        ) -> std::result::Result<tonic::Response<super::MembersReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/Members",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Admin", "Members"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::MembersReply>, Status>> {
+            self.call_members(request.into_request())
+        }
+        fn call_members(
+            &mut self,
+            request: Request<super::MembersRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MembersReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/Members", request)
         }
         /// Adds a replica on a running node that has an empty directory and lists the shard in its
         /// configuration. The replica becomes a voter automatically once it has caught up. Such a node
         /// also joins at start-up without this call.
-        pub async fn add_replica(
+        pub fn add_replica(
             &mut self,
             request: impl tonic::IntoRequest<super::AddReplicaRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AddReplicaReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/AddReplica",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Admin", "AddReplica"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::AddReplicaReply>, Status>> {
+            self.call_add_replica(request.into_request())
+        }
+        fn call_add_replica(
+            &mut self,
+            request: Request<super::AddReplicaRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::AddReplicaReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/AddReplica", request)
         }
         /// Removes a replica permanently. Fails with FAILED_PRECONDITION if the remaining live voters
         /// would not be a majority.
-        pub async fn remove_replica(
+        pub fn remove_replica(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveReplicaRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RemoveReplicaReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/RemoveReplica",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Admin", "RemoveReplica"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::RemoveReplicaReply>, Status>> {
+            self.call_remove_replica(request.into_request())
+        }
+        fn call_remove_replica(
+            &mut self,
+            request: Request<super::RemoveReplicaRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::RemoveReplicaReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/RemoveReplica", request)
         }
         /// Adds a replica on another node. Once the new replica votes, the old one is removed, even if it
         /// is alive.
-        pub async fn replace_replica(
+        pub fn replace_replica(
             &mut self,
             request: impl tonic::IntoRequest<super::ReplaceReplicaRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReplaceReplicaReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/ReplaceReplica",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Admin", "ReplaceReplica"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ReplaceReplicaReply>, Status>> {
+            self.call_replace_replica(request.into_request())
+        }
+        fn call_replace_replica(
+            &mut self,
+            request: Request<super::ReplaceReplicaRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ReplaceReplicaReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/ReplaceReplica", request)
         }
         /// Transfers leadership to the given replica, or to the most up-to-date other voter.
-        pub async fn transfer_leadership(
+        pub fn transfer_leadership(
             &mut self,
             request: impl tonic::IntoRequest<super::TransferLeadershipRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TransferLeadershipReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/TransferLeadership",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Admin", "TransferLeadership"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::TransferLeadershipReply>, Status>> {
+            self.call_transfer_leadership(request.into_request())
+        }
+        fn call_transfer_leadership(
+            &mut self,
+            request: Request<super::TransferLeadershipRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::TransferLeadershipReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/TransferLeadership", request)
         }
         /// Returns the status of this node's own replica. Never forwarded.
-        pub async fn status(
+        pub fn status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
-        ) -> std::result::Result<tonic::Response<super::StatusReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/Status",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Admin", "Status"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::StatusReply>, Status>> {
+            self.call_status(request.into_request())
+        }
+        fn call_status(
+            &mut self,
+            request: Request<super::StatusRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::StatusReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/Status", request)
         }
         /// An isolated node asks for permission to exit, so that its supervisor restarts it. The leader
         /// allows one node at a time, and never a node that the majority needs.
-        pub async fn may_restart(
+        pub fn may_restart(
             &mut self,
             request: impl tonic::IntoRequest<super::MayRestartRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::MayRestartReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/MayRestart",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Admin", "MayRestart"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::MayRestartReply>, Status>> {
+            self.call_may_restart(request.into_request())
+        }
+        fn call_may_restart(
+            &mut self,
+            request: Request<super::MayRestartRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MayRestartReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/MayRestart", request)
         }
         /// Raises the shard's format level by one, after preparing every member. A level that is already
         /// reached changes nothing. Fails with FAILED_PRECONDITION if a member or an attached front end
         /// lacks the level, and with UNAVAILABLE if a member does not answer.
-        pub async fn raise_format_level(
+        pub fn raise_format_level(
             &mut self,
             request: impl tonic::IntoRequest<super::RaiseFormatLevelRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RaiseFormatLevelReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/RaiseFormatLevel",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Admin", "RaiseFormatLevel"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::RaiseFormatLevelReply>, Status>> {
+            self.call_raise_format_level(request.into_request())
+        }
+        fn call_raise_format_level(
+            &mut self,
+            request: Request<super::RaiseFormatLevelRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::RaiseFormatLevelReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/RaiseFormatLevel", request)
         }
         /// Makes programs that lack a format level refuse this node's data directory. This cannot be
         /// undone. Never forwarded.
-        pub async fn prepare_format_level(
+        pub fn prepare_format_level(
             &mut self,
             request: impl tonic::IntoRequest<super::PrepareFormatLevelRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PrepareFormatLevelReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Admin/PrepareFormatLevel",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Admin", "PrepareFormatLevel"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::PrepareFormatLevelReply>, Status>> {
+            self.call_prepare_format_level(request.into_request())
+        }
+        fn call_prepare_format_level(
+            &mut self,
+            request: Request<super::PrepareFormatLevelRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::PrepareFormatLevelReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/PrepareFormatLevel", request)
         }
     }
 }
-/// Generated server implementations.
 pub mod admin_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with AdminServer.
-    #[async_trait]
-    pub trait Admin: std::marker::Send + std::marker::Sync + 'static {
+    use std::convert::Infallible;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+    use tonic::{Request, Response, Status};
+    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    /// Every replica serves this API. The shard's leader answers calls that change state or read
+    /// committed state. Other replicas forward such a call, at most once.
+    #[tonic::async_trait]
+    pub trait Admin: Send + Sync + 'static {
         /// Reports whether this node has formed its replica of a shard. The node answers as soon as it
         /// listens, and never forwards the call. The reply changes once, from fresh to formed.
         async fn formation(
             &self,
-            request: tonic::Request<super::FormationRequest>,
-        ) -> std::result::Result<tonic::Response<super::FormationReply>, tonic::Status>;
+            request: Request<super::FormationRequest>,
+        ) -> Result<Response<super::FormationReply>, Status>;
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
         /// a live replica in another directory, or lacks the shard's format level. Also fails after an
         /// operator has removed the node, until `AddReplica` or `ReplaceReplica` names it.
         async fn join(
             &self,
-            request: tonic::Request<super::JoinRequest>,
-        ) -> std::result::Result<tonic::Response<super::JoinReply>, tonic::Status>;
+            request: Request<super::JoinRequest>,
+        ) -> Result<Response<super::JoinReply>, Status>;
         /// A learner asks to become a voter, after catching up and comparing its data with the leader's.
         /// If the learner replaces a dead replica of the same node, the dead replica is removed first.
         async fn promote(
             &self,
-            request: tonic::Request<super::PromoteRequest>,
-        ) -> std::result::Result<tonic::Response<super::PromoteReply>, tonic::Status>;
+            request: Request<super::PromoteRequest>,
+        ) -> Result<Response<super::PromoteReply>, Status>;
         /// Returns the committed membership of the group, and the progress of each member.
         async fn members(
             &self,
-            request: tonic::Request<super::MembersRequest>,
-        ) -> std::result::Result<tonic::Response<super::MembersReply>, tonic::Status>;
+            request: Request<super::MembersRequest>,
+        ) -> Result<Response<super::MembersReply>, Status>;
         /// Adds a replica on a running node that has an empty directory and lists the shard in its
         /// configuration. The replica becomes a voter automatically once it has caught up. Such a node
         /// also joins at start-up without this call.
         async fn add_replica(
             &self,
-            request: tonic::Request<super::AddReplicaRequest>,
-        ) -> std::result::Result<tonic::Response<super::AddReplicaReply>, tonic::Status>;
+            request: Request<super::AddReplicaRequest>,
+        ) -> Result<Response<super::AddReplicaReply>, Status>;
         /// Removes a replica permanently. Fails with FAILED_PRECONDITION if the remaining live voters
         /// would not be a majority.
         async fn remove_replica(
             &self,
-            request: tonic::Request<super::RemoveReplicaRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RemoveReplicaReply>,
-            tonic::Status,
-        >;
+            request: Request<super::RemoveReplicaRequest>,
+        ) -> Result<Response<super::RemoveReplicaReply>, Status>;
         /// Adds a replica on another node. Once the new replica votes, the old one is removed, even if it
         /// is alive.
         async fn replace_replica(
             &self,
-            request: tonic::Request<super::ReplaceReplicaRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReplaceReplicaReply>,
-            tonic::Status,
-        >;
+            request: Request<super::ReplaceReplicaRequest>,
+        ) -> Result<Response<super::ReplaceReplicaReply>, Status>;
         /// Transfers leadership to the given replica, or to the most up-to-date other voter.
         async fn transfer_leadership(
             &self,
-            request: tonic::Request<super::TransferLeadershipRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TransferLeadershipReply>,
-            tonic::Status,
-        >;
+            request: Request<super::TransferLeadershipRequest>,
+        ) -> Result<Response<super::TransferLeadershipReply>, Status>;
         /// Returns the status of this node's own replica. Never forwarded.
         async fn status(
             &self,
-            request: tonic::Request<super::StatusRequest>,
-        ) -> std::result::Result<tonic::Response<super::StatusReply>, tonic::Status>;
+            request: Request<super::StatusRequest>,
+        ) -> Result<Response<super::StatusReply>, Status>;
         /// An isolated node asks for permission to exit, so that its supervisor restarts it. The leader
         /// allows one node at a time, and never a node that the majority needs.
         async fn may_restart(
             &self,
-            request: tonic::Request<super::MayRestartRequest>,
-        ) -> std::result::Result<tonic::Response<super::MayRestartReply>, tonic::Status>;
+            request: Request<super::MayRestartRequest>,
+        ) -> Result<Response<super::MayRestartReply>, Status>;
         /// Raises the shard's format level by one, after preparing every member. A level that is already
         /// reached changes nothing. Fails with FAILED_PRECONDITION if a member or an attached front end
         /// lacks the level, and with UNAVAILABLE if a member does not answer.
         async fn raise_format_level(
             &self,
-            request: tonic::Request<super::RaiseFormatLevelRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RaiseFormatLevelReply>,
-            tonic::Status,
-        >;
+            request: Request<super::RaiseFormatLevelRequest>,
+        ) -> Result<Response<super::RaiseFormatLevelReply>, Status>;
         /// Makes programs that lack a format level refuse this node's data directory. This cannot be
         /// undone. Never forwarded.
         async fn prepare_format_level(
             &self,
-            request: tonic::Request<super::PrepareFormatLevelRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PrepareFormatLevelReply>,
-            tonic::Status,
-        >;
+            request: Request<super::PrepareFormatLevelRequest>,
+        ) -> Result<Response<super::PrepareFormatLevelReply>, Status>;
     }
-    /// Every replica serves this API. The shard's leader answers calls that change state or read
-    /// committed state. Other replicas forward such a call, at most once.
-    #[derive(Debug)]
-    pub struct AdminServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> AdminServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
+    #[derive(Debug, Clone)]
+    pub struct AdminServer(Server<dyn Admin>);
+    impl AdminServer {
+        pub fn new(service: impl Admin) -> Self {
+            Self(Server::new(Arc::new(service)))
         }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Compress responses with the given encoding, if the client supports it.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
     }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for AdminServer<T>
-    where
-        T: Admin,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
+    impl tonic::server::NamedService for AdminServer {
+        const NAME: &'static str = "cinderblock.v1.Admin";
+    }
+    impl tonic::codegen::Service<HttpRequest> for AdminServer {
+        type Response = tonic::codegen::http::Response<tonic::body::Body>;
+        type Error = Infallible;
+        type Future = HttpReply;
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
             Poll::Ready(Ok(()))
         }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+        fn call(&mut self, request: HttpRequest) -> HttpReply {
+            match request.uri().path() {
                 "/cinderblock.v1.Admin/Formation" => {
-                    #[allow(non_camel_case_types)]
-                    struct FormationSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::FormationRequest>
-                    for FormationSvc<T> {
-                        type Response = super::FormationReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::FormationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::formation(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FormationSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.formation(request))
                 }
                 "/cinderblock.v1.Admin/Join" => {
-                    #[allow(non_camel_case_types)]
-                    struct JoinSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::JoinRequest>
-                    for JoinSvc<T> {
-                        type Response = super::JoinReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::JoinRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::join(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = JoinSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.join(request))
                 }
                 "/cinderblock.v1.Admin/Promote" => {
-                    #[allow(non_camel_case_types)]
-                    struct PromoteSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::PromoteRequest>
-                    for PromoteSvc<T> {
-                        type Response = super::PromoteReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PromoteRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::promote(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PromoteSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.promote(request))
                 }
                 "/cinderblock.v1.Admin/Members" => {
-                    #[allow(non_camel_case_types)]
-                    struct MembersSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::MembersRequest>
-                    for MembersSvc<T> {
-                        type Response = super::MembersReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MembersRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::members(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MembersSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.members(request))
                 }
                 "/cinderblock.v1.Admin/AddReplica" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddReplicaSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::AddReplicaRequest>
-                    for AddReplicaSvc<T> {
-                        type Response = super::AddReplicaReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddReplicaRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::add_replica(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddReplicaSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(request, |service, request| service.add_replica(request))
                 }
                 "/cinderblock.v1.Admin/RemoveReplica" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveReplicaSvc<T: Admin>(pub Arc<T>);
-                    impl<
-                        T: Admin,
-                    > tonic::server::UnaryService<super::RemoveReplicaRequest>
-                    for RemoveReplicaSvc<T> {
-                        type Response = super::RemoveReplicaReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveReplicaRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::remove_replica(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveReplicaSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.remove_replica(request),
+                        )
                 }
                 "/cinderblock.v1.Admin/ReplaceReplica" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReplaceReplicaSvc<T: Admin>(pub Arc<T>);
-                    impl<
-                        T: Admin,
-                    > tonic::server::UnaryService<super::ReplaceReplicaRequest>
-                    for ReplaceReplicaSvc<T> {
-                        type Response = super::ReplaceReplicaReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReplaceReplicaRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::replace_replica(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReplaceReplicaSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.replace_replica(request),
+                        )
                 }
                 "/cinderblock.v1.Admin/TransferLeadership" => {
-                    #[allow(non_camel_case_types)]
-                    struct TransferLeadershipSvc<T: Admin>(pub Arc<T>);
-                    impl<
-                        T: Admin,
-                    > tonic::server::UnaryService<super::TransferLeadershipRequest>
-                    for TransferLeadershipSvc<T> {
-                        type Response = super::TransferLeadershipReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TransferLeadershipRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::transfer_leadership(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TransferLeadershipSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.transfer_leadership(request),
+                        )
                 }
                 "/cinderblock.v1.Admin/Status" => {
-                    #[allow(non_camel_case_types)]
-                    struct StatusSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::StatusRequest>
-                    for StatusSvc<T> {
-                        type Response = super::StatusReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::StatusRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::status(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = StatusSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.status(request))
                 }
                 "/cinderblock.v1.Admin/MayRestart" => {
-                    #[allow(non_camel_case_types)]
-                    struct MayRestartSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::MayRestartRequest>
-                    for MayRestartSvc<T> {
-                        type Response = super::MayRestartReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MayRestartRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::may_restart(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MayRestartSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(request, |service, request| service.may_restart(request))
                 }
                 "/cinderblock.v1.Admin/RaiseFormatLevel" => {
-                    #[allow(non_camel_case_types)]
-                    struct RaiseFormatLevelSvc<T: Admin>(pub Arc<T>);
-                    impl<
-                        T: Admin,
-                    > tonic::server::UnaryService<super::RaiseFormatLevelRequest>
-                    for RaiseFormatLevelSvc<T> {
-                        type Response = super::RaiseFormatLevelReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RaiseFormatLevelRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::raise_format_level(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RaiseFormatLevelSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.raise_format_level(request),
+                        )
                 }
                 "/cinderblock.v1.Admin/PrepareFormatLevel" => {
-                    #[allow(non_camel_case_types)]
-                    struct PrepareFormatLevelSvc<T: Admin>(pub Arc<T>);
-                    impl<
-                        T: Admin,
-                    > tonic::server::UnaryService<super::PrepareFormatLevelRequest>
-                    for PrepareFormatLevelSvc<T> {
-                        type Response = super::PrepareFormatLevelReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PrepareFormatLevelRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Admin>::prepare_format_level(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PrepareFormatLevelSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.prepare_format_level(request),
+                        )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => unimplemented(),
             }
         }
-    }
-    impl<T> Clone for AdminServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "cinderblock.v1.Admin";
-    impl<T> tonic::server::NamedService for AdminServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }
 /// Caller and target of a call. The source refuses calls for another cluster or shard.
@@ -1840,744 +1083,247 @@ pub struct BlockFound {
     #[prost(uint64, tag = "2")]
     pub last_index: u64,
 }
-/// Generated client implementations.
 pub mod chunks_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
+    use tonic::transport::Channel;
+    use tonic::{Request, Response, Status};
+    use crate::BoxFuture;
+    use crate::client::Client;
     /// Replies reflect the source's last checkpoint, which can advance between calls. Every block
     /// carries its CRC32C, which both sender and receiver verify.
     #[derive(Debug, Clone)]
-    pub struct ChunksClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> ChunksClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
+    pub struct ChunksClient<T = Channel>(Client<T>);
+    impl ChunksClient {
+        pub fn new(channel: Channel) -> Self {
+            Self(Client::new(channel))
         }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> ChunksClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            ChunksClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Enable decompressing responses.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
         /// Streams the shard's state, excluding chunks, at an exact index: first the head, then the body
         /// in pieces. An interrupted call must start again.
-        pub async fn snapshot(
+        pub fn snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::SnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::SnapshotReply>>,
-            tonic::Status,
+        ) -> BoxFuture<
+            '_,
+            Result<Response<tonic::Streaming<super::SnapshotReply>>, Status>,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Chunks/Snapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Chunks", "Snapshot"));
-            self.inner.server_streaming(req, path, codec).await
+            self.call_snapshot(request.into_request())
+        }
+        fn call_snapshot(
+            &mut self,
+            request: Request<super::SnapshotRequest>,
+        ) -> BoxFuture<
+            '_,
+            Result<Response<tonic::Streaming<super::SnapshotReply>>, Status>,
+        > {
+            self.0.server_streaming("/cinderblock.v1.Chunks/Snapshot", request)
         }
         /// Lists one page of the existing chunks, ordered by volume and chunk index.
-        pub async fn manifest(
+        pub fn manifest(
             &mut self,
             request: impl tonic::IntoRequest<super::ManifestRequest>,
-        ) -> std::result::Result<tonic::Response<super::ManifestReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Chunks/Manifest",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Chunks", "Manifest"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ManifestReply>, Status>> {
+            self.call_manifest(request.into_request())
+        }
+        fn call_manifest(
+            &mut self,
+            request: Request<super::ManifestRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ManifestReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Chunks/Manifest", request)
         }
         /// Streams the content of chunks in the requested order. Omits chunks that no longer exist.
-        pub async fn fetch(
+        pub fn fetch(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::FetchReply>>,
-            tonic::Status,
+        ) -> BoxFuture<
+            '_,
+            Result<Response<tonic::Streaming<super::FetchReply>>, Status>,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Chunks/Fetch",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Chunks", "Fetch"));
-            self.inner.server_streaming(req, path, codec).await
+            self.call_fetch(request.into_request())
+        }
+        fn call_fetch(
+            &mut self,
+            request: Request<super::FetchRequest>,
+        ) -> BoxFuture<
+            '_,
+            Result<Response<tonic::Streaming<super::FetchReply>>, Status>,
+        > {
+            self.0.server_streaming("/cinderblock.v1.Chunks/Fetch", request)
         }
         /// Reports that the caller has copied all chunks of a snapshot. Older sources lack this call.
-        pub async fn end_pass(
+        pub fn end_pass(
             &mut self,
             request: impl tonic::IntoRequest<super::EndPassRequest>,
-        ) -> std::result::Result<tonic::Response<super::EndPassReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Chunks/EndPass",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Chunks", "EndPass"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::EndPassReply>, Status>> {
+            self.call_end_pass(request.into_request())
+        }
+        fn call_end_pass(
+            &mut self,
+            request: Request<super::EndPassRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::EndPassReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Chunks/EndPass", request)
         }
         /// Digests of ranges of 1024 chunks, a page at a time.
-        pub async fn digests(
+        pub fn digests(
             &mut self,
             request: impl tonic::IntoRequest<super::DigestsRequest>,
-        ) -> std::result::Result<tonic::Response<super::DigestsReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Chunks/Digests",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Chunks", "Digests"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::DigestsReply>, Status>> {
+            self.call_digests(request.into_request())
+        }
+        fn call_digests(
+            &mut self,
+            request: Request<super::DigestsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::DigestsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Chunks/Digests", request)
         }
         /// Digests of the chunks of one range.
-        pub async fn chunk_digests(
+        pub fn chunk_digests(
             &mut self,
             request: impl tonic::IntoRequest<super::ChunkDigestsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChunkDigestsReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Chunks/ChunkDigests",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Chunks", "ChunkDigests"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ChunkDigestsReply>, Status>> {
+            self.call_chunk_digests(request.into_request())
+        }
+        fn call_chunk_digests(
+            &mut self,
+            request: Request<super::ChunkDigestsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ChunkDigestsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Chunks/ChunkDigests", request)
         }
         /// Returns single blocks of the current or a preserved version, if they match the checksum.
-        pub async fn blocks(
+        pub fn blocks(
             &mut self,
             request: impl tonic::IntoRequest<super::BlocksRequest>,
-        ) -> std::result::Result<tonic::Response<super::BlocksReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Chunks/Blocks",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Chunks", "Blocks"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::BlocksReply>, Status>> {
+            self.call_blocks(request.into_request())
+        }
+        fn call_blocks(
+            &mut self,
+            request: Request<super::BlocksRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::BlocksReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Chunks/Blocks", request)
         }
     }
 }
-/// Generated server implementations.
 pub mod chunks_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with ChunksServer.
-    #[async_trait]
-    pub trait Chunks: std::marker::Send + std::marker::Sync + 'static {
-        /// Server streaming response type for the Snapshot method.
-        type SnapshotStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::SnapshotReply, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
+    use std::convert::Infallible;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+    use tonic::{Request, Response, Status};
+    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    /// Replies reflect the source's last checkpoint, which can advance between calls. Every block
+    /// carries its CRC32C, which both sender and receiver verify.
+    #[tonic::async_trait]
+    pub trait Chunks: Send + Sync + 'static {
         /// Streams the shard's state, excluding chunks, at an exact index: first the head, then the body
         /// in pieces. An interrupted call must start again.
         async fn snapshot(
             &self,
-            request: tonic::Request<super::SnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<Self::SnapshotStream>, tonic::Status>;
+            request: Request<super::SnapshotRequest>,
+        ) -> Result<Response<crate::Replies<super::SnapshotReply>>, Status>;
         /// Lists one page of the existing chunks, ordered by volume and chunk index.
         async fn manifest(
             &self,
-            request: tonic::Request<super::ManifestRequest>,
-        ) -> std::result::Result<tonic::Response<super::ManifestReply>, tonic::Status>;
-        /// Server streaming response type for the Fetch method.
-        type FetchStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::FetchReply, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
+            request: Request<super::ManifestRequest>,
+        ) -> Result<Response<super::ManifestReply>, Status>;
         /// Streams the content of chunks in the requested order. Omits chunks that no longer exist.
         async fn fetch(
             &self,
-            request: tonic::Request<super::FetchRequest>,
-        ) -> std::result::Result<tonic::Response<Self::FetchStream>, tonic::Status>;
+            request: Request<super::FetchRequest>,
+        ) -> Result<Response<crate::Replies<super::FetchReply>>, Status>;
         /// Reports that the caller has copied all chunks of a snapshot. Older sources lack this call.
         async fn end_pass(
             &self,
-            request: tonic::Request<super::EndPassRequest>,
-        ) -> std::result::Result<tonic::Response<super::EndPassReply>, tonic::Status>;
+            request: Request<super::EndPassRequest>,
+        ) -> Result<Response<super::EndPassReply>, Status>;
         /// Digests of ranges of 1024 chunks, a page at a time.
         async fn digests(
             &self,
-            request: tonic::Request<super::DigestsRequest>,
-        ) -> std::result::Result<tonic::Response<super::DigestsReply>, tonic::Status>;
+            request: Request<super::DigestsRequest>,
+        ) -> Result<Response<super::DigestsReply>, Status>;
         /// Digests of the chunks of one range.
         async fn chunk_digests(
             &self,
-            request: tonic::Request<super::ChunkDigestsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ChunkDigestsReply>,
-            tonic::Status,
-        >;
+            request: Request<super::ChunkDigestsRequest>,
+        ) -> Result<Response<super::ChunkDigestsReply>, Status>;
         /// Returns single blocks of the current or a preserved version, if they match the checksum.
         async fn blocks(
             &self,
-            request: tonic::Request<super::BlocksRequest>,
-        ) -> std::result::Result<tonic::Response<super::BlocksReply>, tonic::Status>;
+            request: Request<super::BlocksRequest>,
+        ) -> Result<Response<super::BlocksReply>, Status>;
     }
-    /// Replies reflect the source's last checkpoint, which can advance between calls. Every block
-    /// carries its CRC32C, which both sender and receiver verify.
-    #[derive(Debug)]
-    pub struct ChunksServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> ChunksServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
+    #[derive(Debug, Clone)]
+    pub struct ChunksServer(Server<dyn Chunks>);
+    impl ChunksServer {
+        pub fn new(service: impl Chunks) -> Self {
+            Self(Server::new(Arc::new(service)))
         }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Compress responses with the given encoding, if the client supports it.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
     }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for ChunksServer<T>
-    where
-        T: Chunks,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
+    impl tonic::server::NamedService for ChunksServer {
+        const NAME: &'static str = "cinderblock.v1.Chunks";
+    }
+    impl tonic::codegen::Service<HttpRequest> for ChunksServer {
+        type Response = tonic::codegen::http::Response<tonic::body::Body>;
+        type Error = Infallible;
+        type Future = HttpReply;
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
             Poll::Ready(Ok(()))
         }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+        fn call(&mut self, request: HttpRequest) -> HttpReply {
+            match request.uri().path() {
                 "/cinderblock.v1.Chunks/Snapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct SnapshotSvc<T: Chunks>(pub Arc<T>);
-                    impl<
-                        T: Chunks,
-                    > tonic::server::ServerStreamingService<super::SnapshotRequest>
-                    for SnapshotSvc<T> {
-                        type Response = super::SnapshotReply;
-                        type ResponseStream = T::SnapshotStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Chunks>::snapshot(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SnapshotSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .server_streaming(
+                            request,
+                            |service, request| service.snapshot(request),
+                        )
                 }
                 "/cinderblock.v1.Chunks/Manifest" => {
-                    #[allow(non_camel_case_types)]
-                    struct ManifestSvc<T: Chunks>(pub Arc<T>);
-                    impl<T: Chunks> tonic::server::UnaryService<super::ManifestRequest>
-                    for ManifestSvc<T> {
-                        type Response = super::ManifestReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ManifestRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Chunks>::manifest(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ManifestSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.manifest(request))
                 }
                 "/cinderblock.v1.Chunks/Fetch" => {
-                    #[allow(non_camel_case_types)]
-                    struct FetchSvc<T: Chunks>(pub Arc<T>);
-                    impl<
-                        T: Chunks,
-                    > tonic::server::ServerStreamingService<super::FetchRequest>
-                    for FetchSvc<T> {
-                        type Response = super::FetchReply;
-                        type ResponseStream = T::FetchStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::FetchRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Chunks>::fetch(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FetchSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .server_streaming(
+                            request,
+                            |service, request| service.fetch(request),
+                        )
                 }
                 "/cinderblock.v1.Chunks/EndPass" => {
-                    #[allow(non_camel_case_types)]
-                    struct EndPassSvc<T: Chunks>(pub Arc<T>);
-                    impl<T: Chunks> tonic::server::UnaryService<super::EndPassRequest>
-                    for EndPassSvc<T> {
-                        type Response = super::EndPassReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::EndPassRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Chunks>::end_pass(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = EndPassSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.end_pass(request))
                 }
                 "/cinderblock.v1.Chunks/Digests" => {
-                    #[allow(non_camel_case_types)]
-                    struct DigestsSvc<T: Chunks>(pub Arc<T>);
-                    impl<T: Chunks> tonic::server::UnaryService<super::DigestsRequest>
-                    for DigestsSvc<T> {
-                        type Response = super::DigestsReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DigestsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Chunks>::digests(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DigestsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.digests(request))
                 }
                 "/cinderblock.v1.Chunks/ChunkDigests" => {
-                    #[allow(non_camel_case_types)]
-                    struct ChunkDigestsSvc<T: Chunks>(pub Arc<T>);
-                    impl<
-                        T: Chunks,
-                    > tonic::server::UnaryService<super::ChunkDigestsRequest>
-                    for ChunkDigestsSvc<T> {
-                        type Response = super::ChunkDigestsReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ChunkDigestsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Chunks>::chunk_digests(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ChunkDigestsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.chunk_digests(request),
+                        )
                 }
                 "/cinderblock.v1.Chunks/Blocks" => {
-                    #[allow(non_camel_case_types)]
-                    struct BlocksSvc<T: Chunks>(pub Arc<T>);
-                    impl<T: Chunks> tonic::server::UnaryService<super::BlocksRequest>
-                    for BlocksSvc<T> {
-                        type Response = super::BlocksReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BlocksRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Chunks>::blocks(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BlocksSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.blocks(request))
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => unimplemented(),
             }
         }
-    }
-    impl<T> Clone for ChunksServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "cinderblock.v1.Chunks";
-    impl<T> tonic::server::NamedService for ChunksServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }
 /// The target of a call.
@@ -2992,17 +1738,11 @@ impl CommandRejection {
         }
     }
 }
-/// Generated client implementations.
 pub mod session_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
+    use tonic::transport::Channel;
+    use tonic::{Request, Response, Status};
+    use crate::BoxFuture;
+    use crate::client::Client;
     /// Calls to the leader of a shard, and `Watch` to find the leader. Every call names a cluster and a
     /// shard. Error codes:
     ///
@@ -3017,73 +1757,20 @@ pub mod session_client {
     /// does not lead then passes the call on to the leader, without the key, and returns the leader's
     /// replies. Earlier releases ignore the key.
     #[derive(Debug, Clone)]
-    pub struct SessionClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> SessionClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
+    pub struct SessionClient<T = Channel>(Client<T>);
+    impl SessionClient {
+        pub fn new(channel: Channel) -> Self {
+            Self(Client::new(channel))
         }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> SessionClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            SessionClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Enable decompressing responses.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
         /// Proposes one command that belongs to no attachment. The command changes the counter, creates a
         /// volume, opens the session of a reader or a single writer, closes a session, or ends the
@@ -3091,246 +1778,115 @@ pub mod session_client {
         /// name belongs to another shard, a volume with `@` in its name from format level 4 on, and a
         /// command above the shard's format level. In the first minutes after a recovery, a new volume is
         /// rejected as unknown.
-        pub async fn run(
+        pub fn run(
             &mut self,
             request: impl tonic::IntoRequest<super::RunRequest>,
-        ) -> std::result::Result<tonic::Response<super::RunReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Session/Run",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Session", "Run"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::RunReply>, Status>> {
+            self.call_run(request.into_request())
+        }
+        fn call_run(
+            &mut self,
+            request: Request<super::RunRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::RunReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Session/Run", request)
         }
         /// Finds a volume by its name.
-        pub async fn describe(
+        pub fn describe(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Session/Describe",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Session", "Describe"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::DescribeReply>, Status>> {
+            self.call_describe(request.into_request())
+        }
+        fn call_describe(
+            &mut self,
+            request: Request<super::DescribeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::DescribeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Session/Describe", request)
         }
         /// Finds a snapshot of a volume by its name. Releases below format level 4 answer UNIMPLEMENTED.
-        pub async fn describe_snapshot(
+        pub fn describe_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeSnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DescribeSnapshotReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Session/DescribeSnapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Session", "DescribeSnapshot"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::DescribeSnapshotReply>, Status>> {
+            self.call_describe_snapshot(request.into_request())
+        }
+        fn call_describe_snapshot(
+            &mut self,
+            request: Request<super::DescribeSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::DescribeSnapshotReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Session/DescribeSnapshot", request)
         }
         /// Lists one page of the shard's volumes, in order of creation.
-        pub async fn list(
+        pub fn list(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Session/List",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Session", "List"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ListReply>, Status>> {
+            self.call_list(request.into_request())
+        }
+        fn call_list(
+            &mut self,
+            request: Request<super::ListRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Session/List", request)
         }
         /// Streams this node's view of a shard, immediately and after every change. Rapid changes may be
         /// coalesced. Every node that hosts a replica answers, whether it leads or not. The stream ends
         /// with UNAVAILABLE when the node stops. There are no keep-alive messages; HTTP/2 pings detect a
         /// dead node.
-        pub async fn watch(
+        pub fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::ShardView>>,
-            tonic::Status,
+        ) -> BoxFuture<
+            '_,
+            Result<Response<tonic::Streaming<super::ShardView>>, Status>,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Session/Watch",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Session", "Watch"));
-            self.inner.server_streaming(req, path, codec).await
+            self.call_watch(request.into_request())
+        }
+        fn call_watch(
+            &mut self,
+            request: Request<super::WatchRequest>,
+        ) -> BoxFuture<
+            '_,
+            Result<Response<tonic::Streaming<super::ShardView>>, Status>,
+        > {
+            self.0.server_streaming("/cinderblock.v1.Session/Watch", request)
         }
         /// Returns what a front end must know before it opens a reader or a single writer. Releases below
         /// format level 3 answer UNIMPLEMENTED.
-        pub async fn get_writer(
+        pub fn get_writer(
             &mut self,
             request: impl tonic::IntoRequest<super::GetWriterRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetWriterReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Session/GetWriter",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Session", "GetWriter"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::GetWriterReply>, Status>> {
+            self.call_get_writer(request.into_request())
+        }
+        fn call_get_writer(
+            &mut self,
+            request: Request<super::GetWriterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetWriterReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Session/GetWriter", request)
         }
         /// Reports that the client of a single writer's session is still there, or has left. Has no effect
         /// for other sessions. Releases below format level 3 answer UNIMPLEMENTED.
-        pub async fn report_writer(
+        pub fn report_writer(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportWriterRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReportWriterReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Session/ReportWriter",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Session", "ReportWriter"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ReportWriterReply>, Status>> {
+            self.call_report_writer(request.into_request())
+        }
+        fn call_report_writer(
+            &mut self,
+            request: Request<super::ReportWriterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ReportWriterReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Session/ReportWriter", request)
         }
     }
 }
-/// Generated server implementations.
 pub mod session_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with SessionServer.
-    #[async_trait]
-    pub trait Session: std::marker::Send + std::marker::Sync + 'static {
-        /// Proposes one command that belongs to no attachment. The command changes the counter, creates a
-        /// volume, opens the session of a reader or a single writer, closes a session, or ends the
-        /// sessions of a node. These commands are rejected as bad, and are not proposed: a volume whose
-        /// name belongs to another shard, a volume with `@` in its name from format level 4 on, and a
-        /// command above the shard's format level. In the first minutes after a recovery, a new volume is
-        /// rejected as unknown.
-        async fn run(
-            &self,
-            request: tonic::Request<super::RunRequest>,
-        ) -> std::result::Result<tonic::Response<super::RunReply>, tonic::Status>;
-        /// Finds a volume by its name.
-        async fn describe(
-            &self,
-            request: tonic::Request<super::DescribeRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeReply>, tonic::Status>;
-        /// Finds a snapshot of a volume by its name. Releases below format level 4 answer UNIMPLEMENTED.
-        async fn describe_snapshot(
-            &self,
-            request: tonic::Request<super::DescribeSnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DescribeSnapshotReply>,
-            tonic::Status,
-        >;
-        /// Lists one page of the shard's volumes, in order of creation.
-        async fn list(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListReply>, tonic::Status>;
-        /// Server streaming response type for the Watch method.
-        type WatchStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::ShardView, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// Streams this node's view of a shard, immediately and after every change. Rapid changes may be
-        /// coalesced. Every node that hosts a replica answers, whether it leads or not. The stream ends
-        /// with UNAVAILABLE when the node stops. There are no keep-alive messages; HTTP/2 pings detect a
-        /// dead node.
-        async fn watch(
-            &self,
-            request: tonic::Request<super::WatchRequest>,
-        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
-        /// Returns what a front end must know before it opens a reader or a single writer. Releases below
-        /// format level 3 answer UNIMPLEMENTED.
-        async fn get_writer(
-            &self,
-            request: tonic::Request<super::GetWriterRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetWriterReply>, tonic::Status>;
-        /// Reports that the client of a single writer's session is still there, or has left. Has no effect
-        /// for other sessions. Releases below format level 3 answer UNIMPLEMENTED.
-        async fn report_writer(
-            &self,
-            request: tonic::Request<super::ReportWriterRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReportWriterReply>,
-            tonic::Status,
-        >;
-    }
+    use std::convert::Infallible;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+    use tonic::{Request, Response, Status};
+    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
     /// Calls to the leader of a shard, and `Watch` to find the leader. Every call names a cluster and a
     /// shard. Error codes:
     ///
@@ -3344,428 +1900,119 @@ pub mod session_server {
     /// A caller that cannot reach the leader sets the metadata key `cinderblock-forward`. A node that
     /// does not lead then passes the call on to the leader, without the key, and returns the leader's
     /// replies. Earlier releases ignore the key.
-    #[derive(Debug)]
-    pub struct SessionServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
+    #[tonic::async_trait]
+    pub trait Session: Send + Sync + 'static {
+        /// Proposes one command that belongs to no attachment. The command changes the counter, creates a
+        /// volume, opens the session of a reader or a single writer, closes a session, or ends the
+        /// sessions of a node. These commands are rejected as bad, and are not proposed: a volume whose
+        /// name belongs to another shard, a volume with `@` in its name from format level 4 on, and a
+        /// command above the shard's format level. In the first minutes after a recovery, a new volume is
+        /// rejected as unknown.
+        async fn run(
+            &self,
+            request: Request<super::RunRequest>,
+        ) -> Result<Response<super::RunReply>, Status>;
+        /// Finds a volume by its name.
+        async fn describe(
+            &self,
+            request: Request<super::DescribeRequest>,
+        ) -> Result<Response<super::DescribeReply>, Status>;
+        /// Finds a snapshot of a volume by its name. Releases below format level 4 answer UNIMPLEMENTED.
+        async fn describe_snapshot(
+            &self,
+            request: Request<super::DescribeSnapshotRequest>,
+        ) -> Result<Response<super::DescribeSnapshotReply>, Status>;
+        /// Lists one page of the shard's volumes, in order of creation.
+        async fn list(
+            &self,
+            request: Request<super::ListRequest>,
+        ) -> Result<Response<super::ListReply>, Status>;
+        /// Streams this node's view of a shard, immediately and after every change. Rapid changes may be
+        /// coalesced. Every node that hosts a replica answers, whether it leads or not. The stream ends
+        /// with UNAVAILABLE when the node stops. There are no keep-alive messages; HTTP/2 pings detect a
+        /// dead node.
+        async fn watch(
+            &self,
+            request: Request<super::WatchRequest>,
+        ) -> Result<Response<crate::Replies<super::ShardView>>, Status>;
+        /// Returns what a front end must know before it opens a reader or a single writer. Releases below
+        /// format level 3 answer UNIMPLEMENTED.
+        async fn get_writer(
+            &self,
+            request: Request<super::GetWriterRequest>,
+        ) -> Result<Response<super::GetWriterReply>, Status>;
+        /// Reports that the client of a single writer's session is still there, or has left. Has no effect
+        /// for other sessions. Releases below format level 3 answer UNIMPLEMENTED.
+        async fn report_writer(
+            &self,
+            request: Request<super::ReportWriterRequest>,
+        ) -> Result<Response<super::ReportWriterReply>, Status>;
     }
-    impl<T> SessionServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
+    #[derive(Debug, Clone)]
+    pub struct SessionServer(Server<dyn Session>);
+    impl SessionServer {
+        pub fn new(service: impl Session) -> Self {
+            Self(Server::new(Arc::new(service)))
         }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Compress responses with the given encoding, if the client supports it.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
     }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for SessionServer<T>
-    where
-        T: Session,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
+    impl tonic::server::NamedService for SessionServer {
+        const NAME: &'static str = "cinderblock.v1.Session";
+    }
+    impl tonic::codegen::Service<HttpRequest> for SessionServer {
+        type Response = tonic::codegen::http::Response<tonic::body::Body>;
+        type Error = Infallible;
+        type Future = HttpReply;
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
             Poll::Ready(Ok(()))
         }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+        fn call(&mut self, request: HttpRequest) -> HttpReply {
+            match request.uri().path() {
                 "/cinderblock.v1.Session/Run" => {
-                    #[allow(non_camel_case_types)]
-                    struct RunSvc<T: Session>(pub Arc<T>);
-                    impl<T: Session> tonic::server::UnaryService<super::RunRequest>
-                    for RunSvc<T> {
-                        type Response = super::RunReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RunRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Session>::run(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RunSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.run(request))
                 }
                 "/cinderblock.v1.Session/Describe" => {
-                    #[allow(non_camel_case_types)]
-                    struct DescribeSvc<T: Session>(pub Arc<T>);
-                    impl<T: Session> tonic::server::UnaryService<super::DescribeRequest>
-                    for DescribeSvc<T> {
-                        type Response = super::DescribeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DescribeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Session>::describe(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DescribeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.describe(request))
                 }
                 "/cinderblock.v1.Session/DescribeSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct DescribeSnapshotSvc<T: Session>(pub Arc<T>);
-                    impl<
-                        T: Session,
-                    > tonic::server::UnaryService<super::DescribeSnapshotRequest>
-                    for DescribeSnapshotSvc<T> {
-                        type Response = super::DescribeSnapshotReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DescribeSnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Session>::describe_snapshot(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DescribeSnapshotSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.describe_snapshot(request),
+                        )
                 }
                 "/cinderblock.v1.Session/List" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListSvc<T: Session>(pub Arc<T>);
-                    impl<T: Session> tonic::server::UnaryService<super::ListRequest>
-                    for ListSvc<T> {
-                        type Response = super::ListReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Session>::list(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.list(request))
                 }
                 "/cinderblock.v1.Session/Watch" => {
-                    #[allow(non_camel_case_types)]
-                    struct WatchSvc<T: Session>(pub Arc<T>);
-                    impl<
-                        T: Session,
-                    > tonic::server::ServerStreamingService<super::WatchRequest>
-                    for WatchSvc<T> {
-                        type Response = super::ShardView;
-                        type ResponseStream = T::WatchStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::WatchRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Session>::watch(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WatchSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .server_streaming(
+                            request,
+                            |service, request| service.watch(request),
+                        )
                 }
                 "/cinderblock.v1.Session/GetWriter" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetWriterSvc<T: Session>(pub Arc<T>);
-                    impl<T: Session> tonic::server::UnaryService<super::GetWriterRequest>
-                    for GetWriterSvc<T> {
-                        type Response = super::GetWriterReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetWriterRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Session>::get_writer(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetWriterSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.get_writer(request))
                 }
                 "/cinderblock.v1.Session/ReportWriter" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReportWriterSvc<T: Session>(pub Arc<T>);
-                    impl<
-                        T: Session,
-                    > tonic::server::UnaryService<super::ReportWriterRequest>
-                    for ReportWriterSvc<T> {
-                        type Response = super::ReportWriterReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReportWriterRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Session>::report_writer(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReportWriterSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.report_writer(request),
+                        )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => unimplemented(),
             }
         }
-    }
-    impl<T> Clone for SessionServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "cinderblock.v1.Session";
-    impl<T> tonic::server::NamedService for SessionServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4225,294 +2472,97 @@ pub struct PlainConnections {
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
 }
-/// Generated client implementations.
 pub mod tls_reports_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
+    use tonic::transport::Channel;
+    use tonic::{Request, Response, Status};
+    use crate::BoxFuture;
+    use crate::client::Client;
     /// The control API does not know the load balancers. Those with a TLS directory therefore report to
     /// the nodes of shard 0, which repeat the reports in `GetNodeReply`. Earlier releases answer
     /// UNIMPLEMENTED.
     #[derive(Debug, Clone)]
-    pub struct TlsReportsClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> TlsReportsClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
+    pub struct TlsReportsClient<T = Channel>(Client<T>);
+    impl TlsReportsClient {
+        pub fn new(channel: Channel) -> Self {
+            Self(Client::new(channel))
         }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> TlsReportsClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            TlsReportsClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Enable decompressing responses.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
         /// Replaces the caller's previous report. A node forgets a report that is not repeated.
-        pub async fn report_tls(
+        pub fn report_tls(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportTlsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReportTlsReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.TlsReports/ReportTls",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.TlsReports", "ReportTls"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ReportTlsReply>, Status>> {
+            self.call_report_tls(request.into_request())
+        }
+        fn call_report_tls(
+            &mut self,
+            request: Request<super::ReportTlsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ReportTlsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.TlsReports/ReportTls", request)
         }
     }
 }
-/// Generated server implementations.
 pub mod tls_reports_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with TlsReportsServer.
-    #[async_trait]
-    pub trait TlsReports: std::marker::Send + std::marker::Sync + 'static {
-        /// Replaces the caller's previous report. A node forgets a report that is not repeated.
-        async fn report_tls(
-            &self,
-            request: tonic::Request<super::ReportTlsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReportTlsReply>, tonic::Status>;
-    }
+    use std::convert::Infallible;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+    use tonic::{Request, Response, Status};
+    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
     /// The control API does not know the load balancers. Those with a TLS directory therefore report to
     /// the nodes of shard 0, which repeat the reports in `GetNodeReply`. Earlier releases answer
     /// UNIMPLEMENTED.
-    #[derive(Debug)]
-    pub struct TlsReportsServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
+    #[tonic::async_trait]
+    pub trait TlsReports: Send + Sync + 'static {
+        /// Replaces the caller's previous report. A node forgets a report that is not repeated.
+        async fn report_tls(
+            &self,
+            request: Request<super::ReportTlsRequest>,
+        ) -> Result<Response<super::ReportTlsReply>, Status>;
     }
-    impl<T> TlsReportsServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
+    #[derive(Debug, Clone)]
+    pub struct TlsReportsServer(Server<dyn TlsReports>);
+    impl TlsReportsServer {
+        pub fn new(service: impl TlsReports) -> Self {
+            Self(Server::new(Arc::new(service)))
         }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Compress responses with the given encoding, if the client supports it.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
     }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for TlsReportsServer<T>
-    where
-        T: TlsReports,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
+    impl tonic::server::NamedService for TlsReportsServer {
+        const NAME: &'static str = "cinderblock.v1.TlsReports";
+    }
+    impl tonic::codegen::Service<HttpRequest> for TlsReportsServer {
+        type Response = tonic::codegen::http::Response<tonic::body::Body>;
+        type Error = Infallible;
+        type Future = HttpReply;
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
             Poll::Ready(Ok(()))
         }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+        fn call(&mut self, request: HttpRequest) -> HttpReply {
+            match request.uri().path() {
                 "/cinderblock.v1.TlsReports/ReportTls" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReportTlsSvc<T: TlsReports>(pub Arc<T>);
-                    impl<
-                        T: TlsReports,
-                    > tonic::server::UnaryService<super::ReportTlsRequest>
-                    for ReportTlsSvc<T> {
-                        type Response = super::ReportTlsReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReportTlsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TlsReports>::report_tls(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReportTlsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.report_tls(request))
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => unimplemented(),
             }
         }
-    }
-    impl<T> Clone for TlsReportsServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "cinderblock.v1.TlsReports";
-    impl<T> tonic::server::NamedService for TlsReportsServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }
 /// Status details of a call that failed because of a conflict.
@@ -5314,2258 +3364,735 @@ impl VolumeOrder {
         }
     }
 }
-/// Generated client implementations.
 pub mod control_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
+    use tonic::transport::Channel;
+    use tonic::{Request, Response, Status};
+    use crate::BoxFuture;
+    use crate::client::Client;
     /// Every replica serves this API. The shard's leader answers calls that name a shard. Other replicas
     /// forward such a call, at most once. Error codes:
     ///
     /// - FAILED_PRECONDITION: the call is for another cluster, or the current state does not allow it.
-    ///   In the second case, the status details are a `ConflictDetail`.
+    ///    In the second case, the status details are a `ConflictDetail`.
     /// - NOT_FOUND: the shard is not hosted here, or the named object does not exist.
     /// - INVALID_ARGUMENT: a value is out of range. The message names the value and the allowed range.
     /// - UNAVAILABLE: the shard has no leader that can commit. The change may still take effect. All
-    ///   calls can be retried, but a delayed attempt can take effect later. A resize guards against this
-    ///   with its expected size. For other calls, the operator checks the state before acting.
+    ///    calls can be retried, but a delayed attempt can take effect later. A resize guards against this
+    ///    with its expected size. For other calls, the operator checks the state before acting.
     ///
     /// If a call was not started, the status details are a `NotBegunDetail` with the reason.
     #[derive(Debug, Clone)]
-    pub struct ControlClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> ControlClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
+    pub struct ControlClient<T = Channel>(Client<T>);
+    impl ControlClient {
+        pub fn new(channel: Channel) -> Self {
+            Self(Client::new(channel))
         }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> ControlClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            ControlClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Enable decompressing responses.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
         /// Creates a volume. A retry with the same key gets the same reply and creates nothing. Fails with
         /// FAILED_PRECONDITION if the name belongs to another shard.
-        pub async fn create_volume(
+        pub fn create_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateVolumeReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/CreateVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "CreateVolume"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::CreateVolumeReply>, Status>> {
+            self.call_create_volume(request.into_request())
+        }
+        fn call_create_volume(
+            &mut self,
+            request: Request<super::CreateVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CreateVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/CreateVolume", request)
         }
         /// Looks up a volume by name, including its disk usage.
-        pub async fn get_volume(
+        pub fn get_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::GetVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetVolumeReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/GetVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "GetVolume"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::GetVolumeReply>, Status>> {
+            self.call_get_volume(request.into_request())
+        }
+        fn call_get_volume(
+            &mut self,
+            request: Request<super::GetVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/GetVolume", request)
         }
         /// Lists one page of a shard's volumes, in the requested order.
-        pub async fn list_volumes(
+        pub fn list_volumes(
             &mut self,
             request: impl tonic::IntoRequest<super::ListVolumesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListVolumesReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/ListVolumes",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "ListVolumes"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ListVolumesReply>, Status>> {
+            self.call_list_volumes(request.into_request())
+        }
+        fn call_list_volumes(
+            &mut self,
+            request: Request<super::ListVolumesRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListVolumesReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/ListVolumes", request)
         }
         /// Changes a volume's description and labels.
-        pub async fn update_volume(
+        pub fn update_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdateVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::UpdateVolumeReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/UpdateVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "UpdateVolume"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::UpdateVolumeReply>, Status>> {
+            self.call_update_volume(request.into_request())
+        }
+        fn call_update_volume(
+            &mut self,
+            request: Request<super::UpdateVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::UpdateVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/UpdateVolume", request)
         }
         /// Creates a volume with the content of a snapshot or of another volume, in the same shard. A retry
         /// with the same key gets the same reply and creates nothing.
-        pub async fn clone_volume(
+        pub fn clone_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::CloneVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateVolumeReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/CloneVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "CloneVolume"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::CreateVolumeReply>, Status>> {
+            self.call_clone_volume(request.into_request())
+        }
+        fn call_clone_volume(
+            &mut self,
+            request: Request<super::CloneVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CreateVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/CloneVolume", request)
         }
         /// Gives a volume the content and the size of one of its snapshots. A retry with the same key
         /// changes nothing.
-        pub async fn rollback_volume(
+        pub fn rollback_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::RollbackVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RollbackVolumeReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/RollbackVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "RollbackVolume"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::RollbackVolumeReply>, Status>> {
+            self.call_rollback_volume(request.into_request())
+        }
+        fn call_rollback_volume(
+            &mut self,
+            request: Request<super::RollbackVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::RollbackVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/RollbackVolume", request)
         }
         /// Begins to copy the data that a volume inherits from its parent. `GetVolume` reports the
         /// progress.
-        pub async fn flatten_volume(
+        pub fn flatten_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::FlattenVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::FlattenVolumeReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/FlattenVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "FlattenVolume"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::FlattenVolumeReply>, Status>> {
+            self.call_flatten_volume(request.into_request())
+        }
+        fn call_flatten_volume(
+            &mut self,
+            request: Request<super::FlattenVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FlattenVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/FlattenVolume", request)
         }
         /// Changes a volume's size. Unwritten ranges read as zeroes, and so do ranges that were removed by
         /// shrinking and added again.
-        pub async fn resize_volume(
+        pub fn resize_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::ResizeVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ResizeVolumeReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/ResizeVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "ResizeVolume"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ResizeVolumeReply>, Status>> {
+            self.call_resize_volume(request.into_request())
+        }
+        fn call_resize_volume(
+            &mut self,
+            request: Request<super::ResizeVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ResizeVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/ResizeVolume", request)
         }
         /// Deletes a volume and ends its sessions. Later checkpoints free its space. Fails with NOT_FOUND
         /// if the volume does not exist.
-        pub async fn delete_volume(
+        pub fn delete_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DeleteVolumeReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/DeleteVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "DeleteVolume"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::DeleteVolumeReply>, Status>> {
+            self.call_delete_volume(request.into_request())
+        }
+        fn call_delete_volume(
+            &mut self,
+            request: Request<super::DeleteVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::DeleteVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/DeleteVolume", request)
         }
         /// Sets or removes a volume's snapshot schedule. Earlier releases answer UNIMPLEMENTED to this
         /// call and to the calls about snapshots.
-        pub async fn configure_volume(
+        pub fn configure_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfigureVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConfigureVolumeReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/ConfigureVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "ConfigureVolume"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ConfigureVolumeReply>, Status>> {
+            self.call_configure_volume(request.into_request())
+        }
+        fn call_configure_volume(
+            &mut self,
+            request: Request<super::ConfigureVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ConfigureVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/ConfigureVolume", request)
         }
         /// Takes a snapshot of a volume. A retry with the same key gets the same snapshot.
-        pub async fn create_snapshot(
+        pub fn create_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateSnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateSnapshotReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/CreateSnapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "CreateSnapshot"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::CreateSnapshotReply>, Status>> {
+            self.call_create_snapshot(request.into_request())
+        }
+        fn call_create_snapshot(
+            &mut self,
+            request: Request<super::CreateSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CreateSnapshotReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/CreateSnapshot", request)
         }
         /// Looks up a snapshot by id.
-        pub async fn get_snapshot(
+        pub fn get_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::GetSnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetSnapshotReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/GetSnapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "GetSnapshot"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::GetSnapshotReply>, Status>> {
+            self.call_get_snapshot(request.into_request())
+        }
+        fn call_get_snapshot(
+            &mut self,
+            request: Request<super::GetSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetSnapshotReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/GetSnapshot", request)
         }
         /// Lists one page of a shard's snapshots, by the name of the volume and then oldest first.
-        pub async fn list_snapshots(
+        pub fn list_snapshots(
             &mut self,
             request: impl tonic::IntoRequest<super::ListSnapshotsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListSnapshotsReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/ListSnapshots",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "ListSnapshots"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ListSnapshotsReply>, Status>> {
+            self.call_list_snapshots(request.into_request())
+        }
+        fn call_list_snapshots(
+            &mut self,
+            request: Request<super::ListSnapshotsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListSnapshotsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/ListSnapshots", request)
         }
         /// Changes a snapshot's labels.
-        pub async fn update_snapshot(
+        pub fn update_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdateSnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::UpdateSnapshotReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/UpdateSnapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "UpdateSnapshot"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::UpdateSnapshotReply>, Status>> {
+            self.call_update_snapshot(request.into_request())
+        }
+        fn call_update_snapshot(
+            &mut self,
+            request: Request<super::UpdateSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::UpdateSnapshotReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/UpdateSnapshot", request)
         }
         /// Deletes a snapshot. Its name is free at once, and its space soon after. Fails with NOT_FOUND if
         /// the snapshot does not exist.
-        pub async fn delete_snapshot(
+        pub fn delete_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteSnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DeleteSnapshotReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/DeleteSnapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "DeleteSnapshot"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::DeleteSnapshotReply>, Status>> {
+            self.call_delete_snapshot(request.into_request())
+        }
+        fn call_delete_snapshot(
+            &mut self,
+            request: Request<super::DeleteSnapshotRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::DeleteSnapshotReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/DeleteSnapshot", request)
         }
         /// Returns what some names mean in a shard. Unlike other calls, this one shows pending clones.
-        pub async fn look_up_names(
+        pub fn look_up_names(
             &mut self,
             request: impl tonic::IntoRequest<super::LookUpNamesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::LookUpNamesReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/LookUpNames",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "LookUpNames"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::LookUpNamesReply>, Status>> {
+            self.call_look_up_names(request.into_request())
+        }
+        fn call_look_up_names(
+            &mut self,
+            request: Request<super::LookUpNamesRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::LookUpNamesReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/LookUpNames", request)
         }
         /// Takes one step in the life of a redirect. Needs format level 4.
-        pub async fn step_redirect(
+        pub fn step_redirect(
             &mut self,
             request: impl tonic::IntoRequest<super::StepRedirectRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::StepRedirectReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/StepRedirect",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "StepRedirect"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::StepRedirectReply>, Status>> {
+            self.call_step_redirect(request.into_request())
+        }
+        fn call_step_redirect(
+            &mut self,
+            request: Request<super::StepRedirectRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::StepRedirectReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/StepRedirect", request)
         }
         /// Lists one page of a shard's sessions, ordered by id.
-        pub async fn list_sessions(
+        pub fn list_sessions(
             &mut self,
             request: impl tonic::IntoRequest<super::ListSessionsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListSessionsReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/ListSessions",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "ListSessions"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ListSessionsReply>, Status>> {
+            self.call_list_sessions(request.into_request())
+        }
+        fn call_list_sessions(
+            &mut self,
+            request: Request<super::ListSessionsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListSessionsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/ListSessions", request)
         }
         /// Ends a session and disconnects its client. Fails with NOT_FOUND if the session does not exist.
-        pub async fn end_session(
+        pub fn end_session(
             &mut self,
             request: impl tonic::IntoRequest<super::EndSessionRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::EndSessionReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/EndSession",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "EndSession"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::EndSessionReply>, Status>> {
+            self.call_end_session(request.into_request())
+        }
+        fn call_end_session(
+            &mut self,
+            request: Request<super::EndSessionRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::EndSessionReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/EndSession", request)
         }
         /// Ends the session and the right of a volume's last single writer, so that it cannot resume. A
         /// repeated call can hit the next writer. Fails with NOT_FOUND if the volume does not exist.
         /// Earlier releases answer UNIMPLEMENTED.
-        pub async fn fence_volume(
+        pub fn fence_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::FenceVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::FenceVolumeReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/FenceVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "FenceVolume"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::FenceVolumeReply>, Status>> {
+            self.call_fence_volume(request.into_request())
+        }
+        fn call_fence_volume(
+            &mut self,
+            request: Request<super::FenceVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::FenceVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/FenceVolume", request)
         }
         /// Makes front ends trace the next requests of a volume's sessions, regardless of sampling. Counts
         /// of repeated calls do not add up; the larger one applies. Has no effect where no collector is
         /// configured. Fails with NOT_FOUND if the volume does not exist.
-        pub async fn trace_volume(
+        pub fn trace_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::TraceVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TraceVolumeReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/TraceVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "TraceVolume"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::TraceVolumeReply>, Status>> {
+            self.call_trace_volume(request.into_request())
+        }
+        fn call_trace_volume(
+            &mut self,
+            request: Request<super::TraceVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::TraceVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/TraceVolume", request)
         }
         /// Returns I/O counters for the shard's volumes that are attached, or were recently.
-        pub async fn activity(
+        pub fn activity(
             &mut self,
             request: impl tonic::IntoRequest<super::ActivityRequest>,
-        ) -> std::result::Result<tonic::Response<super::ActivityReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/Activity",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "Activity"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::ActivityReply>, Status>> {
+            self.call_activity(request.into_request())
+        }
+        fn call_activity(
+            &mut self,
+            request: Request<super::ActivityRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ActivityReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/Activity", request)
         }
         /// Returns the overall status of a shard.
-        pub async fn get_shard(
+        pub fn get_shard(
             &mut self,
             request: impl tonic::IntoRequest<super::GetShardRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetShardReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/GetShard",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "GetShard"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::GetShardReply>, Status>> {
+            self.call_get_shard(request.into_request())
+        }
+        fn call_get_shard(
+            &mut self,
+            request: Request<super::GetShardRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetShardReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/GetShard", request)
         }
         /// Cordons or uncordons a node for one shard. A cordoned node leads the shard only if no other
         /// replica can, and gets no new replica. The node need not be alive.
-        pub async fn cordon_node(
+        pub fn cordon_node(
             &mut self,
             request: impl tonic::IntoRequest<super::CordonNodeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CordonNodeReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/CordonNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "CordonNode"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::CordonNodeReply>, Status>> {
+            self.call_cordon_node(request.into_request())
+        }
+        fn call_cordon_node(
+            &mut self,
+            request: Request<super::CordonNodeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CordonNodeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/CordonNode", request)
         }
         /// Returns the status of this node. Never forwarded.
-        pub async fn get_node(
+        pub fn get_node(
             &mut self,
             request: impl tonic::IntoRequest<super::GetNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetNodeReply>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/GetNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "GetNode"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::GetNodeReply>, Status>> {
+            self.call_get_node(request.into_request())
+        }
+        fn call_get_node(
+            &mut self,
+            request: Request<super::GetNodeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetNodeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/GetNode", request)
         }
         /// Returns the settings, metrics and recent log lines of this node. Never forwarded. Earlier
         /// releases answer UNIMPLEMENTED.
-        pub async fn get_diagnostics(
+        pub fn get_diagnostics(
             &mut self,
             request: impl tonic::IntoRequest<super::GetDiagnosticsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetDiagnosticsReply>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.Control/GetDiagnostics",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.Control", "GetDiagnostics"));
-            self.inner.unary(req, path, codec).await
+        ) -> BoxFuture<'_, Result<Response<super::GetDiagnosticsReply>, Status>> {
+            self.call_get_diagnostics(request.into_request())
+        }
+        fn call_get_diagnostics(
+            &mut self,
+            request: Request<super::GetDiagnosticsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetDiagnosticsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/GetDiagnostics", request)
         }
     }
 }
-/// Generated server implementations.
 pub mod control_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with ControlServer.
-    #[async_trait]
-    pub trait Control: std::marker::Send + std::marker::Sync + 'static {
+    use std::convert::Infallible;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+    use tonic::{Request, Response, Status};
+    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    /// Every replica serves this API. The shard's leader answers calls that name a shard. Other replicas
+    /// forward such a call, at most once. Error codes:
+    ///
+    /// - FAILED_PRECONDITION: the call is for another cluster, or the current state does not allow it.
+    ///    In the second case, the status details are a `ConflictDetail`.
+    /// - NOT_FOUND: the shard is not hosted here, or the named object does not exist.
+    /// - INVALID_ARGUMENT: a value is out of range. The message names the value and the allowed range.
+    /// - UNAVAILABLE: the shard has no leader that can commit. The change may still take effect. All
+    ///    calls can be retried, but a delayed attempt can take effect later. A resize guards against this
+    ///    with its expected size. For other calls, the operator checks the state before acting.
+    ///
+    /// If a call was not started, the status details are a `NotBegunDetail` with the reason.
+    #[tonic::async_trait]
+    pub trait Control: Send + Sync + 'static {
         /// Creates a volume. A retry with the same key gets the same reply and creates nothing. Fails with
         /// FAILED_PRECONDITION if the name belongs to another shard.
         async fn create_volume(
             &self,
-            request: tonic::Request<super::CreateVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateVolumeReply>,
-            tonic::Status,
-        >;
+            request: Request<super::CreateVolumeRequest>,
+        ) -> Result<Response<super::CreateVolumeReply>, Status>;
         /// Looks up a volume by name, including its disk usage.
         async fn get_volume(
             &self,
-            request: tonic::Request<super::GetVolumeRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetVolumeReply>, tonic::Status>;
+            request: Request<super::GetVolumeRequest>,
+        ) -> Result<Response<super::GetVolumeReply>, Status>;
         /// Lists one page of a shard's volumes, in the requested order.
         async fn list_volumes(
             &self,
-            request: tonic::Request<super::ListVolumesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListVolumesReply>,
-            tonic::Status,
-        >;
+            request: Request<super::ListVolumesRequest>,
+        ) -> Result<Response<super::ListVolumesReply>, Status>;
         /// Changes a volume's description and labels.
         async fn update_volume(
             &self,
-            request: tonic::Request<super::UpdateVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::UpdateVolumeReply>,
-            tonic::Status,
-        >;
+            request: Request<super::UpdateVolumeRequest>,
+        ) -> Result<Response<super::UpdateVolumeReply>, Status>;
         /// Creates a volume with the content of a snapshot or of another volume, in the same shard. A retry
         /// with the same key gets the same reply and creates nothing.
         async fn clone_volume(
             &self,
-            request: tonic::Request<super::CloneVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateVolumeReply>,
-            tonic::Status,
-        >;
+            request: Request<super::CloneVolumeRequest>,
+        ) -> Result<Response<super::CreateVolumeReply>, Status>;
         /// Gives a volume the content and the size of one of its snapshots. A retry with the same key
         /// changes nothing.
         async fn rollback_volume(
             &self,
-            request: tonic::Request<super::RollbackVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RollbackVolumeReply>,
-            tonic::Status,
-        >;
+            request: Request<super::RollbackVolumeRequest>,
+        ) -> Result<Response<super::RollbackVolumeReply>, Status>;
         /// Begins to copy the data that a volume inherits from its parent. `GetVolume` reports the
         /// progress.
         async fn flatten_volume(
             &self,
-            request: tonic::Request<super::FlattenVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::FlattenVolumeReply>,
-            tonic::Status,
-        >;
+            request: Request<super::FlattenVolumeRequest>,
+        ) -> Result<Response<super::FlattenVolumeReply>, Status>;
         /// Changes a volume's size. Unwritten ranges read as zeroes, and so do ranges that were removed by
         /// shrinking and added again.
         async fn resize_volume(
             &self,
-            request: tonic::Request<super::ResizeVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ResizeVolumeReply>,
-            tonic::Status,
-        >;
+            request: Request<super::ResizeVolumeRequest>,
+        ) -> Result<Response<super::ResizeVolumeReply>, Status>;
         /// Deletes a volume and ends its sessions. Later checkpoints free its space. Fails with NOT_FOUND
         /// if the volume does not exist.
         async fn delete_volume(
             &self,
-            request: tonic::Request<super::DeleteVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DeleteVolumeReply>,
-            tonic::Status,
-        >;
+            request: Request<super::DeleteVolumeRequest>,
+        ) -> Result<Response<super::DeleteVolumeReply>, Status>;
         /// Sets or removes a volume's snapshot schedule. Earlier releases answer UNIMPLEMENTED to this
         /// call and to the calls about snapshots.
         async fn configure_volume(
             &self,
-            request: tonic::Request<super::ConfigureVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConfigureVolumeReply>,
-            tonic::Status,
-        >;
+            request: Request<super::ConfigureVolumeRequest>,
+        ) -> Result<Response<super::ConfigureVolumeReply>, Status>;
         /// Takes a snapshot of a volume. A retry with the same key gets the same snapshot.
         async fn create_snapshot(
             &self,
-            request: tonic::Request<super::CreateSnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CreateSnapshotReply>,
-            tonic::Status,
-        >;
+            request: Request<super::CreateSnapshotRequest>,
+        ) -> Result<Response<super::CreateSnapshotReply>, Status>;
         /// Looks up a snapshot by id.
         async fn get_snapshot(
             &self,
-            request: tonic::Request<super::GetSnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetSnapshotReply>,
-            tonic::Status,
-        >;
+            request: Request<super::GetSnapshotRequest>,
+        ) -> Result<Response<super::GetSnapshotReply>, Status>;
         /// Lists one page of a shard's snapshots, by the name of the volume and then oldest first.
         async fn list_snapshots(
             &self,
-            request: tonic::Request<super::ListSnapshotsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListSnapshotsReply>,
-            tonic::Status,
-        >;
+            request: Request<super::ListSnapshotsRequest>,
+        ) -> Result<Response<super::ListSnapshotsReply>, Status>;
         /// Changes a snapshot's labels.
         async fn update_snapshot(
             &self,
-            request: tonic::Request<super::UpdateSnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::UpdateSnapshotReply>,
-            tonic::Status,
-        >;
+            request: Request<super::UpdateSnapshotRequest>,
+        ) -> Result<Response<super::UpdateSnapshotReply>, Status>;
         /// Deletes a snapshot. Its name is free at once, and its space soon after. Fails with NOT_FOUND if
         /// the snapshot does not exist.
         async fn delete_snapshot(
             &self,
-            request: tonic::Request<super::DeleteSnapshotRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::DeleteSnapshotReply>,
-            tonic::Status,
-        >;
+            request: Request<super::DeleteSnapshotRequest>,
+        ) -> Result<Response<super::DeleteSnapshotReply>, Status>;
         /// Returns what some names mean in a shard. Unlike other calls, this one shows pending clones.
         async fn look_up_names(
             &self,
-            request: tonic::Request<super::LookUpNamesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::LookUpNamesReply>,
-            tonic::Status,
-        >;
+            request: Request<super::LookUpNamesRequest>,
+        ) -> Result<Response<super::LookUpNamesReply>, Status>;
         /// Takes one step in the life of a redirect. Needs format level 4.
         async fn step_redirect(
             &self,
-            request: tonic::Request<super::StepRedirectRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::StepRedirectReply>,
-            tonic::Status,
-        >;
+            request: Request<super::StepRedirectRequest>,
+        ) -> Result<Response<super::StepRedirectReply>, Status>;
         /// Lists one page of a shard's sessions, ordered by id.
         async fn list_sessions(
             &self,
-            request: tonic::Request<super::ListSessionsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListSessionsReply>,
-            tonic::Status,
-        >;
+            request: Request<super::ListSessionsRequest>,
+        ) -> Result<Response<super::ListSessionsReply>, Status>;
         /// Ends a session and disconnects its client. Fails with NOT_FOUND if the session does not exist.
         async fn end_session(
             &self,
-            request: tonic::Request<super::EndSessionRequest>,
-        ) -> std::result::Result<tonic::Response<super::EndSessionReply>, tonic::Status>;
+            request: Request<super::EndSessionRequest>,
+        ) -> Result<Response<super::EndSessionReply>, Status>;
         /// Ends the session and the right of a volume's last single writer, so that it cannot resume. A
         /// repeated call can hit the next writer. Fails with NOT_FOUND if the volume does not exist.
         /// Earlier releases answer UNIMPLEMENTED.
         async fn fence_volume(
             &self,
-            request: tonic::Request<super::FenceVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::FenceVolumeReply>,
-            tonic::Status,
-        >;
+            request: Request<super::FenceVolumeRequest>,
+        ) -> Result<Response<super::FenceVolumeReply>, Status>;
         /// Makes front ends trace the next requests of a volume's sessions, regardless of sampling. Counts
         /// of repeated calls do not add up; the larger one applies. Has no effect where no collector is
         /// configured. Fails with NOT_FOUND if the volume does not exist.
         async fn trace_volume(
             &self,
-            request: tonic::Request<super::TraceVolumeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::TraceVolumeReply>,
-            tonic::Status,
-        >;
+            request: Request<super::TraceVolumeRequest>,
+        ) -> Result<Response<super::TraceVolumeReply>, Status>;
         /// Returns I/O counters for the shard's volumes that are attached, or were recently.
         async fn activity(
             &self,
-            request: tonic::Request<super::ActivityRequest>,
-        ) -> std::result::Result<tonic::Response<super::ActivityReply>, tonic::Status>;
+            request: Request<super::ActivityRequest>,
+        ) -> Result<Response<super::ActivityReply>, Status>;
         /// Returns the overall status of a shard.
         async fn get_shard(
             &self,
-            request: tonic::Request<super::GetShardRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetShardReply>, tonic::Status>;
+            request: Request<super::GetShardRequest>,
+        ) -> Result<Response<super::GetShardReply>, Status>;
         /// Cordons or uncordons a node for one shard. A cordoned node leads the shard only if no other
         /// replica can, and gets no new replica. The node need not be alive.
         async fn cordon_node(
             &self,
-            request: tonic::Request<super::CordonNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::CordonNodeReply>, tonic::Status>;
+            request: Request<super::CordonNodeRequest>,
+        ) -> Result<Response<super::CordonNodeReply>, Status>;
         /// Returns the status of this node. Never forwarded.
         async fn get_node(
             &self,
-            request: tonic::Request<super::GetNodeRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetNodeReply>, tonic::Status>;
+            request: Request<super::GetNodeRequest>,
+        ) -> Result<Response<super::GetNodeReply>, Status>;
         /// Returns the settings, metrics and recent log lines of this node. Never forwarded. Earlier
         /// releases answer UNIMPLEMENTED.
         async fn get_diagnostics(
             &self,
-            request: tonic::Request<super::GetDiagnosticsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetDiagnosticsReply>,
-            tonic::Status,
-        >;
+            request: Request<super::GetDiagnosticsRequest>,
+        ) -> Result<Response<super::GetDiagnosticsReply>, Status>;
     }
-    /// Every replica serves this API. The shard's leader answers calls that name a shard. Other replicas
-    /// forward such a call, at most once. Error codes:
-    ///
-    /// - FAILED_PRECONDITION: the call is for another cluster, or the current state does not allow it.
-    ///   In the second case, the status details are a `ConflictDetail`.
-    /// - NOT_FOUND: the shard is not hosted here, or the named object does not exist.
-    /// - INVALID_ARGUMENT: a value is out of range. The message names the value and the allowed range.
-    /// - UNAVAILABLE: the shard has no leader that can commit. The change may still take effect. All
-    ///   calls can be retried, but a delayed attempt can take effect later. A resize guards against this
-    ///   with its expected size. For other calls, the operator checks the state before acting.
-    ///
-    /// If a call was not started, the status details are a `NotBegunDetail` with the reason.
-    #[derive(Debug)]
-    pub struct ControlServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> ControlServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
+    #[derive(Debug, Clone)]
+    pub struct ControlServer(Server<dyn Control>);
+    impl ControlServer {
+        pub fn new(service: impl Control) -> Self {
+            Self(Server::new(Arc::new(service)))
         }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Compress responses with the given encoding, if the client supports it.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
     }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for ControlServer<T>
-    where
-        T: Control,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
+    impl tonic::server::NamedService for ControlServer {
+        const NAME: &'static str = "cinderblock.v1.Control";
+    }
+    impl tonic::codegen::Service<HttpRequest> for ControlServer {
+        type Response = tonic::codegen::http::Response<tonic::body::Body>;
+        type Error = Infallible;
+        type Future = HttpReply;
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
             Poll::Ready(Ok(()))
         }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+        fn call(&mut self, request: HttpRequest) -> HttpReply {
+            match request.uri().path() {
                 "/cinderblock.v1.Control/CreateVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct CreateVolumeSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::CreateVolumeRequest>
-                    for CreateVolumeSvc<T> {
-                        type Response = super::CreateVolumeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CreateVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::create_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CreateVolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.create_volume(request),
+                        )
                 }
                 "/cinderblock.v1.Control/GetVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetVolumeSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::GetVolumeRequest>
-                    for GetVolumeSvc<T> {
-                        type Response = super::GetVolumeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::get_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetVolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.get_volume(request))
                 }
                 "/cinderblock.v1.Control/ListVolumes" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListVolumesSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::ListVolumesRequest>
-                    for ListVolumesSvc<T> {
-                        type Response = super::ListVolumesReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListVolumesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::list_volumes(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListVolumesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(request, |service, request| service.list_volumes(request))
                 }
                 "/cinderblock.v1.Control/UpdateVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct UpdateVolumeSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::UpdateVolumeRequest>
-                    for UpdateVolumeSvc<T> {
-                        type Response = super::UpdateVolumeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::UpdateVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::update_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = UpdateVolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.update_volume(request),
+                        )
                 }
                 "/cinderblock.v1.Control/CloneVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct CloneVolumeSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::CloneVolumeRequest>
-                    for CloneVolumeSvc<T> {
-                        type Response = super::CreateVolumeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CloneVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::clone_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CloneVolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(request, |service, request| service.clone_volume(request))
                 }
                 "/cinderblock.v1.Control/RollbackVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct RollbackVolumeSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::RollbackVolumeRequest>
-                    for RollbackVolumeSvc<T> {
-                        type Response = super::RollbackVolumeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RollbackVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::rollback_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RollbackVolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.rollback_volume(request),
+                        )
                 }
                 "/cinderblock.v1.Control/FlattenVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct FlattenVolumeSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::FlattenVolumeRequest>
-                    for FlattenVolumeSvc<T> {
-                        type Response = super::FlattenVolumeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::FlattenVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::flatten_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FlattenVolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.flatten_volume(request),
+                        )
                 }
                 "/cinderblock.v1.Control/ResizeVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct ResizeVolumeSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::ResizeVolumeRequest>
-                    for ResizeVolumeSvc<T> {
-                        type Response = super::ResizeVolumeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ResizeVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::resize_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ResizeVolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.resize_volume(request),
+                        )
                 }
                 "/cinderblock.v1.Control/DeleteVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteVolumeSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::DeleteVolumeRequest>
-                    for DeleteVolumeSvc<T> {
-                        type Response = super::DeleteVolumeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeleteVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::delete_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteVolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.delete_volume(request),
+                        )
                 }
                 "/cinderblock.v1.Control/ConfigureVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct ConfigureVolumeSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::ConfigureVolumeRequest>
-                    for ConfigureVolumeSvc<T> {
-                        type Response = super::ConfigureVolumeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ConfigureVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::configure_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ConfigureVolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.configure_volume(request),
+                        )
                 }
                 "/cinderblock.v1.Control/CreateSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct CreateSnapshotSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::CreateSnapshotRequest>
-                    for CreateSnapshotSvc<T> {
-                        type Response = super::CreateSnapshotReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CreateSnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::create_snapshot(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CreateSnapshotSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.create_snapshot(request),
+                        )
                 }
                 "/cinderblock.v1.Control/GetSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetSnapshotSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::GetSnapshotRequest>
-                    for GetSnapshotSvc<T> {
-                        type Response = super::GetSnapshotReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetSnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::get_snapshot(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetSnapshotSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(request, |service, request| service.get_snapshot(request))
                 }
                 "/cinderblock.v1.Control/ListSnapshots" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListSnapshotsSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::ListSnapshotsRequest>
-                    for ListSnapshotsSvc<T> {
-                        type Response = super::ListSnapshotsReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListSnapshotsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::list_snapshots(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListSnapshotsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.list_snapshots(request),
+                        )
                 }
                 "/cinderblock.v1.Control/UpdateSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct UpdateSnapshotSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::UpdateSnapshotRequest>
-                    for UpdateSnapshotSvc<T> {
-                        type Response = super::UpdateSnapshotReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::UpdateSnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::update_snapshot(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = UpdateSnapshotSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.update_snapshot(request),
+                        )
                 }
                 "/cinderblock.v1.Control/DeleteSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteSnapshotSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::DeleteSnapshotRequest>
-                    for DeleteSnapshotSvc<T> {
-                        type Response = super::DeleteSnapshotReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeleteSnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::delete_snapshot(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteSnapshotSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.delete_snapshot(request),
+                        )
                 }
                 "/cinderblock.v1.Control/LookUpNames" => {
-                    #[allow(non_camel_case_types)]
-                    struct LookUpNamesSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::LookUpNamesRequest>
-                    for LookUpNamesSvc<T> {
-                        type Response = super::LookUpNamesReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::LookUpNamesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::look_up_names(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = LookUpNamesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.look_up_names(request),
+                        )
                 }
                 "/cinderblock.v1.Control/StepRedirect" => {
-                    #[allow(non_camel_case_types)]
-                    struct StepRedirectSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::StepRedirectRequest>
-                    for StepRedirectSvc<T> {
-                        type Response = super::StepRedirectReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::StepRedirectRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::step_redirect(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = StepRedirectSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.step_redirect(request),
+                        )
                 }
                 "/cinderblock.v1.Control/ListSessions" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListSessionsSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::ListSessionsRequest>
-                    for ListSessionsSvc<T> {
-                        type Response = super::ListSessionsReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListSessionsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::list_sessions(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListSessionsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.list_sessions(request),
+                        )
                 }
                 "/cinderblock.v1.Control/EndSession" => {
-                    #[allow(non_camel_case_types)]
-                    struct EndSessionSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::EndSessionRequest>
-                    for EndSessionSvc<T> {
-                        type Response = super::EndSessionReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::EndSessionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::end_session(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = EndSessionSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(request, |service, request| service.end_session(request))
                 }
                 "/cinderblock.v1.Control/FenceVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct FenceVolumeSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::FenceVolumeRequest>
-                    for FenceVolumeSvc<T> {
-                        type Response = super::FenceVolumeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::FenceVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::fence_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FenceVolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(request, |service, request| service.fence_volume(request))
                 }
                 "/cinderblock.v1.Control/TraceVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct TraceVolumeSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::TraceVolumeRequest>
-                    for TraceVolumeSvc<T> {
-                        type Response = super::TraceVolumeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TraceVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::trace_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TraceVolumeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(request, |service, request| service.trace_volume(request))
                 }
                 "/cinderblock.v1.Control/Activity" => {
-                    #[allow(non_camel_case_types)]
-                    struct ActivitySvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::ActivityRequest>
-                    for ActivitySvc<T> {
-                        type Response = super::ActivityReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ActivityRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::activity(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ActivitySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.activity(request))
                 }
                 "/cinderblock.v1.Control/GetShard" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetShardSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::GetShardRequest>
-                    for GetShardSvc<T> {
-                        type Response = super::GetShardReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetShardRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::get_shard(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetShardSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.get_shard(request))
                 }
                 "/cinderblock.v1.Control/CordonNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct CordonNodeSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::CordonNodeRequest>
-                    for CordonNodeSvc<T> {
-                        type Response = super::CordonNodeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CordonNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::cordon_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CordonNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(request, |service, request| service.cordon_node(request))
                 }
                 "/cinderblock.v1.Control/GetNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetNodeSvc<T: Control>(pub Arc<T>);
-                    impl<T: Control> tonic::server::UnaryService<super::GetNodeRequest>
-                    for GetNodeSvc<T> {
-                        type Response = super::GetNodeReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::get_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetNodeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0.unary(request, |service, request| service.get_node(request))
                 }
                 "/cinderblock.v1.Control/GetDiagnostics" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetDiagnosticsSvc<T: Control>(pub Arc<T>);
-                    impl<
-                        T: Control,
-                    > tonic::server::UnaryService<super::GetDiagnosticsRequest>
-                    for GetDiagnosticsSvc<T> {
-                        type Response = super::GetDiagnosticsReply;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetDiagnosticsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Control>::get_diagnostics(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetDiagnosticsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.get_diagnostics(request),
+                        )
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => unimplemented(),
             }
         }
-    }
-    impl<T> Clone for ControlServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "cinderblock.v1.Control";
-    impl<T> tonic::server::NamedService for ControlServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }
 /// One frame of a stream.
@@ -7768,324 +4295,124 @@ impl DeliverLane {
         }
     }
 }
-/// Generated client implementations.
 pub mod raft_transport_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
+    use tonic::transport::Channel;
+    use tonic::{Request, Response, Status};
+    use crate::BoxFuture;
+    use crate::client::Client;
     /// Carries Raft messages of all groups from one node to another.
     #[derive(Debug, Clone)]
-    pub struct RaftTransportClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl<T> RaftTransportClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
+    pub struct RaftTransportClient<T = Channel>(Client<T>);
+    impl RaftTransportClient {
+        pub fn new(channel: Channel) -> Self {
+            Self(Client::new(channel))
         }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> RaftTransportClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            RaftTransportClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Enable decompressing responses.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
         /// There is one stream for each pair of nodes, direction and lane. The first frame is a
         /// `DeliverHello`, and all others are `DeliverBatch`. The receiver answers the hello with one
         /// `DeliverAck` and sends nothing else, because Raft acknowledges its own messages.
         ///
         /// The stream ends with OK when the sender closes it, or with an error from the receiver:
-        ///   FAILED_PRECONDITION  the protocol version, cluster or node does not match
-        ///   INVALID_ARGUMENT     a frame is malformed or out of order
-        ///   DATA_LOSS            a checksum does not match
-        ///   RESOURCE_EXHAUSTED   the receiver has too many such streams
-        ///   ABORTED              a newer stream of the same node and lane replaced this one
-        ///   UNAVAILABLE          the receiver is stopping
+        ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match
+        ///    INVALID_ARGUMENT     a frame is malformed or out of order
+        ///    DATA_LOSS            a checksum does not match
+        ///    RESOURCE_EXHAUSTED   the receiver has too many such streams
+        ///    ABORTED              a newer stream of the same node and lane replaced this one
+        ///    UNAVAILABLE          the receiver is stopping
         /// Any other status means that the connection broke. Undelivered messages are lost.
-        pub async fn deliver(
+        pub fn deliver(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::DeliverFrame>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::DeliverAck>>,
-            tonic::Status,
+        ) -> BoxFuture<
+            '_,
+            Result<Response<tonic::Streaming<super::DeliverAck>>, Status>,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/cinderblock.v1.RaftTransport/Deliver",
-            );
-            let mut req = request.into_streaming_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("cinderblock.v1.RaftTransport", "Deliver"));
-            self.inner.streaming(req, path, codec).await
+            self.call_deliver(
+                request.into_streaming_request().map(|messages| Box::pin(messages) as _),
+            )
+        }
+        fn call_deliver(
+            &mut self,
+            request: Request<crate::BoxStream<super::DeliverFrame>>,
+        ) -> BoxFuture<
+            '_,
+            Result<Response<tonic::Streaming<super::DeliverAck>>, Status>,
+        > {
+            self.0.streaming("/cinderblock.v1.RaftTransport/Deliver", request)
         }
     }
 }
-/// Generated server implementations.
 pub mod raft_transport_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with RaftTransportServer.
-    #[async_trait]
-    pub trait RaftTransport: std::marker::Send + std::marker::Sync + 'static {
-        /// Server streaming response type for the Deliver method.
-        type DeliverStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::DeliverAck, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
+    use std::convert::Infallible;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+    use tonic::{Request, Response, Status};
+    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    /// Carries Raft messages of all groups from one node to another.
+    #[tonic::async_trait]
+    pub trait RaftTransport: Send + Sync + 'static {
         /// There is one stream for each pair of nodes, direction and lane. The first frame is a
         /// `DeliverHello`, and all others are `DeliverBatch`. The receiver answers the hello with one
         /// `DeliverAck` and sends nothing else, because Raft acknowledges its own messages.
         ///
         /// The stream ends with OK when the sender closes it, or with an error from the receiver:
-        ///   FAILED_PRECONDITION  the protocol version, cluster or node does not match
-        ///   INVALID_ARGUMENT     a frame is malformed or out of order
-        ///   DATA_LOSS            a checksum does not match
-        ///   RESOURCE_EXHAUSTED   the receiver has too many such streams
-        ///   ABORTED              a newer stream of the same node and lane replaced this one
-        ///   UNAVAILABLE          the receiver is stopping
+        ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match
+        ///    INVALID_ARGUMENT     a frame is malformed or out of order
+        ///    DATA_LOSS            a checksum does not match
+        ///    RESOURCE_EXHAUSTED   the receiver has too many such streams
+        ///    ABORTED              a newer stream of the same node and lane replaced this one
+        ///    UNAVAILABLE          the receiver is stopping
         /// Any other status means that the connection broke. Undelivered messages are lost.
         async fn deliver(
             &self,
-            request: tonic::Request<tonic::Streaming<super::DeliverFrame>>,
-        ) -> std::result::Result<tonic::Response<Self::DeliverStream>, tonic::Status>;
+            request: Request<tonic::Streaming<super::DeliverFrame>>,
+        ) -> Result<Response<crate::Replies<super::DeliverAck>>, Status>;
     }
-    /// Carries Raft messages of all groups from one node to another.
-    #[derive(Debug)]
-    pub struct RaftTransportServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> RaftTransportServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
+    #[derive(Debug, Clone)]
+    pub struct RaftTransportServer(Server<dyn RaftTransport>);
+    impl RaftTransportServer {
+        pub fn new(service: impl RaftTransport) -> Self {
+            Self(Server::new(Arc::new(service)))
         }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
+        /// Limits the size of a received message. The default is 4 MiB.
         #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
         }
-        /// Compress responses with the given encoding, if the client supports it.
+        /// Limits the size of a sent message. The default is no limit.
         #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
         }
     }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for RaftTransportServer<T>
-    where
-        T: RaftTransport,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
+    impl tonic::server::NamedService for RaftTransportServer {
+        const NAME: &'static str = "cinderblock.v1.RaftTransport";
+    }
+    impl tonic::codegen::Service<HttpRequest> for RaftTransportServer {
+        type Response = tonic::codegen::http::Response<tonic::body::Body>;
+        type Error = Infallible;
+        type Future = HttpReply;
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
             Poll::Ready(Ok(()))
         }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
+        fn call(&mut self, request: HttpRequest) -> HttpReply {
+            match request.uri().path() {
                 "/cinderblock.v1.RaftTransport/Deliver" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeliverSvc<T: RaftTransport>(pub Arc<T>);
-                    impl<
-                        T: RaftTransport,
-                    > tonic::server::StreamingService<super::DeliverFrame>
-                    for DeliverSvc<T> {
-                        type Response = super::DeliverAck;
-                        type ResponseStream = T::DeliverStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<super::DeliverFrame>,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftTransport>::deliver(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeliverSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    self.0
+                        .streaming(request, |service, request| service.deliver(request))
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
+                _ => unimplemented(),
             }
         }
-    }
-    impl<T> Clone for RaftTransportServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "cinderblock.v1.RaftTransport";
-    impl<T> tonic::server::NamedService for RaftTransportServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }
 /// Status details of a call that was not started. `ConflictDetail` does not use the field's number,

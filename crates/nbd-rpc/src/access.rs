@@ -20,7 +20,8 @@ use tonic::service::Routes;
 use tonic::{Request, Status};
 use tracing::warn;
 
-use crate::{BoxFuture, CallRefusal, RecentWarnings};
+use crate::server::{HttpReply, HttpRequest};
+use crate::{CallRefusal, RecentWarnings};
 
 /// The roles that may call a method, or all methods of a service. The first match counts. Only
 /// nodes may call what is not listed.
@@ -130,16 +131,16 @@ impl Guarded {
     }
 }
 
-impl Service<http::Request<Body>> for Guarded {
+impl Service<HttpRequest> for Guarded {
     type Response = http::Response<Body>;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Future = HttpReply;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Service::<http::Request<Body>>::poll_ready(&mut self.services, context)
+        Service::<HttpRequest>::poll_ready(&mut self.services, context)
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+    fn call(&mut self, request: HttpRequest) -> HttpReply {
         let caller = request.extensions().get::<Credentials>();
         let Some(Err(refusal)) = caller.map(|caller| caller.check_call(request.uri().path()))
         else {

@@ -4,6 +4,8 @@
 //! services.
 //!
 //! - [`v1`]: the generated code. `cargo xtask proto` regenerates it.
+//! - `client`, `server` and `codec`: what the generated clients and servers do. Their users compile
+//!   almost none of tonic's generic code.
 //! - [`connect`]: [`channel`], [`server()`] and [`incoming`], with one set of HTTP/2 settings.
 //! - [`deliver`] and [`run_inline`]: send Raft messages without copies and without task switches.
 //! - [`channels`]: a cache of channels.
@@ -22,6 +24,8 @@
 
 pub mod access;
 pub mod channels;
+mod client;
+mod codec;
 pub mod conflict;
 pub mod connect;
 pub mod deliver;
@@ -38,6 +42,7 @@ pub mod outage;
 pub mod redirect;
 mod repeats;
 pub mod security;
+mod server;
 pub mod shard_count;
 
 use std::pin::Pin;

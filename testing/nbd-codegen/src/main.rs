@@ -1,7 +1,9 @@
 //! Generates the code of `nbd-rpc` from `/proto`. `cargo xtask proto` runs this program.
 //!
 //! The result is committed, so that users compile no generator. A test checks that it is current.
-//! prost generates the messages, and tonic generates the clients and servers.
+//! prost generates the messages, and [`services`] generates the clients and servers.
+
+mod services;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -39,10 +41,8 @@ fn generate() -> Result<String> {
     let descriptors = protox::compile(&files, [proto]).context("compile the files in proto/")?;
     let module = Module::from_protobuf_package_name(PACKAGE);
     let requests = descriptors.file.into_iter().map(|file| (module.clone(), file)).collect();
-    // Clients get no `connect`, because each channel needs the settings of `nbd_rpc::channel`.
-    let services = tonic_prost_build::configure().build_transport(false).service_generator();
     let mut config = Config::new();
-    config.bytes(["."]).service_generator(services);
+    config.bytes(["."]).service_generator(Box::new(services::Generator));
     let mut code = config.generate(requests).context("generate the code")?;
     code.remove(&module).with_context(|| format!("proto/ has no package {PACKAGE}"))
 }

@@ -51,7 +51,6 @@ use crate::repair::resync::{ChunkPeers, ResyncParts, ResyncProgress};
 use crate::repair::scrub::{Comparer, ScrubParts, ScrubState, Scrubber};
 use crate::sessions::hosted::{BlockRepair, HostedShard};
 use crate::sessions::node_port::{GrpcConnections, NodePort};
-use crate::sessions::session_service::SessionService;
 use crate::tls_reports::BalancerReports;
 use crate::transport::{Transport, TransportHandle};
 
@@ -66,7 +65,7 @@ pub(super) type ResyncProgresses = HashMap<ShardId, watch::Receiver<Option<Resyn
 pub(super) struct GrpcParts {
     /// Incoming connections.
     pub(super) connections: GrpcConnections,
-    pub(super) sessions: SessionServer<SessionService>,
+    pub(super) sessions: SessionServer,
     pub(super) diagnostics: Diagnostics,
     pub(super) hosted: HashMap<ShardId, HostedShard>,
     /// Identifies this run of the process: its start time in nanoseconds since 1970.

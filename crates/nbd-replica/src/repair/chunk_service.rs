@@ -214,13 +214,10 @@ fn page_size(asked: u32, max: usize) -> usize {
 
 #[tonic::async_trait]
 impl Chunks for ChunkService {
-    type SnapshotStream = nbd_rpc::Replies<v1::SnapshotReply>;
-    type FetchStream = nbd_rpc::Replies<v1::FetchReply>;
-
     async fn snapshot(
         &self,
         request: Request<v1::SnapshotRequest>,
-    ) -> Result<Response<Self::SnapshotStream>, Status> {
+    ) -> Result<Response<nbd_rpc::Replies<v1::SnapshotReply>>, Status> {
         let v1::SnapshotRequest { to, at_least, since, fresh } = request.into_inner();
         let call = self.admit(to)?;
         // A snapshot before the last flatten would be outdated at once.
@@ -274,7 +271,7 @@ impl Chunks for ChunkService {
     async fn fetch(
         &self,
         request: Request<v1::FetchRequest>,
-    ) -> Result<Response<Self::FetchStream>, Status> {
+    ) -> Result<Response<nbd_rpc::Replies<v1::FetchReply>>, Status> {
         let v1::FetchRequest { to, chunks, with_damaged, with_histories } = request.into_inner();
         let call = self.admit(to)?;
         if chunks.len() > FETCH_CHUNKS_MAX {

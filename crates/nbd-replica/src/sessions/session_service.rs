@@ -60,7 +60,7 @@ pub(crate) fn service(
     cluster: KnownCluster,
     shards: HashMap<ShardId, HostedShard>,
     addresses: Option<Addresses>,
-) -> SessionServer<SessionService> {
+) -> SessionServer {
     let watchers = Arc::new(Semaphore::new(WATCHERS_MAX));
     let leaders = NodeChannels::new(cluster.security());
     let shared = Arc::new(Shared { cluster, shards, watchers, addresses, leaders });
@@ -161,8 +161,6 @@ fn page(volumes: &[VolumeInfo]) -> v1::VolumePage {
 
 #[tonic::async_trait]
 impl Session for SessionService {
-    type WatchStream = nbd_rpc::Replies<v1::ShardView>;
-
     async fn run(
         &self,
         request: Request<v1::RunRequest>,
@@ -301,7 +299,7 @@ impl Session for SessionService {
     async fn watch(
         &self,
         request: Request<v1::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    ) -> Result<Response<nbd_rpc::Replies<v1::ShardView>>, Status> {
         let shard = self.shared.shard(request.get_ref().target.as_ref())?;
         let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let Ok(permit) = Arc::clone(&self.shared.watchers).try_acquire_owned() else {

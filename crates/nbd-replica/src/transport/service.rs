@@ -162,12 +162,10 @@ impl TransportService {
 
 #[tonic::async_trait]
 impl RaftTransport for TransportService {
-    type DeliverStream = nbd_rpc::Replies<DeliverAck>;
-
     async fn deliver(
         &self,
         request: Request<Streaming<DeliverFrame>>,
-    ) -> Result<Response<Self::DeliverStream>, Status> {
+    ) -> Result<Response<nbd_rpc::Replies<DeliverAck>>, Status> {
         let credentials = Credentials::of(&request);
         let mut frames = request.into_inner();
         let first = tokio::time::timeout(HELLO_TIMEOUT, frames.message());

@@ -25,8 +25,6 @@ struct Echo;
 
 #[tonic::async_trait]
 impl Session for Echo {
-    type WatchStream = Replies<v1::ShardView>;
-
     /// Replies with a name that holds the command twice, and with the metadata `note`.
     async fn run(
         &self,
@@ -74,7 +72,7 @@ impl Session for Echo {
     async fn watch(
         &self,
         _: Request<v1::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    ) -> Result<Response<Replies<v1::ShardView>>, Status> {
         let view = |term| Ok(v1::ShardView { term, ..Default::default() });
         let views = [view(1), view(2), Err(Status::aborted("enough"))];
         Ok(Response::new(Box::pin(tokio_stream::iter(views))))
@@ -83,12 +81,10 @@ impl Session for Echo {
 
 #[tonic::async_trait]
 impl RaftTransport for Echo {
-    type DeliverStream = Replies<v1::DeliverAck>;
-
     async fn deliver(
         &self,
         request: Request<Streaming<v1::DeliverFrame>>,
-    ) -> Result<Response<Self::DeliverStream>, Status> {
+    ) -> Result<Response<Replies<v1::DeliverAck>>, Status> {
         let acks = request.into_inner().map(|frame| frame.map(|_| v1::DeliverAck {}));
         Ok(Response::new(Box::pin(acks)))
     }

@@ -1,0 +1,201 @@
+//! Generates the client and the server of each gRPC service.
+//!
+//! The code looks like that of tonic's generator to its users, but it is not generic. Each method
+//! only calls `nbd-rpc/src/client.rs` or `server.rs`, and is compiled once, in `nbd-rpc`.
+
+use prost_build::{Comments, Method, Service, ServiceGenerator};
+
+pub(crate) struct Generator;
+
+impl ServiceGenerator for Generator {
+    fn generate(&mut self, service: Service, code: &mut String) {
+        code.push_str(&client(&service));
+        code.push_str(&server(&service));
+    }
+}
+
+fn client(service: &Service) -> String {
+    let (name, module, doc) = (&service.name, snake_case(&service.name), doc(&service.comments));
+    let methods: String = service.methods.iter().map(|call| client_method(service, call)).collect();
+    format!(
+        "pub mod {module}_client {{
+            use tonic::transport::Channel;
+            use tonic::{{Request, Response, Status}};
+            use crate::BoxFuture;
+            use crate::client::Client;
+
+            {doc}
+            #[derive(Debug, Clone)]
+            pub struct {name}Client<T = Channel>(Client<T>);
+
+            impl {name}Client {{
+                pub fn new(channel: Channel) -> Self {{
+                    Self(Client::new(channel))
+                }}
+                {SIZE_LIMITS}
+                {methods}
+            }}
+        }}
+        "
+    )
+}
+
+/// The public method is generic for convenience. It calls a concrete method, which boxes the
+/// future. Otherwise each caller would compile the future again.
+fn client_method(service: &Service, call: &Method) -> String {
+    let (name, doc, kind, path) =
+        (&call.name, doc(&call.comments), kind(call), path(service, call));
+    let (input, output) = (&call.input_type, &call.output_type);
+    let (argument, convert, request) = if call.client_streaming {
+        (
+            format!("tonic::IntoStreamingRequest<Message = super::{input}>"),
+            "into_streaming_request().map(|messages| Box::pin(messages) as _)",
+            format!("crate::BoxStream<super::{input}>"),
+        )
+    } else {
+        (format!("tonic::IntoRequest<super::{input}>"), "into_request()", format!("super::{input}"))
+    };
+    let reply = if call.server_streaming {
+        format!("tonic::Streaming<super::{output}>")
+    } else {
+        format!("super::{output}")
+    };
+    let future = format!("BoxFuture<'_, Result<Response<{reply}>, Status>>");
+    format!(
+        "{doc}
+        pub fn {name}(&mut self, request: impl {argument}) -> {future} {{
+            self.call_{name}(request.{convert})
+        }}
+
+        fn call_{name}(&mut self, request: Request<{request}>) -> {future} {{
+            self.0.{kind}({path:?}, request)
+        }}
+        "
+    )
+}
+
+fn server(service: &Service) -> String {
+    let (name, module, doc) = (&service.name, snake_case(&service.name), doc(&service.comments));
+    let full_name = format!("{}.{}", service.package, service.proto_name);
+    let methods: String = service.methods.iter().map(trait_method).collect();
+    let routes: String = service.methods.iter().map(|call| route(service, call)).collect();
+    format!(
+        "pub mod {module}_server {{
+            use std::convert::Infallible;
+            use std::sync::Arc;
+            use std::task::{{Context, Poll}};
+            use tonic::{{Request, Response, Status}};
+            use crate::server::{{HttpReply, HttpRequest, Server, unimplemented}};
+
+            {doc}
+            #[tonic::async_trait]
+            pub trait {name}: Send + Sync + 'static {{
+                {methods}
+            }}
+
+            #[derive(Debug, Clone)]
+            pub struct {name}Server(Server<dyn {name}>);
+
+            impl {name}Server {{
+                pub fn new(service: impl {name}) -> Self {{
+                    Self(Server::new(Arc::new(service)))
+                }}
+                {SIZE_LIMITS}
+            }}
+
+            impl tonic::server::NamedService for {name}Server {{
+                const NAME: &'static str = {full_name:?};
+            }}
+
+            impl tonic::codegen::Service<HttpRequest> for {name}Server {{
+                type Response = tonic::codegen::http::Response<tonic::body::Body>;
+                type Error = Infallible;
+                type Future = HttpReply;
+
+                fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {{
+                    Poll::Ready(Ok(()))
+                }}
+
+                fn call(&mut self, request: HttpRequest) -> HttpReply {{
+                    match request.uri().path() {{
+                        {routes}
+                        _ => unimplemented(),
+                    }}
+                }}
+            }}
+        }}
+        "
+    )
+}
+
+fn trait_method(call: &Method) -> String {
+    let (name, doc) = (&call.name, doc(&call.comments));
+    let mut request = format!("super::{}", call.input_type);
+    if call.client_streaming {
+        request = format!("tonic::Streaming<{request}>");
+    }
+    let mut reply = format!("super::{}", call.output_type);
+    if call.server_streaming {
+        reply = format!("crate::Replies<{reply}>");
+    }
+    format!(
+        "{doc}
+        async fn {name}(&self, request: Request<{request}>) -> Result<Response<{reply}>, Status>;
+        "
+    )
+}
+
+fn route(service: &Service, call: &Method) -> String {
+    let (name, kind, path) = (&call.name, kind(call), path(service, call));
+    format!("{path:?} => self.0.{kind}(request, |service, request| service.{name}(request)),\n")
+}
+
+/// The methods that clients and servers have in common.
+const SIZE_LIMITS: &str = "
+    /// Limits the size of a received message. The default is 4 MiB.
+    #[must_use]
+    pub fn max_decoding_message_size(self, limit: usize) -> Self {
+        Self(self.0.max_decoding_message_size(limit))
+    }
+
+    /// Limits the size of a sent message. The default is no limit.
+    #[must_use]
+    pub fn max_encoding_message_size(self, limit: usize) -> Self {
+        Self(self.0.max_encoding_message_size(limit))
+    }
+";
+
+/// The method of `Client` and `Server` that carries `call`.
+fn kind(call: &Method) -> &'static str {
+    match (call.client_streaming, call.server_streaming) {
+        (false, false) => "unary",
+        (false, true) => "server_streaming",
+        (true, true) => "streaming",
+        (true, false) => panic!(
+            "{} streams requests but has a single reply, which nbd-rpc does not support: stream \
+             the reply too",
+            call.proto_name
+        ),
+    }
+}
+
+fn path(service: &Service, call: &Method) -> String {
+    format!("/{}.{}/{}", service.package, service.proto_name, call.proto_name)
+}
+
+fn doc(comments: &Comments) -> String {
+    let mut text = String::new();
+    comments.append_with_indent(0, &mut text);
+    text
+}
+
+fn snake_case(name: &str) -> String {
+    let mut snake = String::new();
+    for letter in name.chars() {
+        if letter.is_ascii_uppercase() && !snake.is_empty() {
+            snake.push('_');
+        }
+        snake.push(letter.to_ascii_lowercase());
+    }
+    snake
+}
