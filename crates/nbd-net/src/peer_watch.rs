@@ -155,37 +155,6 @@ mod tests {
         timeout(time, watch.until_gone(stream)).await.ok().map(|()| began.elapsed())
     }
 
-    // A silent connection must end within 30 s, before the client repeats its writes over another
-    // connection.
-    #[tokio::test]
-    async fn only_machines_that_do_not_answer_are_gone() {
-        let time = SILENCE_MAX + Duration::from_secs(8);
-        let ((idle, near_idle), (cut, near_cut)) = (pair().await, pair().await);
-        let ((late, near_late), (paused, near_paused)) = (pair().await, pair().await);
-        cut_off(&cut);
-        cut_off(&late);
-        // This peer responds, but its program does not read.
-        fill(&near_paused).await;
-        let reply = async {
-            // Sending a reply must not restart the timeout.
-            sleep(SILENCE_MAX - Duration::from_secs(5)).await;
-            near_late.try_write(b"a reply").unwrap();
-        };
-        let (idle_gone, cut_gone, late_gone, paused_gone, ()) = tokio::join!(
-            gone(&near_idle, time),
-            gone(&near_cut, time),
-            gone(&near_late, time),
-            gone(&near_paused, time),
-            reply,
-        );
-        assert_eq!((idle_gone, paused_gone), (None, None), "their machines answer");
-        for gone_after in [cut_gone, late_gone] {
-            let gone_after = gone_after.expect("a machine that is cut off is gone");
-            assert!(gone_after < SILENCE_MAX + Duration::from_secs(3), "{gone_after:?}");
-        }
-        drop((idle, cut, late, paused));
-    }
-
     #[test]
     fn a_zero_window_peer_is_gone_after_several_probes() {
         let state = |seconds, is_full, unanswered| PeerState {
@@ -204,5 +173,40 @@ mod tests {
         assert!(!answers(&state(10, false, 1)), "the first keepalive probe has no answer");
         assert_eq!(next_check_in(&state(7, false, 0)), Duration::from_secs(13));
         assert_eq!(next_check_in(&state(100, true, 1)), CHECK_INTERVAL_MIN);
+    }
+
+    mod long {
+        use super::*;
+
+        // A silent connection must end within 30 s, before the client repeats its writes over
+        // another connection.
+        #[tokio::test]
+        async fn only_machines_that_do_not_answer_are_gone() {
+            let time = SILENCE_MAX + Duration::from_secs(8);
+            let ((idle, near_idle), (cut, near_cut)) = (pair().await, pair().await);
+            let ((late, near_late), (paused, near_paused)) = (pair().await, pair().await);
+            cut_off(&cut);
+            cut_off(&late);
+            // This peer responds, but its program does not read.
+            fill(&near_paused).await;
+            let reply = async {
+                // Sending a reply must not restart the timeout.
+                sleep(SILENCE_MAX - Duration::from_secs(5)).await;
+                near_late.try_write(b"a reply").unwrap();
+            };
+            let (idle_gone, cut_gone, late_gone, paused_gone, ()) = tokio::join!(
+                gone(&near_idle, time),
+                gone(&near_cut, time),
+                gone(&near_late, time),
+                gone(&near_paused, time),
+                reply,
+            );
+            assert_eq!((idle_gone, paused_gone), (None, None), "their machines answer");
+            for gone_after in [cut_gone, late_gone] {
+                let gone_after = gone_after.expect("a machine that is cut off is gone");
+                assert!(gone_after < SILENCE_MAX + Duration::from_secs(3), "{gone_after:?}");
+            }
+            drop((idle, cut, late, paused));
+        }
     }
 }

@@ -167,46 +167,50 @@ fn sum(runs: &[RunStats], of: fn(&RunStats) -> usize) -> usize {
 }
 
 #[test]
-fn three_fixed_members() {
-    let three = kind(3, false, ReadMode::Lease);
-    let runs: Vec<_> = (0..40).map(|seed| random_run(three, seed)).collect();
-    // Check that the runs exercised enough behavior.
-    assert!(sum(&runs, |run| run.committed) > 1000, "{runs:?}");
-    assert!(sum(&runs, |run| run.elections) > 40, "{runs:?}");
-    assert!(sum(&runs, |run| run.reads) > 100, "{runs:?}");
-    assert!(sum(&runs, |run| run.leases) > 1000, "{runs:?}");
-    assert_eq!(random_run(three, 7), runs[7], "a seed gives the same run again");
-}
-
-#[test]
-fn changing_members() {
-    let mut runs = Vec::new();
-    for (seed, replicas) in (200..260).zip((1..=4).cycle()) {
-        let mode = if seed % 3 == 0 { ReadMode::Quorum } else { ReadMode::Lease };
-        runs.push(random_run(kind(replicas, true, mode), seed));
-    }
-    assert!(sum(&runs, |run| run.changed) > 1000, "{runs:?}");
-    assert!(sum(&runs, |run| run.installed) > 200, "{runs:?}");
-    assert!(sum(&runs, |run| run.leases) > 1000, "{runs:?}");
-    assert!(sum(&runs, |run| run.elections) > 150, "{runs:?}");
-}
-
-#[test]
-fn versions_and_read_modes_that_change() {
-    let mut runs = Vec::new();
-    for (seed, replicas) in (300..340).zip([3, 3, 5].into_iter().cycle()) {
-        let mode = if seed % 2 == 0 { ReadMode::Quorum } else { ReadMode::Lease };
-        let kind = RunConfig { upgraded: true, ..kind(replicas, seed % 4 < 2, mode) };
-        runs.push(random_run(kind, seed));
-    }
-    assert!(sum(&runs, |run| run.leases) > 1000, "{runs:?}");
-    assert!(sum(&runs, |run| run.elections) > 100, "{runs:?}");
-}
-
-#[test]
 fn one_and_five_fixed_members() {
     for seed in 100..115 {
         random_run(kind(5, false, ReadMode::Quorum), seed);
         random_run(kind(1, false, ReadMode::Lease), seed);
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn three_fixed_members() {
+        let three = kind(3, false, ReadMode::Lease);
+        let runs: Vec<_> = (0..40).map(|seed| random_run(three, seed)).collect();
+        // Check that the runs exercised enough behavior.
+        assert!(sum(&runs, |run| run.committed) > 1000, "{runs:?}");
+        assert!(sum(&runs, |run| run.elections) > 40, "{runs:?}");
+        assert!(sum(&runs, |run| run.reads) > 100, "{runs:?}");
+        assert!(sum(&runs, |run| run.leases) > 1000, "{runs:?}");
+        assert_eq!(random_run(three, 7), runs[7], "a seed gives the same run again");
+    }
+
+    #[test]
+    fn changing_members() {
+        let mut runs = Vec::new();
+        for (seed, replicas) in (200..260).zip((1..=4).cycle()) {
+            let mode = if seed % 3 == 0 { ReadMode::Quorum } else { ReadMode::Lease };
+            runs.push(random_run(kind(replicas, true, mode), seed));
+        }
+        assert!(sum(&runs, |run| run.changed) > 1000, "{runs:?}");
+        assert!(sum(&runs, |run| run.installed) > 200, "{runs:?}");
+        assert!(sum(&runs, |run| run.leases) > 1000, "{runs:?}");
+        assert!(sum(&runs, |run| run.elections) > 150, "{runs:?}");
+    }
+
+    #[test]
+    fn versions_and_read_modes_that_change() {
+        let mut runs = Vec::new();
+        for (seed, replicas) in (300..340).zip([3, 3, 5].into_iter().cycle()) {
+            let mode = if seed % 2 == 0 { ReadMode::Quorum } else { ReadMode::Lease };
+            let kind = RunConfig { upgraded: true, ..kind(replicas, seed % 4 < 2, mode) };
+            runs.push(random_run(kind, seed));
+        }
+        assert!(sum(&runs, |run| run.leases) > 1000, "{runs:?}");
+        assert!(sum(&runs, |run| run.elections) > 100, "{runs:?}");
     }
 }

@@ -137,33 +137,6 @@ fn append(log: &mut OpenedLog, ledger: &mut Ledger, rng: &mut StdRng) -> Result<
     Ok(())
 }
 
-// Goal: after a crash at any point, the log has all acknowledged records in order, and no invented
-// ones. This also holds after a second crash during or soon after recovery.
-// Method: run a workload once to count its sync points. Crash at each sync point in every style,
-// then crash again at a random sync point.
-#[test]
-fn acknowledged_records_survive_a_crash_at_every_sync_point() {
-    let (mut crashes, mut rotations) = (0, 0);
-    for seed in [1, 2, 3] {
-        let disk = MemoryDisk::new(seed);
-        let mut ledger = Ledger::default();
-        assert!(run(&disk, &mut ledger, seed, 90).is_ok());
-        rotations += ledger.numbers;
-        for n in 1..=disk.sync_points() {
-            let disk = MemoryDisk::new(seed);
-            disk.crash_at(n);
-            let mut ledger = Ledger::default();
-            assert!(run(&disk, &mut ledger, seed, 90).is_err());
-            for (style, salt) in STYLES.into_iter().zip(0..) {
-                let case = (seed * 1000 + n) * 10 + salt;
-                second_crash(&disk.after_crash_as(style, case), ledger.clone(), case);
-                crashes += 2;
-            }
-        }
-    }
-    println!("{crashes} crashes, {rotations} records");
-}
-
 fn second_crash(disk: &MemoryDisk, mut ledger: Ledger, case: u64) {
     let mut rng = StdRng::seed_from_u64(case);
     disk.crash_at(rng.random_range(1..20));
@@ -194,4 +167,35 @@ fn a_torn_header_of_a_recycled_segment_loses_no_data() {
     log.append(&entries[6..]).unwrap();
     let log = open_with(Arc::new(disk), SMALL, 3).unwrap();
     assert_eq!(log.records(), entries[2..]);
+}
+
+mod long {
+    use super::*;
+
+    // Goal: after a crash at any point, the log has all acknowledged records in order, and no
+    // invented ones. This also holds after a second crash during or soon after recovery. Method:
+    // run a workload once to count its sync points. Crash at each sync point in every style, then
+    // crash again at a random sync point.
+    #[test]
+    fn acknowledged_records_survive_a_crash_at_every_sync_point() {
+        let (mut crashes, mut rotations) = (0, 0);
+        for seed in [1, 2, 3] {
+            let disk = MemoryDisk::new(seed);
+            let mut ledger = Ledger::default();
+            assert!(run(&disk, &mut ledger, seed, 90).is_ok());
+            rotations += ledger.numbers;
+            for n in 1..=disk.sync_points() {
+                let disk = MemoryDisk::new(seed);
+                disk.crash_at(n);
+                let mut ledger = Ledger::default();
+                assert!(run(&disk, &mut ledger, seed, 90).is_err());
+                for (style, salt) in STYLES.into_iter().zip(0..) {
+                    let case = (seed * 1000 + n) * 10 + salt;
+                    second_crash(&disk.after_crash_as(style, case), ledger.clone(), case);
+                    crashes += 2;
+                }
+            }
+        }
+        println!("{crashes} crashes, {rotations} records");
+    }
 }

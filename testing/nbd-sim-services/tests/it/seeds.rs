@@ -16,10 +16,14 @@ fn no_new_volume_hides_a_snapshot_of_another_shard() {
     assert!(simulate(&["--seed=7007"]).status.success());
 }
 
-#[test]
-fn the_loss_of_durable_data_is_detected() {
-    let output = simulate(&["--seeds=6", "--plant=forgetful-disks"]);
-    assert!(!output.status.success());
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(text.contains("not linearizable"), "no read returned old data");
+mod long {
+    use super::*;
+
+    #[test]
+    fn the_loss_of_durable_data_is_detected() {
+        let output = simulate(&["--seeds=6", "--plant=forgetful-disks"]);
+        assert!(!output.status.success());
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(text.contains("not linearizable"), "no read returned old data");
+    }
 }

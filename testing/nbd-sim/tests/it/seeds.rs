@@ -63,19 +63,6 @@ fn a_run_has_writes_of_the_largest_size() {
     assert!(counts.contains_key("writes of 1 MiB"), "{counts:#?}");
 }
 
-#[test]
-fn random_profiles_pass() {
-    all_clean(SEEDS, Profile::draw, "");
-}
-
-#[test]
-fn named_profiles_pass() {
-    for name in Profile::NAMES {
-        let draw = |seed| Profile::named(name, seed).expect("the profile exists");
-        all_clean(SEEDS_OF_PROFILE, draw, &format!(" --profile {name}"));
-    }
-}
-
 // Goal: the profile `migrations` passes because of its read mode, and not because its pauses are
 // harmless.
 #[test]
@@ -125,4 +112,21 @@ fn all_clean(seeds: u64, draw: impl Fn(u64) -> Profile + Sync, options: &str) {
             );
         }
     });
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn random_profiles_pass() {
+        all_clean(SEEDS, Profile::draw, "");
+    }
+
+    #[test]
+    fn named_profiles_pass() {
+        for name in Profile::NAMES {
+            let draw = |seed| Profile::named(name, seed).expect("the profile exists");
+            all_clean(SEEDS_OF_PROFILE, draw, &format!(" --profile {name}"));
+        }
+    }
 }

@@ -111,84 +111,6 @@ fn qcow2_round_trips() {
 }
 
 #[test]
-fn a_killed_import_resumes() {
-    require_tools!["nbdcopy"];
-    let fixture = Fixture::new("256MiB", 1);
-    let file = fixture.path("image");
-    random_file(&file, 256);
-    let arguments = ["import", file.to_str().unwrap(), "vol1"];
-    let done = fixture.interrupted(&arguments, &fixture.path("state/cinderblock"), 0);
-    let messages = fixture.runs(&arguments);
-    assert!(messages.contains("resuming"), "{messages}");
-    assert_eq!(transferred(&messages), (256 << 20) - done, "only the remainder is copied");
-    assert!(fixture.read_volume("vol1") == fs::read(&file).unwrap());
-    // The import is complete, so another run is a new import and must not overwrite the data.
-    assert!(fixture.fails(&arguments).contains("holds data"));
-}
-
-#[test]
-fn an_import_of_a_changed_file_starts_over() {
-    require_tools!["nbdcopy"];
-    let fixture = Fixture::new("256MiB", 1);
-    let file = fixture.path("image");
-    random_file(&file, 256);
-    let arguments = ["import", file.to_str().unwrap(), "vol1"];
-    fixture.interrupted(&arguments, &fixture.path("state/cinderblock"), 0);
-    let changed = fs::OpenOptions::new().write(true).open(&file).unwrap();
-    changed.write_all_at(b"changed", 100).unwrap();
-    let messages = fixture.runs(&arguments);
-    assert!(messages.contains("starting over") && messages.contains("changed"), "{messages}");
-    assert_eq!(transferred(&messages), 256 << 20);
-    assert!(fixture.read_volume("vol1") == fs::read(&file).unwrap());
-}
-
-#[test]
-fn an_import_resumes_only_in_the_same_volume() {
-    require_tools!["nbdcopy", "qemu-io"];
-    let fixture = Fixture::new("300MiB", 1);
-    let (file, state) = (fixture.path("image"), fixture.path("state/cinderblock"));
-    random_file(&file, 256);
-    // The image starts with a hole.
-    let image = fs::read(&file).unwrap();
-    let sparse = fs::File::create(&file).unwrap();
-    sparse.set_len(260 << 20).unwrap();
-    sparse.write_all_at(&image, 4 << 20).unwrap();
-    let arguments = ["import", file.to_str().unwrap(), "vol1"];
-    // Interrupt after the hole and some data.
-    fixture.interrupted(&arguments, &state, 8 << 20);
-    let entries = fs::read_dir(&state).unwrap().map(|entry| entry.unwrap().path());
-    let journal = entries.into_iter().find(|path| path.extension().unwrap() == "json").unwrap();
-    let kept = fs::read(&journal).unwrap();
-    let mut record: serde_json::Value = serde_json::from_slice(&kept).unwrap();
-    assert!(!record["samples"].as_array().unwrap().is_empty(), "the first data is a sample");
-
-    // Without samples, the origin of the volume's data is unknown.
-    record["samples"] = serde_json::json!([]);
-    fs::write(&journal, serde_json::to_vec(&record).unwrap()).unwrap();
-    let refused = |arguments: &[&str]| {
-        let output = fixture.nbdctl(arguments).output().unwrap();
-        let messages = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(3), "{messages}");
-        assert!(
-            messages.contains("starting over") && messages.contains("holds data"),
-            "{messages}"
-        );
-    };
-    refused(&arguments);
-
-    // With samples, data in a hole of the image shows that the volume has changed.
-    fs::write(&journal, kept).unwrap();
-    let uri = fixture.node().uri("vol1");
-    let mut change = Command::new(tools::tool("qemu-io").unwrap());
-    assert!(status(change.args(["-f", "raw", "-c", "write -P 7 1M 4k"]).arg(uri)));
-    refused(&arguments);
-    fixture.runs(&["import", file.to_str().unwrap(), "vol1", "--overwrite"]);
-    let mut expected = fs::read(&file).unwrap();
-    expected.resize(300 << 20, 0);
-    assert!(fixture.read_volume("vol1") == expected);
-}
-
-#[test]
 fn copies_fail_with_the_codes_of_the_other_commands() {
     let fixture = Fixture::new("1MiB", 1);
     let file = fixture.path("image");
@@ -225,46 +147,6 @@ fn an_interrupted_pipe_does_not_offer_to_resume() {
     assert_eq!(output.status.code(), Some(1), "{messages}");
     assert!(messages.contains("interrupted") && messages.contains("--overwrite"), "{messages}");
     assert!(!messages.contains("to resume"), "{messages}");
-}
-
-#[test]
-fn a_killed_export_resumes() {
-    let fixture = Fixture::new("256MiB", 1);
-    let (file, out) = (fixture.path("image"), fixture.path("out/image"));
-    fs::create_dir(out.parent().unwrap()).unwrap();
-    random_file(&file, 256);
-    fixture.runs(&["import", file.to_str().unwrap(), "vol1"]);
-    // Kill the export as soon as the partial file exists.
-    let arguments = ["export", "vol1", out.to_str().unwrap()];
-    let mut child = fixture.nbdctl(&arguments).stderr(Stdio::null()).spawn().unwrap();
-    let started_at = Instant::now();
-    let part = fixture.path("out/image.part");
-    while !part.exists() {
-        assert!(started_at.elapsed() < support::DEADLINE);
-        thread::sleep(Duration::from_millis(1));
-    }
-    child.kill().unwrap();
-    child.wait().unwrap();
-    assert!(!out.exists(), "a partial image must not have the final name");
-    fixture.runs(&arguments);
-    assert!(fs::read(&out).unwrap() == fs::read(&file).unwrap());
-    assert_eq!(fs::read_dir(out.parent().unwrap()).unwrap().count(), 1, "no temporary files");
-}
-
-#[test]
-fn an_import_through_a_balancer_outlives_the_leader() {
-    require_tools!["nbdcopy"];
-    let mut fixture = Fixture::new("256MiB", 3);
-    fixture.cluster.put_balancer_in_front();
-    let file = fixture.path("image");
-    random_file(&file, 256);
-    let leader = fixture.cluster.wait_leader();
-    let mut child = fixture.nbdctl(&["import", file.to_str().unwrap(), "vol1"]).spawn().unwrap();
-    thread::sleep(Duration::from_millis(700));
-    assert!(child.try_wait().unwrap().is_none(), "the import is still running");
-    fixture.cluster.at_mut(leader).kill_9();
-    assert!(child.wait().unwrap().success());
-    assert!(fixture.read_volume("vol1") == fs::read(&file).unwrap());
 }
 
 #[test]
@@ -373,5 +255,128 @@ fn attach_prints_its_command() {
         assert_eq!(output.status.code(), Some(1));
         assert!(String::from_utf8(output.stdout).unwrap().starts_with("nbd-client 127.0.0.1"));
         assert!(String::from_utf8(output.stderr).unwrap().contains("cannot run here"));
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_killed_import_resumes() {
+        require_tools!["nbdcopy"];
+        let fixture = Fixture::new("256MiB", 1);
+        let file = fixture.path("image");
+        random_file(&file, 256);
+        let arguments = ["import", file.to_str().unwrap(), "vol1"];
+        let done = fixture.interrupted(&arguments, &fixture.path("state/cinderblock"), 0);
+        let messages = fixture.runs(&arguments);
+        assert!(messages.contains("resuming"), "{messages}");
+        assert_eq!(transferred(&messages), (256 << 20) - done, "only the remainder is copied");
+        assert!(fixture.read_volume("vol1") == fs::read(&file).unwrap());
+        // The import is complete, so another run is a new import and must not overwrite the data.
+        assert!(fixture.fails(&arguments).contains("holds data"));
+    }
+
+    #[test]
+    fn an_import_of_a_changed_file_starts_over() {
+        require_tools!["nbdcopy"];
+        let fixture = Fixture::new("256MiB", 1);
+        let file = fixture.path("image");
+        random_file(&file, 256);
+        let arguments = ["import", file.to_str().unwrap(), "vol1"];
+        fixture.interrupted(&arguments, &fixture.path("state/cinderblock"), 0);
+        let changed = fs::OpenOptions::new().write(true).open(&file).unwrap();
+        changed.write_all_at(b"changed", 100).unwrap();
+        let messages = fixture.runs(&arguments);
+        assert!(messages.contains("starting over") && messages.contains("changed"), "{messages}");
+        assert_eq!(transferred(&messages), 256 << 20);
+        assert!(fixture.read_volume("vol1") == fs::read(&file).unwrap());
+    }
+
+    #[test]
+    fn an_import_resumes_only_in_the_same_volume() {
+        require_tools!["nbdcopy", "qemu-io"];
+        let fixture = Fixture::new("300MiB", 1);
+        let (file, state) = (fixture.path("image"), fixture.path("state/cinderblock"));
+        random_file(&file, 256);
+        // The image starts with a hole.
+        let image = fs::read(&file).unwrap();
+        let sparse = fs::File::create(&file).unwrap();
+        sparse.set_len(260 << 20).unwrap();
+        sparse.write_all_at(&image, 4 << 20).unwrap();
+        let arguments = ["import", file.to_str().unwrap(), "vol1"];
+        // Interrupt after the hole and some data.
+        fixture.interrupted(&arguments, &state, 8 << 20);
+        let entries = fs::read_dir(&state).unwrap().map(|entry| entry.unwrap().path());
+        let journal = entries.into_iter().find(|path| path.extension().unwrap() == "json").unwrap();
+        let kept = fs::read(&journal).unwrap();
+        let mut record: serde_json::Value = serde_json::from_slice(&kept).unwrap();
+        assert!(!record["samples"].as_array().unwrap().is_empty(), "the first data is a sample");
+
+        // Without samples, the origin of the volume's data is unknown.
+        record["samples"] = serde_json::json!([]);
+        fs::write(&journal, serde_json::to_vec(&record).unwrap()).unwrap();
+        let refused = |arguments: &[&str]| {
+            let output = fixture.nbdctl(arguments).output().unwrap();
+            let messages = String::from_utf8(output.stderr).unwrap();
+            assert_eq!(output.status.code(), Some(3), "{messages}");
+            assert!(
+                messages.contains("starting over") && messages.contains("holds data"),
+                "{messages}"
+            );
+        };
+        refused(&arguments);
+
+        // With samples, data in a hole of the image shows that the volume has changed.
+        fs::write(&journal, kept).unwrap();
+        let uri = fixture.node().uri("vol1");
+        let mut change = Command::new(tools::tool("qemu-io").unwrap());
+        assert!(status(change.args(["-f", "raw", "-c", "write -P 7 1M 4k"]).arg(uri)));
+        refused(&arguments);
+        fixture.runs(&["import", file.to_str().unwrap(), "vol1", "--overwrite"]);
+        let mut expected = fs::read(&file).unwrap();
+        expected.resize(300 << 20, 0);
+        assert!(fixture.read_volume("vol1") == expected);
+    }
+
+    #[test]
+    fn a_killed_export_resumes() {
+        let fixture = Fixture::new("256MiB", 1);
+        let (file, out) = (fixture.path("image"), fixture.path("out/image"));
+        fs::create_dir(out.parent().unwrap()).unwrap();
+        random_file(&file, 256);
+        fixture.runs(&["import", file.to_str().unwrap(), "vol1"]);
+        // Kill the export as soon as the partial file exists.
+        let arguments = ["export", "vol1", out.to_str().unwrap()];
+        let mut child = fixture.nbdctl(&arguments).stderr(Stdio::null()).spawn().unwrap();
+        let started_at = Instant::now();
+        let part = fixture.path("out/image.part");
+        while !part.exists() {
+            assert!(started_at.elapsed() < support::DEADLINE);
+            thread::sleep(Duration::from_millis(1));
+        }
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(!out.exists(), "a partial image must not have the final name");
+        fixture.runs(&arguments);
+        assert!(fs::read(&out).unwrap() == fs::read(&file).unwrap());
+        assert_eq!(fs::read_dir(out.parent().unwrap()).unwrap().count(), 1, "no temporary files");
+    }
+
+    #[test]
+    fn an_import_through_a_balancer_outlives_the_leader() {
+        require_tools!["nbdcopy"];
+        let mut fixture = Fixture::new("256MiB", 3);
+        fixture.cluster.put_balancer_in_front();
+        let file = fixture.path("image");
+        random_file(&file, 256);
+        let leader = fixture.cluster.wait_leader();
+        let mut child =
+            fixture.nbdctl(&["import", file.to_str().unwrap(), "vol1"]).spawn().unwrap();
+        thread::sleep(Duration::from_millis(700));
+        assert!(child.try_wait().unwrap().is_none(), "the import is still running");
+        fixture.cluster.at_mut(leader).kill_9();
+        assert!(child.wait().unwrap().success());
+        assert!(fixture.read_volume("vol1") == fs::read(&file).unwrap());
     }
 }

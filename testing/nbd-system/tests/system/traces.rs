@@ -206,24 +206,6 @@ fn without_sampling_nothing_is_sent() {
 }
 
 #[test]
-fn an_unreachable_collector_blocks_nothing() {
-    let nowhere = format!("http://127.0.0.1:{}", free_port());
-    let mut cluster = cluster(&nowhere, "always_on");
-    let mut client = attach(cluster.front());
-    let started = Instant::now();
-    while started.elapsed() < Duration::from_secs(4) {
-        client.write(0, &[1; 4096]).unwrap();
-        assert_eq!(client.read(0, 4096).unwrap(), [1; 4096]);
-    }
-    drop(client);
-    let stopping = Instant::now();
-    assert!(cluster.front_mut().terminate().success());
-    assert!(stopping.elapsed() < Duration::from_secs(10), "{:?}", stopping.elapsed());
-    let log = cluster.front().stderr();
-    assert_eq!(log.matches("trace export failed").count(), 1, "{log}");
-}
-
-#[test]
 fn http_endpoints_continue_incoming_traces() {
     let collector = SpanCollector::start();
     let cluster = cluster(&collector.endpoint(), "always_off");
@@ -297,4 +279,26 @@ fn invalid_opentelemetry_variables_do_not_stop_a_service() {
         }
     }
     attach(cluster.front()).write(0, &[7; 4096]).unwrap();
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn an_unreachable_collector_blocks_nothing() {
+        let nowhere = format!("http://127.0.0.1:{}", free_port());
+        let mut cluster = cluster(&nowhere, "always_on");
+        let mut client = attach(cluster.front());
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_secs(4) {
+            client.write(0, &[1; 4096]).unwrap();
+            assert_eq!(client.read(0, 4096).unwrap(), [1; 4096]);
+        }
+        drop(client);
+        let stopping = Instant::now();
+        assert!(cluster.front_mut().terminate().success());
+        assert!(stopping.elapsed() < Duration::from_secs(10), "{:?}", stopping.elapsed());
+        let log = cluster.front().stderr();
+        assert_eq!(log.matches("trace export failed").count(), 1, "{log}");
+    }
 }

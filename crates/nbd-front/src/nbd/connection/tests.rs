@@ -594,21 +594,25 @@ async fn a_request_past_the_known_end_waits_for_a_leader() {
     fixture.wait_for_mutations(2).await;
 }
 
-// Bug: a client repeated a write over another connection after 30 s without an answer. The first
-// copy arrived later, and replaced newer data.
-#[tokio::test]
-async fn requests_that_arrive_after_a_long_silence_have_no_effect() {
-    let mut fixture = Fixture::new(ReplyStyle::Simple).await;
-    // Nothing reaches the client, so its machine answers nothing: BPF_RET | BPF_K with 0 bytes.
-    SockRef::from(&fixture.client).attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
-    tokio::time::sleep(Duration::from_secs(28)).await;
-    let mut out = BytesMut::new();
-    let write = Command::Write { offset: 0, len: 512 };
-    encode_request(&mut out, ReplyStyle::Simple, 7, &write, false).unwrap();
-    out.resize(out.len() + 512, 1);
-    // The client does not know yet that its connection has ended.
-    fixture.client.write_all(&out).await.unwrap();
-    fixture.settle().await;
-    assert_eq!(fixture.leader.mutations(), 0);
-    assert!(fixture.connection.is_finished());
+mod long {
+    use super::*;
+
+    // Bug: a client repeated a write over another connection after 30 s without an answer. The
+    // first copy arrived later, and replaced newer data.
+    #[tokio::test]
+    async fn requests_that_arrive_after_a_long_silence_have_no_effect() {
+        let mut fixture = Fixture::new(ReplyStyle::Simple).await;
+        // Nothing reaches the client, so its machine answers nothing: BPF_RET | BPF_K with 0 bytes.
+        SockRef::from(&fixture.client).attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
+        tokio::time::sleep(Duration::from_secs(28)).await;
+        let mut out = BytesMut::new();
+        let write = Command::Write { offset: 0, len: 512 };
+        encode_request(&mut out, ReplyStyle::Simple, 7, &write, false).unwrap();
+        out.resize(out.len() + 512, 1);
+        // The client does not know yet that its connection has ended.
+        fixture.client.write_all(&out).await.unwrap();
+        fixture.settle().await;
+        assert_eq!(fixture.leader.mutations(), 0);
+        assert!(fixture.connection.is_finished());
+    }
 }

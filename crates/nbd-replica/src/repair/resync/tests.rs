@@ -488,36 +488,6 @@ async fn a_node_with_a_full_disk_stops_in_the_last_step() {
     assert_eq!(ended.expect("the installation must end at shutdown"), ResyncResult::Stopped);
 }
 
-// Goal: a resync recovers if the replica's old log creates more chunks than the store can track.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_the_store_refuses_takes_another_pass() {
-    let (mut source, mut receiver) = (Node::new(1), Node::new(2));
-    let volume = source.create_volume();
-    source.write(volume, 0..40, 0);
-    let (address, _stop) = source.serve().await;
-    let offer = source.offer(1, address).await;
-    let (driver, _) = receiver.driver(0);
-    let (chunks, upto) = (vec![(volume, nbd_model::ChunkIndex(0))], offer.snapshot.index);
-    driver.execute(&offer, ResyncStep::Refetch { chunks, upto }, false).await.unwrap();
-    let huge = 17 << 30;
-    let created = receiver.apply(&encode_create_volume("huge", huge, "").unwrap());
-    let [Outcome::VolumeCreated(own)] = &created[..] else { panic!("{created:?}") };
-    let owner = Owner { node: 1, incarnation: 1 };
-    receiver.apply(&encode_open_session(SESSION, Epoch::FIRST, own.id, owner));
-    for (seq, offset) in (1..).zip((0..huge).step_by(1 << 30)) {
-        let zeroes = encode_write_zeroes(SESSION, Epoch::FIRST, seq, own.id, offset, 1 << 30, true);
-        assert_eq!(receiver.apply(&zeroes), [Outcome::Done]);
-    }
-    receiver.checkpoints.attempt().await;
-    let snapshot = source.reader.stored().snapshot().unwrap();
-    let hard_state = HardState { term: TERM, vote: 0, commit: snapshot.applied };
-    assert_eq!(driver.install(InstallPlan { snapshot, hard_state }).await, ResyncResult::Refused);
-    assert!(!receiver.failure.is_set(), "the node must not fail");
-    resync(&driver, offer).await;
-    assert!(receiver.content(volume) == source.content(volume));
-    assert_eq!(receiver.reader.volumes(), source.reader.volumes());
-}
-
 /// Encodes a volume with the largest possible record.
 fn largest_volume(n: u64) -> Bytes {
     let label = |at: usize| (format!("{at:0>63}"), "v".repeat(255));
@@ -701,4 +671,43 @@ async fn jobs_fail_after_the_checkpoint_thread_exits() {
     assert!(node.checkpointing.take().unwrap().join().await);
     let refused = checkpoints.write_chunks(SHARD, LogIndex::ZERO.into(), Vec::new()).await;
     assert!(matches!(refused, Err(crate::disk::checkpoint_thread::JobError::Stopped)));
+}
+
+mod long {
+    use super::*;
+
+    // Goal: a resync recovers if the replica's old log creates more chunks than the store can
+    // track.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_snapshot_that_the_store_refuses_takes_another_pass() {
+        let (mut source, mut receiver) = (Node::new(1), Node::new(2));
+        let volume = source.create_volume();
+        source.write(volume, 0..40, 0);
+        let (address, _stop) = source.serve().await;
+        let offer = source.offer(1, address).await;
+        let (driver, _) = receiver.driver(0);
+        let (chunks, upto) = (vec![(volume, nbd_model::ChunkIndex(0))], offer.snapshot.index);
+        driver.execute(&offer, ResyncStep::Refetch { chunks, upto }, false).await.unwrap();
+        let huge = 17 << 30;
+        let created = receiver.apply(&encode_create_volume("huge", huge, "").unwrap());
+        let [Outcome::VolumeCreated(own)] = &created[..] else { panic!("{created:?}") };
+        let owner = Owner { node: 1, incarnation: 1 };
+        receiver.apply(&encode_open_session(SESSION, Epoch::FIRST, own.id, owner));
+        for (seq, offset) in (1..).zip((0..huge).step_by(1 << 30)) {
+            let zeroes =
+                encode_write_zeroes(SESSION, Epoch::FIRST, seq, own.id, offset, 1 << 30, true);
+            assert_eq!(receiver.apply(&zeroes), [Outcome::Done]);
+        }
+        receiver.checkpoints.attempt().await;
+        let snapshot = source.reader.stored().snapshot().unwrap();
+        let hard_state = HardState { term: TERM, vote: 0, commit: snapshot.applied };
+        assert_eq!(
+            driver.install(InstallPlan { snapshot, hard_state }).await,
+            ResyncResult::Refused
+        );
+        assert!(!receiver.failure.is_set(), "the node must not fail");
+        resync(&driver, offer).await;
+        assert!(receiver.content(volume) == source.content(volume));
+        assert_eq!(receiver.reader.volumes(), source.reader.volumes());
+    }
 }

@@ -365,23 +365,6 @@ async fn assert_unwritten(leader: &Leader) {
     assert!(leader.read(0, 4096).await == [0; 4096], "a stale write took effect");
 }
 
-// Bug: the leader kept such writes for 60 s, but their client repeats them elsewhere after 30 s.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiting_writes_of_a_dead_machine_are_dropped() {
-    let leader = Leader::start().await;
-    let mut relay = RawRelay::open(&leader, 1).await;
-    let held = leader.hold_budget();
-    let write = encode_write(SessionId(77), Epoch(1), 1, leader.volume, 0, &[1; 4096]);
-    relay.send(&relay.frame_of(write)).await;
-    assert_eq!(relay.next().await, FromLeader::Alive);
-    relay.cut_off();
-    let ended = tokio::time::timeout(Duration::from_secs(30), detached(&leader)).await;
-    ended.expect("the relay ends before the client repeats its write");
-    drop(held);
-    assert_unwritten(&leader).await;
-    leader.stop().await;
-}
-
 // Method: with one thread, the leader runs only after both the write and the close have arrived.
 #[tokio::test]
 async fn unread_writes_of_an_abandoned_relay_are_dropped() {
@@ -392,40 +375,6 @@ async fn unread_writes_of_an_abandoned_relay_are_dropped() {
     drop(relay);
     tokio::time::timeout(DEADLINE, detached(&leader)).await.unwrap();
     assert_unwritten(&leader).await;
-    leader.stop().await;
-}
-
-// Bug: a frozen or partitioned front end held the memory of its large reads for a minute, which
-// blocked all other reads.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn frozen_callers_are_disconnected_when_others_need_memory() {
-    let leader = Leader::start().await;
-    // Each frozen relay holds 2 MiB, so leave only as much as they will take.
-    let mut held = leader.hold_read_budget();
-    held.truncate(held.len() - 8);
-    let mut frozen = Vec::new();
-    for session in 0..4 {
-        let mut relay = RawRelay::attach(&leader, 100 + session, 1).await;
-        for id in 0..64 {
-            relay.send_read(id, 0, 1 << 20).await;
-        }
-        frozen.push(relay);
-    }
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    let mut quick = RawRelay::open(&leader, 1).await;
-    // A write does not wait for the memory of reads.
-    let began = std::time::Instant::now();
-    let bytes = pattern(1, 1 << 20);
-    let write = encode_write(SessionId(77), Epoch(1), 1, leader.volume, 0, &bytes);
-    let frame = quick.frame_of(write);
-    quick.send(&frame).await;
-    assert_eq!(quick.answer().await, FromLeader::Applied { seq: 1, result: Ok(()) });
-    assert!(began.elapsed() < SLOW_CLIENT_TIMEOUT, "{:?}", began.elapsed());
-    // A read waits until the frozen relays are closed.
-    quick.send_read(1, 0, 1 << 20).await;
-    assert_eq!(quick.read_answer(bytes.len()).await, bytes);
-    assert!(began.elapsed() < SLOW_CLIENT_TIMEOUT * 4, "{:?}", began.elapsed());
-    drop((frozen, quick, held));
     leader.stop().await;
 }
 
@@ -510,4 +459,60 @@ async fn the_leader_counts_the_io_of_a_session() {
     }
     drop(follower);
     leader.stop().await;
+}
+
+mod long {
+    use super::*;
+
+    // Bug: the leader kept such writes for 60 s, but their client repeats them elsewhere after 30
+    // s.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn waiting_writes_of_a_dead_machine_are_dropped() {
+        let leader = Leader::start().await;
+        let mut relay = RawRelay::open(&leader, 1).await;
+        let held = leader.hold_budget();
+        let write = encode_write(SessionId(77), Epoch(1), 1, leader.volume, 0, &[1; 4096]);
+        relay.send(&relay.frame_of(write)).await;
+        assert_eq!(relay.next().await, FromLeader::Alive);
+        relay.cut_off();
+        let ended = tokio::time::timeout(Duration::from_secs(30), detached(&leader)).await;
+        ended.expect("the relay ends before the client repeats its write");
+        drop(held);
+        assert_unwritten(&leader).await;
+        leader.stop().await;
+    }
+
+    // Bug: a frozen or partitioned front end held the memory of its large reads for a minute, which
+    // blocked all other reads.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn frozen_callers_are_disconnected_when_others_need_memory() {
+        let leader = Leader::start().await;
+        // Each frozen relay holds 2 MiB, so leave only as much as they will take.
+        let mut held = leader.hold_read_budget();
+        held.truncate(held.len() - 8);
+        let mut frozen = Vec::new();
+        for session in 0..4 {
+            let mut relay = RawRelay::attach(&leader, 100 + session, 1).await;
+            for id in 0..64 {
+                relay.send_read(id, 0, 1 << 20).await;
+            }
+            frozen.push(relay);
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let mut quick = RawRelay::open(&leader, 1).await;
+        // A write does not wait for the memory of reads.
+        let began = std::time::Instant::now();
+        let bytes = pattern(1, 1 << 20);
+        let write = encode_write(SessionId(77), Epoch(1), 1, leader.volume, 0, &bytes);
+        let frame = quick.frame_of(write);
+        quick.send(&frame).await;
+        assert_eq!(quick.answer().await, FromLeader::Applied { seq: 1, result: Ok(()) });
+        assert!(began.elapsed() < SLOW_CLIENT_TIMEOUT, "{:?}", began.elapsed());
+        // A read waits until the frozen relays are closed.
+        quick.send_read(1, 0, 1 << 20).await;
+        assert_eq!(quick.read_answer(bytes.len()).await, bytes);
+        assert!(began.elapsed() < SLOW_CLIENT_TIMEOUT * 4, "{:?}", began.elapsed());
+        drop((frozen, quick, held));
+        leader.stop().await;
+    }
 }

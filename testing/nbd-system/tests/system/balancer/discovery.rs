@@ -20,51 +20,6 @@ fn assert_in_time(took: Duration, before: &Route, next: &Route) {
     assert!(took < FAILOVER_MAX * terms, "{took:?} in which {terms} terms passed");
 }
 
-#[test]
-fn the_route_follows_leaders_that_are_killed_and_come_back() {
-    let mut cluster = cluster();
-    let balancer = Balancer::of(&toml(&cluster));
-    let mut term = 0;
-    for _ in 0..3 {
-        balancer.wait_streams(3);
-        let leader = cluster.wait_leader();
-        let route = balancer.wait_leader(cluster.at(leader));
-        assert!(route.term.0 > term, "{route:?}");
-        term = route.term.0;
-        let (host, port) = cluster.at(leader).grpc_address();
-        assert_eq!(route.leader.as_ref().unwrap().grpc, format!("{host}:{port}"));
-
-        let killed = Instant::now();
-        cluster.at_mut(leader).kill_9();
-        let next = balancer.wait_route("to another", |route| {
-            let lost = cluster.at(leader).name();
-            route.leader.as_ref().is_some_and(|leader| leader.node.as_str() != lost)
-        });
-        assert_in_time(killed.elapsed(), &route, &next);
-        cluster.at_mut(leader).start();
-        cluster.wait_until_serving();
-    }
-    balancer.stop();
-}
-
-#[test]
-fn the_route_leaves_a_frozen_leader_after_the_election() {
-    let mut cluster = cluster();
-    let balancer = Balancer::of(&toml(&cluster));
-    let leader = cluster.wait_leader();
-    let before = balancer.wait_leader(cluster.at(leader));
-    balancer.wait_streams(3);
-    cluster.at_mut(leader).pause();
-    let paused = Instant::now();
-    let next = balancer.wait_route("to another", |route| {
-        let lost = cluster.at(leader).name();
-        route.leader.as_ref().is_some_and(|leader| leader.node.as_str() != lost)
-    });
-    assert_in_time(paused.elapsed(), &before, &next);
-    cluster.at_mut(leader).resume();
-    balancer.wait_streams(3);
-}
-
 // Goal: the configured addresses are needed only for bootstrapping.
 // Method: configure one correct address, then kill that node. The load balancer must track the
 // leader through the discovered nodes, and reconnect to the node when it returns.
@@ -123,4 +78,53 @@ fn shards_on_the_same_nodes_are_tracked_independently() {
         cluster.wait_until_serving();
     }
     balancer.stop();
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn the_route_follows_leaders_that_are_killed_and_come_back() {
+        let mut cluster = cluster();
+        let balancer = Balancer::of(&toml(&cluster));
+        let mut term = 0;
+        for _ in 0..3 {
+            balancer.wait_streams(3);
+            let leader = cluster.wait_leader();
+            let route = balancer.wait_leader(cluster.at(leader));
+            assert!(route.term.0 > term, "{route:?}");
+            term = route.term.0;
+            let (host, port) = cluster.at(leader).grpc_address();
+            assert_eq!(route.leader.as_ref().unwrap().grpc, format!("{host}:{port}"));
+
+            let killed = Instant::now();
+            cluster.at_mut(leader).kill_9();
+            let next = balancer.wait_route("to another", |route| {
+                let lost = cluster.at(leader).name();
+                route.leader.as_ref().is_some_and(|leader| leader.node.as_str() != lost)
+            });
+            assert_in_time(killed.elapsed(), &route, &next);
+            cluster.at_mut(leader).start();
+            cluster.wait_until_serving();
+        }
+        balancer.stop();
+    }
+
+    #[test]
+    fn the_route_leaves_a_frozen_leader_after_the_election() {
+        let mut cluster = cluster();
+        let balancer = Balancer::of(&toml(&cluster));
+        let leader = cluster.wait_leader();
+        let before = balancer.wait_leader(cluster.at(leader));
+        balancer.wait_streams(3);
+        cluster.at_mut(leader).pause();
+        let paused = Instant::now();
+        let next = balancer.wait_route("to another", |route| {
+            let lost = cluster.at(leader).name();
+            route.leader.as_ref().is_some_and(|leader| leader.node.as_str() != lost)
+        });
+        assert_in_time(paused.elapsed(), &before, &next);
+        cluster.at_mut(leader).resume();
+        balancer.wait_streams(3);
+    }
 }

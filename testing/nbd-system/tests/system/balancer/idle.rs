@@ -90,40 +90,44 @@ impl Drop for ClientNetwork {
     }
 }
 
-// Goal: a dead client host is detected within a minute, with or without in-flight requests. An idle
-// client stays connected for longer.
-// Method: drop the packets to two clients in a separate network namespace.
-#[test]
-fn clients_on_a_dead_host_are_dropped_and_idle_clients_are_kept() {
-    require_tools!["ip"];
-    let Some(network) = ClientNetwork::create() else {
-        return tools::skip(file!(), "needs the right to make network namespaces");
-    };
-    let cluster = cluster();
-    let endpoint = Endpoint::on("0.0.0.0");
-    let _balancer = endpoint.start(&cluster, &[]);
-    let mut idle = endpoint.connect("idle");
-    let port = endpoint.nbd;
-    let [mut gone, mut busy] = network.run_inside(|server| {
-        ["gone", "busy"].map(|export| NbdClient::connect((server, port), export).unwrap())
-    });
-    for client in [&mut idle, &mut gone, &mut busy] {
-        client.write(0, &[1; 4096]).unwrap();
+mod long {
+    use super::*;
+
+    // Goal: a dead client host is detected within a minute, with or without in-flight requests. An
+    // idle client stays connected for longer. Method: drop the packets to two clients in a separate
+    // network namespace.
+    #[test]
+    fn clients_on_a_dead_host_are_dropped_and_idle_clients_are_kept() {
+        require_tools!["ip"];
+        let Some(network) = ClientNetwork::create() else {
+            return tools::skip(file!(), "needs the right to make network namespaces");
+        };
+        let cluster = cluster();
+        let endpoint = Endpoint::on("0.0.0.0");
+        let _balancer = endpoint.start(&cluster, &[]);
+        let mut idle = endpoint.connect("idle");
+        let port = endpoint.nbd;
+        let [mut gone, mut busy] = network.run_inside(|server| {
+            ["gone", "busy"].map(|export| NbdClient::connect((server, port), export).unwrap())
+        });
+        for client in [&mut idle, &mut gone, &mut busy] {
+            client.write(0, &[1; 4096]).unwrap();
+        }
+        let clients = || endpoint.metric("nbd_connections");
+        assert_eq!(clients(), Some(3.0));
+        network.drop_packets();
+        let lost = Instant::now();
+        // This request arrives, but its reply is lost.
+        busy.send(&Request::Read { offset: 0, len: 4096, dont_fragment: false }, &[]).unwrap();
+        thread::sleep(Duration::from_secs(15).saturating_sub(lost.elapsed()));
+        assert_eq!(clients(), Some(3.0), "dropped too early, after {:?}", lost.elapsed());
+        wait_until("both to be gone", || {
+            let (clients, after) = (clients(), lost.elapsed());
+            assert!(after < DEAD_AFTER + MARGIN, "{clients:?} after {after:?}");
+            clients == Some(1.0)
+        });
+        thread::sleep((DEAD_AFTER + MARGIN).saturating_sub(lost.elapsed()));
+        assert_eq!(clients(), Some(1.0));
+        assert_eq!(idle.read(0, 4096).unwrap(), [1; 4096]);
     }
-    let clients = || endpoint.metric("nbd_connections");
-    assert_eq!(clients(), Some(3.0));
-    network.drop_packets();
-    let lost = Instant::now();
-    // This request arrives, but its reply is lost.
-    busy.send(&Request::Read { offset: 0, len: 4096, dont_fragment: false }, &[]).unwrap();
-    thread::sleep(Duration::from_secs(15).saturating_sub(lost.elapsed()));
-    assert_eq!(clients(), Some(3.0), "dropped too early, after {:?}", lost.elapsed());
-    wait_until("both to be gone", || {
-        let (clients, after) = (clients(), lost.elapsed());
-        assert!(after < DEAD_AFTER + MARGIN, "{clients:?} after {after:?}");
-        clients == Some(1.0)
-    });
-    thread::sleep((DEAD_AFTER + MARGIN).saturating_sub(lost.elapsed()));
-    assert_eq!(clients(), Some(1.0));
-    assert_eq!(idle.read(0, 4096).unwrap(), [1; 4096]);
 }

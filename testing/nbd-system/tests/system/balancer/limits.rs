@@ -48,47 +48,51 @@ fn a_client_that_does_not_finish_its_handshake_is_closed_in_time() {
     assert!(lasted >= HANDSHAKE_DEADLINE && lasted < 2 * HANDSHAKE_DEADLINE, "{lasted:?}");
 }
 
-// Goal: in-flight requests stay within the memory budget, and small requests are still served.
-// Method: request 1 GiB in maximum-size reads and never read the replies.
-#[test]
-fn large_requests_stay_within_the_budget_and_do_not_block_small_ones() {
-    const BUDGET: u64 = 64 << 20;
-    const LARGE: u64 = 32 << 20;
-    let cluster = cluster();
-    let endpoint = Endpoint::new();
-    let balancer = endpoint.start(&cluster, &["--request-bytes-max=64MiB"]);
-    let mut small = endpoint.connect("small");
-    small.write(0, &[5; 4096]).unwrap();
-    let before = rss_peak_bytes(balancer.pid());
-    let mut greedy: Vec<_> = (0..8)
-        .map(|_| {
-            // Simple replies cannot encode holes, so zeroes take memory too.
-            let options = ConnectOptions {
-                export: "large".to_owned(),
-                replies: ReplyStyle::Simple,
-                goal: ClientGoal::ExportName,
-                allocation_context: false,
-                ..ConnectOptions::default()
-            };
-            NbdClient::connect_with(endpoint.target().address(), &options).unwrap()
-        })
-        .collect();
-    for client in &mut greedy {
-        for _ in 0..4 {
-            let read = Command::Read { offset: 0, len: LARGE, dont_fragment: false };
-            client.send(&read, &[]).unwrap();
+mod timed {
+    use super::*;
+
+    // Goal: in-flight requests stay within the memory budget, and small requests are still served.
+    // Method: request 1 GiB in maximum-size reads and never read the replies.
+    #[test]
+    fn large_requests_stay_within_the_budget_and_do_not_block_small_ones() {
+        const BUDGET: u64 = 64 << 20;
+        const LARGE: u64 = 32 << 20;
+        let cluster = cluster();
+        let endpoint = Endpoint::new();
+        let balancer = endpoint.start(&cluster, &["--request-bytes-max=64MiB"]);
+        let mut small = endpoint.connect("small");
+        small.write(0, &[5; 4096]).unwrap();
+        let before = rss_peak_bytes(balancer.pid());
+        let mut greedy: Vec<_> = (0..8)
+            .map(|_| {
+                // Simple replies cannot encode holes, so zeroes take memory too.
+                let options = ConnectOptions {
+                    export: "large".to_owned(),
+                    replies: ReplyStyle::Simple,
+                    goal: ClientGoal::ExportName,
+                    allocation_context: false,
+                    ..ConnectOptions::default()
+                };
+                NbdClient::connect_with(endpoint.target().address(), &options).unwrap()
+            })
+            .collect();
+        for client in &mut greedy {
+            for _ in 0..4 {
+                let read = Command::Read { offset: 0, len: LARGE, dont_fragment: false };
+                client.send(&read, &[]).unwrap();
+            }
         }
+        let started = Instant::now();
+        let mut slowest = Duration::ZERO;
+        while started.elapsed() < Duration::from_secs(8) {
+            let sent_at = Instant::now();
+            assert_eq!(small.read(0, 4096).unwrap(), [5; 4096]);
+            slowest = slowest.max(sent_at.elapsed());
+        }
+        assert!(slowest < Duration::from_secs(2), "{slowest:?}");
+        let grown = rss_peak_bytes(balancer.pid()) - before;
+        // The budget does not count pieces that are in transit from the leader.
+        assert!(grown < BUDGET + LARGE, "{} MiB", grown >> 20);
+        assert!(grown > LARGE / 2, "{} MiB: the large reads did not start", grown >> 20);
     }
-    let started = Instant::now();
-    let mut slowest = Duration::ZERO;
-    while started.elapsed() < Duration::from_secs(8) {
-        let sent_at = Instant::now();
-        assert_eq!(small.read(0, 4096).unwrap(), [5; 4096]);
-        slowest = slowest.max(sent_at.elapsed());
-    }
-    assert!(slowest < Duration::from_secs(2), "{slowest:?}");
-    let grown = rss_peak_bytes(balancer.pid()) - before;
-    // The budget does not count pieces that are in transit from the leader.
-    assert!(grown < BUDGET + LARGE, "{} MiB", grown >> 20);
-    assert!(grown > LARGE / 2, "{} MiB: the large reads did not start", grown >> 20);
 }

@@ -62,34 +62,6 @@ fn connect(balancer: &Balancer, export: &str) -> NbdClient {
 }
 
 #[test]
-fn a_client_outlives_every_replica() {
-    let mut cluster = cluster();
-    let before = term(&cluster);
-    let balancer = Balancer::of(&toml(&cluster));
-    let load = load(&balancer);
-    load.expect_answers(50);
-    for _ in 0..3 {
-        let leader = cluster.wait_leader();
-        cluster.at_mut(leader).kill_9();
-        load.expect_answers(100);
-        cluster.at_mut(leader).start();
-        cluster.wait_until_serving();
-    }
-    // Then freeze one leader with its connections open, and stop another gracefully.
-    let leader = cluster.wait_leader();
-    cluster.at_mut(leader).pause();
-    load.expect_answers(100);
-    cluster.at_mut(leader).resume();
-    cluster.wait_until_serving();
-    let leader = cluster.wait_leader();
-    cluster.at_mut(leader).terminate();
-    load.expect_answers(100);
-    cluster.at_mut(leader).start();
-    assert_unharmed(&finish(load, &mut cluster, &balancer), 5, term(&cluster) - before);
-    balancer.stop();
-}
-
-#[test]
 fn a_client_waits_while_there_is_no_majority() {
     let mut cluster = cluster();
     let balancer = Balancer::of(&toml(&cluster));
@@ -109,27 +81,6 @@ fn a_client_waits_while_there_is_no_majority() {
     cluster.at_mut(one).start();
     let mut client = writer.join().unwrap();
     assert_eq!(client.read(0, 4096).unwrap(), [2; 4096]);
-}
-
-// Goal: when a shard is down, only its own exports are missing from the list.
-#[test]
-fn the_exports_of_shards_that_answer_are_listed() {
-    let mut cluster = start(Cluster::builder().shards(&[&["a"], &["b"]]));
-    let balancer = Balancer::of(&toml(&cluster));
-    let names: Vec<String> = (0..8).map(|n| format!("volume-{n}")).collect();
-    names.iter().for_each(|name| drop(connect(&balancer, name)));
-    let listed = || list_exports(balancer.target().address()).unwrap();
-    assert_eq!(listed(), names);
-    cluster.at_mut(1).kill_9();
-    let started = Instant::now();
-    let (rest, refusal) = list_known_exports(balancer.target().address()).unwrap();
-    assert!(started.elapsed() < Duration::from_secs(8));
-    let refusal = refusal.expect("an incomplete list must end with an error").to_string();
-    assert!(refusal.contains("exports of a shard are missing"), "{refusal}");
-    assert!(!rest.is_empty() && rest.len() < names.len(), "{rest:?}");
-    assert!(rest.iter().all(|name| names.contains(name)));
-    // The listed exports are still usable.
-    connect(&balancer, &rest[0]).write(0, &[1; 512]).unwrap();
 }
 
 #[test]
@@ -205,4 +156,57 @@ fn a_client_that_leaves_while_its_leader_is_frozen_is_cleaned_up() {
     cluster.at_mut(leader).resume();
     cluster.wait_until_serving();
     balancer.stop();
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn a_client_outlives_every_replica() {
+        let mut cluster = cluster();
+        let before = term(&cluster);
+        let balancer = Balancer::of(&toml(&cluster));
+        let load = load(&balancer);
+        load.expect_answers(50);
+        for _ in 0..3 {
+            let leader = cluster.wait_leader();
+            cluster.at_mut(leader).kill_9();
+            load.expect_answers(100);
+            cluster.at_mut(leader).start();
+            cluster.wait_until_serving();
+        }
+        // Then freeze one leader with its connections open, and stop another gracefully.
+        let leader = cluster.wait_leader();
+        cluster.at_mut(leader).pause();
+        load.expect_answers(100);
+        cluster.at_mut(leader).resume();
+        cluster.wait_until_serving();
+        let leader = cluster.wait_leader();
+        cluster.at_mut(leader).terminate();
+        load.expect_answers(100);
+        cluster.at_mut(leader).start();
+        assert_unharmed(&finish(load, &mut cluster, &balancer), 5, term(&cluster) - before);
+        balancer.stop();
+    }
+
+    // Goal: when a shard is down, only its own exports are missing from the list.
+    #[test]
+    fn the_exports_of_shards_that_answer_are_listed() {
+        let mut cluster = start(Cluster::builder().shards(&[&["a"], &["b"]]));
+        let balancer = Balancer::of(&toml(&cluster));
+        let names: Vec<String> = (0..8).map(|n| format!("volume-{n}")).collect();
+        names.iter().for_each(|name| drop(connect(&balancer, name)));
+        let listed = || list_exports(balancer.target().address()).unwrap();
+        assert_eq!(listed(), names);
+        cluster.at_mut(1).kill_9();
+        let started = Instant::now();
+        let (rest, refusal) = list_known_exports(balancer.target().address()).unwrap();
+        assert!(started.elapsed() < Duration::from_secs(8));
+        let refusal = refusal.expect("an incomplete list must end with an error").to_string();
+        assert!(refusal.contains("exports of a shard are missing"), "{refusal}");
+        assert!(!rest.is_empty() && rest.len() < names.len(), "{rest:?}");
+        assert!(rest.iter().all(|name| names.contains(name)));
+        // The listed exports are still usable.
+        connect(&balancer, &rest[0]).write(0, &[1; 512]).unwrap();
+    }
 }

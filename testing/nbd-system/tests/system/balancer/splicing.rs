@@ -144,33 +144,6 @@ fn listing_and_refusing_exports_work_in_splice_mode() {
     assert!(matches!(error, ClientError::Refused { .. }), "{error}");
 }
 
-// Goal: a client is disconnected promptly when its replica dies, and finds its data after
-// reconnecting.
-#[test]
-fn a_lost_replica_is_a_lost_connection() {
-    let mut cluster = cluster();
-    let balancer = Balancer::with(&toml(&cluster), SPLICE);
-    for _ in 0..2 {
-        let leader = cluster.wait_leader();
-        balancer.wait_leader(cluster.at(leader));
-        let (mut busy, mut idle) = (balancer.connect("v"), balancer.connect("v"));
-        busy.write(0, &[7; 4096]).unwrap();
-        assert_eq!(backend_node(&balancer), cluster.at(leader).name());
-        cluster.at_mut(leader).kill_9();
-        let killed = Instant::now();
-        busy.read(0, 4096).unwrap_err();
-        let ended = read_some(idle.stream(), &mut [0; 16]);
-        assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
-        assert!(killed.elapsed() < NOTICE_MAX, "{:?}", killed.elapsed());
-        let mut again = balancer.connect("v");
-        assert_eq!(again.read(0, 4096).unwrap(), [7; 4096]);
-        drop((busy, idle, again));
-        cluster.at_mut(leader).start();
-        cluster.wait_until_serving();
-        wait_until("all to be gone", || balancer.get("/sessions").json()["total"] == 0);
-    }
-}
-
 // Goal: a client stays at its replica after a leader change, and the replica relays its requests.
 // Method: freeze the client's replica until another replica leads.
 #[test]
@@ -217,27 +190,6 @@ fn a_replica_is_reached_at_its_announced_address() {
     let (host, port) = cluster.at(cluster.wait_leader()).nbd_address();
     assert_eq!(session["backend"]["address"], format!("{host}:{port}"));
     assert_eq!((&session["mode"], session["session"].is_null()), (&"splice".into(), true));
-}
-
-#[test]
-fn stopping_answers_in_flight_requests() {
-    let cluster = cluster();
-    let balancer = Balancer::with(&toml(&cluster), SPLICE);
-    let mut client = balancer.connect("v");
-    let idle = balancer.connect("v");
-    for index in 0..16 {
-        client.send(&Request::Write { offset: index << 12, len: 4096 }, &[5; 4096]).unwrap();
-    }
-    // After the first reply, all requests have reached the replica.
-    client.receive().unwrap().1.unwrap();
-    let started = Instant::now();
-    balancer.stop();
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
-    for _ in 1..16 {
-        client.receive().unwrap().1.unwrap();
-    }
-    assert!(matches!(client.receive(), Err(ClientError::Closed)));
-    drop(idle);
 }
 
 /// All clients concurrently read their own regions, and first write them if `write` is set.
@@ -291,4 +243,56 @@ fn two_hundred_clients_leak_no_descriptors() {
         assert!(after <= before + PIPE_DESCRIPTORS_MAX + 8, "{before}, then {after}");
     }
     assert!(balancer.terminate().success());
+}
+
+mod timed {
+    use super::*;
+
+    // Goal: a client is disconnected promptly when its replica dies, and finds its data after
+    // reconnecting.
+    #[test]
+    fn a_lost_replica_is_a_lost_connection() {
+        let mut cluster = cluster();
+        let balancer = Balancer::with(&toml(&cluster), SPLICE);
+        for _ in 0..2 {
+            let leader = cluster.wait_leader();
+            balancer.wait_leader(cluster.at(leader));
+            let (mut busy, mut idle) = (balancer.connect("v"), balancer.connect("v"));
+            busy.write(0, &[7; 4096]).unwrap();
+            assert_eq!(backend_node(&balancer), cluster.at(leader).name());
+            cluster.at_mut(leader).kill_9();
+            let killed = Instant::now();
+            busy.read(0, 4096).unwrap_err();
+            let ended = read_some(idle.stream(), &mut [0; 16]);
+            assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
+            assert!(killed.elapsed() < NOTICE_MAX, "{:?}", killed.elapsed());
+            let mut again = balancer.connect("v");
+            assert_eq!(again.read(0, 4096).unwrap(), [7; 4096]);
+            drop((busy, idle, again));
+            cluster.at_mut(leader).start();
+            cluster.wait_until_serving();
+            wait_until("all to be gone", || balancer.get("/sessions").json()["total"] == 0);
+        }
+    }
+
+    #[test]
+    fn stopping_answers_in_flight_requests() {
+        let cluster = cluster();
+        let balancer = Balancer::with(&toml(&cluster), SPLICE);
+        let mut client = balancer.connect("v");
+        let idle = balancer.connect("v");
+        for index in 0..16 {
+            client.send(&Request::Write { offset: index << 12, len: 4096 }, &[5; 4096]).unwrap();
+        }
+        // After the first reply, all requests have reached the replica.
+        client.receive().unwrap().1.unwrap();
+        let started = Instant::now();
+        balancer.stop();
+        assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+        for _ in 1..16 {
+            client.receive().unwrap().1.unwrap();
+        }
+        assert!(matches!(client.receive(), Err(ClientError::Closed)));
+        drop(idle);
+    }
 }

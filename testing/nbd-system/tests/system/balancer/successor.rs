@@ -99,53 +99,6 @@ fn an_offered_session_continues_if_the_successor_dies() {
     write_and_read(&mut new_client, 5);
 }
 
-// Goal: clients survive a successor that dies right after taking over. In both modes, the next
-// successor receives them all.
-// Method: start the next successor after the drain deadline, which must not apply meanwhile.
-#[test]
-fn clients_of_a_successor_that_died_go_to_the_next() {
-    let cluster = cluster();
-    for mode in ["--mode=replay", "--mode=splice"] {
-        let flags = ["--drain-deadline=5s", mode];
-        let endpoint = Endpoint::new();
-        let mut balancer = endpoint.start(&cluster, &flags);
-        let mut clients = [endpoint.connect("v"), endpoint.connect("w")];
-        for round in 1..=2 {
-            drop(FakeSuccessor::take(&endpoint));
-            balancer.wait_log("successor lost");
-            wait_until("the first to serve again", || {
-                balancer.log().matches("no successor found: serving again").count() == round
-            });
-        }
-        thread::sleep(Duration::from_secs(6));
-        clients.iter_mut().for_each(|client| write_and_read(client, 1));
-        let _after = endpoint.spawn(&cluster, &flags);
-        balancer.wait_success();
-        clients.iter_mut().for_each(|client| write_and_read(client, 2));
-    }
-}
-
-// Goal: remaining clients move to the serving process, even if it started without a takeover.
-// Method: the successor closes the sockets that it received, so the next process starts fresh. Then
-// the successor dies.
-#[test]
-fn remaining_clients_move_to_a_freshly_started_process() {
-    let cluster = cluster();
-    for mode in ["--mode=replay", "--mode=splice"] {
-        let endpoint = Endpoint::new();
-        let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN, mode]);
-        let mut client = endpoint.connect("v");
-        let mut successor = FakeSuccessor::take(&endpoint);
-        successor._sockets.clear();
-        let mut after = endpoint.start(&cluster, &[LONG_DRAIN, mode]);
-        write_and_read(&mut client, 1);
-        drop(successor);
-        balancer.wait_success();
-        after.wait_log("adopting remaining clients");
-        write_and_read(&mut client, 2);
-    }
-}
-
 // Goal: a process that is draining after SIGTERM can still hand off its clients.
 #[test]
 fn a_draining_process_hands_off_its_clients() {
@@ -424,4 +377,55 @@ fn a_successor_of_a_cluster_with_another_id_takes_no_client() {
     assert!(other.log().contains("load balancer serves the cluster ID"), "{}", other.log());
     write_and_read(&mut client, 1);
     assert_eq!(endpoint.get("/readyz").unwrap().status, 200);
+}
+
+mod long {
+    use super::*;
+
+    // Goal: clients survive a successor that dies right after taking over. In both modes, the next
+    // successor receives them all.
+    // Method: start the next successor after the drain deadline, which must not apply meanwhile.
+    #[test]
+    fn clients_of_a_successor_that_died_go_to_the_next() {
+        let cluster = cluster();
+        for mode in ["--mode=replay", "--mode=splice"] {
+            let flags = ["--drain-deadline=5s", mode];
+            let endpoint = Endpoint::new();
+            let mut balancer = endpoint.start(&cluster, &flags);
+            let mut clients = [endpoint.connect("v"), endpoint.connect("w")];
+            for round in 1..=2 {
+                drop(FakeSuccessor::take(&endpoint));
+                balancer.wait_log("successor lost");
+                wait_until("the first to serve again", || {
+                    balancer.log().matches("no successor found: serving again").count() == round
+                });
+            }
+            thread::sleep(Duration::from_secs(6));
+            clients.iter_mut().for_each(|client| write_and_read(client, 1));
+            let _after = endpoint.spawn(&cluster, &flags);
+            balancer.wait_success();
+            clients.iter_mut().for_each(|client| write_and_read(client, 2));
+        }
+    }
+
+    // Goal: remaining clients move to the serving process, even if it started without a takeover.
+    // Method: the successor closes the sockets that it received, so the next process starts fresh.
+    // Then the successor dies.
+    #[test]
+    fn remaining_clients_move_to_a_freshly_started_process() {
+        let cluster = cluster();
+        for mode in ["--mode=replay", "--mode=splice"] {
+            let endpoint = Endpoint::new();
+            let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN, mode]);
+            let mut client = endpoint.connect("v");
+            let mut successor = FakeSuccessor::take(&endpoint);
+            successor._sockets.clear();
+            let mut after = endpoint.start(&cluster, &[LONG_DRAIN, mode]);
+            write_and_read(&mut client, 1);
+            drop(successor);
+            balancer.wait_success();
+            after.wait_log("adopting remaining clients");
+            write_and_read(&mut client, 2);
+        }
+    }
 }

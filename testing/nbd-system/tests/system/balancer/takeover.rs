@@ -340,60 +340,6 @@ fn in_flight_requests_are_answered_exactly_once() {
     }
 }
 
-// Goal: a failover during a takeover causes only a pause.
-// Method: lose the leader as the successor starts. Clients can be handed off only after a new
-// leader has answered their requests.
-#[test]
-fn a_takeover_and_a_failover_at_the_same_time() {
-    let mut cluster = cluster();
-    let before = term(&cluster);
-    let endpoint = Endpoint::new();
-    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
-    let options =
-        LoadOptions { threads: 2, region_bytes: 1 << 20, seed: seed(), ..Default::default() };
-    let load = Load::start(&[endpoint.target()], options);
-    load.wait_for_answers(50).unwrap_or_else(|failure| panic!("{failure}"));
-    for round in 0..4 {
-        let leader = cluster.wait_leader();
-        let mut after = endpoint.spawn(&cluster, &[LONG_DRAIN]);
-        if round % 2 == 0 {
-            cluster.at_mut(leader).kill_9();
-        } else {
-            cluster.at_mut(leader).pause();
-        }
-        balancer.wait_success();
-        load.wait_for_answers(100).unwrap_or_else(|failure| panic!("{failure}"));
-        if round % 2 == 0 {
-            cluster.at_mut(leader).start();
-        } else {
-            cluster.at_mut(leader).resume();
-        }
-        cluster.wait_until_serving();
-        assert_eq!(after.ended(), None, "{}", after.log());
-        balancer = after;
-    }
-    let finished = finish_at(load, &mut cluster, &endpoint.target());
-    assert_unharmed(&finished, 4, term(&cluster) - before);
-}
-
-// Goal: many clients are handed off quickly, a few at a time.
-#[test]
-fn hundreds_of_idle_clients_are_handed_off() {
-    const CLIENTS: u32 = 400;
-    let cluster = cluster();
-    let endpoint = Endpoint::new();
-    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
-    let mut clients: Vec<_> = (0..CLIENTS).map(|_| endpoint.connect("v")).collect();
-    let after = replace(&endpoint, &cluster, &mut balancer);
-    assert!(balancer.log().contains(&format!("handed={CLIENTS}")), "{}", balancer.log());
-    assert_eq!(endpoint.metric("nbd_connections"), Some(f64::from(CLIENTS)));
-    for (client, number) in clients.iter_mut().zip(0..) {
-        client.write(number * 512, &[1; 512]).unwrap();
-    }
-    drop(clients);
-    drop(after);
-}
-
 // Goal: the old process completes a handshake that spans the takeover, and then hands off the
 // client.
 #[test]
@@ -419,4 +365,62 @@ fn a_client_is_handed_off_after_finishing_its_handshake() {
     balancer.wait_success();
     client.write_all(&read).unwrap();
     client.read_exact(&mut [0; 16 + 512]).unwrap();
+}
+
+mod long {
+    use super::*;
+
+    // Goal: a failover during a takeover causes only a pause.
+    // Method: lose the leader as the successor starts. Clients can be handed off only after a new
+    // leader has answered their requests.
+    #[test]
+    fn a_takeover_and_a_failover_at_the_same_time() {
+        let mut cluster = cluster();
+        let before = term(&cluster);
+        let endpoint = Endpoint::new();
+        let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
+        let options =
+            LoadOptions { threads: 2, region_bytes: 1 << 20, seed: seed(), ..Default::default() };
+        let load = Load::start(&[endpoint.target()], options);
+        load.wait_for_answers(50).unwrap_or_else(|failure| panic!("{failure}"));
+        for round in 0..4 {
+            let leader = cluster.wait_leader();
+            let mut after = endpoint.spawn(&cluster, &[LONG_DRAIN]);
+            if round % 2 == 0 {
+                cluster.at_mut(leader).kill_9();
+            } else {
+                cluster.at_mut(leader).pause();
+            }
+            balancer.wait_success();
+            load.wait_for_answers(100).unwrap_or_else(|failure| panic!("{failure}"));
+            if round % 2 == 0 {
+                cluster.at_mut(leader).start();
+            } else {
+                cluster.at_mut(leader).resume();
+            }
+            cluster.wait_until_serving();
+            assert_eq!(after.ended(), None, "{}", after.log());
+            balancer = after;
+        }
+        let finished = finish_at(load, &mut cluster, &endpoint.target());
+        assert_unharmed(&finished, 4, term(&cluster) - before);
+    }
+
+    // Goal: many clients are handed off quickly, a few at a time.
+    #[test]
+    fn hundreds_of_idle_clients_are_handed_off() {
+        const CLIENTS: u32 = 400;
+        let cluster = cluster();
+        let endpoint = Endpoint::new();
+        let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
+        let mut clients: Vec<_> = (0..CLIENTS).map(|_| endpoint.connect("v")).collect();
+        let after = replace(&endpoint, &cluster, &mut balancer);
+        assert!(balancer.log().contains(&format!("handed={CLIENTS}")), "{}", balancer.log());
+        assert_eq!(endpoint.metric("nbd_connections"), Some(f64::from(CLIENTS)));
+        for (client, number) in clients.iter_mut().zip(0..) {
+            client.write(number * 512, &[1; 512]).unwrap();
+        }
+        drop(clients);
+        drop(after);
+    }
 }

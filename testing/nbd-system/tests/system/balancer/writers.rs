@@ -222,23 +222,6 @@ fn a_second_machine_replaces_the_writer_of_a_frozen_balancer() {
     assert_forbidden(&endpoint.target(), A_RESUMES, "lost its right");
 }
 
-// Goal: the timeout starts 10 s after the cut, long before the load balancer drops the connection.
-#[test]
-fn a_machine_that_is_cut_off_loses_its_right_behind_a_live_balancer() {
-    let cluster = cluster(1, TIMEOUT);
-    let balancer = cluster.balancer();
-    let mut first = balancer.connect(A).unwrap();
-    first.write(0, &[1; 512]).unwrap();
-    // BPF_RET | BPF_K: keep 0 bytes of each packet.
-    SockRef::from(&*first.stream()).attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
-    wait_admitted(&balancer.target(), B).write(0, &[2; 512]).unwrap();
-    wait_until("the end of the old connection", || {
-        let log = balancer.stderr();
-        assert!(!log.contains("has not answered"), "the connection has ended first: {log}");
-        log.contains("the session was ended in the log")
-    });
-}
-
 #[test]
 fn the_shared_writer_of_a_dead_balancer_yields_after_the_timeout() {
     let cluster = cluster(1, Duration::from_secs(1));
@@ -246,4 +229,26 @@ fn the_shared_writer_of_a_dead_balancer_yields_after_the_timeout() {
     let _lost = balancer.connect("v").unwrap();
     balancer.kill_9();
     wait_admitted(&cluster.at(0).target(), A).write(0, &[1; 512]).unwrap();
+}
+
+mod long {
+    use super::*;
+
+    // Goal: the timeout starts 10 s after the cut, long before the load balancer drops the
+    // connection.
+    #[test]
+    fn a_machine_that_is_cut_off_loses_its_right_behind_a_live_balancer() {
+        let cluster = cluster(1, TIMEOUT);
+        let balancer = cluster.balancer();
+        let mut first = balancer.connect(A).unwrap();
+        first.write(0, &[1; 512]).unwrap();
+        // BPF_RET | BPF_K: keep 0 bytes of each packet.
+        SockRef::from(&*first.stream()).attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
+        wait_admitted(&balancer.target(), B).write(0, &[2; 512]).unwrap();
+        wait_until("the end of the old connection", || {
+            let log = balancer.stderr();
+            assert!(!log.contains("has not answered"), "the connection has ended first: {log}");
+            log.contains("the session was ended in the log")
+        });
+    }
 }

@@ -48,86 +48,6 @@ fn convert(raw: &Path, format: &str, options: &str, to: &Path) -> bool {
 }
 
 #[test]
-fn formats_are_detected_from_the_content() {
-    require_tools!["qemu-img", "qemu-nbd", "nbdcopy"];
-    let fixture = Fixture::managed("8MiB");
-    let raw = fixture.path("raw image");
-    random_file(&raw, 3);
-    let mut expected = fs::read(&raw).unwrap();
-    expected.resize(8 << 20, 0);
-    fs::write(&raw, &expected).unwrap();
-    let volume_holds = |volume: &str| {
-        let found = fixture.read_volume(volume);
-        // Some formats round sizes up.
-        let (image, rest) = found.split_at(expected.len());
-        image == expected && is_zero(rest)
-    };
-    for (number, (format, options)) in FORMATS.into_iter().enumerate() {
-        let image = fixture.path(&format!("Größe {number}.img"));
-        assert!(convert(&raw, format, options, &image), "{format} {options}");
-        let volume = format!("vm{number}");
-        let messages = fixture.runs(&["import", image.to_str().unwrap(), &volume, "--create"]);
-        assert!(messages.contains(&format!("a {format} image")), "{messages}");
-        assert!(volume_holds(&volume), "{format} {options}");
-
-        // A pipe works only for fixed VHD, which is a raw image with a footer.
-        let stream = fs::File::open(&image).unwrap();
-        let volume = format!("stream{number}");
-        let arguments = ["import", "-", &volume, "--create", "--size=8MiB"];
-        let mut command = fixture.nbdctl(&arguments);
-        let output = command.stdin(stream).output().unwrap();
-        let messages = String::from_utf8(output.stderr).unwrap();
-        if options.ends_with("fixed") {
-            assert!(output.status.success() && volume_holds(&volume), "{messages}");
-        } else {
-            assert_eq!(output.status.code(), Some(1), "{format} {options}: {messages}");
-            assert!(messages.contains("nbdctl import image "), "{messages}");
-        }
-    }
-    // `--format=raw` copies the file unchanged.
-    let image = fixture.path("Größe 1.img");
-    fixture.runs(&["import", image.to_str().unwrap(), "as-is", "--create", "--format=raw"]);
-    assert!(fixture.read_volume("as-is").starts_with(b"QFI\xfb"));
-}
-
-#[test]
-fn packed_images_are_refused_with_a_command_that_works() {
-    require_tools!["nbdcopy"];
-    let fixture = Fixture::managed("8MiB");
-    let raw = fixture.path("raw image");
-    random_file(&raw, 2);
-    let expected = fs::read(&raw).unwrap();
-    for (number, packer) in PACKERS.into_iter().enumerate() {
-        let Some(program) = tools::tool(packer[0]) else { continue };
-        let packed: PathBuf = fixture.path(&format!("Bob's disk {number}.packed"));
-        let mut command = Command::new(program);
-        command.args(&packer[1..]).arg(&raw).stdout(fs::File::create(&packed).unwrap());
-        assert!(command.status().unwrap().success(), "{packer:?}");
-        let volume = format!("vm{number}");
-        let arguments = ["import", packed.to_str().unwrap(), &volume, "--create"];
-        let messages = fixture.refuses(&arguments, 1);
-        let hint = messages.lines().find_map(|line| line.strip_prefix("hint: unpack it first: "));
-        let line = hint.unwrap_or_else(|| panic!("{packer:?}: {messages}"));
-        if packer[0] == "zip" && tools::tool("unzip").is_none() {
-            continue;
-        }
-        let nbdctl = fixture.nbdctl(&[]);
-        let settings = nbdctl.get_envs().filter_map(|(name, value)| Some((name, value?)));
-        let output = Command::new("sh").args(["-c", line]).envs(settings).output().unwrap();
-        assert!(output.status.success(), "{line}: {output:?}");
-        assert!(fixture.read_volume(&volume) == expected, "{packer:?}");
-
-        let stream = fs::File::open(&packed).unwrap();
-        let arguments = ["import", "-", "stream", "--create", "--size=8MiB"];
-        let output = fixture.nbdctl(&arguments).stdin(stream).output().unwrap();
-        let messages = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.code() == Some(1) && messages.contains("packed with"), "{messages}");
-    }
-    let listed = fixture.run_api_command(&["volume", "list", "--output=json"]);
-    assert!(!listed.contains("stream"), "nothing was created: {listed}");
-}
-
-#[test]
 fn an_exported_vmdk_refers_to_its_final_name() {
     require_tools!["qemu-img", "qemu-nbd"];
     let fixture = Fixture::new("1MiB", 1);
@@ -188,4 +108,92 @@ fn a_footer_is_found_across_pieces_of_a_stream() {
     let raw = image(MIB - 100, b"none", 512);
     fixture.feeds(&["import", "-", "raw", "--verify"], &raw, 0);
     assert!(fixture.node().connect("raw").unwrap().read(0, raw.len()).unwrap() == raw);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn formats_are_detected_from_the_content() {
+        require_tools!["qemu-img", "qemu-nbd", "nbdcopy"];
+        let fixture = Fixture::managed("8MiB");
+        let raw = fixture.path("raw image");
+        random_file(&raw, 3);
+        let mut expected = fs::read(&raw).unwrap();
+        expected.resize(8 << 20, 0);
+        fs::write(&raw, &expected).unwrap();
+        let volume_holds = |volume: &str| {
+            let found = fixture.read_volume(volume);
+            // Some formats round sizes up.
+            let (image, rest) = found.split_at(expected.len());
+            image == expected && is_zero(rest)
+        };
+        for (number, (format, options)) in FORMATS.into_iter().enumerate() {
+            let image = fixture.path(&format!("Größe {number}.img"));
+            assert!(convert(&raw, format, options, &image), "{format} {options}");
+            let volume = format!("vm{number}");
+            let messages = fixture.runs(&["import", image.to_str().unwrap(), &volume, "--create"]);
+            assert!(messages.contains(&format!("a {format} image")), "{messages}");
+            assert!(volume_holds(&volume), "{format} {options}");
+
+            // A pipe works only for fixed VHD, which is a raw image with a footer.
+            let stream = fs::File::open(&image).unwrap();
+            let volume = format!("stream{number}");
+            let arguments = ["import", "-", &volume, "--create", "--size=8MiB"];
+            let mut command = fixture.nbdctl(&arguments);
+            let output = command.stdin(stream).output().unwrap();
+            let messages = String::from_utf8(output.stderr).unwrap();
+            if options.ends_with("fixed") {
+                assert!(output.status.success() && volume_holds(&volume), "{messages}");
+            } else {
+                assert_eq!(output.status.code(), Some(1), "{format} {options}: {messages}");
+                assert!(messages.contains("nbdctl import image "), "{messages}");
+            }
+        }
+        // `--format=raw` copies the file unchanged.
+        let image = fixture.path("Größe 1.img");
+        fixture.runs(&["import", image.to_str().unwrap(), "as-is", "--create", "--format=raw"]);
+        assert!(fixture.read_volume("as-is").starts_with(b"QFI\xfb"));
+    }
+
+    #[test]
+    fn packed_images_are_refused_with_a_command_that_works() {
+        require_tools!["nbdcopy"];
+        let fixture = Fixture::managed("8MiB");
+        let raw = fixture.path("raw image");
+        random_file(&raw, 2);
+        let expected = fs::read(&raw).unwrap();
+        for (number, packer) in PACKERS.into_iter().enumerate() {
+            let Some(program) = tools::tool(packer[0]) else { continue };
+            let packed: PathBuf = fixture.path(&format!("Bob's disk {number}.packed"));
+            let mut command = Command::new(program);
+            command.args(&packer[1..]).arg(&raw).stdout(fs::File::create(&packed).unwrap());
+            assert!(command.status().unwrap().success(), "{packer:?}");
+            let volume = format!("vm{number}");
+            let arguments = ["import", packed.to_str().unwrap(), &volume, "--create"];
+            let messages = fixture.refuses(&arguments, 1);
+            let hint =
+                messages.lines().find_map(|line| line.strip_prefix("hint: unpack it first: "));
+            let line = hint.unwrap_or_else(|| panic!("{packer:?}: {messages}"));
+            if packer[0] == "zip" && tools::tool("unzip").is_none() {
+                continue;
+            }
+            let nbdctl = fixture.nbdctl(&[]);
+            let settings = nbdctl.get_envs().filter_map(|(name, value)| Some((name, value?)));
+            let output = Command::new("sh").args(["-c", line]).envs(settings).output().unwrap();
+            assert!(output.status.success(), "{line}: {output:?}");
+            assert!(fixture.read_volume(&volume) == expected, "{packer:?}");
+
+            let stream = fs::File::open(&packed).unwrap();
+            let arguments = ["import", "-", "stream", "--create", "--size=8MiB"];
+            let output = fixture.nbdctl(&arguments).stdin(stream).output().unwrap();
+            let messages = String::from_utf8(output.stderr).unwrap();
+            assert!(
+                output.status.code() == Some(1) && messages.contains("packed with"),
+                "{messages}"
+            );
+        }
+        let listed = fixture.run_api_command(&["volume", "list", "--output=json"]);
+        assert!(!listed.contains("stream"), "nothing was created: {listed}");
+    }
 }

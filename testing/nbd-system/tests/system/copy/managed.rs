@@ -106,51 +106,6 @@ fn an_import_without_a_token_creates_no_volume() {
     fixture.runs(&["import", file, "vm1", &server]);
 }
 
-// Goal: a copy whose volume is replaced by an empty one of the same name and size fails.
-#[test]
-fn a_copy_fails_when_its_volume_is_deleted() {
-    let fixture = Fixture::managed("64MiB");
-    fixture.run_api_command(&["volume", "create", "vol1", "--size=64MiB"]);
-    let mut import =
-        fixture.nbdctl(&["import", "-", "vol1"]).stdin(Stdio::piped()).spawn().unwrap();
-    let mut input = import.stdin.take().unwrap();
-    let piece = vec![7; 1 << 20];
-    for _ in 0..32 {
-        input.write_all(&piece).unwrap();
-    }
-    replace(&fixture, "vol1");
-    for _ in 0..32 {
-        // The import may have exited already.
-        let _ = input.write_all(&piece);
-    }
-    drop(input);
-    let messages = fails(import);
-    assert!(messages.contains("was deleted"), "{messages}");
-
-    let file = fixture.path("image");
-    random_file(&file, 64);
-    fixture.runs(&["import", file.to_str().unwrap(), "vol2", "--create"]);
-    for deleted in [false, true] {
-        let mut export = fixture.nbdctl(&["export", "vol2", "-"]).spawn().unwrap();
-        let mut output = export.stdout.take().unwrap();
-        output.read_exact(&mut [0; 4096]).unwrap();
-        if deleted {
-            fixture.run_api_command(&["volume", "rm", "vol2", "--force", "--yes"]);
-        } else {
-            replace(&fixture, "vol2");
-        }
-        let mut rest = Vec::new();
-        output.read_to_end(&mut rest).unwrap();
-        let messages = fails(export);
-        assert!(rest.len() < 64 << 20 && messages.contains("was deleted"), "{messages}");
-        if !deleted {
-            fixture.runs(&["import", file.to_str().unwrap(), "vol2"]);
-        }
-    }
-    let left = fixture.run_api_command(&["volume", "list", "--output=json"]);
-    assert!(!left.contains("vol2"), "reconnecting must not recreate the volume: {left}");
-}
-
 /// Deletes or replaces `vol1` during a copy. The copy must fail once `resume` lets it continue,
 /// and must neither create nor change a volume.
 fn delete_during(fixture: &Fixture, copy: Child, is_replaced: bool, resume: impl FnOnce()) {
@@ -203,74 +158,6 @@ fn an_import_without_a_control_api_notices_a_deletion() {
         fixture.wait_data("vol1");
         delete_during(&fixture, import, is_replaced, || drop(input));
     }
-}
-
-// Goal: after a resumed import, the volume equals the image, despite writes in the meantime.
-#[test]
-fn a_resumed_import_recopies_changed_data() {
-    require_tools!["nbdcopy", "qemu-io"];
-    let fixture = Fixture::managed("256MiB");
-    let file = fixture.path("image");
-    random_file(&file, 256);
-    // A hole at 2 MiB.
-    let image = fs::OpenOptions::new().write(true).open(&file).unwrap();
-    let flags = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
-    rustix::fs::fallocate(&image, flags, 2 << 20, 1 << 20).unwrap();
-    let arguments = ["import", file.to_str().unwrap(), "vol1", "--create"];
-    fixture.interrupted(&arguments, &fixture.path("state/cinderblock"), 8 << 20);
-    let mut change = Command::new(tools::tool("qemu-io").unwrap());
-    change.args(["-f", "raw"]);
-    for at in ["0", "2M", "5M"] {
-        change.args(["-c", &format!("write -P 7 {at} 512")]);
-    }
-    change.arg(fixture.cluster.front().uri("vol1")).stdout(Stdio::null());
-    assert!(change.status().unwrap().success());
-    let messages = fixture.runs(&arguments);
-    assert!(
-        messages.contains("resuming") && messages.contains("that had changed in the volume"),
-        "{messages}"
-    );
-    assert!(transferred(&messages) < 255 << 20, "{messages}");
-    assert!(fixture.read_volume("vol1") == fs::read(&file).unwrap());
-}
-
-// Goal: of two concurrent imports into one volume, at most one succeeds.
-#[test]
-fn two_imports_do_not_share_a_volume() {
-    require_tools!["nbdcopy"];
-    let fixture = Fixture::managed("8MiB");
-    let images = [1, 2].map(|number: u8| {
-        let path = fixture.path(&format!("image{number}"));
-        fs::write(&path, vec![number; 8 << 20]).unwrap();
-        path
-    });
-    for round in 0..6 {
-        let name = format!("vol{round}");
-        fixture.run_api_command(&["volume", "create", &name, "--size=8MiB"]);
-        let start = |number: usize| {
-            let image = images[number].to_str().unwrap();
-            fixture.nbdctl(&["import", image, &name]).spawn().unwrap()
-        };
-        let ended = [start(0), start(1)].map(|import| import.wait_with_output().unwrap());
-        let succeeded: Vec<usize> = (0..2).filter(|it| ended[*it].status.success()).collect();
-        assert!(succeeded.len() <= 1, "{ended:?}");
-        for number in succeeded {
-            assert!(fixture.read_volume(&name) == fs::read(&images[number]).unwrap());
-        }
-    }
-    // A later import with `--overwrite` takes over the volume.
-    fixture.run_api_command(&["volume", "create", "late", "--size=8MiB"]);
-    let mut first = fixture.nbdctl(&["import", "-", "late"]).stdin(Stdio::piped()).spawn().unwrap();
-    let mut input = first.stdin.take().unwrap();
-    input.write_all(&vec![9; 2 << 20]).unwrap();
-    fixture.wait_data("late");
-    let image = images[0].to_str().unwrap();
-    let held = fixture.refuses(&["import", image, "late"], 3);
-    assert!(held.contains("holds data"), "{held}");
-    fixture.runs(&["import", image, "late", "--overwrite"]);
-    drop(input);
-    assert!(fails(first).contains("another import"));
-    assert!(fixture.read_volume("late") == fs::read(&images[0]).unwrap());
 }
 
 #[test]
@@ -338,4 +225,122 @@ fn the_summary_names_the_volume_behind_an_empty_name() {
     assert!(messages.contains(" into default: "), "{messages}");
     let messages = fixture.runs(&["export", "", file, "--overwrite"]);
     assert!(messages.contains("exported default to "), "{messages}");
+}
+
+mod long {
+    use super::*;
+
+    // Goal: a copy whose volume is replaced by an empty one of the same name and size fails.
+    #[test]
+    fn a_copy_fails_when_its_volume_is_deleted() {
+        let fixture = Fixture::managed("64MiB");
+        fixture.run_api_command(&["volume", "create", "vol1", "--size=64MiB"]);
+        let mut import =
+            fixture.nbdctl(&["import", "-", "vol1"]).stdin(Stdio::piped()).spawn().unwrap();
+        let mut input = import.stdin.take().unwrap();
+        let piece = vec![7; 1 << 20];
+        for _ in 0..32 {
+            input.write_all(&piece).unwrap();
+        }
+        replace(&fixture, "vol1");
+        for _ in 0..32 {
+            // The import may have exited already.
+            let _ = input.write_all(&piece);
+        }
+        drop(input);
+        let messages = fails(import);
+        assert!(messages.contains("was deleted"), "{messages}");
+
+        let file = fixture.path("image");
+        random_file(&file, 64);
+        fixture.runs(&["import", file.to_str().unwrap(), "vol2", "--create"]);
+        for deleted in [false, true] {
+            let mut export = fixture.nbdctl(&["export", "vol2", "-"]).spawn().unwrap();
+            let mut output = export.stdout.take().unwrap();
+            output.read_exact(&mut [0; 4096]).unwrap();
+            if deleted {
+                fixture.run_api_command(&["volume", "rm", "vol2", "--force", "--yes"]);
+            } else {
+                replace(&fixture, "vol2");
+            }
+            let mut rest = Vec::new();
+            output.read_to_end(&mut rest).unwrap();
+            let messages = fails(export);
+            assert!(rest.len() < 64 << 20 && messages.contains("was deleted"), "{messages}");
+            if !deleted {
+                fixture.runs(&["import", file.to_str().unwrap(), "vol2"]);
+            }
+        }
+        let left = fixture.run_api_command(&["volume", "list", "--output=json"]);
+        assert!(!left.contains("vol2"), "reconnecting must not recreate the volume: {left}");
+    }
+
+    // Goal: after a resumed import, the volume equals the image, despite writes in the meantime.
+    #[test]
+    fn a_resumed_import_recopies_changed_data() {
+        require_tools!["nbdcopy", "qemu-io"];
+        let fixture = Fixture::managed("256MiB");
+        let file = fixture.path("image");
+        random_file(&file, 256);
+        // A hole at 2 MiB.
+        let image = fs::OpenOptions::new().write(true).open(&file).unwrap();
+        let flags = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
+        rustix::fs::fallocate(&image, flags, 2 << 20, 1 << 20).unwrap();
+        let arguments = ["import", file.to_str().unwrap(), "vol1", "--create"];
+        fixture.interrupted(&arguments, &fixture.path("state/cinderblock"), 8 << 20);
+        let mut change = Command::new(tools::tool("qemu-io").unwrap());
+        change.args(["-f", "raw"]);
+        for at in ["0", "2M", "5M"] {
+            change.args(["-c", &format!("write -P 7 {at} 512")]);
+        }
+        change.arg(fixture.cluster.front().uri("vol1")).stdout(Stdio::null());
+        assert!(change.status().unwrap().success());
+        let messages = fixture.runs(&arguments);
+        assert!(
+            messages.contains("resuming") && messages.contains("that had changed in the volume"),
+            "{messages}"
+        );
+        assert!(transferred(&messages) < 255 << 20, "{messages}");
+        assert!(fixture.read_volume("vol1") == fs::read(&file).unwrap());
+    }
+
+    // Goal: of two concurrent imports into one volume, at most one succeeds.
+    #[test]
+    fn two_imports_do_not_share_a_volume() {
+        require_tools!["nbdcopy"];
+        let fixture = Fixture::managed("8MiB");
+        let images = [1, 2].map(|number: u8| {
+            let path = fixture.path(&format!("image{number}"));
+            fs::write(&path, vec![number; 8 << 20]).unwrap();
+            path
+        });
+        for round in 0..6 {
+            let name = format!("vol{round}");
+            fixture.run_api_command(&["volume", "create", &name, "--size=8MiB"]);
+            let start = |number: usize| {
+                let image = images[number].to_str().unwrap();
+                fixture.nbdctl(&["import", image, &name]).spawn().unwrap()
+            };
+            let ended = [start(0), start(1)].map(|import| import.wait_with_output().unwrap());
+            let succeeded: Vec<usize> = (0..2).filter(|it| ended[*it].status.success()).collect();
+            assert!(succeeded.len() <= 1, "{ended:?}");
+            for number in succeeded {
+                assert!(fixture.read_volume(&name) == fs::read(&images[number]).unwrap());
+            }
+        }
+        // A later import with `--overwrite` takes over the volume.
+        fixture.run_api_command(&["volume", "create", "late", "--size=8MiB"]);
+        let mut first =
+            fixture.nbdctl(&["import", "-", "late"]).stdin(Stdio::piped()).spawn().unwrap();
+        let mut input = first.stdin.take().unwrap();
+        input.write_all(&vec![9; 2 << 20]).unwrap();
+        fixture.wait_data("late");
+        let image = images[0].to_str().unwrap();
+        let held = fixture.refuses(&["import", image, "late"], 3);
+        assert!(held.contains("holds data"), "{held}");
+        fixture.runs(&["import", image, "late", "--overwrite"]);
+        drop(input);
+        assert!(fails(first).contains("another import"));
+        assert!(fixture.read_volume("late") == fs::read(&images[0]).unwrap());
+    }
 }

@@ -86,19 +86,28 @@ fn run_crash_rounds(flags: &[&str], rounds: u32) {
     }
 }
 
-#[test]
-fn acknowledged_writes_survive_kill_9() {
-    // Small log and frequent checkpoints: kills land in checkpoints, rotations and recycling too.
-    let flags = [
-        "--log-segment-bytes=4MiB",
-        "--log-bytes-max=16MiB",
-        "--checkpoint-log-bytes=2MiB",
-        "--log-cache-bytes=1MiB",
-    ];
-    run_crash_rounds(&flags, ROUNDS);
-}
+mod timed {
+    use super::*;
 
-#[test]
-fn acknowledged_writes_survive_kill_9_with_default_sizes() {
-    run_crash_rounds(&[], ROUNDS / 5);
+    #[test]
+    fn acknowledged_writes_survive_kill_9_with_default_sizes() {
+        run_crash_rounds(&[], ROUNDS / 5);
+    }
+
+    mod long {
+        use super::*;
+
+        #[test]
+        fn acknowledged_writes_survive_kill_9() {
+            // Small log and frequent checkpoints: kills land in checkpoints, rotations and
+            // recycling too.
+            let flags = [
+                "--log-segment-bytes=4MiB",
+                "--log-bytes-max=16MiB",
+                "--checkpoint-log-bytes=2MiB",
+                "--log-cache-bytes=1MiB",
+            ];
+            run_crash_rounds(&flags, ROUNDS);
+        }
+    }
 }

@@ -122,76 +122,6 @@ fn start_on(disk: &Path) -> Cluster {
     cluster
 }
 
-#[test]
-fn a_full_disk_refuses_only_new_allocations() {
-    let disk = match SmallDisk::mount(96 * MIB) {
-        Ok(disk) => disk,
-        Err(reason) => return tools::skip(file!(), &reason),
-    };
-    let mut cluster = start_on(disk.path());
-    let mut filler = Filler::attach(cluster.node(), vec![None; 2048]);
-    let written = filler.fill();
-    println!("{written} chunks were written before the disk was full");
-    assert!(written > 500, "only {written} chunks of 64 KiB fit a disk of 96 MiB");
-    filler.check();
-    // Overwrite more than the log holds. Checkpoints must still flush to the full disk.
-    filler.overwrite(0xaa);
-    filler.patch(0xab);
-    filler.check();
-    assert!(filler.fill() < 64, "a full disk accepted new chunks");
-    // Zeroing and reading need no space.
-    filler.client.write_zeroes(120 * MIB, MIB, false).unwrap();
-    // A trim zeroes its edges if they have space, and succeeds even if they have none.
-    filler.client.trim(PATCH.start as u64, PATCH.len() as u64).unwrap();
-    filler.chunks[0].as_mut().unwrap().patch = 0;
-    for chunk in 1900..1903 {
-        filler.client.trim((chunk * CHUNK_BYTES + PATCH.start) as u64, MIB).unwrap();
-    }
-    filler.check();
-    assert_eq!(health(cluster.node())["status"], "ok");
-
-    // Restart cleanly, then crash, while the disk is full.
-    for (crash, byte) in [(false, 0xc0), (true, 0xd0)] {
-        let chunks = std::mem::take(&mut filler.chunks);
-        if crash {
-            cluster.node_mut().kill_9();
-            cluster.node_mut().start();
-        } else {
-            cluster.node_mut().restart();
-        }
-        filler = Filler::attach(cluster.node(), chunks);
-        filler.check();
-        filler.overwrite(byte);
-        filler.patch(byte + 1);
-        assert!(filler.fill() < 64, "a full disk accepted new chunks after a restart");
-        filler.check();
-    }
-
-    // Trimmed space can be reused.
-    filler.client.trim(0, (200 * CHUNK_BYTES) as u64).unwrap();
-    filler.chunks[..200].fill(None);
-    let again = filler.fill();
-    println!("{again} chunks were written after 200 were trimmed");
-    assert!((190..264).contains(&again), "{again} chunks fit where 200 were trimmed");
-    filler.check();
-    // Trimmed space can also be reused while another client keeps checkpoints running.
-    let stop = AtomicBool::new(false);
-    let mut other = cluster.node().connect("filled").unwrap();
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            let chunks = (300..304).cycle().take_while(|_| !stop.load(Ordering::Relaxed));
-            for chunk in chunks {
-                other.write((chunk * CHUNK_BYTES) as u64, &[0xee; CHUNK_BYTES]).unwrap();
-            }
-        });
-        let outcome = filler.trim_and_write_again(20, 50);
-        stop.store(true, Ordering::Relaxed);
-        outcome.unwrap_or_else(|error| panic!("trimmed space was not reusable: {error}"));
-    });
-    assert!(cluster.node_mut().terminate().success());
-    drop(cluster);
-}
-
 /// Mutations that queue up behind a log write are proposed in batches that fit even a small log.
 #[test]
 fn writes_larger_than_the_log_succeed() {
@@ -213,4 +143,78 @@ fn writes_larger_than_the_log_succeed() {
             });
         }
     });
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_refuses_only_new_allocations() {
+        let disk = match SmallDisk::mount(96 * MIB) {
+            Ok(disk) => disk,
+            Err(reason) => return tools::skip(file!(), &reason),
+        };
+        let mut cluster = start_on(disk.path());
+        let mut filler = Filler::attach(cluster.node(), vec![None; 2048]);
+        let written = filler.fill();
+        println!("{written} chunks were written before the disk was full");
+        assert!(written > 500, "only {written} chunks of 64 KiB fit a disk of 96 MiB");
+        filler.check();
+        // Overwrite more than the log holds. Checkpoints must still flush to the full disk.
+        filler.overwrite(0xaa);
+        filler.patch(0xab);
+        filler.check();
+        assert!(filler.fill() < 64, "a full disk accepted new chunks");
+        // Zeroing and reading need no space.
+        filler.client.write_zeroes(120 * MIB, MIB, false).unwrap();
+        // A trim zeroes its edges if they have space, and succeeds even if they have none.
+        filler.client.trim(PATCH.start as u64, PATCH.len() as u64).unwrap();
+        filler.chunks[0].as_mut().unwrap().patch = 0;
+        for chunk in 1900..1903 {
+            filler.client.trim((chunk * CHUNK_BYTES + PATCH.start) as u64, MIB).unwrap();
+        }
+        filler.check();
+        assert_eq!(health(cluster.node())["status"], "ok");
+
+        // Restart cleanly, then crash, while the disk is full.
+        for (crash, byte) in [(false, 0xc0), (true, 0xd0)] {
+            let chunks = std::mem::take(&mut filler.chunks);
+            if crash {
+                cluster.node_mut().kill_9();
+                cluster.node_mut().start();
+            } else {
+                cluster.node_mut().restart();
+            }
+            filler = Filler::attach(cluster.node(), chunks);
+            filler.check();
+            filler.overwrite(byte);
+            filler.patch(byte + 1);
+            assert!(filler.fill() < 64, "a full disk accepted new chunks after a restart");
+            filler.check();
+        }
+
+        // Trimmed space can be reused.
+        filler.client.trim(0, (200 * CHUNK_BYTES) as u64).unwrap();
+        filler.chunks[..200].fill(None);
+        let again = filler.fill();
+        println!("{again} chunks were written after 200 were trimmed");
+        assert!((190..264).contains(&again), "{again} chunks fit where 200 were trimmed");
+        filler.check();
+        // Trimmed space can also be reused while another client keeps checkpoints running.
+        let stop = AtomicBool::new(false);
+        let mut other = cluster.node().connect("filled").unwrap();
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let chunks = (300..304).cycle().take_while(|_| !stop.load(Ordering::Relaxed));
+                for chunk in chunks {
+                    other.write((chunk * CHUNK_BYTES) as u64, &[0xee; CHUNK_BYTES]).unwrap();
+                }
+            });
+            let outcome = filler.trim_and_write_again(20, 50);
+            stop.store(true, Ordering::Relaxed);
+            outcome.unwrap_or_else(|error| panic!("trimmed space was not reusable: {error}"));
+        });
+        assert!(cluster.node_mut().terminate().success());
+        drop(cluster);
+    }
 }

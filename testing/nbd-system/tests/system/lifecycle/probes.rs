@@ -27,58 +27,6 @@ fn probes_answer() {
 }
 
 #[test]
-fn metrics_count_what_happened() {
-    let cluster = Cluster::builder().argument("--checkpoint-log-bytes=1MiB").start();
-    let node = cluster.node();
-    let mut client = node.connect("counted").unwrap();
-    for number in 0..50 {
-        client.write(number * 65_536, &[1; 65_536]).unwrap();
-    }
-    for number in 0..20 {
-        client.read(number * 4096, 4096).unwrap();
-    }
-    client.trim(0, MIB).unwrap();
-    client.write_zeroes(32 * MIB, 5 * MIB, false).unwrap();
-    assert!(client.read(client.size(), 1).is_err());
-    let value = |series: &str| node.metric(series);
-    let count = |op: &str| value(&format!("nbd_requests_seconds_count{{op=\"{op}\"}}"));
-    let bytes = |op: &str| value(&format!("nbd_request_bytes_total{{op=\"{op}\"}}"));
-    assert_eq!((count("write"), bytes("write")), (Some(50.0), Some(50.0 * 65_536.0)));
-    assert_eq!((count("read"), bytes("read")), (Some(20.0), Some(20.0 * 4096.0)));
-    assert_eq!((count("trim"), bytes("trim")), (Some(1.0), Some(1_048_576.0)));
-    assert_eq!((count("write_zeroes"), bytes("write_zeroes")), (Some(1.0), Some(5_242_880.0)));
-    assert_eq!(value("nbd_connections"), Some(1.0));
-    assert_eq!(value("nbd_connections_refused_total"), Some(0.0));
-    assert_eq!(value("nbd_requests_refused_total"), Some(1.0));
-    assert_eq!(value("nbd_requests_failed_total"), Some(0.0));
-    assert_eq!(value("store_corrupt_reads_total"), Some(0.0));
-    assert_eq!(value("raft_role{shard=\"0\"}"), Some(1.0));
-    let positive = [
-        "raft_term{shard=\"0\"}",
-        "raft_committed{shard=\"0\"}",
-        "raft_applied{shard=\"0\"}",
-        "raft_commit_seconds_count{shard=\"0\"}",
-        "log_append_seconds_count",
-        "log_write_seconds_count",
-        "log_write_jobs_count",
-    ];
-    for series in positive {
-        assert!(value(series) > Some(0.0), "{series} is {:?}", value(series));
-    }
-    assert!(value("log_write_bytes_total") >= Some(50.0 * 65_536.0));
-    // Checkpoints run in the background, so wait for one.
-    let started = Instant::now();
-    while value("checkpoint_seconds_count") < Some(1.0) {
-        assert!(started.elapsed() < Duration::from_secs(10), "no checkpoint");
-        thread::sleep(Duration::from_millis(20));
-    }
-    assert!(value("checkpoint_bytes_total") > Some(0.0));
-    assert_eq!(value("log_max_bytes"), Some(1_073_741_824.0));
-    assert!(value("log_live_bytes") > Some(0.0));
-    assert!(value("store_available_bytes") > Some(0.0));
-}
-
-#[test]
 fn every_command_is_counted() {
     let cluster = Cluster::start();
     let mut client = cluster.node().connect("counted").unwrap();
@@ -190,4 +138,60 @@ fn concurrent_health_checks_share_proposals() {
     println!("200 calls in {elapsed:?} cost {proposals} proposals");
     assert!(proposals <= windows + 2, "{proposals} proposals in {elapsed:?}");
     assert!(proposals < 100, "{proposals} proposals");
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn metrics_count_what_happened() {
+        let cluster = Cluster::builder().argument("--checkpoint-log-bytes=1MiB").start();
+        let node = cluster.node();
+        let mut client = node.connect("counted").unwrap();
+        for number in 0..50 {
+            client.write(number * 65_536, &[1; 65_536]).unwrap();
+        }
+        for number in 0..20 {
+            client.read(number * 4096, 4096).unwrap();
+        }
+        client.trim(0, MIB).unwrap();
+        client.write_zeroes(32 * MIB, 5 * MIB, false).unwrap();
+        assert!(client.read(client.size(), 1).is_err());
+        let value = |series: &str| node.metric(series);
+        let count = |op: &str| value(&format!("nbd_requests_seconds_count{{op=\"{op}\"}}"));
+        let bytes = |op: &str| value(&format!("nbd_request_bytes_total{{op=\"{op}\"}}"));
+        assert_eq!((count("write"), bytes("write")), (Some(50.0), Some(50.0 * 65_536.0)));
+        assert_eq!((count("read"), bytes("read")), (Some(20.0), Some(20.0 * 4096.0)));
+        assert_eq!((count("trim"), bytes("trim")), (Some(1.0), Some(1_048_576.0)));
+        assert_eq!((count("write_zeroes"), bytes("write_zeroes")), (Some(1.0), Some(5_242_880.0)));
+        assert_eq!(value("nbd_connections"), Some(1.0));
+        assert_eq!(value("nbd_connections_refused_total"), Some(0.0));
+        assert_eq!(value("nbd_requests_refused_total"), Some(1.0));
+        assert_eq!(value("nbd_requests_failed_total"), Some(0.0));
+        assert_eq!(value("store_corrupt_reads_total"), Some(0.0));
+        assert_eq!(value("raft_role{shard=\"0\"}"), Some(1.0));
+        let positive = [
+            "raft_term{shard=\"0\"}",
+            "raft_committed{shard=\"0\"}",
+            "raft_applied{shard=\"0\"}",
+            "raft_commit_seconds_count{shard=\"0\"}",
+            "log_append_seconds_count",
+            "log_write_seconds_count",
+            "log_write_jobs_count",
+        ];
+        for series in positive {
+            assert!(value(series) > Some(0.0), "{series} is {:?}", value(series));
+        }
+        assert!(value("log_write_bytes_total") >= Some(50.0 * 65_536.0));
+        // Checkpoints run in the background, so wait for one.
+        let started = Instant::now();
+        while value("checkpoint_seconds_count") < Some(1.0) {
+            assert!(started.elapsed() < Duration::from_secs(10), "no checkpoint");
+            thread::sleep(Duration::from_millis(20));
+        }
+        assert!(value("checkpoint_bytes_total") > Some(0.0));
+        assert_eq!(value("log_max_bytes"), Some(1_073_741_824.0));
+        assert!(value("log_live_bytes") > Some(0.0));
+        assert!(value("store_available_bytes") > Some(0.0));
+    }
 }

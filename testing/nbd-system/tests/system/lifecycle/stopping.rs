@@ -14,27 +14,6 @@ use crate::lifecycle::load::{Load, acknowledged_bytes, verify};
 use crate::lifecycle::{MIB, connect_with_simple_replies};
 
 #[test]
-fn sigterm_under_load_loses_nothing() {
-    let mut cluster = Cluster::start();
-    let load = Load::start(cluster.node(), "loaded", 4, 512, 4096);
-    thread::sleep(Duration::from_secs(1));
-    let started = Instant::now();
-    let status = cluster.node_mut().terminate();
-    let stopping = started.elapsed();
-    assert_eq!(status.code(), Some(0));
-    assert!(stopping < Duration::from_secs(5), "stopping took {stopping:?}");
-    let written = load.stop();
-    let acknowledged = acknowledged_bytes(&written);
-    assert!(acknowledged > MIB, "only {acknowledged} bytes were acknowledged");
-    let started = Instant::now();
-    cluster.node_mut().start();
-    let starting = started.elapsed();
-    println!("stopped in {stopping:?} after {acknowledged} bytes, started in {starting:?}");
-    assert!(starting < Duration::from_secs(5), "starting took {starting:?}");
-    verify(cluster.node(), "loaded", &written);
-}
-
-#[test]
 fn requests_received_before_sigterm_are_answered() {
     let mut cluster = Cluster::start();
     let mut client = connect_with_simple_replies(cluster.node(), "answered");
@@ -86,59 +65,96 @@ fn idle_clients(node: &NodeProcess) -> (Vec<NbdClient>, Vec<TcpStream>) {
     (attached, streams)
 }
 
-#[test]
-fn sigterm_does_not_wait_for_idle_clients() {
-    let mut cluster = Cluster::start();
-    let mut writer = cluster.node().connect("idle").unwrap();
-    writer.write(0, &[5; 4096]).unwrap();
-    let (attached, mut streams) = idle_clients(cluster.node());
-    // An incomplete HTTP request may delay the stop until the deadline. The next test covers this.
-    streams.remove(0);
-    let started = Instant::now();
-    assert_eq!(cluster.node_mut().terminate().code(), Some(0));
-    let stopping = started.elapsed();
-    assert!(stopping < Duration::from_secs(4), "stopping took {stopping:?}");
-    drop((attached, streams, writer));
-    cluster.node_mut().start();
-    let mut client = cluster.node().connect("idle").unwrap();
-    assert_eq!(client.read(0, 4096).unwrap(), [5; 4096]);
-}
+mod timed {
+    use super::*;
 
-#[test]
-fn sigterm_waits_for_stalled_clients_until_the_deadline() {
-    let mut cluster = Cluster::builder().argument("--shutdown-deadline=2s").start();
-    let mut writer = cluster.node().connect("idle").unwrap();
-    writer.write(0, &[5; 4096]).unwrap();
-    let idle_clients = idle_clients(cluster.node());
-    // An unread reply that exceeds the socket buffers.
-    let mut stalled_reader = connect_with_simple_replies(cluster.node(), "idle");
-    let read = Command::Read { offset: 0, len: 32 * MIB, dont_fragment: false };
-    stalled_reader.send(&read, &[]).unwrap();
-    thread::sleep(Duration::from_millis(500));
-    let started = Instant::now();
-    assert_eq!(cluster.node_mut().terminate().code(), Some(0));
-    let stopping = started.elapsed();
-    println!("stopped in {stopping:?}");
-    assert!(stopping < Duration::from_secs(5), "stopping took {stopping:?}");
-    drop((idle_clients, stalled_reader, writer));
-    let started = Instant::now();
-    cluster.node_mut().start();
-    assert!(started.elapsed() < Duration::from_secs(5), "starting took {:?}", started.elapsed());
-    let mut client = cluster.node().connect("idle").unwrap();
-    assert_eq!(client.read(0, 4096).unwrap(), [5; 4096]);
-}
+    #[test]
+    fn sigterm_under_load_loses_nothing() {
+        let mut cluster = Cluster::start();
+        let load = Load::start(cluster.node(), "loaded", 4, 512, 4096);
+        thread::sleep(Duration::from_secs(1));
+        let started = Instant::now();
+        let status = cluster.node_mut().terminate();
+        let stopping = started.elapsed();
+        assert_eq!(status.code(), Some(0));
+        assert!(stopping < Duration::from_secs(5), "stopping took {stopping:?}");
+        let written = load.stop();
+        let acknowledged = acknowledged_bytes(&written);
+        assert!(acknowledged > MIB, "only {acknowledged} bytes were acknowledged");
+        let started = Instant::now();
+        cluster.node_mut().start();
+        let starting = started.elapsed();
+        println!("stopped in {stopping:?} after {acknowledged} bytes, started in {starting:?}");
+        assert!(starting < Duration::from_secs(5), "starting took {starting:?}");
+        verify(cluster.node(), "loaded", &written);
+    }
 
-#[test]
-fn recovery_from_a_crash_under_load_is_fast() {
-    let mut cluster = Cluster::builder().default_size("1GiB").start();
-    let load = Load::start(cluster.node(), "loaded", 8, 1024, 32_768);
-    thread::sleep(Duration::from_secs(5));
-    cluster.node_mut().kill_9();
-    let written = load.stop();
-    let started = Instant::now();
-    cluster.node_mut().start();
-    let starting = started.elapsed();
-    println!("ready {starting:?} after a crash under {} bytes", acknowledged_bytes(&written));
-    assert!(starting < Duration::from_secs(5), "starting took {starting:?}");
-    verify(cluster.node(), "loaded", &written);
+    #[test]
+    fn sigterm_does_not_wait_for_idle_clients() {
+        let mut cluster = Cluster::start();
+        let mut writer = cluster.node().connect("idle").unwrap();
+        writer.write(0, &[5; 4096]).unwrap();
+        let (attached, mut streams) = idle_clients(cluster.node());
+        // An incomplete HTTP request may delay the stop until the deadline. The next test covers
+        // this.
+        streams.remove(0);
+        let started = Instant::now();
+        assert_eq!(cluster.node_mut().terminate().code(), Some(0));
+        let stopping = started.elapsed();
+        assert!(stopping < Duration::from_secs(4), "stopping took {stopping:?}");
+        drop((attached, streams, writer));
+        cluster.node_mut().start();
+        let mut client = cluster.node().connect("idle").unwrap();
+        assert_eq!(client.read(0, 4096).unwrap(), [5; 4096]);
+    }
+
+    #[test]
+    fn sigterm_waits_for_stalled_clients_until_the_deadline() {
+        let mut cluster = Cluster::builder().argument("--shutdown-deadline=2s").start();
+        let mut writer = cluster.node().connect("idle").unwrap();
+        writer.write(0, &[5; 4096]).unwrap();
+        let idle_clients = idle_clients(cluster.node());
+        // An unread reply that exceeds the socket buffers.
+        let mut stalled_reader = connect_with_simple_replies(cluster.node(), "idle");
+        let read = Command::Read { offset: 0, len: 32 * MIB, dont_fragment: false };
+        stalled_reader.send(&read, &[]).unwrap();
+        thread::sleep(Duration::from_millis(500));
+        let started = Instant::now();
+        assert_eq!(cluster.node_mut().terminate().code(), Some(0));
+        let stopping = started.elapsed();
+        println!("stopped in {stopping:?}");
+        assert!(stopping < Duration::from_secs(5), "stopping took {stopping:?}");
+        drop((idle_clients, stalled_reader, writer));
+        let started = Instant::now();
+        cluster.node_mut().start();
+        assert!(
+            started.elapsed() < Duration::from_secs(5),
+            "starting took {:?}",
+            started.elapsed()
+        );
+        let mut client = cluster.node().connect("idle").unwrap();
+        assert_eq!(client.read(0, 4096).unwrap(), [5; 4096]);
+    }
+
+    mod long {
+        use super::*;
+
+        #[test]
+        fn recovery_from_a_crash_under_load_is_fast() {
+            let mut cluster = Cluster::builder().default_size("1GiB").start();
+            let load = Load::start(cluster.node(), "loaded", 8, 1024, 32_768);
+            thread::sleep(Duration::from_secs(5));
+            cluster.node_mut().kill_9();
+            let written = load.stop();
+            let started = Instant::now();
+            cluster.node_mut().start();
+            let starting = started.elapsed();
+            println!(
+                "ready {starting:?} after a crash under {} bytes",
+                acknowledged_bytes(&written)
+            );
+            assert!(starting < Duration::from_secs(5), "starting took {starting:?}");
+            verify(cluster.node(), "loaded", &written);
+        }
+    }
 }

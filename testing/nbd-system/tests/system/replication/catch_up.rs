@@ -131,47 +131,6 @@ fn a_wiped_replica_rejoins_with_a_new_id_and_all_data() {
     assert!(replica_id(cluster.at(wiped)) > 3);
 }
 
-// Goal: a resync completes even if clients write faster than it copies. During each pass, the
-// clients overwrite the whole volume and write more than the log holds.
-#[test]
-fn a_wiped_replica_votes_again_while_clients_write_at_full_speed() {
-    let builder = Cluster::builder()
-        .replicas(3)
-        .default_size("12MiB")
-        .argument("--log-segment-bytes=4MiB")
-        .argument("--log-bytes-max=16MiB")
-        .argument("--checkpoint-log-bytes=4MiB")
-        .argument("--log-cache-bytes=4MiB")
-        .argument("--resync-bytes-per-second=4MiB");
-    let mut cluster = builder.start();
-    cluster.wait_until_serving();
-    let (leader, wiped) = (cluster.wait_leader(), cluster.followers()[0]);
-    fill(&mut cluster.at(leader).connect("volume").unwrap(), 0, 12 * MIB, 0);
-    cluster.at_mut(wiped).kill_9();
-    cluster.at_mut(wiped).wipe();
-    let done = AtomicBool::new(false);
-    thread::scope(|scope| {
-        for half in 0..2 {
-            let mut client = cluster.at(leader).connect("volume").unwrap();
-            let done = &done;
-            scope.spawn(move || {
-                for round in 1.. {
-                    for at in 0..6 {
-                        if done.load(Ordering::Relaxed) {
-                            return;
-                        }
-                        fill(&mut client, (6 * half + at) * MIB, MIB, round);
-                    }
-                }
-            });
-        }
-        let _stops = StopOnDrop(&done);
-        cluster.at_mut(wiped).spawn();
-        wait_until("the wiped replica to vote again", || is_voter(cluster.at(wiped)));
-    });
-    cluster.wait_until_equal();
-}
-
 /// Stops the clients even if the test panics.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
@@ -259,4 +218,49 @@ fn a_leader_that_is_restored_from_an_old_copy_gets_all_data() {
     cluster.wait_until_serving();
     cluster.wait_until_equal();
     assert_pattern(&mut cluster.at(restored).connect("volume").unwrap(), 2 * MIB, 4 * MIB, 2);
+}
+
+mod long {
+    use super::*;
+
+    // Goal: a resync completes even if clients write faster than it copies. During each pass, the
+    // clients overwrite the whole volume and write more than the log holds.
+    #[test]
+    fn a_wiped_replica_votes_again_while_clients_write_at_full_speed() {
+        let builder = Cluster::builder()
+            .replicas(3)
+            .default_size("12MiB")
+            .argument("--log-segment-bytes=4MiB")
+            .argument("--log-bytes-max=16MiB")
+            .argument("--checkpoint-log-bytes=4MiB")
+            .argument("--log-cache-bytes=4MiB")
+            .argument("--resync-bytes-per-second=4MiB");
+        let mut cluster = builder.start();
+        cluster.wait_until_serving();
+        let (leader, wiped) = (cluster.wait_leader(), cluster.followers()[0]);
+        fill(&mut cluster.at(leader).connect("volume").unwrap(), 0, 12 * MIB, 0);
+        cluster.at_mut(wiped).kill_9();
+        cluster.at_mut(wiped).wipe();
+        let done = AtomicBool::new(false);
+        thread::scope(|scope| {
+            for half in 0..2 {
+                let mut client = cluster.at(leader).connect("volume").unwrap();
+                let done = &done;
+                scope.spawn(move || {
+                    for round in 1.. {
+                        for at in 0..6 {
+                            if done.load(Ordering::Relaxed) {
+                                return;
+                            }
+                            fill(&mut client, (6 * half + at) * MIB, MIB, round);
+                        }
+                    }
+                });
+            }
+            let _stops = StopOnDrop(&done);
+            cluster.at_mut(wiped).spawn();
+            wait_until("the wiped replica to vote again", || is_voter(cluster.at(wiped)));
+        });
+        cluster.wait_until_equal();
+    }
 }

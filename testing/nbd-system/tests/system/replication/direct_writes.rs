@@ -90,30 +90,6 @@ fn direct_writes_survive_a_kill_on_a_disk_that_another_program_has_filled() {
 }
 
 #[test]
-fn a_damaged_slot_of_the_log_is_repaired_and_an_idle_log_keeps_no_slot() {
-    let (cluster, mut client) = start();
-    // The later writes push the first one out of the log's cache.
-    fill(&mut client, MIB, 6 * MIB, 3);
-    let leader = cluster.at(cluster.wait_leader());
-    let file = leader.data_directory().join("data");
-    wait_until("the block to be stored", || {
-        !crate::replication::repair::copies(&file, MIB).is_empty()
-    });
-    flip_byte(&file, MIB);
-    wait_until("a read of the damaged block", || {
-        assert_pattern(&mut client, MIB, 6 * MIB, 3);
-        corrupt_reads(leader) >= 1.0
-    });
-    wait_until("the repair", || {
-        let before = corrupt_reads(leader);
-        assert_pattern(&mut client, MIB, 6 * MIB, 3);
-        corrupt_reads(leader) == before
-    });
-    wait_until("the recall", || metric(&cluster, "log_slot_bytes") == [0.0; 3]);
-    cluster.wait_until_equal();
-}
-
-#[test]
 fn a_follower_gets_direct_writes_from_logs_that_were_killed() {
     let (mut cluster, mut client) = start();
     let away = cluster.followers()[0];
@@ -127,19 +103,47 @@ fn a_follower_gets_direct_writes_from_logs_that_were_killed() {
     assert_pattern(&mut cluster.at(away).connect("volume").unwrap(), 0, 3 * MIB, 1);
 }
 
-// Bug: an uncommitted entry kept the slots of its segment, and of all later segments.
-#[test]
-fn a_node_without_a_majority_gets_its_slots_back() {
-    let (mut cluster, mut client) = start();
-    let (leader, followers) = (cluster.wait_leader(), cluster.followers());
-    fill(&mut client, 0, MIB, 1);
-    followers.iter().for_each(|at| cluster.at_mut(*at).kill_9());
-    client.send(&Command::Write { offset: MIB, len: MIB }, &pattern(MIB, 1)).unwrap();
-    wait_until("the recall", || cluster.at(leader).metric("log_slot_bytes") == Some(0.0));
+mod long {
+    use super::*;
 
-    followers.iter().for_each(|at| cluster.at_mut(*at).spawn());
-    client.receive().unwrap().1.unwrap();
-    assert_pattern(&mut client, 0, 2 * MIB, 1);
-    cluster.wait_until_serving();
-    cluster.wait_until_equal();
+    #[test]
+    fn a_damaged_slot_of_the_log_is_repaired_and_an_idle_log_keeps_no_slot() {
+        let (cluster, mut client) = start();
+        // The later writes push the first one out of the log's cache.
+        fill(&mut client, MIB, 6 * MIB, 3);
+        let leader = cluster.at(cluster.wait_leader());
+        let file = leader.data_directory().join("data");
+        wait_until("the block to be stored", || {
+            !crate::replication::repair::copies(&file, MIB).is_empty()
+        });
+        flip_byte(&file, MIB);
+        wait_until("a read of the damaged block", || {
+            assert_pattern(&mut client, MIB, 6 * MIB, 3);
+            corrupt_reads(leader) >= 1.0
+        });
+        wait_until("the repair", || {
+            let before = corrupt_reads(leader);
+            assert_pattern(&mut client, MIB, 6 * MIB, 3);
+            corrupt_reads(leader) == before
+        });
+        wait_until("the recall", || metric(&cluster, "log_slot_bytes") == [0.0; 3]);
+        cluster.wait_until_equal();
+    }
+
+    // Bug: an uncommitted entry kept the slots of its segment, and of all later segments.
+    #[test]
+    fn a_node_without_a_majority_gets_its_slots_back() {
+        let (mut cluster, mut client) = start();
+        let (leader, followers) = (cluster.wait_leader(), cluster.followers());
+        fill(&mut client, 0, MIB, 1);
+        followers.iter().for_each(|at| cluster.at_mut(*at).kill_9());
+        client.send(&Command::Write { offset: MIB, len: MIB }, &pattern(MIB, 1)).unwrap();
+        wait_until("the recall", || cluster.at(leader).metric("log_slot_bytes") == Some(0.0));
+
+        followers.iter().for_each(|at| cluster.at_mut(*at).spawn());
+        client.receive().unwrap().1.unwrap();
+        assert_pattern(&mut client, 0, 2 * MIB, 1);
+        cluster.wait_until_serving();
+        cluster.wait_until_equal();
+    }
 }

@@ -38,82 +38,11 @@ fn assert_unharmed(finished: &FinishedLoad, terms: f64) {
     assert_bounded(longest.unwrap_or_default(), terms);
 }
 
-#[test]
-fn clients_of_followers_survive_a_killed_leader() {
-    let mut cluster = cluster();
-    for _ in 0..2 {
-        let before = term(&cluster);
-        let leader = cluster.wait_leader();
-        let load = load(&others(&cluster, leader));
-        load.expect_answers(50);
-        cluster.at_mut(leader).kill_9();
-        load.expect_answers(100);
-        let next = cluster.wait_leader();
-        assert_ne!(next, leader);
-        cluster.at_mut(leader).spawn();
-        cluster.wait_until_serving();
-        assert_unharmed(&finish(load, &mut cluster), term(&cluster) - before);
-        fresh_volume(&cluster);
-    }
-}
-
 /// Zeroes the volume, because a new load expects it to be empty.
 fn fresh_volume(cluster: &Cluster) {
     let mut client = cluster.node().connect("load").unwrap();
     let size = client.size();
     client.write_zeroes(0, size, false).unwrap();
-}
-
-#[test]
-fn clients_of_followers_survive_a_paused_leader() {
-    let mut cluster = cluster();
-    let before = term(&cluster);
-    let leader = cluster.wait_leader();
-    let load = load(&others(&cluster, leader));
-    load.expect_answers(50);
-    cluster.at_mut(leader).pause();
-    load.expect_answers(100);
-    assert_ne!(cluster.wait_leader(), leader);
-    // The resumed node still believes that it leads, but must not answer as the leader.
-    cluster.at_mut(leader).resume();
-    load.expect_answers(50);
-    assert_unharmed(&finish(load, &mut cluster), term(&cluster) - before);
-}
-
-#[test]
-fn a_client_of_a_paused_leader_continues_when_it_resumes() {
-    let mut cluster = cluster();
-    let leader = cluster.wait_leader();
-    let load = load(&cluster.targets()[leader..=leader]);
-    load.expect_answers(50);
-    let before = term(&cluster);
-    cluster.at_mut(leader).pause();
-    let started = Instant::now();
-    nbd_testkit::wait_until("another leader", || cluster.leader().is_some_and(|now| now != leader));
-    assert_bounded(started.elapsed(), term(&cluster) - before);
-    cluster.at_mut(leader).resume();
-    load.expect_answers(50);
-    let finished = finish(load, &mut cluster);
-    assert_eq!((finished.reconnects, finished.lost), (0, 0));
-}
-
-#[test]
-fn a_stopping_leader_transfers_leadership_first() {
-    let mut cluster = cluster();
-    for _ in 0..2 {
-        let before = term(&cluster);
-        let leader = cluster.wait_leader();
-        let load = load(&others(&cluster, leader));
-        load.expect_answers(50);
-        assert!(cluster.at_mut(leader).terminate().success());
-        // A new leader exists already, before any election timeout.
-        let leads = |at: &usize| cluster.at(*at).metric("raft_role{shard=\"0\"}") == Some(1.0);
-        assert_eq!((0..3).filter(leads).count(), 1);
-        load.expect_answers(50);
-        cluster.at_mut(leader).start();
-        assert_unharmed(&finish(load, &mut cluster), term(&cluster) - before);
-        fresh_volume(&cluster);
-    }
 }
 
 #[test]
@@ -129,4 +58,81 @@ fn a_client_of_a_killed_replica_finds_its_data_at_another() {
     }
     let finished = finish(load, &mut cluster);
     assert!(finished.reconnects >= 2, "{}", finished.reconnects);
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn clients_of_followers_survive_a_killed_leader() {
+        let mut cluster = cluster();
+        for _ in 0..2 {
+            let before = term(&cluster);
+            let leader = cluster.wait_leader();
+            let load = load(&others(&cluster, leader));
+            load.expect_answers(50);
+            cluster.at_mut(leader).kill_9();
+            load.expect_answers(100);
+            let next = cluster.wait_leader();
+            assert_ne!(next, leader);
+            cluster.at_mut(leader).spawn();
+            cluster.wait_until_serving();
+            assert_unharmed(&finish(load, &mut cluster), term(&cluster) - before);
+            fresh_volume(&cluster);
+        }
+    }
+
+    #[test]
+    fn clients_of_followers_survive_a_paused_leader() {
+        let mut cluster = cluster();
+        let before = term(&cluster);
+        let leader = cluster.wait_leader();
+        let load = load(&others(&cluster, leader));
+        load.expect_answers(50);
+        cluster.at_mut(leader).pause();
+        load.expect_answers(100);
+        assert_ne!(cluster.wait_leader(), leader);
+        // The resumed node still believes that it leads, but must not answer as the leader.
+        cluster.at_mut(leader).resume();
+        load.expect_answers(50);
+        assert_unharmed(&finish(load, &mut cluster), term(&cluster) - before);
+    }
+
+    #[test]
+    fn a_client_of_a_paused_leader_continues_when_it_resumes() {
+        let mut cluster = cluster();
+        let leader = cluster.wait_leader();
+        let load = load(&cluster.targets()[leader..=leader]);
+        load.expect_answers(50);
+        let before = term(&cluster);
+        cluster.at_mut(leader).pause();
+        let started = Instant::now();
+        nbd_testkit::wait_until("another leader", || {
+            cluster.leader().is_some_and(|now| now != leader)
+        });
+        assert_bounded(started.elapsed(), term(&cluster) - before);
+        cluster.at_mut(leader).resume();
+        load.expect_answers(50);
+        let finished = finish(load, &mut cluster);
+        assert_eq!((finished.reconnects, finished.lost), (0, 0));
+    }
+
+    #[test]
+    fn a_stopping_leader_transfers_leadership_first() {
+        let mut cluster = cluster();
+        for _ in 0..2 {
+            let before = term(&cluster);
+            let leader = cluster.wait_leader();
+            let load = load(&others(&cluster, leader));
+            load.expect_answers(50);
+            assert!(cluster.at_mut(leader).terminate().success());
+            // A new leader exists already, before any election timeout.
+            let leads = |at: &usize| cluster.at(*at).metric("raft_role{shard=\"0\"}") == Some(1.0);
+            assert_eq!((0..3).filter(leads).count(), 1);
+            load.expect_answers(50);
+            cluster.at_mut(leader).start();
+            assert_unharmed(&finish(load, &mut cluster), term(&cluster) - before);
+            fresh_volume(&cluster);
+        }
+    }
 }

@@ -41,31 +41,6 @@ fn assert_stops_promptly(node: &mut NodeProcess, state: &str) {
 }
 
 #[test]
-fn a_replica_that_waits_for_others_can_be_stopped() {
-    let mut cluster = builder().prepare();
-    let answers = |node: &NodeProcess| node.health().is_some();
-    cluster.at_mut(0).spawn();
-    wait_until("the first node", || answers(cluster.at(0)));
-    assert_stops_promptly(cluster.at_mut(0), "waiting for a new cluster to form");
-    (0..3).for_each(|at| cluster.at_mut(at).spawn());
-    cluster.wait_until_serving();
-    let left = cluster.wait_leader();
-    let others: Vec<_> = (0..3).filter(|at| *at != left).collect();
-    others.iter().for_each(|at| cluster.at_mut(*at).kill_9());
-    assert_stops_promptly(cluster.at_mut(left), "waiting for a majority");
-    cluster.at_mut(left).wipe();
-    cluster.at_mut(left).spawn();
-    wait_until("the wiped node", || answers(cluster.at(left)));
-    assert_stops_promptly(cluster.at_mut(left), "waiting for its identity");
-    // A single member can confirm that the group exists, but cannot admit a new replica.
-    cluster.at_mut(others[0]).spawn();
-    cluster.at_mut(left).spawn();
-    wait_until("an attempt to join", || cluster.at(left).stderr().contains("cannot join"));
-    assert_stops_promptly(cluster.at_mut(left), "waiting to join");
-    assert_stops_promptly(cluster.at_mut(others[0]), "waiting for a majority after a restart");
-}
-
-#[test]
 fn all_replicas_share_the_health_counter() {
     // Use a long deadline, so that a busy disk cannot fail this test.
     let mut cluster = builder().argument("--health-deadline=20s").start();
@@ -111,4 +86,33 @@ fn writes_through_any_replica_are_visible_at_all_replicas() {
     drop(clients);
     let digests = cluster.wait_until_equal();
     assert_eq!(digests.len(), 1);
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn a_replica_that_waits_for_others_can_be_stopped() {
+        let mut cluster = builder().prepare();
+        let answers = |node: &NodeProcess| node.health().is_some();
+        cluster.at_mut(0).spawn();
+        wait_until("the first node", || answers(cluster.at(0)));
+        assert_stops_promptly(cluster.at_mut(0), "waiting for a new cluster to form");
+        (0..3).for_each(|at| cluster.at_mut(at).spawn());
+        cluster.wait_until_serving();
+        let left = cluster.wait_leader();
+        let others: Vec<_> = (0..3).filter(|at| *at != left).collect();
+        others.iter().for_each(|at| cluster.at_mut(*at).kill_9());
+        assert_stops_promptly(cluster.at_mut(left), "waiting for a majority");
+        cluster.at_mut(left).wipe();
+        cluster.at_mut(left).spawn();
+        wait_until("the wiped node", || answers(cluster.at(left)));
+        assert_stops_promptly(cluster.at_mut(left), "waiting for its identity");
+        // A single member can confirm that the group exists, but cannot admit a new replica.
+        cluster.at_mut(others[0]).spawn();
+        cluster.at_mut(left).spawn();
+        wait_until("an attempt to join", || cluster.at(left).stderr().contains("cannot join"));
+        assert_stops_promptly(cluster.at_mut(left), "waiting to join");
+        assert_stops_promptly(cluster.at_mut(others[0]), "waiting for a majority after a restart");
+    }
 }

@@ -22,15 +22,6 @@ fn cluster() -> Cluster {
     cluster
 }
 
-// Method: block one follower's traffic to the leader. The follower still receives heartbeats, so it
-// starts no election. It can query the leader through the third node.
-#[test]
-fn an_isolated_node_exits_and_rejoins() {
-    let mut cluster = cluster();
-    let isolated = (0..ATTEMPTS).any(|_| try_isolate(&mut cluster));
-    assert!(isolated, "leadership moved in every attempt; the fault may affect other nodes");
-}
-
 /// Isolates a node and checks that it exits. Returns `false` if leadership moved meanwhile, as can
 /// happen on a busy machine. The node may then reach the new leader.
 fn try_isolate(cluster: &mut Cluster) -> bool {
@@ -96,31 +87,45 @@ fn a_replica_without_a_link_to_the_leader_is_unhealthy() {
     cluster.wait_until_serving();
 }
 
-// Goal: without a majority, all nodes keep running so that they recover with the network.
-#[test]
-fn no_node_exits_in_a_fully_partitioned_cluster() {
-    let mut cluster = cluster();
-    cluster.network().set_between(0, 1, Fault::Hold);
-    cluster.network().set_between(1, 2, Fault::Hold);
-    cluster.network().set_between(0, 2, Fault::Hold);
-    thread::sleep(3 * ISOLATION_TIMEOUT);
-    for index in 0..3 {
-        assert_eq!(cluster.at_mut(index).ended_by_itself(), None, "node {index}");
-    }
-    cluster.network().heal();
-    cluster.wait_until_serving();
-    cluster.wait_until_equal();
-}
+mod long {
+    use super::*;
 
-// Goal: a node that reaches no peer keeps running, because it cannot know the state of the others.
-#[test]
-fn a_node_that_reaches_no_peer_keeps_running() {
-    let mut cluster = cluster();
-    let alone = cluster.followers()[0];
-    cluster.network().set_around(alone, Fault::Cut);
-    thread::sleep(3 * ISOLATION_TIMEOUT);
-    assert_eq!(cluster.at_mut(alone).ended_by_itself(), None);
-    cluster.network().heal();
-    cluster.wait_until_serving();
-    cluster.wait_until_equal();
+    // Method: block one follower's traffic to the leader. The follower still receives heartbeats,
+    // so it starts no election. It can query the leader through the third node.
+    #[test]
+    fn an_isolated_node_exits_and_rejoins() {
+        let mut cluster = cluster();
+        let isolated = (0..ATTEMPTS).any(|_| try_isolate(&mut cluster));
+        assert!(isolated, "leadership moved in every attempt; the fault may affect other nodes");
+    }
+
+    // Goal: without a majority, all nodes keep running so that they recover with the network.
+    #[test]
+    fn no_node_exits_in_a_fully_partitioned_cluster() {
+        let mut cluster = cluster();
+        cluster.network().set_between(0, 1, Fault::Hold);
+        cluster.network().set_between(1, 2, Fault::Hold);
+        cluster.network().set_between(0, 2, Fault::Hold);
+        thread::sleep(3 * ISOLATION_TIMEOUT);
+        for index in 0..3 {
+            assert_eq!(cluster.at_mut(index).ended_by_itself(), None, "node {index}");
+        }
+        cluster.network().heal();
+        cluster.wait_until_serving();
+        cluster.wait_until_equal();
+    }
+
+    // Goal: a node that reaches no peer keeps running, because it cannot know the state of the
+    // others.
+    #[test]
+    fn a_node_that_reaches_no_peer_keeps_running() {
+        let mut cluster = cluster();
+        let alone = cluster.followers()[0];
+        cluster.network().set_around(alone, Fault::Cut);
+        thread::sleep(3 * ISOLATION_TIMEOUT);
+        assert_eq!(cluster.at_mut(alone).ended_by_itself(), None);
+        cluster.network().heal();
+        cluster.wait_until_serving();
+        cluster.wait_until_equal();
+    }
 }

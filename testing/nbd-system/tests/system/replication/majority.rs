@@ -9,39 +9,6 @@ use nbd_testkit::{Fault, Reply, wait_until};
 use crate::replication::{builder, cluster};
 
 #[test]
-fn health_fails_within_its_deadline_without_a_majority() {
-    let mut cluster = cluster();
-    let leader = cluster.wait_leader();
-    let followers = cluster.followers();
-    // The only survivor is first a follower, then the leader.
-    for alone in [followers[0], leader] {
-        let others: Vec<usize> = (0..3).filter(|at| *at != alone).collect();
-        for at in &others {
-            cluster.at_mut(*at).kill_9();
-        }
-        let mut refused = None;
-        wait_until("health to fail", || {
-            let started = Instant::now();
-            let health = cluster.at(alone).health().expect("health answers");
-            let elapsed = started.elapsed();
-            // The default deadline is a second.
-            assert!(elapsed < Duration::from_secs(3), "{elapsed:?}");
-            refused = (!health.is_ok()).then_some(health);
-            refused.is_some()
-        });
-        let refused = refused.unwrap();
-        assert_eq!(refused.status, 503);
-        let reason = refused.shards[0].error.as_deref().unwrap_or_default();
-        assert!(!reason.is_empty(), "{refused:?}");
-        assert_eq!(cluster.at(alone).get("/livez").status, 200);
-        for at in others {
-            cluster.at_mut(at).spawn();
-        }
-        cluster.wait_until_serving();
-    }
-}
-
-#[test]
 fn requests_wait_for_a_majority_and_then_complete() {
     let mut cluster = cluster();
     let leader = cluster.wait_leader();
@@ -79,28 +46,6 @@ fn requests_wait_for_a_majority_and_then_complete() {
 }
 
 #[test]
-fn a_partitioned_node_still_stops_in_time() {
-    let mut cluster = builder().proxied().argument("--shutdown-deadline=1s").start();
-    cluster.wait_until_serving();
-    let leader = cluster.wait_leader();
-    for alone in [cluster.followers()[0], leader] {
-        let mut client = cluster.at(alone).connect("volume").unwrap();
-        client.write(0, &[1; 4096]).unwrap();
-        cluster.network().set_around(alone, Fault::Hold);
-        // This write can never reach a majority.
-        client.send(&Command::Write { offset: 0, len: 4096 }, &[2; 4096]).unwrap();
-        let started = Instant::now();
-        assert!(cluster.at_mut(alone).terminate().success());
-        // The stop waits 1 s for the request, a little more for the leadership transfer, and 2 s
-        // for the log.
-        assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
-        cluster.network().heal();
-        cluster.at_mut(alone).start();
-        cluster.wait_until_serving();
-    }
-}
-
-#[test]
 fn a_full_outage_loses_nothing() {
     let mut cluster = cluster();
     let load = crate::replication::load(&cluster.targets());
@@ -125,4 +70,63 @@ fn a_full_outage_loses_nothing() {
     }
     cluster.wait_until_serving();
     cluster.wait_until_equal();
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn health_fails_within_its_deadline_without_a_majority() {
+        let mut cluster = cluster();
+        let leader = cluster.wait_leader();
+        let followers = cluster.followers();
+        // The only survivor is first a follower, then the leader.
+        for alone in [followers[0], leader] {
+            let others: Vec<usize> = (0..3).filter(|at| *at != alone).collect();
+            for at in &others {
+                cluster.at_mut(*at).kill_9();
+            }
+            let mut refused = None;
+            wait_until("health to fail", || {
+                let started = Instant::now();
+                let health = cluster.at(alone).health().expect("health answers");
+                let elapsed = started.elapsed();
+                // The default deadline is a second.
+                assert!(elapsed < Duration::from_secs(3), "{elapsed:?}");
+                refused = (!health.is_ok()).then_some(health);
+                refused.is_some()
+            });
+            let refused = refused.unwrap();
+            assert_eq!(refused.status, 503);
+            let reason = refused.shards[0].error.as_deref().unwrap_or_default();
+            assert!(!reason.is_empty(), "{refused:?}");
+            assert_eq!(cluster.at(alone).get("/livez").status, 200);
+            for at in others {
+                cluster.at_mut(at).spawn();
+            }
+            cluster.wait_until_serving();
+        }
+    }
+
+    #[test]
+    fn a_partitioned_node_still_stops_in_time() {
+        let mut cluster = builder().proxied().argument("--shutdown-deadline=1s").start();
+        cluster.wait_until_serving();
+        let leader = cluster.wait_leader();
+        for alone in [cluster.followers()[0], leader] {
+            let mut client = cluster.at(alone).connect("volume").unwrap();
+            client.write(0, &[1; 4096]).unwrap();
+            cluster.network().set_around(alone, Fault::Hold);
+            // This write can never reach a majority.
+            client.send(&Command::Write { offset: 0, len: 4096 }, &[2; 4096]).unwrap();
+            let started = Instant::now();
+            assert!(cluster.at_mut(alone).terminate().success());
+            // The stop waits 1 s for the request, a little more for the leadership transfer, and 2
+            // s for the log.
+            assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
+            cluster.network().heal();
+            cluster.at_mut(alone).start();
+            cluster.wait_until_serving();
+        }
+    }
 }

@@ -268,35 +268,39 @@ pub(crate) fn expect_all(node: &NodeProcess, fill: u8) {
     }
 }
 
-#[test]
-fn a_replica_is_removed_and_added_without_affecting_another_shard() {
-    let nodes: &[&str] = &["nbd-1-1", "nbd-1-2", "nbd-1-3"];
-    let mut cluster = builder().shards(&[nodes, nodes]).start();
-    cluster.wait_until_serving();
-    write_all(cluster.at(0), 1);
-    let node = cluster.followers()[0];
-    let other = third(&cluster, node);
-    let name = cluster.at(node).name().to_owned();
-    let members = MembershipClient::at(cluster.at(other), 0);
-    let old = members.remove(&name);
-    // The node becomes ready although it has no replica of one shard.
-    cluster.at_mut(node).restart();
-    write_all(cluster.at(node), 2);
+mod long {
+    use super::*;
 
-    let new = members.add(cluster.at(node));
-    assert!(new > old && new > 3, "{new} after {old}");
-    assert_eq!(members.add(cluster.at(node)), new, "adding must be idempotent");
-    wait_until("the new replica to vote", || members.votes(new));
-    let second = MembershipClient::at(cluster.at(other), 1);
-    let ids: Vec<_> = second.list().into_iter().filter_map(|member| member.replica).collect();
-    assert!(ids.iter().all(|replica| replica.id <= 3), "the other shard changed: {ids:?}");
-    cluster.wait_until_equal();
-    // The new replica counts towards a majority, even after a restart.
-    cluster.at_mut(node).restart();
-    cluster.at_mut(other).kill_9();
-    wait_until("the two that are left to serve", || {
-        cluster.at(node).health().is_some_and(|health| health.is_ok())
-    });
-    expect_all(cluster.at(node), 2);
-    write_all(cluster.at(node), 3);
+    #[test]
+    fn a_replica_is_removed_and_added_without_affecting_another_shard() {
+        let nodes: &[&str] = &["nbd-1-1", "nbd-1-2", "nbd-1-3"];
+        let mut cluster = builder().shards(&[nodes, nodes]).start();
+        cluster.wait_until_serving();
+        write_all(cluster.at(0), 1);
+        let node = cluster.followers()[0];
+        let other = third(&cluster, node);
+        let name = cluster.at(node).name().to_owned();
+        let members = MembershipClient::at(cluster.at(other), 0);
+        let old = members.remove(&name);
+        // The node becomes ready although it has no replica of one shard.
+        cluster.at_mut(node).restart();
+        write_all(cluster.at(node), 2);
+
+        let new = members.add(cluster.at(node));
+        assert!(new > old && new > 3, "{new} after {old}");
+        assert_eq!(members.add(cluster.at(node)), new, "adding must be idempotent");
+        wait_until("the new replica to vote", || members.votes(new));
+        let second = MembershipClient::at(cluster.at(other), 1);
+        let ids: Vec<_> = second.list().into_iter().filter_map(|member| member.replica).collect();
+        assert!(ids.iter().all(|replica| replica.id <= 3), "the other shard changed: {ids:?}");
+        cluster.wait_until_equal();
+        // The new replica counts towards a majority, even after a restart.
+        cluster.at_mut(node).restart();
+        cluster.at_mut(other).kill_9();
+        wait_until("the two that are left to serve", || {
+            cluster.at(node).health().is_some_and(|health| health.is_ok())
+        });
+        expect_all(cluster.at(node), 2);
+        write_all(cluster.at(node), 3);
+    }
 }

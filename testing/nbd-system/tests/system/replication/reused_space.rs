@@ -98,20 +98,24 @@ fn a_replica_without_room_for_a_flattened_volume_and_its_parent_joins_again() {
     assert!(!setup.catches_up(), "the parent was freed before the flattened volume had arrived");
 }
 
-#[test]
-fn a_resync_that_waits_for_space_is_reported_and_limits_nobody() {
-    let Some(mut setup) = Setup::start() else { return };
-    fill(&mut setup.connect("old"), 0, MIB, 1);
-    setup.api.clone_volume("old", "clone");
-    setup.during_outage(|setup| fill(&mut setup.connect("new"), 0, 2 * DATA, 1));
-    wait_until("a warning that names the cause and the remedy", || {
-        let health = setup.api.get("/cluster/health").to_string();
-        health.contains("waits for disk space") && health.contains("empty data directory")
-    });
-    let mut client = setup.connect("new");
-    fill(&mut client, 2 * DATA, 4 * MIB, 1);
-    setup.api.flatten("clone");
-    client.trim(0, 4 * DATA).unwrap();
-    // Whether the replica keeps its id depends on when it learns of the flatten.
-    setup.catches_up();
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_resync_that_waits_for_space_is_reported_and_limits_nobody() {
+        let Some(mut setup) = Setup::start() else { return };
+        fill(&mut setup.connect("old"), 0, MIB, 1);
+        setup.api.clone_volume("old", "clone");
+        setup.during_outage(|setup| fill(&mut setup.connect("new"), 0, 2 * DATA, 1));
+        wait_until("a warning that names the cause and the remedy", || {
+            let health = setup.api.get("/cluster/health").to_string();
+            health.contains("waits for disk space") && health.contains("empty data directory")
+        });
+        let mut client = setup.connect("new");
+        fill(&mut client, 2 * DATA, 4 * MIB, 1);
+        setup.api.flatten("clone");
+        client.trim(0, 4 * DATA).unwrap();
+        // Whether the replica keeps its id depends on when it learns of the flatten.
+        setup.catches_up();
+    }
 }

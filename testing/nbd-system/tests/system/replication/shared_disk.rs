@@ -41,93 +41,6 @@ pub(crate) fn builder() -> ClusterBuilder {
         .argument("--checkpoint-log-bytes=4MiB")
 }
 
-#[test]
-fn overwrites_wait_while_another_program_fills_the_disk() {
-    let disk = match SmallDisk::mount(96 * MIB) {
-        Ok(disk) => disk,
-        Err(reason) => return tools::skip(file!(), &reason),
-    };
-    let mut cluster = builder().prepare();
-    let data = format!("--data-dir={}", disk.path().join("data").display());
-    cluster.node_mut().set_argument(&data);
-    cluster.node_mut().start();
-    let mut client = cluster.node().connect("volume").unwrap();
-    (0..CHUNKS).for_each(|chunk| client.write(chunk * CHUNK, &content(chunk, 1)).unwrap());
-
-    let other = disk.path().join("other");
-    take_all_space(&other);
-    let written = AtomicUsize::new(0);
-    thread::scope(|scope| {
-        // Write three times the size of the log.
-        let overwrites = scope.spawn(|| {
-            for (round, chunk) in (2..6).flat_map(|round| (0..CHUNKS).map(move |at| (round, at))) {
-                client.write(chunk * CHUNK, &content(chunk, round))?;
-                written.fetch_add(1, Ordering::Relaxed);
-            }
-            Ok::<_, nbd_testkit::ClientError>(())
-        });
-        wait_until("overwrites to wait", || {
-            let before = written.load(Ordering::Relaxed);
-            thread::sleep(Duration::from_secs(2));
-            before == written.load(Ordering::Relaxed)
-        });
-        assert!(!overwrites.is_finished(), "overwrites did not wait for space");
-        assert_eq!(cluster.node().metric("store_available_bytes"), Some(0.0));
-        let mut another = cluster.node().connect("volume").unwrap();
-        let new = another.write(CHUNKS * 2 * CHUNK, &content(0, 1)).unwrap_err();
-        assert_eq!(new.nbd_error(), Some(NbdError::NoSpc), "{new}");
-        assert!(another.read(0, 4096).is_ok());
-        fs::remove_file(&other).unwrap();
-        overwrites.join().unwrap().unwrap();
-    });
-    for chunk in 0..CHUNKS {
-        let found = client.read(chunk * CHUNK, usize::try_from(CHUNK).unwrap()).unwrap();
-        assert!(found == content(chunk, 5), "chunk {chunk} has the wrong content");
-    }
-    assert!(cluster.node_mut().terminate().success());
-}
-
-// Goal: one full disk must not stop clients while a majority has space, whichever replica leads.
-#[test]
-fn a_leader_with_the_only_full_disk_transfers_leadership() {
-    let disk = match SmallDisk::mount(96 * MIB) {
-        Ok(disk) => disk,
-        Err(reason) => return tools::skip(file!(), &reason),
-    };
-    let mut cluster = builder().replicas(3).prepare();
-    let data = format!("--data-dir={}", disk.path().join("data").display());
-    cluster.at_mut(0).set_argument(&data);
-    for node in cluster.nodes() {
-        node.spawn();
-    }
-    cluster.wait_until_serving();
-    make_leader(&mut cluster, 0);
-    let mut client = cluster.at(0).connect("volume").unwrap();
-    // Write enough to allocate all log segments.
-    for (round, chunk) in (0..2).flat_map(|round| (0..CHUNKS).map(move |at| (round, at))) {
-        client.write(chunk * CHUNK, &content(chunk, round)).unwrap();
-    }
-
-    let other = disk.path().join("other");
-    take_all_space(&other);
-    // Write three times the size of the log.
-    for (round, chunk) in (2..6).flat_map(|round| (0..CHUNKS).map(move |at| (round, at))) {
-        client.write(chunk * CHUNK, &content(chunk, round)).unwrap();
-    }
-    let leader = cluster.wait_leader();
-    assert_ne!(leader, 0, "a replica without space leads");
-    client.write(CHUNKS * 2 * CHUNK, &content(0, 1)).unwrap();
-    thread::sleep(Duration::from_secs(2));
-    assert_eq!(cluster.wait_leader(), leader, "leadership stays where there is space");
-
-    fs::remove_file(&other).unwrap();
-    cluster.wait_until_equal();
-    for chunk in 0..CHUNKS {
-        let found = client.read(chunk * CHUNK, usize::try_from(CHUNK).unwrap()).unwrap();
-        assert!(found == content(chunk, 5), "chunk {chunk} has the wrong content");
-    }
-}
-
 // Goal: nodes that know nothing of each other do not give away the space of each other's logs.
 #[test]
 fn the_logs_of_unrelated_nodes_still_fit_a_full_disk() {
@@ -162,35 +75,130 @@ fn the_logs_of_unrelated_nodes_still_fit_a_full_disk() {
     wait_until("the log to keep its size", || log_bytes() / MIB == LOG / MIB);
 }
 
-#[test]
-fn deletions_free_space_on_a_completely_full_disk() {
-    let disk = match SmallDisk::mount(96 * MIB) {
-        Ok(disk) => disk,
-        Err(reason) => return tools::skip(file!(), &reason),
-    };
-    let mut cluster = builder().prepare();
-    cluster.node_mut().set_data_directory(&disk.path().join("data"));
-    cluster.node_mut().start();
-    let api = Snapshots::of(&cluster);
-    let allocate = |cluster: &Cluster, volume, len| {
-        cluster.node().connect(volume).unwrap().write_zeroes(0, len, true)
-    };
-    allocate(&cluster, "kept", 20 * MIB).unwrap();
-    let snapshot = api.create("kept", "old");
-    cluster.node().connect("kept").unwrap().trim(0, 20 * MIB).unwrap();
-    allocate(&cluster, "deleted", 24 * MIB).unwrap();
-    cluster.node_mut().restart();
+mod long {
+    use super::*;
 
-    let deletions: [&dyn Fn(); 2] = [&|| api.delete_volume("deleted"), &|| api.delete(&snapshot)];
-    for (delete, name) in deletions.into_iter().zip(["first", "second"]) {
-        take_all_space(&disk.path().join(name));
-        let refused = allocate(&cluster, name, 60 * MIB).unwrap_err();
-        assert_eq!(refused.nbd_error(), Some(NbdError::NoSpc), "{refused}");
-        delete();
-        wait_until("the deletion to free space", || {
-            allocate(&cluster, "kept", 60 * MIB).is_err()
-                && cluster.node().metric("store_available_bytes") > Some(4e6)
+    #[test]
+    fn overwrites_wait_while_another_program_fills_the_disk() {
+        let disk = match SmallDisk::mount(96 * MIB) {
+            Ok(disk) => disk,
+            Err(reason) => return tools::skip(file!(), &reason),
+        };
+        let mut cluster = builder().prepare();
+        let data = format!("--data-dir={}", disk.path().join("data").display());
+        cluster.node_mut().set_argument(&data);
+        cluster.node_mut().start();
+        let mut client = cluster.node().connect("volume").unwrap();
+        (0..CHUNKS).for_each(|chunk| client.write(chunk * CHUNK, &content(chunk, 1)).unwrap());
+
+        let other = disk.path().join("other");
+        take_all_space(&other);
+        let written = AtomicUsize::new(0);
+        thread::scope(|scope| {
+            // Write three times the size of the log.
+            let overwrites = scope.spawn(|| {
+                for (round, chunk) in
+                    (2..6).flat_map(|round| (0..CHUNKS).map(move |at| (round, at)))
+                {
+                    client.write(chunk * CHUNK, &content(chunk, round))?;
+                    written.fetch_add(1, Ordering::Relaxed);
+                }
+                Ok::<_, nbd_testkit::ClientError>(())
+            });
+            wait_until("overwrites to wait", || {
+                let before = written.load(Ordering::Relaxed);
+                thread::sleep(Duration::from_secs(2));
+                before == written.load(Ordering::Relaxed)
+            });
+            assert!(!overwrites.is_finished(), "overwrites did not wait for space");
+            assert_eq!(cluster.node().metric("store_available_bytes"), Some(0.0));
+            let mut another = cluster.node().connect("volume").unwrap();
+            let new = another.write(CHUNKS * 2 * CHUNK, &content(0, 1)).unwrap_err();
+            assert_eq!(new.nbd_error(), Some(NbdError::NoSpc), "{new}");
+            assert!(another.read(0, 4096).is_ok());
+            fs::remove_file(&other).unwrap();
+            overwrites.join().unwrap().unwrap();
         });
-        allocate(&cluster, name, MIB).unwrap();
+        for chunk in 0..CHUNKS {
+            let found = client.read(chunk * CHUNK, usize::try_from(CHUNK).unwrap()).unwrap();
+            assert!(found == content(chunk, 5), "chunk {chunk} has the wrong content");
+        }
+        assert!(cluster.node_mut().terminate().success());
+    }
+
+    // Goal: one full disk must not stop clients while a majority has space, whichever replica
+    // leads.
+    #[test]
+    fn a_leader_with_the_only_full_disk_transfers_leadership() {
+        let disk = match SmallDisk::mount(96 * MIB) {
+            Ok(disk) => disk,
+            Err(reason) => return tools::skip(file!(), &reason),
+        };
+        let mut cluster = builder().replicas(3).prepare();
+        let data = format!("--data-dir={}", disk.path().join("data").display());
+        cluster.at_mut(0).set_argument(&data);
+        for node in cluster.nodes() {
+            node.spawn();
+        }
+        cluster.wait_until_serving();
+        make_leader(&mut cluster, 0);
+        let mut client = cluster.at(0).connect("volume").unwrap();
+        // Write enough to allocate all log segments.
+        for (round, chunk) in (0..2).flat_map(|round| (0..CHUNKS).map(move |at| (round, at))) {
+            client.write(chunk * CHUNK, &content(chunk, round)).unwrap();
+        }
+
+        let other = disk.path().join("other");
+        take_all_space(&other);
+        // Write three times the size of the log.
+        for (round, chunk) in (2..6).flat_map(|round| (0..CHUNKS).map(move |at| (round, at))) {
+            client.write(chunk * CHUNK, &content(chunk, round)).unwrap();
+        }
+        let leader = cluster.wait_leader();
+        assert_ne!(leader, 0, "a replica without space leads");
+        client.write(CHUNKS * 2 * CHUNK, &content(0, 1)).unwrap();
+        thread::sleep(Duration::from_secs(2));
+        assert_eq!(cluster.wait_leader(), leader, "leadership stays where there is space");
+
+        fs::remove_file(&other).unwrap();
+        cluster.wait_until_equal();
+        for chunk in 0..CHUNKS {
+            let found = client.read(chunk * CHUNK, usize::try_from(CHUNK).unwrap()).unwrap();
+            assert!(found == content(chunk, 5), "chunk {chunk} has the wrong content");
+        }
+    }
+
+    #[test]
+    fn deletions_free_space_on_a_completely_full_disk() {
+        let disk = match SmallDisk::mount(96 * MIB) {
+            Ok(disk) => disk,
+            Err(reason) => return tools::skip(file!(), &reason),
+        };
+        let mut cluster = builder().prepare();
+        cluster.node_mut().set_data_directory(&disk.path().join("data"));
+        cluster.node_mut().start();
+        let api = Snapshots::of(&cluster);
+        let allocate = |cluster: &Cluster, volume, len| {
+            cluster.node().connect(volume).unwrap().write_zeroes(0, len, true)
+        };
+        allocate(&cluster, "kept", 20 * MIB).unwrap();
+        let snapshot = api.create("kept", "old");
+        cluster.node().connect("kept").unwrap().trim(0, 20 * MIB).unwrap();
+        allocate(&cluster, "deleted", 24 * MIB).unwrap();
+        cluster.node_mut().restart();
+
+        let deletions: [&dyn Fn(); 2] =
+            [&|| api.delete_volume("deleted"), &|| api.delete(&snapshot)];
+        for (delete, name) in deletions.into_iter().zip(["first", "second"]) {
+            take_all_space(&disk.path().join(name));
+            let refused = allocate(&cluster, name, 60 * MIB).unwrap_err();
+            assert_eq!(refused.nbd_error(), Some(NbdError::NoSpc), "{refused}");
+            delete();
+            wait_until("the deletion to free space", || {
+                allocate(&cluster, "kept", 60 * MIB).is_err()
+                    && cluster.node().metric("store_available_bytes") > Some(4e6)
+            });
+            allocate(&cluster, name, MIB).unwrap();
+        }
     }
 }

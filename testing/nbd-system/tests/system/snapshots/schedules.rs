@@ -62,41 +62,45 @@ fn delete(caller: &Caller, snapshot: u64) {
     caller.call(|mut client| async move { client.delete_snapshot(request()).await }).unwrap();
 }
 
-#[test]
-fn a_scheduled_snapshot_fills_a_disk_until_it_is_deleted() {
-    let disk = match SmallDisk::mount(80 * MIB) {
-        Ok(disk) => disk,
-        Err(reason) => return tools::skip(file!(), &reason),
-    };
-    let cluster = start(&disk);
-    let caller = Caller::of(cluster.at(0));
-    wait_until("the latest level", || caller.shard().format_level == FormatLevel::LATEST.get());
-    let volume = caller.create("v", CHUNKS * CHUNK as u64, "").volume.unwrap().id;
-    let mut client = cluster.at(0).connect("v").unwrap();
-    assert_eq!(write_from(&mut client, 0, 1), CHUNKS);
+mod long {
+    use super::*;
 
-    set_schedule(&caller, volume, "monthly:2");
-    let taken = |node| cluster.at(node).metric(r#"snapshots_automatic_taken_total{shard="0"}"#);
-    wait_until("an automatic snapshot", || (0..3).any(|node| taken(node) > Some(0.0)));
-    set_schedule(&caller, volume, "none");
-    let snapshot = snapshots(&caller).remove(0);
-    assert!(snapshot.automatic && snapshot.name.ends_with("-01T00"), "{snapshot:?}");
+    #[test]
+    fn a_scheduled_snapshot_fills_a_disk_until_it_is_deleted() {
+        let disk = match SmallDisk::mount(80 * MIB) {
+            Ok(disk) => disk,
+            Err(reason) => return tools::skip(file!(), &reason),
+        };
+        let cluster = start(&disk);
+        let caller = Caller::of(cluster.at(0));
+        wait_until("the latest level", || caller.shard().format_level == FormatLevel::LATEST.get());
+        let volume = caller.create("v", CHUNKS * CHUNK as u64, "").volume.unwrap().id;
+        let mut client = cluster.at(0).connect("v").unwrap();
+        assert_eq!(write_from(&mut client, 0, 1), CHUNKS);
 
-    let refused = write_from(&mut client, 0, 2);
-    assert!((1..CHUNKS).contains(&refused), "{refused} chunks were overwritten");
-    client.write(0, &vec![3; CHUNK]).expect("this chunk has its own slot already");
-    let mut reader = cluster.at(1).connect(&format!("v@{}", snapshot.name)).unwrap();
-    assert!(reader.read(0, 2 * CHUNK).unwrap().iter().all(|byte| *byte == 1));
-    cluster.wait_until_equal();
-    let preserved = || caller.get("v").unwrap().snapshots.unwrap().bytes;
-    wait_until("the preserved chunks", || preserved() == refused * CHUNK as u64);
+        set_schedule(&caller, volume, "monthly:2");
+        let taken = |node| cluster.at(node).metric(r#"snapshots_automatic_taken_total{shard="0"}"#);
+        wait_until("an automatic snapshot", || (0..3).any(|node| taken(node) > Some(0.0)));
+        set_schedule(&caller, volume, "none");
+        let snapshot = snapshots(&caller).remove(0);
+        assert!(snapshot.automatic && snapshot.name.ends_with("-01T00"), "{snapshot:?}");
 
-    snapshots(&caller).iter().for_each(|snapshot| delete(&caller, snapshot.id));
-    wait_until("an idle leader to free the space", || preserved() == 0);
-    assert_eq!(write_from(&mut client, refused, 2), CHUNKS);
-    cluster.wait_until_equal();
-    for node in 0..3 {
-        assert!(cluster.at(node).health().is_some_and(|health| health.is_ok()), "node {node}");
-        assert!(cluster.at(node).metric(r#"shard_preserved_bytes{shard="0"}"#).is_some());
+        let refused = write_from(&mut client, 0, 2);
+        assert!((1..CHUNKS).contains(&refused), "{refused} chunks were overwritten");
+        client.write(0, &vec![3; CHUNK]).expect("this chunk has its own slot already");
+        let mut reader = cluster.at(1).connect(&format!("v@{}", snapshot.name)).unwrap();
+        assert!(reader.read(0, 2 * CHUNK).unwrap().iter().all(|byte| *byte == 1));
+        cluster.wait_until_equal();
+        let preserved = || caller.get("v").unwrap().snapshots.unwrap().bytes;
+        wait_until("the preserved chunks", || preserved() == refused * CHUNK as u64);
+
+        snapshots(&caller).iter().for_each(|snapshot| delete(&caller, snapshot.id));
+        wait_until("an idle leader to free the space", || preserved() == 0);
+        assert_eq!(write_from(&mut client, refused, 2), CHUNKS);
+        cluster.wait_until_equal();
+        for node in 0..3 {
+            assert!(cluster.at(node).health().is_some_and(|health| health.is_ok()), "node {node}");
+            assert!(cluster.at(node).metric(r#"shard_preserved_bytes{shard="0"}"#).is_some());
+        }
     }
 }

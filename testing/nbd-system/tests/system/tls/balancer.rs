@@ -248,26 +248,34 @@ fn a_half_closed_client_is_answered_and_an_abandoned_write_is_dropped() {
     assert!(content == [[1; 4096], [0; 4096]].concat());
 }
 
-#[test]
-fn idle_tls_clients_take_little_memory() {
-    const CLIENTS: u64 = 250;
-    /// The resident memory that 2,000 idle clients may add to a load balancer.
-    const BYTES_OF_2000: u64 = 150 << 20;
-    let fixture = Fixture::start(Mode::Require, &[]);
-    let alice = fixture.target_of("alice");
-    let attach = |_| {
-        let mut client = alice.connect("v").unwrap();
-        client.write(0, &[1; 4096]).unwrap();
-        client
-    };
-    // Warm up, so that one-time allocations are part of the baseline.
-    drop((0..10).map(attach).collect::<Vec<_>>());
-    let before = process::rss_bytes(fixture.balancer.pid());
-    let mut clients: Vec<NbdClient> = (0..CLIENTS).map(attach).collect();
-    let grown = process::rss_bytes(fixture.balancer.pid()).saturating_sub(before);
-    println!("{CLIENTS} clients add {} KiB to {} KiB", grown >> 10, before >> 10);
-    assert!(grown < BYTES_OF_2000 * CLIENTS / 2000, "{CLIENTS} clients take {} KiB", grown >> 10);
-    for client in &mut clients {
-        assert_eq!(client.read(0, 4096).unwrap(), [1; 4096]);
+mod long {
+    use super::*;
+
+    #[test]
+    fn idle_tls_clients_take_little_memory() {
+        const CLIENTS: u64 = 250;
+        /// The resident memory that 2,000 idle clients may add to a load balancer.
+        const BYTES_OF_2000: u64 = 150 << 20;
+        let fixture = Fixture::start(Mode::Require, &[]);
+        let alice = fixture.target_of("alice");
+        let attach = |_| {
+            let mut client = alice.connect("v").unwrap();
+            client.write(0, &[1; 4096]).unwrap();
+            client
+        };
+        // Warm up, so that one-time allocations are part of the baseline.
+        drop((0..10).map(attach).collect::<Vec<_>>());
+        let before = process::rss_bytes(fixture.balancer.pid());
+        let mut clients: Vec<NbdClient> = (0..CLIENTS).map(attach).collect();
+        let grown = process::rss_bytes(fixture.balancer.pid()).saturating_sub(before);
+        println!("{CLIENTS} clients add {} KiB to {} KiB", grown >> 10, before >> 10);
+        assert!(
+            grown < BYTES_OF_2000 * CLIENTS / 2000,
+            "{CLIENTS} clients take {} KiB",
+            grown >> 10
+        );
+        for client in &mut clients {
+            assert_eq!(client.read(0, 4096).unwrap(), [1; 4096]);
+        }
     }
 }

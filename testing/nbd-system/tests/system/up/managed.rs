@@ -39,47 +39,6 @@ pub(crate) fn fails(up: &Up, command: &str) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
-// Goal: the basic volume commands work while a client is attached.
-#[test]
-fn a_volume_is_made_used_grown_and_removed() {
-    let directory = TempDir::new().unwrap();
-    let up = Up::start(directory.path(), &["--shards=2", "--replicas=1"]);
-    succeeds(&up, "volume create db/main --size 64MiB --label team=a --description shop");
-    let (code, printed) = fails(&up, "volume create db/main --size 64MiB");
-    assert_eq!(code, Some(3), "{printed}");
-    let before = json(&up, "volume show db/main");
-    assert_eq!((&before["size"], &before["sessions"]), (&(64 << 20).into(), &0.into()));
-
-    let mut client = up.connect("db/main");
-    client.write(0, &[7; 1 << 20]).unwrap();
-    let used = json(&up, "volume show db/main");
-    assert_eq!(used["sessions"], 1, "{used}");
-    assert_eq!(used["allocated"], 1 << 20, "{used}");
-    let listed = &json(&up, "volume list")[0];
-    assert_eq!((&listed["allocated"], &listed["attached"]), (&(1 << 20).into(), &1.into()));
-    let sessions = json(&up, "session list --volume db/main");
-    let attachment = &sessions[0]["attachment"];
-    assert_eq!(attachment["via"], "nbd-lb", "{sessions}");
-    assert_eq!(attachment["counts"]["write_bytes"], 1 << 20, "{sessions}");
-
-    succeeds(&up, "volume grow db/main +64MiB");
-    assert_eq!(up.connect("db/main").size(), 128 << 20, "a new client sees the new size");
-    assert_eq!(client.read(0, 4096).unwrap(), [7; 4096], "the attached client still works");
-
-    let (code, printed) = fails(&up, "volume rm db/main --yes");
-    assert_eq!(code, Some(3), "{printed}");
-    let id = sessions[0]["id"].as_str().unwrap();
-    succeeds(&up, &format!("session end {id}"));
-    let started_at = Instant::now();
-    while client.read(0, 512).is_ok() {
-        assert!(started_at.elapsed() < Duration::from_secs(10), "the client is still connected");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    succeeds(&up, "volume rm db/main --yes --force");
-    assert_eq!(fails(&up, "volume show db/main").0, Some(2));
-    assert_eq!(json(&up, "volume list"), Value::Array(Vec::new()));
-}
-
 #[test]
 fn status_commands_show_the_cluster() {
     let directory = TempDir::new().unwrap();
@@ -180,28 +139,6 @@ fn check_port(port: u16) {
     connect().write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
 }
 
-// Goal: routine operations log no warnings that would distract an operator.
-#[test]
-fn ordinary_work_leaves_no_warnings() {
-    let directory = TempDir::new().unwrap();
-    let up = Up::start(directory.path(), &["--replicas=3"]);
-    let mut client = up.connect("vol1");
-    client.write(0, &[1; 4096]).unwrap();
-    for port in [up.nbd, port_after(up.line("nbd-1-1"), "nbd://127.0.0.1:")] {
-        check_port(port);
-    }
-    succeeds(&up, "node drain nbd-1-1 --wait");
-    succeeds(&up, "node uncordon nbd-1-1");
-    succeeds(&up, "shard transfer 0 nbd-1-1");
-    remove_replica(&up, 3, "nbd-1-3");
-    succeeds(&up, "shard add 0 nbd-1-3 --wait");
-    remove_replica(&up, 2, "nbd-1-2");
-    succeeds(&up, "shard replace 0 1 nbd-1-2 --wait");
-    client.write(4096, &[2; 4096]).unwrap();
-    // The client is still attached.
-    up.stop(Signal::INT);
-}
-
 // Goal: `--create` makes a volume that fits an image larger than the default size.
 #[test]
 fn an_image_is_imported_into_a_volume_made_for_it() {
@@ -294,4 +231,78 @@ fn only_the_operator_raises_the_format_level_of_an_existing_cluster() {
     let reason =
         format!("level {NEXT} is needed, but the program supports only levels up to {LATEST}");
     assert!(printed.contains(&reason), "{printed}");
+}
+
+mod timed {
+    use super::*;
+
+    // Goal: the basic volume commands work while a client is attached.
+    #[test]
+    fn a_volume_is_made_used_grown_and_removed() {
+        let directory = TempDir::new().unwrap();
+        let up = Up::start(directory.path(), &["--shards=2", "--replicas=1"]);
+        succeeds(&up, "volume create db/main --size 64MiB --label team=a --description shop");
+        let (code, printed) = fails(&up, "volume create db/main --size 64MiB");
+        assert_eq!(code, Some(3), "{printed}");
+        let before = json(&up, "volume show db/main");
+        assert_eq!((&before["size"], &before["sessions"]), (&(64 << 20).into(), &0.into()));
+
+        let mut client = up.connect("db/main");
+        client.write(0, &[7; 1 << 20]).unwrap();
+        let used = json(&up, "volume show db/main");
+        assert_eq!(used["sessions"], 1, "{used}");
+        assert_eq!(used["allocated"], 1 << 20, "{used}");
+        let listed = &json(&up, "volume list")[0];
+        assert_eq!((&listed["allocated"], &listed["attached"]), (&(1 << 20).into(), &1.into()));
+        let sessions = json(&up, "session list --volume db/main");
+        let attachment = &sessions[0]["attachment"];
+        assert_eq!(attachment["via"], "nbd-lb", "{sessions}");
+        assert_eq!(attachment["counts"]["write_bytes"], 1 << 20, "{sessions}");
+
+        succeeds(&up, "volume grow db/main +64MiB");
+        assert_eq!(up.connect("db/main").size(), 128 << 20, "a new client sees the new size");
+        assert_eq!(client.read(0, 4096).unwrap(), [7; 4096], "the attached client still works");
+
+        let (code, printed) = fails(&up, "volume rm db/main --yes");
+        assert_eq!(code, Some(3), "{printed}");
+        let id = sessions[0]["id"].as_str().unwrap();
+        succeeds(&up, &format!("session end {id}"));
+        let started_at = Instant::now();
+        while client.read(0, 512).is_ok() {
+            assert!(
+                started_at.elapsed() < Duration::from_secs(10),
+                "the client is still connected"
+            );
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        succeeds(&up, "volume rm db/main --yes --force");
+        assert_eq!(fails(&up, "volume show db/main").0, Some(2));
+        assert_eq!(json(&up, "volume list"), Value::Array(Vec::new()));
+    }
+}
+
+mod long {
+    use super::*;
+
+    // Goal: routine operations log no warnings that would distract an operator.
+    #[test]
+    fn ordinary_work_leaves_no_warnings() {
+        let directory = TempDir::new().unwrap();
+        let up = Up::start(directory.path(), &["--replicas=3"]);
+        let mut client = up.connect("vol1");
+        client.write(0, &[1; 4096]).unwrap();
+        for port in [up.nbd, port_after(up.line("nbd-1-1"), "nbd://127.0.0.1:")] {
+            check_port(port);
+        }
+        succeeds(&up, "node drain nbd-1-1 --wait");
+        succeeds(&up, "node uncordon nbd-1-1");
+        succeeds(&up, "shard transfer 0 nbd-1-1");
+        remove_replica(&up, 3, "nbd-1-3");
+        succeeds(&up, "shard add 0 nbd-1-3 --wait");
+        remove_replica(&up, 2, "nbd-1-2");
+        succeeds(&up, "shard replace 0 1 nbd-1-2 --wait");
+        client.write(4096, &[2; 4096]).unwrap();
+        // The client is still attached.
+        up.stop(Signal::INT);
+    }
 }

@@ -89,30 +89,6 @@ fn each_service_has_metrics_of_its_own() {
 }
 
 #[test]
-fn stops_at_either_signal_and_keeps_what_was_written() {
-    let directory = TempDir::new().unwrap();
-    for (round, signal) in (1..).zip([Signal::INT, Signal::TERM, Signal::INT]) {
-        let up = Up::start(directory.path(), &["--size=32MiB"]);
-        let mut client = up.connect("kept");
-        assert_eq!(client.size(), 32 << 20);
-        for earlier in 1..round {
-            let content = client.read(u64::from(earlier) * 10_000, 10_000).unwrap();
-            assert_eq!(content, [earlier; 10_000]);
-        }
-        client.write(u64::from(round) * 10_000, &[round; 10_000]).unwrap();
-        // Stop while the client is still attached.
-        let started_at = Instant::now();
-        let printed = up.stop(signal);
-        assert!(printed.contains("Stopping"), "{printed:?}");
-        assert!(
-            started_at.elapsed() < Duration::from_secs(8),
-            "it took {:?}",
-            started_at.elapsed()
-        );
-    }
-}
-
-#[test]
 fn written_data_survives_kill_9() {
     require_tools!["nbdcopy"];
     let directory = TempDir::new().unwrap();
@@ -251,4 +227,32 @@ fn the_io_flusher_state_is_requested() {
     command.args(SMALL_LOG).args(["--replicas=1", &format!("--ports={}", replica_ports())]);
     command.env("RUST_LOG", "nbd_service::io_flusher=debug");
     Up::spawn(&mut command, nbd, http).wait_error("IO_FLUSHER state");
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn stops_at_either_signal_and_keeps_what_was_written() {
+        let directory = TempDir::new().unwrap();
+        for (round, signal) in (1..).zip([Signal::INT, Signal::TERM, Signal::INT]) {
+            let up = Up::start(directory.path(), &["--size=32MiB"]);
+            let mut client = up.connect("kept");
+            assert_eq!(client.size(), 32 << 20);
+            for earlier in 1..round {
+                let content = client.read(u64::from(earlier) * 10_000, 10_000).unwrap();
+                assert_eq!(content, [earlier; 10_000]);
+            }
+            client.write(u64::from(round) * 10_000, &[round; 10_000]).unwrap();
+            // Stop while the client is still attached.
+            let started_at = Instant::now();
+            let printed = up.stop(signal);
+            assert!(printed.contains("Stopping"), "{printed:?}");
+            assert!(
+                started_at.elapsed() < Duration::from_secs(8),
+                "it took {:?}",
+                started_at.elapsed()
+            );
+        }
+    }
 }

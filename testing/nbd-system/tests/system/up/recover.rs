@@ -157,68 +157,73 @@ fn a_damaged_survivor_keeps_its_data_if_the_lost_majority_returns() {
     assert_eq!(fs::read(segment).unwrap(), b"short");
 }
 
-// Goal: the survivor lacks a write. Clients never see that silently, and the old disks keep it.
-#[test]
-fn a_lost_majority_that_returns_stops_serving_and_keeps_its_writes() {
-    let mut cluster = cluster(1);
-    let (balancer, control) = (cluster.balancer(), cluster.control());
-    let mut attached = balancer.connect("vol").unwrap();
-    attached.write(0, &[1; 4096]).unwrap();
-    let early = cluster.wait_until_equal()[0].applied;
-    assert!(recover(&cluster, 0, &["--yes"], 3).1.contains("a running node uses"));
-    cluster.at_mut(0).kill_9();
-    attached.write(0, &[2; 4096]).unwrap();
-    drop(balancer.connect("newest").unwrap());
+mod long {
+    use super::*;
 
-    let before = snapshot(cluster.at(0).data_directory());
-    assert!(recover(&cluster, 0, &["--yes"], 3).1.contains("still has a leader"));
-    [1, 2].into_iter().for_each(|lost| cluster.at_mut(lost).kill_9());
-    assert!(recover(&cluster, 0, &["--yes", "--shard=1"], 2).1.contains("has no shard 1"));
-    let (out, err) = recover(&cluster, 0, &[], 1);
-    assert!(out.contains("vol (4MiB)") && err.contains("add --yes"), "{out}{err}");
-    let report = recover(&cluster, 0, &["--dry-run", "--output=json"], 0).0;
-    let last = serde_json::from_str::<Value>(&report).unwrap()["shards"][0]["last_index"].clone();
-    assert!(last.as_u64().unwrap() >= early, "{report}");
-    assert!(out.contains(&format!("acknowledged after entry {last}\n")), "{out}");
-    assert!(snapshot(cluster.at(0).data_directory()) == before, "the directory has changed");
-    recover(&cluster, 0, &["--yes", "--shard=0"], 0);
+    // Goal: the survivor lacks a write. Clients never see that silently, and the old disks keep it.
+    #[test]
+    fn a_lost_majority_that_returns_stops_serving_and_keeps_its_writes() {
+        let mut cluster = cluster(1);
+        let (balancer, control) = (cluster.balancer(), cluster.control());
+        let mut attached = balancer.connect("vol").unwrap();
+        attached.write(0, &[1; 4096]).unwrap();
+        let early = cluster.wait_until_equal()[0].applied;
+        assert!(recover(&cluster, 0, &["--yes"], 3).1.contains("a running node uses"));
+        cluster.at_mut(0).kill_9();
+        attached.write(0, &[2; 4096]).unwrap();
+        drop(balancer.connect("newest").unwrap());
 
-    // The old group has a leader before the survivor starts.
-    [1, 2].into_iter().for_each(|old| cluster.at_mut(old).spawn());
-    cluster.wait_until_serving();
-    cluster.at_mut(0).start();
-    [1, 2].into_iter().for_each(|old| wait_until_superseded(cluster.at(old)));
-    assert!(attached.read(0, 4096).is_err(), "the client must be disconnected");
-    for server in [&balancer, cluster.at(1), cluster.at(2)] {
-        assert!(server.connect("vol").unwrap().read(0, 4096).unwrap() == [1; 4096]);
+        let before = snapshot(cluster.at(0).data_directory());
+        assert!(recover(&cluster, 0, &["--yes"], 3).1.contains("still has a leader"));
+        [1, 2].into_iter().for_each(|lost| cluster.at_mut(lost).kill_9());
+        assert!(recover(&cluster, 0, &["--yes", "--shard=1"], 2).1.contains("has no shard 1"));
+        let (out, err) = recover(&cluster, 0, &[], 1);
+        assert!(out.contains("vol (4MiB)") && err.contains("add --yes"), "{out}{err}");
+        let report = recover(&cluster, 0, &["--dry-run", "--output=json"], 0).0;
+        let last =
+            serde_json::from_str::<Value>(&report).unwrap()["shards"][0]["last_index"].clone();
+        assert!(last.as_u64().unwrap() >= early, "{report}");
+        assert!(out.contains(&format!("acknowledged after entry {last}\n")), "{out}");
+        assert!(snapshot(cluster.at(0).data_directory()) == before, "the directory has changed");
+        recover(&cluster, 0, &["--yes", "--shard=0"], 0);
+
+        // The old group has a leader before the survivor starts.
+        [1, 2].into_iter().for_each(|old| cluster.at_mut(old).spawn());
+        cluster.wait_until_serving();
+        cluster.at_mut(0).start();
+        [1, 2].into_iter().for_each(|old| wait_until_superseded(cluster.at(old)));
+        assert!(attached.read(0, 4096).is_err(), "the client must be disconnected");
+        for server in [&balancer, cluster.at(1), cluster.at(2)] {
+            assert!(server.connect("vol").unwrap().read(0, 4096).unwrap() == [1; 4096]);
+        }
+        assert_not_created(&balancer, "newest");
+
+        // The old nodes remember the recovery while no recovered node runs.
+        (0..3).for_each(|node| cluster.at_mut(node).kill_9());
+        assert!(recover(&cluster, 1, &["--yes"], 3).1.contains("already recovered from another"));
+        let image = cluster.directory().join("lost.img");
+        let mut export = nbdctl();
+        export.args(["export", "--data-dir"]).arg(cluster.at(1).data_directory());
+        exits(export.arg("vol").arg(&image), 0);
+        assert!(fs::read(image).unwrap()[..4096] == [2; 4096]);
+        [1, 2].into_iter().for_each(|old| cluster.at_mut(old).spawn());
+        [1, 2].into_iter().for_each(|old| wait_until_superseded(cluster.at(old)));
+
+        cluster.at_mut(0).start();
+        for node in &NODES[1..] {
+            exits(&mut api(&control, &format!("shard add 0 {node}")), 0);
+        }
+        wait_until_healthy(&control);
+        cluster.wait_until_serving();
+        cluster.wait_until_equal();
+        // The pause outlasts a restart and a change of the leader, but does not stop an operator.
+        exits(&mut api(&control, "shard transfer 0"), 0);
+        assert_not_created(&balancer, "newest");
+        exits(&mut api(&control, "volume create newest --size 1MiB"), 0);
+        assert_eq!(balancer.connect("newest").unwrap().size(), 1 << 20);
+
+        cluster.at_mut(0).kill_9();
+        fs::write(cluster.at(0).data_directory().join("log/000000.seg"), "short").unwrap();
+        assert!(recover(&cluster, 0, &["--yes"], 1).1.contains("--discard-damaged-log"));
     }
-    assert_not_created(&balancer, "newest");
-
-    // The old nodes remember the recovery while no recovered node runs.
-    (0..3).for_each(|node| cluster.at_mut(node).kill_9());
-    assert!(recover(&cluster, 1, &["--yes"], 3).1.contains("already recovered from another"));
-    let image = cluster.directory().join("lost.img");
-    let mut export = nbdctl();
-    export.args(["export", "--data-dir"]).arg(cluster.at(1).data_directory());
-    exits(export.arg("vol").arg(&image), 0);
-    assert!(fs::read(image).unwrap()[..4096] == [2; 4096]);
-    [1, 2].into_iter().for_each(|old| cluster.at_mut(old).spawn());
-    [1, 2].into_iter().for_each(|old| wait_until_superseded(cluster.at(old)));
-
-    cluster.at_mut(0).start();
-    for node in &NODES[1..] {
-        exits(&mut api(&control, &format!("shard add 0 {node}")), 0);
-    }
-    wait_until_healthy(&control);
-    cluster.wait_until_serving();
-    cluster.wait_until_equal();
-    // The pause outlasts a restart and a change of the leader, but does not stop an operator.
-    exits(&mut api(&control, "shard transfer 0"), 0);
-    assert_not_created(&balancer, "newest");
-    exits(&mut api(&control, "volume create newest --size 1MiB"), 0);
-    assert_eq!(balancer.connect("newest").unwrap().size(), 1 << 20);
-
-    cluster.at_mut(0).kill_9();
-    fs::write(cluster.at(0).data_directory().join("log/000000.seg"), "short").unwrap();
-    assert!(recover(&cluster, 0, &["--yes"], 1).1.contains("--discard-damaged-log"));
 }

@@ -91,21 +91,27 @@ fn a_bundle_has_no_secrets_and_needs_no_majority() {
     }
 }
 
-#[test]
-fn bad_targets_and_a_hanging_control_api_fail_quickly() {
-    let directory = tempfile::tempdir().unwrap();
-    // The kernel accepts the connections, and nobody answers.
-    let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let run = |arguments: &[&str]| {
-        let mut command = nbdctl();
-        command.arg(format!("--server={}", hanging.local_addr().unwrap())).arg("support-bundle");
-        fails(command.current_dir(directory.path()).args(arguments)).0
-    };
-    assert_eq!(run(&["nowhere/bundle.tar"]), 1);
-    assert_eq!(run(&["bundle.tar.gz"]), 64);
-    assert_eq!(run(&["--timeout=0s"]), 64);
-    let started = std::time::Instant::now();
-    assert_eq!(run(&["--timeout=1s"]), 4);
-    assert!(started.elapsed().as_secs() < 14, "a single request may take 15 s");
-    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+mod timed {
+    use super::*;
+
+    #[test]
+    fn bad_targets_and_a_hanging_control_api_fail_quickly() {
+        let directory = tempfile::tempdir().unwrap();
+        // The kernel accepts the connections, and nobody answers.
+        let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let run = |arguments: &[&str]| {
+            let mut command = nbdctl();
+            command
+                .arg(format!("--server={}", hanging.local_addr().unwrap()))
+                .arg("support-bundle");
+            fails(command.current_dir(directory.path()).args(arguments)).0
+        };
+        assert_eq!(run(&["nowhere/bundle.tar"]), 1);
+        assert_eq!(run(&["bundle.tar.gz"]), 64);
+        assert_eq!(run(&["--timeout=0s"]), 64);
+        let started = std::time::Instant::now();
+        assert_eq!(run(&["--timeout=1s"]), 4);
+        assert!(started.elapsed().as_secs() < 14, "a single request may take 15 s");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+    }
 }

@@ -22,43 +22,6 @@ fn clients_spread_over_all() {
     wait_until("all connections to close", || stack.balance.connections() == 0);
 }
 
-// Goal: clients can attach while a load balancer is killed or frozen. Clients of the other one are
-// unaffected. A recovered load balancer gets clients again.
-#[test]
-fn a_failed_load_balancer_delays_attaching_only_briefly() {
-    let mut stack = Stack::start(2, &[]);
-    let mut clients: Vec<_> = (0..2).map(|_| stack.balance.connect("v")).collect();
-    assert_eq!(stack.spread(), [1, 1]);
-    stack.lbs[0].pause();
-    for round in 0..4_u8 {
-        let started_at = Instant::now();
-        let mut client = stack.balance.connect("v");
-        assert!(started_at.elapsed() < ATTACH_MAX, "{:?}", started_at.elapsed());
-        client.write(0, &[round; 4096]).unwrap();
-        assert_eq!(client.read(0, 4096).unwrap(), [round; 4096]);
-    }
-    wait_until("the failure to be detected", || stack.balance.up() == 1);
-    stack.lbs[0].resume();
-    wait_until("the load balancer to recover", || stack.balance.up() == 2);
-    stack.lbs[0].kill_9();
-    for _ in 0..4 {
-        let started_at = Instant::now();
-        drop(stack.balance.connect("v"));
-        assert!(started_at.elapsed() < ATTACH_MAX, "{:?}", started_at.elapsed());
-    }
-    assert_eq!(stack.balance.get("/health").status, 200);
-    let alive = clients.iter_mut().filter_map(|client| client.read(0, 512).ok()).count();
-    assert_eq!(alive, 1, "the client of the other load balancer survives");
-    stack.lbs[1].kill_9();
-    wait_until("all back ends to be down", || stack.balance.get("/health").status == 503);
-    assert_eq!(stack.balance.get("/livez").status, 200);
-    for lb in &mut stack.lbs {
-        lb.start();
-    }
-    wait_until("both load balancers to recover", || stack.balance.up() == 2);
-    drop(stack.balance.connect("v"));
-}
-
 // Goal: if no load balancer is up, a client waits until one starts.
 #[test]
 fn a_client_waits_for_a_load_balancer() {
@@ -96,4 +59,45 @@ fn a_stop_serves_clients_until_they_leave() {
     assert_eq!(client.read(0, 4096).unwrap(), [3; 4096]);
     drop(client);
     assert!(stack.balance.wait().success());
+}
+
+mod timed {
+    use super::*;
+
+    // Goal: clients can attach while a load balancer is killed or frozen. Clients of the other one
+    // are unaffected. A recovered load balancer gets clients again.
+    #[test]
+    fn a_failed_load_balancer_delays_attaching_only_briefly() {
+        let mut stack = Stack::start(2, &[]);
+        let mut clients: Vec<_> = (0..2).map(|_| stack.balance.connect("v")).collect();
+        assert_eq!(stack.spread(), [1, 1]);
+        stack.lbs[0].pause();
+        for round in 0..4_u8 {
+            let started_at = Instant::now();
+            let mut client = stack.balance.connect("v");
+            assert!(started_at.elapsed() < ATTACH_MAX, "{:?}", started_at.elapsed());
+            client.write(0, &[round; 4096]).unwrap();
+            assert_eq!(client.read(0, 4096).unwrap(), [round; 4096]);
+        }
+        wait_until("the failure to be detected", || stack.balance.up() == 1);
+        stack.lbs[0].resume();
+        wait_until("the load balancer to recover", || stack.balance.up() == 2);
+        stack.lbs[0].kill_9();
+        for _ in 0..4 {
+            let started_at = Instant::now();
+            drop(stack.balance.connect("v"));
+            assert!(started_at.elapsed() < ATTACH_MAX, "{:?}", started_at.elapsed());
+        }
+        assert_eq!(stack.balance.get("/health").status, 200);
+        let alive = clients.iter_mut().filter_map(|client| client.read(0, 512).ok()).count();
+        assert_eq!(alive, 1, "the client of the other load balancer survives");
+        stack.lbs[1].kill_9();
+        wait_until("all back ends to be down", || stack.balance.get("/health").status == 503);
+        assert_eq!(stack.balance.get("/livez").status, 200);
+        for lb in &mut stack.lbs {
+            lb.start();
+        }
+        wait_until("both load balancers to recover", || stack.balance.up() == 2);
+        drop(stack.balance.connect("v"));
+    }
 }

@@ -70,43 +70,51 @@ fn term(cluster: &Cluster) -> f64 {
     terms.fold(0.0, f64::max)
 }
 
-#[test]
-fn writes_during_failovers_verify() {
-    require_tools!["fio"];
-    let mut cluster = cluster();
-    let (uri, directory) = (cluster.front().uri("volume"), cluster.directory().to_owned());
-    let (stop, mut lost) = (AtomicBool::new(false), 0);
-    // Track the largest number of terms that one failover needed.
-    let (mut before, mut terms) = (term(&cluster), 1.0_f64);
-    let totals = thread::scope(|scope| {
-        let fio = scope.spawn(|| {
-            let mut totals = FioTotals::default();
-            while !stop.load(Ordering::Relaxed) {
-                totals.add(&run_fio(&uri, &directory));
-            }
-            totals
-        });
-        let (stop, started) = (SetOnDrop(&stop), Instant::now());
-        for kind in FailoverKind::ALL.into_iter().cycle() {
-            if fio.is_finished()
-                || (lost >= FailoverKind::ALL.len() && started.elapsed() > DURATION)
-            {
-                break;
-            }
-            trigger_failover(&mut cluster, kind);
-            lost += 1;
-            let now = term(&cluster);
-            terms = terms.max(now - before);
-            before = now;
+mod timed {
+    use super::*;
+
+    mod long {
+        use super::*;
+
+        #[test]
+        fn writes_during_failovers_verify() {
+            require_tools!["fio"];
+            let mut cluster = cluster();
+            let (uri, directory) = (cluster.front().uri("volume"), cluster.directory().to_owned());
+            let (stop, mut lost) = (AtomicBool::new(false), 0);
+            // Track the largest number of terms that one failover needed.
+            let (mut before, mut terms) = (term(&cluster), 1.0_f64);
+            let totals = thread::scope(|scope| {
+                let fio = scope.spawn(|| {
+                    let mut totals = FioTotals::default();
+                    while !stop.load(Ordering::Relaxed) {
+                        totals.add(&run_fio(&uri, &directory));
+                    }
+                    totals
+                });
+                let (stop, started) = (SetOnDrop(&stop), Instant::now());
+                for kind in FailoverKind::ALL.into_iter().cycle() {
+                    if fio.is_finished()
+                        || (lost >= FailoverKind::ALL.len() && started.elapsed() > DURATION)
+                    {
+                        break;
+                    }
+                    trigger_failover(&mut cluster, kind);
+                    lost += 1;
+                    let now = term(&cluster);
+                    terms = terms.max(now - before);
+                    before = now;
+                }
+                drop(stop);
+                fio.join().unwrap()
+            });
+            terms = terms.max(term(&cluster) - before);
+            println!("{lost} leaders lost, in up to {terms} terms each: {totals:?}");
+            assert!(lost >= FailoverKind::ALL.len());
+            assert_eq!(totals.written, RUN_BYTES * u64::from(totals.runs));
+            assert_eq!(totals.verified, totals.written);
+            assert!(totals.latency_max < LATENCY_MAX.mul_f64(terms), "{totals:?} in {terms} terms");
+            cluster.wait_until_equal();
         }
-        drop(stop);
-        fio.join().unwrap()
-    });
-    terms = terms.max(term(&cluster) - before);
-    println!("{lost} leaders lost, in up to {terms} terms each: {totals:?}");
-    assert!(lost >= FailoverKind::ALL.len());
-    assert_eq!(totals.written, RUN_BYTES * u64::from(totals.runs));
-    assert_eq!(totals.verified, totals.written);
-    assert!(totals.latency_max < LATENCY_MAX.mul_f64(terms), "{totals:?} in {terms} terms");
-    cluster.wait_until_equal();
+    }
 }

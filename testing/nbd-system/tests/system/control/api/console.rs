@@ -50,12 +50,16 @@ fn browse(mode: &str) {
     assert!(status.success(), "{}", std::fs::read_to_string(errors).unwrap());
 }
 
-#[test]
-fn the_console_works_in_a_browser_and_axe_finds_nothing() {
-    browse("with-javascript");
-}
+mod long {
+    use super::*;
 
-#[test]
-fn the_console_works_without_javascript() {
-    browse("without-javascript");
+    #[test]
+    fn the_console_works_in_a_browser_and_axe_finds_nothing() {
+        browse("with-javascript");
+    }
+
+    #[test]
+    fn the_console_works_without_javascript() {
+        browse("without-javascript");
+    }
 }

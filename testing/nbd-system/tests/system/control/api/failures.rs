@@ -13,42 +13,6 @@ fn index(node: &str) -> usize {
     names.iter().position(|name| *name == node).unwrap()
 }
 
-#[test]
-fn calls_succeed_while_leaders_are_lost() {
-    let mut cluster = cluster();
-    let control = crate::control::api::control(&cluster);
-    for (round, frozen) in [(0, false), (1, true)] {
-        let leader = get(&control, "shards/0")["leader"].as_str().unwrap().to_owned();
-        let leader = index(&leader);
-        if frozen {
-            cluster.at_mut(leader).pause();
-        } else {
-            cluster.at_mut(leader).kill_9();
-        }
-        let started = Instant::now();
-        for number in 0..6 {
-            create(&control, &format!("f{round}-{number}"));
-        }
-        change(&control, &format!("f{round}-0"));
-        assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
-        let health = wait_for(&control, "cluster/health", |health| {
-            health["shards"][0]["status"] == "degraded"
-        });
-        assert!(health["shards"][0]["reason"].is_string(), "{health}");
-        assert_eq!(control.get("/health").status, 200, "a majority is there");
-        let nodes = get(&control, "nodes");
-        assert_eq!(nodes["items"][leader]["state"], "down", "{nodes}");
-        if frozen {
-            cluster.at_mut(leader).resume();
-        } else {
-            cluster.at_mut(leader).start();
-        }
-        wait_for(&control, "cluster/health", |health| health["status"] == "ok");
-    }
-    let page = get(&control, "volumes?prefix=f");
-    assert_eq!(page["items"].as_array().map(Vec::len), Some(12), "each was created once");
-}
-
 /// Makes each kind of volume and list request once.
 fn change(control: &ServerProcess, name: &str) {
     let path = format!("/api/v1/volumes/{name}");
@@ -70,30 +34,84 @@ fn change(control: &ServerProcess, name: &str) {
     assert_eq!(control.get(&path).status, 404);
 }
 
-#[test]
-fn a_shard_without_majority_is_503_and_the_other_goes_on() {
-    let mut cluster = cluster();
-    let control = crate::control::api::control_with(&cluster, &["--deadline=2s"]);
-    let there = name_on(&control, 0, "a");
-    let gone = name_on(&control, 1, "b");
-    // Kill the leader too, because it could keep answering until its lease expires.
-    let leader = index(get(&control, "shards/1")["leader"].as_str().unwrap());
-    let other = ["nbd-2-1", "nbd-2-2"].map(index).into_iter().find(|node| *node != leader).unwrap();
-    for node in [leader, other] {
-        cluster.at_mut(node).kill_9();
+mod timed {
+    use super::*;
+
+    mod long {
+        use super::*;
+
+        #[test]
+        fn calls_succeed_while_leaders_are_lost() {
+            let mut cluster = cluster();
+            let control = crate::control::api::control(&cluster);
+            for (round, frozen) in [(0, false), (1, true)] {
+                let leader = get(&control, "shards/0")["leader"].as_str().unwrap().to_owned();
+                let leader = index(&leader);
+                if frozen {
+                    cluster.at_mut(leader).pause();
+                } else {
+                    cluster.at_mut(leader).kill_9();
+                }
+                let started = Instant::now();
+                for number in 0..6 {
+                    create(&control, &format!("f{round}-{number}"));
+                }
+                change(&control, &format!("f{round}-0"));
+                assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
+                let health = wait_for(&control, "cluster/health", |health| {
+                    health["shards"][0]["status"] == "degraded"
+                });
+                assert!(health["shards"][0]["reason"].is_string(), "{health}");
+                assert_eq!(control.get("/health").status, 200, "a majority is there");
+                let nodes = get(&control, "nodes");
+                assert_eq!(nodes["items"][leader]["state"], "down", "{nodes}");
+                if frozen {
+                    cluster.at_mut(leader).resume();
+                } else {
+                    cluster.at_mut(leader).start();
+                }
+                wait_for(&control, "cluster/health", |health| health["status"] == "ok");
+            }
+            let page = get(&control, "volumes?prefix=f");
+            assert_eq!(page["items"].as_array().map(Vec::len), Some(12), "each was created once");
+        }
+
+        #[test]
+        fn a_shard_without_majority_is_503_and_the_other_goes_on() {
+            let mut cluster = cluster();
+            let control = crate::control::api::control_with(&cluster, &["--deadline=2s"]);
+            let there = name_on(&control, 0, "a");
+            let gone = name_on(&control, 1, "b");
+            // Kill the leader too, because it could keep answering until its lease expires.
+            let leader = index(get(&control, "shards/1")["leader"].as_str().unwrap());
+            let other =
+                ["nbd-2-1", "nbd-2-2"].map(index).into_iter().find(|node| *node != leader).unwrap();
+            for node in [leader, other] {
+                cluster.at_mut(node).kill_9();
+            }
+            let started = Instant::now();
+            let answer = control.get(&format!("/api/v1/volumes/{gone}"));
+            assert_eq!(
+                (answer.status, answer.header("retry-after")),
+                (503, Some("1")),
+                "{answer:?}"
+            );
+            assert_eq!(answer.json()["type"], "/problems/unavailable");
+            assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+            assert_eq!(get(&control, &format!("volumes/{there}"))["name"], there.as_str());
+            for list in ["volumes", "sessions", "shards", "nodes", "operations", "activity"] {
+                assert_eq!(get(&control, list)["missing_shards"], json!([1]), "{list}");
+            }
+            let health = control.get("/health");
+            assert_eq!(
+                (health.status, &health.json()["shards"][1]["status"]),
+                (503, &json!("down"))
+            );
+            assert_eq!(get(&control, "cluster")["health"], "down");
+            cluster.at_mut(leader).start();
+            wait_for(&control, &format!("volumes/{gone}"), |volume| {
+                volume["name"] == gone.as_str()
+            });
+        }
     }
-    let started = Instant::now();
-    let answer = control.get(&format!("/api/v1/volumes/{gone}"));
-    assert_eq!((answer.status, answer.header("retry-after")), (503, Some("1")), "{answer:?}");
-    assert_eq!(answer.json()["type"], "/problems/unavailable");
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
-    assert_eq!(get(&control, &format!("volumes/{there}"))["name"], there.as_str());
-    for list in ["volumes", "sessions", "shards", "nodes", "operations", "activity"] {
-        assert_eq!(get(&control, list)["missing_shards"], json!([1]), "{list}");
-    }
-    let health = control.get("/health");
-    assert_eq!((health.status, &health.json()["shards"][1]["status"]), (503, &json!("down")));
-    assert_eq!(get(&control, "cluster")["health"], "down");
-    cluster.at_mut(leader).start();
-    wait_for(&control, &format!("volumes/{gone}"), |volume| volume["name"] == gone.as_str());
 }

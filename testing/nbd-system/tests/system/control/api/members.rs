@@ -58,42 +58,6 @@ fn parse_events(events: &str) -> Vec<Value> {
     data.map(|json| serde_json::from_str(json).unwrap()).collect()
 }
 
-#[test]
-fn replacing_a_dead_replica_reports_progress() {
-    let (mut cluster, control) = filled();
-    let dead = cluster.followers()[0];
-    let old = replica_on(&control, cluster.at(dead).name()).unwrap();
-    cluster.at_mut(dead).kill_9();
-    let new = join(&mut cluster, &control, "4MiB");
-    // Only the leader knows the address of the new node.
-    let body = json!({"node": "nbd-1-4"}).to_string();
-    let path = format!("/api/v1/shards/0/members/{old}/replace");
-    let begun = control.send("POST", &path, &[], &body);
-    assert_eq!(begun.status, 202, "{begun:?}");
-    let location = begun.header("location").unwrap().to_owned();
-    let events = parse_events(&control.get(&format!("{location}/events")).body);
-    let done: Vec<_> =
-        events.iter().filter_map(|event| event["progress"]["done"].as_u64()).collect();
-    assert!(
-        done.len() > 2 && done.is_sorted(),
-        "progress is reported and never decreases: {events:?}"
-    );
-    let (last, earlier) = events.split_last().unwrap();
-    assert_eq!(last["state"], "done", "{events:?}");
-    assert!(earlier.iter().all(|event| event["state"] == "running"), "{events:?}");
-
-    let shard = wait_for(&control, "shards/0", |shard| shard["health"] == "ok");
-    assert_eq!(shard["members"].as_array().map(Vec::len), Some(3), "{shard}");
-    assert_eq!(replica_on(&control, cluster.at(dead).name()), None);
-    assert_eq!(control.send("POST", &path, &[], &body).status, 404, "it is gone");
-    let mut client = cluster.at(new).connect("v").unwrap();
-    assert_eq!(client.read(23 * MIB, 4096).unwrap(), [3; 4096]);
-    // The new replica votes, so the shard keeps a majority after losing a second original node.
-    let other = (0..3).find(|index| *index != dead).unwrap();
-    cluster.at_mut(other).kill_9();
-    client.write(0, &[9; 4096]).unwrap();
-}
-
 /// Asserts that the replica on `node` cannot be replaced by the one on `by`.
 #[track_caller]
 fn assert_refused(control: &ServerProcess, node: &str, by: &str, reason: &str) {
@@ -158,4 +122,44 @@ fn a_replacement_that_is_cancelled_changes_nothing() {
     assert_eq!(control.send("DELETE", &location, &[], "").status, 409, "it has ended");
     let mut client = cluster.at(follower).connect("v").unwrap();
     assert_eq!(client.read(0, 4096).unwrap(), [3; 4096]);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn replacing_a_dead_replica_reports_progress() {
+        let (mut cluster, control) = filled();
+        let dead = cluster.followers()[0];
+        let old = replica_on(&control, cluster.at(dead).name()).unwrap();
+        cluster.at_mut(dead).kill_9();
+        let new = join(&mut cluster, &control, "4MiB");
+        // Only the leader knows the address of the new node.
+        let body = json!({"node": "nbd-1-4"}).to_string();
+        let path = format!("/api/v1/shards/0/members/{old}/replace");
+        let begun = control.send("POST", &path, &[], &body);
+        assert_eq!(begun.status, 202, "{begun:?}");
+        let location = begun.header("location").unwrap().to_owned();
+        let events = parse_events(&control.get(&format!("{location}/events")).body);
+        let done: Vec<_> =
+            events.iter().filter_map(|event| event["progress"]["done"].as_u64()).collect();
+        assert!(
+            done.len() > 2 && done.is_sorted(),
+            "progress is reported and never decreases: {events:?}"
+        );
+        let (last, earlier) = events.split_last().unwrap();
+        assert_eq!(last["state"], "done", "{events:?}");
+        assert!(earlier.iter().all(|event| event["state"] == "running"), "{events:?}");
+
+        let shard = wait_for(&control, "shards/0", |shard| shard["health"] == "ok");
+        assert_eq!(shard["members"].as_array().map(Vec::len), Some(3), "{shard}");
+        assert_eq!(replica_on(&control, cluster.at(dead).name()), None);
+        assert_eq!(control.send("POST", &path, &[], &body).status, 404, "it is gone");
+        let mut client = cluster.at(new).connect("v").unwrap();
+        assert_eq!(client.read(23 * MIB, 4096).unwrap(), [3; 4096]);
+        // The new replica votes, so the shard keeps a majority after losing a second original node.
+        let other = (0..3).find(|index| *index != dead).unwrap();
+        cluster.at_mut(other).kill_9();
+        client.write(0, &[9; 4096]).unwrap();
+    }
 }

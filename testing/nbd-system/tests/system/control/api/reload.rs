@@ -163,35 +163,40 @@ fn a_reload_adds_only_the_id_of_the_cluster_in_use() {
     }
 }
 
-#[test]
-fn leadership_moves_to_the_preferred_node_once_the_files_agree_and_leaves_it_for_a_cordon() {
-    let cluster = builder().replicas(3).proxied().start();
-    let (balancer, control) = (cluster.balancer(), control(&cluster));
-    let load = start_load(&balancer);
-    let texts = [0, 1, 2].map(|index| fs::read_to_string(own_file(&cluster, index)).unwrap());
-    let prefer = |index: usize, preferred: usize| {
-        let key = format!("preferred_leaders = [{:?}]\n[volumes]", cluster.at(preferred).name());
-        fs::write(own_file(&cluster, index), texts[index].replace("[volumes]", &key)).unwrap();
-        reload(cluster.at(index), "ok");
-    };
-    let logged = |text: &str| (0..3).any(|index| cluster.at(index).stderr().contains(text));
+mod long {
+    use super::*;
 
-    // Each node prefers the next one, which would pass leadership around forever.
-    (0..3).for_each(|index| prefer(index, (index + 1) % 3));
-    wait_within(RELOAD_MAX, "the leader declines", || {
-        logged("it has another list of preferred leaders")
-    });
-    assert!(!logged(TRANSFERRED));
+    #[test]
+    fn leadership_moves_to_the_preferred_node_once_the_files_agree_and_leaves_it_for_a_cordon() {
+        let cluster = builder().replicas(3).proxied().start();
+        let (balancer, control) = (cluster.balancer(), control(&cluster));
+        let load = start_load(&balancer);
+        let texts = [0, 1, 2].map(|index| fs::read_to_string(own_file(&cluster, index)).unwrap());
+        let prefer = |index: usize, preferred: usize| {
+            let key =
+                format!("preferred_leaders = [{:?}]\n[volumes]", cluster.at(preferred).name());
+            fs::write(own_file(&cluster, index), texts[index].replace("[volumes]", &key)).unwrap();
+            reload(cluster.at(index), "ok");
+        };
+        let logged = |text: &str| (0..3).any(|index| cluster.at(index).stderr().contains(text));
 
-    let preferred = (cluster.wait_leader() + 1) % 3;
-    (0..3).for_each(|index| prefer(index, preferred));
-    wait_within(RELOAD_MAX, "the preferred node leads", || cluster.leader() == Some(preferred));
-    load.wait_for_answers(5).unwrap();
+        // Each node prefers the next one, which would pass leadership around forever.
+        (0..3).for_each(|index| prefer(index, (index + 1) % 3));
+        wait_within(RELOAD_MAX, "the leader declines", || {
+            logged("it has another list of preferred leaders")
+        });
+        assert!(!logged(TRANSFERRED));
 
-    let cordon = format!("/api/v1/nodes/{}/cordon", cluster.at(preferred).name());
-    assert_eq!(control.send("POST", &cordon, &[], "").status, 200);
-    wait_within(RELOAD_MAX, "another node leads", || {
-        cluster.leader().is_some_and(|now| now != preferred)
-    });
-    finish_load(load, &balancer);
+        let preferred = (cluster.wait_leader() + 1) % 3;
+        (0..3).for_each(|index| prefer(index, preferred));
+        wait_within(RELOAD_MAX, "the preferred node leads", || cluster.leader() == Some(preferred));
+        load.wait_for_answers(5).unwrap();
+
+        let cordon = format!("/api/v1/nodes/{}/cordon", cluster.at(preferred).name());
+        assert_eq!(control.send("POST", &cordon, &[], "").status, 200);
+        wait_within(RELOAD_MAX, "another node leads", || {
+            cluster.leader().is_some_and(|now| now != preferred)
+        });
+        finish_load(load, &balancer);
+    }
 }

@@ -5,11 +5,15 @@ use std::net::ToSocketAddrs as _;
 
 use crate::control::api::{cluster, control};
 
-#[test]
-fn schemathesis_finds_nothing_with_real_replicas() {
-    let cluster = cluster();
-    let control = control(&cluster);
-    let address = control.http_address().to_socket_addrs().unwrap().next().unwrap();
-    // Use fewer examples than with fake replicas, because real requests are slower.
-    nbd_testkit::schemathesis::run(address, &["--max-examples=6", "--request-timeout=20"]);
+mod long {
+    use super::*;
+
+    #[test]
+    fn schemathesis_finds_nothing_with_real_replicas() {
+        let cluster = cluster();
+        let control = control(&cluster);
+        let address = control.http_address().to_socket_addrs().unwrap().next().unwrap();
+        // Use fewer examples than with fake replicas, because real requests are slower.
+        nbd_testkit::schemathesis::run(address, &["--max-examples=6", "--request-timeout=20"]);
+    }
 }

@@ -66,75 +66,6 @@ fn a_cordoned_node_leads_only_if_no_other_can() {
 }
 
 #[test]
-fn a_replacement_survives_the_loss_of_the_leader() {
-    let mut cluster = cluster();
-    let leader = cluster.wait_leader();
-    let followers = cluster.followers();
-    let caller = Caller::of(cluster.at(followers[0]));
-    caller.create("v", 64 * MIB, "");
-    let mut client = cluster.at(followers[0]).connect("v").unwrap();
-    // Write more than the log retains, so that the new replica needs a (throttled) resync.
-    for round in 0..3 {
-        for mib in 0..24 {
-            client.write(mib * MIB, &vec![round + 1; 1 << 20]).unwrap();
-        }
-    }
-    let slow = [&FLAGS[..], &["--resync-bytes-per-second=2MiB"]].concat();
-    let new = cluster.join("nbd-1-4", &slow);
-    let node = cluster.at(new).name().to_owned();
-    let (host, port) = cluster.at(new).grpc_address();
-    let members = || caller.shard().members.unwrap().members;
-    let replica_of = |name: &str| {
-        let found = members()
-            .into_iter()
-            .find(|member| member.replica.as_ref().is_some_and(|replica| replica.node == name));
-        found.map(|member| (member.replica.unwrap().id, member.voter))
-    };
-    wait_until("the new replica to be a learner", || replica_of(&node).is_some());
-    let (old, _) = replica_of(cluster.at(followers[1]).name()).unwrap();
-    let request = v1::ReplaceReplicaRequest {
-        to: Some(v1::ShardAddress { cluster: "test".to_owned(), ..Default::default() }),
-        replica: old,
-        node: node.clone(),
-        grpc: format!("{host}:{port}"),
-    };
-    let replace = || {
-        caller.admin(|mut client| {
-            let request = request.clone();
-            async move { client.replace_replica(request).await }
-        })
-    };
-    let new_id = replace().unwrap().replica;
-    assert_eq!(replica_of(&node), Some((new_id, false)), "promoted too early for this test");
-    let replacements = caller.shard().replacements;
-    assert_eq!(replacements, [v1::Replacement { old, new: new_id }]);
-    cluster.at_mut(leader).kill_9();
-    wait_until("another leader", || leader_is(&cluster, |at| at != leader));
-    assert_eq!(caller.shard().replacements, replacements, "the new leader lost the replacement");
-    cluster.at_mut(leader).start();
-    wait_until("the new replica to have replaced the old", || {
-        replica_of(&node) == Some((new_id, true))
-            && members()
-                .iter()
-                .all(|member| member.replica.as_ref().is_some_and(|replica| replica.id != old))
-    });
-    assert!(caller.shard().replacements.is_empty());
-    assert_eq!(members().len(), 3);
-    // Repeating the request is idempotent.
-    assert_eq!(replace().unwrap().replica, new_id);
-    // A cancellation that arrives too late must not remove the new replica as well.
-    let cancel =
-        v1::RemoveReplicaRequest { to: request.to.clone(), replica: new_id, replaces: old };
-    let cancelled = caller.admin(|mut client| {
-        let cancel = cancel.clone();
-        async move { client.remove_replica(cancel).await }
-    });
-    assert!(cancelled.unwrap_err().message().contains("has ended meanwhile"));
-    assert_eq!(members().len(), 3);
-    assert_eq!(client.read(0, 4096).unwrap(), [3; 4096]);
-}
-
-#[test]
 fn the_leader_can_be_removed_while_all_other_nodes_are_cordoned() {
     let cluster = cluster();
     let followers = cluster.followers();
@@ -189,5 +120,82 @@ fn a_node_reports_its_status() {
         let status = shard.status.as_ref().unwrap();
         let leads = status.role() == v1::status_reply::Role::Leader;
         assert_eq!((shard.shard, leads), (0, cluster.wait_leader() == at));
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_replacement_survives_the_loss_of_the_leader() {
+        let mut cluster = cluster();
+        let leader = cluster.wait_leader();
+        let followers = cluster.followers();
+        let caller = Caller::of(cluster.at(followers[0]));
+        caller.create("v", 64 * MIB, "");
+        let mut client = cluster.at(followers[0]).connect("v").unwrap();
+        // Write more than the log retains, so that the new replica needs a (throttled) resync.
+        for round in 0..3 {
+            for mib in 0..24 {
+                client.write(mib * MIB, &vec![round + 1; 1 << 20]).unwrap();
+            }
+        }
+        let slow = [&FLAGS[..], &["--resync-bytes-per-second=2MiB"]].concat();
+        let new = cluster.join("nbd-1-4", &slow);
+        let node = cluster.at(new).name().to_owned();
+        let (host, port) = cluster.at(new).grpc_address();
+        let members = || caller.shard().members.unwrap().members;
+        let replica_of = |name: &str| {
+            let found = members()
+                .into_iter()
+                .find(|member| member.replica.as_ref().is_some_and(|replica| replica.node == name));
+            found.map(|member| (member.replica.unwrap().id, member.voter))
+        };
+        wait_until("the new replica to be a learner", || replica_of(&node).is_some());
+        let (old, _) = replica_of(cluster.at(followers[1]).name()).unwrap();
+        let request = v1::ReplaceReplicaRequest {
+            to: Some(v1::ShardAddress { cluster: "test".to_owned(), ..Default::default() }),
+            replica: old,
+            node: node.clone(),
+            grpc: format!("{host}:{port}"),
+        };
+        let replace = || {
+            caller.admin(|mut client| {
+                let request = request.clone();
+                async move { client.replace_replica(request).await }
+            })
+        };
+        let new_id = replace().unwrap().replica;
+        assert_eq!(replica_of(&node), Some((new_id, false)), "promoted too early for this test");
+        let replacements = caller.shard().replacements;
+        assert_eq!(replacements, [v1::Replacement { old, new: new_id }]);
+        cluster.at_mut(leader).kill_9();
+        wait_until("another leader", || leader_is(&cluster, |at| at != leader));
+        assert_eq!(
+            caller.shard().replacements,
+            replacements,
+            "the new leader lost the replacement"
+        );
+        cluster.at_mut(leader).start();
+        wait_until("the new replica to have replaced the old", || {
+            replica_of(&node) == Some((new_id, true))
+                && members()
+                    .iter()
+                    .all(|member| member.replica.as_ref().is_some_and(|replica| replica.id != old))
+        });
+        assert!(caller.shard().replacements.is_empty());
+        assert_eq!(members().len(), 3);
+        // Repeating the request is idempotent.
+        assert_eq!(replace().unwrap().replica, new_id);
+        // A cancellation that arrives too late must not remove the new replica as well.
+        let cancel =
+            v1::RemoveReplicaRequest { to: request.to.clone(), replica: new_id, replaces: old };
+        let cancelled = caller.admin(|mut client| {
+            let cancel = cancel.clone();
+            async move { client.remove_replica(cancel).await }
+        });
+        assert!(cancelled.unwrap_err().message().contains("has ended meanwhile"));
+        assert_eq!(members().len(), 3);
+        assert_eq!(client.read(0, 4096).unwrap(), [3; 4096]);
     }
 }

@@ -151,30 +151,36 @@ fn sessions_are_paginated() {
     drop(clients);
 }
 
-// Regression: after a load balancer crashed, its sessions blocked volume deletion for an hour.
-#[test]
-fn sessions_of_a_dead_load_balancer_do_not_block_deletion() {
-    let cluster = cluster();
-    let caller = Caller::of(cluster.at(0));
-    let [dead, mixed] = ["dead", "mixed"].map(|name| caller.create(name, MIB, "").volume.unwrap());
-    let mut balancer = cluster.balancer();
-    let _lost: Vec<_> = ["dead", "dead", "mixed"]
-        .map(|name| NbdClient::connect(balancer.nbd_address(), name).unwrap())
-        .into();
-    let mut live = cluster.at(0).connect("mixed").unwrap();
-    let code = |volume: &Volume| caller.delete(volume.id, false).map_err(|status| status.code());
-    assert_eq!(code(&dead), Err(Code::FailedPrecondition), "clients are still attached");
-    balancer.kill_9();
-    let killed = Instant::now();
-    wait_until("the sessions to be lost", || {
-        let sessions = caller.sessions(dead.id);
-        sessions.iter().all(|session| session.lost_expires_in_ms.is_some())
-    });
-    assert!(killed.elapsed() < Duration::from_secs(10), "{:?}", killed.elapsed());
-    assert_eq!(code(&dead), Ok(0));
-    assert_eq!(code(&mixed), Err(Code::FailedPrecondition), "one client is still attached");
-    live.write(0, &[1; 512]).unwrap();
-    drop(live);
-    wait_until("the client to leave", || caller.sessions(mixed.id).len() == 1);
-    assert_eq!(code(&mixed), Ok(0));
+mod timed {
+    use super::*;
+
+    // Regression: after a load balancer crashed, its sessions blocked volume deletion for an hour.
+    #[test]
+    fn sessions_of_a_dead_load_balancer_do_not_block_deletion() {
+        let cluster = cluster();
+        let caller = Caller::of(cluster.at(0));
+        let [dead, mixed] =
+            ["dead", "mixed"].map(|name| caller.create(name, MIB, "").volume.unwrap());
+        let mut balancer = cluster.balancer();
+        let _lost: Vec<_> = ["dead", "dead", "mixed"]
+            .map(|name| NbdClient::connect(balancer.nbd_address(), name).unwrap())
+            .into();
+        let mut live = cluster.at(0).connect("mixed").unwrap();
+        let code =
+            |volume: &Volume| caller.delete(volume.id, false).map_err(|status| status.code());
+        assert_eq!(code(&dead), Err(Code::FailedPrecondition), "clients are still attached");
+        balancer.kill_9();
+        let killed = Instant::now();
+        wait_until("the sessions to be lost", || {
+            let sessions = caller.sessions(dead.id);
+            sessions.iter().all(|session| session.lost_expires_in_ms.is_some())
+        });
+        assert!(killed.elapsed() < Duration::from_secs(10), "{:?}", killed.elapsed());
+        assert_eq!(code(&dead), Ok(0));
+        assert_eq!(code(&mixed), Err(Code::FailedPrecondition), "one client is still attached");
+        live.write(0, &[1; 512]).unwrap();
+        drop(live);
+        wait_until("the client to leave", || caller.sessions(mixed.id).len() == 1);
+        assert_eq!(code(&mixed), Ok(0));
+    }
 }

@@ -98,64 +98,71 @@ fn plain(status: &Value) -> &[Value] {
     status["plain_connections"].as_array().unwrap()
 }
 
-#[test]
-fn a_loaded_cluster_changes_to_tls_replaces_its_ca_and_returns() {
-    let mut site = Site::start();
-    let status = site.wait_status("the clients", |status| status["plain_clients"][1].is_object());
-    assert_eq!(settings(&status, "nodes"), [""; 0]);
+mod long {
+    use super::*;
 
-    // The last node to restart has no TLS yet, and the others name it with the reason.
-    site.cluster.create_ca(policy(Mode::Allow));
-    site.restart_front_ends();
-    (0..2).for_each(|index| site.restart_node(index));
-    let (host, port) = site.cluster.at(2).grpc_address();
-    let status = site.wait_status("only the last node to be plain", |status| {
-        let is_last = |row: &Value| row["peer"] == format!("{host}:{port}");
-        let outgoing: Vec<_> =
-            plain(status).iter().filter(|row| row["incoming"] == false).collect();
-        outgoing.len() == PROCESSES - 1 && outgoing.into_iter().all(is_last)
-    });
-    assert!(plain(&status)[0]["reason"].as_str().unwrap().contains("--tls"), "{status}");
-    let series = "tls_plain_connections{reason=\"not_tls\"}";
-    assert!(site.cluster.at(0).metric(series) >= Some(1.0));
-    site.restart_node(2);
-    let status = site.wait_status("no plain connection", |status| {
-        plain(status).is_empty() && settings(status, "nodes").len() == PROCESSES
-    });
-    assert_eq!(site.cluster.at(0).metric(series), Some(0.0));
-    site.set_mode(Mode::Require);
+    #[test]
+    fn a_loaded_cluster_changes_to_tls_replaces_its_ca_and_returns() {
+        let mut site = Site::start();
+        let status =
+            site.wait_status("the clients", |status| status["plain_clients"][1].is_object());
+        assert_eq!(settings(&status, "nodes"), [""; 0]);
 
-    let (authority, old_serials) = (site.cluster.authority().clone(), settings(&status, "serial"));
-    let logs = site.logs();
-    authority.add_next().unwrap();
-    site.wait_logs(&logs, "authorities=2");
-    authority.renew(&[], &[], None).unwrap();
-    site.wait_status("new certificates", |status| {
-        let serials = settings(status, "serial");
-        serials.len() == PROCESSES && serials.iter().all(|serial| !old_serials.contains(serial))
-    });
-    // The revocation ends all connections, so each process must connect with its new certificate.
-    let logs = site.logs();
-    old_serials.iter().for_each(|serial| drop(authority.revoke(serial).unwrap()));
-    site.wait_logs(&logs, &format!("revoked={PROCESSES}"));
-    site.assert_serving();
-    let logs = site.logs();
-    authority.retire_old().unwrap();
-    site.wait_logs(&logs, "authorities=1");
-    site.restart_node(site.cluster.wait_leader());
+        // The last node to restart has no TLS yet, and the others name it with the reason.
+        site.cluster.create_ca(policy(Mode::Allow));
+        site.restart_front_ends();
+        (0..2).for_each(|index| site.restart_node(index));
+        let (host, port) = site.cluster.at(2).grpc_address();
+        let status = site.wait_status("only the last node to be plain", |status| {
+            let is_last = |row: &Value| row["peer"] == format!("{host}:{port}");
+            let outgoing: Vec<_> =
+                plain(status).iter().filter(|row| row["incoming"] == false).collect();
+            outgoing.len() == PROCESSES - 1 && outgoing.into_iter().all(is_last)
+        });
+        assert!(plain(&status)[0]["reason"].as_str().unwrap().contains("--tls"), "{status}");
+        let series = "tls_plain_connections{reason=\"not_tls\"}";
+        assert!(site.cluster.at(0).metric(series) >= Some(1.0));
+        site.restart_node(2);
+        let status = site.wait_status("no plain connection", |status| {
+            plain(status).is_empty() && settings(status, "nodes").len() == PROCESSES
+        });
+        assert_eq!(site.cluster.at(0).metric(series), Some(0.0));
+        site.set_mode(Mode::Require);
 
-    // `off` leaves open connections alone. The restarted node connects plain.
-    site.set_mode(Mode::Off);
-    site.restart_node(site.cluster.wait_leader());
-    site.wait_status("plain connections", |status| !plain(status).is_empty());
-    site.set_mode(Mode::Allow);
-    site.wait_status("a change to TLS without a restart", |status| plain(status).is_empty());
+        let (authority, old_serials) =
+            (site.cluster.authority().clone(), settings(&status, "serial"));
+        let logs = site.logs();
+        authority.add_next().unwrap();
+        site.wait_logs(&logs, "authorities=2");
+        authority.renew(&[], &[], None).unwrap();
+        site.wait_status("new certificates", |status| {
+            let serials = settings(status, "serial");
+            serials.len() == PROCESSES && serials.iter().all(|serial| !old_serials.contains(serial))
+        });
+        // The revocation ends all connections, so each process must connect with its new
+        // certificate.
+        let logs = site.logs();
+        old_serials.iter().for_each(|serial| drop(authority.revoke(serial).unwrap()));
+        site.wait_logs(&logs, &format!("revoked={PROCESSES}"));
+        site.assert_serving();
+        let logs = site.logs();
+        authority.retire_old().unwrap();
+        site.wait_logs(&logs, "authorities=1");
+        site.restart_node(site.cluster.wait_leader());
 
-    site.cluster.forget_ca();
-    (0..3).for_each(|index| site.restart_node(index));
-    site.restart_front_ends();
-    site.wait_status("no TLS", |status| settings(status, "nodes").is_empty());
+        // `off` leaves open connections alone. The restarted node connects plain.
+        site.set_mode(Mode::Off);
+        site.restart_node(site.cluster.wait_leader());
+        site.wait_status("plain connections", |status| !plain(status).is_empty());
+        site.set_mode(Mode::Allow);
+        site.wait_status("a change to TLS without a restart", |status| plain(status).is_empty());
 
-    let finished = finish_at(site.load, &mut site.cluster, &site.endpoint.target());
-    assert_eq!((finished.reconnects, finished.lost), (0, 0));
+        site.cluster.forget_ca();
+        (0..3).for_each(|index| site.restart_node(index));
+        site.restart_front_ends();
+        site.wait_status("no TLS", |status| settings(status, "nodes").is_empty());
+
+        let finished = finish_at(site.load, &mut site.cluster, &site.endpoint.target());
+        assert_eq!((finished.reconnects, finished.lost), (0, 0));
+    }
 }
