@@ -428,7 +428,7 @@ impl Control for ControlService {
         &self,
         request: Request<v1::GetDiagnosticsRequest>,
     ) -> Result<Response<v1::GetDiagnosticsReply>, Status> {
-        self.parts.identity.cluster.check_node(&request.into_inner().cluster)?;
+        self.parts.identity.cluster.check_observer(&request.into_inner().cluster)?;
         Ok(Response::new(self.parts.diagnostics.report()))
     }
 

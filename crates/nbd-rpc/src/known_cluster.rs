@@ -162,6 +162,15 @@ impl KnownCluster {
         self.check_peer(label, "")
     }
 
+    /// Checks the label of a request for diagnostics. A node without an ID answers too, because an
+    /// empty or lagging node is the one that an operator must examine.
+    ///
+    /// # Errors
+    /// The caller belongs to another cluster.
+    pub fn check_observer(&self, label: &str) -> Result<(), CallRefusal> {
+        self.compare(self.parse(label)?)
+    }
+
     /// Checks the label of a call to this node's replica of `shard`.
     ///
     /// # Errors
@@ -290,6 +299,15 @@ mod tests {
                 assert_eq!(node.conflict().is_some(), to != 0 && !is_accepted, "{from} to {to}");
             }
         }
+    }
+
+    #[test]
+    fn diagnostics_are_refused_only_between_clusters() {
+        let [empty, member, stranger, copy] = processes();
+        let answers = [&empty, &member, &stranger, &copy]
+            .map(|node| node.check_observer(&member.node_label()).is_ok());
+        assert_eq!(answers, [true, true, false, false]);
+        assert!(empty.check_observer("other").is_err() && copy.check_observer("demo").is_err());
     }
 
     #[test]

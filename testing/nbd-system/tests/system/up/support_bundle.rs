@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use nbd_testkit::{Cluster, free_port, nbdctl};
+use nbd_testkit::{Cluster, free_port, nbdctl, wait_until};
 use serde_json::Value;
 
 use crate::up::support::{exits, fails};
@@ -26,6 +26,21 @@ fn file(archive: &Path, name: &str) -> String {
 
 fn json(archive: &Path, name: &str) -> Value {
     serde_json::from_str(&file(archive, name)).unwrap()
+}
+
+#[test]
+fn a_node_without_the_cluster_id_has_diagnostics() {
+    let mut cluster = Cluster::builder().replicas(3).argument("--log-segment-bytes=4MiB").start();
+    let control = cluster.control();
+    wait_until("the cluster ID", || control.stderr().contains("cluster ID found"));
+    // Without its peers, the empty node cannot learn the ID again.
+    cluster.nodes().iter_mut().for_each(|node| node.kill_9());
+    cluster.at_mut(0).wipe();
+    cluster.at_mut(0).spawn();
+    nbd_testkit::wait_for("the diagnostics", || {
+        let answer = control.get("/api/v1/nodes/nbd-1-1/diagnostics");
+        if answer.status == 200 { Ok(()) } else { Err(answer.body) }
+    });
 }
 
 #[test]
