@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 
 /// Documents with drawings.
-const DOCUMENTS: [&str; 1] = ["docs/DATA_FILE.md"];
+const DOCUMENTS: [&str; 1] = ["docs/internals/DATA_FILE.md"];
 
 const MARK: &str = "<!-- drawn in ";
 
