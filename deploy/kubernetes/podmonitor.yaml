@@ -1,4 +1,5 @@
 # For the Prometheus operator. Alerts and the dashboard rely on the job names and the label `node`.
+# The operator adds the label `namespace`, which tells several clusters apart.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

@@ -3,6 +3,9 @@
 #
 # Alerts about a shard's members use the metrics of its leader. A former leader still exports its
 # last values, so the rules also require raft_role == 1.
+#
+# One Prometheus can watch several clusters, whose targets differ in the label `cluster` or
+# `namespace`. Each aggregation and each join therefore keeps both. One cluster needs neither.
 groups:
   - name: cinderblock-availability
     rules:
@@ -16,15 +19,25 @@ groups:
 
       # A deleted pod has no `up` series. Only replicas keep their names when they are recreated.
       - alert: CinderblockReplicaMissing
-        expr: max by (node) (up{job="nbd-replica"} offset 15m) unless max by (node) (up{job="nbd-replica"})
+        expr: >-
+          max by (cluster, namespace, node) (up{job="nbd-replica"} offset 15m)
+          unless max by (cluster, namespace, node) (up{job="nbd-replica"})
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} is gone"
           description: This replica was a Prometheus target 15 minutes ago, but is missing now.
 
+      # `absent` is silent while any cluster has the job. So a cluster must also have each job that it
+      # had 15 minutes ago, and both jobs if it has one.
       - alert: CinderblockJobMissing
-        expr: absent(up{job="nbd-replica"}) or absent(up{job="nbd-lb"})
+        expr: >-
+          group by (cluster, namespace, job) (
+            up{job=~"nbd-replica|nbd-lb"} offset 15m
+            or label_replace(up{job="nbd-replica"}, "job", "nbd-lb", "", "")
+            or label_replace(up{job="nbd-lb"}, "job", "nbd-replica", "", ""))
+          unless on (cluster, namespace, job) up
+          or ignoring (cluster, namespace) (absent(up{job="nbd-replica"}) or absent(up{job="nbd-lb"}))
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -32,7 +45,7 @@ groups:
           description: All processes of this job are gone, or service discovery does not find them.
 
       - alert: CinderblockShardUnavailable
-        expr: max by (shard) (lb_shard_reached) == 0
+        expr: max by (cluster, namespace, shard) (lb_shard_reached) == 0
         for: 10s
         labels: {severity: critical}
         annotations:
@@ -42,7 +55,9 @@ groups:
             /health of each replica reports the reason.
 
       - alert: CinderblockLoadBalancerCutOff
-        expr: lb_shard_reached == 0 and on (shard) max by (shard) (lb_shard_reached) == 1
+        expr: >-
+          lb_shard_reached == 0 and on (cluster, namespace, shard)
+          max by (cluster, namespace, shard) (lb_shard_reached) == 1
         for: 10s
         labels: {severity: critical}
         annotations:
@@ -81,8 +96,10 @@ groups:
 
       - alert: CinderblockShardUnderReplicated
         expr: >-
-          sum by (shard) (raft_member_alive >= 0 and on (node, shard) raft_role == 1)
-          < count by (shard) (raft_member_alive >= 0 and on (node, shard) raft_role == 1)
+          sum by (cluster, namespace, shard) (
+            raft_member_alive >= 0 and on (cluster, namespace, node, shard) raft_role == 1)
+          < count by (cluster, namespace, shard) (
+            raft_member_alive >= 0 and on (cluster, namespace, node, shard) raft_role == 1)
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -90,7 +107,7 @@ groups:
           description: The leader reaches only {{ $value }} replicas. The shard needs a majority.
 
       - alert: CinderblockLeaderUnstable
-        expr: max by (shard) (changes(raft_term[10m])) > 5
+        expr: max by (cluster, namespace, shard) (changes(raft_term[10m])) > 5
         labels: {severity: warning}
         annotations:
           summary: "Shard {{ $labels.shard }} had {{ $value }} elections within 10 minutes"
@@ -99,7 +116,9 @@ groups:
             which make a leader miss its heartbeats.
 
       - alert: CinderblockFewLoadBalancers
-        expr: (count(up{job="nbd-lb"} == 1) or vector(0)) < 2 and count(up{job="nbd-lb"}) > 1
+        expr: >-
+          sum by (cluster, namespace) (up{job="nbd-lb"}) < 2
+          and count by (cluster, namespace) (up{job="nbd-lb"}) > 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -108,8 +127,9 @@ groups:
 
       - alert: CinderblockClientsStalled
         expr: >-
-          sum by (shard) (increase(nbd_stall_seconds_count[5m]))
-          - sum by (shard) (increase(nbd_stall_seconds_bucket{le="1.5"}[5m])) >= 0.5
+          sum by (cluster, namespace, shard) (increase(nbd_stall_seconds_count[5m]))
+          - sum by (cluster, namespace, shard) (increase(nbd_stall_seconds_bucket{le="1.5"}[5m]))
+          >= 0.5
         labels: {severity: warning}
         annotations:
           summary: "Clients of shard {{ $labels.shard }} stalled for longer than 1.5 s"
@@ -118,7 +138,8 @@ groups:
   - name: cinderblock-replication
     rules:
       - alert: CinderblockReplicaLags
-        expr: raft_member_lag_entries > 10000 and on (node, shard) raft_role == 1
+        expr: >-
+          raft_member_lag_entries > 10000 and on (cluster, namespace, node, shard) raft_role == 1
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -126,7 +147,7 @@ groups:
           description: Its disk or network is too slow, or it is catching up after an outage.
 
       - alert: CinderblockPeerUnreachable
-        expr: min by (node, peer) (raft_connected) == 0
+        expr: min by (cluster, namespace, node, peer) (raft_connected) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -189,7 +210,9 @@ groups:
           description: The log of the process has the reason and the remedy.
 
       - alert: CinderblockConfigDiffers
-        expr: count(count_values("digest", config_digest)) > 1
+        expr: >-
+          count by (cluster, namespace) (
+            count_values by (cluster, namespace) ("digest", config_digest)) > 1
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -261,7 +284,7 @@ groups:
   - name: cinderblock-clients
     rules:
       - alert: CinderblockRequestsFail
-        expr: sum by (node, job) (rate(nbd_requests_failed_total[5m])) > 0
+        expr: sum by (cluster, namespace, node, job) (rate(nbd_requests_failed_total[5m])) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -277,8 +300,8 @@ groups:
 
       - alert: CinderblockWritesSlow
         expr: >-
-          histogram_quantile(0.99,
-            sum by (le) (rate(nbd_requests_seconds_bucket{job="nbd-lb",op="write"}[5m]))) > 0.1
+          histogram_quantile(0.99, sum by (cluster, namespace, le) (
+            rate(nbd_requests_seconds_bucket{job="nbd-lb",op="write"}[5m]))) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -55,6 +55,30 @@ tests:
           - labels: ALERTS{alertname="CinderblockLoadBalancerCutOff", alertstate="firing", severity="critical", node="nbd-lb-1", shard="1"}
             value: 1
 
+  - name: a healthy cluster neither hides the faults of others nor differs from them
+    interval: 1m
+    input_series:
+      - {series: 'up{cluster="healthy",job="nbd-replica",node="nbd-1-1"}', values: '1x16'}
+      - {series: 'up{cluster="healthy",job="nbd-lb",node="nbd-lb-1"}', values: '1x16'}
+      - {series: 'up{cluster="healthy",job="nbd-lb",node="nbd-lb-2"}', values: '1x16'}
+      - {series: 'lb_shard_reached{cluster="healthy",node="nbd-lb-1",shard="0"}', values: '1x16'}
+      - {series: 'config_digest{cluster="healthy",node="nbd-lb-1"}', values: '1x16'}
+      - {series: 'up{cluster="broken",job="nbd-lb",node="nbd-lb-1"}', values: '1x16'}
+      - {series: 'up{cluster="broken",job="nbd-lb",node="nbd-lb-2"}', values: '0x16'}
+      - {series: 'lb_shard_reached{cluster="broken",node="nbd-lb-1",shard="0"}', values: '0x16'}
+      - {series: 'config_digest{cluster="broken",node="nbd-lb-1"}', values: '2x16'}
+      - {series: 'up{namespace="gone",job="nbd-replica",node="nbd-1-1"}', values: '1x5 stale'}
+    promql_expr_test:
+      - expr: count by (alertname, cluster, namespace, job) (ALERTS)
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="CinderblockShardUnavailable", cluster="broken"}', value: 1}
+          - {labels: '{alertname="CinderblockFewLoadBalancers", cluster="broken"}', value: 1}
+          - {labels: '{alertname="CinderblockProcessDown", cluster="broken", job="nbd-lb"}', value: 1}
+          - {labels: '{alertname="CinderblockJobMissing", cluster="broken", job="nbd-replica"}', value: 1}
+          - {labels: '{alertname="CinderblockJobMissing", namespace="gone", job="nbd-replica"}', value: 1}
+          - {labels: '{alertname="CinderblockReplicaMissing", namespace="gone"}', value: 1}
+
   - name: a lasting detour and a lasting stall, and short ones
     interval: 5s
     input_series:

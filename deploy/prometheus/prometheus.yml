@@ -1,5 +1,6 @@
 # Scrapes the cluster of compose.yaml. For other clusters, change the addresses. Keep the job names
-# and the label `node`, because the alerts and the dashboard rely on them.
+# and the label `node`, because the alerts and the dashboard rely on them. With several clusters,
+# name the cluster beside each list of targets, as in `labels: {cluster: east}`.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

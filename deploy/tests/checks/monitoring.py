@@ -27,6 +27,9 @@ PROMQL_KEYWORDS = {
 }
 # Metrics that Prometheus itself generates.
 PROMETHEUS_METRICS = {"up", "ALERTS"}
+# The labels of targets that tell the clusters of one Prometheus apart.
+CLUSTER_LABELS = {"cluster", "namespace"}
+AGGREGATIONS = "sum|min|max|avg|group|stddev|stdvar|count|count_values|bottomk|topk|quantile"
 
 
 def metrics_in(expression: str) -> set[str]:
@@ -75,9 +78,25 @@ def dashboard_expressions(dashboard: Document) -> Iterator[tuple[str, str]]:
 
 def expand_variables(expression: str) -> str:
     expression = expression.replace("$__rate_interval", "1m")
-    expression = re.sub(r"\$(shard|node)\b", ".*", expression)
+    expression = re.sub(r"\$(cluster|namespace|shard|node)\b", ".*", expression)
     assert "$" not in expression, f"unknown variable: {expression}"
     return expression
+
+
+def check_rule_separates_clusters(expression: str) -> None:
+    advice = f"keep the labels {sorted(CLUSTER_LABELS)} with `by` and `on` in: {expression}"
+    assert not re.search(rf"\b({AGGREGATIONS})\s*\(", expression), advice
+    for labels in re.findall(r"\b(?:by|on)\s*\(([^)]*)\)", expression):
+        assert CLUSTER_LABELS.issubset(re.findall(r"\w+", labels)), advice
+
+
+def check_dashboard_shows_one_cluster(dashboard: Document) -> None:
+    for location, expression in dashboard_expressions(dashboard):
+        if location.removeprefix("variable ") in CLUSTER_LABELS:
+            continue  # These variables list all clusters.
+        for label in CLUSTER_LABELS:
+            rest = metrics_in(re.sub(rf'\w+\{{[^}}]*{label}=~?"\${label}[^}}]*\}}', "", expression))
+            assert not rest, f'{location}: add {label}="${label}" to {sorted(rest)}'
 
 
 def check_monitoring(arguments: argparse.Namespace) -> None:
@@ -105,11 +124,14 @@ def check_monitoring(arguments: argparse.Namespace) -> None:
 
     uses = []
     for expression in re.findall(r"expr: (?:>-\n((?: {10,}.*\n)+)|(.*)\n)", rules):
-        uses.append(("alerts.yml", " ".join("".join(expression).split())))
+        rule = " ".join("".join(expression).split())
+        check_rule_separates_clusters(rule)
+        uses.append(("alerts.yml", rule))
     for file in sorted((DEPLOY / "grafana/dashboards").glob("*.json")):
         dashboard = json.loads(file.read_text())
         identifiers = [panel["id"] for panel in dashboard["panels"]]
         assert len(identifiers) == len(set(identifiers)), f"{file.name}: duplicate panel id"
+        check_dashboard_shows_one_cluster(dashboard)
         uses += [
             (f"{file.name}: {location}", expand_variables(expression))
             for location, expression in dashboard_expressions(dashboard)
