@@ -6,7 +6,7 @@
 //! - [`mod@test`] installs missing test tools, runs a tier and prints the totals.
 //! - [`ci`] runs the static checks, then the tests.
 //! - [`deps`] checks the dependency rules.
-//! - [`tidy`] checks style rules, and [`drawings`] compares drawings in documents and modules.
+//! - [`tidy`] checks style rules and links. [`drawings`] compares drawings in pages and modules.
 //! - [`scripts`] lints the Python and shell scripts.
 //! - [`proto`] generates the gRPC code.
 //! - [`dist`] makes the packages.
@@ -54,7 +54,7 @@ enum Command {
     },
     /// Check the layer order, and restricted and banned dependencies.
     Deps,
-    /// Check file sizes, line widths, comment wraps, leftover markers, crate docs and drawings.
+    /// Check file sizes, line widths, comment wraps, markers, crate docs, drawings and links.
     Tidy,
     /// Generate the code of nbd-rpc after a change in proto/.
     Proto,

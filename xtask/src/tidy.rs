@@ -1,6 +1,7 @@
 //! `cargo xtask tidy`: checks style rules that the compiler, clippy and rustfmt do not cover.
 
 mod layout;
+pub(crate) mod manual;
 mod wraps;
 
 use std::fmt;
@@ -8,6 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
+
+const RUST_DIRECTORIES: [&str; 5] = ["crates", "testing", "benches", "xtask", "fuzz"];
 
 /// The limit for production code, which is all lines before the first test module.
 const FILE_LINES_MAX: usize = 800;
@@ -25,7 +28,7 @@ const LEFTOVERS: [(&str, &str); 4] = [
 
 /// A broken rule.
 #[derive(Debug, PartialEq, Eq)]
-struct Finding {
+pub(crate) struct Finding {
     file: PathBuf,
     line: usize,
     message: String,
@@ -37,14 +40,14 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Checks every Rust file of the workspace and of `fuzz`.
+/// Checks the manual, and every Rust file of the workspace and of `fuzz`.
 ///
 /// # Errors
 /// A rule is broken, or a file cannot be read. All findings are printed.
 pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
-    let mut findings = Vec::new();
+    let mut findings = manual::findings(root)?;
     let mut files = 0;
-    for directory in ["crates", "testing", "benches", "xtask", "fuzz"] {
+    for directory in RUST_DIRECTORIES {
         for file in rust_files(&root.join(directory))? {
             let text =
                 fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
@@ -66,24 +69,24 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the sorted `.rs` files under `directory`, if it exists. Skips build output and
-/// generated code.
+/// Returns the `.rs` files among the [`source_files`] of `directory`.
 pub(crate) fn rust_files(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut files = source_files(directory)?;
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "rs"));
+    Ok(files)
+}
+
+/// Returns the sorted files at or below `top`, if it exists. Skips build output and generated code.
+fn source_files(top: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    let mut open = vec![directory.to_owned()];
-    while let Some(directory) = open.pop() {
-        if !directory.is_dir() {
-            continue;
-        }
-        let list = || format!("list {}", directory.display());
-        for entry in fs::read_dir(&directory).with_context(list)? {
-            let path = entry.with_context(list)?.path();
-            if path.is_dir() {
-                if !path.ends_with("target") && !path.ends_with("generated") {
-                    open.push(path);
-                }
-            } else if path.extension().is_some_and(|extension| extension == "rs") {
-                found.push(path);
+    let mut open = vec![top.to_owned()];
+    while let Some(path) = open.pop() {
+        if path.is_file() {
+            found.push(path);
+        } else if path.is_dir() && !path.ends_with("target") && !path.ends_with("generated") {
+            let list = || format!("list {}", path.display());
+            for entry in fs::read_dir(&path).with_context(list)? {
+                open.push(entry.with_context(list)?.path());
             }
         }
     }

@@ -61,6 +61,9 @@ fn the_archive_and_the_deb_have_all_files() {
         has("lib/sysusers.d/cinderblock.conf", &["u cinderblock"]);
         has("lib/tmpfiles.d/cinderblock.conf", &["/etc/cinderblock"]);
         has("share/cinderblock/alerts.yml", &["alert:"]);
+        has("share/doc/cinderblock/docs/internals/SAFETY.md", &["# Safety rules"]);
+        let broken = crate::tidy::manual::findings(&top.join("share/doc/cinderblock")).unwrap();
+        assert_eq!(broken, [], "the manual may link only to files that the packages have");
         let licences = "share/doc/cinderblock/THIRD-PARTY-LICENSES.txt";
         let licences =
             has(licences, &["\ntokio v1.", "\nraft v0.", "Permission is hereby granted"]);

@@ -66,8 +66,8 @@ impl Tree {
             self.write(&format!("{top}/share/cinderblock/{name}"), text)?;
         }
         let doc = format!("{top}/share/doc/cinderblock");
-        for (name, text) in read_all(&release.root.join("docs"), ".md")? {
-            self.write(&format!("{doc}/docs/{name}"), text)?;
+        for file in files_below(&release.root.join("docs"))? {
+            self.copy(&file, &format!("{doc}/{}", file.strip_prefix(release.root)?.display()))?;
         }
         self.write(&format!("{doc}/THIRD-PARTY-LICENSES.txt"), &release.licences)?;
         for (path, page) in &release.manual.pages {
