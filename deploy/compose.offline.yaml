@@ -3,7 +3,7 @@
 #   COMPOSE_FILE=compose.yaml:deploy/compose.offline.yaml CINDERBLOCK_TARGET=prebuilt \
 #     JAEGER_AGENT_HOST= docker-compose up -d --build
 #
-# First put statically linked programs into deploy/dist (docs/DEPLOYMENT.md). `up` ignores services
+# First put static programs into deploy/dist (docs/internals/CONTRIBUTING.md). `up` ignores services
 # whose profile is not selected. Paths are relative to the directory of the first compose file.
 services:
   jaeger:

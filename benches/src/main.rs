@@ -1,5 +1,5 @@
 //! Benchmarks. Without a subcommand, [`compare`] measures Cinderblock and other storage systems in
-//! one run on one disk. `docs/PERFORMANCE.md` explains the method.
+//! one run on one disk. `docs/internals/BENCHMARKS.md` explains the method.
 //!
 //! Start with [`rounds`], which runs one [`workload`] on each [`system`] in turn. The speed of a
 //! machine drifts, so the ratio within a round is more reliable than a rate.

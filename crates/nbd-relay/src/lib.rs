@@ -2,7 +2,7 @@
 //!
 //! A relay is a TCP connection to a node's gRPC port. The first byte distinguishes the protocols:
 //! `P` for HTTP/2's preface, `C` for [`PREAMBLE`]. Reads and writes avoid gRPC, because its framing
-//! and task switches cost more than reading a 4 KiB block (see docs/ARCHITECTURE.md). All other
+//! and task switches cost more than reading a 4 KiB block (docs/internals/REQUESTS.md). All other
 //! traffic between processes uses gRPC.
 //!
 //! ```text

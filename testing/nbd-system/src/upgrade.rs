@@ -3,7 +3,7 @@
 //! - [`open_data`]: the current program serves the data that the release wrote.
 //! - [`roll`]: a cluster under load changes between the two versions, one process at a time.
 //!
-//! Both panic if a check fails. `docs/TESTING.md` describes the files of a [`Release`].
+//! Both panic if a check fails. `docs/internals/TESTING.md` describes the files of a [`Release`].
 
 mod clients;
 mod cluster;

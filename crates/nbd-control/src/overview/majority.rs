@@ -38,8 +38,8 @@ impl Overview {
         }
         format!(
             "start {}; I/O continues once a majority is back. If the data of a majority is lost, \
-             keep all remaining data directories and see \"Lost majority\" in OPERATIONS.md, and \
-             RECOVERY.md for `nbdctl recover`",
+             keep all remaining data directories and see \"Lost majority\" in RECOVERY.md \
+             for `nbdctl recover`",
             down.join(", ")
         )
     }

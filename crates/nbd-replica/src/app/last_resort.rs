@@ -14,7 +14,7 @@ use nbd_store::{Damage, ShardRollback};
 
 use crate::members::majority_check::{Round, Verdict};
 
-const GUIDE: &str = "\"Without a majority\" in docs/MEMBERSHIP.md";
+const GUIDE: &str = "\"Without a majority\" in docs/RECOVERY.md";
 
 /// The conditions under which a node may start after the command.
 const BEFORE_THE_START: &str = "Do not start this node if the voters have changed since the \

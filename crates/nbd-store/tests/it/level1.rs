@@ -1,6 +1,6 @@
 //! Opens a data directory that a release wrote at format level 1. Every later version must pass.
 //!
-//! `golden/level1/README.md` describes the directory.
+//! `../golden/level1/README.md` describes the directory.
 
 use std::fs;
 use std::path::Path;

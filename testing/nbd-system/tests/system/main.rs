@@ -1,4 +1,4 @@
-//! Tests with real processes, ordered by subject. `docs/TESTING.md` explains the modules named
+//! Tests with real processes, ordered by subject. `docs/internals/TESTING.md` explains the modules
 //! `long` and `timed`.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]

@@ -1,7 +1,7 @@
 //! Upgrades from earlier releases. `cargo xtask upgrade-test` runs a longer version.
 //!
 //! The releases are not part of this repository, so the tests are skipped without them: see
-//! `docs/TESTING.md`.
+//! `docs/internals/TESTING.md`.
 
 use std::path::Path;
 
