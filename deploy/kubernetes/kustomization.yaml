@@ -1,3 +1,4 @@
+# kubectl create -f deploy/kubernetes-namespace.yaml
 # kubectl apply -k deploy/kubernetes
 #
 # Two shards of three replicas, three load balancers, the control API. Overlays set the image, the
@@ -10,8 +11,9 @@ metadata:
     # Apply this file separately, because it needs the Prometheus operator.
     cinderblock/not-applied: podmonitor.yaml
 namespace: cinderblock
+# Earlier releases listed the namespace here. If your tool prunes, follow docs/UPGRADE.md before you
+# apply this list. Otherwise the tool deletes the namespace, and with it all data.
 resources:
-  - namespace.yaml
   - config.yaml
   - replicas-shard-0.yaml
   - replicas-shard-1.yaml

@@ -22,6 +22,17 @@ def selects(selector: dict[str, str], labels: dict[str, str]) -> bool:
     return selector.items() <= labels.items()
 
 
+def check_deletion_keeps_data(objects: list[Document]) -> None:
+    for document in objects:
+        kind, name = document["kind"], name_of(document)
+        assert kind not in ("Namespace", "PersistentVolumeClaim", "Secret"), (
+            f"`kubectl delete` would delete the {kind} {name} and its data"
+        )
+        if kind == "StatefulSet":
+            retention = document["spec"]["persistentVolumeClaimRetentionPolicy"]
+            assert set(retention.values()) == {"Retain"}, f"{name} deletes its claims"
+
+
 def check_kubernetes(_arguments: argparse.Namespace) -> None:
     try:
         import kubernetes_validate
@@ -50,6 +61,10 @@ def check_kubernetes(_arguments: argparse.Namespace) -> None:
             for version in [] if custom else KUBERNETES_VERSIONS:
                 kubernetes_validate.validate(document, version, strict=True)
             objects.append(document)
+    check_deletion_keeps_data(objects)
+    namespace = yaml.safe_load((DEPLOY / "kubernetes-namespace.yaml").read_text())
+    kubernetes_validate.validate(namespace, KUBERNETES_VERSIONS[0], strict=True)
+    assert name_of(namespace) == kustomization["namespace"], "the namespaces differ"
 
     def of_kind(*kinds: str) -> list[Document]:
         return [o for o in objects if o["kind"] in kinds]
@@ -135,6 +150,7 @@ def check_kubernetes_tls(_arguments: argparse.Namespace) -> None:
     for document in objects:
         for version in KUBERNETES_VERSIONS:
             kubernetes_validate.validate(document, version, strict=True)
+    check_deletion_keeps_data(objects)
     used = []
     for workload in (o for o in objects if o["kind"] in ("StatefulSet", "Deployment")):
         name, spec = workload["metadata"]["name"], workload["spec"]

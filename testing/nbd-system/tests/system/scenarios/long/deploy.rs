@@ -60,3 +60,9 @@ fn nbdctl_has_its_addresses_in_every_container() {
     require_tools!["python3"];
     check("nbdctl");
 }
+
+#[test]
+fn the_tls_overlay_builds_and_gives_each_pod_its_secret() {
+    require_tools!["python3"];
+    check("kubernetes-tls");
+}
