@@ -45,8 +45,9 @@ spec:
   replicas: 3
   ordinals: {start: 1}
   podManagementPolicy: Parallel
-  # Update one pod at a time, and wait until it is ready.
-  updateStrategy: {type: RollingUpdate}
+  # update-replicas.sh restarts the pods. A rolling update ignores the disruption budget: it would
+  # stop a healthy pod while another is down, and the shard would lose its majority.
+  updateStrategy: {type: OnDelete}
   minReadySeconds: 10
   # Keep the data until an operator deletes the claim.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}

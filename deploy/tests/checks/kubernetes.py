@@ -33,6 +33,17 @@ def check_deletion_keeps_data(objects: list[Document]) -> None:
             assert set(retention.values()) == {"Retain"}, f"{name} deletes its claims"
 
 
+def check_update_keeps_majority(objects: list[Document]) -> None:
+    """A rolling update stops a pod even while another is down. Evictions obey the budget."""
+    for document in objects:
+        kind, name = document["kind"], name_of(document)
+        if kind == "StatefulSet":
+            strategy = document["spec"]["updateStrategy"]["type"]
+            assert strategy == "OnDelete", f"{name}: {strategy} can stop a majority"
+        elif kind == "PodDisruptionBudget":
+            assert document["spec"]["maxUnavailable"] == 1, f"{name}: evict one pod at a time"
+
+
 def check_kubernetes(_arguments: argparse.Namespace) -> None:
     try:
         import kubernetes_validate
@@ -62,6 +73,7 @@ def check_kubernetes(_arguments: argparse.Namespace) -> None:
                 kubernetes_validate.validate(document, version, strict=True)
             objects.append(document)
     check_deletion_keeps_data(objects)
+    check_update_keeps_majority(objects)
     namespace = yaml.safe_load((DEPLOY / "kubernetes-namespace.yaml").read_text())
     kubernetes_validate.validate(namespace, KUBERNETES_VERSIONS[0], strict=True)
     assert name_of(namespace) == kustomization["namespace"], "the namespaces differ"
@@ -151,6 +163,7 @@ def check_kubernetes_tls(_arguments: argparse.Namespace) -> None:
         for version in KUBERNETES_VERSIONS:
             kubernetes_validate.validate(document, version, strict=True)
     check_deletion_keeps_data(objects)
+    check_update_keeps_majority(objects)
     used = []
     for workload in (o for o in objects if o["kind"] in ("StatefulSet", "Deployment")):
         name, spec = workload["metadata"]["name"], workload["spec"]
