@@ -8,7 +8,8 @@
 services:
   jaeger:
     profiles: [registry]
+  # Compose merges profiles, so Grafana stays in `dashboard`. It needs Prometheus there too.
   prometheus:
-    profiles: [registry]
+    profiles: [registry, dashboard]
   grafana:
-    profiles: [registry]
+    profiles: [registry, dashboard]

@@ -11,7 +11,7 @@ missing, the script skips the check and prints what to install.
 | check | needs | what it shows |
 | --- | --- | --- |
 | monitoring | promtool (Debian: prometheus) | the scrape configuration, the alert rules and their tests; each expression of the dashboard parses; rules and dashboard name only metrics that exist, and keep clusters apart |
-| compose | docker-compose 1.29 or compose v2 | each compose file is accepted, with and without its profiles |
+| compose | docker-compose 1.29 or compose v2, and PyYAML | each combination of compose files and profiles is valid |
 | kubernetes | Python packages kubernetes-validate and PyYAML | each manifest fits the schema of each Kubernetes version named here, strictly; labels, ports, names and shards are consistent; a deletion keeps the data, and an update the majority |
 | kubernetes-tls | kubectl, and the same Python packages | the overlay builds and fits the schemas; each pod uses the Secret with its own name |
 | nbdctl | Python package PyYAML | in each container, the variables of nbdctl name the control API and an NBD server |
