@@ -15,7 +15,7 @@ missing, the script skips the check and prints what to install.
 | kubernetes | Python packages kubernetes-validate and PyYAML | each manifest fits the schema of each Kubernetes version named here, strictly; labels, ports, names and shards are consistent; a deletion keeps the data, and an update the majority |
 | kubernetes-tls | kubectl, and the same Python packages | the overlay builds and fits the schemas; each pod uses the Secret with its own name |
 | nbdctl | Python package PyYAML | in each container, the variables of nbdctl name the control API and an NBD server |
-| systemd | systemd-analyze (Debian: systemd) | the units are valid |
+| systemd | systemd-analyze (Debian: systemd) | the units are valid, and hide no file in /proc that the service reads |
 | keepalived | keepalived | the example configuration is valid |
 """  # noqa: E501 (table rows cannot be wrapped)
 

@@ -2,10 +2,11 @@
 
 import argparse
 import pathlib
+import re
 import subprocess
 import tempfile
 
-from . import DEPLOY, tool
+from . import DEPLOY, ROOT, tool
 
 
 def check_systemd(_arguments: argparse.Namespace) -> None:
@@ -20,6 +21,9 @@ def check_systemd(_arguments: argparse.Namespace) -> None:
                 assert "PrivateUsers=yes" not in text, (
                     f"{unit.name}: its capabilities have no effect"
                 )
+            if "\nProcSubset=pid" in text:
+                hidden = system_proc_files(unit)
+                assert not hidden, f"{unit.name}: ProcSubset hides {sorted(hidden)}"
             name = unit.name.replace("@.", "@nbd-1-1.")
             (pathlib.Path(temporary) / name).write_text(text)
         for program in ("nbd-replica", "nbd-lb", "nbd-control", "nbd-attach", "nbdctl"):
@@ -39,3 +43,15 @@ def check_systemd(_arguments: argparse.Namespace) -> None:
         ours = [line for line in (result.stdout + result.stderr).splitlines() if "nbd-" in line]
         assert not ours, "\n".join(ours)
     print(f"{len(units)} units are valid")
+
+
+def system_proc_files(unit: pathlib.Path) -> set[str]:
+    """The paths in /proc, apart from /proc/self, in the service's crate and in nbd-service."""
+    own = unit.stem.removesuffix("@").removesuffix("-takeover")
+    paths = set()
+    for crate in (own, "nbd-service"):
+        files = list(ROOT.glob(f"crates/{crate}/src/**/*.rs"))
+        assert files, f"{unit.name}: there is no crate {crate}"
+        for file in files:
+            paths.update(re.findall(r'"(/proc/(?!self/)[^"]+)"', file.read_text()))
+    return paths
