@@ -16,6 +16,7 @@ missing, the script skips the check and prints what to install.
 | kubernetes-tls | kubectl, and the same Python packages | the overlay builds and fits the schemas; each pod uses the Secret with its own name |
 | nbdctl | Python package PyYAML | in each container, the variables of nbdctl name the control API and an NBD server |
 | systemd | systemd-analyze (Debian: systemd) | the units are valid, and hide no file in /proc that the service reads |
+| fstab | systemd | each documented line for /etc/fstab waits longer than nbd-volume@ |
 | keepalived | keepalived | the example configuration is valid |
 """  # noqa: E501 (table rows cannot be wrapped)
 
@@ -25,6 +26,7 @@ from collections.abc import Callable
 
 from checks import Skip
 from checks.compose import check_compose
+from checks.fstab import check_fstab
 from checks.keepalived import check_keepalived
 from checks.kubernetes import check_kubernetes, check_kubernetes_tls
 from checks.monitoring import check_monitoring
@@ -38,6 +40,7 @@ CHECKS: dict[str, Callable[[argparse.Namespace], None]] = {
     "kubernetes-tls": check_kubernetes_tls,
     "nbdctl": check_nbdctl,
     "systemd": check_systemd,
+    "fstab": check_fstab,
     "keepalived": check_keepalived,
 }
 

@@ -66,3 +66,9 @@ fn the_tls_overlay_builds_and_gives_each_pod_its_secret() {
     require_tools!["python3"];
     check("kubernetes-tls");
 }
+
+#[test]
+fn a_mount_at_boot_waits_for_the_attach() {
+    require_tools!["python3"];
+    check("fstab");
+}
