@@ -76,7 +76,7 @@ enum Command {
     ComposeTest(system::ComposeArgs),
     /// Upgrade a cluster of each earlier release under a verified load, one process at a time.
     UpgradeTest(system::Args),
-    /// Run the procedures of docs/OPERATIONS.md on machines with systemd, under a verified load.
+    /// Run the procedures of the manual on machines with systemd, under a verified load.
     /// Needs root.
     OperationsTest(system::Args),
     /// Run the simulation, fully optimized.

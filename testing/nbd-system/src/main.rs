@@ -20,7 +20,7 @@ enum Command {
     Chaos(chaos::Args),
     /// Upgrade a cluster of each earlier release, one process at a time.
     UpgradeTest(upgrade::Args),
-    /// Run the procedures of docs/OPERATIONS.md on machines with systemd.
+    /// Run the procedures of the manual on machines with systemd.
     OperationsTest(operations::Args),
     /// Inject faults into the cluster of compose.yaml.
     ComposeTest(compose::TestArgs),

@@ -1,4 +1,4 @@
-//! Runs the procedures of `docs/OPERATIONS.md` on machines of the test, under a verified load.
+//! Runs the procedures of the manual on machines of the test, under a verified load.
 //!
 //! A [`Scenario`] sets up a cluster, causes an event, runs the commands of the page, and checks the
 //! outcome. The commands exist only on the page, so a wrong command there fails a test.
@@ -10,6 +10,7 @@
 //! - `clients` is the load, and knows which disconnects the page allows.
 //! - `ledger` is a client that can count the writes that a recovery has lost.
 //! - `scenarios` lists the scenarios.
+//! - [`tutorial`] runs the pages that need only one shell.
 
 mod clients;
 mod ledger;
@@ -19,6 +20,7 @@ mod page;
 mod scenarios;
 mod site;
 mod switch;
+pub mod tutorial;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -89,17 +91,17 @@ impl Scenario {
     }
 }
 
-/// Checks that the scenarios use every code block of the page. Needs no machines.
+/// Checks that the scenarios use every code block of the procedures. Needs no machines.
 ///
 /// # Errors
 /// Lists the differences.
 pub fn check_page() -> Result<(), String> {
     let used: Vec<_> = SCENARIOS.iter().flat_map(|scenario| scenario.sections).copied().collect();
-    let differences = Page::read()?.differences(&used);
+    let differences = Page::procedures()?.differences(&used);
     if differences.is_empty() {
         return Ok(());
     }
-    Err(format!("docs/OPERATIONS.md and its scenarios differ: {}", differences.join("; ")))
+    Err(format!("the manual and its scenarios differ: {}", differences.join("; ")))
 }
 
 fn missing_for_machines() -> Option<&'static str> {

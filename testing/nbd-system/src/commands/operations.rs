@@ -1,4 +1,4 @@
-//! `cargo xtask operations-test`: runs the procedures of `docs/OPERATIONS.md`.
+//! `cargo xtask operations-test`: runs the procedures of the manual.
 
 use std::path::PathBuf;
 use std::time::Instant;

@@ -1,7 +1,14 @@
-//! The code blocks of `docs/OPERATIONS.md`.
+//! The code blocks of the manual.
 //!
-//! A block of the language `sh` consists of steps. Each step starts with a comment that names its
-//! machines, such as `# On nbd-1-1 and nbd-1-2:`. Other blocks are files or expected output.
+//! In a procedure, a block of the language `sh` consists of steps. Each step starts with a comment
+//! that names its machines, such as `# On nbd-1-1 and nbd-1-2:`. Blocks of other languages are
+//! files or expected output.
+
+use std::fs;
+use std::path::Path;
+
+/// All sections of this page are procedures. On other pages, those with steps are.
+const OPERATIONS: &str = "docs/OPERATIONS.md";
 
 /// The page, by section. Sections without code blocks are left out.
 #[derive(Debug)]
@@ -18,6 +25,8 @@ pub(super) struct Section {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Block {
     Commands(Vec<Step>),
+    /// Commands that name no machine.
+    Script(String),
     Text(String),
 }
 
@@ -36,10 +45,22 @@ pub(super) enum Place {
 }
 
 impl Page {
-    /// Reads the page of this checkout.
-    pub(super) fn read() -> Result<Self, String> {
-        let path = super::checkout().join("docs/OPERATIONS.md");
-        let text = std::fs::read_to_string(&path).map_err(|error| error.to_string());
+    /// Joins the procedures of all pages for users.
+    pub(super) fn procedures() -> Result<Self, String> {
+        let unlisted = |error| format!("list the directory docs: {error}");
+        let mut sections = Vec::new();
+        for entry in fs::read_dir(super::checkout().join("docs")).map_err(unlisted)? {
+            let path = entry.map_err(unlisted)?.path();
+            if path.extension().is_some_and(|extension| extension == "md") {
+                let all = Self::read(&path)?.sections.into_iter();
+                sections.extend(all.filter(|one| path.ends_with(OPERATIONS) || one.has_steps()));
+            }
+        }
+        Ok(Self { sections })
+    }
+
+    pub(super) fn read(path: &Path) -> Result<Self, String> {
+        let text = fs::read_to_string(path).map_err(|error| error.to_string());
         text.and_then(|text| Self::parse(&text)).map_err(|why| format!("{}: {why}", path.display()))
     }
 
@@ -71,9 +92,13 @@ impl Page {
     /// Compares the page with the sections that scenarios use, each with its number of blocks.
     pub(super) fn differences(&self, used: &[(&str, usize)]) -> Vec<String> {
         let mut differences = Vec::new();
-        for (index, Section { heading, .. }) in self.sections.iter().enumerate() {
+        for (index, Section { heading, blocks }) in self.sections.iter().enumerate() {
             if self.sections[..index].iter().any(|earlier| earlier.heading == *heading) {
                 differences.push(format!("two sections have the heading {heading:?}"));
+            }
+            if blocks.iter().any(|block| matches!(block, Block::Script(_))) {
+                differences
+                    .push(format!("a block of {heading:?} lacks a line like `# On nbd-1-1:`"));
             }
             if !used.iter().any(|(name, _)| name == heading) {
                 differences.push(format!("no scenario runs the section {heading:?}"));
@@ -90,12 +115,21 @@ impl Page {
     }
 }
 
+impl Section {
+    fn has_steps(&self) -> bool {
+        self.blocks.iter().any(|block| matches!(block, Block::Commands(_)))
+    }
+}
+
 impl Block {
     fn parse(language: &str, lines: &[&str]) -> Result<Self, String> {
         match language {
-            "sh" => parse_steps(lines).map(Self::Commands),
-            "toml" | "text" => Ok(Self::Text(lines.join("\n") + "\n")),
-            _ => Err(format!("has the language {language:?}; use sh, toml or text")),
+            "sh" if lines.iter().any(|line| line.starts_with("# On ")) => {
+                parse_steps(lines).map(Self::Commands)
+            }
+            "sh" => Ok(Self::Script(lines.join("\n") + "\n")),
+            "json" | "text" | "toml" | "yaml" => Ok(Self::Text(lines.join("\n") + "\n")),
+            _ => Err(format!("has the language {language:?}; use sh, json, text, toml or yaml")),
         }
     }
 }
@@ -157,7 +191,7 @@ mod tests {
     #[test]
     fn commands_that_could_escape_the_test_are_refused() {
         for text in [
-            "```sh\nx\n```",
+            "```sh\nx\n# On a:\ny\n```",
             "```bash\nx\n```",
             "1. y\n   ```sh\n   x\n   ```",
             "y\n\n    x",
@@ -165,5 +199,7 @@ mod tests {
         ] {
             assert!(Page::parse(text).is_err(), "{text}");
         }
+        let no_machine = Page::parse("# One\n```sh\nx\n```").unwrap();
+        assert_eq!(no_machine.differences(&[("One", 1)]).len(), 1);
     }
 }

@@ -14,7 +14,7 @@ use super::site::{PIN_ID, SET_UP, Site};
 /// Many procedures end with this section.
 const ROLL_OUT: &str = "Change cluster.toml";
 
-/// All scenarios, in the order of the page.
+/// All scenarios.
 pub const SCENARIOS: &[Scenario] = &[
     scenario(
         "wrong-address",

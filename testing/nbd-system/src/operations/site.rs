@@ -51,7 +51,7 @@ impl Site {
             test_cluster_file: String::new(),
             final_address: "10.0.0.1",
             machines: Vec::new(),
-            page: Page::read().unwrap_or_else(|why| panic!("{why}")),
+            page: Page::procedures().unwrap_or_else(|why| panic!("{why}")),
             used: BTreeSet::new(),
             switch: Switch::create_and_enter(),
             directory,
@@ -132,7 +132,9 @@ impl Site {
     pub(super) fn quote(&mut self, heading: &str, index: usize) -> String {
         match self.take(heading, index) {
             Block::Text(text) => text,
-            Block::Commands(_) => panic!("block {index} of {heading:?} has commands"),
+            Block::Commands(_) | Block::Script(_) => {
+                panic!("block {index} of {heading:?} has commands")
+            }
         }
     }
 

@@ -7,8 +7,4 @@ mod long {
     mod operations;
     mod upgrade;
 }
-
-#[test]
-fn each_block_of_the_page_has_a_scenario() {
-    nbd_system::operations::check_page().unwrap();
-}
+mod manual;

@@ -1,4 +1,4 @@
-//! The procedures of `docs/OPERATIONS.md`. `cargo xtask operations-test` runs all of them.
+//! The procedures of the manual. `cargo xtask operations-test` runs all of them.
 
 use nbd_system::operations::Scenario;
 use nbd_testkit::tools;
