@@ -92,11 +92,7 @@ impl Balancer {
         let router =
             health::probes(readiness.clone(), metrics).merge(crate::http::router(backends));
         let served = serve_http(http, router, config.tls.clone(), shutdown.token());
-        shutdown.spawn(async move {
-            if let Err(error) = served.await {
-                warn!(%error, "HTTP server failed");
-            }
-        });
+        shutdown.spawn(served);
         info!(nbd = %nbd_at, http = %http_at, "started");
         let drain_deadline = config.drain_deadline;
         Ok(Self {

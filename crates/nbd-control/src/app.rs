@@ -110,11 +110,7 @@ impl ControlApi {
         let router = router(api, readiness.clone(), metrics)
             .layer(axum::middleware::from_fn_with_state(traces, traced));
         let served = serve_http(listener, router, config.tls, shutdown.token());
-        shutdown.spawn(async move {
-            if let Err(error) = served.await {
-                warn!(%error, "HTTP server failed");
-            }
-        });
+        shutdown.spawn(served);
         info!(cluster = %name, %http, connections_max = HTTP_CONNECTIONS_MAX, "started");
         let shutdown_deadline = config.shutdown_deadline;
         Ok(Self { http, readiness, shutdown, shutdown_deadline, tracer })

@@ -6,6 +6,12 @@ use std::time::Duration;
 /// length needs 25 KiB.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
 
+/// Maximum size of a body that anybody may send, such as that of the login.
+pub const ANONYMOUS_BODY_BYTES_MAX: usize = 8 << 10;
+
+/// The longest address to which the login leads back. A form encodes a byte as up to three.
+pub(crate) const NEXT_PAGE_BYTES_MAX: usize = ANONYMOUS_BODY_BYTES_MAX / 4;
+
 /// Default number of items per page.
 pub const PAGE_DEFAULT: u32 = 100;
 /// Maximum number of items per page. The replicas have the same limit.

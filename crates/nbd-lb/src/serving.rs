@@ -115,11 +115,7 @@ impl Serving {
         let listener = Listener::with_limit(self.connections.clone(), nbd, Arc::clone(&self.front));
         self.shutdown.spawn(listener.run_until(accepting.clone().cancelled_owned()));
         let served = serve_http(http, self.router.clone(), self.tls.clone(), answering.clone());
-        self.shutdown.spawn(async move {
-            if let Err(error) = served.await {
-                warn!(%error, "HTTP server failed");
-            }
-        });
+        self.shutdown.spawn(served);
         let predecessor = predecessor?;
         let successor = tokio::select! {
             successor = predecessor.successor() => successor,

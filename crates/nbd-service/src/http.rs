@@ -1,6 +1,9 @@
 //! An HTTP server with a connection limit and an idle timeout. With a TLS directory, the same port
 //! also serves HTTPS.
 //!
+//! The server speaks only HTTP/1, so a connection holds one request at a time. `axum::serve` would
+//! also accept HTTP/2 with 200 streams, because gRPC enables that protocol in hyper.
+//!
 //! - `transport`: selects plain or TLS by the first byte, and performs the handshake.
 //! - `admission`: applies the TLS policy to each request, and adds the extension [`Encrypted`].
 //! - `log_limit`: bounds the log lines that clients can cause.
@@ -15,14 +18,19 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::connect_info::Connected;
-use axum::serve::{IncomingStream, Listener};
+use axum::extract::{ConnectInfo, Request};
+use axum::serve::Listener;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
 use nbd_net::canonical;
 use nbd_tls::{Stream, Tls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -36,12 +44,16 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use self::admission::{Admission, Connection, admit};
 pub use self::transport::Encrypted;
 use self::transport::{Acceptor, Transport};
-use crate::tasks::BoxFuture;
+use crate::tasks::{self, BoxFuture};
 
 /// Maximum concurrent connections of one HTTP server. Further connections wait in the kernel's
 /// backlog. Probes, scrapers and consoles need only a few. Each connection costs a descriptor and
 /// tens of KiB.
 pub const HTTP_CONNECTIONS_MAX: usize = 256;
+
+/// The largest head of a request. A URL with the longest volume name has 20 KiB, and browsers
+/// repeat it in `Referer`.
+const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// The server closes a connection after writing no response byte to it for this long. This covers
 /// idle connections, slowly sent requests and unread responses. The value exceeds every request
@@ -57,16 +69,15 @@ pub const HTTP_FIRST_BYTE_MAX: Duration = Duration::from_millis(500);
 /// An accepted connection that has sent nothing yet gets [`HTTP_FIRST_BYTE_MAX`] to start a
 /// request. A request in transit therefore gets a response instead of a reset.
 ///
-/// # Errors
-/// None in practice. A connection error closes only that connection, and accept errors (such as
-/// running out of descriptors) are retried.
+/// A connection error closes only that connection. Accept errors, such as running out of
+/// descriptors, are retried.
 #[must_use]
 pub fn serve_http(
     listener: TcpListener,
     router: Router,
     tls: Option<Tls>,
     stop: CancellationToken,
-) -> BoxFuture<'static, io::Result<()>> {
+) -> BoxFuture<'static, ()> {
     Box::pin(serve_bounded(listener, router, tls, stop, HTTP_CONNECTIONS_MAX, HTTP_IDLE_TIMEOUT))
 }
 
@@ -77,27 +88,45 @@ async fn serve_bounded(
     stop: CancellationToken,
     connections_max: usize,
     idle_timeout: Duration,
-) -> io::Result<()> {
+) {
     let permits = Arc::new(Semaphore::new(connections_max));
     let awaiting_first_byte = TaskTracker::new();
-    let listener = BoundedListener {
+    let mut listener = BoundedListener {
         listener,
         acceptor: Acceptor::new(tls.clone()),
         permits,
         idle_timeout,
-        stop: stop.clone(),
         awaiting_first_byte: awaiting_first_byte.clone(),
     };
-    let service = router
-        .layer(axum::middleware::from_fn_with_state(Admission::new(tls), admit))
-        .into_make_service_with_connect_info::<Connection>();
-    // Delay hyper's graceful shutdown, which drops connections whose protocol is still unknown.
-    let end = async move {
-        stop.cancelled().await;
-        awaiting_first_byte.close();
-        let _ = tokio::time::timeout(HTTP_FIRST_BYTE_MAX, awaiting_first_byte.wait()).await;
-    };
-    axum::serve(listener, service).with_graceful_shutdown(end).await
+    let router = router.layer(axum::middleware::from_fn_with_state(Admission::new(tls), admit));
+    let (connections, closing) = (TaskTracker::new(), CancellationToken::new());
+    while let Some(stream) = stop.run_until_cancelled(listener.accept()).await {
+        let served = serve_connection(stream, router.clone(), closing.clone());
+        tasks::spawn(connections.track_future(served));
+    }
+    drop(listener);
+    // Delay hyper's graceful shutdown, which drops connections that have sent nothing.
+    awaiting_first_byte.close();
+    let _ = tokio::time::timeout(HTTP_FIRST_BYTE_MAX, awaiting_first_byte.wait()).await;
+    closing.cancel();
+    connections.close();
+    connections.wait().await;
+}
+
+/// Serves requests until the connection ends. After `closing`, it only finishes the current one.
+async fn serve_connection(stream: BoundedStream, router: Router, closing: CancellationToken) {
+    let (connection, router) = (stream.connection.clone(), TowerToHyperService::new(router));
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(ConnectInfo(connection.clone()));
+        router.call(request)
+    });
+    let mut builder = http1::Builder::new();
+    builder.max_buf_size(HEAD_BYTES_MAX).max_header_size(HEAD_BYTES_MAX);
+    let mut served = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    if closing.run_until_cancelled(served.as_mut()).await.is_none() {
+        served.as_mut().graceful_shutdown();
+        let _ = served.await;
+    }
 }
 
 /// The peer's address, available to handlers through `axum::extract::ConnectInfo`.
@@ -110,55 +139,36 @@ impl fmt::Display for ClientAddress {
     }
 }
 
-impl Connected<IncomingStream<'_, BoundedListener>> for Connection {
-    fn connect_info(stream: IncomingStream<'_, BoundedListener>) -> Self {
-        stream.io().connection.clone()
-    }
-}
-
 #[derive(Debug)]
 struct BoundedListener {
     listener: TcpListener,
     acceptor: Acceptor,
     permits: Arc<Semaphore>,
     idle_timeout: Duration,
-    stop: CancellationToken,
     /// Tracks the connections that have not sent a byte yet.
     awaiting_first_byte: TaskTracker,
 }
 
-impl Listener for BoundedListener {
-    type Io = BoundedStream;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (BoundedStream, SocketAddr) {
+impl BoundedListener {
+    async fn accept(&mut self) -> BoundedStream {
         // The semaphore is never closed, so the `else` branch does not run.
         let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else {
             return std::future::pending().await;
         };
         // axum's own listener waits and retries when accepting fails.
-        let (stream, address) = tokio::select! {
-            biased;
-            () = self.stop.cancelled() => return std::future::pending().await,
-            accepted = Listener::accept(&mut self.listener) => accepted,
-        };
+        let (stream, address) = Listener::accept(&mut self.listener).await;
         let _ = stream.set_nodelay(true);
         let deadline = Box::pin(tokio::time::sleep(self.idle_timeout));
         let (client, encrypted) = (canonical(address), Arc::new(OnceLock::new()));
         let local = stream.local_addr().ok().map(|local| canonical(local).ip());
-        let stream = BoundedStream {
+        BoundedStream {
             transport: self.acceptor.start(stream, client, Arc::clone(&encrypted)),
             connection: Connection { client, local, encrypted },
             deadline,
             idle_timeout: self.idle_timeout,
             awaiting_first_byte: Some(self.awaiting_first_byte.token()),
             _permit: permit,
-        };
-        (stream, address)
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
+        }
     }
 }
 
@@ -259,7 +269,7 @@ mod tests {
     struct Server {
         address: SocketAddr,
         stop: CancellationToken,
-        task: tokio::task::JoinHandle<io::Result<()>>,
+        task: tokio::task::JoinHandle<()>,
     }
 
     async fn serve(readiness: Readiness, connections_max: usize, idle_timeout: Duration) -> Server {
@@ -302,7 +312,7 @@ mod tests {
         let mut answer = String::new();
         early.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        server.task.await.unwrap().unwrap();
+        server.task.await.unwrap();
     }
 
     #[tokio::test]
@@ -312,7 +322,7 @@ mod tests {
         let _silent = TcpStream::connect(server.address).await.unwrap();
         assert!(get(server.address, "/livez").await.starts_with("HTTP/1.1 200"));
         server.stop.cancel();
-        tokio::time::timeout(Duration::from_secs(20), server.task).await.unwrap().unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(20), server.task).await.unwrap().unwrap();
     }
 
     #[tokio::test]
@@ -330,7 +340,7 @@ mod tests {
         readiness.drain();
         assert!(get(server.address, "/readyz").await.ends_with("draining\n"));
         server.stop.cancel();
-        server.task.await.unwrap().unwrap();
+        server.task.await.unwrap();
     }
 
     #[tokio::test]
@@ -344,7 +354,7 @@ mod tests {
         let mut rest = Vec::new();
         let _ = silent.read_to_end(&mut rest).await;
         server.stop.cancel();
-        server.task.await.unwrap().unwrap();
+        server.task.await.unwrap();
     }
 
     #[tokio::test]
@@ -356,6 +366,6 @@ mod tests {
         let mut some = [0; 64];
         assert!(idle.read(&mut some).await.unwrap() > 0);
         server.stop.cancel();
-        tokio::time::timeout(Duration::from_secs(10), server.task).await.unwrap().unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(10), server.task).await.unwrap().unwrap();
     }
 }

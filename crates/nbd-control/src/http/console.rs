@@ -33,7 +33,7 @@ use nbd_console::{Action, Frame, assets, link};
 use nbd_service::http::Encrypted;
 
 use super::Api;
-use super::input::Params;
+use super::input::{Params, body_read_error};
 use super::problem::ErrorResponse;
 use crate::tokens::Role;
 
@@ -152,7 +152,7 @@ type Submitted = Result<Form<Vec<(String, String)>>, FormRejection>;
 fn fields(submitted: Submitted) -> Result<Params, ErrorResponse> {
     match submitted {
         Ok(Form(pairs)) => Ok(Params::new(pairs)),
-        Err(rejection) => Err(ErrorResponse::new(ProblemType::Malformed, rejection.body_text())),
+        Err(rejection) => Err(body_read_error(rejection.status(), rejection.body_text())),
     }
 }
 

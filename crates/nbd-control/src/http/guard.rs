@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use axum::extract::{ConnectInfo, MatchedPath, Request, State};
+use axum::extract::{ConnectInfo, DefaultBodyLimit, MatchedPath, Request, State};
 use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
@@ -22,6 +22,7 @@ use tokio::task::JoinError;
 use super::problem::{AuditOutcome, ErrorResponse};
 use super::{Api, console};
 use crate::config::HostName;
+use crate::limits::ANONYMOUS_BODY_BYTES_MAX;
 use crate::metrics;
 use crate::tokens::{Role, TokenOwner};
 
@@ -154,6 +155,9 @@ pub(crate) async fn guard(
         PathClass::Renewal => Ok(certificate(&request).map(holder)),
         PathClass::Probe | PathClass::Reference => Ok(None),
     };
+    if class != PathClass::Guarded && matches!(who, Ok(None)) {
+        DefaultBodyLimit::max(ANONYMOUS_BODY_BYTES_MAX).apply(&mut request);
+    }
     let admitted = match &who {
         Ok(who) => api
             .check_host(class, &request)

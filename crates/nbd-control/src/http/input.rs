@@ -4,10 +4,9 @@
 mod fields;
 
 use axum::body::Bytes;
-use axum::extract::rejection::BytesRejection;
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use nbd_api::ProblemType;
 use nbd_model::ShardId;
 use serde::de::DeserializeOwned;
@@ -16,6 +15,7 @@ use serde_json::{Map, Value};
 pub(crate) use self::fields::Fields;
 use super::guard::AuditBody;
 use super::problem::ErrorResponse;
+use crate::limits::{ANONYMOUS_BODY_BYTES_MAX, BODY_BYTES_MAX};
 
 /// Decoded path segments. A segment that cannot be decoded results in 404.
 #[derive(Debug)]
@@ -178,18 +178,20 @@ async fn bytes<S: Send + Sync>(
     let audit_body = request.extensions().get::<AuditBody>().cloned();
     match Bytes::from_request(request, state).await {
         Ok(bytes) => Ok((bytes, audit_body)),
-        Err(rejection) => Err(body_read_error(&rejection)),
+        Err(rejection) => Err(body_read_error(rejection.status(), rejection.body_text())),
     }
 }
 
 /// Converts a failure to read the body into an error response.
-fn body_read_error(rejection: &BytesRejection) -> ErrorResponse {
-    if rejection.status() == axum::http::StatusCode::PAYLOAD_TOO_LARGE {
-        let detail = format!("the body must not exceed {} bytes", crate::limits::BODY_BYTES_MAX);
-        ErrorResponse::new(ProblemType::TooLarge, detail)
-    } else {
-        ErrorResponse::new(ProblemType::Malformed, rejection.body_text())
+pub(super) fn body_read_error(status: StatusCode, reason: String) -> ErrorResponse {
+    if status != StatusCode::PAYLOAD_TOO_LARGE {
+        return ErrorResponse::new(ProblemType::Malformed, reason);
     }
+    let detail = format!(
+        "the body must not exceed {BODY_BYTES_MAX} bytes, or {ANONYMOUS_BODY_BYTES_MAX} bytes \
+         before authentication"
+    );
+    ErrorResponse::new(ProblemType::TooLarge, detail)
 }
 
 /// Whether the content type is JSON or a JSON merge patch.

@@ -444,11 +444,7 @@ fn serve_router(
     shutdown: &Shutdown,
 ) {
     let stop = shutdown.token();
-    shutdown.spawn(async move {
-        if let Err(error) = serve_http(listener, router, tls, stop).await {
-            warn!(%error, "HTTP server failed");
-        }
-    });
+    shutdown.spawn(serve_http(listener, router, tls, stop));
 }
 
 /// Identifies this run of the process by its start time. If the clock is set back to before the

@@ -17,7 +17,6 @@ use nbd_service::{Readiness, health};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tracing::warn;
 
 use crate::http::HealthReport;
 
@@ -64,12 +63,7 @@ impl StartupServer {
             .fallback(async || (StatusCode::SERVICE_UNAVAILABLE, "the node is starting\n"));
         let router = Router::new().route("/readyz", get(ready)).fallback_service(probes);
         let stop = CancellationToken::new();
-        let stopped = stop.clone();
-        tasks::spawn(async move {
-            if let Err(error) = serve_http(listener, router, tls, stopped).await {
-                warn!(%error, "HTTP server failed");
-            }
-        });
+        tasks::spawn(serve_http(listener, router, tls, stop.clone()));
         Ok(Self { _stop: stop.drop_guard(), obstacle })
     }
 

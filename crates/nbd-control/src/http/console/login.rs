@@ -16,6 +16,7 @@ use super::{Submitted, fields, html};
 use crate::http::Api;
 use crate::http::input::Params;
 use crate::http::problem::ErrorResponse;
+use crate::limits::NEXT_PAGE_BYTES_MAX;
 
 /// The value is the token in Base64, because a token may contain `;`.
 const COOKIE: &str = "cinderblock_token";
@@ -87,7 +88,9 @@ pub(super) async fn log_out() -> Response {
 /// The page after the login. It is always on this server, so a link cannot lead to another site.
 fn next_page(params: &Params) -> &str {
     let is_page = |next: &&str| {
-        link::is_within(next, link::START) && next.bytes().all(|byte| byte.is_ascii_graphic())
+        link::is_within(next, link::START)
+            && next.len() <= NEXT_PAGE_BYTES_MAX
+            && next.bytes().all(|byte| byte.is_ascii_graphic())
     };
     params.one("next").filter(is_page).unwrap_or(link::START)
 }

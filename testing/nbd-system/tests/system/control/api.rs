@@ -3,6 +3,7 @@
 mod addresses;
 mod console;
 mod failures;
+mod input;
 mod members;
 mod old_copies;
 mod process;
