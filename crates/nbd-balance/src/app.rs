@@ -68,8 +68,10 @@ impl Balancer {
     /// # Errors
     /// See [`ListenError`]. Nothing is left running.
     pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, ListenError> {
-        let BoundListener { socket: nbd, address: nbd_at } = bind("NBD", &config.nbd).await?;
-        let BoundListener { socket: http, address: http_at } = bind("HTTP", &config.http).await?;
+        let BoundListener { socket: nbd, address: nbd_at } =
+            bind("NBD", &config.nbd, "with --nbd").await?;
+        let BoundListener { socket: http, address: http_at } =
+            bind("HTTP", &config.http, "with --http").await?;
         metrics::describe();
         let shutdown = Shutdown::new();
         nbd_service::tls::follow(config.tls.as_ref(), &shutdown);

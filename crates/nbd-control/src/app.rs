@@ -65,7 +65,8 @@ impl ControlApi {
     async fn start_parts(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
         crate::metrics::describe();
         let tokens = config.token_file.as_deref().map(Tokens::load).transpose()?;
-        let BoundListener { socket: listener, address: http } = bind("HTTP", &config.http).await?;
+        let BoundListener { socket: listener, address: http } =
+            bind("HTTP", &config.http, "with --http").await?;
         match &tokens {
             Some(_) => info!(%http, "token authentication enabled"),
             None if needs_certificate(config.tls.as_ref()) => {

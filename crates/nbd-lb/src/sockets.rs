@@ -68,8 +68,8 @@ pub(crate) async fn find(
 }
 
 async fn bind_all(config: &Config) -> Result<SocketSource, StartError> {
-    let http = bind("HTTP", &config.http).await?;
-    let nbd = bind("NBD", &config.nbd).await?;
+    let http = bind("HTTP", &config.http, "with --http").await?;
+    let nbd = bind("NBD", &config.nbd, "with --nbd").await?;
     Ok(SocketSource::Own { nbd, http })
 }
 

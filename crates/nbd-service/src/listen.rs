@@ -17,29 +17,32 @@ pub struct BoundListener {
 
 /// Binding failed, usually because the address is in use or permission is denied.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot listen on {address} for {protocol}")]
+#[error("cannot listen on {address} for {protocol}: {cause}; choose another address {setting}")]
 pub struct ListenError {
     protocol: &'static str,
     address: HostPort,
-    source: io::Error,
+    setting: &'static str,
+    cause: io::Error,
 }
 
 impl ListenError {
     #[must_use]
     pub fn is_address_in_use(&self) -> bool {
-        self.source.kind() == io::ErrorKind::AddrInUse
+        self.cause.kind() == io::ErrorKind::AddrInUse
     }
 }
 
-/// Listens on `address`. `protocol` names the socket in logs and errors.
+/// Listens on `address`. `protocol` names the socket in logs and errors. `setting` says where the
+/// operator sets the address, such as "with --http".
 ///
 /// # Errors
 /// See [`ListenError`].
 pub async fn bind(
     protocol: &'static str,
     address: &HostPort,
+    setting: &'static str,
 ) -> Result<BoundListener, ListenError> {
-    let failed = |source| ListenError { protocol, address: address.clone(), source };
+    let failed = |cause| ListenError { protocol, address: address.clone(), setting, cause };
     let socket = nbd_net::listen(protocol, &address.to_string()).await.map_err(failed)?;
     let address = socket.local_addr().map_err(failed)?;
     Ok(BoundListener { socket, address })

@@ -10,7 +10,7 @@ use nbd_log::io::{Disk, DiskLock, FileDisk};
 use nbd_model::{Owner, ShardId};
 use nbd_rpc::KnownCluster;
 use nbd_service::http::serve_http;
-use nbd_service::listen::bind;
+use nbd_service::listen;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::tls::Tls;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
@@ -55,6 +55,7 @@ pub(super) async fn start(
     metrics: PrometheusHandle,
 ) -> Result<Replica, StartError> {
     crate::metrics::describe();
+    let bind = |protocol, address| listen::bind(protocol, address, "in cluster.toml");
     let mut nbd = bind("NBD", &config.listen.nbd).await?;
     let mut grpc = bind("gRPC", &config.listen.grpc).await?;
     let http = bind("HTTP", &config.listen.http).await?;

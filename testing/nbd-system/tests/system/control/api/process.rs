@@ -65,4 +65,5 @@ fn an_open_api_is_logged_and_usage_errors_exit_with_64() {
     let (code, text) = run(&[&format!("--http={taken}")]);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains(&format!("cannot listen on {taken}")), "{text}");
+    assert!(text.contains("choose another address with --http"), "{text}");
 }
