@@ -1,14 +1,19 @@
-//! Shows untrusted text, such as volume names, to people. The CLI and the console both do this.
+//! Shows untrusted text, such as volume names, to people. The CLI, the console and logs do this.
 
 /// Punctuation that needs no quoting in any shell.
 pub const SHELL_PLAIN: &str = "-_./:@%+=,";
 
-/// Whether a character is a control character, changes the text direction, or has no width.
+/// Whether a character is a control character, ends a line, changes the text direction, or has no
+/// width. These are the categories Cc, Zl, Zp and Cf of Unicode 16.
 #[must_use]
 pub fn is_invisible(c: char) -> bool {
     c.is_control()
-        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
-            | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{ad}')
+        || matches!(c, '\u{ad}' | '\u{600}'..='\u{605}' | '\u{61c}' | '\u{6dd}' | '\u{70f}'
+            | '\u{890}'..='\u{891}' | '\u{8e2}' | '\u{180e}' | '\u{200b}'..='\u{200f}'
+            | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
+            | '\u{fff9}'..='\u{fffb}' | '\u{110bd}' | '\u{110cd}' | '\u{13430}'..='\u{1343f}'
+            | '\u{1bca0}'..='\u{1bca3}' | '\u{1d173}'..='\u{1d17a}' | '\u{e0001}'
+            | '\u{e0020}'..='\u{e007f}')
 }
 
 /// Escapes control characters and invisible characters.

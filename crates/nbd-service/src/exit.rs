@@ -69,7 +69,7 @@ fn one_line(error: &anyhow::Error) -> String {
         let text = cause.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
         // A wrapper that only repeats its source (`#[error(transparent)]`) adds nothing.
         if text != previous {
-            let _ = write!(line, ": {text}");
+            let _ = write!(line, ": {}", nbd_api::text::visible(&text));
         }
         previous = text;
     }

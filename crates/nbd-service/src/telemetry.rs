@@ -6,6 +6,8 @@
 //! When several services share a process, each has its own threads. [`init_logging_by_thread`] then
 //! identifies the service in each line, and a [`ThreadRecorder`] keeps its metrics separate.
 
+mod escape;
+
 use std::fmt;
 use std::str::FromStr;
 use std::thread;
@@ -16,6 +18,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
+use self::escape::{EscapedFields, EscapedJson};
 use crate::stderr::LogOutput;
 
 pub use metrics_exporter_prometheus::PrometheusHandle;
@@ -125,9 +128,9 @@ fn init(format: LogFormat, filter: Option<&str>, thread_names: bool) -> Result<(
     match format {
         LogFormat::Text => {
             let colour = std::io::IsTerminal::is_terminal(&std::io::stderr());
-            builder.with_ansi(colour).finish().try_init()
+            builder.with_ansi(colour).fmt_fields(EscapedFields).finish().try_init()
         }
-        LogFormat::Json => builder.json().finish().try_init(),
+        LogFormat::Json => builder.json().map_event_format(EscapedJson).finish().try_init(),
     }
     .map_err(TelemetryError::LoggerSet)
 }

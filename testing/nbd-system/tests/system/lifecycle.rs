@@ -5,12 +5,14 @@
 //! - [`stopping`]: graceful stops and crashes.
 //! - [`crash`]: many crashes under a verified load.
 //! - [`exports`]: describing and listing exports.
+//! - [`logs`]: the text of clients in log lines.
 //! - [`full_disk`]: running out of disk space.
 
 mod crash;
 mod exports;
 mod full_disk;
 mod load;
+mod logs;
 mod probes;
 mod run;
 mod starting;
