@@ -122,6 +122,8 @@ pub fn init_logging_by_thread(
 fn init(format: LogFormat, filter: Option<&str>, thread_names: bool) -> Result<(), TelemetryError> {
     let from_environment = std::env::var("RUST_LOG").ok();
     let filter = effective_filter(filter, from_environment.as_deref())?;
+    // The module `trace` reports the same problems, and hides the secrets in variables.
+    let filter = filter.add_directive("opentelemetry=off".parse().expect("the text is constant"));
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogOutput);
     // The logger would report its own errors with `eprintln!`, which can panic.
     let builder = builder.log_internal_errors(false).with_thread_names(thread_names);

@@ -24,6 +24,7 @@
 
 mod exporter;
 mod headers;
+mod partial_success;
 mod sampler;
 mod settings;
 #[cfg(test)]

@@ -10,7 +10,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
 use opentelemetry_proto::tonic::collector::trace::v1::{
-    ExportTraceServiceRequest, ExportTraceServiceResponse,
+    ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value};
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
@@ -66,7 +66,10 @@ pub struct SpanCollector {
     _stop: DropGuard,
 }
 
-struct Receiver(Arc<Mutex<Vec<ReceivedSpan>>>);
+struct Receiver {
+    seen: Arc<Mutex<Vec<ReceivedSpan>>>,
+    rejection: Option<&'static str>,
+}
 
 #[tonic::async_trait]
 impl TraceService for Receiver {
@@ -75,8 +78,12 @@ impl TraceService for Receiver {
         request: tonic::Request<ExportTraceServiceRequest>,
     ) -> Result<tonic::Response<ExportTraceServiceResponse>, tonic::Status> {
         let spans = spans(request.into_inner());
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(spans);
-        Ok(tonic::Response::new(ExportTraceServiceResponse::default()))
+        let partial_success = self.rejection.map(|message| ExportTracePartialSuccess {
+            rejected_spans: spans.len() as i64,
+            error_message: message.to_owned(),
+        });
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner).extend(spans);
+        Ok(tonic::Response::new(ExportTraceServiceResponse { partial_success }))
     }
 }
 
@@ -94,9 +101,19 @@ impl SpanCollector {
     /// # Panics
     /// If the collector cannot start, for example because the address is not local.
     pub fn start_at(address: Ipv4Addr) -> Self {
+        Self::serve(address, None)
+    }
+
+    /// Like [`start`](Self::start), but each response rejects all spans with `message`.
+    pub fn rejecting(message: &'static str) -> Self {
+        Self::serve(Ipv4Addr::LOCALHOST, Some(message))
+    }
+
+    fn serve(address: Ipv4Addr, rejection: Option<&'static str>) -> Self {
         let seen = Arc::<Mutex<Vec<ReceivedSpan>>>::default();
         let stop = CancellationToken::new();
-        let (service, stopped) = (Receiver(Arc::clone(&seen)), stop.clone().cancelled_owned());
+        let service = Receiver { seen: Arc::clone(&seen), rejection };
+        let stopped = stop.clone().cancelled_owned();
         let (port_sender, port_receiver) = mpsc::sync_channel(1);
         thread::spawn(move || {
             let mut runtime = tokio::runtime::Builder::new_current_thread();

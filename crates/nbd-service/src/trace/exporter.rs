@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::Settings;
+use super::partial_success::{Observer, PartialSuccess};
 use super::settings::TlsFiles;
 
 /// Capacity of the export queue, about 2 MiB. A write through a load balancer creates about 20
@@ -87,31 +88,46 @@ pub(super) struct ExportTask {
     pub(super) stop: CancellationToken,
 }
 
+/// What became of a batch. Only a change is logged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Accepted,
+    Warned,
+    Rejected,
+    Failed,
+}
+
 impl ExportTask {
     /// Runs until the last tracer is dropped, or until `stop` is cancelled and the queue is
     /// flushed.
     pub(super) async fn run(mut self) {
-        let mut is_failing = false;
+        let (endpoint, observer) = (self.endpoint.clone(), Observer::new());
+        let mut previous = Outcome::Accepted;
         while let Some(batch) = self.batch().await {
             let count = batch.len() as u64;
-            let sent = timeout(self.timeout, self.exporter.export(batch)).await;
-            let error = match sent {
-                Ok(Ok(())) => {
-                    self.exported.increment(count);
-                    if std::mem::take(&mut is_failing) {
-                        info!(endpoint = self.endpoint, "trace export recovered");
-                    }
-                    continue;
+            let export = timeout(self.timeout, self.exporter.export(batch));
+            let (outcome, dropped, error) = match observer.run(export).await {
+                (Ok(Ok(())), None) => (Outcome::Accepted, 0, String::new()),
+                (Ok(Ok(())), Some(PartialSuccess { rejected: 0, message })) => {
+                    (Outcome::Warned, 0, message)
                 }
-                Ok(Err(error)) => error.to_string(),
-                Err(late) => late.to_string(),
+                (Ok(Ok(())), Some(PartialSuccess { rejected, message })) => {
+                    (Outcome::Rejected, rejected.min(count), message)
+                }
+                (Ok(Err(error)), _) => (Outcome::Failed, count, error.to_string()),
+                (Err(late), _) => (Outcome::Failed, count, late.to_string()),
             };
-            self.dropped.increment(count);
-            if !std::mem::replace(&mut is_failing, true) {
-                let endpoint = &self.endpoint;
-                warn!(endpoint, error, "trace export failed: dropping spans");
+            match outcome {
+                _ if outcome == previous => {}
+                Outcome::Accepted => info!(endpoint, "trace export recovered"),
+                Outcome::Warned => warn!(endpoint, error, "the trace collector sent a warning"),
+                Outcome::Rejected => warn!(endpoint, error, "the trace collector rejects spans"),
+                Outcome::Failed => warn!(endpoint, error, "trace export failed: dropping spans"),
             }
-            if self.stop.is_cancelled() {
+            previous = outcome;
+            self.exported.increment(count - dropped);
+            self.dropped.increment(dropped);
+            if outcome == Outcome::Failed && self.stop.is_cancelled() {
                 return;
             }
         }

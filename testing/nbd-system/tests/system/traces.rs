@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use nbd_rpc::v1;
 use nbd_rpc::v1::control_client::ControlClient;
 use nbd_testkit::{
-    Cluster, NbdClient, ReceivedSpan, ServerProcess, SpanCollector, free_port, write_tree,
+    Cluster, NbdClient, ReceivedSpan, ServerProcess, SpanCollector, free_port, wait_until,
+    write_tree,
 };
 use tokio::runtime::Runtime;
 
@@ -244,6 +245,22 @@ fn get(process: &ServerProcess, path: &str, header: &str) {
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+}
+
+#[test]
+fn rejected_spans_count_as_dropped_and_are_logged_once() {
+    let collector = SpanCollector::rejecting("over quota");
+    let cluster = cluster(&collector.endpoint(), "always_on");
+    let spans = |fate| cluster.front().metric(&format!("trace_spans_{fate}_total")).unwrap();
+    let mut client = attach(cluster.front());
+    for _ in 0..2 {
+        let before = spans("dropped");
+        client.write(0, &[7; 4096]).unwrap();
+        wait_until("an export", || spans("dropped") + spans("exported") > before);
+        assert_eq!(spans("exported"), 0.0);
+    }
+    let log = cluster.front().stderr();
+    assert_eq!(log.matches("over quota").count(), 1, "{log}");
 }
 
 // Platforms often set these variables for all services.
