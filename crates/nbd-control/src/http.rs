@@ -236,6 +236,14 @@ fn percent_encode(segment: &str) -> String {
     text
 }
 
+/// Cuts `text` after `chars_max` characters, and marks the cut.
+fn shortened(text: &str, chars_max: usize) -> String {
+    match text.char_indices().nth(chars_max) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
 /// The current time in milliseconds since the Unix epoch.
 fn now_ms() -> u64 {
     u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or(0)

@@ -12,6 +12,15 @@ pub const ANONYMOUS_BODY_BYTES_MAX: usize = 8 << 10;
 /// The longest address to which the login leads back. A form encodes a byte as up to three.
 pub(crate) const NEXT_PAGE_BYTES_MAX: usize = ANONYMOUS_BODY_BYTES_MAX / 4;
 
+/// An error names at most this many unknown fields. More are no typos, but the wrong document.
+pub(crate) const UNKNOWN_FIELDS_MAX: usize = 10;
+
+/// The most characters of an error's detail. It has room for two volume names of maximum length.
+pub(crate) const DETAIL_CHARS_MAX: usize = 10_000;
+
+/// The most characters of a request that an audit line or an error about one field repeats.
+pub(crate) const QUOTE_CHARS_MAX: usize = 1024;
+
 /// Default number of items per page.
 pub const PAGE_DEFAULT: u32 = 100;
 /// Maximum number of items per page. The replicas have the same limit.

@@ -20,9 +20,9 @@ use serde_json::Value;
 use tokio::task::JoinError;
 
 use super::problem::{AuditOutcome, ErrorResponse};
-use super::{Api, console};
+use super::{Api, console, shortened};
 use crate::config::HostName;
-use crate::limits::ANONYMOUS_BODY_BYTES_MAX;
+use crate::limits::{ANONYMOUS_BODY_BYTES_MAX, QUOTE_CHARS_MAX};
 use crate::metrics;
 use crate::tokens::{Role, TokenOwner};
 
@@ -33,22 +33,14 @@ const ANYBODY: &str = "anybody";
 const UNKNOWN_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"invalid_token\"";
 const READ_ONLY_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"insufficient_scope\"";
 
-/// Maximum characters of a request body in an audit line.
-const AUDIT_BODY_CHARS_MAX: usize = 1024;
-
 /// The request body for the audit line. The body extractor fills it in.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AuditBody(Arc<OnceLock<String>>);
 
 impl AuditBody {
     pub(crate) fn set(&self, body: &Value) {
-        let text = body.to_string();
-        let audit_body = match text.char_indices().nth(AUDIT_BODY_CHARS_MAX) {
-            Some((end, _)) => format!("{}...", &text[..end]),
-            None => text,
-        };
         // This cannot fail, because a body is read only once.
-        let _ = self.0.set(audit_body);
+        let _ = self.0.set(shortened(&body.to_string(), QUOTE_CHARS_MAX));
     }
 }
 
@@ -109,10 +101,13 @@ impl RequestRecord {
         if matches!(self.class, PathClass::Guarded | PathClass::Renewal) && is_mutating(method) {
             let outcome = response.extensions().get::<AuditOutcome>();
             let outcome = outcome.map_or("done", |outcome| outcome.0.as_str());
+            let outcome = shortened(outcome, QUOTE_CHARS_MAX);
+            // Anybody can cause a refusal. Only a change needs the whole name of its object.
+            let path_chars = if status.is_client_error() { QUOTE_CHARS_MAX } else { usize::MAX };
+            let path = shortened(target, path_chars);
             let request = self.audit_body.0.get().map_or("", String::as_str);
             tracing::info!(
-                target: "audit", who, %client, %method, path = target, request, status = code,
-                outcome,
+                target: "audit", who, %client, %method, path, request, status = code, outcome,
             );
         }
     }
@@ -427,6 +422,6 @@ mod tests {
     fn the_audit_body_is_truncated() {
         let audit_body = AuditBody::default();
         audit_body.set(&Value::String("é".repeat(5000)));
-        assert_eq!(audit_body.0.get().unwrap().chars().count(), AUDIT_BODY_CHARS_MAX + 3);
+        assert_eq!(audit_body.0.get().unwrap().chars().count(), QUOTE_CHARS_MAX + 3);
     }
 }

@@ -177,7 +177,11 @@ async fn bytes<S: Send + Sync>(
 ) -> Result<(Bytes, Option<AuditBody>), ErrorResponse> {
     let audit_body = request.extensions().get::<AuditBody>().cloned();
     match Bytes::from_request(request, state).await {
-        Ok(bytes) => Ok((bytes, audit_body)),
+        Ok(bytes) => {
+            // Editors on Windows start a file with a byte order mark.
+            let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+            Ok((bytes.slice_ref(text), audit_body))
+        }
         Err(rejection) => Err(body_read_error(rejection.status(), rejection.body_text())),
     }
 }

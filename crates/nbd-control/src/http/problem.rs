@@ -6,8 +6,9 @@ use nbd_api::problem::MEDIA_TYPE;
 use nbd_api::{FieldProblem, Problem, ProblemType};
 use nbd_service::ByteSize;
 
+use super::shortened;
 use crate::cluster::{CallError, Conflict};
-use crate::limits::RETRY_AFTER_S;
+use crate::limits::{DETAIL_CHARS_MAX, QUOTE_CHARS_MAX, RETRY_AFTER_S};
 
 /// All problem types that the API sends.
 pub(crate) const ALL: &[ProblemType] = &[
@@ -90,10 +91,15 @@ impl ErrorResponse {
     pub(crate) fn of_fields(
         kind: ProblemType,
         detail: impl Into<String>,
-        errors: Vec<FieldProblem>,
+        mut errors: Vec<FieldProblem>,
     ) -> Self {
+        // These texts can quote the request.
+        for text in errors.iter_mut().flat_map(|error| [&mut error.field, &mut error.detail]) {
+            *text = shortened(text, QUOTE_CHARS_MAX);
+        }
+        let detail = shortened(&detail.into(), DETAIL_CHARS_MAX);
         let (status, title) = status_and_title(kind);
-        let (title, status, detail) = (title.to_owned(), status.as_u16(), detail.into());
+        let (title, status) = (title.to_owned(), status.as_u16());
         Self(Box::new(Problem { kind, title, status, detail, errors }))
     }
 

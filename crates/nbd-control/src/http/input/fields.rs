@@ -15,6 +15,7 @@ use serde_json::{Map, Value};
 
 use crate::config::is_volume_size;
 use crate::http::problem::ErrorResponse;
+use crate::limits::UNKNOWN_FIELDS_MAX;
 
 /// 2^53. An `f64` represents every integer up to this value exactly.
 const FLOAT_EXACT: f64 = 9_007_199_254_740_992.0;
@@ -42,11 +43,16 @@ impl Fields {
     /// All recorded errors. Unconsumed fields are reported as unknown.
     pub(crate) fn finish(mut self) -> Result<(), ErrorResponse> {
         if !self.left.is_empty() {
-            let names: Vec<String> = self.left.keys().map(|name| pointer(&[name])).collect();
+            let names = self.left.keys().take(UNKNOWN_FIELDS_MAX);
+            let names: Vec<String> = names.map(|name| pointer(&[name])).collect();
             for name in &names {
                 self.reject(name, "unknown field");
             }
-            let detail = format!("unknown fields: {}", names.join(", "));
+            let more = match self.left.len() - names.len() {
+                0 => String::new(),
+                count => format!(" and {count} more"),
+            };
+            let detail = format!("unknown fields: {}{more}", names.join(", "));
             return Err(ErrorResponse::of_fields(ProblemType::Malformed, detail, self.errors));
         }
         if self.errors.is_empty() {

@@ -28,3 +28,35 @@ fn a_stranger_gets_one_small_request_for_each_connection() {
         |bytes| control.send("GET", "/livez", &[("Cookie", &"x".repeat(bytes))], "").status;
     assert_eq!([50_000, 66_000].map(status), [200, 431]);
 }
+
+#[test]
+fn errors_and_audit_lines_repeat_little_of_a_request() {
+    let cluster = Cluster::start();
+    let control = cluster.control();
+    let fields = Vec::from_iter((0..80_000).map(|number| format!(r#""{number}":0"#)));
+    let long = "x".repeat(500_000);
+    for (fields, expected) in [
+        (fields.join(","), "and 79990 more"),
+        (format!(r#""{long}":0"#), "unknown field"),
+        (format!(r#""labels":{{"{long}":""}}"#), "a label's name"),
+    ] {
+        let answer = control.send("POST", "/api/v1/volumes", &[], &format!("{{{fields}}}")).body;
+        assert!(answer.len() < 16 << 10, "{} bytes", answer.len());
+        assert!(answer.contains(expected), "{answer}");
+    }
+    assert_eq!(control.send("POST", &format!("/{}", &long[..50_000]), &[], "").status, 404);
+    let log = control.stderr();
+    let audit = Vec::from_iter(log.lines().filter(|line| line.contains(" audit: ")).map(str::len));
+    assert!(audit.len() == 4 && audit.iter().all(|bytes| *bytes < 4096), "{audit:?}");
+}
+
+#[test]
+fn a_body_may_start_with_a_byte_order_mark() {
+    let cluster = Cluster::start();
+    let control = cluster.control();
+    for (path, body) in [("volumes", "{\"name\":\"v\"}\r\n"), ("volumes/v/snapshots", "")] {
+        let (path, body) = (format!("/api/v1/{path}"), format!("\u{feff}{body}"));
+        let answer = control.send("POST", &path, &[], &body);
+        assert_eq!(answer.status, 201, "{answer:?}");
+    }
+}
