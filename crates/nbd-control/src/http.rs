@@ -5,6 +5,7 @@
 //! audit logging and metrics to all routes.
 
 mod activity;
+mod browser;
 mod certificates;
 mod clones;
 mod console;

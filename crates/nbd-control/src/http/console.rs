@@ -30,9 +30,9 @@ use axum::routing::{get, post};
 use nbd_api::ProblemType;
 use nbd_console::pages::ProblemPage;
 use nbd_console::{Action, Frame, assets, link};
-use nbd_service::http::Encrypted;
 
 use super::Api;
+use super::browser::Origin;
 use super::input::{Params, body_read_error};
 use super::problem::ErrorResponse;
 use crate::tokens::Role;
@@ -93,7 +93,9 @@ pub(super) async fn adapt(
         return next.run(request).await;
     }
     let may_log_out = login::present_cookie(request.headers_mut());
-    let frame = Frame { may_log_out, ..frame(&api, &request) };
+    let origin = Origin::of(&request);
+    let frame = Frame { may_log_out, ..frame(&api, &request, &origin) };
+    request.extensions_mut().insert(origin);
     request.extensions_mut().insert(frame.clone());
     let (uri, is_get) = (request.uri().clone(), request.method() == Method::GET);
     let mut response = next.run(request).await;
@@ -122,12 +124,10 @@ pub(super) async fn adapt(
 }
 
 /// Describes the visitor. This decides only what a page shows. The guard decides what is allowed.
-fn frame(api: &Api, request: &Request) -> Frame {
+fn frame(api: &Api, request: &Request, origin: &Origin) -> Frame {
     let (path, now) = (request.uri().path().to_owned(), jiff::Timestamp::now());
     let Ok(owner) = api.identify(request) else { return Frame { path, now, ..Frame::default() } };
     let query = Query::try_from_uri(request.uri()).map(|Query(pairs)| Params::new(pairs));
-    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    let scheme = if request.extensions().get::<Encrypted>().is_some() { "https" } else { "http" };
     Frame {
         cluster: api.cluster.config().name().to_string(),
         may_read: true,
@@ -135,7 +135,7 @@ fn frame(api: &Api, request: &Request) -> Frame {
         user: owner.map(|owner| owner.name),
         may_log_out: false,
         path,
-        server: host.map(|host| format!("{scheme}://{host}")),
+        server: origin.url(),
         grafana: api.grafana_ui.clone(),
         notice: query.ok().and_then(|query| Action::notice(query.one("done")?)),
         now,

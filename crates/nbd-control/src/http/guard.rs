@@ -19,6 +19,7 @@ use nbd_tls::{Identity, Mode, Tls};
 use serde_json::Value;
 use tokio::task::JoinError;
 
+use super::browser::{cross_origin_detail, is_cross_origin};
 use super::problem::{AuditOutcome, ErrorResponse};
 use super::{Api, console, shortened};
 use crate::config::HostName;
@@ -238,8 +239,7 @@ fn authorize(
         return Ok(());
     }
     if is_cross_origin(headers) {
-        let detail = "cross-origin requests cannot make changes";
-        return Err(ErrorResponse::new(ProblemType::Forbidden, detail));
+        return Err(ErrorResponse::new(ProblemType::Forbidden, cross_origin_detail(headers)));
     }
     match who {
         Some(TokenOwner { name, role: Role::Reader }) => {
@@ -252,26 +252,19 @@ fn authorize(
 
 /// The `WWW-Authenticate` value for a request that was rejected because of its bearer token.
 fn challenge(headers: &HeaderMap, refusal: Option<&ErrorResponse>) -> Option<&'static str> {
-    let sent = headers.get(header::AUTHORIZATION)?.to_str().unwrap_or_default();
-    let (scheme, _) = sent.split_once(' ')?;
+    bearer_token(headers)?;
     match refusal?.problem().kind {
-        _ if !scheme.eq_ignore_ascii_case("bearer") => None,
         ProblemType::Unauthorized => Some(UNKNOWN_TOKEN),
         ProblemType::Forbidden if !is_cross_origin(headers) => Some(READ_ONLY_TOKEN),
         _ => None,
     }
 }
 
-/// Whether a browser sent the request for a page of another origin.
-///
-/// Requests without a body need no CORS preflight. Without tokens, any web page could therefore
-/// change a cluster that its visitor can reach.
-fn is_cross_origin(headers: &HeaderMap) -> bool {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let Some(origin) = headers.get(header::ORIGIN) else { return false };
-    let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-    let host = text(header::HOST);
-    origin.is_none_or(|(_, authority)| host.is_none_or(|host| host != authority))
+/// The token in `Authorization`. Other schemes, such as `Basic`, are meant for a reverse proxy.
+pub(super) fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
+    let mut words = headers.get(header::AUTHORIZATION)?.as_bytes().splitn(2, |byte| *byte == b' ');
+    let is_bearer = words.next()?.eq_ignore_ascii_case(b"bearer");
+    is_bearer.then(|| words.next().unwrap_or_default().trim_ascii())
 }
 
 /// All hosts in the request's `Host` headers and URI. An item is `None` if the header is not valid
@@ -327,8 +320,8 @@ impl Api {
     /// Identifies the caller by its token, or else by its certificate. Returns `None` if the API is
     /// open to everybody.
     fn authenticate(&self, request: &Request) -> Result<Option<TokenOwner>, ErrorResponse> {
-        let headers = request.headers();
-        let has_token = self.tokens.is_some() && headers.contains_key(header::AUTHORIZATION);
+        let token = bearer_token(request.headers());
+        let has_token = self.tokens.is_some() && token.is_some();
         if let Some(manager) = certificate(request).filter(|it| !has_token && may_manage(it)) {
             return Ok(Some(holder(manager)));
         }
@@ -340,16 +333,13 @@ impl Api {
             return Err(ErrorResponse::new(ProblemType::TlsRequired, detail));
         };
         let refuse = |detail: &str| ErrorResponse::new(ProblemType::Unauthorized, detail);
-        let Some(value) = headers.get(header::AUTHORIZATION) else {
+        let Some(token) = token else {
             let (field, detail) = (header::AUTHORIZATION.to_string(), "Bearer TOKEN".to_owned());
             let errors = vec![FieldProblem { field, detail }];
             let detail = "a token is needed";
             return Err(ErrorResponse::of_fields(ProblemType::Unauthorized, detail, errors));
         };
-        let value = value.to_str().unwrap_or_default();
-        let token =
-            value.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        let identity = token.and_then(|(_, token)| tokens.find(token.trim()));
+        let identity = str::from_utf8(token).ok().and_then(|token| tokens.find(token));
         identity.map(Some).ok_or_else(|| refuse("the token is not known"))
     }
 }

@@ -14,6 +14,8 @@ use nbd_service::http::{ClientAddress, Encrypted};
 
 use super::{Submitted, fields, html};
 use crate::http::Api;
+use crate::http::browser::Origin;
+use crate::http::guard::bearer_token;
 use crate::http::input::Params;
 use crate::http::problem::ErrorResponse;
 use crate::limits::NEXT_PAGE_BYTES_MAX;
@@ -24,8 +26,8 @@ const COOKIE: &str = "cinderblock_token";
 /// Scripts cannot read the cookie, and other sites cannot make a browser send it.
 const ATTRIBUTES: &str = "Path=/console; HttpOnly; SameSite=Strict";
 
-/// Turns the cookie into the header `Authorization`, unless the request has one. Returns whether
-/// there is a cookie.
+/// Turns the cookie into the header `Authorization`, unless that has a token. Returns whether there
+/// is a cookie.
 pub(super) fn present_cookie(headers: &mut HeaderMap) -> bool {
     let lines = headers.get_all(header::COOKIE).iter();
     // Other programs on the same host can set cookies that are not ASCII.
@@ -35,9 +37,11 @@ pub(super) fn present_cookie(headers: &mut HeaderMap) -> bool {
     let Some(Ok(token)) = encoded.map(|encoded| URL_SAFE_NO_PAD.decode(encoded)) else {
         return false;
     };
-    if let Ok(mut value) = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat()) {
+    if bearer_token(headers).is_none()
+        && let Ok(mut value) = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat())
+    {
         value.set_sensitive(true);
-        headers.entry(header::AUTHORIZATION).or_insert(value);
+        headers.insert(header::AUTHORIZATION, value);
     }
     true
 }
@@ -54,6 +58,7 @@ pub(super) async fn log_in(
     State(api): State<Arc<Api>>,
     ConnectInfo(client): ConnectInfo<ClientAddress>,
     Extension(frame): Extension<Frame>,
+    Extension(origin): Extension<Origin>,
     encrypted: Option<Extension<Encrypted>>,
     submitted: Submitted,
 ) -> Result<Response, ErrorResponse> {
@@ -75,7 +80,7 @@ pub(super) async fn log_in(
         tracing::warn!(%client, who, "a token arrived unencrypted: use HTTPS, and replace it");
     }
     // Without `Secure`, the browser would also send the token to `http://` at the same port.
-    let secure = if encrypted.is_some() { "; Secure" } else { "" };
+    let secure = if origin.is_https { "; Secure" } else { "" };
     let cookie = format!("{COOKIE}={}; {ATTRIBUTES}{secure}", URL_SAFE_NO_PAD.encode(token));
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to(&next)).into_response())
 }

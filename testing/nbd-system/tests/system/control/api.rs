@@ -7,6 +7,7 @@ mod input;
 mod members;
 mod old_copies;
 mod process;
+mod proxy;
 mod reload;
 mod resources;
 mod schemathesis;
