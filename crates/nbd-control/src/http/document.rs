@@ -1,6 +1,7 @@
 //! Builds the OpenAPI document from the handlers' annotations and the parts that all operations
 //! share.
 
+use nbd_api::{Page, Volume};
 use serde_json::{Map, Value, json};
 use utoipa::OpenApi as _;
 
@@ -19,7 +20,8 @@ use crate::limits::RETRY_AFTER_S;
                        returns 503 with `Retry-After`.",
         license(name = "Apache-2.0", identifier = "Apache-2.0"),
     ),
-    components(schemas(nbd_api::Problem)),
+    // No operation names `Page_Volume`, but code that uses a generated client may.
+    components(schemas(nbd_api::Problem, Page<Volume>)),
     tags(
         (name = "cluster", description = "The cluster as a whole."),
         (name = "volumes", description = "Named block devices."),

@@ -52,8 +52,14 @@ fn file(name: &str) -> Response {
         Some("png") => "image/png",
         _ => "application/octet-stream",
     };
+    let headers = [
+        (header::CONTENT_TYPE, content_type),
+        // The page can send changes, so no other site may lead a user to click in it.
+        (header::CONTENT_SECURITY_POLICY, "frame-ancestors 'none'"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
     match FILES.get(name) {
-        Some(content) => ([(header::CONTENT_TYPE, content_type)], &content[..]).into_response(),
+        Some(content) => (headers, &content[..]).into_response(),
         None => {
             ErrorResponse::not_found("unknown file: the reference is at /docs/").into_response()
         }

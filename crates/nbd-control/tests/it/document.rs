@@ -137,6 +137,24 @@ fn the_document_is_complete() {
     }
 }
 
+// Goal: code that uses a generated client still compiles with a newer document.
+#[test]
+fn the_schema_names_of_earlier_releases_remain() {
+    let document = Fixture::new(1, &[]).get("/openapi.json").json();
+    for name in include_str!("released_schemas.txt").split_whitespace() {
+        assert!(document["components"]["schemas"][name].is_object(), "{name} is gone");
+    }
+}
+
+#[test]
+fn no_site_may_put_the_reference_into_a_frame() {
+    let fixture = Fixture::new(1, &[]);
+    for path in ["/docs/", "/docs/index.html"] {
+        let page = fixture.get(path);
+        assert_eq!(page.header("content-security-policy"), Some("frame-ancestors 'none'"));
+    }
+}
+
 /// Collects the paths of all null values outside examples.
 fn nulls(at: &str, value: &Value, found: &mut Vec<String>) {
     match value {
