@@ -70,6 +70,16 @@ pub const TOKENS_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of tokens. Each request's token is compared with all of them.
 pub const TOKENS_MAX: usize = 1000;
 
+/// Largest token file. It holds [`TOKENS_MAX`] tokens as long as a browser's cookie.
+pub(crate) const TOKEN_FILE_BYTES_MAX: u64 = 8 << 20;
+
+/// How long a missing or broken token file must stay the same before it counts. Some editors remove
+/// a file for a moment when they save it.
+pub(crate) const TOKENS_SETTLE_TIME: Duration = Duration::from_millis(200);
+
+/// A shorter token causes a warning. Even random hexadecimal digits then have less than 64 bits.
+pub(crate) const TOKEN_BYTES_MIN: usize = 16;
+
 /// Largest certificate signing request. One for a P-256 key has about 400 bytes.
 pub const SIGNING_REQUEST_BYTES_MAX: usize = 16 << 10;
 

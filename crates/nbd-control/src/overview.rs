@@ -38,6 +38,7 @@ pub(crate) struct Overview {
     pub(crate) own_configuration: OwnConfiguration,
     /// In milliseconds since the Unix epoch.
     pub(crate) own_certificate_end_ms: Option<u64>,
+    pub(crate) token_file_error: Option<String>,
 }
 
 /// The result of querying one node.

@@ -1,6 +1,10 @@
 //! Bearer tokens, from a file that is reloaded when it changes.
+//!
+//! A token is valid only while a valid line of the file has it. A mistake in another line, or the
+//! loss of the file, must not keep a removed token alive.
 
-use std::fmt;
+mod file;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,7 +15,10 @@ use subtle::ConstantTimeEq as _;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::limits::{TOKENS_INTERVAL, TOKENS_MAX};
+pub use self::file::TokenFileError;
+use self::file::{Content, Entry, read};
+use crate::limits::{TOKEN_BYTES_MIN, TOKENS_INTERVAL, TOKENS_SETTLE_TIME};
+use crate::metrics;
 
 /// What a token allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,11 +54,8 @@ struct LoadedTokens {
     entries: Arc<[Entry]>,
     /// The version of the file that was last read.
     version: Option<FileVersion>,
-}
-
-struct Entry {
-    identity: TokenOwner,
-    token: String,
+    /// What is wrong with this version.
+    error: Option<String>,
 }
 
 /// File metadata that reveals whether the content has changed.
@@ -62,33 +66,6 @@ struct FileVersion {
     inode: u64,
 }
 
-/// Why a token file is unusable. The messages never contain a token.
-#[derive(Debug, thiserror::Error)]
-pub enum TokenFileError {
-    #[error("cannot read the token file {path}")]
-    Read {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
-    #[error("{path}:{line}: {problem}; a line is reader:NAME:TOKEN or admin:NAME:TOKEN")]
-    Line {
-        path: PathBuf,
-        /// Starts at 1.
-        line: usize,
-        problem: &'static str,
-    },
-    #[error("the token file {path} has more than {TOKENS_MAX} tokens")]
-    TooMany { path: PathBuf },
-}
-
-impl fmt::Debug for Entry {
-    /// Omits the token.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Entry").field("identity", &self.identity).finish_non_exhaustive()
-    }
-}
-
 impl Tokens {
     /// Reads the file.
     ///
@@ -96,13 +73,18 @@ impl Tokens {
     /// See [`TokenFileError`].
     pub(crate) fn load(path: &Path) -> Result<Self, TokenFileError> {
         let before = version(path);
-        let entries = read(path)?.into();
+        let Content { entries, error } = read(path);
+        error.map_or(Ok(()), Err)?;
+        warn_of_weaknesses(path, &entries);
         // If the file changed during the read, the content may be partial. `None` forces a reload.
         let version = before.filter(|before| version(path) == Some(*before));
-        let current = RwLock::new(LoadedTokens { entries, version });
-        let tokens = Self { inner: Arc::new(Inner { path: path.to_owned(), current }) };
-        tokens.warn_if_exposed_or_empty(path);
-        Ok(tokens)
+        let current = RwLock::new(LoadedTokens { entries: entries.into(), version, error: None });
+        Ok(Self { inner: Arc::new(Inner { path: path.to_owned(), current }) })
+    }
+
+    /// What the last reload found wrong.
+    pub(crate) fn reload_error(&self) -> Option<String> {
+        self.inner.current.read().error.clone()
     }
 
     /// Finds the owner of `token`. To prevent timing attacks, the time does not depend on whether
@@ -118,10 +100,10 @@ impl Tokens {
         found.cloned()
     }
 
-    /// Polls the file and reloads it after a change. If the file is unusable, the previous tokens
-    /// stay valid.
+    /// Polls the file and reloads it after a change.
     pub(crate) async fn follow(self, stop: CancellationToken) {
         loop {
+            metrics::token_file_checked(self.reload_error().is_none());
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(TOKENS_INTERVAL) => {}
@@ -138,44 +120,51 @@ impl Tokens {
     fn refresh(&self) {
         let path = &self.inner.path;
         let version = version(path);
-        if version == self.inner.current.read().version {
+        // A failed read is repeated, because its cause can end without a new version.
+        if self.reload_error().is_none()
+            && version.is_some()
+            && version == self.inner.current.read().version
+        {
             return;
         }
-        let entries = read(path);
-        self.install(version, entries);
+        let content = read(path);
+        if content.error.is_some() {
+            std::thread::sleep(TOKENS_SETTLE_TIME);
+        }
+        self.install(version, content);
     }
 
-    /// Installs `entries` if the file still matches `version`, which was taken before the read.
+    /// Installs `content` if the file still matches `version`, which was taken before the read.
     /// Otherwise the read may have mixed two versions, and the next poll tries again.
-    fn install(&self, version: Option<FileVersion>, entries: Result<Vec<Entry>, TokenFileError>) {
+    fn install(&self, version: Option<FileVersion>, content: Content) {
         let path = &self.inner.path;
         if self::version(path) != version {
             return;
         }
-        let mut current = self.inner.current.write();
-        // Record the version after a failure too, so that each bad version is logged only once.
-        current.version = version;
-        match entries {
-            Ok(entries) => {
-                info!(path = %path.display(), tokens = entries.len(), "token file reloaded");
-                current.entries = entries.into();
-            }
-            Err(error) => {
-                let error = anyhow::Error::from(error);
-                error!("token file reload failed, keeping the previous tokens: {error:#}");
-            }
+        let Content { entries, error } = content;
+        let error = error.map(|error| format!("{:#}", anyhow::Error::from(error)));
+        let tokens = entries.len();
+        if error.is_none() {
+            info!(path = %path.display(), tokens, "token file reloaded");
+            warn_of_weaknesses(path, &entries);
+        } else if error != self.reload_error() {
+            error!(error, tokens, "token file reload failed: only its valid lines count");
         }
+        *self.inner.current.write() = LoadedTokens { entries: entries.into(), version, error };
     }
+}
 
-    fn warn_if_exposed_or_empty(&self, path: &Path) {
-        use std::os::unix::fs::PermissionsExt as _;
-        let others = fs::metadata(path).is_ok_and(|data| data.permissions().mode() & 0o077 != 0);
-        if others {
-            warn!(path = %path.display(), "the token file is accessible to other users");
-        }
-        if self.inner.current.read().entries.is_empty() {
-            warn!(path = %path.display(), "the token file has no token: nobody may use the API");
-        }
+fn warn_of_weaknesses(path: &Path, entries: &[Entry]) {
+    use std::os::unix::fs::PermissionsExt as _;
+    if fs::metadata(path).is_ok_and(|data| data.permissions().mode() & 0o077 != 0) {
+        warn!(path = %path.display(), "the token file is accessible to other users");
+    }
+    if entries.is_empty() {
+        warn!(path = %path.display(), "the token file has no token: nobody may use the API");
+    }
+    for entry in entries.iter().filter(|entry| entry.token.len() < TOKEN_BYTES_MIN) {
+        let name = &entry.identity.name;
+        warn!(name, "a token is short and easy to guess: replace it with `nbdctl token create`");
     }
 }
 
@@ -184,52 +173,6 @@ fn version(path: &Path) -> Option<FileVersion> {
     use std::os::unix::fs::MetadataExt as _;
     let data = fs::metadata(path).ok()?;
     Some(FileVersion { modified: data.modified().ok()?, length: data.len(), inode: data.ino() })
-}
-
-fn read(path: &Path) -> Result<Vec<Entry>, TokenFileError> {
-    let text = fs::read_to_string(path)
-        .map_err(|source| TokenFileError::Read { path: path.to_owned(), source })?;
-    let entries = parse(&text).map_err(|(line, problem)| TokenFileError::Line {
-        path: path.to_owned(),
-        line,
-        problem,
-    })?;
-    if entries.len() > TOKENS_MAX {
-        return Err(TokenFileError::TooMany { path: path.to_owned() });
-    }
-    Ok(entries)
-}
-
-/// Parses a token file, skipping a byte order mark, blank lines and `#` comments.
-fn parse(text: &str) -> Result<Vec<Entry>, (usize, &'static str)> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let lines = (1..).zip(text.lines().map(str::trim));
-    let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    let mut entries: Vec<Entry> = Vec::new();
-    for (number, line) in lines {
-        let entry = entry(line).map_err(|problem| (number, problem))?;
-        if entries.iter().any(|other| other.token == entry.token) {
-            return Err((number, "the same token appears in an earlier line"));
-        }
-        entries.push(entry);
-    }
-    Ok(entries)
-}
-
-fn entry(line: &str) -> Result<Entry, &'static str> {
-    let mut parts = line.splitn(3, ':');
-    let role = match parts.next() {
-        Some("reader") => Role::Reader,
-        Some("admin") => Role::Admin,
-        _ => return Err("the line has no role"),
-    };
-    let name = parts.next().filter(|name| !name.is_empty()).ok_or("the line has no name")?;
-    let token = parts.next().filter(|token| !token.is_empty()).ok_or("the line has no token")?;
-    if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err("the token must be visible ASCII");
-    }
-    let identity = TokenOwner { name: name.to_owned(), role };
-    Ok(Entry { identity, token: token.to_owned() })
 }
 
 #[cfg(test)]
@@ -271,7 +214,11 @@ mod tests {
             ("root:a:hidden", 1, "no role"),
             ("\nadmin::hidden", 2, "no name"),
             ("admin:a", 1, "no token"),
-            ("admin:a:hid den", 1, "visible ASCII"),
+            ("admin:a:hidé", 1, "visible ASCII"),
+            ("admin:a:hid den", 1, "contains a space"),
+            ("admin:a:hidden # note", 1, "a space and a comment"),
+            ("admin: a: hidden", 1, "a space precedes"),
+            ("admin :a:hidden", 1, "a space follows"),
             ("admin:a:hidden\nreader:b:hidden", 2, "earlier line"),
         ] {
             let (_directory, path) = file(text);
@@ -282,21 +229,21 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_file_counts_and_a_broken_one_does_not() {
+    fn only_the_valid_lines_of_a_changed_file_count() {
         let (_directory, path) = file(FILE);
         let tokens = Tokens::load(&path).unwrap();
-        fs::write(&path, "admin:ops:another\n").unwrap();
-        tokens.refresh();
-        assert!(tokens.find("another").is_some() && tokens.find("abc").is_none());
-        fs::write(&path, "nonsense\n").unwrap();
-        tokens.refresh();
-        assert!(tokens.find("another").is_some());
-        fs::remove_file(&path).unwrap();
-        tokens.refresh();
-        assert!(tokens.find("another").is_some());
-        fs::write(&path, "").unwrap();
-        tokens.refresh();
-        assert!(tokens.find("another").is_none(), "an empty file shuts everybody out");
+        for (text, role, is_broken) in [
+            (&b"# caf\xe9\nadmin:ops:abc\n"[..], Some(Role::Admin), false),
+            (b"nonsense\nreader:ops:abc\n", Some(Role::Reader), true),
+            (b"nonsense\n# reader:ops:abc\n", None, true),
+            (b"admin:ops:abc", Some(Role::Admin), false),
+            (b"", None, false),
+        ] {
+            fs::write(&path, text).unwrap();
+            tokens.refresh();
+            let found = tokens.find("abc").map(|owner| owner.role);
+            assert_eq!((found, tokens.reload_error().is_some()), (role, is_broken));
+        }
     }
 
     #[test]

@@ -15,6 +15,7 @@ use nbd_rpc::v1;
 use nbd_tls::Tls;
 
 use super::Overview;
+use crate::tokens::Tokens;
 
 impl Overview {
     /// All warnings, the most urgent kinds first.
@@ -29,9 +30,10 @@ impl Overview {
         warnings
     }
 
-    /// Lets the warnings also cover the certificate of this control API.
-    pub(crate) fn with_own_certificate(self, tls: Option<&Tls>) -> Self {
-        Self { own_certificate_end_ms: certificates::end_ms(tls), ..self }
+    /// Lets the warnings also cover the TLS directory and the token file of this control API.
+    pub(crate) fn with_own_files(self, tls: Option<&Tls>, tokens: Option<&Tokens>) -> Self {
+        let token_file_error = tokens.and_then(Tokens::reload_error);
+        Self { own_certificate_end_ms: certificates::end_ms(tls), token_file_error, ..self }
     }
 
     /// The nodes that answer, with their replies.

@@ -2,7 +2,7 @@
 
 mod balancer;
 mod ca;
-mod https;
+pub(crate) mod https;
 pub(crate) mod interop;
 mod mutual;
 mod renewal;

@@ -1,4 +1,4 @@
-//! Failed reloads of `cluster.toml`, and processes that run different configurations.
+//! Failed reloads of `cluster.toml` and the token file, and configurations that differ.
 
 use std::collections::BTreeMap;
 
@@ -42,6 +42,11 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
         if digest != 0 {
             groups.entry(digest).or_default().push(who);
         }
+    }
+    if let Some(error) = &overview.token_file_error {
+        let message = format!("{CONTROL_API} cannot use all of its token file: {error}");
+        let advice = "correct the file; until then, only the tokens of its valid lines work";
+        warnings.push(warning("token_file_invalid", None, message, advice.to_owned()));
     }
     if groups.len() > 1 {
         let group =

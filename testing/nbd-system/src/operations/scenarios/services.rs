@@ -68,9 +68,9 @@ pub(super) fn tokens(site: &mut Site) {
     site.first().wait_for(&accepts(&new));
     assert_eq!(site.first().try_run(&accepts(&old)).code, Some(5));
 
-    site.first().prepare_edit("tokens", &format!("boss:me:{old}\n"));
+    site.first().prepare_edit("tokens", &format!("boss:me:{old}\nadmin:me:{new}\n"));
     site.follow(TOKENS, 0);
-    site.first().wait_for_text("journalctl --unit nbd-control", "keeping the previous tokens");
+    site.first().wait_for_text("journalctl --unit nbd-control", "only its valid lines count");
     site.first().run(&accepts(&new));
     assert_eq!(site.first().try_run(&accepts(&old)).code, Some(5));
 }

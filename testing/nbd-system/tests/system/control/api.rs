@@ -12,6 +12,7 @@ mod reload;
 mod resources;
 mod schemathesis;
 mod shard_count;
+mod tokens;
 mod warnings;
 mod writers;
 

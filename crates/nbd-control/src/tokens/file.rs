@@ -1,0 +1,117 @@
+//! The token file, which has one `ROLE:NAME:TOKEN` in each line.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use super::{Role, TokenOwner};
+use crate::limits::{TOKEN_FILE_BYTES_MAX, TOKENS_MAX};
+
+/// Why a token file is unusable. The messages never contain a token.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenFileError {
+    #[error("cannot read the token file {path}")]
+    Read {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error("{path}:{line}: {problem}; a line is reader:NAME:TOKEN or admin:NAME:TOKEN")]
+    Line {
+        path: PathBuf,
+        /// Starts at 1.
+        line: usize,
+        problem: &'static str,
+    },
+    #[error("the token file {path} has more than {TOKENS_MAX} tokens")]
+    TooMany { path: PathBuf },
+}
+
+/// The tokens of the valid lines, and the first problem of the file.
+#[derive(Debug)]
+pub(super) struct Content {
+    pub(super) entries: Vec<Entry>,
+    pub(super) error: Option<TokenFileError>,
+}
+
+pub(super) struct Entry {
+    pub(super) identity: TokenOwner,
+    pub(super) token: String,
+}
+
+impl fmt::Debug for Entry {
+    /// Omits the token.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Entry").field("identity", &self.identity).finish_non_exhaustive()
+    }
+}
+
+pub(super) fn read(path: &Path) -> Content {
+    match File::open(path).and_then(|file| read_text(&file)) {
+        Ok(text) => parse(path, &text),
+        Err(source) => {
+            let error = TokenFileError::Read { path: path.to_owned(), source };
+            Content { entries: Vec::new(), error: Some(error) }
+        }
+    }
+}
+
+fn read_text(file: &File) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if file.take(TOKEN_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > TOKEN_FILE_BYTES_MAX {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    // A comment in another encoding must not invalidate the tokens.
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Skips byte order marks, blank lines and `#` comments.
+fn parse(path: &Path, text: &str) -> Content {
+    let lines = (1..).zip(text.lines().map(|line| line.trim_start_matches('\u{feff}').trim()));
+    let (mut entries, mut error) = (Vec::<Entry>::new(), None);
+    for (line, text) in lines.filter(|(_, text)| !text.is_empty() && !text.starts_with('#')) {
+        if entries.len() == TOKENS_MAX {
+            error.get_or_insert_with(|| TokenFileError::TooMany { path: path.to_owned() });
+            break;
+        }
+        let problem = match entry(text) {
+            Ok(entry) if entries.iter().all(|other| other.token != entry.token) => {
+                entries.push(entry);
+                continue;
+            }
+            Ok(_) => "the same token appears in an earlier line",
+            Err(problem) => problem,
+        };
+        error.get_or_insert_with(|| TokenFileError::Line { path: path.to_owned(), line, problem });
+    }
+    Content { entries, error }
+}
+
+fn entry(line: &str) -> Result<Entry, &'static str> {
+    let mut parts = line.splitn(3, ':');
+    let role = match parts.next() {
+        Some("reader") => Role::Reader,
+        Some("admin") => Role::Admin,
+        Some(role) if matches!(role.trim_end(), "reader" | "admin") => {
+            return Err("a space follows the role: remove it");
+        }
+        _ => return Err("the line has no role"),
+    };
+    let name = parts.next().filter(|name| !name.is_empty()).ok_or("the line has no name")?;
+    let token = parts.next().filter(|token| !token.is_empty()).ok_or("the line has no token")?;
+    if let Some((before, after)) = token.split_once(char::is_whitespace) {
+        return Err(if before.is_empty() {
+            "a space precedes the token: remove it"
+        } else if after.trim_start().starts_with('#') {
+            "a space and a comment follow the token: move the comment to its own line"
+        } else {
+            "the token contains a space"
+        });
+    }
+    if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err("the token must be visible ASCII");
+    }
+    let identity = TokenOwner { name: name.to_owned(), role };
+    Ok(Entry { identity, token: token.to_owned() })
+}
