@@ -39,4 +39,4 @@ mod tokens;
 
 pub use app::{ControlApi, StartError};
 pub use config::{Args, Config, HostName, InvalidConfig, InvalidHostName};
-pub use tokens::TokenFileError;
+pub use tokens::{Role, TokenFileError, create_token};

@@ -15,14 +15,14 @@ use subtle::ConstantTimeEq as _;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-pub use self::file::TokenFileError;
 use self::file::{Content, Entry, read};
+pub use self::file::{TokenFileError, create_token};
 use crate::limits::{TOKEN_BYTES_MIN, TOKENS_INTERVAL, TOKENS_SETTLE_TIME};
 use crate::metrics;
 
 /// What a token allows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Role {
     /// Read-only access.
     Reader,
     /// Full access.

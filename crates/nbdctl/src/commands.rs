@@ -10,6 +10,7 @@
 //! - `replica` calls one replica directly, without a control API.
 //! - `recover` changes the data directory of a stopped node after the loss of a majority.
 //! - `ca` creates, renews and revokes the certificates of a cluster.
+//! - `token` adds a token to the token file of the control API.
 //! - `probe` sends one HTTP request.
 //! - `completions` completes command lines in a shell.
 //! - `child` executes a program that ends with its parent.
@@ -37,6 +38,7 @@ pub(crate) mod shard;
 pub(crate) mod snapshot;
 pub(crate) mod support_bundle;
 pub(crate) mod tls;
+pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod up;
 pub(crate) mod volume;

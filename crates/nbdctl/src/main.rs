@@ -38,8 +38,8 @@ use self::api::ApiFlags;
 use self::commands::program::Service;
 use self::commands::{
     aliases, attach, ca, child, cluster, completions, copy, describe, health, node, operation,
-    probe, program, recover, replica, session, shard, snapshot, support_bundle, tls, top, up,
-    volume,
+    probe, program, recover, replica, session, shard, snapshot, support_bundle, tls, token, top,
+    up, volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 
@@ -121,6 +121,9 @@ enum Command {
     /// Create, renew and revoke the certificates for TLS.
     #[command(after_help = ca::HELP)]
     Ca(Box<ca::Args>),
+    /// Create tokens for the control API.
+    #[command(after_help = token::HELP, alias = "tokens")]
+    Token(token::Args),
     /// Show and change the replicas of a shard. For use without a control API.
     Replica(Box<replica::Args>),
     /// Distribute NBD clients over several load balancers.
@@ -143,10 +146,11 @@ enum Command {
 }
 
 /// Commands that do not use the control API.
-const WITHOUT_API: [&str; 9] = [
+const WITHOUT_API: [&str; 10] = [
     "up",
     "service",
     "detach",
+    "token",
     "replica",
     "balance",
     "probe",
@@ -217,6 +221,7 @@ fn main() -> ExitCode {
         Command::Restore(args) => copy::restore(*args, &api_flags),
         Command::Recover(args) => recover::run(&args, &api_flags),
         Command::Ca(args) => ca::run(&args, &api_flags),
+        Command::Token(args) => return without_api(&api_flags, || exit_code(token::run(&args))),
         Command::Balance(args) => {
             let api_flags = api_flags.with_tls(None);
             return without_api(&api_flags, || exit_code(nbd_balance::program::run(*args)));

@@ -2,8 +2,11 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+
+use nbd_api::text::is_invisible;
 
 use super::{Role, TokenOwner};
 use crate::limits::{TOKEN_FILE_BYTES_MAX, TOKENS_MAX};
@@ -26,6 +29,10 @@ pub enum TokenFileError {
     },
     #[error("the token file {path} has more than {TOKENS_MAX} tokens")]
     TooMany { path: PathBuf },
+    #[error("cannot write the token file {path}")]
+    Write { path: PathBuf, source: io::Error },
+    #[error("the name of a token must not be empty, or contain colons or invisible characters")]
+    InvalidName,
 }
 
 /// The tokens of the valid lines, and the first problem of the file.
@@ -45,6 +52,39 @@ impl fmt::Debug for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Entry").field("identity", &self.identity).finish_non_exhaustive()
     }
+}
+
+/// Appends a token of 256 random bits to the file, and returns it. An existing file keeps its owner
+/// and mode. A new one is private.
+///
+/// # Errors
+/// The name or the file is invalid, or the write fails. The file then keeps its content.
+pub fn create_token(path: &Path, role: Role, name: &str) -> Result<String, TokenFileError> {
+    if name.is_empty() || name.contains(|c| c == ':' || is_invisible(c)) {
+        return Err(TokenFileError::InvalidName);
+    }
+    let failed = |source| TokenFileError::Write { path: path.to_owned(), source };
+    let opened = File::options().read(true).append(true).create(true).mode(0o600).open(path);
+    let mut file = opened.map_err(failed)?;
+    let before = file.lock().and_then(|()| file.metadata()).map_err(failed)?;
+    if !before.is_file() {
+        return Err(failed(io::Error::other("it is not a regular file")));
+    }
+    let text = read_text(&file).map_err(failed)?;
+    let line_break = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+    let role = match role {
+        Role::Reader => "reader",
+        Role::Admin => "admin",
+    };
+    let token = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
+    let line = format!("{line_break}{role}:{name}:{token}\n");
+    parse(path, &(text + &line)).error.map_or(Ok(()), Err)?;
+    if let Err(error) = file.write_all(line.as_bytes()).and_then(|()| file.sync_all()) {
+        // A part of the line would be a short, valid token.
+        let _ = file.set_len(before.len());
+        return Err(failed(error));
+    }
+    Ok(token)
 }
 
 pub(super) fn read(path: &Path) -> Content {
