@@ -16,7 +16,7 @@ use crate::identity::{CertificateId, serial_text};
 use crate::limits::FILE_BYTES_MAX;
 use crate::verified::VerifiedCertificates;
 use crate::verify::provider;
-use crate::{Certificate, Policy};
+use crate::{Certificate, Policy, pem};
 
 /// The certificate of the cluster CA; two certificates while the CA changes.
 pub const CA_CERT: &str = "ca-cert.pem";
@@ -86,6 +86,8 @@ pub(crate) struct Authorities {
 pub(crate) struct Credentials {
     pub(crate) certified: Arc<CertifiedKey>,
     pub(crate) certificate: Certificate,
+    /// The other certificates of the file, which lead to a CA.
+    pub(crate) intermediates: Vec<Certificate>,
 }
 
 impl Files {
@@ -133,10 +135,13 @@ impl Files {
     /// The lists are as trustworthy as `ca-cert.pem` beside them, so signatures are not checked.
     pub(crate) fn revoked(&self) -> Result<HashSet<CertificateId>, LoadError> {
         let mut revoked = HashSet::new();
-        if self.crl.is_missing() {
-            return Ok(revoked);
+        // OpenSSL also takes lists from the file of the CAs. `authorities` reports its defects.
+        let mut lists: Vec<CertificateRevocationListDer<'static>> =
+            self.ca.pem("revocation list").unwrap_or_default();
+        if !self.crl.is_missing() {
+            lists.extend(self.crl.pem::<CertificateRevocationListDer<'static>>("revocation list")?);
         }
-        for der in self.crl.pem::<CertificateRevocationListDer<'static>>("revocation list")? {
+        for der in lists {
             let (_, list) = CertificateRevocationList::from_der(&der)
                 .map_err(|_| self.crl.error("a revocation list is damaged; copy the file again"))?;
             let issuer = list.issuer().as_raw();
@@ -185,16 +190,11 @@ impl Content {
 
     /// All objects of one kind, and at least one.
     fn pem<T: PemObject>(&self, what: &str) -> Result<Vec<T>, LoadError> {
-        let text = self.text()?;
-        // The parser skips a first line that is cut off. Its errors can quote a key.
-        let is_whole = text.matches("-----").count().is_multiple_of(4);
-        match T::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<T>, _>>() {
-            Ok(found) if found.is_empty() => {
-                Err(self.error(format!("the file holds no {what} in PEM format")))
-            }
-            Ok(found) if is_whole => Ok(found),
-            _ => Err(self.error("the file is incomplete or damaged; copy it again")),
+        let found = pem::objects(self.text()?).map_err(|error| self.error(error.to_string()))?;
+        if found.is_empty() {
+            return Err(self.error(format!("the file holds no {what} in PEM format")));
         }
+        Ok(found)
     }
 
     fn certificate(&self, der: &[u8]) -> Result<Certificate, LoadError> {
@@ -218,14 +218,30 @@ fn read_text(path: &Path) -> io::Result<String> {
 fn credentials(cert: &Content, key: &Content) -> Result<Credentials, LoadError> {
     let chain = cert.pem::<CertificateDer<'static>>("certificate")?;
     let certificate = cert.certificate(&chain[0])?;
-    let mut reason = "the key is damaged, or is not an ECDSA, Ed25519 or RSA key".to_owned();
-    for der in key.pem::<PrivateKeyDer<'static>>("unencrypted private key")? {
-        let Ok(signer) = provider().key_provider.load_private_key(der) else { continue };
-        let certified = CertifiedKey::new(chain.clone(), signer);
-        if certified.keys_match().is_ok() {
-            return Ok(Credentials { certified: Arc::new(certified), certificate });
-        }
-        reason = format!("the key does not match {}; copy both files", cert.path.display());
+    let intermediates = chain[1..].iter().map(|der| cert.certificate(der));
+    let intermediates = intermediates.collect::<Result<_, _>>()?;
+    let keys = key.pem::<PrivateKeyDer<'static>>("private key");
+    if keys.is_err() && pem::has_passphrase(key.text()?) {
+        return Err(key.error("the key has a passphrase; remove it with `openssl pkey`"));
     }
-    Err(key.error(reason))
+    let mut error = key.error("the key is damaged, or is not an ECDSA, Ed25519 or RSA key");
+    for der in keys? {
+        let Ok(signer) = provider().key_provider.load_private_key(der) else { continue };
+        let from = |first: usize| CertifiedKey::new(chain[first..].to_vec(), Arc::clone(&signer));
+        error = match (0..chain.len()).find(|first| from(*first).keys_match().is_ok()) {
+            Some(0) => {
+                return Ok(Credentials {
+                    certified: Arc::new(from(0)),
+                    certificate,
+                    intermediates,
+                });
+            }
+            Some(_) => cert.error("the own certificate must come first, and then its issuers"),
+            None => {
+                let cert = cert.path.display();
+                key.error(format!("the key does not match {cert}; copy both files"))
+            }
+        };
+    }
+    Err(error)
 }

@@ -18,7 +18,7 @@ use crate::loaded::Loaded;
 use crate::records::Records;
 use crate::stream::Secured;
 use crate::verify::{Presented, Verifier, provider, time_defect};
-use crate::{BoxFuture, Reason, Refusal, Role, Stream, Tls};
+use crate::{BoxFuture, Certificate, Reason, Refusal, Role, Stream, Tls};
 
 /// The first byte of every TLS connection. Ports that also accept plain connections peek at it.
 pub const FIRST_BYTE: u8 = 0x16;
@@ -186,6 +186,9 @@ impl Handshake {
 pub(crate) fn refusal(error: &std::io::Error, presented: &Presented) -> Refusal {
     let mut refusal = Refusal::from_io(error);
     refusal.peer = presented.get().map(|certificate| certificate.identity.clone());
+    if refusal.reason == Reason::ForeignCa && !refusal.by_peer {
+        refusal.detail = presented.get().map(Certificate::describe_issuer);
+    }
     refusal
 }
 

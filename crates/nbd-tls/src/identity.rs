@@ -3,7 +3,9 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use x509_parser::prelude::{ASN1Time, AttributeTypeAndValue, FromDer as _, X509Certificate};
+use x509_parser::prelude::{
+    ASN1Time, AttributeTypeAndValue, FromDer as _, X509Certificate, X509Name,
+};
 
 use crate::limits::NAME_BYTES_MAX;
 
@@ -110,6 +112,13 @@ impl Certificate {
             not_after: system_time(parsed.validity().not_after),
             der: der.to_vec(),
         })
+    }
+
+    /// Names the issuer for an error. Nobody may have verified the name.
+    pub(crate) fn describe_issuer(&self) -> String {
+        let name = X509Name::from_der(&self.id.0).map(|(_, name)| name.to_string());
+        let name = name.unwrap_or_default();
+        format!("the issuer is {:?}", &name[..name.floor_char_boundary(NAME_BYTES_MAX)])
     }
 
     /// The seconds until the certificate expires. Negative after that.

@@ -11,6 +11,7 @@
 //!
 //! - `directory`: [`Tls`], which follows the files and closes the streams of revoked peers.
 //! - [`files`]: the names of the files, and their parsers.
+//! - [`pem`]: splits PEM files into their blocks.
 //! - `loaded`: decides which changed files take effect.
 //! - `policy`: [`Policy`], from `policy.toml`.
 //! - `identity`: [`Identity`] and [`Role`], from the subject of a certificate.
@@ -28,6 +29,7 @@ mod handshake;
 mod identity;
 mod limits;
 mod loaded;
+pub mod pem;
 mod policy;
 mod records;
 mod refusal;

@@ -116,7 +116,13 @@ impl Loaded {
             (self.authorities, self.own) = (authorities, own);
             return;
         };
-        problems.push(files.cert.error(reason.to_string()));
+        problems.push(files.cert.error(match &own {
+            Some(own) if reason == Reason::ForeignCa => {
+                let last = own.intermediates.last().unwrap_or(&own.certificate);
+                format!("{reason}: {}", last.describe_issuer())
+            }
+            _ => reason.to_string(),
+        }));
         if self.defect(&authorities, self.own.as_ref()).is_none() {
             self.authorities = authorities;
         } else if self.defect(&self.authorities, own.as_ref()).is_none() {

@@ -15,7 +15,7 @@ pub struct Refusal {
     /// Whom the peer's certificate names. Nobody may have verified this, so use it only for logs.
     pub peer: Option<Identity>,
     /// The underlying error, if `reason` says too little.
-    detail: Option<String>,
+    pub(crate) detail: Option<String>,
 }
 
 /// The kind of a [`Refusal`].
@@ -92,7 +92,10 @@ impl Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::ForeignCa => "the certificate is from a foreign CA; compare ca-cert.pem",
+            Self::ForeignCa => {
+                "the certificate is from a foreign CA, or its chain lacks an intermediate \
+                 certificate; compare its issuer with ca-cert.pem"
+            }
             Self::Expired => "the certificate has expired; renew it with `nbdctl ca renew`",
             Self::NotYetValid => "the certificate is not valid yet; check the clocks",
             Self::Revoked => "the certificate is revoked; `nbdctl ca issue` creates a new one",

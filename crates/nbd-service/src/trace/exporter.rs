@@ -58,8 +58,8 @@ fn tls(files: &TlsFiles) -> ClientTlsConfig {
 }
 
 /// Reads a TLS file. An unreadable file is logged and treated as not configured.
-fn read(file: &Path) -> Option<Vec<u8>> {
-    let content = std::fs::read(file);
+fn read(file: &Path) -> Option<String> {
+    let content = read_pem(file);
     if let Err(error) = &content {
         warn!(file = %file.display(), %error, "ignoring unreadable TLS file for traces");
     }
@@ -67,12 +67,16 @@ fn read(file: &Path) -> Option<Vec<u8>> {
 }
 
 /// Like [`read`], but does not log the path, because the variable may hold the key by mistake.
-fn read_key(file: &Path) -> Option<Vec<u8>> {
-    let content = std::fs::read(file);
+fn read_key(file: &Path) -> Option<String> {
+    let content = read_pem(file);
     if let Err(error) = &content {
         warn!(%error, "ignoring unreadable TLS file for traces: check the path of the client key");
     }
     content.ok()
+}
+
+fn read_pem(file: &Path) -> anyhow::Result<String> {
+    Ok(nbd_tls::pem::blocks(&String::from_utf8_lossy(&std::fs::read(file)?))?.concat())
 }
 
 /// The task that exports spans.

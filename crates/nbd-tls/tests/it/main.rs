@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod handshakes;
+mod pem;
 mod reloads;
 mod streams;
 mod support;

@@ -2,6 +2,7 @@
 
 mod balancer;
 mod ca;
+mod company_ca;
 pub(crate) mod https;
 pub(crate) mod interop;
 mod mutual;

@@ -1,0 +1,85 @@
+//! TLS directories from another CA than `nbdctl ca`: with an intermediate CA and an RSA key.
+
+use std::fs;
+
+use nbd_testkit::{Cluster, nbdctl, require_tools, wait_until};
+use tempfile::TempDir;
+
+use crate::support::command::tool;
+use crate::tls::https::{answer, curl, flag, nbdctl_with, url};
+use crate::up::support::{fails, fails_in_one_line};
+
+const EC: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
+const SERVER: &str = "-addext subjectAltName=IP:127.0.0.1";
+
+/// The directory of a process whose intermediate CA ends in 5 days.
+struct Directory(TempDir);
+
+impl Directory {
+    fn new() -> Self {
+        let dir = Self(TempDir::new().unwrap());
+        let ca = format!("{EC} -addext basicConstraints=critical,CA:true");
+        dir.issue("ca", 900, &ca);
+        dir.issue("middle", 5, &format!("{ca} -CA ca-cert.pem -CAkey ca-key.pem"));
+        let signed = "-CA middle-cert.pem -CAkey middle-key.pem";
+        dir.issue("own", 400, &format!("-newkey rsa:2048 {SERVER} {signed}"));
+        dir.join("server-key.pem", &["own-key.pem"]);
+        dir.join("server-cert.pem", &["own-cert.pem", "middle-cert.pem"]);
+        dir.write("policy.toml", "nodes = 'off'");
+        dir
+    }
+
+    fn issue(&self, name: &str, days: u32, flags: &str) {
+        self.openssl(&format!(
+            "req -x509 -config /dev/null -noenc -subj /CN={name} -days {days} {flags} \
+             -keyout {name}-key.pem -out {name}-cert.pem"
+        ));
+    }
+
+    fn openssl(&self, line: &str) -> String {
+        tool("openssl").args(line.split(' ')).directory(self.0.path()).run()
+    }
+
+    fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.0.path().join(file)).unwrap()
+    }
+
+    fn write(&self, file: &str, text: &str) {
+        fs::write(self.0.path().join(file), text).unwrap();
+    }
+
+    fn join(&self, file: &str, parts: &[&str]) {
+        self.write(file, &String::from_iter(parts.iter().map(|part| self.read(part))));
+    }
+
+    fn flag(&self) -> String {
+        flag("tls", self.0.path())
+    }
+}
+
+#[test]
+fn a_pasted_chain_is_served_and_mistakes_are_named() {
+    require_tools!["openssl", "curl"];
+    let (dir, cluster) = (Directory::new(), Cluster::start());
+    dir.write("server-cert.pem", &dir.read("server-cert.pem").replace("-\n-", "--"));
+    let control = cluster.control_with(&[&dir.flag()]);
+    assert_eq!(answer(curl(dir.0.path()).arg(url(&control, "/livez"))).0, 200);
+
+    dir.join("server-cert.pem", &["own-cert.pem"]);
+    let control = cluster.control_with(&[&dir.flag()]);
+    let names_issuer = |text: &str| text.contains("intermediate") && text.contains("CN=middle");
+    wait_until("the issuer in the log", || names_issuer(&control.stderr()));
+    let (_, error) = fails(nbdctl_with(&control, dir.0.path()).arg("health"));
+    assert!(names_issuer(&error), "{error}");
+
+    let mut check = nbdctl();
+    check.args(["service", "nbd-control"]);
+    check.args(["--check-config", &flag("cluster", cluster.cluster_file()), &dir.flag()]);
+    dir.join("server-cert.pem", &["middle-cert.pem", "own-cert.pem"]);
+    fails_in_one_line(&mut check, 64, &["server-cert.pem: the own certificate must come first"]);
+    for format in ["pkey", "rsa -traditional"] {
+        dir.openssl(&format!("{format} -aes128 -passout pass:word -in own-key.pem -out locked"));
+        dir.join("server-key.pem", &["locked"]);
+        fails_in_one_line(&mut check, 64, &["server-key.pem: the key has a passphrase"]);
+    }
+}
