@@ -48,6 +48,7 @@ pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
         let preferred = [
             CipherSuite::TLS13_AES_128_GCM_SHA256,
             CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+            CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
         ];
         provider.cipher_suites.sort_by_key(|suite| !preferred.contains(&suite.suite()));
         // A server of rustls selects P-384 whenever both sides have it, in any order. That key

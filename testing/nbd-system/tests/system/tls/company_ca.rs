@@ -83,3 +83,14 @@ fn a_pasted_chain_is_served_and_mistakes_are_named() {
         fails_in_one_line(&mut check, 64, &["server-key.pem: the key has a passphrase"]);
     }
 }
+
+// Goal: the connection has no limit on its records, as it would have with AES-GCM.
+#[test]
+fn tls_1_2_uses_chacha20_also_with_an_rsa_key() {
+    require_tools!["openssl"];
+    let (dir, cluster) = (Directory::new(), Cluster::start());
+    let control = cluster.control_with(&[&dir.flag()]);
+    let port = control.http_address().1;
+    let session = dir.openssl(&format!("s_client -tls1_2 -connect 127.0.0.1:{port}"));
+    assert!(session.contains("Cipher is ECDHE-RSA-CHACHA20-POLY1305"), "{session}");
+}
