@@ -265,7 +265,9 @@ impl Changes {
 /// The directory and its policy, for `--check-config`.
 impl fmt::Display for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.0.dir.display(), self.policy())
+        let policy = self.policy();
+        let renew = policy.renew.as_ref().map(|url| format!(", renew {url}")).unwrap_or_default();
+        write!(f, "{} ({policy}{renew})", self.0.dir.display())
     }
 }
 

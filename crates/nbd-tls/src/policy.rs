@@ -1,7 +1,10 @@
 //! The TLS policy, which says where TLS is off, allowed or required.
 
 use std::fmt;
+use std::net::Ipv6Addr;
+use std::num::NonZeroU16;
 
+use rustls::pki_types::ServerName;
 use serde::Deserialize;
 
 /// The content of `policy.toml`.
@@ -20,7 +23,7 @@ pub struct Policy {
 
 /// Whether connections of one kind use TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(try_from = "toml::Value")]
 pub enum Mode {
     /// Only plain connections.
     Off,
@@ -44,8 +47,10 @@ impl Policy {
             let line = before.unwrap_or_default().split(|byte| *byte == b'\n').count();
             format!("line {line}: {}", error.message().trim_end())
         })?;
-        if policy.renew.as_ref().is_some_and(|url| !url.starts_with("https://")) {
-            return Err("renew is not an https:// URL: give the address of the control API".into());
+        if let Some(url) = &policy.renew {
+            check_url(url).map_err(|problem| {
+                format!("renew {problem}: give the control API's address as https://HOST:PORT")
+            })?;
         }
         Ok(policy)
     }
@@ -63,6 +68,17 @@ impl Mode {
     }
 }
 
+/// The derived parser would list the values only for a wrong string, and not for `true`.
+impl TryFrom<toml::Value> for Mode {
+    type Error = &'static str;
+
+    fn try_from(value: toml::Value) -> Result<Self, Self::Error> {
+        let mut modes = [Self::Off, Self::Allow, Self::Require].into_iter();
+        let mode = modes.find(|mode| value.as_str() == Some(mode.as_str()));
+        mode.ok_or(r#"expected "off", "allow" or "require""#)
+    }
+}
+
 impl fmt::Display for Mode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
@@ -73,6 +89,26 @@ impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "clients {}, nodes {}, http {}", self.clients, self.nodes, self.http)
     }
+}
+
+/// The first renewal is months away, so a mistake must show when the file is read.
+fn check_url(url: &str) -> Result<(), &'static str> {
+    if url.contains(char::is_whitespace) {
+        return Err("contains a space");
+    }
+    let address = url.strip_prefix("https://").ok_or("is not an https:// URL")?;
+    let address = address.trim_end_matches('/');
+    if address.contains(['/', '?', '#', '@']) {
+        return Err("has a path, a query or a user");
+    }
+    let with_port = address.rsplit_once(':').filter(|_| !address.ends_with(']'));
+    let (host, port) = with_port.unwrap_or((address, "443"));
+    port.parse::<NonZeroU16>().map_err(|_| "has no valid port")?;
+    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(bare) => bare.parse::<Ipv6Addr>().is_ok(),
+        None => !host.contains(':') && ServerName::try_from(host).is_ok(),
+    };
+    is_host.then_some(()).ok_or("has no valid host")
 }
 
 #[cfg(test)]
@@ -87,10 +123,23 @@ mod tests {
     }
 
     #[test]
+    fn renew_takes_names_and_addresses() {
+        for address in ["a.example.", "a_b:1/", "10.0.0.1:8090", "[::1]", "[::1]:8090"] {
+            assert_eq!(check_url(&format!("https://{address}")), Ok(()), "{address}");
+        }
+    }
+
+    #[test]
     fn errors_name_the_mistake() {
         for (text, expected) in [
             ("http = 'off'\nclient = 'off'", "line 2: unknown field `client`"),
-            ("clients = 'yes'", "expected one of `off`, `allow`, `require`"),
+            ("clients = 'yes'", r#"expected "off", "allow" or "require""#),
+            ("\nnodes = true", r#"line 2: expected "off", "allow" or "require""#),
+            ("renew = 'https://'", "no valid host"),
+            ("renew = 'https://::1:8090'", "no valid host"),
+            ("renew = 'https://control:80900'", "no valid port"),
+            ("renew = 'https://control '", "a space"),
+            ("renew = 'https://control/api/v1'", "a path"),
             ("renew = 'http://control'", "not an https:// URL"),
         ] {
             let error = Policy::parse(text).unwrap_err();

@@ -55,6 +55,7 @@ fn init_creates_a_directory_for_each_process() {
     assert_eq!(tls.defect(), None);
     assert_eq!(tls.policy().to_string(), "clients allow, nodes allow, http allow");
     assert_eq!(tls.policy().renew.as_deref(), Some("https://api:443"));
+    assert!(tls.to_string().ends_with(", renew https://api:443)"), "{tls}");
 
     let before = site.read("tls/n1/server-cert.pem");
     assert!(site.run("init", 3).contains("never replaced"));
