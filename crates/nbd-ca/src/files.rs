@@ -40,8 +40,11 @@ pub(crate) fn lock(dir: &Path) -> Result<File, Error> {
     Ok(file)
 }
 
+/// Only `dir` gets `mode`. Other programs may share a missing parent, such as `/etc/pki`.
 pub(crate) fn create_directory(dir: &Path, mode: u32) -> Result<(), Error> {
-    DirBuilder::new().recursive(true).mode(mode).create(dir).map_err(Error::io("create", dir))
+    let create = |dir, mode| DirBuilder::new().recursive(true).mode(mode).create(dir);
+    let parents = dir.parent().map_or(Ok(()), |parent| create(parent, 0o755));
+    parents.and_then(|()| create(dir, mode)).map_err(Error::io("create", dir))
 }
 
 /// Gives `path` the owner of `dir`. Only root may do that, so for other users nothing changes.

@@ -1,6 +1,7 @@
 //! `nbdctl ca`, without a cluster.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 
 use nbd_testkit::nbdctl;
@@ -81,6 +82,14 @@ fn a_client_is_issued_renewed_and_revoked() {
     let client = nbd_tls::Tls::open_client(&site.0.path().join("pki")).unwrap();
     let node = nbd_tls::Tls::open(&site.0.path().join("tls/n1")).unwrap();
     assert!(node.is_revoked(&client.certificate().unwrap()));
+}
+
+#[test]
+fn install_makes_only_the_last_directory_private() {
+    let site = Site::new("");
+    site.run("issue client alice --install=etc/pki/libnbd/", 0);
+    let mode = |path| site.0.path().join(path).metadata().unwrap().mode() & 0o777;
+    assert_eq!(["etc", "etc/pki", "etc/pki/libnbd"].map(mode), [mode("tls"), mode("tls"), 0o700]);
 }
 
 #[test]
