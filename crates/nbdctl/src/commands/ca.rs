@@ -22,6 +22,7 @@ pub(crate) use self::flags::{Args, HELP};
 use self::flags::{Command, Init, Issue, Renew};
 use self::report::Report;
 use crate::api::ApiFlags;
+use crate::commands::up;
 use crate::failure::Failure;
 use crate::output::CommandContext;
 
@@ -143,6 +144,9 @@ fn renew(ca: &Authority, flags: &Renew) -> Result<Report, Failure> {
     let renewed = ca.renew(&names, &common.hosts, common.days.map(Validity::days))?;
     let advice = match (renewed.first(), target) {
         (Some(certificate), target @ Some(_)) => deliver(ca, certificate, target)?,
+        _ if belongs_to_up(ca) => {
+            "Copy its directory to each client. `nbdctl up` needs no copy or restart.".to_owned()
+        }
         _ => "Copy each directory to its holder. Processes need no restart.".to_owned(),
     };
     Ok(Report::Changed(renewed, advice))
@@ -164,21 +168,34 @@ fn deliver(ca: &Authority, new: &Certificate, target: Option<PathBuf>) -> Result
 }
 
 fn revoke(ca: &Authority, name: &str) -> Result<Report, Failure> {
-    let advice = "Copy ca-crl.pem to every process. Only then does the revocation take effect.";
+    let advice = match belongs_to_up(ca) {
+        true => "`nbdctl up` reads this directory, so the revocation takes effect by itself.",
+        false => "Copy ca-crl.pem to every process. Only then does the revocation take effect.",
+    };
     Ok(Report::Changed(ca.revoke(name)?, advice.to_owned()))
 }
 
 fn add_next(ca: &Authority) -> Result<Report, Failure> {
     ca.add_next()?;
-    let advice = "Copy ca-cert.pem and ca-crl.pem to every process and every client.\n\
-                  Then run `nbdctl ca renew`, copy the directories, and run `nbdctl ca retire`.";
+    let then = "Then run `nbdctl ca renew`, copy the directories, and run `nbdctl ca retire`.";
+    let advice = format!("{}\n{then}", advice_to_copy_ca(ca));
     Ok(Report::Issuers(ca.issuers()?, advice))
 }
 
 fn retire(ca: &Authority) -> Result<Report, Failure> {
     ca.retire_old()?;
-    let advice = "Copy ca-cert.pem and ca-crl.pem to every process and every client.";
-    Ok(Report::Issuers(ca.issuers()?, advice))
+    Ok(Report::Issuers(ca.issuers()?, advice_to_copy_ca(ca)))
+}
+
+fn advice_to_copy_ca(ca: &Authority) -> String {
+    let holders = if belongs_to_up(ca) { "every client" } else { "every process and every client" };
+    format!("Copy ca-cert.pem and ca-crl.pem to {holders}.")
+}
+
+/// Whether `nbdctl up` uses the CA's directories in place.
+fn belongs_to_up(ca: &Authority) -> bool {
+    let dir = ca.path().canonicalize();
+    dir.is_ok_and(|dir| dir.ends_with(DIRECTORY) && dir.with_file_name(up::LOCK_FILE).exists())
 }
 
 fn list(ca: &Authority, all: bool) -> Result<Report, Failure> {

@@ -4,6 +4,7 @@ use clap::Subcommand;
 use nbd_api::{PlainClient, PlainConnections, ProcessKind, Timestamp, TlsProcess, TlsStatus};
 
 use crate::api::{ApiFlags, Url};
+use crate::commands::up;
 use crate::failure::{Failure, UNAVAILABLE};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, check_complete};
@@ -110,7 +111,10 @@ fn verdict(status: &TlsStatus) -> Option<&'static str> {
         return None;
     }
     let settings = || processes.iter().filter_map(|process| process.tls.as_ref());
-    Some(if settings().count() < processes.len() {
+    Some(if looks_like_up(processes) {
+        "Only the load balancer has a TLS directory, as under `nbdctl up`.\n\
+         There, only NBD clients can use TLS. Connections between processes stay on the machine."
+    } else if settings().count() < processes.len() {
         "Not every process has a TLS directory. Start each one with --tls."
     } else if !plain_connections.is_empty() {
         "Not every connection between processes uses TLS. Do not require TLS for nodes yet."
@@ -121,4 +125,10 @@ fn verdict(status: &TlsStatus) -> Option<&'static str> {
     } else {
         "All clients and connections use TLS. You can set \"require\" in each policy.toml."
     })
+}
+
+/// Whether TLS is set up as by `nbdctl up`, whose user cannot pass `--tls` to the processes.
+fn looks_like_up(processes: &[TlsProcess]) -> bool {
+    let mut with_tls = processes.iter().filter(|process| process.tls.is_some()).peekable();
+    with_tls.peek().is_some() && with_tls.all(|process| process.name == up::BALANCER_NAME)
 }

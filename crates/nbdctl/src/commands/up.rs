@@ -31,6 +31,8 @@ use nbd_replica::Tuning;
 use nbd_service::{Failure, HostPort, LogFormat, shutdown, telemetry};
 use tokio::time::{Instant, sleep_until};
 
+pub(crate) use self::directory::LOCK_FILE;
+pub(crate) use self::plan::BALANCER_NAME;
 use self::plan::Plan;
 use self::shape::ShapeFlags;
 use self::supervisor::{BALANCER, CONTROL, ServiceEvent, ServiceState, Supervisor};

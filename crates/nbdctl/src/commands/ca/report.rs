@@ -16,7 +16,7 @@ pub(super) enum Report {
     List(Vec<Certificate>),
     Issued(Certificate, String),
     Changed(Vec<Certificate>, String),
-    Issuers(Vec<Issuer>, &'static str),
+    Issuers(Vec<Issuer>, String),
 }
 
 impl Report {
@@ -35,7 +35,7 @@ impl Report {
                 print_certificates(out, std::slice::from_ref(one)).map(|()| advice.as_str())
             }
             Self::Changed(all, advice) => print_certificates(out, all).map(|()| advice.as_str()),
-            Self::Issuers(all, advice) => print_issuers(out, all).map(|()| *advice),
+            Self::Issuers(all, advice) => print_issuers(out, all).map(|()| advice.as_str()),
         };
         // Standard output has only the table, so that `--output name` suits scripts.
         for line in advice?.lines() {
@@ -95,7 +95,11 @@ impl From<Error> for Failure {
         let (code, hint) = match error {
             Error::InvalidName { .. } => return Self::usage(message),
             Error::SimilarName { .. } => return Self::new(CONFLICT, message),
-            Error::Missing(_) => (NOT_FOUND, "run `nbdctl ca init`, or name the CA with --dir"),
+            Error::Missing(_) => (
+                NOT_FOUND,
+                "name the CA with --dir: that of `nbdctl up` is `tls` in its data directory, such \
+                 as data/tls; only a cluster without a CA needs `nbdctl ca init`",
+            ),
             Error::Unknown(_) => (NOT_FOUND, "`nbdctl ca list --all` shows all certificates"),
             Error::Exists(_) => (CONFLICT, "choose another --dir, or change the CA with --next"),
             Error::NameTaken { .. } => (CONFLICT, "`nbdctl ca renew NAME` replaces a certificate"),

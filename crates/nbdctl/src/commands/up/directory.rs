@@ -19,7 +19,7 @@ const CLUSTER_FILE: &str = "cluster.toml";
 const UNFINISHED_FILE: &str = "cluster.toml.new";
 
 /// Held by the `nbdctl up` that runs the cluster.
-const LOCK_FILE: &str = "up.lock";
+pub(crate) const LOCK_FILE: &str = "up.lock";
 
 /// The comment at the top of [`CLUSTER_FILE`].
 const HEADER: &str = "\

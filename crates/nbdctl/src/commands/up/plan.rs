@@ -14,7 +14,7 @@ use super::shape::{self, Shape, ShapeFlags};
 use super::supervisor::{BALANCER, CONTROL, FIRST_REPLICA};
 
 /// The name of the load balancer in messages and log lines.
-pub(super) const BALANCER_NAME: &str = "nbd-lb";
+pub(crate) const BALANCER_NAME: &str = "nbd-lb";
 
 /// The name of the control API in messages and log lines.
 pub(super) const CONTROL_NAME: &str = "nbd-control";

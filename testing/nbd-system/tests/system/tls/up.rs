@@ -80,6 +80,32 @@ fn copies_work_when_tls_is_required() {
 }
 
 #[test]
+fn advice_under_up_can_be_followed() {
+    let site = Site::new();
+    let up = site.start();
+    let ca = |dir, line: &str, code| {
+        exits(nbdctl().arg("ca").args(line.split(' ')).current_dir(site.path(dir)), code).1
+    };
+    fs::create_dir(site.path("elsewhere")).unwrap();
+    let hint = ca("elsewhere", "issue client bob", 2);
+    assert!(hint.split("ca init").next().unwrap().contains("nbdctl up"), "{hint}");
+    ca(".", "issue client bob", 0);
+    for (line, expected) in [
+        ("revoke bob", "takes effect by itself"),
+        ("init --next", "to every client."),
+        ("renew", "needs no copy"),
+        ("retire", "to every client."),
+    ] {
+        let advice = ca(".", line, 0);
+        assert!(advice.contains(expected), "{advice}");
+    }
+    wait_until("the verdict for `nbdctl up`", || {
+        let status = String::from_utf8(exits(&mut up.nbdctl(&["tls", "status"]), 0).0).unwrap();
+        status.contains("only NBD clients can use TLS") && !status.contains("--tls")
+    });
+}
+
+#[test]
 fn up_repairs_its_certificates_at_the_start() {
     let site = Site::new();
     site.start().stop(Signal::TERM);
