@@ -83,7 +83,7 @@ pub(crate) const TOKEN_BYTES_MIN: usize = 16;
 /// Largest certificate signing request. One for a P-256 key has about 400 bytes.
 pub const SIGNING_REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// Health warns this long before a certificate expires: 30 days.
+/// Earlier releases report only when their certificate ends. Health warns 30 days before that.
 pub const CERTIFICATE_WARNING_MS: u64 = 30 * 86_400_000;
 
 /// Longest `Idempotency-Key`.

@@ -36,8 +36,7 @@ pub(crate) struct Overview {
     /// The configured nodes of each queried shard.
     pub(crate) configured: BTreeMap<ShardId, Vec<String>>,
     pub(crate) own_configuration: OwnConfiguration,
-    /// In milliseconds since the Unix epoch.
-    pub(crate) own_certificate_end_ms: Option<u64>,
+    pub(crate) own_tls: Option<v1::TlsStatus>,
     pub(crate) token_file_error: Option<String>,
 }
 

@@ -2456,6 +2456,32 @@ pub struct TlsStatus {
     /// The open connections to or from node ports that are not encrypted. At most 32 groups.
     #[prost(message, repeated, tag = "6")]
     pub plain: ::prost::alloc::vec::Vec<PlainConnections>,
+    /// Absent in earlier releases.
+    #[prost(message, optional, tag = "7")]
+    pub warnings: ::core::option::Option<TlsWarnings>,
+}
+/// What an operator must correct in a TLS directory.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TlsWarnings {
+    /// At most one for each file.
+    #[prost(message, repeated, tag = "1")]
+    pub expiring: ::prost::alloc::vec::Vec<ExpiringCertificate>,
+    /// Why a file cannot be used. Empty if all files are in effect.
+    #[prost(string, tag = "2")]
+    pub reload_error: ::prost::alloc::string::String,
+}
+/// A certificate that expires soon or has expired.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExpiringCertificate {
+    /// The name of its file, such as "http-cert.pem".
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    /// It is the certificate of a root CA or an intermediate CA.
+    #[prost(bool, tag = "2")]
+    pub ca: bool,
+    /// In milliseconds since 1970-01-01 00:00 UTC.
+    #[prost(uint64, tag = "3")]
+    pub expires_ms: u64,
 }
 /// Open connections without TLS that have the same peer and the same reason.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -20,7 +20,7 @@ mod connection;
 mod plain;
 
 use std::sync::Arc;
-use std::time::{Instant, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use nbd_model::{ClusterName, NodeName};
 use nbd_planted::{Fault, is_planted};
@@ -90,14 +90,22 @@ impl Security {
     pub fn status(&self) -> Option<v1::TlsStatus> {
         let Shared { tls, plain, .. } = &**self.0.as_ref()?;
         let (policy, certificate) = (tls.policy(), tls.certificate()?);
-        let expires = certificate.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let ms = |time: SystemTime| {
+            time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().saturating_mul(1000)
+        };
+        let expiring = tls.expiring().into_iter().filter_map(|(file, expiry)| {
+            let (ca, expires_ms) = (expiry?.is_ca, ms(expiry?.not_after));
+            Some(v1::ExpiringCertificate { file: file.to_owned(), ca, expires_ms })
+        });
+        let reload_error = tls.problems().first().map(ToString::to_string).unwrap_or_default();
         Some(v1::TlsStatus {
             clients_policy: policy.clients.to_string(),
             nodes_policy: policy.nodes.to_string(),
             http_policy: policy.http.to_string(),
             serial: certificate.identity.serial,
-            expires_ms: expires.as_secs().saturating_mul(1000),
+            expires_ms: ms(certificate.not_after),
             plain: plain.to_wire(),
+            warnings: Some(v1::TlsWarnings { expiring: expiring.collect(), reload_error }),
         })
     }
 }

@@ -2,7 +2,9 @@
 //!
 //! | metric | meaning |
 //! | --- | --- |
-//! | `tls_certificate_seconds_left` | time until the certificate in effect expires |
+//! | `tls_certificate_seconds_left` | time until the first of the certificates in effect expires |
+//! | `tls_certificate_expiring` | 1 if a certificate in `file` expires soon or has expired |
+//! | `tls_last_reload_successful` | 0 while a file cannot be used, otherwise 1 |
 
 use std::convert::Infallible;
 use std::fmt;
@@ -104,12 +106,6 @@ impl Tls {
         Some(self.loaded().own.as_ref()?.certificate.clone())
     }
 
-    /// The certificate in `http-cert.pem`.
-    #[must_use]
-    pub fn http_certificate(&self) -> Option<Certificate> {
-        Some(self.loaded().http.as_ref()?.certificate.clone())
-    }
-
     /// The certificates in `ca-cert.pem`.
     #[must_use]
     pub fn ca_certificates(&self) -> Vec<Certificate> {
@@ -156,21 +152,21 @@ impl Tls {
         self.apply(&self.read())
     }
 
-    /// Reloads changed files and updates the metric, for ever. Run it once for each directory.
+    /// Reloads changed files and updates the metrics, for ever. Run it once for each directory.
     #[must_use]
     pub fn follow(&self) -> BoxFuture<'static, Infallible> {
         let tls = self.clone();
         Box::pin(async move {
             describe_gauge!(
                 "tls_certificate_seconds_left",
-                "Time until the TLS certificate of this process expires."
+                "Time until the first certificate in the TLS directory expires."
             );
-            let (left, mut seen) = (gauge!("tls_certificate_seconds_left"), None);
+            describe_gauge!("tls_certificate_expiring", "1 if a certificate expires soon, else 0.");
+            describe_gauge!("tls_last_reload_successful", "0 if a TLS file is unusable, else 1.");
+            let mut seen = None;
             tls.log_state("TLS enabled");
             loop {
-                if let Some(own) = tls.certificate() {
-                    left.set(own.seconds_left() as f64);
-                }
+                tls.update_metrics();
                 let reader = tls.clone();
                 let files = tokio::task::spawn_blocking(move || reader.read()).await.ok();
                 let is_settled = files == seen;
@@ -201,6 +197,16 @@ impl Tls {
         if self.is_revoked(peer) {
             stream.revoke();
         }
+    }
+
+    fn update_metrics(&self) {
+        if let Some(first) = self.expiries().first() {
+            gauge!("tls_certificate_seconds_left").set(first.seconds_left as f64);
+        }
+        for (file, expiry) in self.expiring() {
+            gauge!("tls_certificate_expiring", "file" => file).set(u8::from(expiry.is_some()));
+        }
+        gauge!("tls_last_reload_successful").set(u8::from(self.problems().is_empty()));
     }
 
     fn read(&self) -> Files {

@@ -121,6 +121,11 @@ impl Certificate {
         format!("the issuer is {:?}", &name[..name.floor_char_boundary(NAME_BYTES_MAX)])
     }
 
+    #[must_use]
+    pub fn lifetime(&self) -> Duration {
+        self.not_after.duration_since(self.not_before).unwrap_or_default()
+    }
+
     /// The seconds until the certificate expires. Negative after that.
     #[must_use]
     pub fn seconds_left(&self) -> i64 {

@@ -13,6 +13,7 @@
 //! - [`files`]: the names of the files, and their parsers.
 //! - [`pem`]: splits PEM files into their blocks.
 //! - `loaded`: decides which changed files take effect.
+//! - `expiry`: which certificates end soon.
 //! - `policy`: [`Policy`], from `policy.toml`.
 //! - `identity`: [`Identity`] and [`Role`], from the subject of a certificate.
 //! - `handshake`, `verify`: the settings of each [`Port`] and [`Protocol`], and the checks of a
@@ -24,6 +25,7 @@
 
 mod blocking;
 mod directory;
+mod expiry;
 pub mod files;
 mod handshake;
 mod identity;
@@ -40,6 +42,7 @@ mod verify;
 
 pub use blocking::BlockingStream;
 pub use directory::{Changes, Tls};
+pub use expiry::{Expiry, warning_time};
 pub use files::LoadError;
 pub use handshake::{FIRST_BYTE, Port, Protocol};
 pub use identity::{Certificate, Identity, Role, any_node_dns_name, node_dns_name};

@@ -31,3 +31,9 @@ pub(crate) const ALERT_LINGER: Duration = Duration::from_millis(250);
 /// The most certificates of clients, and of servers, whose verification is remembered. A cluster
 /// has fewer processes. Beyond this number, handshakes only take longer.
 pub(crate) const VERIFIED_CERTIFICATES_MAX: usize = 256;
+
+/// Warnings begin at most this long before a certificate ends. A yearly renewal comes earlier.
+pub(crate) const WARNING_TIME_MAX: Duration = Duration::from_hours(30 * 24);
+
+/// The shortest warning for a certificate that no process renews. A person needs time to get one.
+pub(crate) const MANUAL_WARNING_TIME_MIN: Duration = Duration::from_hours(14 * 24);

@@ -89,7 +89,7 @@ pub(super) async fn cluster_health(
 ) -> Result<Json<ClusterHealth>, ErrorResponse> {
     params.none()?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
-    Ok(Json(overview.with_own_files(api.tls.as_ref(), api.tokens.as_ref()).health()))
+    Ok(Json(overview.with_own_files(&api.cluster, api.tokens.as_ref()).health()))
 }
 
 /// Returns 200 if every shard has a reachable leader, and otherwise 503 with details for each

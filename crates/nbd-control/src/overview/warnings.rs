@@ -12,9 +12,9 @@ mod links;
 
 use nbd_api::HealthWarning;
 use nbd_rpc::v1;
-use nbd_tls::Tls;
 
 use super::Overview;
+use crate::cluster::Cluster;
 use crate::tokens::Tokens;
 
 impl Overview {
@@ -31,9 +31,10 @@ impl Overview {
     }
 
     /// Lets the warnings also cover the TLS directory and the token file of this control API.
-    pub(crate) fn with_own_files(self, tls: Option<&Tls>, tokens: Option<&Tokens>) -> Self {
+    pub(crate) fn with_own_files(self, cluster: &Cluster, tokens: Option<&Tokens>) -> Self {
         let token_file_error = tokens.and_then(Tokens::reload_error);
-        Self { own_certificate_end_ms: certificates::end_ms(tls), token_file_error, ..self }
+        let own_tls = cluster.id_search().cluster().security().status();
+        Self { own_tls, token_file_error, ..self }
     }
 
     /// The nodes that answer, with their replies.

@@ -75,7 +75,7 @@ pub(super) async fn run(tls: Tls) -> Infallible {
             changes.changed().await;
             continue;
         };
-        let due = own.not_before + lifetime(&own).mul_f64(share);
+        let due = own.not_before + own.lifetime().mul_f64(share);
         if let Ok(early) = due.duration_since(SystemTime::now()) {
             retry = RETRY_MIN;
             let _ = tokio::time::timeout(early.min(SLEEP_MAX), changes.changed()).await;
@@ -92,12 +92,8 @@ pub(super) async fn run(tls: Tls) -> Infallible {
         // A success pauses too. With a wrong clock, the new certificate is due at once.
         tokio::time::sleep(RETRY_MIN).await;
         let _ = tokio::time::timeout(retry - RETRY_MIN, changes.changed()).await;
-        retry = next_retry(retry, lifetime(&own));
+        retry = next_retry(retry, own.lifetime());
     }
-}
-
-fn lifetime(certificate: &Certificate) -> Duration {
-    certificate.not_after.duration_since(certificate.not_before).unwrap_or_default()
 }
 
 fn next_retry(retry: Duration, lifetime: Duration) -> Duration {

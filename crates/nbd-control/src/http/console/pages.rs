@@ -31,7 +31,7 @@ pub(super) async fn start(
     let time = api.list_deadline().min(OVERVIEW_DEADLINE);
     let (overview, activity) =
         tokio::join!(Overview::of_all(&api.cluster, time), http::activity::of_cluster(&api, time),);
-    let overview = overview.with_own_files(api.tls.as_ref(), api.tokens.as_ref());
+    let overview = overview.with_own_files(&api.cluster, api.tokens.as_ref());
     html(&StartPage {
         frame,
         cluster: http::summary::view(&api, &overview),

@@ -1,51 +1,70 @@
-//! Certificates that expire soon, or have expired.
+//! Certificates that expire soon or have expired, and TLS files that cannot be used.
 
 use std::collections::BTreeSet;
-use std::time::SystemTime;
 
 use nbd_api::HealthWarning;
 use nbd_rpc::v1;
-use nbd_tls::Tls;
+use nbd_tls::files::{CA_CERT, SERVER_CERT};
 
 use super::{duration, warning};
 use crate::limits::CERTIFICATE_WARNING_MS;
 use crate::overview::Overview;
 
-const ADVICE: &str = "run `nbdctl ca renew` and copy the TLS directories; if the process renews by \
-                      itself, its log says why it cannot";
-
-/// The end of the control API's own certificate, in milliseconds since the Unix epoch.
-pub(super) fn end_ms(tls: Option<&Tls>) -> Option<u64> {
-    let end = tls?.certificate()?.not_after.duration_since(SystemTime::UNIX_EPOCH).ok()?;
-    u64::try_from(end.as_millis()).ok()
-}
+const RENEW: &str = "run `nbdctl ca renew` and copy the TLS directories; if the process renews by \
+                     itself, its log says why it cannot";
+const CHANGE_CA: &str = "start a change of the CA with `nbdctl ca init --next`, or remove a CA \
+                         that is no longer used";
+const REPLACE: &str = "get a new certificate from its issuer, and replace the file";
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     warnings_at(overview, u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or(0))
 }
 
 fn warnings_at(overview: &Overview, now_ms: u64) -> Vec<HealthWarning> {
-    let end = |tls: &Option<v1::TlsStatus>| tls.as_ref().map(|tls| tls.expires_ms);
-    let nodes = overview.reports().map(|(name, it)| (Some(name), name.to_owned(), end(&it.tls)));
+    let nodes = overview.reports().map(|(name, it)| (Some(name), name.to_owned(), &it.tls));
     let balancers = overview.reports().flat_map(|(_, reply)| &reply.balancers);
-    let balancers =
-        balancers.map(|it| (None, format!("the load balancer {}", it.name), end(&it.tls)));
-    let own = (None, "the control API".to_owned(), overview.own_certificate_end_ms);
-    let (mut warnings, mut warned) = (Vec::new(), BTreeSet::new());
-    for (node, who, end_ms) in nodes.chain(balancers).chain([own]) {
-        let Some(end_ms) = end_ms else { continue };
-        let when = match end_ms.checked_sub(now_ms) {
-            Some(CERTIFICATE_WARNING_MS..) => continue,
-            Some(left) => format!("expires in {}", duration(left)),
-            None => format!("expired {} ago", duration(now_ms - end_ms)),
-        };
-        // Each load balancer reports to several nodes.
-        if warned.insert(who.clone()) {
-            let message = format!("the certificate of {who} {when}");
-            warnings.push(warning("certificate_expires", node, message, ADVICE.to_owned()));
+    let balancers = balancers.map(|it| (None, format!("the load balancer {}", it.name), &it.tls));
+    let own = (None, "the control API".to_owned(), &overview.own_tls);
+    let mut warnings = Vec::new();
+    for (node, who, tls) in nodes.chain(balancers).chain([own]) {
+        let Some(tls) = tls else { continue };
+        let v1::TlsWarnings { expiring, reload_error } =
+            tls.warnings.clone().unwrap_or_else(|| of_earlier_release(tls.expires_ms, now_ms));
+        for certificate in &expiring {
+            let (message, advice) = describe(certificate, &who, now_ms);
+            warnings.push(warning("certificate_expires", node, message, advice.to_owned()));
+        }
+        if !reload_error.is_empty() {
+            let message = format!("{who} {reload_error}");
+            let advice = "correct the file; until then, its last valid version stays in effect";
+            warnings.push(warning("tls_file_invalid", node, message, advice.to_owned()));
         }
     }
+    // Each load balancer reports to several nodes.
+    let mut seen = BTreeSet::new();
+    warnings.retain(|warning| seen.insert(warning.message.clone()));
     warnings
+}
+
+fn of_earlier_release(expires_ms: u64, now_ms: u64) -> v1::TlsWarnings {
+    let own = v1::ExpiringCertificate { file: SERVER_CERT.to_owned(), ca: false, expires_ms };
+    let is_due = expires_ms.saturating_sub(now_ms) < CERTIFICATE_WARNING_MS;
+    v1::TlsWarnings { expiring: Vec::from_iter(is_due.then_some(own)), ..<_>::default() }
+}
+
+/// Returns the message and the advice.
+fn describe(expiring: &v1::ExpiringCertificate, who: &str, now_ms: u64) -> (String, &'static str) {
+    let when = match expiring.expires_ms.checked_sub(now_ms) {
+        Some(left) => format!("expires in {}", duration(left)),
+        None => format!("expired {} ago", duration(now_ms - expiring.expires_ms)),
+    };
+    let (what, advice) = match (expiring.file.as_str(), expiring.ca) {
+        (SERVER_CERT, false) => ("the certificate".to_owned(), RENEW),
+        (CA_CERT, _) => (format!("a CA in {CA_CERT}"), CHANGE_CA),
+        (file, true) => (format!("an intermediate CA in {file}"), REPLACE),
+        (file, false) => (format!("the certificate in {file}"), REPLACE),
+    };
+    (format!("{what} of {who} {when}"), advice)
 }
 
 #[cfg(test)]
@@ -54,11 +73,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_process_is_named_once_from_30_days_before_the_end() {
+    fn each_process_of_an_earlier_release_is_named_once_from_30_days_before_the_end() {
         const DAY_MS: u64 = 86_400_000;
         let ends = |day: u64| Some(v1::TlsStatus { expires_ms: day * DAY_MS, ..<_>::default() });
         let mut overview = overview([None, None, None]);
-        overview.own_certificate_end_ms = Some(97 * DAY_MS);
+        overview.own_tls = ends(97);
         for (node, tls) in overview.nodes.values_mut().zip([ends(130), ends(129), None]) {
             let reply = node.answer.as_mut().unwrap();
             reply.tls = tls;

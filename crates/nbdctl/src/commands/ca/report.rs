@@ -1,14 +1,11 @@
 //! What `nbdctl ca` prints: tables, JSON, and the hints for errors.
 
 use anyhow::Context as _;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use nbd_ca::{Certificate, Error, Issuer};
 
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
 use crate::output::{Cell, Column, Output, Style};
-
-/// The list marks a certificate from this time before its end, as `nbdctl health` does.
-const EXPIRES_SOON: SignedDuration = SignedDuration::from_hours(30 * 24);
 
 /// The result of a command. The text says what the operator does next.
 #[derive(Debug)]
@@ -72,13 +69,14 @@ fn print_issuers(out: &mut Output, issuers: &[Issuer]) -> Result<(), Failure> {
 
 fn state(certificate: &Certificate, now: Timestamp) -> Cell {
     let left = certificate.expires_at.duration_since(now);
+    let lifetime = certificate.expires_at.duration_since(certificate.issued_at);
     if certificate.revoked_at.is_some() {
         Cell::new("revoked", Style::Dim)
     } else if left.is_negative() {
         Cell::new("expired", Style::Bad)
     } else if certificate.superseded {
         Cell::new("superseded", Style::Dim)
-    } else if left < EXPIRES_SOON {
+    } else if left.unsigned_abs() < nbd_tls::warning_time(lifetime.unsigned_abs()) {
         Cell::new("expiring", Style::Warn)
     } else {
         Cell::new("valid", Style::Good)

@@ -73,7 +73,10 @@ fn a_client_is_issued_renewed_and_revoked() {
     let first = site.json("issue client alice --days 10 --install=pki");
     assert_eq!(first["role"], "client");
     let renewed = site.run("renew alice --install=pki", 0);
-    assert!(renewed.contains("expiring"), "a renewal keeps the lifetime: {renewed}");
+    assert!(renewed.contains(" valid "), "most of its lifetime is left: {renewed}");
+    let installed = nbd_tls::Tls::open_client(&site.0.path().join("pki")).unwrap();
+    let days = installed.certificate().unwrap().lifetime().as_secs() / 86_400;
+    assert_eq!(days, 10, "a renewal keeps the lifetime");
     assert_eq!(site.read("pki/client-key.pem"), site.read("tls/alice/client-key.pem"));
     assert!(site.run("list --all", 0).contains("superseded"));
 

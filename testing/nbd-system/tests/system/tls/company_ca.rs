@@ -94,3 +94,32 @@ fn tls_1_2_uses_chacha20_also_with_an_rsa_key() {
     let session = dir.openssl(&format!("s_client -tls1_2 -connect 127.0.0.1:{port}"));
     assert!(session.contains("Cipher is ECDHE-RSA-CHACHA20-POLY1305"), "{session}");
 }
+
+#[test]
+fn health_and_metrics_cover_each_file_of_the_directory() {
+    require_tools!["openssl"];
+    let (dir, cluster) = (Directory::new(), Cluster::start());
+    dir.issue("http", 3, &format!("{EC} {SERVER}"));
+    dir.issue("old", 4, &format!("{EC} -addext basicConstraints=critical,CA:true"));
+    dir.join("ca-cert.pem", &["ca-cert.pem", "old-cert.pem"]);
+    let _balancer = cluster.balancer_with(&[&dir.flag()]);
+    let control = cluster.control_with(&[&dir.flag()]);
+    let health = || control.get("/api/v1/cluster/health").body;
+    for expected in [
+        "the certificate in http-cert.pem of the control API expires in 3 days",
+        "a CA in ca-cert.pem of the control API expires in 4 days",
+        "an intermediate CA in server-cert.pem of the control API expires in 5 days",
+    ] {
+        assert!(health().contains(expected), "{}", health());
+    }
+    wait_until("the load balancer", || health().contains("http-cert.pem of the load balancer"));
+    let expiring = || control.metric(r#"tls_certificate_expiring{file="http-cert.pem"}"#);
+    wait_until("the metric", || expiring() == Some(1.0));
+    assert!(control.metric("tls_certificate_seconds_left").unwrap() <= 3.0 * 86_400.0);
+
+    dir.issue("http", 90, &format!("{EC} {SERVER}"));
+    wait_until("the new certificate", || expiring() == Some(0.0));
+    dir.write("ca-crl.pem", "damaged");
+    wait_until("the failed reload", || control.metric("tls_last_reload_successful") == Some(0.0));
+    wait_until("its warning", || health().contains("ca-crl.pem: the file holds no revocation"));
+}
