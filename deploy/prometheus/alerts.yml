@@ -192,14 +192,36 @@ groups:
           description: Synchronize the clocks with NTP, so that the times in logs agree.
 
       - alert: CinderblockCertificateExpires
-        expr: tls_certificate_seconds_left < 30 * 86400
+        # The second part covers earlier releases, which export only the time left.
+        expr: >-
+          tls_certificate_expiring == 1
+          or (tls_certificate_seconds_left < 30 * 86400
+            unless ignoring (file) tls_certificate_expiring)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.node }} has {{ $value | humanizeDuration }} left"
+          summary: >-
+            A certificate in {{ or $labels.file "server-cert.pem" }} of {{ $labels.node }} expires
+            soon, or has expired
           description: >-
-            Run `nbdctl ca renew` and copy the TLS directories. If the process renews by itself, its
+            `nbdctl health` has the time left and the remedy. If the process renews by itself, its
             log says why it cannot.
+
+      - alert: CinderblockTlsFileInvalid
+        expr: tls_last_reload_successful == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} cannot use a file of its TLS directory"
+          description: Its changes, such as revocations, do not count. The log has the reason.
+
+      - alert: CinderblockTokenFileInvalid
+        expr: token_file_last_reload_successful == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The token file of {{ $labels.node }} is unreadable or has an invalid line"
+          description: Only the tokens of valid lines work. The log has the reason.
 
       - alert: CinderblockReloadFailed
         expr: config_last_reload_successful == 0

@@ -419,7 +419,35 @@ tests:
           - {labels: '{node="a"}', value: 1}
           - {labels: '{node="b"}', value: 1}
 
-  - name: certificates with 31 days, with 29 days, and one that is renewed
+  - name: a short certificate that is renewed in time, and one for browsers that is not
+    interval: 1m
+    input_series:
+      - {series: 'tls_certificate_seconds_left{node="a"}', values: '864000-60x10'}
+      - {series: 'tls_certificate_expiring{node="a", file="server-cert.pem"}', values: '0x10'}
+      - {series: 'tls_certificate_seconds_left{node="b"}', values: '259200-60x10'}
+      - {series: 'tls_certificate_expiring{node="b", file="server-cert.pem"}', values: '0x10'}
+      - {series: 'tls_certificate_expiring{node="b", file="http-cert.pem"}', values: '1x10'}
+    promql_expr_test:
+      - expr: count by (node, file) (ALERTS{alertname=~".*CertificateExpires", alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{node="b", file="http-cert.pem"}', value: 1}
+
+  - name: token files and TLS files that stay broken, or are corrected
+    interval: 1m
+    input_series:
+      - {series: 'token_file_last_reload_successful{node="a"}', values: '0x10'}
+      - {series: 'token_file_last_reload_successful{node="b"}', values: '0x6 1x3'}
+      - {series: 'tls_last_reload_successful{node="a"}', values: '0x6 1x3'}
+      - {series: 'tls_last_reload_successful{node="b"}', values: '0x10'}
+    promql_expr_test:
+      - expr: count by (alertname, node) (ALERTS{alertname=~".*FileInvalid", alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="CinderblockTokenFileInvalid", node="a"}', value: 1}
+          - {labels: '{alertname="CinderblockTlsFileInvalid", node="b"}', value: 1}
+
+  - name: certificates of an earlier release with 31 days, with 29 days, and one that is renewed
     interval: 1m
     input_series:
       - {series: 'tls_certificate_seconds_left{node="a"}', values: '2678400-60x10'}
