@@ -113,6 +113,7 @@ fn write(path: &Path, content: &Content) -> io::Result<()> {
     let mut file = tempfile::NamedTempFile::new_in(directory)?;
     file.write_all(toml::to_string(content).map_err(io::Error::other)?.as_bytes())?;
     file.as_file().sync_all()?;
+    nbd_sys::attributes::inherit(file.path(), &path)?;
     file.persist(&path)?;
     File::open(directory)?.sync_all()
 }

@@ -94,5 +94,12 @@ fn write_new(dir: &Path, path: &Path, content: &Content<'_>) -> io::Result<()> {
     let owner = fs::metadata(dir)?;
     let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
     file.write_all(content.text.as_bytes())?;
-    file.sync_all()
+    file.sync_all()?;
+    // The operator may have opened the old file to a group, such as that of qemu.
+    nbd_sys::attributes::inherit(path, &dir.join(content.name))?;
+    if file.metadata()?.uid() == 0 {
+        // Root needs no ownership, and may have given the directory to a service since.
+        let _ = fchown(&file, Some(owner.uid()), None);
+    }
+    Ok(())
 }

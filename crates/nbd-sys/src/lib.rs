@@ -1,7 +1,9 @@
-//! All unsafe code of the product, behind safe functions. The other crates forbid unsafe code.
+//! System calls behind safe functions. This crate has all unsafe code of the product.
 //!
 //! - [`aio`]: submits many disk writes with one system call.
+//! - [`attributes`]: keeps the access rights of a file that a rename replaces.
 //! - [`heap`]: returns freed memory to the operating system.
 
 pub mod aio;
+pub mod attributes;
 pub mod heap;

@@ -1,7 +1,7 @@
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::num::NonZeroU64;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -71,7 +71,8 @@ impl Disk for FileDisk {
     fn open(&self, name: &str, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.resolve(name);
         let mut options = OpenOptions::new();
-        options.read(true).write(true);
+        // The directory may be open to all users, as a mount point usually is.
+        options.read(true).write(true).mode(0o600);
         match mode {
             OpenMode::Existing => {}
             OpenMode::CreateOrOpen => _ = options.create(true).truncate(false),
@@ -111,7 +112,9 @@ impl Disk for FileDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.resolve(from), self.resolve(to))
+        let (from, to) = (self.resolve(from), self.resolve(to));
+        nbd_sys::attributes::inherit(&from, &to)?;
+        fs::rename(from, to)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -155,6 +158,7 @@ impl Disk for FileDisk {
 }
 
 /// Creates a directory and its missing ancestors so that they survive a power failure.
+/// A new `dir` is private to its owner. The ancestors get the usual mode.
 pub fn create_dir_durably(dir: &Path) -> io::Result<()> {
     create_dir_with(dir, |parent| File::open(parent)?.sync_all())
 }
@@ -162,7 +166,8 @@ pub fn create_dir_durably(dir: &Path) -> io::Result<()> {
 /// Creates a directory and its missing ancestors, and calls `sync` for the parent of each.
 fn create_dir_with(dir: &Path, mut sync: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
-    fs::create_dir_all(dir)?;
+    fs::create_dir_all(parent_of(dir))?;
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let created = missing.iter().filter(|dir| !dir.as_os_str().is_empty());
     created.clone().try_for_each(|created| sync(parent_of(created)))?;
     if created.count() == 0 && fs::read_dir(dir)?.next().is_none() {

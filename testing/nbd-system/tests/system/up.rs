@@ -3,6 +3,7 @@
 mod backup;
 mod cluster_id;
 mod data_dir;
+mod file_modes;
 mod lost_output;
 pub(crate) mod managed;
 mod one_process;

@@ -1,7 +1,8 @@
 //! `nbdctl export`: copies a volume or snapshot into an image.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::IsTerminal as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,6 +10,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, bail};
 use nbd_client::content::is_zero;
 use nbd_proto::{ExportName, NbdError};
+use nbd_sys::attributes;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
@@ -343,6 +345,9 @@ async fn open(
     keep: u64,
     progress: &Arc<Progress>,
 ) -> Result<(Endpoint, Option<QemuNbd>)> {
+    if file.exists() {
+        create_private(part)?;
+    }
     if format == RAW {
         return Ok((Endpoint::File(Arc::new(LocalFile::create(part, size, keep)?)), None));
     }
@@ -359,6 +364,16 @@ async fn open(
     Ok((target, Some(server)))
 }
 
+/// Keeps other users out of `part` until it gets the rights of the file that it replaces. It cannot
+/// get them at once, because they may forbid writing.
+fn create_private(part: &Path) -> Result<()> {
+    let file = File::options().append(true).create(true).mode(0o600).open(part);
+    let file = file.with_context(|| format!("write to {}", part.display()))?;
+    // An earlier run may have left the file. Some file systems store no mode.
+    let _ = file.set_permissions(Permissions::from_mode(0o600));
+    Ok(())
+}
+
 /// Makes an empty VMDK image at `part`. The image records the name under which it is created, so
 /// it is created with the name of `file` in a temporary directory.
 fn create_vmdk(part: &Path, file: &Path, size: u64) -> Result<()> {
@@ -366,6 +381,7 @@ fn create_vmdk(part: &Path, file: &Path, size: u64) -> Result<()> {
     let directory = tempfile::tempdir_in(directory_of(part)).with_context(about)?;
     let created = directory.path().join(file.file_name().with_context(about)?);
     qemu::create(&created, "vmdk", size)?;
+    attributes::inherit(&created, part).with_context(about)?;
     fs::rename(&created, part).with_context(about)
 }
 
@@ -389,6 +405,7 @@ fn rename(part: &Path, file: &Path, overwrite: bool) -> Result<()> {
             Err(error) => return Err(error).with_context(about),
         }
     }
+    attributes::inherit(part, file).with_context(about)?;
     fs::rename(part, file).with_context(about)
 }
 

@@ -144,6 +144,7 @@ impl Directory {
             let mut new = File::create(&unfinished)?;
             new.write_all(format!("{HEADER}{}", cluster.to_toml()).as_bytes())?;
             new.sync_all()?;
+            nbd_sys::attributes::inherit(&unfinished, &file)?;
             fs::rename(&unfinished, &file)?;
             File::open(&self.path)?.sync_all()
         };

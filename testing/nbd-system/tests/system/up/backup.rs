@@ -17,24 +17,24 @@ use tempfile::TempDir;
 use crate::up::support::{Up, exits, random_bytes};
 
 /// A cluster and a directory for its data and for backups.
-struct Site {
-    up: Up,
+pub(super) struct Site {
+    pub(super) up: Up,
     directory: TempDir,
 }
 
 impl Site {
-    fn start(shards: &str) -> Self {
+    pub(super) fn start(shards: &str) -> Self {
         let directory = TempDir::new().unwrap();
         let up = Up::start(&directory.path().join("data"), &["--replicas=1", shards]);
         Self { up, directory }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
     /// A copy through the NBD server at `port`.
-    fn copy_through(&self, port: u16, line: &str) -> Command {
+    pub(super) fn copy_through(&self, port: u16, line: &str) -> Command {
         let mut command = self.up.nbdctl(&line.split(' ').collect::<Vec<_>>());
         command.arg(format!("--nbd=127.0.0.1:{port}")).current_dir(&self.directory);
         command.env("XDG_STATE_HOME", self.path("state"));
@@ -43,13 +43,13 @@ impl Site {
 
     /// Runs a copy that must exit with `code` and print all `texts`.
     #[track_caller]
-    fn copy(&self, line: &str, code: i32, texts: &[&str]) {
+    pub(super) fn copy(&self, line: &str, code: i32, texts: &[&str]) {
         let (_, messages) = exits(&mut self.copy_through(self.up.nbd, line), code);
         assert!(texts.iter().all(|text| messages.contains(text)), "{line}: {messages}");
     }
 
     /// Kills a copy after one of its connections has moved 1 MiB.
-    fn interrupt(&self, line: &str) {
+    pub(super) fn interrupt(&self, line: &str) {
         let (listener, server) = (TcpListener::bind("127.0.0.1:0").unwrap(), self.up.nbd);
         let port = listener.local_addr().unwrap().port();
         let has_stalled = Arc::new(AtomicBool::new(false));
@@ -81,7 +81,7 @@ impl Site {
     }
 
     /// Creates a volume with `data` at its start, and leaves no client attached.
-    fn create(&self, name: &str, size: usize, flags: &[&str], data: &[u8]) {
+    pub(super) fn create(&self, name: &str, size: usize, flags: &[&str], data: &[u8]) {
         let mut create = self.up.nbdctl(&["volume", "create", &format!("--size={size}")]);
         exits(create.args(flags).args(["--", name]), 0);
         let mut client = self.up.connect(name);
@@ -90,16 +90,16 @@ impl Site {
         self.wait_detached();
     }
 
-    fn wait_detached(&self) {
+    pub(super) fn wait_detached(&self) {
         wait_until("all clients to leave", || self.list().iter().all(|it| it["attached"] == 0));
     }
 
-    fn list(&self) -> Vec<Value> {
+    pub(super) fn list(&self) -> Vec<Value> {
         serde_json::from_slice(&exits(&mut self.up.nbdctl(&["volume", "list", "-J"]), 0).0).unwrap()
     }
 
     /// Everything that a backup must preserve. Only the first 16 MiB of each volume are read.
-    fn volumes(&self) -> Vec<Value> {
+    pub(super) fn volumes(&self) -> Vec<Value> {
         let describe = |volume: &Value| {
             let mut client = self.up.connect(volume["name"].as_str().unwrap());
             let data = client.read(0, usize::try_from(client.size().min(16 << 20)).unwrap());
@@ -109,7 +109,7 @@ impl Site {
         self.list().iter().map(describe).collect()
     }
 
-    fn manifest(&self, backup: &str) -> Value {
+    pub(super) fn manifest(&self, backup: &str) -> Value {
         serde_json::from_slice(&fs::read(self.path(backup).join("manifest.json")).unwrap()).unwrap()
     }
 }
