@@ -125,12 +125,13 @@ async fn save(
         .await?;
     let image = Endpoint::File(Arc::new(LocalFile::open(&path)?));
     let checksum = manifest::checksum(&image, progress).await?;
-    let Volume { name, description, labels, created, .. } = volume;
+    let Volume { name, description, labels, snapshot_schedule, created, .. } = volume;
     Ok(Some(SavedVolume {
         name,
         size,
         description,
         labels,
+        snapshot_schedule,
         file,
         checksum,
         created,
@@ -212,8 +213,13 @@ impl<'a> Unfinished<'a> {
         let saved = self.earlier.remove(&volume.name)?;
         let is_same = saved.is_copy_of(volume);
         let has_image = saved.image(self.dir).metadata().is_ok_and(|it| it.len() == saved.size);
-        let (description, labels) = (volume.description.clone(), volume.labels.clone());
-        (is_same && has_image).then_some(SavedVolume { description, labels, ..saved })
+        let Volume { description, labels, snapshot_schedule, .. } = volume.clone();
+        (is_same && has_image).then_some(SavedVolume {
+            description,
+            labels,
+            snapshot_schedule,
+            ..saved
+        })
     }
 
     /// Notes durably that a volume is copied.

@@ -72,10 +72,15 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The flags for a raw import that overwrites only what an interrupted run has written.
-    pub(super) fn raw(file: PathBuf, volume: ExportName, common: CopyFlags) -> Self {
+    /// The flags for a raw import into an existing volume.
+    pub(super) fn raw(
+        file: PathBuf,
+        volume: ExportName,
+        overwrite: bool,
+        common: CopyFlags,
+    ) -> Self {
         let format = Some(RAW.to_owned());
-        Self { file, volume, format, create: false, size: None, overwrite: false, common }
+        Self { file, volume, format, create: false, size: None, overwrite, common }
     }
 }
 

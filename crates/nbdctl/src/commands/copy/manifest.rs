@@ -47,6 +47,9 @@ pub(super) struct SavedVolume {
     pub(super) size: u64,
     pub(super) description: String,
     pub(super) labels: Labels,
+    /// Earlier releases do not write this field, and ignore it.
+    #[serde(default)]
+    pub(super) snapshot_schedule: Option<String>,
     /// The name of the image in [`IMAGES_DIR`].
     pub(super) file: String,
     /// The [`ImageChecksum`] in hexadecimal digits.

@@ -3,15 +3,16 @@
 //! A restore keeps its state in the cluster. A volume has a special description until its data is
 //! complete, so a repeated restore finds its own unfinished volumes from any machine.
 //!
-//! A restore never overwrites foreign data over NBD. It deletes a volume through the control API,
-//! which refuses while clients are attached, and creates the volume again. Without `--overwrite`,
-//! it deletes only a volume that still carries the claim of an unfinished import.
+//! To replace a volume, a restore deletes it through the control API, which refuses while clients
+//! are attached. A volume with snapshots would lose them, so it is overwritten
+//! instead. Without `--overwrite`, a restore replaces only a volume that still carries the claim of
+//! an unfinished import.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nbd_api::{CreateVolume, UpdateVolume, Volume, VolumeDetails};
+use nbd_api::{CreateVolume, ResizeVolume, UpdateVolume, Volume, VolumeDetails};
 
 use super::endpoint::Endpoint;
 use super::file::LocalFile;
@@ -20,14 +21,17 @@ use super::manifest::{self, MANIFEST_FILE, SavedVolume};
 use super::progress::Progress;
 use super::{CopyFlags, claim, import};
 use crate::api::{ApiFlags, Client, Url};
-use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::{human, volume_ref};
 
-/// How long a deletion waits for clients to leave. This process has just closed its connections.
+/// How long a restore waits for clients to leave. This process has just closed its connections.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Delay between these attempts.
 const DETACH_INTERVAL: Duration = Duration::from_millis(100);
+
+const FENCE_HINT: &str =
+    "`nbdctl volume fence` takes the volume from a device that has lost its connection";
 
 /// Flags of `nbdctl restore`.
 #[derive(Debug, clap::Args)]
@@ -50,7 +54,7 @@ pub(crate) struct Args {
     #[arg(value_name = "VOLUME")]
     names: Vec<String>,
 
-    /// Delete existing volumes that differ from the backup, and restore them.
+    /// Replace existing volumes that differ from the backup. Their snapshots and schedules stay.
     #[arg(long)]
     overwrite: bool,
 
@@ -77,6 +81,8 @@ enum Step {
     Continue(Volume, Content),
     /// The volume differs from the backup.
     Replace(Volume),
+    /// The volume equals the backup, but has no snapshot schedule.
+    Schedule(Volume),
     /// The volume stays as it is, for the given reason.
     Keep(&'static str),
 }
@@ -202,7 +208,7 @@ fn refuse_replacing(steps: &[Step]) -> Result<(), Failure> {
         let note = format!("{} differs from the backup", human::name(&volume.name));
         failure = Some(failure.unwrap_or_else(first).note(note));
     }
-    let hint = "--skip-existing keeps these volumes, and --overwrite deletes and restores them";
+    let hint = "--skip-existing keeps these volumes, and --overwrite replaces them";
     failure.map_or(Ok(()), |failure| Err(failure.hint(hint)))
 }
 
@@ -213,13 +219,25 @@ fn unfinished_description(saved: &SavedVolume) -> String {
 
 fn foreign_data() -> Failure {
     Failure::new(CONFLICT, "the volume holds data that is not from the backup, so it was kept")
-        .hint("--overwrite deletes and restores it")
+        .hint("--overwrite replaces it")
 }
 
 fn still_attached() -> Failure {
     Failure::new(CONFLICT, "the volume has attached clients, so it was not replaced")
         .hint("detach them; `nbdctl session list` shows them")
-        .hint("`nbdctl volume fence` takes the volume from a device that has lost its connection")
+        .hint(FENCE_HINT)
+}
+
+/// Passes on why the cluster protects a volume. Its hints name flags that a restore lacks.
+fn not_replaced(refusal: Failure) -> Failure {
+    let message = format!("the volume was not replaced: {}", refusal.without_notes());
+    Failure::new(CONFLICT, message).hint(FENCE_HINT)
+}
+
+/// The schedule that `volume` gets from the backup. A volume keeps its own schedule, because
+/// another one could delete its snapshots.
+fn missing_schedule<'a>(saved: &'a SavedVolume, volume: &Volume) -> Option<&'a str> {
+    saved.snapshot_schedule.as_deref().filter(|_| volume.snapshot_schedule.is_none())
 }
 
 impl Restore<'_> {
@@ -243,7 +261,11 @@ impl Restore<'_> {
         if is_alike && volume.description == saved.description {
             let content = self.cluster.attach_to_read(&volume).await?;
             if manifest::checksum(&content, self.progress).await? == saved.checksum {
-                return Ok(Step::Keep("equals the backup"));
+                return Ok(match missing_schedule(saved, &volume) {
+                    None => Step::Keep("equals the backup"),
+                    Some(_) if self.args.overwrite => Step::Schedule(volume),
+                    Some(_) => Step::Keep("equals the backup; --overwrite adds its schedule"),
+                });
             }
         }
         Ok(Step::Replace(volume))
@@ -270,15 +292,71 @@ impl Restore<'_> {
                 }
                 self.progress
                     .info(&format!("cannot resume {}; starting over", human::name(&saved.name)));
-                self.delete(volume).await?;
+                self.replace(saved, volume).await
             }
             Step::Replace(volume) => {
                 // Attaching proves that the NBD server belongs to the same cluster.
                 drop(self.cluster.attach_to_read(volume).await?);
-                self.delete(volume).await?;
+                self.replace(saved, volume).await
             }
-            Step::Create | Step::Keep(_) => {}
+            Step::Schedule(volume) => self.finish(saved, volume).await,
+            Step::Create => self.create(saved).await,
+            Step::Keep(_) => Ok(()),
         }
+    }
+
+    async fn replace(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
+        let started_at = Instant::now();
+        loop {
+            // The control API deletes by name.
+            let now = self.unchanged(volume).await?;
+            // A session without a connection counts, because its client may be in a failover.
+            if now.snapshots.count > 0 && now.sessions == 0 {
+                return self.overwrite(saved, &now.volume).await;
+            }
+            // Snapshots prevent the deletion, but it still closes the sessions of lost clients.
+            let url = volume_url(&volume.name);
+            match self.cluster.call(Box::new(move |client| client.delete(&url))).await {
+                Ok(_) => {
+                    let mut saved = saved.clone();
+                    saved.snapshot_schedule =
+                        now.volume.snapshot_schedule.or(saved.snapshot_schedule);
+                    return self.create(&saved).await;
+                }
+                Err(failure) if failure.code() != CONFLICT => return Err(failure),
+                Err(_) if started_at.elapsed() < DETACH_TIMEOUT => {
+                    tokio::time::sleep(DETACH_INTERVAL).await;
+                }
+                Err(_) if now.sessions > 0 => return Err(still_attached()),
+                Err(failure) => return Err(not_replaced(failure)),
+            }
+        }
+    }
+
+    /// Restores into the existing volume, which has no clients.
+    async fn overwrite(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
+        // This attach fails if a single writer holds the volume, and keeps single writers out.
+        let _writer = self.cluster.attach(volume).await.map_err(|failure| {
+            if failure.code() == FAILED { not_replaced(failure) } else { failure }
+        })?;
+        let removed = volume.labels.keys().filter(|name| !saved.labels.contains_key(*name));
+        let labels = removed.map(|name| (name.clone(), None)).collect();
+        let description = Some(unfinished_description(saved));
+        self.update(volume, UpdateVolume { description, labels, ..Default::default() }).await?;
+        // Together, the old and the new labels could exceed the limit of one request.
+        let labels = saved.labels.iter().map(|(name, value)| (name.clone(), Some(value.clone())));
+        let update = UpdateVolume { labels: labels.collect(), ..UpdateVolume::default() };
+        let mut volume = self.update(volume, update).await?;
+        if volume.size != saved.size {
+            let url = volume_url(&volume.name).then("resize");
+            let request = ResizeVolume { size: saved.size, force: true };
+            let resize = move |client: &Client| client.post(&url, &request);
+            volume = self.cluster.call(Box::new(resize)).await?.parse()?;
+        }
+        self.fill(saved, &volume, true).await
+    }
+
+    async fn create(&self, saved: &SavedVolume) -> Result<(), Failure> {
         let request = CreateVolume {
             name: saved.name.clone(),
             size: Some(saved.size),
@@ -289,26 +367,50 @@ impl Restore<'_> {
         let create = move |client: &Client| client.create(&Url::new("/volumes"), &request, None);
         let volume: Volume = self.cluster.call(Box::new(create)).await?.parse()?;
         drop(self.cluster.attach(&volume).await?);
-        self.fill(saved, &volume).await
+        self.fill(saved, &volume, false).await
     }
 
     /// Imports the image, and then gives the volume its real description.
-    async fn fill(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
+    async fn fill(
+        &self,
+        saved: &SavedVolume,
+        volume: &Volume,
+        overwrite: bool,
+    ) -> Result<(), Failure> {
         let Self { args, api_flags, cluster, progress } = self;
         self.unchanged(volume).await?;
         let (file, name) = (saved.image(&args.dir), export_name(&saved.name)?);
-        let import = import::Args::raw(file, name, args.common.clone());
+        let import = import::Args::raw(file, name, overwrite, args.common.clone());
         progress.next_copy();
         let known = Some(cluster.reference(volume));
         import::from_file(&import, known, api_flags, Arc::clone(progress)).await?;
-        self.describe(saved, volume).await
+        self.finish(saved, volume).await
     }
 
-    async fn describe(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
-        self.unchanged(volume).await?;
-        let (url, description) = (volume_url(&saved.name), Some(saved.description.clone()));
-        let update = UpdateVolume { description, ..UpdateVolume::default() };
-        self.cluster.call(Box::new(move |client| client.patch(&url, &update))).await.map(drop)
+    /// Sets the schedule and the real description. An earlier schedule would take a snapshot of
+    /// incomplete data.
+    async fn finish(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
+        let now = self.unchanged(volume).await?.volume;
+        if let Some(schedule) = missing_schedule(saved, &now) {
+            let snapshot_schedule = Some(schedule.to_owned());
+            let update = UpdateVolume { snapshot_schedule, ..UpdateVolume::default() };
+            match self.update(volume, update).await {
+                Ok(_) => {}
+                Err(failure) if failure.code() == UNAVAILABLE => return Err(failure),
+                // A cluster that is too old for schedules must still get the data.
+                Err(failure) => self.progress.warn(&format!(
+                    "warning: {} is restored without its snapshot schedule {schedule}: {failure}",
+                    human::name(&saved.name)
+                )),
+            }
+        }
+        let description = Some(saved.description.clone());
+        self.update(volume, UpdateVolume { description, ..UpdateVolume::default() }).await.map(drop)
+    }
+
+    async fn update(&self, volume: &Volume, update: UpdateVolume) -> Result<Volume, Failure> {
+        let url = volume_url(&volume.name);
+        self.cluster.call(Box::new(move |client| client.patch(&url, &update))).await?.parse()
     }
 
     async fn content(&self, saved: &SavedVolume, volume: &Volume) -> Result<Content, Failure> {
@@ -337,9 +439,9 @@ impl Restore<'_> {
         let is_hashed = planned != Content::Claimed;
         let content = if is_hashed { planned } else { self.content(saved, volume).await? };
         match content {
-            Content::Complete => self.describe(saved, volume).await.map(|()| true),
+            Content::Complete => self.finish(saved, volume).await.map(|()| true),
             Content::Foreign => Ok(false),
-            Content::Claimed | Content::Empty => match self.fill(saved, volume).await {
+            Content::Claimed | Content::Empty => match self.fill(saved, volume, false).await {
                 // The import has no record of the data, for example on another machine.
                 Err(failure) if failure.code() == CONFLICT => Ok(false),
                 filled => filled.map(|()| true),
@@ -347,10 +449,13 @@ impl Restore<'_> {
         }
     }
 
-    /// Fails if the volume was replaced or completed since the plan, which can be hours old.
+    /// Fails if the volume was replaced, rolled back or completed. The plan can be hours old.
     async fn unchanged(&self, then: &Volume) -> Result<VolumeDetails, Failure> {
         let is_same = |VolumeDetails { volume: now, .. }: &VolumeDetails| {
-            now.id == then.id && now.created == then.created && now.description == then.description
+            now.id == then.id
+                && now.branch == then.branch
+                && now.created == then.created
+                && now.description == then.description
         };
         self.cluster.details(&then.name).await?.filter(is_same).ok_or_else(|| {
             Failure::new(CONFLICT, "somebody else has changed the volume during the restore")
@@ -370,22 +475,5 @@ impl Restore<'_> {
         }
         let content = self.cluster.attach(volume).await?;
         if claim::is_present(&content).await? { Ok(()) } else { Err(foreign_data()) }
-    }
-
-    async fn delete(&self, volume: &Volume) -> Result<(), Failure> {
-        let started_at = Instant::now();
-        loop {
-            // The control API deletes by name.
-            self.unchanged(volume).await?;
-            let url = volume_url(&volume.name);
-            match self.cluster.call(Box::new(move |client| client.delete(&url))).await {
-                Err(failure) if failure.code() != CONFLICT => return Err(failure),
-                Err(_) if started_at.elapsed() < DETACH_TIMEOUT => {
-                    tokio::time::sleep(DETACH_INTERVAL).await;
-                }
-                Err(_) => return Err(still_attached()),
-                Ok(_) => return Ok(()),
-            }
-        }
     }
 }

@@ -1,0 +1,92 @@
+//! `nbdctl restore` of volumes with snapshots, clones and schedules.
+
+use std::fs;
+
+use nbd_testkit::wait_until;
+
+use crate::up::backup::Site;
+use crate::up::support::{exits, random_bytes};
+
+/// Starts a cluster whose volume `v` has the snapshot `old`.
+fn start(data: &[u8]) -> Site {
+    let site = Site::start("--shards=1");
+    site.create("v", 12 << 20, &["--label=a=1", "--description=ours"], data);
+    wait_until("a format level with schedules", || {
+        let mut set = site.up.nbdctl(&["volume", "set", "v", "--snapshots=none"]);
+        set.output().unwrap().status.success()
+    });
+    run(&site, "snapshot create v old");
+    site
+}
+
+#[track_caller]
+fn run(site: &Site, line: &str) {
+    exits(&mut site.up.nbdctl(&line.split(' ').collect::<Vec<_>>()), 0);
+}
+
+#[test]
+fn a_restore_keeps_snapshots_and_clones() {
+    let site = start(&random_bytes(1, 8 << 20));
+    site.copy("backup b", 0, &[]);
+    let original = site.volumes();
+    run(&site, "volume resize v --size=16MiB");
+    run(&site, "volume set v --label=a=2 --label=b=3 --description=other");
+    // The backup has a hole at the first offset, and ends before the second.
+    let offsets = [10 << 20, 15 << 20];
+    offsets.iter().for_each(|at| site.up.connect("v").write(*at, &[9; 512]).unwrap());
+    run(&site, "snapshot create v new");
+    run(&site, "volume clone v@new w");
+
+    site.interrupt("restore b --overwrite");
+    assert!(site.list()[0]["description"].as_str().unwrap().starts_with("Do not use"));
+    site.copy("restore b --verify", 0, &["restored 1 volume"]);
+    assert_eq!(site.volumes()[0], original[0]);
+    for name in ["v@new", "w"] {
+        let mut client = site.up.connect(name);
+        assert!(offsets.iter().all(|at| client.read(*at, 512).unwrap() == [9; 512]), "{name}");
+    }
+
+    run(&site, "volume resize v --size=1MiB --shrink-and-lose-data");
+    site.copy("restore b --overwrite", 0, &["restored 1 volume"]);
+    assert_eq!(site.volumes()[0], original[0]);
+}
+
+#[test]
+fn a_restore_does_not_overwrite_a_volume_in_use() {
+    let site = start(&[1; 512]);
+    site.copy("backup b", 0, &[]);
+    let mut client = site.up.connect("v");
+    client.write(0, &[2; 512]).unwrap();
+    site.copy("restore b --overwrite", 3, &["has attached clients"]);
+    client.disconnect().unwrap();
+    site.wait_detached();
+    // A device that has lost its connection still holds the volume.
+    drop(site.up.connect(&format!("v@single:{}", "1".repeat(32))));
+    site.copy("restore b --overwrite", 3, &["nbdctl volume fence"]);
+    assert_eq!(site.list()[0]["description"], "ours");
+    assert_eq!(site.up.connect("v@ro").read(0, 512).unwrap(), [2; 512]);
+    run(&site, "volume fence v");
+    site.copy("restore b --overwrite", 0, &["restored 1 volume"]);
+}
+
+#[test]
+fn a_backup_keeps_the_schedule() {
+    let site = start(&[1; 512]);
+    run(&site, "volume set v --snapshots=daily:7");
+    site.copy("backup b", 0, &[]);
+    let schedule_after = |change: &str| {
+        run(&site, change);
+        site.copy("restore b --overwrite", 0, &["restored 1 volume"]);
+        site.list()[0]["snapshot_schedule"].clone()
+    };
+    let delete = "volume rm v --with-snapshots --force";
+    assert_eq!(schedule_after(delete), "daily:7");
+    assert_eq!(schedule_after("volume set v --snapshots=none"), "daily:7");
+    assert_eq!(schedule_after("volume set v --snapshots=daily:30 --label=a=2"), "daily:30");
+
+    // Earlier releases did not write the field.
+    let mut manifest = site.manifest("b");
+    manifest["volumes"][0].as_object_mut().unwrap().remove("snapshot_schedule").unwrap();
+    fs::write(site.path("b/manifest.json"), manifest.to_string()).unwrap();
+    assert!(schedule_after(delete).is_null());
+}
