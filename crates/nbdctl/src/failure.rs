@@ -184,10 +184,9 @@ impl From<io::Error> for Failure {
 }
 
 /// Replaces line breaks and other control characters with spaces, and removes OS error numbers.
-/// Keeps the indentation.
+/// Escapes other invisible characters, and keeps the indentation.
 fn one_line(text: &str) -> String {
-    let visible = |c: char| if c.is_control() { ' ' } else { c };
-    nbd_rpc::strip_os_error_codes(text.trim_end()).chars().map(visible).collect()
+    human::visible(&nbd_rpc::strip_os_error_codes(text.trim_end()).replace(char::is_control, " "))
 }
 
 #[cfg(test)]

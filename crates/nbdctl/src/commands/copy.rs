@@ -139,6 +139,7 @@ pub(crate) fn export(mut args: ExportArgs, api_flags: &ApiFlags) -> Result<(), F
 
 /// Copies all volumes into a directory.
 pub(crate) fn backup(mut args: BackupArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+    args.confirm_directory()?;
     let api_flags = &args.common.load_tls(api_flags)?;
     let progress = Arc::new(Progress::new(args.common.quiet));
     run(&progress, RESUME_MESSAGE, backup::run(&args, api_flags, &progress))
@@ -208,7 +209,7 @@ impl CopyFlags {
             Existence::Unlisted(why, missing) => (why, Some(missing)),
             Existence::Unknown(why) => (why, None),
         };
-        let name = volume_ref::volume_name(volume);
+        let name = shown_name(volume);
         progress.info(&format!(
             "cannot check that volume {name} exists and stays the same during the copy: {why}"
         ));
@@ -253,6 +254,11 @@ fn summary(done: &str, size: u64, from: u64, progress: &Progress, started_at: In
         time(passed.as_secs()),
         bytes(rate)
     )
+}
+
+/// The name of a volume in a message.
+fn shown_name(volume: &ExportName) -> String {
+    human::name(volume_ref::volume_name(volume))
 }
 
 /// Whether a path stands for standard input or output.

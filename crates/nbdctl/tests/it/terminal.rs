@@ -193,6 +193,19 @@ fn top_survives_api_errors() {
 }
 
 #[test]
+fn a_backup_asks_before_it_takes_a_subcommand_for_its_directory() {
+    require_tools!["tmux"];
+    let fake = FakeApi::start();
+    let terminal = Terminal::start(&fake, 120, 24);
+    terminal.keys("cd; ");
+    terminal.nbdctl(&format!("backup list --nbd=127.0.0.1:{}", nbd_testkit::free_port()));
+    terminal.wait("into the new directory ./list? [y/N]");
+    terminal.key("Enter");
+    terminal.wait("error: cancelled");
+    assert!(!terminal.directory.path().join("list").exists());
+}
+
+#[test]
 fn deleting_asks_first() {
     require_tools!["tmux"];
     let fake = FakeApi::start();

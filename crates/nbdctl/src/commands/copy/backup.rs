@@ -22,6 +22,12 @@ use crate::api::{ApiFlags, ListScope, Url};
 use crate::failure::{CONFLICT, Failure};
 use crate::{human, output};
 
+/// Words that other backup programs take as subcommands.
+const SUBCOMMANDS: [&str; 20] = [
+    "list", "ls", "show", "get", "info", "inspect", "describe", "status", "help", "check",
+    "verify", "create", "start", "run", "stop", "restore", "delete", "remove", "rm", "prune",
+];
+
 /// Flags of `nbdctl backup`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -42,6 +48,18 @@ pub(crate) struct Args {
 
     #[command(flatten)]
     pub(super) common: CopyFlags,
+}
+
+impl Args {
+    /// Asks at a terminal before a word that was meant as a subcommand becomes a directory.
+    pub(super) fn confirm_directory(&self) -> Result<(), Failure> {
+        let dir = self.dir.to_string_lossy();
+        let question = format!(
+            "nbdctl backup has no subcommands. Back up all volumes into the new directory ./{dir}?"
+        );
+        output::terminal::confirm(&question, !SUBCOMMANDS.contains(&&*dir) || self.dir.exists())
+            .map_err(|failure| failure.hint("`nbdctl restore DIR --check` verifies a backup"))
+    }
 }
 
 pub(super) async fn run(

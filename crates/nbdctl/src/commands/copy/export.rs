@@ -23,7 +23,8 @@ use super::progress::{Progress, bytes};
 use super::qemu::{self, QemuNbd};
 use super::remote::{KnownData, Remote};
 use super::{
-    CopyFlags, MissingVolume, RAW, format, is_stream, open_with_qemu, stream, summary, verify,
+    CopyFlags, MissingVolume, RAW, format, is_stream, open_with_qemu, shown_name, stream, summary,
+    verify,
 };
 use crate::api::ApiFlags;
 use crate::data_dir::DataDirFlags;
@@ -221,7 +222,7 @@ async fn to_file(args: &Args, source: Source, progress: Arc<Progress>) -> Result
         Ok(journal) => journal.remove()?,
         Err(_) => bail!("the journal is still being written"),
     }
-    let done = format!("exported {} to {}", volume_name(volume), file.display());
+    let done = format!("exported {} to {}", shown_name(volume), file.display());
     progress.info(&summary(&done, source.size(), keep, &progress, started_at));
     Ok(())
 }
@@ -231,7 +232,7 @@ async fn to_stream(args: &Args, source: Endpoint, progress: Arc<Progress>) -> Re
     // A stream is not an endpoint, so the source stands in for the unused target.
     let copy_state = Arc::new(CopyState::new(source.clone(), Arc::clone(&progress), false));
     stream::export(&copy_state, &source, tokio::io::stdout()).await?;
-    let done = format!("exported {}", volume_name(&args.volume));
+    let done = format!("exported {}", shown_name(&args.volume));
     progress.info(&summary(&done, source.size(), 0, &progress, started_at));
     Ok(())
 }

@@ -22,7 +22,8 @@ use super::qemu::QemuNbd;
 use super::remote::Remote;
 use super::resume::{self, ImportStart};
 use super::{
-    CopyFlags, MissingVolume, RAW, claim, is_stream, open_with_qemu, stream, summary, verify,
+    CopyFlags, MissingVolume, RAW, claim, is_stream, open_with_qemu, shown_name, stream, summary,
+    verify,
 };
 use crate::api::ApiFlags;
 use crate::failure::{CONFLICT, Failure};
@@ -154,6 +155,7 @@ pub(super) async fn from_file(
         }
     };
     let (token, may_overwrite) = (claim::new_token(), is_ours || args.overwrite);
+    let name = &shown_name(volume);
     let claim = resume::claim(&target, name, &token, previous.as_deref(), may_overwrite).await?;
     // Save the token before writing data, so that a later run recognises the data as its own.
     record.claim = Some(token);
@@ -181,14 +183,14 @@ pub(super) async fn from_file(
     }
     confirm(&copy_state.target).await?;
     finish(journal)?;
-    let done = format!("imported {} into {}", file.display(), volume_ref::volume_name(volume));
+    let done = format!("imported {} into {}", file.display(), shown_name(volume));
     progress.info(&summary(&done, source.size(), from, &progress, started_at));
     Ok(())
 }
 
 async fn from_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> Result<()> {
     let started_at = Instant::now();
-    let name = args.volume.as_str();
+    let name = &shown_name(&args.volume);
     let known = find(args, api_flags, &progress).await?;
     let mut input = tokio::io::stdin();
     let mut head = Vec::new();
@@ -217,7 +219,7 @@ async fn from_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>)
         verify::run(&copy_state, None).await?;
     }
     confirm(&copy_state.target).await?;
-    let done = format!("imported standard input into {}", volume_ref::volume_name(&args.volume));
+    let done = format!("imported standard input into {}", shown_name(&args.volume));
     progress.info(&summary(&done, size, 0, &progress, started_at));
     Ok(())
 }
@@ -315,7 +317,7 @@ async fn create(
 }
 
 fn too_small(args: &Args, image_size: u64, size: u64) -> anyhow::Error {
-    let Args { file, volume, .. } = args;
+    let (file, volume) = (&args.file, shown_name(&args.volume));
     let (image_size, size) = (human::exact_size(image_size), human::exact_size(size));
     let message = format!(
         "{} has {image_size}, but volume {volume} has only {size}; use --create without \
@@ -350,7 +352,7 @@ async fn target(
     let Args { volume, common, .. } = args;
     let remote = Remote::open(common.remote_config(volume, known), Arc::clone(progress)).await?;
     if remote.is_read_only() {
-        bail!("volume {volume} is read-only");
+        bail!("volume {} is read-only", shown_name(volume));
     }
     if size > remote.size() {
         return Err(too_small(args, size, remote.size()));

@@ -145,7 +145,8 @@ impl Progress {
 
     /// Prints a message on its own line, even with `--quiet`.
     pub(super) fn warn(&self, text: &str) {
-        let text = nbd_rpc::strip_os_error_codes(text);
+        // Clients choose the names of volumes, and images those of their files.
+        let text = human::visible(&nbd_rpc::strip_os_error_codes(text));
         let mut screen = self.screen();
         screen.bar = None;
         let _ = writeln!(std::io::stderr(), "{text}");

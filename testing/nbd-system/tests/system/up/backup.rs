@@ -299,3 +299,23 @@ fn a_restore_replaces_the_volume_of_a_lost_device_only_after_a_fence() {
     exits(&mut site.up.nbdctl(&["volume", "fence", "v"]), 0);
     site.copy("restore saved --overwrite", 0, &[]);
 }
+
+#[test]
+fn copies_escape_the_names_that_they_print() {
+    let (site, name) = (Site::start("--shards=1"), "a\nforged\x1b[2J\x07\u{202e}");
+    site.create(name, 4096, &[], &[1; 512]);
+    let check = |line: &str, code| {
+        let line = line.replace("NAME", name);
+        let (_, messages) = exits(&mut site.copy_through(site.up.nbd, &line), code);
+        let has_raw = messages.contains(['\x1b', '\x07', '\u{202e}']) || messages.contains("a\nf");
+        assert!(!has_raw && messages.contains(r"\u{202e}"), "{line:?}: {messages:?}");
+    };
+    check("backup b", 0);
+    check("export NAME -", 0);
+    check("export NAME NAME", 0);
+    check("export NAME NAME", 3);
+    check("import NAME NAME", 3);
+    check("import NAME NAME --overwrite", 0);
+    exits(&mut site.up.nbdctl(&["volume", "rm", name, "--force"]), 0);
+    check("restore b", 0);
+}
