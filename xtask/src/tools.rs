@@ -23,7 +23,7 @@ pub(crate) const fn tool(binary: &'static str, package: &'static str) -> Tool {
 }
 
 /// The programs of the standard tier.
-const TOOLS: [Tool; 18] = [
+const TOOLS: [Tool; 20] = [
     tool("nbdinfo", "libnbd-bin"),
     tool("nbdcopy", "libnbd-bin"),
     // Part of libnbd-bin on bookworm and later; it mounts through fusermount3.
@@ -44,6 +44,8 @@ const TOOLS: [Tool; 18] = [
     tool("curl", "curl"),
     // Packs images, and unpacks earlier releases.
     tool("zstd", "zstd"),
+    tool("zip", "zip"),
+    tool("unzip", "unzip"),
     // Builds networks in namespaces.
     tool("ip", "iproute2"),
 ];

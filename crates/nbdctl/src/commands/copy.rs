@@ -8,6 +8,8 @@
 //! - `offline`: a source in the data directory of a stopped node.
 //! - `qemu`: serves images of other formats through a private `qemu-nbd`.
 //! - `format`: detects the format of an image.
+//! - `image`: checks all files of an image before an import; `layout` reads their metadata.
+//! - `hints`: the commands that unpack an image; `find_image` picks it from an archive's files.
 //! - `engine`: copies pieces concurrently.
 //! - `stream`: copies from and to pipes.
 //! - `verify`: compares the target with the source.
@@ -22,9 +24,13 @@ mod endpoint;
 mod engine;
 mod export;
 mod file;
+mod find_image;
 mod format;
+mod hints;
+mod image;
 mod import;
 mod journal;
+mod layout;
 mod managed;
 mod manifest;
 mod offline;
@@ -47,6 +53,7 @@ use nbd_service::{HumanDuration, shutdown};
 use nbd_tls::Tls;
 
 use self::endpoint::Endpoint;
+use self::image::Layer;
 use self::progress::{Progress, bytes, time};
 use self::qemu::QemuNbd;
 use self::remote::{Remote, RemoteConfig};
@@ -217,21 +224,20 @@ impl CopyFlags {
     }
 }
 
-/// Opens an image through a private `qemu-nbd`.
+/// Opens the first image of `chain` through a private `qemu-nbd`.
 async fn open_with_qemu(
-    path: &Path,
-    format: &str,
+    chain: &[Layer],
     read_only: bool,
     progress: Arc<Progress>,
 ) -> Result<(QemuNbd, Endpoint)> {
-    let server = QemuNbd::start(path, format, read_only).await?;
+    let server = QemuNbd::start(chain, read_only).await?;
     let config = RemoteConfig {
         address: Address::Unix(server.socket().to_owned()),
         tls: None,
         export: ExportName::default(),
-        name: path.display().to_string(),
-        // `qemu-nbd` is never restarted, so long retries are pointless.
-        retry_for: Duration::from_secs(1),
+        name: chain[0].path.display().to_string(),
+        // `qemu-nbd` is never restarted, so retries are pointless.
+        retry_for: Duration::ZERO,
         known: None,
     };
     let remote = Remote::open(config, progress).await?;

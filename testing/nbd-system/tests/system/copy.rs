@@ -1,6 +1,8 @@
 //! `nbdctl import`, `export` and `attach`, against real clusters.
 
+mod archives;
 mod formats;
+mod image_checks;
 mod managed;
 pub(crate) mod support;
 

@@ -17,6 +17,8 @@ use rustix::io::Errno;
 use super::endpoint::Endpoint;
 use super::engine::{self, CopyState, Planner};
 use super::file::{Identity, LocalFile};
+use super::format::{HEAD, ImageKind, TAIL};
+use super::image::Layer;
 use super::journal::{self, CopyParameters, Journal, JournalRecord, with_suffix};
 use super::offline::{self, StoredVolume};
 use super::progress::{Progress, bytes};
@@ -106,12 +108,31 @@ pub(super) async fn run(
     }
     let Some(dir) = &args.stored.data_dir else {
         let source = attach(args, api_flags, &progress).await?;
-        return Ok(write(args, source, &progress).await?);
+        return Ok(write_and_warn(args, source, &progress).await?);
     };
     let volume = open_stored(args, dir, api_flags, &progress).await?;
     let (endpoint, origin) = (Endpoint::Stored(Arc::clone(&volume)), volume.origin().to_owned());
-    let exported = write(args, Source { endpoint, id: None, origin }, &progress).await;
+    let exported = write_and_warn(args, Source { endpoint, id: None, origin }, &progress).await;
     Ok(volume.report_damage(exported, &progress).await?)
+}
+
+/// Like [`write()`], but warns of a raw image that programs would take for another format. A backup
+/// needs no warning, because a restore detects no formats.
+async fn write_and_warn(args: &Args, source: Source, progress: &Arc<Progress>) -> Result<()> {
+    let volume = source.endpoint.clone();
+    write(args, source, progress).await?;
+    if args.format == RAW
+        && let Ok(head) = volume.read(0, vec![0; HEAD]).await
+        && let Ok(tail) = volume.read(volume.size() - TAIL as u64, vec![0; TAIL]).await
+        && let Some(ImageKind::Disk(format)) = format::recognise(&head, &tail)
+    {
+        progress.warn(&format!(
+            "warning: the content of {} looks like a {format} image; read the export only with \
+             `nbdctl import --format raw` or `qemu-img -f raw`",
+            shown_name(&args.volume)
+        ));
+    }
+    Ok(())
 }
 
 /// Copies `source` to the file or stream that `args` name.
@@ -357,7 +378,8 @@ async fn open(
     } else if keep == 0 {
         qemu::create(part, format, size)?;
     }
-    let (server, target) = open_with_qemu(part, format, false, Arc::clone(progress)).await?;
+    let image = Layer { path: part.to_owned(), format: format.to_owned(), data_file: None };
+    let (server, target) = open_with_qemu(&[image], false, Arc::clone(progress)).await?;
     if target.size() < size {
         let (held, size) = (human::exact_size(target.size()), human::exact_size(size));
         bail!("the {format} image holds only {held}, but the volume has {size}");

@@ -87,12 +87,19 @@ impl LocalFile {
     pub(super) fn head_and_tail(&self) -> Result<(Vec<u8>, Vec<u8>)> {
         let read = |len: usize, from_end: bool| {
             let len = len.min(usize::try_from(self.size).unwrap_or(len));
-            let mut bytes = vec![0; len];
-            let offset = if from_end { self.size - len as u64 } else { 0 };
-            self.file.read_exact_at(&mut bytes, offset).map(|()| bytes)
+            self.read_blocking(if from_end { self.size - len as u64 } else { 0 }, len)
         };
-        let both = read(HEAD, false).and_then(|head| Ok((head, read(TAIL, true)?)));
-        both.with_context(|| format!("read {}", self.path.display()))
+        Ok((read(HEAD, false)?, read(TAIL, true)?))
+    }
+
+    pub(super) fn read_blocking(&self, offset: u64, len: usize) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; len];
+        let read = self.file.read_exact_at(&mut bytes, offset);
+        read.map(|()| bytes).with_context(|| format!("read {}", self.path.display()))
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Opens a file for writing and resizes it to `size`. Keeps the first `keep` bytes and zeroes

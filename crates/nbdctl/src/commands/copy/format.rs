@@ -1,11 +1,8 @@
 //! Detects the format of an image from its first and last bytes, or from its file name.
 
-use std::ffi::{OsStr, OsString};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::RAW;
-use crate::failure::{FAILED, Failure};
-use crate::shell;
 
 /// Format detection reads `HEAD` bytes at the start of an image and `TAIL` bytes at the end.
 pub(super) const HEAD: usize = 1024;
@@ -27,15 +24,20 @@ const DRIVERS: [&str; 6] =
 pub(super) enum ImageKind {
     /// A disk image, with qemu's name for the format.
     Disk(&'static str),
-    /// An archive or compressed file, with the name of the format and the command that unpacks it.
+    /// A compressed file, with the name of the format and the command that unpacks it.
     /// `{}` stands for the file. A command without `{}` reads standard input.
-    Packed(&'static str, &'static [&'static str]),
+    Packed(&'static str, &'static str),
+    /// Like `Packed`, but with any number of files. The command unpacks them into `{dir}`.
+    Archive(&'static str, &'static str),
     /// A disk encrypted with LUKS. Ambiguous: it is valid both as a raw image and as a qemu format.
     Luks,
 }
 
+const CPIO: ImageKind =
+    ImageKind::Archive("cpio", "cpio -id --no-absolute-filenames -D {dir} < {}");
+
 /// The formats that a magic number alone identifies. `?` matches any byte.
-const MAGICS: [(&[u8], ImageKind); 28] = [
+const MAGICS: [(&[u8], ImageKind); 32] = [
     (b"QFI\xfb\0\0\0\x01", ImageKind::Disk("qcow")),
     (b"QFI\xfb", ImageKind::Disk("qcow2")),
     (b"QED\0", ImageKind::Disk("qed")),
@@ -48,23 +50,27 @@ const MAGICS: [(&[u8], ImageKind); 28] = [
     (b"Bochs Virtual HD Image", ImageKind::Disk("bochs")),
     (b"#!/bin/sh\n#V2.0 Format\n", ImageKind::Disk("cloop")),
     (b"LUKS\xba\xbe", ImageKind::Luks),
-    (b"\xfd7zXZ\0", ImageKind::Packed("xz", &["xz", "-dc"])),
-    (b"\x28\xb5\x2f\xfd", ImageKind::Packed("zstd", &["zstd", "-dc"])),
-    (b"\x04\x22\x4d\x18", ImageKind::Packed("lz4", &["lz4", "-dc"])),
-    (b"\x02\x21\x4c\x18", ImageKind::Packed("lz4", &["lz4", "-dc"])),
-    (b"LZIP\x01", ImageKind::Packed("lzip", &["lzip", "-dc"])),
-    (b"\x89LZO\0\r\n\x1a\n", ImageKind::Packed("lzop", &["lzop", "-dc"])),
-    (b"LRZI", ImageKind::Packed("lrzip", &["lrzip", "-d", "-o", "-", "{}"])),
-    (b"\xff\x06\0\0sNaPpY", ImageKind::Packed("snzip", &["snzip", "-dc"])),
-    (b"PK\x03\x04", ImageKind::Packed("zip", &["unzip", "-p", "{}"])),
-    (b"PK\x07\x08PK\x03\x04", ImageKind::Packed("zip", &["unzip", "-p", "{}"])),
-    (b"7z\xbc\xaf\x27\x1c", ImageKind::Packed("7-Zip", &["7z", "x", "-so", "{}"])),
-    (b"Rar!\x1a\x07", ImageKind::Packed("RAR", &["unrar", "p", "-inul", "{}"])),
-    (b"MSCF\0\0\0\0", ImageKind::Packed("cabinet", &["cabextract", "-p", "{}"])),
-    (b"\x3a\xff\x26\xed\x01\0", ImageKind::Packed("simg", &["simg2img", "{}", "/dev/stdout"])),
+    (b"\xfd7zXZ\0", ImageKind::Packed("xz", "xz -dc")),
+    (b"\x28\xb5\x2f\xfd", ImageKind::Packed("zstd", "zstd -dc")),
+    (b"\x04\x22\x4d\x18", ImageKind::Packed("lz4", "lz4 -dc")),
+    (b"\x02\x21\x4c\x18", ImageKind::Packed("lz4", "lz4 -dc")),
+    (b"LZIP\x01", ImageKind::Packed("lzip", "lzip -dc")),
+    (b"\x89LZO\0\r\n\x1a\n", ImageKind::Packed("lzop", "lzop -dc")),
+    (b"LRZI", ImageKind::Packed("lrzip", "lrzip -d -o - {}")),
+    (b"\xff\x06\0\0sNaPpY", ImageKind::Packed("snzip", "snzip -dc")),
+    (b"PK\x03\x04", ImageKind::Archive("zip", "unzip -q {} -d {dir}")),
+    (b"PK\x07\x08PK\x03\x04", ImageKind::Archive("zip", "unzip -q {} -d {dir}")),
+    (b"7z\xbc\xaf\x27\x1c", ImageKind::Archive("7-Zip", "7z x -o{dir} {}")),
+    (b"Rar!\x1a\x07", ImageKind::Archive("RAR", "unrar x {} {dir}/")),
+    (b"MSCF\0\0\0\0", ImageKind::Archive("cabinet", "cabextract -d {dir} {}")),
+    (b"070701", CPIO),
+    (b"070702", CPIO),
+    (b"070707", CPIO),
+    (b"!<arch>\n", ImageKind::Archive("ar", "ar x --output={dir} {}")),
+    (b"\x3a\xff\x26\xed\x01\0", ImageKind::Packed("simg", "simg2img {} /dev/stdout")),
     // After the compression level comes the marker of the first block, or of the end of the stream.
-    (b"BZh?1AY&SY", ImageKind::Packed("bzip2", &["bzip2", "-dc"])),
-    (b"BZh?\x17rE8P\x90", ImageKind::Packed("bzip2", &["bzip2", "-dc"])),
+    (b"BZh?1AY&SY", ImageKind::Packed("bzip2", "bzip2 -dc")),
+    (b"BZh?\x17rE8P\x90", ImageKind::Packed("bzip2", "bzip2 -dc")),
 ];
 
 /// Parses `--format` of an import.
@@ -81,7 +87,8 @@ pub(super) fn writable(text: &str) -> Result<String, String> {
 fn one_of(text: &str, formats: &[&str]) -> Result<String, String> {
     match text.to_ascii_lowercase().as_str() {
         "vhd" => Ok("vpc".to_owned()),
-        name if formats.contains(&name) || DRIVERS.contains(&name) => Ok(name.to_owned()),
+        name if DRIVERS.contains(&name) => Ok(RAW.to_owned()),
+        name if formats.contains(&name) => Ok(name.to_owned()),
         _ => Err(format!("use one of these image formats: {}", formats.join(", "))),
     }
 }
@@ -101,23 +108,22 @@ pub(super) fn recognise(head: &[u8], tail: &[u8]) -> Option<ImageKind> {
     if is_vmdk_text(head) {
         return Some(ImageKind::Disk("vmdk"));
     }
-    if at(257, b"ustar") {
-        // An OVA archive starts with its descriptor, and the disk is another member.
-        let name: Vec<u8> = head.iter().take(100).take_while(|byte| **byte != 0).copied().collect();
-        let is_appliance = name.to_ascii_lowercase().ends_with(b".ovf");
-        return Some(ImageKind::Packed("tar", if is_appliance { &OVA } else { &TAR }));
+    if at(257, b"ustar") || has_tar_checksum(head) {
+        return Some(ImageKind::Archive("tar", "tar -xf {} -C {dir}"));
     }
     by_short_magic(head).or_else(|| by_tail(tail))
 }
 
-/// Stands for the packed file in a command.
-const FILE: &str = "{}";
-
 /// General-purpose compression programs.
 const PACKERS: [&str; 8] = ["gzip", "bzip2", "xz", "zstd", "lz4", "lzip", "lzop", "zip"];
 
-const TAR: [&str; 3] = ["tar", "-xOf", "{}"];
-const OVA: [&str; 5] = ["tar", "-xOf", "{}", "--wildcards", "*.vmdk"];
+/// Detects the oldest tar format, which has no magic number.
+fn has_tar_checksum(head: &[u8]) -> bool {
+    let Some(header) = head.get(..512).map(tar::Header::from_byte_slice) else { return false };
+    let mut expected = header.clone();
+    expected.set_cksum();
+    header.cksum().is_ok_and(|sum| expected.cksum().ok() == Some(sum))
+}
 
 /// Whether `head` is a VMDK descriptor, a text file that refers to separate data files.
 fn is_vmdk_text(head: &[u8]) -> bool {
@@ -140,17 +146,17 @@ fn by_short_magic(head: &[u8]) -> Option<ImageKind> {
                 && [0, 2, 4].contains(&extra)
                 && (system < 14 || system == 255) =>
         {
-            Some(ImageKind::Packed("gzip", &["gzip", "-dc"]))
+            Some(ImageKind::Packed("gzip", "gzip -dc"))
         }
-        [0x1f, 0x9d, 0x89..=0x90, ..] => Some(ImageKind::Packed("compress", &["gzip", "-dc"])),
+        [0x1f, 0x9d, 0x89..=0x90, ..] => Some(ImageKind::Packed("compress", "gzip -dc")),
         // The uncompressed size must be unknown or below 256 GiB.
         [0x5d, 0, 0, _, _, size @ ..]
             if size == [0xff; 8] || u64::from_le_bytes(size) < 1 << 38 =>
         {
-            Some(ImageKind::Packed("lzma", &["xz", "-dc"]))
+            Some(ImageKind::Packed("lzma", "xz -dc"))
         }
         // Parallel zstd starts with a skippable frame.
-        [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(ImageKind::Packed("zstd", &["zstd", "-dc"])),
+        [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(ImageKind::Packed("zstd", "zstd -dc")),
         _ => None,
     }
 }
@@ -170,93 +176,14 @@ pub(super) fn vhd_footer_len(tail: &[u8]) -> Option<usize> {
     [TAIL, TAIL - 1].into_iter().find(|len| footer[TAIL - len..].starts_with(b"conectix"))
 }
 
-/// The error for a file that cannot be imported directly, with a command that works.
-pub(super) fn refuse_file(file: &Path, kind: ImageKind) -> Failure {
-    let shown = file.display();
-    let raw = amended_command(file, file.as_os_str(), &["--format=raw"]);
-    let ImageKind::Packed(packer, unpack) = kind else {
-        return Failure::new(FAILED, format!("{shown} is a disk encrypted with LUKS"))
-            .hint(format!("to copy it unchanged: {raw}"));
-    };
-    let out = unpacked(file);
-    let from = file.to_string_lossy().into_owned();
-    let unpack = if unpack.contains(&FILE) {
-        words(unpack, &from)
-    } else {
-        format!("{} < {}", words(unpack, ""), shell::line(&[from]))
-    };
-    let to = shell::line(&[out.to_string_lossy().into_owned()]);
-    let import = amended_command(file, out.as_os_str(), &[]);
-    Failure::new(FAILED, format!("{shown} is packed with {packer}, and is not a disk image itself"))
-        .hint(format!("unpack it first: {unpack} > {to} && {import}"))
-        .hint(format!("to copy it unchanged: {raw}"))
-}
-
-/// The error for standard input that cannot be imported directly, with a command that works.
-pub(super) fn refuse_stream(kind: ImageKind) -> Failure {
-    let amended_command =
-        |file: &str, more: &[&str]| amended_command(Path::new("-"), OsStr::new(file), more);
-    let raw = amended_command("-", &["--format=raw"]);
-    let store = |what: String| (what, format!("> image && {}", amended_command("image", &[])));
-    let (what, command) = match kind {
-        ImageKind::Luks => ("a disk encrypted with LUKS".to_owned(), format!("| {raw}")),
-        ImageKind::Packed(packer, unpack) if !unpack.contains(&FILE) => (
-            format!("packed with {packer}"),
-            format!("| {} | {}", words(unpack, ""), amended_command("-", &[])),
-        ),
-        ImageKind::Packed(packer, _) => store(format!("packed with {packer}")),
-        ImageKind::Disk(format) => store(format!("a {format} image, which needs a seekable file")),
-    };
-    Failure::new(FAILED, format!("standard input is {what}"))
-        .hint(format!("end the pipeline with: {command}"))
-        .hint(format!("to copy it unchanged: | {raw}"))
-}
-
-/// The error for an empty image. A failed download or pipeline leaves one, and importing it would
-/// erase the volume.
-pub(super) fn refuse_empty(image: &str) -> Failure {
-    Failure::new(FAILED, format!("{image} is empty; nothing was imported"))
-        .hint("to fill the volume with zeroes, add --format raw")
-}
-
-/// The current command line, with `file` replaced by `other` and with `more` appended.
-fn amended_command(file: &Path, other: &OsStr, more: &[&str]) -> String {
-    let mut replaced = false;
-    let arguments = std::env::args_os().enumerate().map(|(number, argument)| {
-        let is_file = number > 0 && !replaced && argument == file.as_os_str();
-        replaced |= is_file;
-        if is_file { other.to_owned() } else { argument }
-    });
-    let mut line: Vec<String> =
-        arguments.map(|argument| argument.to_string_lossy().into_owned()).collect();
-    line.extend(more.iter().map(ToString::to_string));
-    shell::line(&line)
-}
-
-/// Formats `command` for a shell, with `file` in place of `{}`.
-fn words(command: &[&str], file: &str) -> String {
-    let word = |word: &&str| if *word == FILE { file.to_owned() } else { (*word).to_owned() };
-    shell::line(&command.iter().map(word).collect::<Vec<_>>())
-}
-
-/// Suggests a name for the unpacked file.
-fn unpacked(file: &Path) -> PathBuf {
-    let stem = file.with_extension("");
-    if stem != file && !stem.exists() {
-        return stem;
-    }
-    let mut name = OsString::from(file);
-    name.push(".unpacked");
-    name.into()
-}
-
 /// The qemu format or compression program that the file's extension suggests, if any.
-fn implied_format(file: &Path) -> Option<&'static str> {
+pub(super) fn implied_format(file: &Path) -> Option<&'static str> {
     let extension = file.extension()?.to_string_lossy().to_ascii_lowercase();
     Some(match extension.as_str() {
         "qcow2" | "qcow3" => "qcow2",
         "qcow" => "qcow",
         "qed" => "qed",
+        "vmdk" if file.to_string_lossy().ends_with("-flat.vmdk") => RAW,
         "vmdk" => "vmdk",
         "vdi" => "vdi",
         "vhdx" | "avhdx" => "vhdx",

@@ -1,7 +1,7 @@
 //! `nbdctl import`: copies an image into a volume.
 
 use std::io::Cursor;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -10,20 +10,22 @@ use nbd_api::{CreateVolume, Labels};
 use nbd_proto::ExportName;
 use nbd_service::ByteSize;
 use tokio::io::AsyncReadExt as _;
+use tokio::task::spawn_blocking;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::endpoint::Endpoint;
 use super::engine::{self, CopyState};
 use super::file::{Identity, LocalFile};
-use super::format::{self, HEAD, ImageKind};
+use super::format::{self, HEAD};
+use super::image::{self, Inspection};
 use super::journal::{CopyParameters, Journal, JournalRecord};
 use super::progress::{Progress, bytes};
 use super::qemu::QemuNbd;
 use super::remote::Remote;
 use super::resume::{self, ImportStart};
 use super::{
-    CopyFlags, MissingVolume, RAW, claim, is_stream, open_with_qemu, shown_name, stream, summary,
-    verify,
+    CopyFlags, MissingVolume, RAW, claim, find_image, hints, is_stream, open_with_qemu, shown_name,
+    stream, summary, verify,
 };
 use crate::api::ApiFlags;
 use crate::failure::{CONFLICT, Failure};
@@ -56,6 +58,15 @@ pub(crate) struct Args {
     #[arg(long, value_parser = format::readable)]
     format: Option<String>,
 
+    /// If FILE is a directory, such as an unpacked archive, import the only disk image in it.
+    #[arg(long)]
+    find_image: bool,
+
+    /// Read the backing files and data files of the image even outside its directory. An image
+    /// can name any file of this machine, so use this only for images that you trust.
+    #[arg(long)]
+    allow_outside_files: bool,
+
     /// Create the volume through the control API, with the size of the image.
     #[arg(long)]
     create: bool,
@@ -73,6 +84,10 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    fn is_directory(&self) -> bool {
+        self.find_image && self.file.is_dir()
+    }
+
     /// The flags for a raw import into an existing volume.
     pub(super) fn raw(
         file: PathBuf,
@@ -81,7 +96,17 @@ impl Args {
         common: CopyFlags,
     ) -> Self {
         let format = Some(RAW.to_owned());
-        Self { file, volume, format, create: false, size: None, overwrite, common }
+        Self {
+            file,
+            volume,
+            format,
+            find_image: false,
+            allow_outside_files: false,
+            create: false,
+            size: None,
+            overwrite,
+            common,
+        }
     }
 }
 
@@ -103,7 +128,9 @@ pub(super) async fn run(
         return Ok(from_stream(args, api_flags, progress).await?);
     }
     // Check the file first. With swapped arguments, the lookup would recommend `--create`.
-    LocalFile::open(&args.file)?;
+    if !args.is_directory() {
+        LocalFile::open(&args.file)?;
+    }
     let known = find(args, api_flags, &progress).await?;
     Ok(from_file(args, known, api_flags, progress).await?)
 }
@@ -117,9 +144,14 @@ pub(super) async fn from_file(
 ) -> Result<()> {
     let started_at = Instant::now();
     let Args { file, volume, common, .. } = args;
+    let mut file = file.clone();
+    if args.is_directory() {
+        file = spawn_blocking(move || find_image::only_image(&file)).await??;
+    }
+    let file = file.as_path();
     // Record the identity before the first read, to detect any change during the copy.
     let identity = Identity::of(file)?;
-    let (source, format, _server) = open(args, &progress).await?;
+    let (source, format, _server) = open(args, file, &progress).await?;
     let (server, name) = (common.nbd.to_string(), volume.as_str());
     let journal = Journal::of_import(identity.path(), &server, name, &progress)?;
     let known = match args.create {
@@ -197,10 +229,10 @@ async fn from_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>)
     (&mut input).take(HEAD as u64).read_to_end(&mut head).await.context("read standard input")?;
     let has_format = args.format.is_some();
     if head.is_empty() && !has_format {
-        return Err(format::refuse_empty("standard input").into());
+        return Err(hints::refuse_empty("standard input").into());
     }
     if let Some(kind) = format::recognise(&head, &[]).filter(|_| !has_format) {
-        return Err(format::refuse_stream(kind).into());
+        return Err(hints::refuse_stream(kind).into());
     }
     let known = match args.create {
         // A stream has no identity, so an existing volume cannot be matched to an earlier run.
@@ -210,9 +242,14 @@ async fn from_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>)
     let target = target(args, 0, known, &progress).await?;
     let claim = resume::claim(&target, name, &claim::new_token(), None, args.overwrite).await?;
     let copy_state = copy_state(target, args, &progress)?;
-    let copied =
-        claim.during(stream::import(&copy_state, Cursor::new(head).chain(input), name, has_format));
+    let copied = claim.during(stream::import(
+        &copy_state,
+        Cursor::new(&head).chain(input),
+        name,
+        has_format,
+    ));
     let size = copied.await?;
+    image::warn_if_short("standard input", &head, size, &progress);
     copy_state.write_end().await?;
     if args.common.verify {
         progress.info("verifying");
@@ -257,32 +294,21 @@ fn refuse_snapshot(name: &ExportName) -> Failure {
 /// Opens the image. Also returns its format, from `--format` or from the content.
 async fn open(
     args: &Args,
+    file: &Path,
     progress: &Arc<Progress>,
 ) -> Result<(Endpoint, String, Option<QemuNbd>)> {
-    let file = &args.file;
-    let raw = LocalFile::open(file)?;
-    let format = match &args.format {
-        Some(format) => format.clone(),
-        None if raw.size() == 0 => {
-            return Err(format::refuse_empty(&file.display().to_string()).into());
-        }
-        None => {
-            let (head, tail) = raw.head_and_tail()?;
-            match format::recognise(&head, &tail) {
-                None => RAW.to_owned(),
-                Some(ImageKind::Disk(format)) => {
-                    let file = file.display();
-                    progress.info(&format!("reading {file} as a {format} image"));
-                    format.to_owned()
-                }
-                Some(kind) => return Err(format::refuse_file(file, kind).into()),
-            }
-        }
+    let (argument, image, format) = (args.file.clone(), file.to_owned(), args.format.clone());
+    let (allow_outside_files, shared) = (args.allow_outside_files, Arc::clone(progress));
+    let inspect = move || {
+        Inspection { argument: &argument, image: &image, allow_outside_files, progress: &shared }
+            .chain(format)
     };
+    let chain = spawn_blocking(inspect).await??;
+    let format = chain[0].format.clone();
     if format == RAW {
-        return Ok((Endpoint::File(Arc::new(raw)), format, None));
+        return Ok((Endpoint::File(Arc::new(LocalFile::open(file)?)), format, None));
     }
-    let (server, source) = open_with_qemu(file, &format, true, Arc::clone(progress)).await?;
+    let (server, source) = open_with_qemu(&chain, true, Arc::clone(progress)).await?;
     Ok((source, format, Some(server)))
 }
 

@@ -1,10 +1,12 @@
 //! Access to qemu's image formats. A private `qemu-nbd` serves the file on a Unix socket that only
-//! the current user can reach.
+//! the current user can reach. No wait for it has a timeout, because its disk may stall for long.
 
-use std::io::Read as _;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use rustix::process::{Pid, Signal, kill_process};
@@ -12,8 +14,10 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::time::sleep;
 
-/// Timeout for `qemu-nbd` to start, and to flush and exit.
-const QEMU_TIMEOUT: Duration = Duration::from_secs(60);
+use super::image::Layer;
+
+/// The file for the messages of `qemu-nbd`. A full pipe would block it.
+const MESSAGES_FILE: &str = "messages";
 
 /// The exit code of `qemu-img check` for a format that has no check, such as VHD.
 const CHECK_UNSUPPORTED: i32 = 63;
@@ -23,13 +27,14 @@ const CHECK_UNSUPPORTED: i32 = 63;
 pub(super) struct QemuNbd {
     child: Child,
     socket: PathBuf,
-    _directory: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl QemuNbd {
-    /// Serves the image at `path`. Call this from a thread that lives as long as the process,
-    /// because `qemu-nbd` is killed when the thread exits.
-    pub(super) async fn start(path: &Path, format: &str, read_only: bool) -> Result<Self> {
+    /// Serves the first image of `chain`. Call this from a thread that lives as long as the
+    /// process, because `qemu-nbd` is killed when the thread exits.
+    pub(super) async fn start(chain: &[Layer], read_only: bool) -> Result<Self> {
+        let Layer { path, format, .. } = &chain[0];
         let program = program("qemu-nbd")?;
         let directory = tempfile::tempdir().context("create a socket directory")?;
         let socket = directory.path().join("nbd");
@@ -37,22 +42,21 @@ impl QemuNbd {
         let mut command = Command::new(nbdctl);
         command.args(["run-child", &format!("--parent={}", std::process::id()), "--"]);
         command.arg(program).args(["--persistent", "--shared=16", "--discard=unmap"]);
-        command.arg(format!("--format={format}"));
         command.arg(format!("--socket={}", socket.display()));
         command.args(read_only.then_some("--read-only"));
-        command.arg("--").arg(absolute(path)?);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        command.arg("--image-opts").arg(image_options(chain)?);
+        let messages = File::create(directory.path().join(MESSAGES_FILE));
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(messages.context("create a file for the messages of qemu-nbd")?);
         let child = command.spawn().context("start qemu-nbd")?;
-        let mut server = Self { child, socket, _directory: directory };
-        let started_at = Instant::now();
+        let mut server = Self { child, socket, directory };
         // `qemu-nbd` listens before it opens the image, so wait for the greeting.
         while greeting(&server.socket).await.is_err() {
             if server.child.try_wait().context("wait for qemu-nbd")?.is_some() {
                 let reason = server.read_stderr();
                 bail!("qemu-nbd cannot open {} as {format}: {reason}", path.display());
-            }
-            if started_at.elapsed() > QEMU_TIMEOUT {
-                bail!("timed out waiting for qemu-nbd to serve {}", path.display());
             }
             sleep(Duration::from_millis(10)).await;
         }
@@ -68,7 +72,6 @@ impl QemuNbd {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         let pid = pid.context("qemu-nbd has no process id")?;
         kill_process(pid, Signal::TERM).context("stop qemu-nbd")?;
-        let started_at = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait().context("wait for qemu-nbd")? {
                 if status.success() {
@@ -76,21 +79,18 @@ impl QemuNbd {
                 }
                 bail!("qemu-nbd failed with {status}: {}", self.read_stderr());
             }
-            if started_at.elapsed() > QEMU_TIMEOUT {
-                bail!("timed out waiting for qemu-nbd to exit");
-            }
             sleep(Duration::from_millis(10)).await;
         }
     }
 
     /// Reads the standard error of the exited process.
-    fn read_stderr(&mut self) -> String {
-        let mut text = String::new();
-        if let Some(stderr) = &mut self.child.stderr {
-            // Best effort: the text only adds detail to another error.
-            let _ = stderr.read_to_string(&mut text);
-        }
-        text.trim().replace("qemu-nbd: ", "")
+    fn read_stderr(&self) -> String {
+        // Best effort: the text only adds detail to another error.
+        let text = fs::read(self.directory.path().join(MESSAGES_FILE)).unwrap_or_default();
+        let text = String::from_utf8_lossy(&text).trim().replace("qemu-nbd: ", "");
+        // The cause follows a copy of the image options.
+        let cause = text.split_once("'driver=").and_then(|(_, rest)| rest.split_once("': "));
+        cause.map_or(&*text, |(_, cause)| cause).to_owned()
     }
 }
 
@@ -102,10 +102,28 @@ impl Drop for QemuNbd {
     }
 }
 
+/// Names each file and format of `chain`, so that qemu neither probes nor interprets a stored name.
+fn image_options(chain: &[Layer]) -> Result<OsString> {
+    let mut options = Vec::new();
+    for (depth, Layer { path, format, data_file }) in chain.iter().enumerate() {
+        let prefix = "backing.".repeat(depth);
+        options.push(format!("{prefix}driver={format}").into_bytes());
+        for (key, path) in [("file", Some(path)), ("data-file", data_file.as_ref())] {
+            let Some(path) = path else { continue };
+            let mut option = format!("{prefix}{key}.filename=").into_bytes();
+            for byte in absolute(path)?.as_os_str().as_bytes() {
+                option.extend(std::iter::repeat_n(byte, if *byte == b',' { 2 } else { 1 }));
+            }
+            options.push(option);
+        }
+    }
+    Ok(OsString::from_vec(options.join(&b',')))
+}
+
 /// Waits for the first bytes that an NBD server sends.
 async fn greeting(socket: &Path) -> std::io::Result<()> {
     let mut stream = UnixStream::connect(socket).await?;
-    tokio::time::timeout(QEMU_TIMEOUT, stream.read_exact(&mut [0; 8])).await??;
+    stream.read_exact(&mut [0; 8]).await?;
     Ok(())
 }
 

@@ -33,6 +33,9 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::fro
 /// shorter.
 const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
+/// In effect no timeout. If a private `qemu-nbd` exits, its socket closes.
+const QEMU_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+
 /// Maximum length of a block status request: block-aligned and within 32 bits.
 const STATUS_BYTES_MAX: u64 = 1 << 31;
 
@@ -461,6 +464,9 @@ impl Remote {
     /// Records an outage that began `silence` ago. Fails once the outage has lasted for
     /// `retry_for`.
     fn record_outage(&self, silence: Duration, error: &dyn std::error::Error) -> Result<()> {
+        if matches!(self.config.address, Address::Unix(_)) {
+            bail!("{}: qemu-nbd has ended the connection: {error}", self.subject());
+        }
         let now = Instant::now();
         let mut down_since = self.down_since();
         if down_since.is_none() {
@@ -473,7 +479,7 @@ impl Remote {
             return Ok(());
         }
         let message = format!("{} was unreachable for {retry_for:?}: {error}", self.config.name);
-        Err(Failure::new(self.config.lost_code(), message).into())
+        Err(Failure::new(UNAVAILABLE, message).into())
     }
 
     fn down_since(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
@@ -483,11 +489,27 @@ impl Remote {
     fn failed(&self, error: Error) -> anyhow::Error {
         let full = error.nbd_error() == Some(NbdError::NoSpc);
         let hint = if full { ": out of disk space" } else { "" };
-        anyhow::Error::from(error).context(format!("{}{hint}", self.config.name))
+        anyhow::Error::from(error).context(format!("{}{hint}", self.subject()))
+    }
+
+    /// The start of the message about a failed request.
+    fn subject(&self) -> String {
+        let name = human::name(&self.config.name);
+        match self.config.address {
+            // `qemu-nbd` answers some read errors by closing the connection.
+            Address::Unix(_) if self.is_read_only() => format!(
+                "the image {name} is damaged or unreadable, so the volume holds only a part of it"
+            ),
+            _ => name,
+        }
     }
 }
 
 fn options(config: &RemoteConfig) -> Options {
+    if matches!(config.address, Address::Unix(_)) {
+        let (stall_timeout, connect_timeout) = (QEMU_TIMEOUT, QEMU_TIMEOUT);
+        return Options { stall_timeout, connect_timeout, ..Options::default() };
+    }
     let silence_max = config.retry_for.clamp(Duration::from_secs(1), STALL_TIMEOUT_MAX);
     let connect_max = silence_max.min(Options::default().connect_timeout);
     let tls = config.tls.clone();

@@ -11,6 +11,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::endpoint::Endpoint;
 use super::engine::{CopyState, PIECE, Piece, Planner};
 use super::format::{self, ImageKind, TAIL};
+use super::{hints, layout};
 use crate::human;
 
 /// Number of pieces that an export reads ahead.
@@ -91,11 +92,12 @@ pub(super) async fn import(
             // A fixed VHD is a raw image followed by a footer.
             Some(ImageKind::Disk("vpc")) => {
                 let footer = format::vhd_footer_len(&last.data).unwrap_or(TAIL);
-                last.data.truncate(last.data.len() - footer);
+                let footer = last.data.split_off(last.data.len() - footer);
                 at = last.offset + last.data.len() as u64;
+                layout::check_vhd_stream(&footer, at)?;
                 copy_state.progress.info("reading standard input as a VHD image");
             }
-            Some(kind) => return Err(format::refuse_stream(kind).into()),
+            Some(kind) => return Err(hints::refuse_stream(kind).into()),
         }
         begin(last)?;
     }

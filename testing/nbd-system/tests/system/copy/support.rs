@@ -59,6 +59,18 @@ impl Fixture {
         command
     }
 
+    /// Runs a shell script in the temporary directory, with `nbdctl` set up for the cluster. The
+    /// script must exit with `code`. Returns its standard error.
+    #[track_caller]
+    pub(crate) fn shell(&self, script: &str, code: i32) -> String {
+        let (nbdctl, (host, port)) = (self.nbdctl(&[]), self.cluster.front().nbd_address());
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", &format!("nbdctl() {{ \"$0\" \"$@\"; }}\n{script}")]);
+        shell.arg(nbdctl.get_program()).env("NBDCTL_NBD", format!("{host}:{port}"));
+        shell.envs(nbdctl.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        exits(shell.current_dir(&self.directory), code)
+    }
+
     /// Runs a control API command that must succeed, and returns its standard output.
     #[track_caller]
     pub(crate) fn run_api_command(&self, arguments: &[&str]) -> String {

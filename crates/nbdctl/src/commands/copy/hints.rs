@@ -1,0 +1,116 @@
+//! The errors for input that cannot be imported directly, each with a command that works.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use super::format::ImageKind;
+use super::journal::with_suffix;
+use crate::failure::{FAILED, Failure};
+use crate::{human, shell};
+
+/// The number of an archive's files that an error names.
+pub(super) const FILES_NAMED_MAX: usize = 20;
+
+const AS_RAW: Option<&str> = Some("--format=raw");
+
+/// The error for `file`, to which `argument` on the command line has led.
+pub(super) fn refuse_file(argument: &Path, file: &Path, kind: ImageKind) -> Failure {
+    let shown = file.display();
+    let raw = format!("to copy it unchanged: {}", amended_command(argument, file, AS_RAW));
+    let out = unused_name(&file.with_extension(""));
+    let (from, to) = (word(file), word(&out));
+    // One pass, because a name may itself contain a placeholder.
+    let fill = |command: &str| {
+        command.split("{}").map(|it| it.replace("{dir}", &to)).collect::<Vec<_>>().join(&from)
+    };
+    let (packer, unpack, flag) = match kind {
+        ImageKind::Archive(packer, command) => {
+            (packer, format!("mkdir {to} && {}", fill(command)), Some("--find-image"))
+        }
+        ImageKind::Packed(packer, command) if command.contains("{}") => {
+            (packer, format!("{} > {to}", fill(command)), None)
+        }
+        ImageKind::Packed(packer, command) => (packer, format!("{command} < {from} > {to}"), None),
+        _ => {
+            return Failure::new(FAILED, format!("{shown} is a disk encrypted with LUKS"))
+                .hint(raw);
+        }
+    };
+    let message = format!("{shown} is packed with {packer}, and is not a disk image itself");
+    let import = amended_command(argument, &out, flag);
+    let mut failure = Failure::new(FAILED, message);
+    if let Some(members) = tar_members(file) {
+        failure = failure.note(format!("its files include {members}"));
+    }
+    failure.hint(format!("unpack it first: {unpack} && {import}")).hint(raw)
+}
+
+/// The error for standard input.
+pub(super) fn refuse_stream(kind: ImageKind) -> Failure {
+    let (stream, file) = (Path::new("-"), unused_name(Path::new("image")));
+    let raw = amended_command(stream, stream, AS_RAW);
+    let store = format!("> {} && {}", word(&file), amended_command(stream, &file, None));
+    let (what, command) = match kind {
+        ImageKind::Luks => ("a disk encrypted with LUKS".to_owned(), format!("| {raw}")),
+        // In a pipeline, the import would succeed although the unpacker finds its input cut short.
+        ImageKind::Packed(packer, unpack) if !unpack.contains("{}") => {
+            (format!("packed with {packer}"), format!("| {unpack} {store}"))
+        }
+        ImageKind::Packed(packer, _) | ImageKind::Archive(packer, _) => {
+            (format!("packed with {packer}"), store)
+        }
+        ImageKind::Disk(format) => {
+            (format!("a {format} image, which needs a seekable file"), store)
+        }
+    };
+    Failure::new(FAILED, format!("standard input is {what}"))
+        .hint(format!("end the pipeline with: {command}"))
+        .hint(format!("to copy it unchanged: | {raw}"))
+}
+
+/// The error for an empty image. A failed download or pipeline leaves one, and importing it would
+/// erase the volume.
+pub(super) fn refuse_empty(image: &str) -> Failure {
+    Failure::new(FAILED, format!("{image} is empty; nothing was imported"))
+        .hint("to fill the volume with zeroes, add --format raw")
+}
+
+/// The current command line, with `file` replaced by `other`, and with `flag` added.
+pub(super) fn amended_command(file: &Path, other: &Path, flag: Option<&str>) -> String {
+    let mut line: Vec<String> = std::env::args_os().map(|it| it.to_string_lossy().into()).collect();
+    if let Some(argument) = line.iter_mut().skip(1).find(|it| **it == file.to_string_lossy()) {
+        *argument = other.to_string_lossy().into_owned();
+    }
+    if let Some(flag) = flag.filter(|flag| line.iter().all(|it| it != flag)) {
+        let end = line.iter().position(|it| it == "--").unwrap_or(line.len());
+        line.insert(end, flag.to_owned());
+    }
+    shell::line(&line)
+}
+
+/// Quotes a path. Programs could take a bare name for a flag, and tar also for `HOST:FILE`.
+fn word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_ambiguous = path.is_relative() && (text.starts_with(['-', '@']) || text.contains(':'));
+    shell::word(&format!("{}{text}", if is_ambiguous { "./" } else { "" }))
+}
+
+/// A name like `path` that a printed command can write to, without destroying a file.
+fn unused_name(path: &Path) -> PathBuf {
+    let mut path = path.to_owned();
+    while path.symlink_metadata().is_ok() {
+        path = with_suffix(&path, ".unpacked");
+    }
+    path
+}
+
+/// The names of the first members, if `file` is a tar archive.
+fn tar_members(file: &Path) -> Option<String> {
+    let mut archive = tar::Archive::new(File::open(file).ok()?);
+    // Raw entries are never read into memory, whatever length they claim.
+    let entries = archive.entries_with_seek().ok()?.raw(true).map_while(Result::ok);
+    let files = entries.filter(|entry| entry.header().entry_type().is_file()).take(FILES_NAMED_MAX);
+    let names: Vec<_> =
+        files.map(|it| human::name(&String::from_utf8_lossy(&it.path_bytes()))).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
