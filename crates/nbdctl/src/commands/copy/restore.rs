@@ -30,6 +30,9 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between these attempts.
 const DETACH_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Precedes the volume's own schedule in the description of an unfinished volume.
+const PAUSED_SCHEDULE: &str = "; the restore has paused the snapshot schedule ";
+
 const FENCE_HINT: &str =
     "`nbdctl volume fence` takes the volume from a device that has lost its connection";
 
@@ -213,8 +216,9 @@ fn refuse_replacing(steps: &[Step]) -> Result<(), Failure> {
 }
 
 /// The description of a volume while it is being restored.
-fn unfinished_description(saved: &SavedVolume) -> String {
-    format!("Do not use: nbdctl restore is still writing image {}", saved.checksum)
+fn unfinished_description(saved: &SavedVolume, schedule: Option<&str>) -> String {
+    let paused = schedule.map(|it| format!("{PAUSED_SCHEDULE}{it}")).unwrap_or_default();
+    format!("Do not use: nbdctl restore is still writing image {}{paused}", saved.checksum)
 }
 
 fn foreign_data() -> Failure {
@@ -234,10 +238,17 @@ fn not_replaced(refusal: Failure) -> Failure {
     Failure::new(CONFLICT, message).hint(FENCE_HINT)
 }
 
-/// The schedule that `volume` gets from the backup. A volume keeps its own schedule, because
+/// The schedule of `volume`, even if a restore has paused it.
+fn own_schedule(volume: &Volume) -> Option<&str> {
+    let paused = volume.description.split_once(PAUSED_SCHEDULE).map(|(_, schedule)| schedule);
+    volume.snapshot_schedule.as_deref().or(paused)
+}
+
+/// The schedule that `volume` still has to get. Its own comes before that of the backup, because
 /// another one could delete its snapshots.
-fn missing_schedule<'a>(saved: &'a SavedVolume, volume: &Volume) -> Option<&'a str> {
-    saved.snapshot_schedule.as_deref().filter(|_| volume.snapshot_schedule.is_none())
+fn missing_schedule<'a>(saved: &'a SavedVolume, volume: &'a Volume) -> Option<&'a str> {
+    let schedule = own_schedule(volume).or(saved.snapshot_schedule.as_deref());
+    schedule.filter(|_| volume.snapshot_schedule.is_none())
 }
 
 impl Restore<'_> {
@@ -248,7 +259,8 @@ impl Restore<'_> {
         };
         let volume = details.volume;
         let is_alike = volume.size == saved.size && volume.labels == saved.labels;
-        let is_begun = is_alike && volume.description == unfinished_description(saved);
+        let is_begun =
+            is_alike && volume.description.starts_with(&unfinished_description(saved, None));
         if is_begun {
             let content = self.content(saved, &volume).await?;
             if content != Content::Foreign {
@@ -300,7 +312,7 @@ impl Restore<'_> {
                 self.replace(saved, volume).await
             }
             Step::Schedule(volume) => self.finish(saved, volume).await,
-            Step::Create => self.create(saved).await,
+            Step::Create => self.create(saved, None).await,
             Step::Keep(_) => Ok(()),
         }
     }
@@ -317,12 +329,7 @@ impl Restore<'_> {
             // Snapshots prevent the deletion, but it still closes the sessions of lost clients.
             let url = volume_url(&volume.name);
             match self.cluster.call(Box::new(move |client| client.delete(&url))).await {
-                Ok(_) => {
-                    let mut saved = saved.clone();
-                    saved.snapshot_schedule =
-                        now.volume.snapshot_schedule.or(saved.snapshot_schedule);
-                    return self.create(&saved).await;
-                }
+                Ok(_) => return self.create(saved, own_schedule(&now.volume)).await,
                 Err(failure) if failure.code() != CONFLICT => return Err(failure),
                 Err(_) if started_at.elapsed() < DETACH_TIMEOUT => {
                     tokio::time::sleep(DETACH_INTERVAL).await;
@@ -341,11 +348,14 @@ impl Restore<'_> {
         })?;
         let removed = volume.labels.keys().filter(|name| !saved.labels.contains_key(*name));
         let labels = removed.map(|name| (name.clone(), None)).collect();
-        let description = Some(unfinished_description(saved));
+        let description = Some(unfinished_description(saved, own_schedule(volume)));
         self.update(volume, UpdateVolume { description, labels, ..Default::default() }).await?;
         // Together, the old and the new labels could exceed the limit of one request.
         let labels = saved.labels.iter().map(|(name, value)| (name.clone(), Some(value.clone())));
-        let update = UpdateVolume { labels: labels.collect(), ..UpdateVolume::default() };
+        // A running schedule would replace good snapshots with snapshots of incomplete data.
+        let snapshot_schedule = volume.snapshot_schedule.is_some().then(|| "none".to_owned());
+        let update =
+            UpdateVolume { labels: labels.collect(), snapshot_schedule, ..UpdateVolume::default() };
         let mut volume = self.update(volume, update).await?;
         if volume.size != saved.size {
             let url = volume_url(&volume.name).then("resize");
@@ -356,11 +366,11 @@ impl Restore<'_> {
         self.fill(saved, &volume, true).await
     }
 
-    async fn create(&self, saved: &SavedVolume) -> Result<(), Failure> {
+    async fn create(&self, saved: &SavedVolume, schedule: Option<&str>) -> Result<(), Failure> {
         let request = CreateVolume {
             name: saved.name.clone(),
             size: Some(saved.size),
-            description: unfinished_description(saved),
+            description: unfinished_description(saved, schedule),
             labels: saved.labels.clone(),
             source: None,
         };

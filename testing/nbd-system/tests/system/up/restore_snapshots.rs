@@ -52,6 +52,18 @@ fn a_restore_keeps_snapshots_and_clones() {
 }
 
 #[test]
+fn a_schedule_is_paused_until_the_restore_is_complete() {
+    let site = start(&random_bytes(1, 8 << 20));
+    site.copy("backup b", 0, &[]);
+    run(&site, "volume set v --snapshots=hourly:1 --description=other");
+    site.interrupt("restore b --overwrite");
+    assert!(site.list()[0]["snapshot_schedule"].is_null());
+    site.copy("restore b", 0, &["restored 1 volume"]);
+    assert_eq!(site.list()[0]["snapshot_schedule"], "hourly:1");
+    assert_eq!(site.list()[0]["description"], "ours");
+}
+
+#[test]
 fn a_restore_does_not_overwrite_a_volume_in_use() {
     let site = start(&[1; 512]);
     site.copy("backup b", 0, &[]);
