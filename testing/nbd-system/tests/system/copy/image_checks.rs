@@ -117,6 +117,7 @@ fn an_image_that_holds_a_part_of_a_disk_is_refused() {
         qemu-img convert -O vmdk -o subformat=twoGbMaxExtentSparse disk a.vmdk
         sed s/parentCID=ffffffff/parentCID=12345678/ a.vmdk > vmdk
         sed 's/^RW/RW 8 ZERO\\nRW/' a.vmdk > skipped
+        sed 's/^RW/\\nRW/' a.vmdk > doubled
         qemu-img convert -O vpc -o subformat=fixed disk fixed";
     fixture.shell(images, 0);
     // The disk type rises from 3 to 4, so the checksum after it falls by 1.
@@ -130,6 +131,7 @@ fn an_image_that_holds_a_part_of_a_disk_is_refused() {
     }
     refuses(&fixture, "a-s001.vmdk", "import the descriptor");
     refuses(&fixture, "skipped", "unsupported extent: RW 8 ZERO");
+    refuses(&fixture, "doubled", "has a blank line before the extent");
     let messages = fixture.shell("tail -c 8192 fixed | nbdctl import - v --create --size=1MiB", 1);
     assert!(messages.contains("is incomplete"), "{messages}");
 }

@@ -44,10 +44,16 @@ fn after<'a>(text: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
 
 fn extent_lines(scan: &mut Scan<'_>, text: &[u8]) -> Result<()> {
     scan.account_for(0, text.len() as u64);
+    let mut is_blank = false;
     for line in text.split(|byte| *byte == b'\n') {
         let shown = String::from_utf8_lossy(line);
+        let follows_blank = std::mem::replace(&mut is_blank, shown.trim().is_empty());
         if !matches!(shown.split_whitespace().next(), Some("RW" | "RDONLY" | "NOACCESS")) {
             continue;
+        }
+        if follows_blank {
+            let refusal = format!("has a blank line before the extent {shown:.200}");
+            bail!(scan.refusal(&refusal).hint("remove that line, or qemu reads the extent twice"));
         }
         // qemu would skip the extent, and shift all later data.
         let Some(part) = extent_line(line) else {
