@@ -105,8 +105,11 @@ impl Inspection<'_> {
             (Some(ImageKind::Disk(format)), _) => format,
             (Some(_), _) if is_backing => bail!(refusal("is packed or encrypted".to_owned(), "")),
             (Some(kind), _) => bail!(hints::refuse_file(self.argument, path, kind)),
-            // These formats lose their only magic number when the file is cut short.
-            (None, Some(named @ ("vpc" | "dmg"))) => {
+            // These formats lose their only magic number when the file is cut short. But macOS
+            // also names raw disks `.dmg`, and a partition table can show that one is complete.
+            (None, Some(named @ ("vpc" | "dmg")))
+                if layout::partitioned_size(&head) != file.size() =>
+            {
                 let why = format!("is incomplete, or no {named} image: it has no footer");
                 bail!(refusal(why, raw_hint));
             }

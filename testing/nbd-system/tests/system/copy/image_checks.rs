@@ -60,6 +60,9 @@ fn an_incomplete_table_or_backing_file_is_refused() {
     for arguments in ["disk", "- --size=1MiB < disk"] {
         assert!(imports(&fixture, arguments).contains("its partition table needs 2097152"));
     }
+    fixture.shell("cp disk short.dmg; truncate -s 2M disk; cp disk whole.dmg", 0);
+    refuses(&fixture, "short.dmg", "it has no footer");
+    imports(&fixture, "whole.dmg");
 }
 
 #[test]
