@@ -36,11 +36,15 @@ pub fn inherit(new: &Path, old: &Path) -> io::Result<()> {
         }
     }
     let mut mode = metadata.mode() & 0o777;
-    if fchown(&new, None, Some(metadata.gid())).is_err() {
+    // A system call filter may forbid even an `fchown` that changes nothing.
+    let current = new.metadata()?;
+    if current.gid() != metadata.gid() && fchown(&new, None, Some(metadata.gid())).is_err() {
         // Another group gets only the rights that all users had.
         mode &= 0o707 | (mode << 3);
     }
     let _ = new.set_permissions(Permissions::from_mode(mode));
-    let _ = fchown(&new, Some(metadata.uid()), None);
+    if current.uid() != metadata.uid() {
+        let _ = fchown(&new, Some(metadata.uid()), None);
+    }
     new.sync_all()
 }
