@@ -5,6 +5,7 @@
 //!
 //! - [`volume`], [`snapshot`], [`session`], [`shard`], [`node`], [`cluster`]: resources and
 //!   requests.
+//! - [`balancer`]: load balancers.
 //! - [`clone`]: the parents of volumes, and rollback.
 //! - [`certificate`]: the renewal of certificates.
 //! - [`operation`]: long-running operations.
@@ -18,6 +19,7 @@
 //! Sizes are JSON numbers, in bytes. Clients must ignore unknown fields in responses. The service
 //! rejects unknown fields in requests.
 
+pub mod balancer;
 pub mod certificate;
 pub mod clone;
 pub mod cluster;
@@ -34,6 +36,7 @@ pub mod tls;
 pub mod upgrade;
 pub mod volume;
 
+pub use balancer::{Balancer, BalancerState};
 pub use certificate::{RenewCertificate, RenewedCertificate};
 pub use clone::{Parent, RollbackVolume, RolledBack};
 pub use cluster::{

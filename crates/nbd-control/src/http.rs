@@ -5,6 +5,7 @@
 //! audit logging and metrics to all routes.
 
 mod activity;
+mod balancers;
 mod browser;
 mod certificates;
 mod clones;
@@ -170,6 +171,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(activity::get))
         .routes(routes!(activity::list))
         .routes(routes!(activity::cluster))
+        .routes(routes!(balancers::list))
         .routes(routes!(nodes::list))
         .routes(routes!(nodes::get))
         .routes(routes!(nodes::diagnostics))

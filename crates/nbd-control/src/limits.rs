@@ -125,6 +125,10 @@ pub const LINK_DOWN_MS_MIN: u64 = 3000;
 /// After a node starts, its peers need up to this long to end an old attempt and connect again.
 pub const PEER_UPTIME_MS_MIN: u64 = 5000;
 
+/// While other load balancers run, a silent one is listed for a day. Its machine may be gone for
+/// good, and nothing else would end the warning.
+pub(crate) const BALANCER_SILENT_MS_MAX: u64 = 86_400_000;
+
 /// Clocks agree if they are at most this far apart. NTP keeps them far closer.
 pub const CLOCK_SKEW_MS_MAX: i128 = 2000;
 

@@ -10,7 +10,7 @@
 //!  readiness     each shard's leader was reached, or 10 s have passed, or shutdown begins
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
 //!  reloads       shutdown begins (a task for the cluster file, and one for the TLS directory)
-//!  TLS reports   shutdown begins
+//!  reports       shutdown begins, and the nodes have been told
 //!  HTTP server   another process has taken over, or shutdown begins; pending responses are sent
 //!  finder        all of the above have ended (a task for each shard, and its watchers)
 //!  spare relays  the finder has ended (a task for each shard, only with TLS)
@@ -41,6 +41,7 @@ use tracing::{error, info, warn};
 
 use crate::config::{Config, Mode};
 use crate::metrics::ShardMetrics;
+use crate::report::Reporter;
 use crate::serving::{Serving, Sockets};
 use crate::sockets::{self, AcquiredSockets};
 use crate::takeover::{ClusterIdentity, ServingState, TakeoverError, adopt};
@@ -111,11 +112,12 @@ impl LoadBalancer {
         let shard_count = ShardCountCheck::new(known.clone(), config.cluster.grpc_addresses());
         follow_reloads(config.live.clone(), shard_count.clone(), &shutdown);
         let readiness = readiness(&finder, &shard_count, &shutdown);
-        report_tls(&config, &finder, &shutdown);
         let AcquiredSockets { nbd, http, takeover, predecessor } =
             found.acquire(&config, &identity, &known, leaders_reached(&finder)).await?;
 
         let draining = shutdown.token().child_token();
+        let reporter = Reporter::new(&config, nbd.address, &finder);
+        shutdown.spawn(reporter.run(draining.clone(), shutdown.token()));
         let service =
             Service { name: "nbd-lb", instance: &config.name, version: env!("CARGO_PKG_VERSION") };
         let tracer = Tracer::start(&config.trace, service);
@@ -309,16 +311,6 @@ fn follow_reloads(mut live: LiveCluster, check: ShardCountCheck, shutdown: &Shut
             check.set_nodes(live.changed().await.grpc_addresses());
         }
     }));
-}
-
-/// Starts the task that reports the TLS state of this process to the nodes.
-fn report_tls(config: &Config, finder: &Finder, shutdown: &Shutdown) {
-    let (cluster, channels) = (finder.id_search().cluster(), finder.links().channels().clone());
-    if cluster.security().has_tls() {
-        let (name, live) = (Arc::clone(&config.name), config.live.clone());
-        let reports = crate::tls_report::run(name, cluster.clone(), live, channels);
-        shutdown.spawn(shutdown.token().run_until_cancelled_owned(reports));
-    }
 }
 
 /// Logs whether the nodes have another number of shards, and releases `latch` once they do not.

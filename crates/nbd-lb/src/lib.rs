@@ -24,6 +24,7 @@
 //! - [`takeover`]: replaces a running process without disconnecting clients.
 //! - `sockets`: binds or inherits the listening sockets.
 //! - `serving`: switches between accepting clients and handing them off.
+//! - `report`: tells the nodes that this process runs.
 //! - `http`, `metrics`: `/health` and Prometheus metrics.
 //! - [`program`]: the entry point and signal handling.
 
@@ -32,10 +33,10 @@ pub mod config;
 mod http;
 mod metrics;
 pub mod program;
+mod report;
 mod serving;
 mod sockets;
 pub mod takeover;
-mod tls_report;
 
 pub use app::{LoadBalancer, StartError};
 pub use config::{Args, Config, InvalidConfig, Mode};

@@ -17,7 +17,7 @@ mod writers;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nbd_model::ShardId;
 use nbd_rpc::identity::{check_cluster, node_name};
@@ -34,6 +34,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use self::leader::ControlLeader;
+use crate::balancer_reports::BalancerReports;
 use crate::diagnostics::Diagnostics;
 use crate::members::admin_service::{AdminService, find_leader};
 use crate::members::cluster_id::FIRST_SHARD;
@@ -41,7 +42,6 @@ use crate::members::formation::NodeIdentity;
 use crate::members::new_shard::RAISE_MAX;
 use crate::members::waker::ControllerWaker;
 use crate::sessions::hosted::HostedShard;
-use crate::tls_reports::BalancerReports;
 
 /// Metadata key that marks a forwarded call, so that it is not forwarded again.
 const FORWARDED_KEY: &str = "cinderblock-passed-on";
@@ -491,7 +491,8 @@ impl Control for ControlService {
             cluster_id: id_to_wire(known.id()),
             id_in_all_shards: first.is_some_and(nbd_store::ShardReader::is_id_in_all_shards),
             tls: known.security().status(),
-            balancers: parts.balancers.recent(std::time::Instant::now()),
+            balancers: parts.balancers.with_tls(Instant::now()),
+            known_balancers: parts.balancers.known(Instant::now()),
         }))
     }
 }

@@ -25,11 +25,12 @@
 //! | `jobs` | the leader's background work: schedules, flattens, redirects, timeouts |
 //! | `control_service` | the gRPC service behind the control API |
 //! | `diagnostics` | measurements for health warnings, and the content of support bundles |
-//! | `tls_reports` | keeps the TLS state of load balancers for the control API |
+//! | `balancer_reports` | keeps the reports of load balancers for the control API |
 //! | `http`, `metrics` | `/health`, `/debug/digest` and the metrics |
 //! | `limits` | queue sizes and retry counts |
 
 pub mod app;
+mod balancer_reports;
 pub mod config;
 mod control_service;
 mod diagnostics;
@@ -43,7 +44,6 @@ mod metrics;
 pub mod program;
 mod repair;
 mod sessions;
-mod tls_reports;
 pub mod transport;
 
 pub use app::{Replica, StartError};

@@ -35,10 +35,11 @@ pub(crate) const LONG_WRITES_MAX: usize = 64;
 /// The metrics in a diagnostics reply are cut here, so that the reply fits into one gRPC message.
 pub(crate) const METRICS_BYTES_MAX: usize = 2 << 20;
 
-/// Maximum number of load balancers whose TLS reports a node keeps. Even the largest reports then
-/// fill only half of a gRPC message.
-pub(crate) const TLS_REPORTS_MAX: usize = 128;
+/// Maximum number of load balancers whose reports a node keeps. Even the largest reports then fill
+/// only half of a gRPC message.
+pub(crate) const BALANCER_REPORTS_MAX: usize = 128;
 
 const _: () = assert!(
-    2 * TLS_REPORTS_MAX * nbd_rpc::limits::TLS_REPORT_BYTES_MAX <= nbd_rpc::MESSAGE_BYTES_MAX
+    2 * BALANCER_REPORTS_MAX * nbd_rpc::limits::BALANCER_REPORT_BYTES_MAX
+        <= nbd_rpc::MESSAGE_BYTES_MAX
 );

@@ -2434,8 +2434,33 @@ pub struct BalancerTls {
     /// A random number that tells processes of the same name apart.
     #[prost(fixed64, tag = "2")]
     pub instance: u64,
+    /// Absent if the load balancer has no TLS directory.
     #[prost(message, optional, tag = "3")]
     pub tls: ::core::option::Option<TlsStatus>,
+    /// The address on which it listens for NBD clients. Earlier releases send none.
+    #[prost(string, tag = "4")]
+    pub address: ::prost::alloc::string::String,
+    /// The process is stopping on purpose, and accepts no more clients.
+    #[prost(bool, tag = "5")]
+    pub is_stopping: bool,
+}
+/// What a node remembers of a load balancer's process. The first four fields are from its reports.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KnownBalancer {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(fixed64, tag = "2")]
+    pub instance: u64,
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub is_stopping: bool,
+    /// Time since the last report of the process.
+    #[prost(uint64, tag = "5")]
+    pub silent_ms: u64,
+    /// Time since the first report of any process with this name and address.
+    #[prost(uint64, tag = "6")]
+    pub known_ms: u64,
 }
 /// The state of a process that has a TLS directory.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2503,9 +2528,9 @@ pub mod tls_reports_client {
     use tonic::{Request, Response, Status};
     use crate::BoxFuture;
     use crate::client::Client;
-    /// The control API does not know the load balancers. Those with a TLS directory therefore report to
-    /// the nodes of shard 0, which repeat the reports in `GetNodeReply`. Earlier releases answer
-    /// UNIMPLEMENTED.
+    /// The control API does not know the load balancers. They therefore report to the nodes of shard 0,
+    /// which repeat the reports in `GetNodeReply`. Load balancers of earlier releases report only with a
+    /// TLS directory, which explains the names. Nodes of the first release answer UNIMPLEMENTED.
     #[derive(Debug, Clone)]
     pub struct TlsReportsClient<T = Channel>(Client<T>);
     impl TlsReportsClient {
@@ -2522,7 +2547,7 @@ pub mod tls_reports_client {
         pub fn max_encoding_message_size(self, limit: usize) -> Self {
             Self(self.0.max_encoding_message_size(limit))
         }
-        /// Replaces the caller's previous report. A node forgets a report that is not repeated.
+        /// Replaces the caller's previous report.
         pub fn report_tls(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportTlsRequest>,
@@ -2543,12 +2568,12 @@ pub mod tls_reports_server {
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
     use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
-    /// The control API does not know the load balancers. Those with a TLS directory therefore report to
-    /// the nodes of shard 0, which repeat the reports in `GetNodeReply`. Earlier releases answer
-    /// UNIMPLEMENTED.
+    /// The control API does not know the load balancers. They therefore report to the nodes of shard 0,
+    /// which repeat the reports in `GetNodeReply`. Load balancers of earlier releases report only with a
+    /// TLS directory, which explains the names. Nodes of the first release answer UNIMPLEMENTED.
     #[tonic::async_trait]
     pub trait TlsReports: Send + Sync + 'static {
-        /// Replaces the caller's previous report. A node forgets a report that is not repeated.
+        /// Replaces the caller's previous report.
         async fn report_tls(
             &self,
             request: Request<super::ReportTlsRequest>,
@@ -3185,9 +3210,12 @@ pub struct GetNodeReply {
     /// Absent if the node has no TLS directory.
     #[prost(message, optional, tag = "40")]
     pub tls: ::core::option::Option<TlsStatus>,
-    /// The load balancers that have reported to this node in the last seconds. At most 128.
+    /// The load balancers with TLS that have reported to this node in the last seconds. At most 128.
     #[prost(message, repeated, tag = "41")]
     pub balancers: ::prost::alloc::vec::Vec<BalancerTls>,
+    /// The load balancers that have reported since this node started. At most 128.
+    #[prost(message, repeated, tag = "42")]
+    pub known_balancers: ::prost::alloc::vec::Vec<KnownBalancer>,
     /// The node has its spare file, so a deletion frees space even if the disk is completely full.
     #[prost(bool, tag = "50")]
     pub has_spare_file: bool,

@@ -40,14 +40,14 @@ pub const PLAIN_GROUPS_MAX: usize = 32;
 /// Maximum length of the address and of the reason in a group of plain connections.
 pub const PLAIN_TEXT_BYTES_MAX: usize = 224;
 
-/// Maximum size of a load balancer's TLS report.
-pub const TLS_REPORT_BYTES_MAX: usize = 16 << 10;
+/// Maximum size of a load balancer's report.
+pub const BALANCER_REPORT_BYTES_MAX: usize = 16 << 10;
 
-/// Interval between the TLS reports of a load balancer.
-pub const TLS_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the reports of a load balancer.
+pub const BALANCER_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a node keeps a TLS report. It outlasts a reconnect of the load balancer.
-pub const TLS_REPORT_LIFETIME: Duration = Duration::from_secs(5);
+/// A load balancer counts as running for this long after a report. This outlasts a reconnect.
+pub const BALANCER_REPORT_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Idle time after which a client sends an HTTP/2 ping.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,6 +68,6 @@ pub const SERVER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const INLINE_POLLS_MAX: usize = 32;
 
 const _: () =
-    assert!(PLAIN_GROUPS_MAX * (2 * PLAIN_TEXT_BYTES_MAX + 32) + 1024 <= TLS_REPORT_BYTES_MAX);
+    assert!(PLAIN_GROUPS_MAX * (2 * PLAIN_TEXT_BYTES_MAX + 32) + 1024 <= BALANCER_REPORT_BYTES_MAX);
 const _: () = assert!(STREAM_WINDOW_BYTES as usize >= 2 * MESSAGE_BYTES_MAX);
 const _: () = assert!(CONNECTION_WINDOW_BYTES >= STREAM_WINDOW_BYTES);

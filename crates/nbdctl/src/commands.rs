@@ -5,6 +5,7 @@
 //! - `volume`, `snapshot`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top`
 //!   use the control API.
 //! - `copy` (import, export, backup and restore) and `attach` access volumes over NBD.
+//! - `balancer` lists the load balancers.
 //! - `tls` shows which processes and clients use TLS.
 //! - `support_bundle` collects what the control API knows in an archive.
 //! - `replica` calls one replica directly, without a control API.
@@ -20,6 +21,7 @@
 
 pub(crate) mod aliases;
 pub(crate) mod attach;
+pub(crate) mod balancer;
 pub(crate) mod ca;
 pub(crate) mod child;
 pub(crate) mod cluster;

@@ -37,9 +37,9 @@ use nbd_service::exit::parse_words;
 use self::api::ApiFlags;
 use self::commands::program::Service;
 use self::commands::{
-    aliases, attach, ca, child, cluster, completions, copy, describe, health, node, operation,
-    probe, program, recover, replica, session, shard, snapshot, support_bundle, tls, token, top,
-    up, volume,
+    aliases, attach, balancer, ca, child, cluster, completions, copy, describe, health, node,
+    operation, probe, program, recover, replica, session, shard, snapshot, support_bundle, tls,
+    token, top, up, volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 
@@ -80,6 +80,9 @@ enum Command {
     /// Show the nodes, and take nodes out of use for maintenance.
     #[command(after_help = node::HELP, alias = "nodes")]
     Node(node::Args),
+    /// Show the load balancers.
+    #[command(after_help = balancer::HELP, aliases = ["balancers", "lb"])]
+    Balancer(balancer::Args),
     /// Complete an upgrade of the cluster, and manage its ID.
     #[command(after_help = cluster::HELP)]
     Cluster(cluster::Args),
@@ -242,6 +245,7 @@ fn main() -> ExitCode {
         Command::Snapshot(args) => snapshot::run(args, &api_flags),
         Command::Session(args) => session::run(args, &api_flags),
         Command::Shard(args) => shard::run(args, &api_flags),
+        Command::Balancer(args) => balancer::run(&args, &api_flags),
         Command::Node(args) => node::run(args, &api_flags),
         Command::Cluster(args) => cluster::run(args, &api_flags),
         Command::Tls(args) => tls::run(&args, &api_flags),

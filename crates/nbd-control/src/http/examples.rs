@@ -239,6 +239,11 @@ fn node() -> Node {
     }
 }
 
+fn balancer() -> Balancer {
+    let (name, address) = ("lb-1".to_owned(), Some("0.0.0.0:10809".to_owned()));
+    Balancer { name, address, state: BalancerState::Up, silent_seconds: 0 }
+}
+
 fn recent() -> Option<RecentIo> {
     let requests = |per_second: f64, p50_us, p99_us| RecentRequests {
         per_second,
@@ -453,6 +458,7 @@ pub(super) fn examples() -> Vec<Example> {
         shards("getActivity").gets(&activity()),
         example("listActivity").gets(&page(activity())),
         example("getClusterActivity").gets(&cluster_activity()),
+        example("listBalancers").gets(&page(balancer())),
         example("listNodes").gets(&page(node())),
         nodes("getNode").gets(&node()),
         nodes("cordonNode").gets(&Node { cordoned: true, ..node() }),

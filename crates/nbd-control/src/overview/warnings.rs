@@ -3,6 +3,7 @@
 //! Each cause is a pure function of an [`Overview`]. Warnings never change the status, because
 //! scripts depend on it. A missing measurement, as from an earlier release, causes no warning.
 
+mod balancers;
 mod certificates;
 pub(super) mod clocks;
 pub(super) mod configuration;
@@ -22,6 +23,7 @@ impl Overview {
     pub(super) fn warnings(&self) -> Vec<HealthWarning> {
         let mut warnings = Vec::new();
         warnings.extend(histories::warnings(self));
+        warnings.extend(balancers::warnings(self));
         warnings.extend(links::warnings(self));
         warnings.extend(disks::warnings(self));
         warnings.extend(certificates::warnings(self));
@@ -38,7 +40,7 @@ impl Overview {
     }
 
     /// The nodes that answer, with their replies.
-    fn reports(&self) -> impl Iterator<Item = (&str, &v1::GetNodeReply)> {
+    pub(super) fn reports(&self) -> impl Iterator<Item = (&str, &v1::GetNodeReply)> {
         let nodes = self.nodes.iter();
         nodes.filter_map(|(name, node)| Some((name.as_str(), node.answer.as_ref().ok()?)))
     }

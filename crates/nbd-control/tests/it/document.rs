@@ -9,6 +9,7 @@ use crate::fake::Fixture;
 /// The complete list of operations in the API's contract.
 const OPERATIONS: &[&str] = &[
     "GET /api/v1/activity",
+    "GET /api/v1/balancers",
     "POST /api/v1/certificates/renew",
     "GET /api/v1/cluster",
     "GET /api/v1/cluster/activity",

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::{Formation, ShardId};
-use nbd_rpc::limits::TLS_REPORT_BYTES_MAX;
+use nbd_rpc::limits::BALANCER_REPORT_BYTES_MAX;
 use nbd_rpc::v1::admin_server::AdminServer;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::session_server::SessionServer;
@@ -22,6 +22,7 @@ use tonic::service::Routes;
 use tracing::{info, warn};
 
 use crate::app::readiness::CatchUp;
+use crate::balancer_reports::BalancerReports;
 use crate::config::Config;
 use crate::control_service::{self, ControlParts, ControlShard};
 use crate::diagnostics::{self, Diagnostics};
@@ -51,7 +52,6 @@ use crate::repair::resync::{ChunkPeers, ResyncParts, ResyncProgress};
 use crate::repair::scrub::{Comparer, ScrubParts, ScrubState, Scrubber};
 use crate::sessions::hosted::{BlockRepair, HostedShard};
 use crate::sessions::node_port::{GrpcConnections, NodePort};
-use crate::tls_reports::BalancerReports;
 use crate::transport::{Transport, TransportHandle};
 
 /// Time for peers to close their gRPC connections during shutdown. A partitioned peer never closes
@@ -406,7 +406,8 @@ impl Services {
             .add_service(parts.sessions)
             .add_service(control)
             .add_service(
-                TlsReportsServer::new(balancers).max_decoding_message_size(TLS_REPORT_BYTES_MAX),
+                TlsReportsServer::new(balancers)
+                    .max_decoding_message_size(BALANCER_REPORT_BYTES_MAX),
             )
             .add_service(
                 AdminServer::new(admin)

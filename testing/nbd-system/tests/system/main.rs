@@ -17,3 +17,4 @@ mod support;
 mod tls;
 mod traces;
 mod up;
+mod views;

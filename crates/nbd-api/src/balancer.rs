@@ -1,0 +1,30 @@
+//! Load balancers, as the nodes know them from their reports.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// A load balancer. Its name and address identify it across restarts and takeovers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Balancer {
+    /// The load balancer's name.
+    #[schema(example = "lb-1")]
+    pub name: String,
+    /// The address on which it listens for NBD clients. Null if it runs an earlier release.
+    pub address: Option<String>,
+    /// Whether it accepts clients.
+    pub state: BalancerState,
+    /// Seconds since its last report.
+    pub silent_seconds: u64,
+}
+
+/// Whether a load balancer accepts clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum BalancerState {
+    /// It reports to the nodes.
+    Up,
+    /// Its reports have ended without notice. It has failed, or cannot reach the nodes.
+    Silent,
+    /// It was stopped on purpose. It is listed only if it was the last one.
+    Stopped,
+}
