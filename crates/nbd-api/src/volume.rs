@@ -83,6 +83,9 @@ pub struct VolumeDetails {
     /// The volume's snapshots. Their space is not part of `allocated`.
     #[serde(default)]
     pub snapshots: SnapshotUse,
+    /// Why the volume lacks the snapshot that its schedule asks for. Absent if it lacks none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule_overdue: Option<String>,
 }
 
 /// A request to create a volume.

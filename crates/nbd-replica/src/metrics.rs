@@ -28,6 +28,7 @@
 //! | `snapshots_automatic_taken_total` | `shard` | snapshots that schedules took |
 //! | `snapshots_automatic_deleted_total` | `shard`, `reason` | deleted for `retention` or `space` |
 //! | `snapshots_automatic_failed_total` | `shard` | attempts that took no snapshot |
+//! | `snapshots_automatic_overdue` | `shard` | volumes that lack their scheduled snapshot |
 //! | `raft_member_alive` | `shard`, `member` | 1 if it responded within an election timeout |
 //! | `raft_member_lag_entries` | `shard`, `member` | committed entries that it may lack |
 //! | `request_stage_seconds` | `stage` | write latency by stage, see below |
@@ -124,6 +125,7 @@ pub(crate) fn describe() {
         ("shard_provisioned_bytes", "Total size of the shard's volumes."),
         ("shard_allocated_bytes", "Disk space allocated to the shard's volumes."),
         ("shard_snapshots", "Snapshots of the shard's volumes."),
+        ("snapshots_automatic_overdue", "Volumes that lack their scheduled snapshot."),
         ("shard_preserved_bytes", "Disk space that only the shard's snapshots occupy."),
         ("shard_sessions", "Sessions that are open in the shard."),
         ("resync_done_bytes", "Bytes that the running resync has completed."),

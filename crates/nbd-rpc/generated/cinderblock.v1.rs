@@ -2292,6 +2292,19 @@ pub struct SnapshotUse {
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
 }
+/// Volumes that lack the snapshot that their schedule asks for, all for the same reason.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OverdueSchedules {
+    /// The name of the oldest of the volumes.
+    #[prost(string, tag = "1")]
+    pub first: ::prost::alloc::string::String,
+    /// The number of all of them.
+    #[prost(uint32, tag = "2")]
+    pub count: u32,
+    /// The cause and its remedy.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateSnapshotRequest {
     #[prost(message, optional, tag = "1")]
@@ -2730,6 +2743,9 @@ pub struct GetVolumeReply {
     /// Absent if the volume has no parent.
     #[prost(message, optional, tag = "25")]
     pub parent: ::core::option::Option<VolumeParent>,
+    /// Why the volume lacks the snapshot that its schedule asks for. Absent if it lacks none.
+    #[prost(string, optional, tag = "26")]
+    pub schedule_overdue: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListVolumesRequest {
@@ -3131,6 +3147,9 @@ pub struct GetShardReply {
     /// The flattens that have not ended, at most 100.
     #[prost(message, repeated, tag = "25")]
     pub flattens: ::prost::alloc::vec::Vec<Flatten>,
+    /// One element for each reason.
+    #[prost(message, repeated, tag = "26")]
+    pub overdue_schedules: ::prost::alloc::vec::Vec<OverdueSchedules>,
 }
 /// A load balancer or node that serves clients of a shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -362,6 +362,7 @@ pub(super) fn examples() -> Vec<Example> {
         sessions: 1,
         attached: Some(1),
         leader: shard().leader,
+        schedule_overdue: None,
         snapshots: SNAPSHOTS,
     };
     let listed = ListedVolume {

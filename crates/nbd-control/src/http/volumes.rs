@@ -372,7 +372,16 @@ pub(super) async fn get(
     let leader = status.ok().as_ref().and_then(leader);
     let parent = reply.parent.map(clones::parent_view);
     let snapshots = usage(reply.snapshots);
-    Ok(Json(VolumeDetails { volume, allocated, parent, sessions, attached, leader, snapshots }))
+    Ok(Json(VolumeDetails {
+        volume,
+        allocated,
+        parent,
+        sessions,
+        attached,
+        leader,
+        snapshots,
+        schedule_overdue: reply.schedule_overdue,
+    }))
 }
 
 /// Change a volume's description, labels and snapshot schedule

@@ -10,6 +10,7 @@ pub(super) mod configuration;
 mod disks;
 mod histories;
 mod links;
+mod schedules;
 
 use nbd_api::HealthWarning;
 use nbd_rpc::v1;
@@ -27,6 +28,7 @@ impl Overview {
         warnings.extend(links::warnings(self));
         warnings.extend(disks::warnings(self));
         warnings.extend(certificates::warnings(self));
+        warnings.extend(schedules::warnings(self));
         warnings.extend(configuration::warnings(self));
         warnings.extend(clocks::warnings(self));
         warnings

@@ -558,6 +558,7 @@ impl Control for Node {
             let members = v1::MembersReply { members, leader, term: 3, committed: 9 };
             Ok(v1::GetShardReply {
                 flattens: Vec::new(),
+                overdue_schedules: Vec::new(),
                 format_level: 1,
                 older_front_ends: Vec::new(),
                 members: Some(members),

@@ -41,8 +41,8 @@ use crate::jobs;
 use crate::members::cluster_id;
 use crate::metrics::ReplyMetrics;
 use crate::sessions::hosted::{
-    Attachments, CorruptReads, DetachedSessions, Flattens, HostedShard, HostingContext,
-    SilentWriters, SpaceReservations, end_attachments,
+    Attachments, CorruptReads, DetachedSessions, DueSnapshots, Flattens, HostedShard,
+    HostingContext, SilentWriters, SpaceReservations, end_attachments,
 };
 use crate::sessions::node_port::NodePort;
 use crate::sessions::relay_service::{RelayService, owner_number};
@@ -301,7 +301,8 @@ impl<'a> NodeContext<'a> {
             let attached = Attachments::default();
             let detached = DetachedSessions::new(config.tuning.session_expiry.get());
             let writers = SilentWriters::new(config.tuning.writer_timeout.get());
-            (group.shard(), HostedShard { group, attached, detached, writers, hosting })
+            let due = DueSnapshots::default();
+            (group.shard(), HostedShard { group, attached, detached, writers, due, hosting })
         };
         let hosted: HashMap<_, _> = handles.iter().map(hosted).collect();
         let client = |shard: &HostedShard| shard.client(Arc::clone(&access));

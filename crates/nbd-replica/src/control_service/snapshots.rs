@@ -173,6 +173,14 @@ impl ControlLeader<'_> {
         refused(v1::Conflict::HasClones, None, 0, &text)
     }
 
+    pub(super) fn overdue_schedules(&self) -> Vec<v1::OverdueSchedules> {
+        let views = self.shard.due.overdue().into_iter().filter_map(|(failure, (first, count))| {
+            let first = self.reader().volume(first)?.name.to_string();
+            Some(v1::OverdueSchedules { first, count, reason: failure.to_string() })
+        });
+        views.collect()
+    }
+
     fn snapshot_view(&self, info: &SnapshotInfo) -> Result<v1::VolumeSnapshot, Status> {
         let volume = self.reader().volume(info.volume).ok_or_else(unknown_snapshot)?;
         Ok(view(self.reader(), &volume, info))

@@ -13,7 +13,7 @@ mod shortage;
 
 use std::time::Duration;
 
-use metrics::{Counter, counter};
+use metrics::{Counter, counter, gauge};
 use nbd_front::RunError;
 use nbd_model::{Outcome, SnapshotInfo, encode_delete_snapshot};
 use tracing::debug;
@@ -34,8 +34,17 @@ pub(crate) async fn run(shard: HostedShard, when_full: SnapshotsWhenFull) {
         }
     };
     // A snapshot can wait for a checkpoint that lacks space. That must not delay the deletions.
-    let both = async { tokio::join!(Rotation::new(&shard).run(), relief) };
-    shard.hosting.shutdown.token().run_until_cancelled(both).await;
+    let all = async { tokio::join!(Rotation::new(&shard).run(), relief, count_overdue(&shard)) };
+    shard.hosting.shutdown.token().run_until_cancelled(all).await;
+}
+
+/// Runs beside the rotation, which may be stuck in the snapshot that is overdue.
+async fn count_overdue(shard: &HostedShard) {
+    let overdue = gauge!("snapshots_automatic_overdue", "shard" => shard.group.shard().to_string());
+    loop {
+        overdue.set(shard.due.overdue().values().map(|(_, count)| count).sum::<u32>());
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
 }
 
 /// Whether this replica leads, and has applied the entries of earlier leaders.

@@ -10,10 +10,12 @@
 //! - [`snapshot_command`]: proposes the commands that take snapshots.
 //! - [`recovered`]: pauses the creation of volumes by attaches after a recovery.
 //! - [`expiry`]: records how long sessions have had no attachment.
+//! - [`due_snapshots`]: the automatic snapshots that are missing.
 //! - [`flattens`]: the pace and the progress of flattens.
 //! - [`writers`]: decides when a silent single writer must yield.
 
 mod attachments;
+mod due_snapshots;
 mod expiry;
 mod flattens;
 mod local_attachment;
@@ -50,6 +52,7 @@ use crate::group::handle::{GroupHandle, ReadPermit};
 use crate::metrics::ReplyMetrics;
 
 pub(crate) use attachments::{Attachments, ShardIoTotals, end_attachments};
+pub(crate) use due_snapshots::{DueSnapshots, ScheduleFailure};
 pub(crate) use expiry::DetachedSessions;
 pub(crate) use flattens::Flattens;
 pub(crate) use local_attachment::{HostedAttachment, query_span_name};
@@ -104,6 +107,7 @@ pub(crate) struct HostedShard {
     /// The open sessions without an attachment.
     pub(crate) detached: DetachedSessions,
     pub(crate) writers: SilentWriters,
+    pub(crate) due: DueSnapshots,
     pub(crate) hosting: Arc<HostingContext>,
 }
 

@@ -403,6 +403,8 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
         ("Labels", labels::texts(&volume.labels).into_iter().map(Into::into).collect()),
     ];
     rows.extend(details.parent.as_ref().map(|it| ("Parent", vec![clones::parent_text(it).into()])));
+    let remark = |text: &Option<String>| text.iter().map(|it| human::visible(it).into()).collect();
+    rows.push(("Overdue", remark(&details.schedule_overdue)));
     out.details(&rows)
 }
 

@@ -12,7 +12,7 @@ use tracing::{debug, warn};
 
 use super::plan::{self, Periods, TimeSlot};
 use super::{CHECK_INTERVAL, delete_unused, deletion_counter, is_serving};
-use crate::sessions::hosted::HostedShard;
+use crate::sessions::hosted::{HostedShard, ScheduleFailure};
 
 /// Delay before another attempt to take or delete a snapshot.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -23,7 +23,7 @@ pub(super) struct Rotation<'a> {
     /// The last visit of each volume. Within a time slot, a check thus costs one look-up a volume.
     visits: BTreeMap<VolumeId, Visit>,
     /// The volumes that got no snapshot in the running check, and why.
-    failures: Vec<(VolumeId, Failure)>,
+    failures: Vec<(VolumeId, ScheduleFailure)>,
     taken: Counter,
     deleted: Counter,
     failed: Counter,
@@ -35,19 +35,6 @@ struct Visit {
     slot: TimeSlot,
     /// Set while the snapshot is missing, or an expired one is in use.
     retry_at: Option<Instant>,
-}
-
-/// Why a volume got no snapshot.
-#[derive(Debug, Clone, Copy, thiserror::Error)]
-enum Failure {
-    #[error("the volume has {SNAPSHOTS_PER_VOLUME_MAX} snapshots: delete some")]
-    VolumeLimit,
-    #[error("the shard has {SNAPSHOTS_MAX} snapshots: delete some, or shorten the schedules")]
-    ShardLimit,
-    #[error("earlier snapshots wait for a checkpoint: check the free disk space")]
-    Layers,
-    #[error("the log has rejected it: deleted snapshots that clones need count towards the limits")]
-    Rejected,
 }
 
 impl<'a> Rotation<'a> {
@@ -68,6 +55,7 @@ impl<'a> Rotation<'a> {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if !is_serving(self.shard) || self.check().await.is_err() {
                 self.visits.clear();
+                self.shard.due.retain(|_| false);
             }
             self.report_failures();
         }
@@ -85,6 +73,7 @@ impl<'a> Rotation<'a> {
             after = last;
             tokio::task::coop::consume_budget().await;
         }
+        self.shard.due.retain(|volume| scheduled.binary_search(volume).is_ok());
         if self.visits.len() > scheduled.len() {
             self.visits.retain(|volume, _| scheduled.binary_search(volume).is_ok());
         }
@@ -97,6 +86,7 @@ impl<'a> Rotation<'a> {
         let mut due: BTreeMap<TimeSlot, Vec<VolumeId>> = BTreeMap::new();
         for &(volume, Visit { schedule, slot, .. }) in &open {
             if plan::is_due(schedule, slot, &reader.snapshots_of(volume)) {
+                self.shard.due.begin(volume);
                 due.entry(slot).or_default().push(volume);
             }
         }
@@ -105,8 +95,9 @@ impl<'a> Rotation<'a> {
             self.take(slot, volumes, now_ms).await?;
         }
         for (volume, visit) in open {
-            let has_failed = self.failures[failed_before..].iter().any(|(id, _)| *id == volume);
-            let is_done = self.delete_expired(volume).await? && !has_failed;
+            let failed = self.failures[failed_before..].iter().find(|(id, _)| *id == volume);
+            self.shard.due.end(volume, failed.map(|(_, failure)| *failure));
+            let is_done = self.delete_expired(volume).await? && failed.is_none();
             let retry_at = (!is_done).then(|| Instant::now() + RETRY_DELAY);
             self.visits.insert(volume, Visit { retry_at, ..visit });
         }
@@ -137,11 +128,11 @@ impl<'a> Rotation<'a> {
         let mut count = reader.snapshot_count();
         volumes.retain(|&volume| {
             let failure = if count >= SNAPSHOTS_MAX {
-                Failure::ShardLimit
+                ScheduleFailure::ShardLimit
             } else if reader.snapshots_of(volume).len() >= SNAPSHOTS_PER_VOLUME_MAX {
-                Failure::VolumeLimit
+                ScheduleFailure::VolumeLimit
             } else if reader.has_too_many_layers(volume) {
-                Failure::Layers
+                ScheduleFailure::Checkpoint
             } else {
                 count += 1;
                 return true;
@@ -155,7 +146,7 @@ impl<'a> Rotation<'a> {
         // A command takes all its snapshots or none. One volume must not cost the others theirs.
         for volume in volumes {
             if !self.propose(slot, &[volume], now_ms).await? && reader.volume(volume).is_some() {
-                self.failures.push((volume, Failure::Rejected));
+                self.failures.push((volume, ScheduleFailure::Rejected));
             }
         }
         Ok(())
