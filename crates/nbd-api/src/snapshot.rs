@@ -70,4 +70,16 @@ pub struct SnapshotUse {
     pub count: u32,
     /// Disk space that only the snapshots use on each replica, in bytes, as of the last checkpoint.
     pub allocated: u64,
+    /// The part of `allocated` in hidden snapshots of deleted volumes. If several clones need such
+    /// snapshots, the space counts for only one of them. Absent if it is 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub inherited: u64,
+    /// Number of the volume's hidden snapshots. They are not part of `count`, but of `allocated`.
+    /// Absent if it is 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub hidden: u32,
+}
+
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{Parent, SnapshotUse, Timestamp};
+use crate::{HealthStatus, Parent, SnapshotUse, Timestamp};
 
 /// Name-value pairs for finding volumes. A volume has at most 64 labels. A name has 1 to 63 bytes,
 /// and a value has up to 255.
@@ -59,6 +59,13 @@ pub struct ListedVolume {
     /// The volume's snapshots. Their space is not part of `allocated`.
     #[serde(default)]
     pub snapshots: SnapshotUse,
+    /// The snapshot from which the volume inherits data. Absent if there is none. `allocated` does
+    /// not include inherited data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<Parent>,
+    /// The health of the volume's shard. Absent if it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthStatus>,
 }
 
 /// A volume with its disk usage, sessions and leader.
@@ -86,6 +93,27 @@ pub struct VolumeDetails {
     /// Why the volume lacks the snapshot that its schedule asks for. Absent if it lacks none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule_overdue: Option<String>,
+    /// The single writer that keeps other writers out, even while it has no session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "writer 5f0c1a7e9b3d4c6281e0a4d7c2b9f813")]
+    pub holder: Option<String>,
+    /// The health of the volume's shard. Absent if it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthStatus>,
+    /// Why the shard is degraded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health_reason: Option<String>,
+    /// Space available for new data on the shard's fullest replica, in bytes. Absent if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writable: Option<u64>,
+}
+
+impl VolumeDetails {
+    /// The free space of the shard, if it is too small to fill the volume.
+    #[must_use]
+    pub fn insufficient_space(&self) -> Option<u64> {
+        self.writable.filter(|free| *free < self.volume.size.saturating_sub(self.allocated))
+    }
 }
 
 /// A request to create a volume.

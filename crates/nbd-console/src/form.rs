@@ -115,9 +115,10 @@ impl FormPage {
         )
     }
 
-    /// A single writer can hold a volume without a session. Only a refusal shows that.
+    /// A single writer can hold a volume without a session. An older leader only refuses.
     fn has_clients(&self) -> bool {
         self.session_count() > 0
+            || self.volume.as_ref().is_some_and(|it| it.holder.is_some())
             || self.problem.as_ref().is_some_and(|it| it.kind == ProblemType::VolumeAttached)
     }
 

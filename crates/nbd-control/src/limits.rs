@@ -51,6 +51,10 @@ pub const OVERVIEW_DEADLINE: Duration = Duration::from_secs(1);
 /// Timeout for fetching a node's status.
 pub const NODE_DEADLINE: Duration = Duration::from_secs(1);
 
+/// How long a request about volumes waits for the nodes' part of their health. Shell completion
+/// lists volumes, and gives up after half a second.
+pub(crate) const QUICK_NODE_DEADLINE: Duration = Duration::from_millis(200);
+
 /// The value of `Retry-After`, in seconds. A shard with a majority elects a leader within this
 /// time.
 pub const RETRY_AFTER_S: u32 = 1;

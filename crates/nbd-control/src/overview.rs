@@ -25,7 +25,7 @@ use nbd_service::trace::in_current_trace;
 use self::warnings::clocks::{ClockOffset, RoundTrip};
 use self::warnings::configuration::OwnConfiguration;
 use crate::cluster::{CallError, Cluster};
-use crate::limits::SHARDS_AT_ONCE;
+use crate::limits::{QUICK_NODE_DEADLINE, SHARDS_AT_ONCE};
 
 /// A snapshot of the status of shards and nodes.
 #[derive(Debug, Default)]
@@ -112,8 +112,23 @@ impl Overview {
         time: Duration,
     ) -> Self {
         let mut overview = Self::of_shards(cluster, shards, time).await;
-        let nodes = overview.addresses(cluster);
-        let replies = fan_out(nodes, |(name, grpc)| {
+        overview.ask_nodes(cluster).await;
+        overview
+    }
+
+    /// Like [`of`](Self::of), but has only the leaders' view if a node is slow to answer.
+    pub(crate) async fn quick(
+        cluster: &Cluster,
+        shards: impl IntoIterator<Item = ShardId>,
+        time: Duration,
+    ) -> Self {
+        let mut overview = Self::of_shards(cluster, shards, time).await;
+        _ = tokio::time::timeout(QUICK_NODE_DEADLINE, overview.ask_nodes(cluster)).await;
+        overview
+    }
+
+    async fn ask_nodes(&mut self, cluster: &Cluster) {
+        let replies = fan_out(self.addresses(cluster), |(name, grpc)| {
             let cluster = cluster.clone();
             async move {
                 let round_trip = RoundTrip::begin();
@@ -129,8 +144,7 @@ impl Overview {
                 (name, NodeView { grpc, answer, clock })
             }
         });
-        overview.nodes = replies.await.into_iter().collect();
-        overview
+        self.nodes = replies.await.into_iter().collect();
     }
 
     /// Queries all shards and nodes.

@@ -2291,6 +2291,12 @@ pub struct SnapshotUse {
     /// Bytes in the data file that only the snapshots occupy, as of the last checkpoint.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
+    /// The part of `bytes` in hidden snapshots of deleted volumes. It counts for only one clone.
+    #[prost(uint64, tag = "3")]
+    pub inherited_bytes: u64,
+    /// The number of the volume's own hidden snapshots. They are not part of `count`.
+    #[prost(uint32, tag = "4")]
+    pub hidden: u32,
 }
 /// Volumes that lack the snapshot that their schedule asks for, all for the same reason.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2746,6 +2752,9 @@ pub struct GetVolumeReply {
     /// Why the volume lacks the snapshot that its schedule asks for. Absent if it lacks none.
     #[prost(string, optional, tag = "26")]
     pub schedule_overdue: ::core::option::Option<::prost::alloc::string::String>,
+    /// The single writer that keeps other writers out, as "writer ID" or "session ID".
+    #[prost(string, optional, tag = "27")]
+    pub holder: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListVolumesRequest {
@@ -2798,7 +2807,7 @@ pub struct ListVolumesReply {
     pub uses: ::prost::alloc::vec::Vec<VolumeUse>,
 }
 /// Disk usage and attachments of a volume.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeUse {
     /// As in `GetVolumeReply`; absent if the leader cannot read its database.
     #[prost(uint64, optional, tag = "1")]
@@ -2809,6 +2818,9 @@ pub struct VolumeUse {
     /// Earlier releases do not send this.
     #[prost(message, optional, tag = "20")]
     pub snapshots: ::core::option::Option<SnapshotUse>,
+    /// Absent if the volume has no parent. Earlier releases do not send this.
+    #[prost(message, optional, tag = "25")]
+    pub parent: ::core::option::Option<VolumeParent>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateVolumeRequest {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use nbd_api::time::from_millis;
-use nbd_api::{ListedVolume, SnapshotUse, Volume};
+use nbd_api::{ListedVolume, Parent, SnapshotUse, Volume};
 use nbd_store::offline::{OfflineError, OfflineShard, OfflineStore, ReplayLimit};
 use nbd_store::{Damage, OpenError};
 
@@ -156,9 +156,21 @@ pub(crate) fn volumes(store: &OfflineStore) -> Vec<ListedVolume> {
             };
             // Damaged metadata of one volume must not hide the others.
             let allocated = reader.stored().allocated_bytes(info.id).ok();
-            let count = u32::try_from(reader.snapshots_of(info.id).len()).unwrap_or(u32::MAX);
-            let snapshots = SnapshotUse { count, allocated: reader.preserved_bytes(info.id) };
-            listed.push(ListedVolume { volume, allocated, attached: None, snapshots });
+            let space = reader.stored().snapshot_space(info.id).unwrap_or_default();
+            let snapshots = SnapshotUse {
+                count: u32::try_from(reader.snapshots_of(info.id).len()).unwrap_or(u32::MAX),
+                allocated: space.bytes,
+                inherited: space.inherited_bytes,
+                hidden: u32::try_from(space.hidden).unwrap_or(u32::MAX),
+            };
+            let parent = reader.parent_of(info.id).map(|parent| Parent {
+                id: format!("{:016x}", parent.id.0),
+                volume: reader.volume(parent.volume).map(|it| it.name.to_string()),
+                snapshot: (!parent.is_hidden).then(|| parent.name.to_string()),
+                flattening: info.flatten_next.is_some(),
+            });
+            let (attached, health) = (None, None);
+            listed.push(ListedVolume { volume, allocated, attached, snapshots, parent, health });
         }
     }
     listed

@@ -7,6 +7,7 @@ use nbd_api::Labels;
 
 use crate::api::Url;
 use crate::human;
+use crate::output::Cell;
 
 /// A label, as `key=value`.
 #[derive(Debug, Clone)]
@@ -50,4 +51,9 @@ pub(crate) fn texts(labels: &Labels) -> Vec<String> {
 /// All labels in one word, for a sentence.
 pub(crate) fn summary(labels: &Labels) -> String {
     if labels.is_empty() { "none".to_owned() } else { texts(labels).join(",") }
+}
+
+/// The labels in a list. The cell is never empty, so that scripts can count the later columns.
+pub(crate) fn cell(labels: &Labels) -> Cell {
+    if labels.is_empty() { Cell::none() } else { texts(labels).join(",").into() }
 }

@@ -20,7 +20,9 @@ fn volume(text: &str) -> Value {
     json!({"name": text, "id": "0000000000000001", "shard": 0, "size": 10_u64 << 30,
         "description": text, "labels": {"team": text}, "created": "2026-01-30T08:15:00Z",
         "snapshots": {"count": 1, "allocated": 1 << 29}, "snapshot_schedule": text,
-        "allocated": 1 << 30, "sessions": 1, "attached": 1, "leader": text})
+        "allocated": 1 << 30, "sessions": 1, "attached": 1, "leader": text, "holder": text,
+        "health": "degraded", "health_reason": text, "schedule_overdue": text,
+        "parent": {"id": "2", "volume": text, "snapshot": text, "flattening": true}})
 }
 
 fn snapshot(text: &str) -> nbd_api::Snapshot {

@@ -125,7 +125,8 @@ fn volume() -> Volume {
     }
 }
 
-const SNAPSHOTS: SnapshotUse = SnapshotUse { count: 2, allocated: 8 << 20 };
+const SNAPSHOTS: SnapshotUse =
+    SnapshotUse { count: 2, allocated: 8 << 20, inherited: 0, hidden: 0 };
 
 fn snapshot_examples() -> [Example; 6] {
     let snapshot = Snapshot {
@@ -363,11 +364,17 @@ pub(super) fn examples() -> Vec<Example> {
         attached: Some(1),
         leader: shard().leader,
         schedule_overdue: None,
+        holder: None,
+        health: Some(HealthStatus::Ok),
+        health_reason: None,
+        writable: shard().writable,
         snapshots: SNAPSHOTS,
     };
     let listed = ListedVolume {
         volume: volume(),
         allocated: Some(64 << 20),
+        parent: None,
+        health: Some(HealthStatus::Ok),
         attached: Some(1),
         snapshots: SNAPSHOTS,
     };

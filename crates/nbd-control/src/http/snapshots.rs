@@ -56,8 +56,8 @@ fn view(snapshot: v1::VolumeSnapshot) -> Snapshot {
 
 /// Converts what a volume's snapshots amount to. Earlier releases report nothing, and have none.
 pub(super) fn usage(used: Option<v1::SnapshotUse>) -> SnapshotUse {
-    let v1::SnapshotUse { count, bytes } = used.unwrap_or_default();
-    SnapshotUse { count, allocated: bytes }
+    let v1::SnapshotUse { count, bytes, inherited_bytes, hidden } = used.unwrap_or_default();
+    SnapshotUse { count, allocated: bytes, inherited: inherited_bytes, hidden }
 }
 
 fn unknown(id: &str) -> ErrorResponse {

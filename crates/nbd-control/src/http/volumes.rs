@@ -1,7 +1,7 @@
 //! Handlers for `/volumes`.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use axum::Json;
@@ -10,8 +10,8 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_api::time::from_millis;
 use nbd_api::{
-    CreateVolume, ListedVolume, PREFIX, Page, ResizeVolume, TraceVolume, Traced, UpdateVolume,
-    Volume, VolumeDetails,
+    CreateVolume, HealthStatus, ListedVolume, PREFIX, Page, ResizeVolume, TraceVolume, Traced,
+    UpdateVolume, Volume, VolumeDetails,
 };
 use nbd_model::labels::is_label_name;
 use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
@@ -27,8 +27,8 @@ use super::{
     Api, Deadline, clones, now_ms, percent_encode, redirects, require_any_shard, with_location,
 };
 use crate::cluster::{CallError, Conflict};
-use crate::limits::TRACED_MAX;
-use crate::overview::leader;
+use crate::limits::{OVERVIEW_DEADLINE, TRACED_MAX};
+use crate::overview::Overview;
 use crate::paging::{cursor, merge};
 
 /// Converts a volume from gRPC to the API type.
@@ -73,13 +73,28 @@ fn listed(shard: ShardId, reply: v1::ListVolumesReply) -> Vec<Listed> {
     volumes.into_iter().zip(uses).map(|(volume, used)| (shard, volume, used)).collect()
 }
 
-fn listed_view((shard, volume, used): Listed) -> ListedVolume {
+fn listed_view((shard, volume, used): Listed, health: Option<HealthStatus>) -> ListedVolume {
     ListedVolume {
         volume: view(shard, volume),
-        allocated: used.and_then(|used| used.allocated),
-        attached: used.map(|used| used.attached),
-        snapshots: usage(used.and_then(|used| used.snapshots)),
+        allocated: used.as_ref().and_then(|used| used.allocated),
+        attached: used.as_ref().map(|used| used.attached),
+        snapshots: usage(used.as_ref().and_then(|used| used.snapshots)),
+        parent: used.and_then(|used| used.parent).map(clones::parent_view),
+        health,
     }
+}
+
+/// Converts listed volumes. The cost of their health depends only on the number of their shards.
+async fn with_health(api: &Api, volumes: Vec<Listed>) -> Vec<ListedVolume> {
+    let shards = BTreeSet::from_iter(volumes.iter().map(|(shard, ..)| *shard));
+    let overview = Overview::quick(&api.cluster, shards, OVERVIEW_DEADLINE).await;
+    let health_of = |shard: &ShardId| Some((*shard, overview.shard(*shard)?.ok()?.health));
+    let health = BTreeMap::from_iter(overview.shards.keys().filter_map(health_of));
+    let convert = |listed: Listed| {
+        let health = health.get(&listed.0).copied();
+        listed_view(listed, health)
+    };
+    volumes.into_iter().map(convert).collect()
 }
 
 /// The error for a reply that lacks a required field.
@@ -239,7 +254,7 @@ pub(super) async fn list(
     let last = page.items.last().filter(|_| page.more);
     let next = last
         .map(|(_, last, _)| cursor(&Cursor { sort: text.to_owned(), after: sort.sort_key(last) }));
-    let items = page.items.into_iter().map(listed_view).collect();
+    let items = with_health(&api, page.items).await;
     Ok(Json(Page { items, next, missing_shards: page.missing }))
 }
 
@@ -362,25 +377,25 @@ pub(super) async fn get(
 ) -> Result<Json<VolumeDetails>, ErrorResponse> {
     params.none()?;
     let home = api.cluster.shard_of(&name);
-    // The leader is optional in the response, so a failed lookup is ignored.
-    let status_of = |shard| api.cluster.shard(shard, api.list_deadline());
+    // The shard's state is optional in the response, so a failed lookup is ignored.
+    let status_of = |shard| Overview::quick(&api.cluster, [shard], api.list_deadline());
     let (found, status) = tokio::join!(find(&api, &name, api.deadline()), status_of(home));
     let (shard, reply) = found?;
     let status = if shard == home { status } else { status_of(shard).await };
-    let volume = view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
-    let (allocated, sessions, attached) = (reply.allocated, reply.sessions, reply.attached);
-    let leader = status.ok().as_ref().and_then(leader);
-    let parent = reply.parent.map(clones::parent_view);
-    let snapshots = usage(reply.snapshots);
+    let status = status.shard(shard).and_then(Result::ok);
     Ok(Json(VolumeDetails {
-        volume,
-        allocated,
-        parent,
-        sessions,
-        attached,
-        leader,
-        snapshots,
+        volume: view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
+        allocated: reply.allocated,
+        parent: reply.parent.map(clones::parent_view),
+        sessions: reply.sessions,
+        attached: reply.attached,
+        snapshots: usage(reply.snapshots),
         schedule_overdue: reply.schedule_overdue,
+        holder: reply.holder,
+        health: status.as_ref().map(|it| it.health),
+        health_reason: status.as_ref().and_then(|it| it.reason.clone()),
+        writable: status.as_ref().and_then(|it| it.writable),
+        leader: status.and_then(|it| it.leader),
     }))
 }
 
@@ -588,11 +603,12 @@ mod tests {
     #[test]
     fn older_leaders_report_no_usage() {
         let volumes = vec![v1::Volume::default(); 2];
-        let used = v1::VolumeUse { allocated: Some(65536), attached: 3, snapshots: None };
+        let used = v1::VolumeUse { allocated: Some(65536), attached: 3, ..Default::default() };
         for (uses, expected) in [(vec![], None), (vec![used; 2], Some((65536, 3)))] {
             let reply =
                 v1::ListVolumesReply { volumes: volumes.clone(), uses, ..Default::default() };
-            let listed: Vec<_> = listed(ShardId(0), reply).into_iter().map(listed_view).collect();
+            let listed: Vec<_> =
+                listed(ShardId(0), reply).into_iter().map(|it| listed_view(it, None)).collect();
             assert_eq!(listed.len(), 2);
             assert_eq!(listed[1].allocated.zip(listed[1].attached), expected);
         }

@@ -12,7 +12,8 @@ impl Overview {
     /// Why a serving shard is degraded, or `None` if it is healthy.
     pub(super) fn degraded_reason(&self, shard: ShardId, members: &[Member]) -> Option<String> {
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner);
-        let mut reasons: Vec<String> = voters.clone().filter_map(member_problem).collect();
+        let problem = |member| member_problem(member, !self.nodes.is_empty());
+        let mut reasons: Vec<String> = voters.clone().filter_map(problem).collect();
         let (voters, wanted) = (voters.count(), self.configured.get(&shard).map_or(0, Vec::len));
         if voters < wanted {
             reasons.push(format!("{voters} replicas vote, and {wanted} are configured"));
@@ -47,7 +48,7 @@ impl Overview {
     }
 }
 
-fn member_problem(member: &Member) -> Option<String> {
+fn member_problem(member: &Member, has_asked_nodes: bool) -> Option<String> {
     let Member { replica, node, alive, lag, writable, resync, .. } = member;
     let who = format!("replica {replica} on {node}");
     if member.diverged {
@@ -66,7 +67,7 @@ fn member_problem(member: &Member) -> Option<String> {
         return Some(format!("{who} is {lag} entries behind"));
     }
     match writable {
-        None => Some(format!("node {node} does not answer the control API")),
+        None => has_asked_nodes.then(|| format!("node {node} does not answer the control API")),
         Some(0) => Some(format!(
             "the disk of {who} is full: new data is refused, and other writes may wait until \
              there is space"

@@ -378,7 +378,7 @@ impl Control for Node {
             let used = |volume: &v1::Volume| v1::VolumeUse {
                 allocated: Some(volume.size / 2),
                 attached: attached(volume),
-                snapshots: None,
+                ..Default::default()
             };
             let uses = volumes.iter().map(used).collect();
             Ok(v1::ListVolumesReply { volumes, more, total: 0, total_bytes: 0, uses })

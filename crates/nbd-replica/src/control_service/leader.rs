@@ -5,11 +5,12 @@ use nbd_front::{RunError, WriterReport};
 use nbd_model::command::{self, NewVolume, VolumeUpdate};
 use nbd_model::{
     CommandError, Epoch, FormatLevel, NodeName, Outcome, Rejection, SessionId, SessionInfo,
-    VolumeId, VolumeInfo,
+    VolumeId, VolumeInfo, WriteRight,
 };
 use nbd_rpc::{conflict, v1};
 use nbd_service::workers::run_blocking;
 use nbd_store::{ListQuery, ReadError, ReservationKind, ShardReader};
+use prost::Message as _;
 use tonic::Status;
 use tracing::info;
 
@@ -112,14 +113,16 @@ impl ControlLeader<'_> {
         run_blocking(move || read(&reader)).await
     }
 
-    /// Returns the allocated bytes and the number of attached sessions of each volume.
-    async fn usage(&self, volumes: Vec<VolumeId>) -> Vec<v1::VolumeUse> {
+    /// Returns the allocated bytes, the number of attached sessions and the parent of each volume.
+    async fn usage(&self, volumes: &[VolumeInfo]) -> Vec<v1::VolumeUse> {
         let attached = self.shard.attached.by_volume();
+        let volumes = Vec::from_iter(volumes.iter().map(|it| (it.id, self.parent(it.id))));
         self.read_blocking(move |reader| {
-            let used = |id: VolumeId| v1::VolumeUse {
+            let used = |(id, parent)| v1::VolumeUse {
                 allocated: reader.stored().allocated_bytes(id).ok(),
                 attached: attached.get(&id).copied().unwrap_or(0),
                 snapshots: Some(snapshot_use(reader, id)),
+                parent,
             };
             volumes.into_iter().map(used).collect()
         })
@@ -214,11 +217,12 @@ impl ControlLeader<'_> {
         let id = info.id;
         let allocated = self.allocated(move |reader| reader.stored().allocated_bytes(id)).await?;
         let attached = Some(self.shard.attached.count_of(id));
-        let snapshots = Some(snapshot_use(self.reader(), id));
+        let snapshots = Some(self.read_blocking(move |reader| snapshot_use(reader, id)).await);
         Ok(v1::GetVolumeReply {
             volume: Some(wire::volume(&info)),
             allocated,
             parent: self.parent(id),
+            holder: self.reader().held_right(id).map(WriteRight::holder),
             schedule_overdue: self.shard.due.failure_of(id).map(|failure| failure.to_string()),
             sessions,
             attached,
@@ -248,14 +252,15 @@ impl ControlLeader<'_> {
         let mut bytes = 0;
         let mut volumes = Vec::with_capacity(found.len());
         for info in &found {
-            bytes += wire::volume_bytes(info);
+            bytes +=
+                wire::volume_bytes(info) + self.parent(info.id).map_or(0, |it| it.encoded_len());
             if bytes > PAGE_BYTES_MAX && !volumes.is_empty() {
                 more = true;
                 break;
             }
             volumes.push(wire::volume(info));
         }
-        let uses = self.usage(found.iter().take(volumes.len()).map(|info| info.id).collect()).await;
+        let uses = self.usage(&found[..volumes.len()]).await;
         Ok(v1::ListVolumesReply { volumes, more, total, total_bytes, uses })
     }
 
@@ -501,10 +506,16 @@ impl ControlLeader<'_> {
             if activity.len() >= ACTIVE_MAX || bytes > 2 * PAGE_BYTES_MAX {
                 break;
             }
-            let (volume, counts) = (id.0, Some(wire::counts(&totals)));
-            let snapshots = Some(snapshot_use(self.reader(), id));
+            let (volume, counts, snapshots) = (id.0, Some(wire::counts(&totals)), None);
             activity.push(v1::VolumeActivity { volume, name, counts, sessions, recent, snapshots });
         }
+        let add_snapshots = move |reader: &ShardReader| {
+            for it in &mut activity {
+                it.snapshots = Some(snapshot_use(reader, VolumeId(it.volume)));
+            }
+            activity
+        };
+        let activity = self.read_blocking(add_snapshots).await;
         let (incarnation, total) = (self.incarnation, Some(wire::counts(&total)));
         let (recent, recent_ms) = (Some(wire::recent(&recent.total, true)), recent::span_ms(now));
         Ok(v1::ActivityReply { incarnation, total, volumes: activity, recent, recent_ms })

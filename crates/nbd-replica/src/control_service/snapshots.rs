@@ -44,10 +44,16 @@ fn unknown_snapshot() -> Status {
     Status::not_found("there is no such snapshot")
 }
 
-/// The number of a volume's snapshots, and the bytes that only they occupy.
+/// The number of a volume's snapshots, and the bytes that only they occupy. **Blocks.**
 pub(super) fn snapshot_use(reader: &ShardReader, volume: VolumeId) -> v1::SnapshotUse {
-    let snapshots = count(reader.snapshots_of(volume).len());
-    v1::SnapshotUse { count: snapshots, bytes: reader.preserved_bytes(volume) }
+    // Damaged metadata of one volume must not hide the others in a list.
+    let space = reader.stored().snapshot_space(volume).unwrap_or_default();
+    v1::SnapshotUse {
+        count: count(reader.snapshots_of(volume).len()),
+        bytes: space.bytes,
+        inherited_bytes: space.inherited_bytes,
+        hidden: count(space.hidden),
+    }
 }
 
 /// The id of a volume, followed by those of its snapshots.
@@ -152,7 +158,7 @@ impl ControlLeader<'_> {
 
     /// The refusal to delete a volume without its snapshots.
     pub(super) fn has_snapshots(&self, volume: VolumeId) -> Status {
-        let snapshots = snapshot_use(self.reader(), volume).count;
+        let snapshots = self.reader().snapshots_of(volume).len();
         let s = if snapshots == 1 { "" } else { "s" };
         let text = format!("the volume has {snapshots} snapshot{s}");
         refused(v1::Conflict::HasSnapshots, self.reader().volume(volume).as_ref(), 0, &text)

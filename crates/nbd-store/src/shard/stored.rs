@@ -1,6 +1,7 @@
 //! The queries on a shard that read the disk.
 //!
 //! - [`space`]: the space that volumes occupy, and that mutations need.
+//! - [`snapshot_space`]: the space of snapshots, by volume.
 //! - [`source`], [`histories`]: data for the resync, scrub and repair of replicas.
 //! - [`digests`]: hashes by which replicas compare their chunks.
 //! - [`missing_holes`]: compares the hole rows, which digests omit.
@@ -12,6 +13,7 @@ mod flatten;
 mod freeable;
 mod histories;
 mod missing_holes;
+pub(crate) mod snapshot_space;
 mod source;
 mod space;
 

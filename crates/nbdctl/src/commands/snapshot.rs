@@ -129,7 +129,8 @@ Examples:
   nbdctl snapshot list vol1 --output name | xargs nbdctl snapshot rm
 
 SIZE is the size that the volume had. `nbdctl volume list` shows the space that snapshots take up.
-KIND is `auto` if a schedule took the snapshot, and will delete it.
+KIND is `auto` if a schedule took the snapshot, and will delete it. Its name then has the start of
+its period, and TAKEN has the time of its content.
 
 If a shard does not answer, its snapshots are missing, and the exit code is 4.";
 
@@ -245,6 +246,7 @@ fn list_columns() -> Vec<Column> {
         Column::right("SESSIONS"),
         Column::right("CLONES"),
         Column::left("LABELS"),
+        Column::left("TAKEN"),
     ]
 }
 
@@ -256,7 +258,8 @@ fn list_row(out: &Output, snapshot: &Snapshot) -> Vec<Cell> {
         if snapshot.automatic { "auto" } else { "manual" }.to_owned().into(),
         Cell::number(snapshot.sessions.into()),
         Cell::number(snapshot.clone_count.into()),
-        labels::texts(&snapshot.labels).join(",").into(),
+        labels::cell(&snapshot.labels),
+        snapshot.created.map_or_else(Cell::none, |then| format!("{then:.0}").into()),
     ]
 }
 

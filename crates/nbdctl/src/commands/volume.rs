@@ -20,6 +20,7 @@ use nbd_api::{
 use nbd_service::ByteSize;
 
 use crate::api::{ApiFlags, ApiResponse, Url};
+use crate::commands::shard;
 use crate::data_dir::DataDirFlags;
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
@@ -176,7 +177,11 @@ Examples:
   nbdctl volume list --data-dir /var/lib/cinderblock/nbd-1-1     # a stopped node
 
 USED is the space that the volume takes up on each replica. ATTACHED is the number of connections
-of its clients. SNAP-USED is the further space that only its snapshots take up.
+of its clients. SNAP-USED is the further space that only its snapshots take up. HEALTH is that of its
+shard.
+
+A clone or a rolled-back volume also has the data of its PARENT, which USED does not count. The
+hidden snapshots of a deleted volume count in SNAP-USED of one clone that needs them.
 
 If a shard does not answer, its volumes are missing, and the exit code is 4.";
 
@@ -359,11 +364,13 @@ fn list_columns() -> Vec<Column> {
         Column::right("SNAPSHOTS"),
         Column::right("SNAP-USED"),
         Column::left("LABELS"),
+        Column::left("HEALTH"),
+        Column::left("PARENT"),
     ]
 }
 
 fn list_row(out: &Output, listed: &ListedVolume) -> Vec<Cell> {
-    let ListedVolume { volume, allocated, attached, snapshots } = listed;
+    let ListedVolume { volume, allocated, attached, snapshots, parent, health } = listed;
     let age = volume.created.map_or_else(Cell::none, |then| human::age(out.now, then).into());
     vec![
         human::name(&volume.name).into(),
@@ -374,7 +381,9 @@ fn list_row(out: &Output, listed: &ListedVolume) -> Vec<Cell> {
         age,
         Cell::number(snapshots.count.into()),
         human::amount(snapshots.allocated).into(),
-        labels::texts(&volume.labels).join(",").into(),
+        labels::cell(&volume.labels),
+        health.map_or_else(Cell::none, shard::health),
+        parent.as_ref().map_or_else(Cell::none, |it| clones::parent_word(it).into()),
     ]
 }
 
@@ -388,10 +397,11 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
         Some(leader) => format!("led by {leader}"),
         None => "without a leader".to_owned(),
     };
+    let own = if details.parent.is_some() { " of its own" } else { "" };
     let mut rows = vec![
         ("Name", vec![human::name(&volume.name).into()]),
         ("Size", vec![human::size(volume.size).into()]),
-        ("Allocated", vec![human::amount(*allocated).into()]),
+        ("Allocated", vec![(human::amount(*allocated) + own).into()]),
         ("Snapshots", vec![snapshots_text(details.snapshots).into()]),
         ("Schedule", volume.snapshot_schedule.iter().map(|it| human::visible(it).into()).collect()),
         ("Shard", vec![format!("{}, {leader}", volume.shard).into()]),
@@ -404,16 +414,30 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
     ];
     rows.extend(details.parent.as_ref().map(|it| ("Parent", vec![clones::parent_text(it).into()])));
     let remark = |text: &Option<String>| text.iter().map(|it| human::visible(it).into()).collect();
-    rows.push(("Overdue", remark(&details.schedule_overdue)));
+    rows.extend([
+        ("Hidden", hidden_lines(details.snapshots)),
+        ("Overdue", remark(&details.schedule_overdue)),
+        ("Held by", remark(&details.holder)),
+        ("Health", details.health.map(shard::health).into_iter().collect()),
+        ("Reason", remark(&details.health_reason)),
+    ]);
     out.details(&rows)
 }
 
 /// Deleted snapshots occupy space until they are reclaimed.
-fn snapshots_text(SnapshotUse { count, allocated }: SnapshotUse) -> String {
+fn snapshots_text(SnapshotUse { count, allocated, .. }: SnapshotUse) -> String {
     match (count, allocated) {
         (0, 0) => "0".to_owned(),
         _ => format!("{count}, using {}", human::amount(allocated)),
     }
+}
+
+fn hidden_lines(SnapshotUse { hidden, inherited, .. }: SnapshotUse) -> Vec<Cell> {
+    let own = (hidden > 0).then(|| human::counted(hidden.into(), "snapshot"));
+    let inherited = (inherited > 0)
+        .then(|| format!("{} in snapshots of deleted volumes", human::amount(inherited)));
+    let line = |what| format!("{what}, until the clones are flattened or deleted").into();
+    own.into_iter().chain(inherited).map(line).collect()
 }
 
 fn resize(mut context: CommandContext, name: &str, size: u64, force: bool) -> Result<(), Failure> {

@@ -77,7 +77,10 @@ fn json_output_is_the_api_response() {
     let none = run_against(&fake, &["volume", "list", "--prefix=none", "--output=json"]).succeeds();
     assert_eq!(none, "[]\n");
     let none = run_against(&fake, &["volume", "list", "--prefix=none"]).succeeds();
-    assert_eq!(none, "NAME  SIZE  USED  ATTACHED  SHARD  AGE  SNAPSHOTS  SNAP-USED  LABELS\n");
+    assert_eq!(
+        none,
+        "NAME  SIZE  USED  ATTACHED  SHARD  AGE  SNAPSHOTS  SNAP-USED  LABELS  HEALTH  PARENT\n"
+    );
 }
 
 #[test]

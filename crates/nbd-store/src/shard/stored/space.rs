@@ -153,7 +153,7 @@ impl StoredShard<'_> {
     }
 
     /// Counts the chunks that have content in the overlays but no slot, in one volume or in all.
-    fn unallocated_in_overlays(&self, only: Option<VolumeId>) -> Result<u64, ReadError> {
+    pub(super) fn unallocated_in_overlays(&self, only: Option<VolumeId>) -> Result<u64, ReadError> {
         let mut found: Vec<(VolumeId, ChunkIndex)> = Vec::new();
         let mut zeroed: Vec<(VolumeId, Range<u64>)> = Vec::new();
         let mut unallocated = 0;

@@ -151,6 +151,12 @@ fn rollback(
     })
 }
 
+/// Names a parent in a list. No snapshot's name has parentheses.
+pub(super) fn parent_word(parent: &Parent) -> String {
+    let volume = parent.volume.as_deref().unwrap_or("(deleted)");
+    human::name(&format!("{volume}@{}", parent.snapshot.as_deref().unwrap_or("(hidden)")))
+}
+
 /// Describes a parent for `nbdctl volume show`.
 pub(super) fn parent_text(parent: &Parent) -> String {
     let source = match (&parent.volume, &parent.snapshot) {

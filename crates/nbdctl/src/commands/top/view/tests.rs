@@ -17,7 +17,7 @@ fn view(volumes: usize) -> View {
         rate,
         recent,
     };
-    let snapshots = SnapshotUse { count: 3, allocated: 1 << 20 };
+    let snapshots = SnapshotUse { count: 3, allocated: 1 << 20, ..SnapshotUse::default() };
     let volume =
         |n| VolumeRate { name: format!("v{n:02}"), shard: 0, sessions: 1, rate, recent, snapshots };
     let mut view = View::new("http://x".to_owned(), VolumeSort::Iops);
