@@ -71,6 +71,7 @@ function drawLines() {
 function markStale(reason) {
   const text = reason ? `This page is out of date. ${reason}` : "";
   if (byId("stale").textContent !== text) byId("stale").textContent = text;
+  if (reason && byId("health")) document.title = document.title.replace(/^[^·]*/, "Out of date ");
   document.body.classList.toggle("stale", Boolean(reason));
 }
 
@@ -79,7 +80,7 @@ async function refresh() {
   const showsProblem = Boolean(byId("problem"));
   // The token is no longer valid, or the problem is over.
   if (response.redirected || (showsProblem && response.ok)) return location.reload();
-  const parts = [...document.querySelectorAll("[data-live], #clock")];
+  const parts = [...document.querySelectorAll("[data-live], #clock, #health, #title")];
   const fresh = parts.map((part) => page.getElementById(part.id));
   if (fresh.includes(null)) {
     const detail = page.getElementById("detail")?.textContent;

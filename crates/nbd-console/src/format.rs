@@ -3,7 +3,8 @@
 use nbd_api::operation::ProgressUnit;
 use nbd_api::text::visible;
 use nbd_api::{
-    HealthStatus, Member, MemberRole, Node, NodeState, OperationKind, Progress, Session, Timestamp,
+    BalancerState, HealthStatus, Member, MemberRole, Node, NodeState, OperationKind, Progress,
+    Session, Timestamp,
 };
 
 /// Stands for a value that is unknown.
@@ -42,6 +43,16 @@ impl HasStatus for Node {
             (NodeState::Up, true) => Status { class: "warn", word: "Cordoned" },
             (NodeState::Down, false) => Status { class: "bad", word: "Down" },
             (NodeState::Down, true) => Status { class: "bad", word: "Down, cordoned" },
+        }
+    }
+}
+
+impl HasStatus for BalancerState {
+    fn status(&self) -> Status {
+        match self {
+            Self::Up => Status { class: "good", word: "Up" },
+            Self::Silent => Status { class: "bad", word: "Silent" },
+            Self::Stopped => Status { class: "warn", word: "Stopped" },
         }
     }
 }

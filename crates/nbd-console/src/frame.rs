@@ -1,7 +1,8 @@
 //! What all pages have in common: the header, the notice and the footer.
 
-use nbd_api::Timestamp;
+use nbd_api::{HealthStatus, Timestamp};
 
+use crate::format::{HasStatus as _, Status};
 use crate::link;
 
 /// The visitor and the request for which a page is rendered.
@@ -25,6 +26,10 @@ pub struct Frame {
     pub grafana: Option<String>,
     /// Confirms the change that led to this page.
     pub notice: Option<&'static str>,
+    /// The health of the cluster. `None` on pages that have not asked for it.
+    pub health: Option<HealthStatus>,
+    /// Whether the overview shows a warning.
+    pub has_warnings: bool,
     /// The time of the request.
     pub now: Timestamp,
 }
@@ -49,6 +54,14 @@ impl Frame {
         sections.map(|(title, path)| {
             let is_below = path != link::START && link::is_within(&self.path, path);
             Section { title, path, is_current: is_below || self.path == path }
+        })
+    }
+
+    /// The health for the header and the title.
+    pub(crate) fn status(&self) -> Option<Status> {
+        Some(match self.health? {
+            HealthStatus::Ok if self.has_warnings => Status { class: "warn", word: "Warning" },
+            health => health.status(),
         })
     }
 

@@ -6,12 +6,12 @@ use std::cmp::Reverse;
 
 use askama::Template;
 use nbd_api::{
-    Cluster, ClusterActivity, ClusterHealth, ListedVolume, Node, Operation, Page, Problem, Session,
-    Shard, ShardHealth, Snapshot, VolumeDetails,
+    Balancer, Cluster, ClusterActivity, ClusterHealth, ListedVolume, Node, Operation, Page,
+    Problem, Session, Shard, ShardHealth, Snapshot, StopCheck, VolumeDetails,
 };
 
 use crate::figures::{self, Direction};
-use crate::format::{HasStatus as _, Number as _, Text as _, Time as _, Words as _};
+use crate::format::{HasStatus as _, Number as _, Text as _, Time as _, Words as _, listed};
 use crate::verdict::Verdict;
 use crate::{Frame, PAGE_ROWS, action, link};
 
@@ -215,12 +215,23 @@ impl ShardsPage {
     }
 }
 
-/// All nodes.
+/// All nodes and load balancers.
 #[derive(Debug, Template)]
 #[template(path = "nodes.html", whitespace = "minimize")]
 pub struct NodesPage {
     pub frame: Frame,
     pub nodes: Page<Node>,
+    /// Whether all cordoned nodes can stop together.
+    pub stop: StopCheck,
+    pub balancers: Vec<Balancer>,
+}
+
+impl NodesPage {
+    /// Why the cordoned nodes must keep running. Names only the first shard, to stay short.
+    fn stop_refusal(&self) -> Option<String> {
+        let blocker = self.stop.blockers.iter().find(|blocker| blocker.hosted)?;
+        Some(format!("without {}, {}", listed(&self.stop.nodes), blocker.reason).sentence())
+    }
 }
 
 /// The running operations.
@@ -252,8 +263,8 @@ pub struct ProblemPage {
     pub may_retry: bool,
 }
 
-/// The share of a node's disk that is available for new data, in percent.
-fn free_percent(node: &Node) -> Option<u128> {
+/// The share of a node's disk that is not available for new data, in percent.
+fn used_percent(node: &Node) -> Option<u128> {
     let (disk, writable) = (u128::from(node.disk?), u128::from(node.writable?));
-    (writable * 100).checked_div(disk)
+    (disk.saturating_sub(writable) * 100).checked_div(disk)
 }

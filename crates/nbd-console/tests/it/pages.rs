@@ -84,6 +84,7 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
     let shards: Vec<nbd_api::Shard> = vec![from_value(shard(0, text)).unwrap()];
     let sessions = || from_value(list(json!([session(text)]))).unwrap();
     let [prefix, label, sort, cursor] = [text; 4].map(str::to_owned);
+    let balancer = json!({"name": text, "address": text, "state": "up", "silent_seconds": 0});
     let frame = || frame.clone();
     let pages: [&dyn ToString; 7] = [
         &StartPage {
@@ -119,7 +120,12 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             health: from_value(health).unwrap(),
             shards,
         },
-        &NodesPage { frame: frame(), nodes: from_value(list(json!([node(text)]))).unwrap() },
+        &NodesPage {
+            frame: frame(),
+            stop: from_value(json!({"ok": true, "nodes": [], "blockers": []})).unwrap(),
+            balancers: vec![from_value(balancer).unwrap()],
+            nodes: from_value(list(json!([node(text)]))).unwrap(),
+        },
         &OperationsPage {
             frame: frame(),
             operations: from_value(list(json!([operation(text)]))).unwrap(),
@@ -269,6 +275,12 @@ fn a_volume_shows_its_newest_snapshots_or_all() {
     assert!(newest.find("s10").unwrap() < newest.find("s01").unwrap() && !newest.contains("s00"));
     assert!(newest.contains("snapshots=all") && newest.contains("GiB with snapshots"), "{newest}");
     assert!(all.contains("s00") && !all.contains("snapshots=all"), "{all}");
+}
+
+#[test]
+fn the_bar_of_a_disk_fills_with_used_space() {
+    let html = pages(&frame(true), "x").concat();
+    assert_eq!([html.matches("<meter").count(), html.matches("value=\"75\"").count()], [2, 2]);
 }
 
 #[test]

@@ -35,6 +35,8 @@ use super::Api;
 use super::browser::Origin;
 use super::input::{Params, body_read_error};
 use super::problem::ErrorResponse;
+use crate::limits::OVERVIEW_DEADLINE;
+use crate::overview::Overview;
 use crate::tokens::Role;
 
 /// The headers of all responses of the console.
@@ -138,8 +140,23 @@ fn frame(api: &Api, request: &Request, origin: &Origin) -> Frame {
         server: origin.url(),
         grafana: api.grafana_ui.clone(),
         notice: query.ok().and_then(|query| Action::notice(query.one("done")?)),
+        health: None,
+        has_warnings: false,
         now,
     }
+}
+
+/// Asks all shards and nodes. The cost does not depend on the number of volumes.
+async fn survey(api: &Api) -> Overview {
+    let time = api.list_deadline().min(OVERVIEW_DEADLINE);
+    Overview::of_all(&api.cluster, time).await.with_own_files(&api.cluster, api.tokens.as_ref())
+}
+
+/// Adds the cluster's health to the header of a page.
+fn with_health(frame: Frame, api: &Api, overview: &Overview) -> Frame {
+    let health = overview.health();
+    let has_warnings = !health.warnings.is_empty() || super::summary::id_conflict(api).is_some();
+    Frame { health: Some(health.status), has_warnings, ..frame }
 }
 
 fn html(page: &dyn Display) -> Response {

@@ -34,9 +34,12 @@ pub(super) async fn list(
     params: Params,
 ) -> Result<Json<Page<Node>>, ErrorResponse> {
     params.none()?;
-    let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
+    Ok(Json(page(&Overview::of_all(&api.cluster, api.list_deadline()).await)))
+}
+
+pub(super) fn page(overview: &Overview) -> Page<Node> {
     let items = overview.nodes.keys().filter_map(|name| overview.node(name)).collect();
-    Ok(Json(Page { items, next: None, missing_shards: overview.missing() }))
+    Page { items, next: None, missing_shards: overview.missing() }
 }
 
 /// Show a node

@@ -34,21 +34,28 @@ pub(super) async fn cluster(
     Ok(Json(view(&api, &overview)))
 }
 
+/// Describes a wrong `cluster_id`, or a recent contact with another cluster.
+pub(super) fn id_conflict(api: &Api) -> Option<String> {
+    let known = api.cluster.id_search().cluster();
+    // A reload can add a key that would stop the processes at their next start.
+    let ids = known.id().zip(api.cluster.config().pinned_id());
+    let wrong_key = ids.filter(|(id, pinned)| id != pinned).map(|(id, pinned)| {
+        format!("cluster_id is {pinned}, but the cluster has the ID {id}: correct the key")
+    });
+    wrong_key.or_else(|| known.conflict())
+}
+
 /// Summarises an overview of all shards.
 pub(super) fn view(api: &Api, overview: &Overview) -> Cluster {
     let search = api.cluster.id_search();
-    // A reload can add a key that would stop the processes at their next start.
     let (id, pinned) = (search.cluster().id(), api.cluster.config().pinned_id());
-    let wrong_key = id.zip(pinned).filter(|(id, pinned)| id != pinned).map(|(id, pinned)| {
-        format!("cluster_id is {pinned}, but the cluster has the ID {id}: correct the key")
-    });
     let up = overview.nodes.values().filter(|node| node.answer.is_ok()).count();
     let mut cluster = Cluster {
         name: api.cluster.config().name().to_string(),
         // A key that is set too early cuts nodes off from the members that lack the ID.
         id: id.filter(|_| search.is_done()).map(|id| id.to_string()),
         id_pinned: pinned.is_some(),
-        id_conflict: wrong_key.or_else(|| search.cluster().conflict()),
+        id_conflict: id_conflict(api),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         health: overview.health().status,
         shards: api.shard_count(),

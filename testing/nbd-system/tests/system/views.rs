@@ -1,6 +1,7 @@
 //! What `nbdctl` and the console tell an operator about a cluster.
 
 mod balancers;
+mod health;
 mod volumes;
 
 use nbd_testkit::{Cluster, ServerProcess, nbdctl};

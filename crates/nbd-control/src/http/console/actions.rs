@@ -11,7 +11,7 @@ use nbd_console::{Action, FormPage, FormValues, Frame};
 use nbd_service::ByteSize;
 use serde_json::{Map, Value};
 
-use super::{Submitted, fields, html, params};
+use super::{Submitted, fields, html, params, survey, with_health};
 use crate::http::guard::AuditBody;
 use crate::http::input::{self, Body, Fields, OptionalBody, Params, Segments};
 use crate::http::problem::{AuditOutcome, ErrorResponse, status_and_title};
@@ -94,6 +94,13 @@ fn blank_page(api: &Api, frame: Frame, action: Action, values: FormValues) -> Fo
 
 /// Adds what the user should know before the change.
 async fn add_facts(api: &Arc<Api>, page: &mut FormPage) -> Result<(), ErrorResponse> {
+    let (overview, added) = tokio::join!(survey(api), add_subject(api, page));
+    page.frame = with_health(page.frame.clone(), api, &overview);
+    added
+}
+
+/// Adds the facts about what the action changes.
+async fn add_subject(api: &Arc<Api>, page: &mut FormPage) -> Result<(), ErrorResponse> {
     match &page.action {
         Action::DeleteSnapshot { volume, name, id } => {
             page.snapshot = Some(snapshot(api, volume, name, id).await?)

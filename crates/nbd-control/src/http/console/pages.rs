@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Json};
-use nbd_api::{Page, ProblemType, Session, Shard, Snapshot};
+use nbd_api::{NodeState, Page, ProblemType, Session, Shard, Snapshot};
 use nbd_console::pages::{
     ClientsPage, NodesPage, OperationsPage, ShardsPage, StartPage, VolumePage, VolumeQuery,
     VolumesPage,
@@ -13,7 +13,7 @@ use nbd_console::pages::{
 use nbd_console::{Frame, PAGE_ROWS, link};
 use nbd_model::limits::SNAPSHOTS_PER_VOLUME_MAX;
 
-use super::{html, params};
+use super::{html, params, survey, with_health};
 use crate::http::input::{Params, Segments};
 use crate::http::problem::{ErrorResponse, status_and_title};
 use crate::http::{self, Api};
@@ -29,9 +29,8 @@ pub(super) async fn start(
     Extension(frame): Extension<Frame>,
 ) -> Response {
     let time = api.list_deadline().min(OVERVIEW_DEADLINE);
-    let (overview, activity) =
-        tokio::join!(Overview::of_all(&api.cluster, time), http::activity::of_cluster(&api, time),);
-    let overview = overview.with_own_files(&api.cluster, api.tokens.as_ref());
+    let (overview, activity) = tokio::join!(survey(&api), http::activity::of_cluster(&api, time));
+    let frame = with_health(frame, &api, &overview);
     html(&StartPage {
         frame,
         cluster: http::summary::view(&api, &overview),
@@ -53,7 +52,9 @@ pub(super) async fn volumes(
     let limit = PAGE_ROWS.to_string();
     let filters = [("prefix", prefix), ("label", label), ("sort", sort), ("cursor", cursor)];
     let asked = params(&[&filters[..], &[("limit", &limit)]].concat());
-    let volumes = match http::volumes::list(api, asked).await {
+    let (overview, listed) = tokio::join!(survey(&api), http::volumes::list(api.clone(), asked));
+    let frame = with_health(frame, &api, &overview);
+    let volumes = match listed {
         Ok(Json(page)) => Ok(page),
         // The search form stays on the page, so that the user can correct it.
         Err(failure) if failure.problem().kind != ProblemType::Unavailable => {
@@ -74,7 +75,8 @@ pub(super) async fn volume(
 ) -> Answer {
     let name = given.one("name").filter(|name| !name.is_empty());
     let name = name.ok_or_else(|| ErrorResponse::malformed("name", "is required"))?;
-    let (details, sessions, activity) = tokio::join!(
+    let (overview, details, sessions, activity) = tokio::join!(
+        survey(&api),
         http::volumes::get(State(Arc::clone(&api)), Segments(name.to_owned()), params(&[])),
         sessions(&api, name, ""),
         http::activity::of_volume(&api, name),
@@ -86,6 +88,7 @@ pub(super) async fn volume(
         }
         (details, _) => details?.0,
     };
+    let frame = with_health(frame, &api, &overview);
     let has_snapshots = details.snapshots.count > 0;
     Ok(html(&VolumePage {
         frame,
@@ -104,8 +107,9 @@ pub(super) async fn clients(
 ) -> Answer {
     let [volume, cursor] =
         ["volume", "cursor"].map(|name| given.one(name).unwrap_or_default().to_owned());
-    let sessions = sessions(&api, &volume, &cursor).await?;
-    Ok(html(&ClientsPage { frame, volume, cursor, sessions }))
+    let (overview, sessions) = tokio::join!(survey(&api), sessions(&api, &volume, &cursor));
+    let frame = with_health(frame, &api, &overview);
+    Ok(html(&ClientsPage { frame, volume, cursor, sessions: sessions? }))
 }
 
 pub(super) async fn shards(
@@ -116,20 +120,29 @@ pub(super) async fn shards(
     let pages = (api.shard_count() as usize).div_ceil(PAGE_ROWS);
     let page = given.one("page").unwrap_or("0").parse().ok().filter(|page| *page < pages);
     let page: usize = page.ok_or_else(|| ErrorResponse::not_found("there is no such page"))?;
-    let wanted: Vec<_> = api.cluster.shards().skip(page * PAGE_ROWS).take(PAGE_ROWS).collect();
-    let overview = Overview::of(&api.cluster, wanted, api.list_deadline()).await;
+    let mut overview = survey(&api).await;
+    let frame = with_health(frame, &api, &overview);
+    overview.shards.retain(|shard, _| shard.0 as usize / PAGE_ROWS == page);
     let (health, shards) = (overview.health().shards, answering(&overview));
     Ok(html(&ShardsPage { frame, page, has_more: page + 1 < pages, health, shards }))
 }
 
-pub(super) async fn nodes(api: State<Arc<Api>>, Extension(frame): Extension<Frame>) -> Answer {
-    let Json(nodes) = http::nodes::list(api, params(&[])).await?;
-    Ok(html(&NodesPage { frame, nodes }))
+pub(super) async fn nodes(api: State<Arc<Api>>, Extension(frame): Extension<Frame>) -> Response {
+    let overview = survey(&api).await;
+    let (mut frame, nodes) = (with_health(frame, &api, &overview), http::nodes::page(&overview));
+    // An operator may stop all cordoned nodes, so they are checked together.
+    let cordoned = nodes.items.iter().filter(|it| it.cordoned && it.state == NodeState::Up);
+    let stop = overview.check_stop(&cordoned.map(|it| it.node.as_str()).collect());
+    // A green notice would read as a permission to stop the node.
+    frame.notice.take_if(|_| stop.blockers.iter().any(|blocker| blocker.hosted));
+    html(&NodesPage { frame, nodes, stop, balancers: overview.balancers() })
 }
 
 pub(super) async fn operations(api: State<Arc<Api>>, Extension(frame): Extension<Frame>) -> Answer {
-    let Json(operations) = http::operations::list(api, params(&[])).await?;
-    Ok(html(&OperationsPage { frame, operations }))
+    let listed = http::operations::list(api.clone(), params(&[]));
+    let (overview, listed) = tokio::join!(survey(&api), listed);
+    let frame = with_health(frame, &api, &overview);
+    Ok(html(&OperationsPage { frame, operations: listed?.0 }))
 }
 
 /// One page of sessions. An empty `volume` selects all volumes.

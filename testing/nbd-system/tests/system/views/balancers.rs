@@ -20,6 +20,7 @@ fn a_lost_load_balancer_is_a_warning_until_another_replaces_it() {
     assert_shows(&operator.run("health", 0), &["the load balancer pod-1 has been silent for"]);
     assert_shows(&operator.run("balancer list", 0), &["pod-1 silent 127.0.0.1:"]);
     assert_shows(&operator.page(""), &["but no load balancer is up"]);
+    assert_shows(&operator.page("/nodes"), &["Warning · Nodes", "pod-1", ">Silent<"]);
 
     let mut successor = cluster.balancer_with(&["--name=pod-3"]);
     operator.wait_for_warnings("balancer", &[]);
