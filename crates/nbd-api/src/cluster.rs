@@ -30,6 +30,9 @@ pub struct Cluster {
     /// Describes a recent contact with a node of another cluster. Absent if there was none.
     #[serde(default)]
     pub id_conflict: Option<String>,
+    /// Advises to set the key `cluster_id`. Absent if that is done, not needed or not safe now.
+    #[serde(default)]
+    pub id_advice: Option<String>,
     /// Software version of the control API.
     pub version: String,
     /// The worst health of any shard.
@@ -44,6 +47,10 @@ pub struct Cluster {
     pub volumes: u64,
     /// Total size of the volumes, in bytes.
     pub provisioned: u64,
+    /// The size of a node's volumes in percent of the space that it has for them: the highest value
+    /// of all nodes. Above 100, the volumes cannot all be filled. Absent if it is unknown.
+    #[serde(default)]
+    pub provisioned_percent: Option<u64>,
     /// Disk space used by the volumes, in bytes, counting one replica of each.
     pub allocated: u64,
     /// Total number of sessions.

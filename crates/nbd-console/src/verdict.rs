@@ -25,6 +25,7 @@ impl Verdict {
         let warnings = health.warnings.iter().map(|it| format!("{}: {}", it.message, it.advice));
         let mut remedies = health.advice();
         remedies.extend(cluster.id_conflict.clone().into_iter().chain(warnings));
+        remedies.extend(cluster.id_advice.clone());
         if remedies.len() > REMEDIES_MAX {
             let more = remedies.drain(REMEDIES_MAX - 1..).count();
             remedies.push(format!("`nbdctl health` lists {more} more"));

@@ -71,6 +71,10 @@ pub struct Args {
     #[arg(long, env = "NBD_GRAFANA_UI", value_name = "URL")]
     pub grafana_ui: Option<String>,
 
+    /// `nbdctl up` writes the cluster file, so the user gets no advice to edit it.
+    #[arg(long, hide = true)]
+    pub generated_config: bool,
+
     /// How long shutdown waits for in-flight requests. From 0s to 1h.
     #[arg(long, env = "NBD_SHUTDOWN_DEADLINE", default_value = "10s", value_name = "TIME")]
     pub shutdown_deadline: HumanDuration,
@@ -143,6 +147,7 @@ pub struct Config {
     /// Has no trailing slash.
     pub(crate) jaeger_ui: Option<String>,
     pub(crate) grafana_ui: Option<String>,
+    pub(crate) is_generated: bool,
     pub(crate) trace: trace::Settings,
     pub(crate) tls: Option<Tls>,
     pub(crate) ca: Option<Authority>,
@@ -215,6 +220,7 @@ impl Config {
             shutdown_deadline,
             jaeger_ui,
             grafana_ui,
+            is_generated: args.generated_config,
             trace,
             tls,
             ca,

@@ -74,6 +74,8 @@ pub(crate) struct Api {
     jaeger_ui: Option<String>,
     /// The address to which the console links for history.
     grafana_ui: Option<String>,
+    /// Whether `nbdctl up` writes the cluster file.
+    has_generated_config: bool,
     /// Closes the event streams and waits for in-flight changes.
     shutdown: Shutdown,
 }
@@ -96,6 +98,7 @@ impl Api {
             allowed_hosts,
             jaeger_ui,
             grafana_ui: None,
+            has_generated_config: false,
             shutdown,
         }
     }
@@ -106,6 +109,10 @@ impl Api {
 
     pub(crate) fn with_grafana(self, grafana_ui: Option<String>) -> Self {
         Self { grafana_ui, ..self }
+    }
+
+    pub(crate) fn with_generated_config(self, has_generated_config: bool) -> Self {
+        Self { has_generated_config, ..self }
     }
 
     /// The deadline for a request that starts now.

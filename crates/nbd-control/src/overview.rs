@@ -277,7 +277,7 @@ impl Overview {
                 }
             }
             Err(error) => {
-                let reason = Some(error.to_string());
+                let reason = self.missing_majority(*shard).or_else(|| Some(error.to_string()));
                 let (status, advice) = (HealthStatus::Down, self.advice_without_majority(*shard));
                 ShardHealth {
                     shard: shard.0,
@@ -315,6 +315,24 @@ impl Overview {
             .collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);
         ClusterHealth { status, shards, warnings: Vec::new() }
+    }
+
+    /// The size of a node's volumes in percent of the space that it has for them, used or free.
+    /// Returns the highest value of all nodes.
+    pub(crate) fn provisioned_percent(&self) -> Option<u64> {
+        let mut sums = BTreeMap::<&str, (u128, u128)>::new();
+        for (_, reply) in self.answering() {
+            for member in members(reply) {
+                let (provisioned, allocated) = sums.entry(node_of(member)).or_default();
+                *provisioned += u128::from(reply.provisioned);
+                *allocated += u128::from(reply.allocated);
+            }
+        }
+        let percents = self.reports().filter_map(|(node, reply)| {
+            let (provisioned, allocated) = sums.get(node)?;
+            (provisioned * 100).checked_div(allocated + u128::from(reply.writable_bytes))
+        });
+        percents.max().map(|percent| u64::try_from(percent).unwrap_or(u64::MAX))
     }
 
     /// Whether all reachable shards of the node have cordoned it. For a node without replicas, all

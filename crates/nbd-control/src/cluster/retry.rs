@@ -1,10 +1,12 @@
 //! Sends a call to a shard, with retries and hedging across its replicas.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::ShardId;
 use nbd_rpc::{never_sent, reason, why_not_begun};
+use nbd_service::ClusterConfig;
 use nbd_service::tasks::TaskSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::Channel;
@@ -13,6 +15,9 @@ use tonic::{Code, Status};
 use super::Cluster;
 use super::error::CallError;
 use crate::limits::{ATTEMPT_TIMEOUT, HEDGE_DELAY, RETRY_DELAY};
+
+/// A node that runs holds a call while it waits for a leader, so a timeout has two causes.
+const TIMED_OUT: &str = "has no majority, or does not answer in time";
 
 /// When a call may be sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +36,8 @@ pub(crate) enum RetryPolicy {
 /// The state of all attempts of one call.
 struct Attempts<T> {
     contacts: Vec<String>,
+    /// Has the names of the contacts, for errors.
+    config: Arc<ClusterConfig>,
     in_flight: TaskSet<(usize, Instant, Result<T, Status>)>,
     /// For each contact, whether an attempt is in flight.
     busy: Vec<bool>,
@@ -70,7 +77,7 @@ impl Cluster {
     {
         self.shard_count_check().check().map_err(|error| unavailable(shard, error.to_string()))?;
         let deadline = Instant::now() + within;
-        let mut attempts = Attempts::new(self.contacts(shard));
+        let mut attempts = Attempts::new(self.contacts(shard), self.config());
         loop {
             let now = Instant::now();
             let left = deadline.saturating_duration_since(now).min(ATTEMPT_TIMEOUT);
@@ -107,10 +114,12 @@ impl Cluster {
                         self.prefer_contact(shard, &attempts.contacts[index]);
                         return Err(error);
                     }
-                    if limit >= deadline && is_timeout(&status) {
-                        attempts.record_last_timeout(index, reason(&status));
-                    } else {
+                    if !is_timeout(&status) {
                         attempts.record_failure(index, reason(&status));
+                    } else if limit >= deadline {
+                        attempts.record_last_timeout(index);
+                    } else {
+                        attempts.record_failure(index, TIMED_OUT.to_owned());
                     }
                     let may_have_applied = may_have_applied(&status);
                     attempts.uncertain |= may_have_applied;
@@ -158,11 +167,21 @@ fn unavailable(shard: ShardId, reason: String) -> CallError {
 }
 
 impl<T: Send + 'static> Attempts<T> {
-    fn new(contacts: Vec<String>) -> Self {
+    fn new(contacts: Vec<String>, config: Arc<ClusterConfig>) -> Self {
         let (busy, last_errors) = (vec![false; contacts.len()], vec![None; contacts.len()]);
         let in_flight = TaskSet::new();
         let (uncertain, not_before) = (false, None);
-        Self { contacts, in_flight, busy, next: 0, uncertain, not_before, failed: 0, last_errors }
+        Self {
+            contacts,
+            config,
+            in_flight,
+            busy,
+            next: 0,
+            uncertain,
+            not_before,
+            failed: 0,
+            last_errors,
+        }
     }
 
     fn has_busy(&self) -> bool {
@@ -207,9 +226,9 @@ impl<T: Send + 'static> Attempts<T> {
 
     /// Records an attempt that the call's deadline has ended. The attempt may have had almost no
     /// time, so an earlier error of the contact says more about the cause.
-    fn record_last_timeout(&mut self, index: usize, reason: String) {
+    fn record_last_timeout(&mut self, index: usize) {
         self.failed += 1;
-        self.last_errors[index].get_or_insert(reason);
+        self.last_errors[index].get_or_insert_with(|| TIMED_OUT.to_owned());
     }
 
     /// Builds the error for an expired deadline.
@@ -225,10 +244,13 @@ impl<T: Send + 'static> Attempts<T> {
     fn describe(&self) -> String {
         let mut reasons: Vec<(&str, Vec<&str>)> = Vec::new();
         for (contact, error) in self.contacts.iter().zip(&self.last_errors) {
+            let node =
+                self.config.nodes().iter().find(|it| it.addresses.grpc.to_string() == *contact);
+            let contact = node.map_or(contact.as_str(), |node| node.name.as_str());
             let error = error.as_deref().unwrap_or("no answer");
             match reasons.iter_mut().find(|(reason, _)| *reason == error) {
                 Some((_, contacts)) => contacts.push(contact),
-                None => reasons.push((error, vec![contact.as_str()])),
+                None => reasons.push((error, vec![contact])),
             }
         }
         let each =
@@ -260,7 +282,7 @@ mod tests {
         let mut status = Status::unavailable("tcp connect error");
         assert!(!never_sent(&status));
         let cause = tonic::ConnectError("refused".into());
-        status.set_source(std::sync::Arc::new(cause));
+        status.set_source(Arc::new(cause));
         assert!(never_sent(&status) && !may_have_applied(&status));
     }
 }

@@ -406,6 +406,8 @@ pub(super) fn examples() -> Vec<Example> {
         id: Some("5f0c2b7e9a1d4c38b6e07d21f4a9c853".to_owned()),
         id_pinned: true,
         id_conflict: None,
+        id_advice: None,
+        provisioned_percent: Some(1),
         version: "0.1.0".to_owned(),
         health: HealthStatus::Ok,
         shards: 1,

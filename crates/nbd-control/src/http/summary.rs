@@ -56,6 +56,7 @@ pub(super) fn view(api: &Api, overview: &Overview) -> Cluster {
         id: id.filter(|_| search.is_done()).map(|id| id.to_string()),
         id_pinned: pinned.is_some(),
         id_conflict: id_conflict(api),
+        id_advice: None,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         health: overview.health().status,
         shards: api.shard_count(),
@@ -63,6 +64,7 @@ pub(super) fn view(api: &Api, overview: &Overview) -> Cluster {
         nodes_up: count(up),
         volumes: 0,
         provisioned: 0,
+        provisioned_percent: overview.provisioned_percent(),
         allocated: 0,
         sessions: 0,
         missing_shards: overview.missing(),
@@ -73,6 +75,15 @@ pub(super) fn view(api: &Api, overview: &Overview) -> Cluster {
             .cloned()
             .collect(),
     };
+    // A missing shard may have been formed again on empty disks, and the key would approve it.
+    if pinned.is_none() && cluster.missing_shards.is_empty() && !api.has_generated_config {
+        cluster.id_advice = cluster.id.as_ref().map(|id| {
+            format!(
+                "put cluster_id = \"{id}\" at the top of cluster.toml, so that nodes without their \
+                 disks cannot form an empty cluster"
+            )
+        });
+    }
     for (_, shard) in overview.answering() {
         cluster.volumes += shard.volumes;
         cluster.provisioned = cluster.provisioned.saturating_add(shard.provisioned);

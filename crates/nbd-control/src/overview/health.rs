@@ -16,7 +16,13 @@ impl Overview {
         let mut reasons: Vec<String> = voters.clone().filter_map(problem).collect();
         let (voters, wanted) = (voters.count(), self.configured.get(&shard).map_or(0, Vec::len));
         if voters < wanted {
-            reasons.push(format!("{voters} replicas vote, and {wanted} are configured"));
+            let vote = if voters == 1 { "replica votes" } else { "replicas vote" };
+            reasons.push(format!("{voters} {vote}, and {wanted} are configured"));
+            let learners = members.iter().filter(|member| member.role == MemberRole::Learner);
+            reasons
+                .extend(learners.map(|it| format!("the replica on {} does not vote yet", it.node)));
+            let lacking = self.nodes_without_replica(shard, members);
+            reasons.extend(lacking.map(|node| format!("{node} has no replica")));
         }
         (!reasons.is_empty()).then(|| reasons.join("; "))
     }
@@ -36,6 +42,16 @@ impl Overview {
         }
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();
         let wanted = self.configured.get(&shard).map_or(0, Vec::len);
+        if voters < wanted {
+            let running =
+                self.nodes_without_replica(shard, members).filter(|it| !down.contains(it));
+            advice.extend(running.map(|node| {
+                format!(
+                    "run `nbdctl shard add {shard} {node}`, which deletes any old data of this \
+                     shard on {node}, or remove the node from the configuration"
+                )
+            }));
+        }
         // During a replacement, the old and the new replica both vote for a moment.
         let reply = self.shards.get(&shard).and_then(|reply| reply.as_ref().ok());
         if voters > wanted + reply.map_or(0, |reply| reply.replacements.len()) {
@@ -43,8 +59,23 @@ impl Overview {
                 "{voters} replicas vote, but only {wanted} are configured: remove a replica with \
                  `nbdctl shard remove`, or add its node to the configuration"
             ));
+            let configured = self.configured.get(&shard).map_or(&[][..], Vec::as_slice);
+            let extra = members.iter().filter(|member| !configured.contains(&member.node));
+            advice.extend(
+                extra.map(|it| format!("replica {} on {} is not configured", it.replica, it.node)),
+            );
         }
         (!advice.is_empty()).then(|| advice.join("; "))
+    }
+
+    /// The configured nodes of `shard` that host none of its members.
+    fn nodes_without_replica(
+        &self,
+        shard: ShardId,
+        members: &[Member],
+    ) -> impl Iterator<Item = &str> {
+        let configured = self.configured.get(&shard).into_iter().flatten().map(String::as_str);
+        configured.filter(|node| members.iter().all(|member| member.node != *node))
     }
 }
 
@@ -108,7 +139,7 @@ mod tests {
         let learner = Member { role: MemberRole::Learner, alive: false, ..voter() };
         assert_eq!(degraded_reason(&[voter(), voter(), learner]), None, "learners are extra");
         let few = degraded_reason(&[voter()]).unwrap();
-        assert_eq!(few, "1 replicas vote, and 2 are configured");
+        assert_eq!(few, "1 replica votes, and 2 are configured; n3 has no replica");
         assert_eq!(degraded_reason(&[voter(), voter(), voter()]), None);
         let many = overview.advice(ShardId(0), &[voter(), voter(), voter()]).unwrap();
         assert!(many.starts_with("3 replicas vote, but only 2 are configured: "), "{many}");

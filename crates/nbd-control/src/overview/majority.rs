@@ -29,6 +29,16 @@ impl Overview {
         StopCheck { ok: blockers.is_empty(), nodes, blockers }
     }
 
+    /// Explains a shard that does not answer, if too few of its nodes do. If none does, the errors
+    /// of the calls say more, because the control API may be the one that is cut off or refused.
+    pub(super) fn missing_majority(&self, shard: ShardId) -> Option<String> {
+        let (down, all) = (self.down_nodes(shard), self.configured.get(&shard)?.len());
+        let verb = if down.len() == 1 { "is" } else { "are" };
+        (all.div_ceil(2)..all)
+            .contains(&down.len())
+            .then(|| format!("shard {shard} has no majority: {} {verb} down", down.join(", ")))
+    }
+
     /// What to do about a shard that does not answer.
     pub(super) fn advice_without_majority(&self, shard: ShardId) -> String {
         let down = self.down_nodes(shard);

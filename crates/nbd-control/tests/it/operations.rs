@@ -77,7 +77,7 @@ fn a_removal_that_costs_the_majority_is_refused() {
     assert_eq!((refused.status, &refused.json()["type"]), (409, &json!("/problems/conflict")));
     let shard = fixture.get("/api/v1/shards/0").json();
     assert_eq!(shard["health"], "degraded");
-    assert_eq!(shard["reason"], "2 replicas vote, and 3 are configured");
+    assert_eq!(shard["reason"], "2 replicas vote, and 3 are configured; c has no replica");
 }
 
 #[test]

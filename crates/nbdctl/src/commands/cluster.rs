@@ -1,6 +1,6 @@
 //! `nbdctl cluster`: shows and raises the format level. [`id`] has the commands for the cluster ID.
 
-pub(crate) mod id;
+mod id;
 
 use std::path::PathBuf;
 

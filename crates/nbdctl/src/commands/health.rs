@@ -1,5 +1,7 @@
 //! `nbdctl health`: shows the health of the cluster.
 
+use std::io::{self, IsTerminal as _};
+
 use nbd_api::{Cluster, ClusterHealth, HealthStatus};
 use nbd_service::stderr;
 
@@ -11,7 +13,7 @@ use crate::output::{Cell, Column, CommandContext, Output};
 
 pub(crate) const HELP: &str = "\
 Warnings name causes, such as a slow disk, a broken link or a wrong clock. They do not change the
-exit code.
+exit code. Mere advice on a healthy cluster appears only on a terminal.
 
 Examples:
   nbdctl health
@@ -35,15 +37,20 @@ pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
         let cluster = context.client.fetch(&Url::new("/cluster"))?;
         let text = text(&context.out, &cluster, &health);
         context.out.print(&text)?;
+        // Advice on a healthy cluster would make each run of a cron job send mail.
+        let is_watched = io::stderr().is_terminal();
         if health.status == HealthStatus::Ok {
             // Scripts read the output of a healthy cluster, so it ends with the table.
-            advice(&health).lines().for_each(stderr::print_line);
+            remarks(&health, is_watched).lines().for_each(stderr::print_line);
         } else {
-            context.out.print(&advice(&health))?;
+            context.out.print(&remarks(&health, true))?;
         }
-        crate::commands::cluster::id::remarks(&cluster)
-            .iter()
-            .for_each(|line| stderr::print_line(line));
+        if let Some(conflict) = &cluster.id_conflict {
+            stderr::print_line(&format!("warning: {}", human::visible(conflict)));
+        }
+        if let Some(advice) = cluster.id_advice.filter(|_| is_watched) {
+            stderr::print_line(&format!("advice: {}", human::visible(&advice)));
+        }
     }
     match health.status {
         HealthStatus::Ok => Ok(()),
@@ -75,9 +82,9 @@ fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
 }
 
 /// One line for each advice, with the shards to which it applies. The warnings follow.
-fn advice(health: &ClusterHealth) -> String {
+fn remarks(health: &ClusterHealth, with_advice: bool) -> String {
     let mut text = String::new();
-    for line in health.advice() {
+    for line in health.advice().into_iter().filter(|_| with_advice) {
         text += &format!("{}\n", human::visible(&line));
     }
     for warning in &health.warnings {
@@ -100,7 +107,10 @@ fn usage_summary(cluster: &Cluster, health: &ClusterHealth) -> String {
     let volumes = human::counted(cluster.volumes, "volume");
     let (size, taken) = (human::size(cluster.provisioned), human::amount(cluster.allocated));
     let sessions = human::counted(cluster.sessions, "session");
-    format!("{least}{volumes} ({size}, {taken} allocated), {least}{sessions}")
+    let excess = cluster.provisioned_percent.filter(|percent| *percent > 100);
+    let excess = excess.map(|percent| format!("; sizes add up to {percent}% of the space"));
+    let excess = excess.unwrap_or_default();
+    format!("{least}{volumes} ({size}, {taken} allocated), {least}{sessions}{excess}")
 }
 
 #[cfg(test)]
@@ -115,6 +125,8 @@ mod tests {
             id: None,
             id_pinned: false,
             id_conflict: None,
+            id_advice: None,
+            provisioned_percent: None,
             version: "1".to_owned(),
             health: HealthStatus::Down,
             shards: 2,

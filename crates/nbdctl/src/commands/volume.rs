@@ -14,10 +14,10 @@ use std::str::FromStr;
 
 use clap::{Subcommand, ValueEnum};
 use nbd_api::{
-    CreateVolume, Fenced, ListedVolume, ResizeVolume, SnapshotUse, TraceVolume, Traced, Volume,
-    VolumeDetails,
+    CreateVolume, Fenced, ListedVolume, ResizeVolume, Shard, SnapshotUse, TraceVolume, Traced,
+    Volume, VolumeDetails,
 };
-use nbd_service::ByteSize;
+use nbd_service::{ByteSize, stderr};
 
 use crate::api::{ApiFlags, ApiResponse, Url};
 use crate::commands::shard;
@@ -177,8 +177,8 @@ Examples:
   nbdctl volume list --data-dir /var/lib/cinderblock/nbd-1-1     # a stopped node
 
 USED is the space that the volume takes up on each replica. ATTACHED is the number of connections
-of its clients. SNAP-USED is the further space that only its snapshots take up. HEALTH is that of its
-shard.
+of its clients. SNAP-USED is the further space that only its snapshots take up. HEALTH is that of
+its shard.
 
 A clone or a rolled-back volume also has the data of its PARENT, which USED does not count. The
 hidden snapshots of a deleted volume count in SNAP-USED of one clone that needs them.
@@ -334,7 +334,24 @@ fn create(
     context.out.print_response(&response, |_, volume: &Volume| {
         let (name, size) = (human::name(&volume.name), human::size(volume.size));
         format!("{name} {verb}: {size}, on shard {}\n", volume.shard)
-    })
+    })?;
+    note_insufficient_space(&context, &volume.name);
+    Ok(())
+}
+
+/// Tells the user if the disks cannot hold the whole volume. A failed check fails no command.
+fn note_insufficient_space(context: &CommandContext, name: &str) {
+    let Ok(mut details) = context.client.fetch::<VolumeDetails>(&url(name)) else { return };
+    // A request for the shard waits longer for busy nodes.
+    let shard = Url::new("/shards").then(details.volume.shard);
+    details.writable =
+        details.writable.or_else(|| context.client.fetch::<Shard>(&shard).ok()?.writable);
+    if let Some(free) = details.insufficient_space() {
+        let (name, free) = (human::name(name), human::amount(free));
+        stderr::print_line(&format!(
+            "note: the disks have space for only {free} more of {name}; beyond that, writes fail"
+        ));
+    }
 }
 
 /// Returns the existing volume if it matches the request and is unused.
@@ -442,7 +459,9 @@ fn hidden_lines(SnapshotUse { hidden, inherited, .. }: SnapshotUse) -> Vec<Cell>
 
 fn resize(mut context: CommandContext, name: &str, size: u64, force: bool) -> Result<(), Failure> {
     let response = context.client.post(&url(name).then("resize"), &ResizeVolume { size, force })?;
-    context.out.print_response(&response, |_, volume: &Volume| size_line(volume))
+    context.out.print_response(&response, |_, volume: &Volume| size_line(volume))?;
+    note_insufficient_space(&context, name);
+    Ok(())
 }
 
 /// Adds the meaning of a number without a unit to a refusal. A user who means MiB would otherwise

@@ -18,13 +18,22 @@ fn only_request(fake: &FakeApi) -> crate::fake::RecordedRequest {
     seen[0].clone()
 }
 
+/// Like [`only_request`], but ignores the requests that only read.
+#[track_caller]
+fn only_change(fake: &FakeApi) -> crate::fake::RecordedRequest {
+    let mut seen = fake.seen();
+    seen.retain(|request| !request.line.starts_with("GET "));
+    assert_eq!(seen.len(), 1, "{seen:?}");
+    seen.remove(0)
+}
+
 #[test]
 fn volumes_are_created() {
     let fake = FakeApi::start();
     let words = "volume create a/b --size 10GiB --description x --label k=v=w --label l=";
     let text = run_against(&fake, &words.split(' ').collect::<Vec<_>>()).succeeds();
     assert_eq!(text, "a/b created: 10GiB, on shard 1\n");
-    let seen = only_request(&fake);
+    let seen = only_change(&fake);
     assert_eq!(seen.line, "POST /volumes");
     assert_eq!(
         seen.body,
@@ -33,7 +42,7 @@ fn volumes_are_created() {
     );
     let text = run_against(&fake, &["volume", "create", "c", "--key", "order-1"]).succeeds();
     assert_eq!(text, "c created: 1GiB, on shard 1\n");
-    let seen = only_request(&fake);
+    let seen = only_change(&fake);
     assert_eq!(seen.key.as_deref(), Some("order-1"));
     // No size is sent, so the cluster's default applies.
     assert_eq!(seen.body, json!({"name": "c", "description": "", "labels": {}}));
@@ -77,19 +86,20 @@ fn volumes_grow_and_shrink_on_purpose_only() {
     let fake = FakeApi::start();
     let text = run_against(&fake, &["volume", "grow", "vol1", "2GiB"]).succeeds();
     assert_eq!(text, "vol1 has 2GiB\n");
-    assert_eq!(only_request(&fake).body, json!({"size": 2_u64 << 30, "force": false}));
+    assert_eq!(only_change(&fake).body, json!({"size": 2_u64 << 30, "force": false}));
     let text = run_against(&fake, &["volume", "grow", "vol1", "+512MiB"]).succeeds();
     assert_eq!(text, "vol1 has 2.5GiB\n");
     // A relative size never shrinks the volume, even after a concurrent resize.
     fake.seen();
     run_against(&fake, &["volume", "grow", "vol1", "+1MiB", "--shrink-and-lose-data"]).succeeds();
-    assert_eq!(fake.seen().last().unwrap().body["force"], json!(false));
+    assert_eq!(only_change(&fake).body["force"], json!(false));
     let refused = run_against(&fake, &["volume", "grow", "vol1", "1MiB"]);
     refused.fails(3, &["would become smaller", "hint: --shrink-and-lose-data"]);
     let words = ["volume", "grow", "vol1", "1MiB", "--shrink-and-lose-data"];
     assert_eq!(run_against(&fake, &words).succeeds(), "vol1 has 1MiB\n");
     run_against(&fake, &["volume", "grow", "vol1", "1.1GiB"]).fails(64, &["whole number of bytes"]);
-    run_against(&fake, &["volume", "grow", "vol1", "+16383PiB"]).succeeds();
+    let huge = run_against(&fake, &["volume", "grow", "vol1", "+16383PiB"]);
+    assert!(huge.code == 0 && huge.err.contains("space for only 40GiB more of vol1"), "{huge:?}");
     run_against(&fake, &["volume", "grow", "vol1", "+16383PiB"])
         .fails(1, &["exceeds the maximum volume size"]);
 }

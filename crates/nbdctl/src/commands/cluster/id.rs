@@ -112,17 +112,3 @@ fn hand_over_files(dir: &Path) -> io::Result<()> {
     }
     Ok(())
 }
-
-/// The lines that `nbdctl health` prints about the ID.
-pub(crate) fn remarks(cluster: &Cluster) -> Vec<String> {
-    let conflict = cluster.id_conflict.iter().map(|reason| format!("warning: {reason}"));
-    // A missing shard may have been formed again on empty disks, and the key would approve it.
-    let should_pin = !cluster.id_pinned && cluster.missing_shards.is_empty();
-    let advice = cluster.id.iter().filter(|_| should_pin).map(|id| {
-        format!(
-            "advice: put cluster_id = \"{id}\" at the top of cluster.toml, so that nodes without \
-             their disks cannot form an empty cluster"
-        )
-    });
-    conflict.chain(advice).map(|line| human::visible(&line)).collect()
-}

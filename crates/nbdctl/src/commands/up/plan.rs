@@ -172,6 +172,7 @@ impl Plan {
         let mut flags = vec![
             self.cluster_flag(),
             format!("--http={}", self.api),
+            "--generated-config".to_owned(),
             format!("--shutdown-deadline={}", self.tuning.shutdown_deadline),
         ];
         flags.extend(self.log_flag());

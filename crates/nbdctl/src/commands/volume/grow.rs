@@ -12,7 +12,7 @@ use nbd_api::{ResizeVolume, Volume};
 use nbd_service::ByteSize;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{size_line, url};
+use super::{note_insufficient_space, size_line, url};
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
 use crate::output::CommandContext;
 use crate::shell;
@@ -98,7 +98,9 @@ pub(super) fn by(mut context: CommandContext, name: &str, more: u64) -> Result<(
     context.out.print_response(&response, |_, volume: &Volume| match is_done {
         true => format!("{} (already grown by an earlier attempt)\n", size_line(volume).trim_end()),
         false => size_line(volume),
-    })
+    })?;
+    note_insufficient_space(&context, name);
+    Ok(())
 }
 
 #[cfg(test)]

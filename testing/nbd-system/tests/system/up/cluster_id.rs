@@ -221,7 +221,10 @@ fn nodes_without_their_disks_serve_no_client_of_a_load_balancer() {
     let mut cluster = builder().shards(&[&["nbd-1-1"], &["nbd-2-1"]]).start();
     let (control, balancer) = (control(&cluster), cluster.balancer());
     let id = id_of(&control);
-    let (_, advice) = exits(&mut ask(&control, "health"), 0);
+    let (_, errors) = exits(&mut ask(&control, "health"), 0);
+    assert!(!errors.contains("cluster_id"), "only a terminal gets advice: {errors}");
+    let summary = control.get("/api/v1/cluster").json();
+    let advice = summary["id_advice"].as_str().unwrap();
     assert!(advice.contains(&format!("cluster_id = \"{id}\"")), "{advice}");
     wait_in_health(cluster.at(1), &id);
     wait_in_health(&balancer, &id);

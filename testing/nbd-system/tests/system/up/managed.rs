@@ -112,7 +112,8 @@ fn the_drain_of_an_only_voter_ends_with_a_warning() {
     wait_until("a healthy cluster", || run(&up, "health").status.success());
     let health = run(&up, "health");
     let has_advice = |text: &[u8]| String::from_utf8_lossy(text).contains("one more voter");
-    assert!(has_advice(&health.stderr) && !has_advice(&health.stdout), "{health:?}");
+    assert!(!has_advice(&health.stderr) && !has_advice(&health.stdout), "{health:?}");
+    assert!(has_advice(&run(&up, "health --output json").stdout));
     assert_eq!(code_and_output(&up, "node ok-to-stop nbd-1-1").0, Some(3));
     let mut drain = up.nbdctl(&["node", "drain", "nbd-1-1", "--wait"]).spawn().unwrap();
     assert_eq!(wait(&mut drain).code(), Some(0));
