@@ -145,6 +145,7 @@ impl Action {
             }
             Self::DeleteVolume { name, .. } => Command::new("volume rm", &[name])
                 .flag("--with-snapshots", values.with_snapshots)
+                .flag("--when-unused", values.with_snapshots && values.when_unused)
                 .flag("--force", values.force),
             Self::TakeSnapshot { volume } => {
                 let arguments = [volume.as_str(), &values.name];

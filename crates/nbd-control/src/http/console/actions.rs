@@ -199,6 +199,7 @@ async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), 
                 volume,
                 force,
                 with_snapshots,
+                when_unused: values.when_unused,
                 ..Default::default()
             };
             volumes::delete_by_id(api, shard, &name, request, deadline).await

@@ -59,7 +59,11 @@ fn the_list_of_volumes_names_parents_and_adds_up_to_the_total() {
     let second = &taken.as_str().unwrap()[.."2026-01-31T12:00:00".len()];
     assert_shows(&run("snapshot list"), &["TAKEN", second]);
 
-    run("volume rm vm --with-snapshots --when-unused --force");
+    let id = &get(&operator.0, "volumes/vm")["id"];
+    let form = format!("/console/volumes/delete?name=vm&id={}", id.as_str().unwrap());
+    let headers = [("Content-Type", "application/x-www-form-urlencoded")];
+    let deleted = operator.0.send("POST", &form, &headers, "with_snapshots=true&when_unused=true");
+    assert_eq!(deleted.status, 303, "{deleted:?}");
     wait_for_total(1);
     write("a");
     run("volume clone a c");
