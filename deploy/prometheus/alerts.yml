@@ -280,6 +280,16 @@ groups:
 
   - name: cinderblock-integrity
     rules:
+      - alert: CinderblockScheduleOverdue
+        expr: max by (cluster, namespace, shard) (snapshots_automatic_overdue) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Volumes of shard {{ $labels.shard }} lack their scheduled snapshots"
+          description: >-
+            A volume or the shard has its maximum number of snapshots, or a disk is full.
+            `nbdctl health` names the volume and the remedy.
+
       - alert: CinderblockDataUnrepairable
         expr: increase(integrity_unrepairable_total[1h]) > 0
         labels: {severity: critical}

@@ -458,3 +458,16 @@ tests:
         eval_time: 9m
         exp_samples:
           - {labels: '{node="b"}', value: 1}
+
+  - name: a schedule that stays overdue under a new leader, and one that recovers
+    interval: 1m
+    input_series:
+      - {series: 'snapshots_automatic_overdue{node="a",shard="0"}', values: '1x5 0x10'}
+      - {series: 'snapshots_automatic_overdue{node="b",shard="0"}', values: '0x5 1x10'}
+      - {series: 'snapshots_automatic_overdue{node="a",shard="1"}', values: '3x5 0x10'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="CinderblockScheduleOverdue", alertstate="firing"}', eval_time: 5m, exp_samples: []}
+      - expr: count by (shard) (ALERTS{alertname="CinderblockScheduleOverdue", alertstate="firing"})
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{shard="0"}', value: 1}
