@@ -8,6 +8,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use jiff::SpanRelativeTo;
+use jiff::fmt::friendly::SpanParser;
 use serde::de::{Deserializer, Error as _, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -23,8 +25,8 @@ use serde::{Deserialize, Serialize, Serializer};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ByteSize(u64);
 
-/// A length of time. Written `250ms`, `5s`, `2m`, `1h` (units ns, us, ms, s, m, h); only `0` needs
-/// no unit. At most `u64::MAX` nanoseconds, which is 584 years.
+/// A length of time, as in Go, systemd and Prometheus: `250ms`, `1.5s`, `5min`, `1h30m`, `7d`.
+/// Only `0` needs no unit. A day has 24 hours. At most `u64::MAX` nanoseconds, which is 584 years.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct HumanDuration(Duration);
 
@@ -47,8 +49,10 @@ enum Kind {
 enum Reason {
     #[error("it does not start with a whole number")]
     NoNumber,
-    #[error("fractions are not accepted")]
-    Fraction,
+    #[error("the units are w, d, h, m, s, ms, us and ns, in this order; w and d take no fraction")]
+    Parts,
+    #[error("months and years have no fixed length")]
+    Calendar,
     #[error("it has a comma (use a point for fractions, and no separator for thousands)")]
     Comma,
     #[error("it is not a whole number of bytes")]
@@ -72,7 +76,7 @@ impl Kind {
     const fn example(self) -> &'static str {
         match self {
             Self::Size => "bytes as in 4096, 64MiB, 10G, 1.5TiB, or 1000-based as in 64MB",
-            Self::Duration => "a whole number and a unit as in 250ms, 5s, 2m, 1h",
+            Self::Duration => "numbers with units as in 250ms, 5s, 1h30m, 7d",
         }
     }
 }
@@ -91,6 +95,7 @@ const BINARY: Units = &[
     ("B", 1),
 ];
 
+/// The units that durations are printed in. Earlier versions read no others.
 const NANOSECONDS: Units = &[
     ("h", 3_600_000_000_000),
     ("m", 60_000_000_000),
@@ -100,24 +105,24 @@ const NANOSECONDS: Units = &[
     ("ns", 1),
 ];
 
-/// Splits `text` into its number and its unit (which may be empty).
-fn split(text: &str) -> Result<(u64, &str), Reason> {
+/// Parses a duration into nanoseconds.
+fn nanoseconds(text: &str) -> Result<u64, Reason> {
     let text = text.trim();
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, rest) = text.split_at(digits);
-    if number.is_empty() {
-        return Err(Reason::NoNumber);
+    match digits(text) {
+        ("", _) => return Err(Reason::NoNumber),
+        (number, "") if number.parse() == Ok(0_u64) => return Ok(0),
+        (_, "") => return Err(Reason::NoUnit),
+        // jiff would read `1,000ms` as one millisecond.
+        _ if text.contains(',') => return Err(Reason::Comma),
+        _ => {}
     }
-    if rest.starts_with(['.', ',']) {
-        return Err(Reason::Fraction);
+    let span = SpanParser::new().parse_span(text).map_err(|_| Reason::Parts)?;
+    if span.get_years() != 0 || span.get_months() != 0 {
+        return Err(Reason::Calendar);
     }
-    let number = number.parse().map_err(|_| Reason::TooLarge)?;
-    Ok((number, rest.trim_start()))
-}
-
-fn scale(number: u64, unit: &str, units: Units) -> Result<u64, Reason> {
-    let (_, value) = units.iter().find(|(name, _)| *name == unit).ok_or(Reason::UnknownUnit)?;
-    number.checked_mul(*value).ok_or(Reason::TooLarge)
+    let signed = span.to_duration(SpanRelativeTo::days_are_24_hours());
+    let length = Duration::try_from(signed.map_err(|_| Reason::TooLarge)?);
+    u64::try_from(length.map_err(|_| Reason::Parts)?.as_nanos()).map_err(|_| Reason::TooLarge)
 }
 
 /// Parses a size into bytes.
@@ -261,12 +266,7 @@ impl FromStr for HumanDuration {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        let parse = || match split(text)? {
-            (0, "") => Ok(0),
-            (_, "") => Err(Reason::NoUnit),
-            (number, unit) => scale(number, unit, NANOSECONDS),
-        };
-        let nanoseconds = parse().map_err(|reason| UnitError {
+        let nanoseconds = nanoseconds(text).map_err(|reason| UnitError {
             text: text.to_owned(),
             kind: Kind::Duration,
             reason,
@@ -441,10 +441,41 @@ mod tests {
         assert_eq!(duration("1h"), Ok(Duration::from_secs(3600)));
         assert_eq!(duration("20us"), Ok(Duration::from_micros(20)));
         assert_eq!(duration("0"), Ok(Duration::ZERO));
-        assert_eq!(duration("5"), Err(Reason::NoUnit));
-        assert_eq!(duration("5min"), Err(Reason::UnknownUnit));
-        assert_eq!(duration("0.5s"), Err(Reason::Fraction));
-        assert_eq!(duration("9999999999h"), Err(Reason::TooLarge));
+    }
+
+    #[test]
+    fn durations_of_other_tools_parse() {
+        for (text, same) in [
+            ("7d", "168h"),
+            ("1w2d", "216h"),
+            ("1h30m", "90m"),
+            ("1h0m0s", "1h"),
+            ("1.5h", "90m"),
+            ("0.5s", "500ms"),
+            ("20µs", "20us"),
+            ("5min 20s", "320s"),
+            ("2 days", "48h"),
+        ] {
+            assert_eq!(text.parse::<HumanDuration>().unwrap().to_string(), same, "{text}");
+        }
+    }
+
+    #[test]
+    fn durations_are_refused_with_the_reason() {
+        for (text, reason) in [
+            ("", Reason::NoNumber),
+            ("-5s", Reason::NoNumber),
+            ("5", Reason::NoUnit),
+            ("1,000ms", Reason::Comma),
+            ("1h30", Reason::Parts),
+            ("1M", Reason::Parts),
+            ("5s ago", Reason::Parts),
+            ("9999999999h", Reason::Parts),
+            ("1y", Reason::Calendar),
+            ("9999999h", Reason::TooLarge),
+        ] {
+            assert_eq!(duration(text), Err(reason), "{text:?}");
+        }
     }
 
     #[test]
