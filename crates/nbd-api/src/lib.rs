@@ -15,6 +15,7 @@
 //! - [`problem`]: errors as problem details (RFC 9457).
 //! - [`time`]: timestamps (RFC 3339).
 //! - [`text`]: escaping and quoting of untrusted text.
+//! - [`command`]: `nbdctl` commands that users can paste.
 //!
 //! Sizes are JSON numbers, in bytes. Clients must ignore unknown fields in responses. The service
 //! rejects unknown fields in requests.
@@ -23,6 +24,7 @@ pub mod balancer;
 pub mod certificate;
 pub mod clone;
 pub mod cluster;
+pub mod command;
 pub mod node;
 pub mod operation;
 pub mod page;

@@ -30,12 +30,22 @@ pub fn visible(text: &str) -> String {
     visible
 }
 
-/// Quotes a word for a shell if it is empty or contains special characters.
+/// Quotes a word for a shell if it is empty or contains special characters. Invisible characters
+/// would not survive the screen and the clipboard, so they become escapes in `$'...'`.
 #[must_use]
 pub fn shell_word(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || SHELL_PLAIN.contains(c);
-    match !text.is_empty() && text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.to_owned();
     }
+    let needs_escape = |c: char| is_invisible(c) || (c.is_whitespace() && c != ' ');
+    if !text.contains(needs_escape) {
+        return format!("'{}'", text.replace('\'', r"'\''"));
+    }
+    let escape = |c: char| match c {
+        '\\' | '\'' => format!("\\{c}"),
+        c if needs_escape(c) => c.to_string().bytes().map(|byte| format!("\\{byte:03o}")).collect(),
+        c => c.to_string(),
+    };
+    format!("$'{}'", text.chars().map(escape).collect::<String>())
 }

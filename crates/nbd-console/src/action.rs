@@ -2,7 +2,8 @@
 //!
 //! Each action has one address. GET shows its form, and POST makes the change.
 
-use crate::command::Command;
+use nbd_api::command::Command;
+
 use crate::form::FormValues;
 use crate::link;
 

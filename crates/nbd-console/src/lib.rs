@@ -19,7 +19,6 @@ pub mod link;
 pub mod pages;
 
 mod action;
-mod command;
 mod figures;
 mod form;
 mod format;

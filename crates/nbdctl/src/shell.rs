@@ -3,11 +3,17 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
+use nbd_api::command::Command;
 pub(crate) use nbd_api::text::{SHELL_PLAIN as PLAIN, shell_word as word};
 
 /// Joins words into a command line, with quotes where needed.
 pub(crate) fn line(words: &[String]) -> String {
     words.iter().map(|text| word(text)).collect::<Vec<_>>().join(" ")
+}
+
+/// An `nbdctl` command that a user can paste, whatever its arguments contain.
+pub(crate) fn nbdctl(subcommand: &'static str, arguments: &[&str]) -> String {
+    Command::new(subcommand, arguments).line(None)
 }
 
 /// Finds the program `name` in `PATH`, then in the `sbin` directories, which the `PATH` of ordinary

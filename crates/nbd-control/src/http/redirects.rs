@@ -50,8 +50,8 @@ fn incomplete(shard: ShardId) -> CallError {
     CallError::Unavailable { shard, reason: "the reply is incomplete".to_owned() }
 }
 
-fn name_taken() -> CallError {
-    let message = "a volume of this name exists".to_owned();
+fn name_taken(name: &str) -> CallError {
+    let message = format!("volume {name:?} exists already: choose another name");
     CallError::Conflict { message, conflict: Conflict::VolumeExists }
 }
 
@@ -92,7 +92,7 @@ pub(super) async fn create_at_home<T, F: Future<Output = Result<T, CallError>>>(
     if protocol::release(&leaders, &Redirect { name: name.into(), volume }).await? {
         create().await
     } else {
-        Err(name_taken())
+        Err(name_taken(name))
     }
 }
 
@@ -129,7 +129,7 @@ pub(super) async fn create_clone(
     let volume = VolumeId(reply.volume.as_ref().ok_or_else(|| incomplete(shard))?.id);
     match protocol::publish(&leaders, &Redirect { name: name.into(), volume }).await? {
         Publication::Done => Ok(reply),
-        Publication::NameTaken => Err(name_taken()),
+        Publication::NameTaken => Err(name_taken(name)),
         Publication::CloneGone => {
             let reason = "it has removed the unfinished clone: try again".to_owned();
             Err(CallError::Unavailable { shard, reason })
@@ -142,7 +142,7 @@ pub(super) async fn create_clone(
 async fn check_home_shard(leaders: &Leaders<'_>, name: &str) -> Result<(), CallError> {
     let wanted = [Redirect { name: name.into(), volume: VolumeId(0) }];
     match leaders.look_up(leaders.home_of(name), &wanted).await?[..] {
-        [NameHolder::Volume(_)] => Err(name_taken()),
+        [NameHolder::Volume(_)] => Err(name_taken(name)),
         _ => Ok(()),
     }
 }

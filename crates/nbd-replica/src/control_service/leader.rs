@@ -34,6 +34,9 @@ const ACTIVITY_BYTES: usize = 100;
 /// Size of the recent requests of one volume in an activity report.
 const RECENT_BYTES: usize = 60;
 
+/// Maximum length of a name in an error. The message travels in an HTTP/2 header, which is small.
+const QUOTED_CHARS_MAX: usize = 40;
+
 /// Executes control calls on a shard that this node leads.
 #[derive(Debug)]
 pub(super) struct ControlLeader<'a> {
@@ -73,6 +76,12 @@ pub(super) fn refused(
 ) -> Status {
     let volume = volume.map(wire::volume);
     conflict(&v1::ConflictDetail { conflict: kind.into(), volume, sessions }, text)
+}
+
+/// The name of a volume, for an error.
+pub(super) fn quote(name: &str) -> String {
+    let cut = if name.chars().count() > QUOTED_CHARS_MAX { "..." } else { "" };
+    format!("\"{name:.QUOTED_CHARS_MAX$}{cut}\"")
 }
 
 pub(super) fn count(count: usize) -> u32 {
@@ -179,13 +188,16 @@ impl ControlLeader<'_> {
             }
             Outcome::VolumeRepeated(volume) => found(*volume, true),
             Outcome::VolumeExists(volume) if volume.needs_redirect => {
-                let text = "another call is creating a clone of this name: if that call has \
-                            failed, the name is free in about 10 s";
-                Err(refused(v1::Conflict::VolumeExists, None, 0, text))
+                let text = format!(
+                    "another call is creating the clone {}: if that call has failed, the name is \
+                     free in about 10 s",
+                    quote(name)
+                );
+                Err(refused(v1::Conflict::VolumeExists, None, 0, &text))
             }
             Outcome::VolumeExists(volume) => {
-                let text = "a volume of this name exists";
-                Err(refused(v1::Conflict::VolumeExists, Some(&volume), 0, text))
+                let text = format!("volume {} exists already: choose another name", quote(name));
+                Err(refused(v1::Conflict::VolumeExists, Some(&volume), 0, &text))
             }
             Outcome::Rejected(Rejection::Redirected) => Err(self.name_is_redirected(name)),
             Outcome::Rejected(Rejection::KeyReused) => {

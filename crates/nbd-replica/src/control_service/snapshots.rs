@@ -13,7 +13,7 @@ use tracing::info;
 
 use super::check::{self, InvalidArgument};
 use super::leader::{
-    ControlLeader, PAGE_BYTES_MAX, count, encode_error, refused, run_error, unexpected,
+    ControlLeader, PAGE_BYTES_MAX, count, encode_error, quote, refused, run_error, unexpected,
     unknown_volume,
 };
 use super::wire;
@@ -23,10 +23,6 @@ const VOLUMES_PER_STEP: usize = 256;
 
 /// Maximum number of clones that a snapshot or an error names.
 const CLONES_NAMED_MAX: usize = 10;
-
-/// Maximum length of a clone's name in an error. The message travels in an HTTP/2 header, which
-/// is small.
-const QUOTED_CHARS_MAX: usize = 40;
 
 /// The filters and the page of a list of snapshots.
 #[derive(Debug)]
@@ -168,10 +164,7 @@ impl ControlLeader<'_> {
     pub(super) fn has_clones(&self, what: &str, snapshots: &[SnapshotInfo]) -> Status {
         let clones = snapshots.iter().flat_map(|snapshot| self.reader().clones_of(snapshot.id));
         let names: BTreeSet<_> = clones.map(|clone| clone.name).collect();
-        let quoted = names.iter().take(CLONES_NAMED_MAX).map(|name| {
-            let cut = if name.chars().count() > QUOTED_CHARS_MAX { "..." } else { "" };
-            format!("\"{name:.QUOTED_CHARS_MAX$}{cut}\"")
-        });
+        let quoted = names.iter().take(CLONES_NAMED_MAX).map(|name| quote(name));
         let mut text = format!("clones need {what}: {}", quoted.collect::<Vec<_>>().join(", "));
         if names.len() > CLONES_NAMED_MAX {
             text += &format!(" and {} more", names.len() - CLONES_NAMED_MAX);

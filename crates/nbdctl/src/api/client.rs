@@ -132,7 +132,7 @@ impl Client {
             Ok(response) => response,
             Err(error) => return VolumeLookup::Unknown(self.failed(&error)),
         };
-        match self.read_response(false, response).and_then(|answer| answer.parse()) {
+        match self.read_response(&url, false, response).and_then(|answer| answer.parse()) {
             Ok(volume) => VolumeLookup::Found(volume),
             Err(failure) => match failure.code() {
                 NOT_FOUND => VolumeLookup::Missing,
@@ -219,7 +219,7 @@ impl Client {
         let response = agent.run(request).map_err(|error| self.failed(&error))?;
         if response.status().as_u16() != 200 {
             return Err(self
-                .read_response(false, response)
+                .read_response(url, false, response)
                 .err()
                 .unwrap_or_else(explain::no_events));
         }
@@ -249,7 +249,7 @@ impl Client {
             None => request.body(()).map_err(Into::into).and_then(|request| self.run(request)),
         };
         let lost = |error| explain::transport_error(&self.settings, changes, &error);
-        self.read_response(changes, response.map_err(lost)?)
+        self.read_response(url, changes, response.map_err(lost)?)
     }
 
     fn request(
@@ -287,6 +287,7 @@ impl Client {
     /// modifies the cluster.
     fn read_response(
         &self,
+        url: &Url,
         changes: bool,
         response: Response<Body>,
     ) -> Result<ApiResponse, Failure> {
@@ -303,7 +304,8 @@ impl Client {
         if status.is_success() {
             return Ok(ApiResponse { status: status.as_u16(), text });
         }
-        let refusal = ErrorResponse { status, text: &text, retry_after, location };
+        let refusal =
+            ErrorResponse { status, text: &text, retry_after, location, subject: url.subject() };
         Err(explain::error_response(&self.settings, &refusal))
     }
 

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use nbd_api::command::Command;
 use nbd_api::{FieldProblem, IDEMPOTENCY_KEY, Problem, ProblemType};
 use nbd_service::exit::USAGE;
 use nbd_service::http::client;
@@ -10,10 +11,14 @@ use ureq::http::StatusCode;
 
 use super::settings::Settings;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
-use crate::human;
+use crate::{human, shell};
 
 /// Maximum number of characters shown from an unexpected response.
 const EXCERPT_CHARS_MAX: usize = 100;
+
+/// The default ports of `nbdctl` and `nbd-control` differ, and both are promised to stay.
+const HTTP_HINT: &str = "a separate nbd-control listens at its --http address, by default on port \
+                         8080; without --server, nbdctl needs `nbd-control --http 127.0.0.1:8090`";
 
 /// A response whose status is not 2xx.
 #[derive(Debug)]
@@ -22,20 +27,22 @@ pub(super) struct ErrorResponse<'a> {
     pub(super) text: &'a str,
     pub(super) retry_after: Option<String>,
     pub(super) location: Option<String>,
+    /// The name of the object that the request was about.
+    pub(super) subject: Option<&'a str>,
 }
 
 /// Explains an error response.
 pub(super) fn error_response(settings: &Settings, refusal: &ErrorResponse<'_>) -> Failure {
-    let ErrorResponse { status, text, retry_after, location } = refusal;
+    let ErrorResponse { status, text, retry_after, location, subject } = refusal;
     let Ok(problem) = serde_json::from_str::<Problem>(text) else {
         return unexpected_response(settings, *status, text, location.as_deref());
     };
-    explain_problem(settings, &problem, status.as_u16(), retry_after.as_deref())
+    explain_problem(settings, &problem, status.as_u16(), retry_after.as_deref(), *subject)
 }
 
 /// Explains a problem that arrived in an event stream.
 pub(super) fn problem(settings: &Settings, problem: &Problem) -> Failure {
-    explain_problem(settings, problem, problem.status, None)
+    explain_problem(settings, problem, problem.status, None, None)
 }
 
 fn explain_problem(
@@ -43,6 +50,7 @@ fn explain_problem(
     problem: &Problem,
     status: u16,
     retry_after: Option<&str>,
+    subject: Option<&str>,
 ) -> Failure {
     // Other problem types list fields as suggestions, not as invalid values.
     let wrong_values = match problem.kind {
@@ -68,6 +76,7 @@ fn explain_problem(
             several.iter().fold(failure, |failure, one| failure.note(format!("  {}", wrong(one))))
         }
     };
+    let name = subject.unwrap_or("NAME");
     match (problem.kind, retry_after) {
         (ProblemType::Unauthorized, _) => failure.hint(token_hint(settings)),
         (ProblemType::Forbidden, _) => failure.hint("use a token with the admin role"),
@@ -76,17 +85,15 @@ fn explain_problem(
         (ProblemType::TlsRequired, _) => {
             failure.hint("use --server https://HOST:PORT, and name a TLS directory with --tls DIR")
         }
-        (ProblemType::VolumeAttached, _) => failure.hint(
-            "`nbdctl session list --volume NAME` shows the clients; --force disconnects them",
-        ),
-        (ProblemType::VolumeHasSnapshots, _) => failure.hint(
-            "`nbdctl snapshot list NAME` shows them; `nbdctl volume rm NAME --with-snapshots` \
-             deletes them too",
-        ),
-        (ProblemType::SnapshotAttached, _) => failure.hint(
-            "`nbdctl session list --volume VOLUME@NAME` shows the clients; --force disconnects \
-             them",
-        ),
+        (ProblemType::VolumeAttached | ProblemType::SnapshotAttached, _) => {
+            let list = Command::new("session list", &[]).option("--volume", name).line(None);
+            failure.hint(format!("`{list}` shows the clients; --force disconnects them"))
+        }
+        (ProblemType::VolumeHasSnapshots, _) => {
+            let list = shell::nbdctl("snapshot list", &[name]);
+            let remove = Command::new("volume rm", &[name]).flag("--with-snapshots", true);
+            failure.hint(format!("`{list}` shows them; `{}` deletes them too", remove.line(None)))
+        }
         (ProblemType::SnapshotHasClones, _) => failure.hint(
             "delete or flatten the clones; --when-unused frees a snapshot with its last clone",
         ),
@@ -158,6 +165,7 @@ fn unexpected_response(
     let colon = if line.is_empty() { "" } else { ": " };
     Failure::new(code, format!("{server} returned {status}{colon}{line}"))
         .hint("check that --server names the control API, not a load balancer or replica")
+        .hint(HTTP_HINT)
 }
 
 /// Explains a request that got no response.
@@ -182,7 +190,7 @@ pub(super) fn transport_error(settings: &Settings, changes: bool, error: &ureq::
     let failure = Failure::new(UNAVAILABLE, message);
     match error {
         ureq::Error::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            failure.hint(server_hint(settings, "is `nbdctl up` running?"))
+            failure.hint(server_hint(settings, "is `nbdctl up` running?")).hint(HTTP_HINT)
         }
         ureq::Error::HostNotFound => {
             failure.hint(server_hint(settings, "is the host name correct?"))

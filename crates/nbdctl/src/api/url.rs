@@ -8,17 +8,23 @@ use std::fmt::Write as _;
 pub(crate) struct Url {
     path: String,
     parameters: String,
+    /// The object of the request, for hints. By default, it is the first appended segment.
+    subject: Option<String>,
 }
 
 impl Url {
     /// A path below [`nbd_api::PREFIX`] that needs no encoding: `/volumes`.
     pub(crate) fn new(path: &str) -> Self {
-        Self { path: format!("{}{path}", nbd_api::PREFIX), parameters: String::new() }
+        Self {
+            path: format!("{}{path}", nbd_api::PREFIX),
+            parameters: String::new(),
+            subject: None,
+        }
     }
 
     /// The metrics of the control API itself.
     pub(crate) fn metrics() -> Self {
-        Self { path: "/metrics".to_owned(), parameters: String::new() }
+        Self { path: "/metrics".to_owned(), parameters: String::new(), subject: None }
     }
 
     /// Appends a path segment.
@@ -30,7 +36,17 @@ impl Url {
             "." | ".." => self.path += &segment.replace('.', "%2E"),
             segment => encode(segment, &mut self.path),
         }
+        self.subject.get_or_insert(segment);
         self
+    }
+
+    /// Gives the name of an object that the path has only as an id.
+    pub(crate) fn about(self, name: &str) -> Self {
+        Self { subject: Some(name.to_owned()), ..self }
+    }
+
+    pub(super) fn subject(&self) -> Option<&str> {
+        self.subject.as_deref()
     }
 
     /// Appends a query parameter.

@@ -194,7 +194,7 @@ async fn attach_volume(
         }
     };
     risks::warnings(Path::new(risks::PROC)).iter().for_each(|warning| warn(warning));
-    println!("{volume} is {device}");
+    println!("{} is {device}", human::name(volume.as_str()));
     if snapshot.is_some() {
         println!("to mount an ext4 file system in it: mount -o ro,noload {device} /mnt");
     }
@@ -278,7 +278,8 @@ fn check_size(args: &AttachArgs, volume: &ExportName, size: Option<u64>) -> Resu
     let block_size = args.block_size;
     match size {
         Some(size) if size % block_size != 0 => Err(Failure::usage(format!(
-            "volume {volume} has {}, which is not a multiple of --block-size {block_size}",
+            "volume {} has {}, which is not a multiple of --block-size {block_size}",
+            human::name(volume.as_str()),
             human::exact_size(size)
         ))),
         _ => Ok(()),
@@ -313,7 +314,7 @@ async fn find(
         Existence::Unlisted(_, missing) if attaches && !args.create => return Err(missing),
         Existence::Unlisted(why, _) | Existence::Unknown(why) => why,
     };
-    eprintln!("cannot check whether volume {volume} exists: {why}");
+    eprintln!("cannot check whether volume {} exists: {why}", human::name(volume.as_str()));
     Ok(None)
 }
 

@@ -6,8 +6,8 @@ use nbd_service::stderr;
 
 use crate::api::{ApiFlags, ApiResponse, ListScope, Url, WatchEvent};
 use crate::failure::{FAILED, Failure};
-use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, ProgressLine, Style, progress_counts};
+use crate::{human, shell};
 
 /// Flags of `nbdctl operation`.
 #[derive(Debug, clap::Args)]
@@ -142,8 +142,7 @@ pub(crate) fn report_started(
         if operation.state != OperationState::Running {
             return result;
         }
-        let id = human::visible(&operation.id);
-        format!("{result}To watch it: nbdctl operation watch {id}\n")
+        format!("{result}To watch it: {}\n", shell::nbdctl("operation watch", &[&operation.id]))
     })
 }
 

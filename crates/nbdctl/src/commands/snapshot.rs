@@ -177,11 +177,11 @@ fn find(client: &Client, export: &str) -> Result<Url, Failure> {
     let (volume, name) = split(export).map_err(Failure::usage)?;
     let page: Page<Snapshot> = client.fetch(&url_of_volume(volume).with("snapshot", name))?;
     let Some(snapshot) = page.items.iter().find(|snapshot| snapshot.name == name) else {
-        let list = format!("`nbdctl snapshot list {}` shows its snapshots", shell::word(volume));
+        let list = format!("`{}` shows its snapshots", shell::nbdctl("snapshot list", &[volume]));
         let message = format!("volume {volume:?} has no snapshot {name:?}");
         return Err(Failure::new(NOT_FOUND, message).hint(list));
     };
-    Ok(Url::new("/snapshots").then(&snapshot.id))
+    Ok(Url::new("/snapshots").then(&snapshot.id).about(export))
 }
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
@@ -264,7 +264,6 @@ fn list_row(out: &Output, snapshot: &Snapshot) -> Vec<Cell> {
 }
 
 fn details_of(out: &Output, snapshot: &Snapshot) -> String {
-    let word = human::visible(&shell::word(&snapshot.export));
     let kind = if snapshot.automatic { "auto: the schedule will delete it" } else { "manual" };
     let mut clones: Vec<String> = snapshot.clones.iter().map(|name| human::name(name)).collect();
     let unnamed = (snapshot.clone_count as usize).saturating_sub(clones.len());
@@ -281,8 +280,8 @@ fn details_of(out: &Output, snapshot: &Snapshot) -> String {
         ("Id", vec![human::visible(&snapshot.id).into()]),
         ("Labels", labels::texts(&snapshot.labels).into_iter().map(Into::into).collect()),
         ("Export", vec![format!("{}, read-only", human::name(&snapshot.export)).into()]),
-        ("Attach", vec![format!("sudo nbdctl attach {word}").into()]),
-        ("Copy", vec![format!("nbdctl export {word} FILE").into()]),
+        ("Attach", vec![format!("sudo {}", shell::nbdctl("attach", &[&snapshot.export])).into()]),
+        ("Copy", vec![shell::nbdctl("export", &[&snapshot.export, "FILE"]).into()]),
     ])
 }
 

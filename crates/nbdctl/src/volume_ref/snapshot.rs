@@ -14,6 +14,7 @@ use nbd_tls::Tls;
 
 use super::{Authority, ConfirmError, LIST_TIMEOUT, NBD_HINT, RETRY_DELAY, VolumeRef};
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
+use crate::human;
 use crate::nbd_address::TLS_HINT;
 
 /// An export name that may belong to a snapshot, and the server to ask.
@@ -88,6 +89,7 @@ impl SnapshotQuery {
 
     fn failure(&self, error: &ConnectError) -> Failure {
         let Self { address, export, .. } = self;
+        let export = human::name(export.as_str());
         let with_code =
             |code| Failure::new(code, format!("look up {export} at {address}: {error}"));
         match error {

@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
 mod balancer;
+mod command_line;
 mod control;
 mod copy;
 mod hostile;

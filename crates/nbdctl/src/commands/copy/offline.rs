@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use nbd_api::command::Command;
 use nbd_model::SnapshotName;
 use nbd_store::offline::{OfflineStore, OfflineVolume};
 use tokio::task::spawn_blocking;
@@ -13,7 +14,7 @@ use super::endpoint::Region;
 use super::progress::Progress;
 use crate::data_dir::{DataDirFlags, Remark};
 use crate::failure::{FAILED, Failure, NOT_FOUND};
-use crate::{human, shell};
+use crate::human;
 
 /// The number of damaged ranges that an error names.
 const RANGES_NAMED_MAX: usize = 100;
@@ -149,7 +150,8 @@ fn missing(store: &OfflineStore, dir: &Path, name: &str) -> Failure {
     let shards: Vec<String> = store.shards.iter().map(|it| it.shard.to_string()).collect();
     let shards = shards.join(", ");
     let message = format!("there is no volume {name:?} in {dir}, which holds shards [{shards}]");
-    let hint = format!("`nbdctl volume list --data-dir {}` shows its volumes", shell::word(&dir));
+    let list = Command::new("volume list", &[]).option("--data-dir", &dir).line(None);
+    let hint = format!("`{list}` shows its volumes");
     Failure::new(NOT_FOUND, message).hint(hint)
 }
 

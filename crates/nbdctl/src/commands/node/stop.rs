@@ -9,8 +9,8 @@ use nbd_service::stderr;
 use crate::api::{Client, Url};
 use crate::commands::operation;
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
-use crate::human;
 use crate::output::{CommandContext, Output};
+use crate::{human, shell};
 
 /// How long a drain repeats a failed check. A new leader has not yet heard from all voters.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -68,6 +68,7 @@ pub(super) fn drain(mut context: CommandContext, node: &str, wait: bool) -> Resu
         }
         check => check?,
     };
+    let uncordon = shell::nbdctl("node uncordon", &[node]);
     let node = human::visible(node);
     let hosted = check.blockers.into_iter().filter(|blocker| blocker.hosted);
     let (failing, small): (Vec<_>, Vec<_>) = hosted.partition(StopBlocker::fails_drain);
@@ -79,7 +80,7 @@ pub(super) fn drain(mut context: CommandContext, node: &str, wait: bool) -> Resu
     }
     let failure = Failure::new(CONFLICT, format!("node {node} is not safe to stop"));
     let failure = failing.into_iter().fold(failure, |all, it| all.note(it.reason));
-    Err(failure.hint(format!("the node stays cordoned until `nbdctl node uncordon {node}`")))
+    Err(failure.hint(format!("the node stays cordoned until `{uncordon}`")))
 }
 
 fn settled_check(client: &Client, url: &Url) -> Result<StopCheck, Failure> {

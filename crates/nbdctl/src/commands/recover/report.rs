@@ -12,8 +12,8 @@ use serde::Serialize;
 
 use super::peers::Peer;
 use super::verdict::Verdict;
-use crate::human;
 use crate::output::{Cell, Output};
+use crate::{human, shell};
 
 /// The result of the command. Its JSON form is an interface.
 #[derive(Debug, Serialize)]
@@ -219,7 +219,8 @@ fn warnings(shard: &OfflineShard, peers: &[Peer]) -> Vec<String> {
         }
     }
     for node in shard.reader.cordoned() {
-        warnings.push(format!("{node} stays cordoned, until `nbdctl node uncordon {node}`"));
+        let uncordon = shell::nbdctl("node uncordon", &[node.as_str()]);
+        warnings.push(format!("{node} stays cordoned, until `{uncordon}`"));
     }
     warnings
 }

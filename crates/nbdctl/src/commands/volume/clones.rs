@@ -146,8 +146,7 @@ fn rollback(
         let result =
             format!("{} {verb} to {}\n", human::name(name), human::name(&request.snapshot));
         let Some(saved) = &done.saved_as else { return result };
-        let undo = ["nbdctl", "volume", "rollback", name, saved].map(human::visible);
-        format!("{result}To undo it: {}\n", shell::line(&undo))
+        format!("{result}To undo it: {}\n", shell::nbdctl("volume rollback", &[name, saved]))
     })
 }
 

@@ -89,9 +89,8 @@ pub(super) fn by(mut context: CommandContext, name: &str, more: u64) -> Result<(
     }
     let response = response.map_err(|failure| match outcome_unknown && !is_stored {
         true => failure.hint(format!(
-            "to retry safely, use the absolute size: nbdctl volume grow {} {:#}",
-            shell::word(name),
-            ByteSize::new(growth.to)
+            "to retry safely, use the absolute size: {}",
+            shell::nbdctl("volume grow", &[name, &format!("{:#}", ByteSize::new(growth.to))])
         )),
         false => failure,
     })?;

@@ -1,13 +1,13 @@
 //! Builds `nbdctl` commands that a user can paste into a shell.
 
-use nbd_api::text::{is_invisible, shell_word};
+use crate::text::shell_word;
 
 /// The address that `nbdctl` uses without `--server`.
 const DEFAULT_SERVER: &str = "http://127.0.0.1:8090";
 
 /// A subcommand of `nbdctl` with its arguments.
 #[derive(Debug)]
-pub(crate) struct Command {
+pub struct Command {
     subcommand: &'static str,
     arguments: Vec<String>,
     /// Already quoted.
@@ -15,33 +15,39 @@ pub(crate) struct Command {
 }
 
 impl Command {
-    pub(crate) fn new(subcommand: &'static str, arguments: &[&str]) -> Self {
+    /// `arguments` may contain any text.
+    #[must_use]
+    pub fn new(subcommand: &'static str, arguments: &[&str]) -> Self {
         let arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
         Self { subcommand, arguments, options: Vec::new() }
     }
 
     /// Adds an option, unless its value is empty.
-    pub(crate) fn option(mut self, name: &str, value: &str) -> Self {
+    #[must_use]
+    pub fn option(mut self, name: &str, value: &str) -> Self {
         // After a space, `nbdctl` would take a value with a hyphen for the next option.
         let separator = if value.starts_with('-') { '=' } else { ' ' };
         if !value.is_empty() {
-            self.options.push(format!("{name}{separator}{}", word(value)));
+            self.options.push(format!("{name}{separator}{}", shell_word(value)));
         }
         self
     }
 
-    pub(crate) fn flag(mut self, name: &str, is_set: bool) -> Self {
+    /// Adds an option without a value, if it is set.
+    #[must_use]
+    pub fn flag(mut self, name: &str, is_set: bool) -> Self {
         self.options.extend(is_set.then(|| name.to_owned()));
         self
     }
 
     /// The command line for the control API at `server`.
-    pub(crate) fn line(self, server: Option<&str>) -> String {
+    #[must_use]
+    pub fn line(self, server: Option<&str>) -> String {
         let mut words = vec!["nbdctl".to_owned()];
         let server = server.filter(|server| *server != DEFAULT_SERVER);
-        words.extend(server.map(|server| format!("--server {}", word(server))));
+        words.extend(server.map(|server| format!("--server {}", shell_word(server))));
         words.push(self.subcommand.to_owned());
-        let arguments = self.arguments.iter().map(|argument| word(argument));
+        let arguments = self.arguments.iter().map(|argument| shell_word(argument));
         if self.arguments.iter().any(|argument| argument.starts_with('-')) {
             words.extend(self.options.into_iter().chain(["--".to_owned()]).chain(arguments));
         } else {
@@ -51,24 +57,10 @@ impl Command {
     }
 }
 
-/// Quotes a word. Invisible characters would not survive the page and the clipboard, so they become
-/// escapes in `$'...'`.
-fn word(text: &str) -> String {
-    let needs_escape = |c: char| is_invisible(c) || (c.is_whitespace() && c != ' ');
-    if !text.contains(needs_escape) {
-        return shell_word(text);
-    }
-    let escape = |c: char| match c {
-        '\\' | '\'' => format!("\\{c}"),
-        c if needs_escape(c) => c.to_string().bytes().map(|byte| format!("\\{byte:03o}")).collect(),
-        c => c.to_string(),
-    };
-    format!("$'{}'", text.chars().map(escape).collect::<String>())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::text::is_invisible;
 
     #[test]
     fn hyphens_do_not_turn_values_into_options() {
@@ -87,7 +79,7 @@ mod tests {
     #[test]
     fn bash_reads_each_word_back_unchanged() {
         let words = ["it's", "$(echo x) `echo y` *", "a\r\n1\\'\u{202e}é\u{a0}", "~", "a  b", "!!"];
-        let script = format!("printf '%s\\0' {}", words.map(word).join(" "));
+        let script = format!("printf '%s\\0' {}", words.map(shell_word).join(" "));
         assert!(!script.contains(is_invisible), "{script}");
         let output = std::process::Command::new("bash").args(["-c", &script]).output().unwrap();
         let printed = String::from_utf8(output.stdout).unwrap();
