@@ -19,10 +19,12 @@ pub struct Args {
         value_delimiter = ',',
         required = true
     )]
+    #[arg(value_parser = HostPort::parse_nbd)]
     pub backends: Vec<HostPort>,
 
     /// Listen address for NBD clients.
     #[arg(long, env = "NBD_BALANCE_NBD", default_value = "0.0.0.0:10809", value_name = "ADDR")]
+    #[arg(value_parser = HostPort::parse_nbd)]
     pub nbd: HostPort,
 
     /// Listen address for health checks and metrics.
@@ -160,6 +162,6 @@ mod tests {
         let long = error(&["--backends=a:1", "--drain-deadline=25h"]);
         assert_eq!(long, "--drain-deadline is 25h: expected at most 24h");
         assert!(Command::try_parse_from(["balance"]).is_err(), "--backends is required");
-        assert!(Command::try_parse_from(["balance", "--backends=somewhere"]).is_err());
+        assert!(Command::try_parse_from(["balance", "--backends=some:where"]).is_err());
     }
 }

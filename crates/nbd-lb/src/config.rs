@@ -36,6 +36,7 @@ pub struct Args {
 
     /// Listen address for NBD clients.
     #[arg(long, env = "NBD_LB_NBD", default_value = "0.0.0.0:10809", value_name = "ADDR")]
+    #[arg(value_parser = HostPort::parse_nbd)]
     pub nbd: HostPort,
 
     /// Listen address for health checks and metrics.
@@ -345,6 +346,6 @@ mod tests {
         assert!(missing.starts_with("cannot use missing/ca-cert.pem: the file does"), "{missing}");
         assert!(config(&["--mode=splice", "--tls="]).unwrap().tls.is_none());
         assert!(Args::try_parse_from(["nbd-lb", "--mode=fast"]).is_err());
-        assert!(Args::try_parse_from(["nbd-lb", "--nbd=somewhere"]).is_err());
+        assert!(Args::try_parse_from(["nbd-lb", "--nbd=some:where"]).is_err());
     }
 }

@@ -213,7 +213,7 @@ fn main() -> ExitCode {
             let api_flags = api_flags.with_tls(None);
             return without_api(&api_flags, || exit_code(replica::run(*args)));
         }
-        Command::Attach(args) => return exit_code(attach::attach(&args, &api_flags)),
+        Command::Attach(args) => return exit_code(attach::attach(*args, &api_flags)),
         Command::Detach(args) => {
             return without_api(&api_flags, || exit_code(attach::detach(&args)));
         }

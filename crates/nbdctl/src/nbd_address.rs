@@ -1,10 +1,9 @@
-//! Parses the address of an NBD server: `host:port`, or an `nbd://` or `nbds://` URI.
+//! Parses the address of an NBD server: `host`, `host:port`, or an `nbd://` or `nbds://` URI.
 
 use std::fmt;
 use std::ops::Deref;
 
 use nbd_service::HostPort;
-use nbd_service::cluster::NBD_PORT;
 use nbd_tls::Tls;
 
 use crate::api::{ApiFlags, Settings};
@@ -35,6 +34,22 @@ impl NbdServer {
         Ok(Self { address: parse_uri("nbds", rest)?, requires_tls: true })
     }
 
+    /// The servers for a command without `--nbd`: those of the configuration file, else the
+    /// default. The list is never empty.
+    ///
+    /// # Errors
+    /// The settings are invalid, or the file may describe another cluster.
+    pub(crate) fn configured(api_flags: &ApiFlags) -> Result<Vec<Self>, Failure> {
+        let Settings { nbd, config, is_other_server, server, .. } = Settings::load(api_flags)?;
+        let Some(list) = nbd else { return Ok(vec![Self::default()]) };
+        let refuse = |why| Failure::usage(format!("`nbd` in {}: {why}", config.display()));
+        // An import must not check the volume in one cluster, and overwrite it in another.
+        if is_other_server {
+            return Err(refuse(format!("the file names another server than {server}; set --nbd")));
+        }
+        list.split(',').map(|text| Self::parse(text.trim()).map_err(refuse)).collect()
+    }
+
     /// The flags for all connections of the command. For `nbds://`, the TLS directory defaults to
     /// that of libnbd.
     ///
@@ -50,6 +65,13 @@ impl NbdServer {
             return Err(Failure::usage(message).hint(TLS_HINT));
         }
         Ok(api_flags.with_tls(Some(dir)))
+    }
+}
+
+/// The default address of `nbdctl up`.
+impl Default for NbdServer {
+    fn default() -> Self {
+        Self::parse("127.0.0.1").expect("the address is valid")
     }
 }
 
@@ -86,7 +108,7 @@ pub(crate) fn certificates(settings: &Settings) -> Result<Option<Tls>, Failure> 
 /// The text is neither an address nor an NBD URI for TCP, or the URI includes a volume.
 pub(crate) fn parse(text: &str) -> Result<HostPort, String> {
     let Some((scheme, rest)) = text.split_once("://") else {
-        return text.parse().map_err(|error: nbd_service::InvalidAddress| error.to_string());
+        return HostPort::parse_nbd(text).map_err(|error| error.to_string());
     };
     if !["nbd", "nbd+tcp"].iter().any(|known| scheme.eq_ignore_ascii_case(known)) {
         return Err("expected host:port or nbd://host:port".to_owned());
@@ -102,9 +124,7 @@ fn parse_uri(scheme: &str, rest: &str) -> Result<HostPort, String> {
             "expected only a server: use {scheme}://{address}, and name the volume separately"
         ));
     }
-    let has_port = address.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
-    let address = if has_port { address.to_owned() } else { format!("{address}:{NBD_PORT}") };
-    address.parse().map_err(|error: nbd_service::InvalidAddress| error.to_string())
+    HostPort::parse_nbd(address).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -125,6 +145,8 @@ mod tests {
         for (text, address) in [
             ("127.0.0.1:10809", "127.0.0.1:10809"),
             ("nbd://127.0.0.1:10810", "127.0.0.1:10810"),
+            ("127.0.0.1", "127.0.0.1:10809"),
+            ("[::1]", "[::1]:10809"),
             ("nbd://localhost/", "localhost:10809"),
             ("NBD://[::1]", "[::1]:10809"),
             ("nbd+tcp://[::1]:1/", "[::1]:1"),
@@ -136,7 +158,7 @@ mod tests {
             ("nbd+unix:///?socket=/tmp/x", "nbd://host:port"),
             ("nbd://localhost/vol1", "volume separately"),
             ("nbd://", "host name"),
-            ("localhost", "no port"),
+            ("10809", "host name"),
         ] {
             let error = parse(text).unwrap_err();
             assert!(error.contains(reason), "{text}: {error}");

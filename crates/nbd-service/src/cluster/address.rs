@@ -37,6 +37,18 @@ impl HostPort {
         Self { host: node.as_str().to_owned(), port }
     }
 
+    /// Parses the address of an NBD server. A host alone means the standard port.
+    ///
+    /// # Errors
+    /// The text is neither a host nor `host:port`.
+    pub fn parse_nbd(text: &str) -> Result<Self, InvalidAddress> {
+        // A number alone is probably meant as a port.
+        if is_host(text) && text.parse::<u64>().is_err() {
+            return Ok(Self { host: text.to_owned(), port: super::NBD_PORT });
+        }
+        if text.contains(':') { text.parse() } else { Err(InvalidAddress::BadHost) }
+    }
+
     /// The wildcard address, which listens on all IPv6 and IPv4 interfaces.
     #[must_use]
     pub fn any(port: u16) -> Self {

@@ -56,7 +56,7 @@ pub(crate) struct ApiFlags {
     // `nbdctl balance` has its own flag of this name, and clap needs the same type for both.
     tls: Option<OsString>,
 
-    /// The configuration file: TOML with server, token, token_file, tls and output. Default:
+    /// The configuration file: TOML with server, nbd, token, token_file, tls and output. Default:
     /// $XDG_CONFIG_HOME/cinderblock/nbdctl.toml, else ~/.config/cinderblock/nbdctl.toml.
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -107,6 +107,7 @@ impl ApiFlags {
 #[serde(deny_unknown_fields)]
 struct ConfigFile {
     server: Option<Server>,
+    nbd: Option<String>,
     token: Option<Secret>,
     token_file: Option<PathBuf>,
     tls: Option<PathBuf>,
@@ -133,6 +134,10 @@ pub(crate) struct Settings {
     /// Whether the user chose the server. If not, `server` is the default, which may manage a
     /// different cluster than the NBD server's.
     pub(crate) is_explicit: bool,
+    /// Whether the configuration file names a server, and the user chose another one.
+    pub(crate) is_other_server: bool,
+    /// The NBD addresses of the configuration file, separated by commas.
+    pub(crate) nbd: Option<String>,
     pub(crate) token: Option<Token>,
     /// The TLS directory, if one is set.
     pub(crate) tls: Option<PathBuf>,
@@ -184,8 +189,9 @@ impl Settings {
     }
 
     fn resolve(flags: &ApiFlags, env: &dyn Fn(&str) -> Option<String>) -> Result<Self, Failure> {
-        let config = flags.config.clone().or_else(|| default_file(env));
-        let file = match &config {
+        let config = flags.config.as_deref().map(|path| expand_home(path, env));
+        let config = config.or_else(|| default_file(env));
+        let mut file = match &config {
             Some(path) => read_config(path, flags.config.is_some())?,
             None => ConfigFile::default(),
         };
@@ -193,9 +199,12 @@ impl Settings {
         let from_env: Option<Server> =
             from_env.map_err(|error| Failure::usage(format!("{SERVER_ENV}: {error}")))?;
         let config = config.unwrap_or_else(|| PathBuf::from("~/.config/cinderblock/nbdctl.toml"));
-        let beside_config = |path| config.parent().unwrap_or_else(|| Path::new(".")).join(path);
+        let directory = config.parent().unwrap_or_else(|| Path::new("."));
+        for path in [&mut file.tls, &mut file.token_file].into_iter().flatten() {
+            *path = directory.join(expand_home(path, env));
+        }
         let tls = flags.tls.clone().or_else(|| env(TLS_ENV).map(OsString::from));
-        let tls = tls.map(PathBuf::from).or_else(|| file.tls.clone().map(beside_config));
+        let tls = tls.map(|dir| expand_home(Path::new(&dir), env)).or_else(|| file.tls.clone());
         // An unset variable in a script must not turn TLS off.
         if tls.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
             return Err(Failure::usage("--tls is empty: give a TLS directory"));
@@ -204,16 +213,13 @@ impl Settings {
         let server = flags.server.clone().or(from_env).map(complete);
         let file_server = file.server.clone().map(complete);
         // If the file names a server, only that server gets the file's token.
-        let uses_file_token = match (&server, &file_server) {
-            (Some(asked), Some(from_file)) => asked == from_file,
-            _ => true,
-        };
+        let is_other_server = server.is_some() && file_server.is_some() && server != file_server;
         let mut token_withheld = false;
         let token = if let Some(path) = &flags.token_file {
-            Some(read_token(path)?)
+            Some(read_token(&expand_home(path, env))?)
         } else if let Some(token) = env(TOKEN_ENV) {
             Some(Token::new(&token, TOKEN_ENV)?)
-        } else if uses_file_token {
+        } else if !is_other_server {
             file_token(&file, &config)?
         } else {
             token_withheld = file.token.is_some() || file.token_file.is_some();
@@ -225,7 +231,26 @@ impl Settings {
         let from_flags = if flags.json { Some(Format::Json) } else { flags.output };
         let format = from_flags.or(file.output).unwrap_or_default();
         let headers = !flags.no_headers;
-        Ok(Self { server, is_explicit, token, tls, format, headers, config, token_withheld })
+        Ok(Self {
+            server,
+            is_explicit,
+            is_other_server,
+            nbd: file.nbd,
+            token,
+            tls,
+            format,
+            headers,
+            config,
+            token_withheld,
+        })
+    }
+}
+
+/// Replaces a leading `~`. No shell does that in a file, or after the `=` of an option.
+fn expand_home(path: &Path, env: &dyn Fn(&str) -> Option<String>) -> PathBuf {
+    match (path.strip_prefix("~"), env("HOME")) {
+        (Ok(rest), Some(home)) => Path::new(&home).join(rest),
+        _ => path.to_owned(),
     }
 }
 
@@ -258,10 +283,7 @@ fn file_token(file: &ConfigFile, path: &Path) -> Result<Option<Token>, Failure> 
     match (&file.token, &file.token_file) {
         (None, None) => Ok(None),
         (Some(Secret(token)), None) => Token::new(token, &path.display().to_string()).map(Some),
-        (None, Some(token_file)) => {
-            let beside = path.parent().unwrap_or_else(|| Path::new("."));
-            read_token(&beside.join(token_file)).map(Some)
-        }
+        (None, Some(token_file)) => read_token(token_file).map(Some),
         (Some(_), Some(_)) => {
             let path = path.display();
             Err(Failure::usage(format!("{path} has both token and token_file; remove one")))

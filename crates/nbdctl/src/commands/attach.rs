@@ -83,8 +83,8 @@ pub(crate) struct AttachArgs {
     block_size: u64,
 
     /// The NBD addresses of load balancers or replicas, separated by commas. The device uses one at
-    /// a time.
-    #[arg(long, env = "NBDCTL_NBD", default_value = "127.0.0.1:10809", value_name = "ADDR")]
+    /// a time. Default: `nbd` of the configuration file, else 127.0.0.1:10809.
+    #[arg(long, env = "NBDCTL_NBD", value_name = "ADDR")]
     #[arg(value_parser = NbdServer::parse, value_delimiter = ',')]
     nbd: Vec<NbdServer>,
 
@@ -149,11 +149,14 @@ fn block_size(text: &str) -> Result<u64, String> {
     }
 }
 
-pub(crate) fn attach(args: &AttachArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+pub(crate) fn attach(mut args: AttachArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+    if args.nbd.is_empty() && args.volume.is_some() {
+        args.nbd = NbdServer::configured(api_flags)?;
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("start the async runtime")?;
     let done = match (&args.volume, args.grow) {
-        (Some(volume), _) => runtime.block_on(attach_volume(args, volume, api_flags)),
+        (Some(volume), _) => runtime.block_on(attach_volume(&args, volume, api_flags)),
         (None, Some(device)) => runtime.block_on(grow(&args.state.machine(), device)),
         (None, None) => unreachable!("clap requires one of them"),
     };

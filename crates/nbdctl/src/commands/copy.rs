@@ -82,9 +82,13 @@ const THREADS: usize = 4;
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct CopyFlags {
     /// The NBD address of the load balancer or of any replica. With nbds://HOST or --tls, the copy
-    /// uses TLS.
-    #[arg(long, env = "NBDCTL_NBD", default_value = "127.0.0.1:10809", value_name = "ADDR")]
+    /// uses TLS. Default: the first `nbd` of the configuration file, else 127.0.0.1:10809.
+    #[arg(long = "nbd", env = "NBDCTL_NBD", value_name = "ADDR")]
     #[arg(value_parser = NbdServer::parse)]
+    chosen_nbd: Option<NbdServer>,
+
+    /// Set by [`Self::load_tls`].
+    #[arg(skip)]
     nbd: NbdServer,
 
     /// Set by [`Self::load_tls`].
@@ -184,8 +188,12 @@ fn run(
 }
 
 impl CopyFlags {
-    /// Reads the certificates, and returns the flags that the rest of the command uses.
+    /// Finds the server and its certificates. Returns the flags that the rest of the command uses.
     fn load_tls(&mut self, api_flags: &ApiFlags) -> Result<ApiFlags, Failure> {
+        self.nbd = match self.chosen_nbd.clone() {
+            Some(chosen) => chosen,
+            None => NbdServer::configured(api_flags)?.remove(0),
+        };
         let api_flags = self.nbd.complete(api_flags)?;
         self.certificates = nbd_address::certificates(&Settings::load(&api_flags)?)?;
         Ok(api_flags)

@@ -1,6 +1,7 @@
 //! What people type into `nbdctl`, and what they paste from its output.
 
 mod messages;
+mod settings;
 
 use crate::up::managed::fails;
 use crate::up::support::Up;

@@ -92,7 +92,7 @@ fn invalid_settings_are_usage_errors() {
         "--size=16EiB",
         "--size=-1",
         "--size=",
-        "--nbd=nowhere",
+        "--nbd=no:where",
         "--name=my cluster",
         "--shards=0",
         "--shards=10",
