@@ -144,6 +144,11 @@ pub struct CreateVolume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "vol1@monday", min_length = 1, max_length = 4225)]
     pub source: Option<String>,
+    /// How many automatic snapshots to keep for each period. Default: no schedule, also for a
+    /// clone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "hourly:24 daily:14")]
+    pub snapshot_schedule: Option<String>,
 }
 
 /// Changes to a volume's description, labels and schedule, as a JSON merge patch (RFC 7396).

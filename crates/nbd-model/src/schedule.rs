@@ -63,8 +63,11 @@ pub enum InvalidSchedule {
     )]
     Rule(String),
     /// The count of a rule is out of range, or not a number.
-    #[error("{0:?} has an invalid count: keep 1 to {SCHEDULE_KEPT_MAX} snapshots")]
+    #[error("{0:?} has an invalid count: keep 0 to {SCHEDULE_KEPT_MAX} snapshots")]
     Count(String),
+    /// All counts are 0. Some tools read that as "no limit", so it must not remove a schedule.
+    #[error("the schedule keeps no snapshot: give a count above 0, or \"none\" for no schedule")]
+    KeepsNothing,
     /// Two rules have the same period.
     #[error("the schedule names {} twice: name each period once", .0.name())]
     Repeated(Period),
@@ -114,25 +117,30 @@ fn parse_rule(rule: &str) -> Result<(Period, u8), InvalidSchedule> {
     let (name, count) = rule.split_once(':').ok_or_else(|| InvalidSchedule::Rule(quoted()))?;
     let period = Period::ALL.into_iter().find(|period| period.name().eq_ignore_ascii_case(name));
     let period = period.ok_or_else(|| InvalidSchedule::Rule(quoted()))?;
-    let count = count.parse().ok().filter(|count| *count > 0);
-    Ok((period, count.ok_or_else(|| InvalidSchedule::Count(quoted()))?))
+    Ok((period, count.parse().map_err(|_| InvalidSchedule::Count(quoted()))?))
 }
 
 impl FromStr for Schedule {
     type Err = InvalidSchedule;
 
-    /// Spaces or commas separate the rules. An empty text and `none` mean [`Self::NONE`].
+    /// A rule is `PERIOD:N` or `PERIOD=N`. Spaces, commas or semicolons separate the rules. An
+    /// empty text and `none` mean [`Self::NONE`].
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut schedule = Self::NONE;
         if text.trim().eq_ignore_ascii_case("none") {
-            return Ok(schedule);
+            return Ok(Self::NONE);
         }
-        let rules = text.split(|c: char| c == ',' || c.is_whitespace());
+        let text = text.split([':', '=']).map(str::trim).collect::<Vec<_>>().join(":");
+        let rules = text.split(|c: char| c == ',' || c == ';' || c.is_whitespace());
+        let mut counts = [None; Period::ALL.len()];
         for rule in rules.filter(|rule| !rule.is_empty()) {
             let (period, count) = parse_rule(rule)?;
-            if std::mem::replace(&mut schedule.0[period as usize], count) != 0 {
+            if counts[period as usize].replace(count).is_some() {
                 return Err(InvalidSchedule::Repeated(period));
             }
+        }
+        let schedule = Self(counts.map(Option::unwrap_or_default));
+        if schedule.is_none() && counts.iter().any(Option::is_some) {
+            return Err(InvalidSchedule::KeepsNothing);
         }
         schedule.checked()
     }
@@ -158,6 +166,8 @@ mod tests {
             ("hourly:24 daily:14 weekly:8", "hourly:24 daily:14 weekly:8", [24, 14, 8, 0]),
             (" MONTHLY:12,Daily:7 ,\thourly:1,", "hourly:1 daily:7 monthly:12", [1, 7, 0, 12]),
             ("hourly:200 weekly:55", "hourly:200 weekly:55", [200, 0, 55, 0]),
+            ("hourly: 24;daily = 7", "hourly:24 daily:7", [24, 7, 0, 0]),
+            ("hourly:0 daily=7", "daily:7", [0, 7, 0, 0]),
             ("", "none", [0; 4]),
             (" None ", "none", [0; 4]),
         ] {
@@ -174,10 +184,12 @@ mod tests {
         for rule in ["daily", "yearly:1", ":3", "24", "é"] {
             assert_eq!(error(rule), InvalidSchedule::Rule(rule.to_owned()));
         }
-        for rule in ["daily:", "daily:0", "daily:-1", "daily:256", "daily:1:2", "daily:x"] {
+        for rule in ["daily:", "daily:-1", "daily:256", "daily:1:2", "daily:x"] {
             assert_eq!(error(rule), InvalidSchedule::Count(rule.to_owned()));
         }
         assert_eq!(error("none daily:1"), InvalidSchedule::Rule("none".to_owned()));
+        assert_eq!(error("daily:0"), InvalidSchedule::KeepsNothing);
+        assert_eq!(error("daily:0 daily:2"), InvalidSchedule::Repeated(Period::Daily));
         assert_eq!(error("daily:1 DAILY:2"), InvalidSchedule::Repeated(Period::Daily));
         assert_eq!(error("hourly:200 daily:56"), InvalidSchedule::TooMany(256));
         assert!(error(&"x".repeat(10_000)).to_string().len() < 200);

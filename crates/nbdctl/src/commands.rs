@@ -16,6 +16,7 @@
 //! - `completions` completes command lines in a shell.
 //! - `child` executes a program that ends with its parent.
 //! - `describe` prints the command lines for the man pages.
+//! - `internal` parses the commands that only programs call.
 //!
 //! `aliases` lets the commands accept the argument order of other tools.
 
@@ -29,6 +30,7 @@ pub(crate) mod completions;
 pub(crate) mod copy;
 pub(crate) mod describe;
 pub(crate) mod health;
+pub(crate) mod internal;
 pub(crate) mod node;
 pub(crate) mod operation;
 pub(crate) mod probe;

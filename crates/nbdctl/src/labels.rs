@@ -29,6 +29,49 @@ impl FromStr for Label {
     }
 }
 
+/// The options that select the items of a list by their labels.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Selector {
+    /// List only those with this label. Repeat the option to require several labels.
+    #[arg(long = "label", short = 'l', alias = "selector", value_name = "KEY=VALUE")]
+    labels: Vec<Label>,
+    /// The form that Docker has for --label.
+    #[arg(long, short, hide = true, value_name = "FILTER", value_parser = label_filter)]
+    filter: Vec<Label>,
+}
+
+impl Selector {
+    pub(crate) fn labels(self) -> Vec<Label> {
+        [self.labels, self.filter].concat()
+    }
+}
+
+/// The arguments of a command `label`.
+#[derive(Debug, clap::Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct LabelChanges {
+    /// The labels to set.
+    #[arg(value_name = "KEY=VALUE")]
+    pairs: Vec<Label>,
+    /// A label to set, as for `nbdctl volume set`.
+    #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
+    labels: Vec<Label>,
+    /// A label to remove. Repeat the option for several labels.
+    #[arg(long, value_name = "KEY")]
+    unlabel: Vec<String>,
+}
+
+impl LabelChanges {
+    pub(crate) fn patch(self) -> BTreeMap<String, Option<String>> {
+        changes([self.pairs, self.labels].concat(), self.unlabel)
+    }
+}
+
+fn label_filter(text: &str) -> Result<Label, &'static str> {
+    let label = text.strip_prefix("label=").and_then(|label| label.parse().ok());
+    label.ok_or("expected label=KEY=VALUE; `nbdctl volume list --prefix TEXT` selects by name")
+}
+
 /// Restricts a list to the items that have all of `labels`.
 pub(crate) fn select(url: Url, labels: &[Label]) -> Url {
     labels.iter().fold(url, |url, Label { key, value }| url.with("label", format!("{key}={value}")))

@@ -13,7 +13,7 @@
 //! - `labels` parses and formats labels.
 //! - `once` makes a request safe to repeat after a lost response.
 //! - `data_dir` opens the data directory of a stopped node.
-//! - `nbd_address` parses `--nbd`.
+//! - `nbd_address`, `size` and `snapshot_name` parse `--nbd`, `--size` and `VOLUME@NAME`.
 //! - `user_dirs` finds the user's directories for state and certificates.
 
 mod api;
@@ -26,6 +26,8 @@ mod nbd_address;
 mod once;
 mod output;
 mod shell;
+mod size;
+mod snapshot_name;
 mod user_dirs;
 mod volume_ref;
 
@@ -37,9 +39,9 @@ use nbd_service::exit::parse_words;
 use self::api::ApiFlags;
 use self::commands::program::Service;
 use self::commands::{
-    aliases, attach, balancer, ca, child, cluster, completions, copy, describe, health, node,
-    operation, probe, program, recover, replica, session, shard, snapshot, support_bundle, tls,
-    token, top, up, volume,
+    aliases, attach, balancer, ca, cluster, completions, copy, health, internal, node, operation,
+    probe, program, recover, replica, session, shard, snapshot, support_bundle, tls, token, top,
+    up, volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 
@@ -137,30 +139,11 @@ enum Command {
     /// Print completions for a shell.
     #[command(after_help = completions::HELP, alias = "completion")]
     Completions(completions::Args),
-    /// Print the names that complete the last word of a command line.
-    #[command(hide = true)]
-    CompleteNames(completions::NamesArgs),
-    /// Execute a program that is killed when its parent exits.
-    #[command(hide = true)]
-    RunChild(child::Args),
-    /// Print all command lines as JSON, for the man pages.
-    #[command(hide = true)]
-    DescribeCommands,
 }
 
 /// Commands that do not use the control API.
-const WITHOUT_API: [&str; 10] = [
-    "up",
-    "service",
-    "detach",
-    "token",
-    "replica",
-    "balance",
-    "probe",
-    "completions",
-    "complete-names",
-    "run-child",
-];
+const WITHOUT_API: [&str; 8] =
+    ["up", "service", "detach", "token", "replica", "balance", "probe", "completions"];
 
 /// Builds the command line. The help shows the API flags only for commands that use the API.
 fn command() -> clap::Command {
@@ -200,7 +183,14 @@ fn main() -> ExitCode {
     if let Some(service) = words.first().and_then(|called| Service::of_link(called)) {
         return service.main(words);
     }
+    if internal::Command::is_called(&words) {
+        let parsed = parse_words::<internal::Command>(internal::Command::command(), words);
+        return parsed.map_or_else(|code| code, |command| exit_code(command.run()));
+    }
     let line = command();
+    if let Err(failure) = aliases::refuse_ambiguous(&line, &words) {
+        return failure.report();
+    }
     let words = aliases::normalize(&line, words);
     let Args { api_flags, command } = match parse_words::<Args>(line, words) {
         Ok(args) => args,
@@ -232,15 +222,9 @@ fn main() -> ExitCode {
         Command::Probe(args) => {
             return without_api(&api_flags.with_tls(None), || exit_code(probe::run(&args)));
         }
-        Command::RunChild(args) => return exit_code(child::run(args)),
         Command::Completions(args) => {
             return without_api(&api_flags, || exit_code(completions::run(&args)));
         }
-        Command::CompleteNames(args) => {
-            completions::complete_names(&args);
-            return ExitCode::SUCCESS;
-        }
-        Command::DescribeCommands => describe::run(),
         Command::Volume(args) => volume::run(args, &api_flags),
         Command::Snapshot(args) => snapshot::run(args, &api_flags),
         Command::Session(args) => session::run(args, &api_flags),

@@ -384,6 +384,7 @@ pub(super) fn examples() -> Vec<Example> {
         description: "Scratch space".to_owned(),
         labels: labels(),
         source: None,
+        snapshot_schedule: None,
     };
     let update = json!({"description": "Ours", "labels": {"tier": "silver", "old": null}});
     let resize = ResizeVolume { size: 2 << 30, force: false };

@@ -125,6 +125,12 @@ impl ErrorResponse {
         self
     }
 
+    /// Says what a request has done before it failed.
+    pub(crate) fn after(mut self, done: &str) -> Self {
+        self.0.detail = format!("{done}: {}", self.0.detail);
+        self
+    }
+
     /// A 400 response for one malformed parameter.
     pub(crate) fn malformed(field: &str, detail: impl Into<String>) -> Self {
         let detail = detail.into();

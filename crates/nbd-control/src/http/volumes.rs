@@ -276,7 +276,7 @@ pub(super) fn split_labels(
 ///
 /// Only written data uses disk space. With `source`, the volume is a clone that shares the data of
 /// a snapshot or of another volume. A retry with the same `Idempotency-Key` returns 200 and creates
-/// nothing.
+/// nothing. The schedule is set in a second step, which such a retry completes.
 #[utoipa::path(
     post, path = "/volumes", tag = "volumes", operation_id = "createVolume",
     params(IdempotencyKey),
@@ -296,7 +296,7 @@ pub(super) async fn create(
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
     let key = IdempotencyKey::parse(&headers)?;
-    let CreateVolume { name, size, description, labels, source } = {
+    let CreateVolume { name, size, description, labels, source, snapshot_schedule } = {
         let name = fields.volume_name();
         let size = fields.size();
         let description = fields.text("description", 0..=DESCRIPTION_BYTES_MAX).unwrap_or_default();
@@ -305,8 +305,10 @@ pub(super) async fn create(
         if source.is_some() && size.is_some() {
             fields.reject("/size", "a clone has the size of its source: resize it afterwards");
         }
+        let schedule = fields.snapshot_schedule().filter(|schedule| !schedule.is_none());
+        let snapshot_schedule = schedule.map(|schedule| schedule.to_string());
         fields.finish()?;
-        CreateVolume { name, size, description, labels, source }
+        CreateVolume { name, size, description, labels, source, snapshot_schedule }
     };
     // The nodes may have started after the last round of questions.
     let checked = api.cluster.shard_count_check().ask().await;
@@ -329,9 +331,29 @@ pub(super) async fn create(
             (shard, redirects::create_at_home(&api, &request.name, deadline, create).await?)
         }
     };
-    let volume = view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
+    let mut volume = reply.volume.ok_or_else(|| incomplete(shard))?;
+    // A late retry must not replace a schedule that somebody has set since.
+    if let Some(schedule) = snapshot_schedule.filter(|_| volume.snapshot_schedule.is_empty()) {
+        let done = format!("volume {:?} was created, but may lack its schedule", volume.name);
+        let changed = set_schedule(&api, shard, volume.id, schedule, api.deadline()).await;
+        volume = changed.map_err(|error| error.after(&done))?;
+    }
+    let volume = view(shard, volume);
     let status = key.creation_status(reply.repeated);
     Ok(with_location(status, format!("{PREFIX}/volumes/{}", percent_encode(&volume.name)), volume))
+}
+
+async fn set_schedule(
+    api: &Api,
+    shard: ShardId,
+    volume: u64,
+    snapshot_schedule: String,
+    deadline: Deadline,
+) -> Result<v1::Volume, ErrorResponse> {
+    let request =
+        v1::ConfigureVolumeRequest { target: None, volume, snapshot_schedule, now_ms: now_ms() };
+    let reply = api.cluster.configure_volume(shard, deadline.left(), request).await?;
+    reply.volume.ok_or_else(|| incomplete(shard))
 }
 
 /// Finds a volume by its name.
@@ -423,16 +445,10 @@ pub(super) async fn update(
     let deadline = api.deadline();
     let (shard, volume) = id_of(&api, &name, deadline).await?;
     // The schedule comes first, so that a shard that is too old for it changes nothing.
-    if let Some(snapshot_schedule) = schedule.map(|schedule| schedule.to_string()) {
-        let request = v1::ConfigureVolumeRequest {
-            target: None,
-            volume,
-            snapshot_schedule,
-            now_ms: now_ms(),
-        };
-        let reply = api.cluster.configure_volume(shard, deadline.left(), request).await?;
+    if let Some(schedule) = schedule {
+        let changed = set_schedule(&api, shard, volume, schedule.to_string(), deadline).await?;
         if description.is_none() && labels.is_empty() {
-            return Ok(Json(view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)));
+            return Ok(Json(view(shard, changed)));
         }
     }
     let (set_labels, remove_labels) = split_labels(labels);

@@ -1,7 +1,27 @@
 //! Accepts the argument order of other tools. `kubectl get volumes` puts the kind of object last,
 //! and `rbd ls` omits it.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+
+use nbd_model::Period;
+
+use crate::failure::Failure;
+use crate::shell;
+
+/// A command, verbs that other tools have below it, and the command that replaces both words.
+const TOP_LEVEL: [(&str, &[&str], &str); 11] = [
+    ("volume", &["attach", "map"], "attach"),
+    ("volume", &["detach", "unmap"], "detach"),
+    ("volume", &["export"], "export"),
+    ("volume", &["import"], "import"),
+    ("volume", &["snapshot", "snap"], "snapshot"),
+    ("snapshot", &["attach", "map"], "attach"),
+    ("snapshot", &["export"], "export"),
+    ("devices", &["attach", "map"], "attach"),
+    ("devices", &["detach", "unmap"], "detach"),
+    ("devices", &LISTING, "devices"),
+    ("cluster", &["status", "health", "info", "show"], "health"),
+];
 
 /// Verbs that apply to only one kind of object, so the kind may be omitted.
 const SINGLE_KIND_VERBS: [(&str, &str); 6] = [
@@ -30,6 +50,37 @@ pub(crate) fn normalize(command: &clap::Command, mut words: Vec<OsString>) -> Ve
     words
 }
 
+/// Refuses verbs whose meaning differs between other tools, and prints what to type instead.
+pub(crate) fn refuse_ambiguous(command: &clap::Command, words: &[OsString]) -> Result<(), Failure> {
+    let words = words.get(1..).unwrap_or_default();
+    let words = words[global_option_words(command, words)..].iter().map_while(|it| it.to_str());
+    let words: Vec<&str> = words.take_while(|word| !word.starts_with('-')).collect();
+    let has_kind = words.first().is_some_and(|it| is_one_of(command, it, &["volume", "snapshot"]));
+    let Some((&verb, names)) = words[usize::from(has_kind)..].split_first() else { return Ok(()) };
+    let name = |index: usize, default| names.get(index).copied().unwrap_or(default);
+    let clone = |source: &str, new: &str| {
+        format!("`{}` makes a new volume", shell::nbdctl("volume clone", &[source, new]))
+    };
+    let failure = Failure::usage(format!("`{verb}` has several meanings; choose a command"));
+    match verb {
+        "cp" | "copy" => Err(failure
+            .hint(clone(name(0, "VOLUME"), name(1, "NEW")))
+            .hint("`nbdctl export` copies a volume to a file, and `nbdctl import` the other way")),
+        "restore" if has_kind => {
+            let (snapshot, new) = match name(0, "VOLUME") {
+                full if full.contains('@') => (full.to_owned(), name(1, "NEW")),
+                volume => (format!("{volume}@{}", name(1, "SNAPSHOT")), name(2, "NEW")),
+            };
+            let rollback = shell::nbdctl("volume rollback", &[&snapshot]);
+            Err(failure
+                .hint(format!("`{rollback}` replaces the content of the volume"))
+                .hint(clone(&snapshot, new))
+                .hint("`nbdctl restore DIR` reads a backup"))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// The number of words at the start of `words` that are global options or their values.
 fn global_option_words(command: &clap::Command, words: &[OsString]) -> usize {
     let mut count = 0;
@@ -55,10 +106,13 @@ fn normalize_command(command: &clap::Command, mut words: Vec<OsString>) -> Vec<O
         return words;
     }
     let mut words = kind_first(command, words);
+    lift_verb(command, &mut words);
+    join_rules(command, &mut words);
     // For `import` and `export`, `--format` is the image format. Before the command, it always
     // means the output format.
     let first = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
-    let prints = is_kind(command, first) || is_one_of(command, first, &["health", "top"]);
+    let prints =
+        is_kind(command, first) || is_one_of(command, first, &["health", "top", "devices"]);
     let count = if prints { words.len() } else { 2 };
     let verb = words.get(2).and_then(|word| word.to_str()).unwrap_or_default();
     let lists = prints && LISTING.contains(&verb);
@@ -93,6 +147,41 @@ fn kind_first(command: &clap::Command, mut words: Vec<OsString>) -> Vec<OsString
     words
 }
 
+/// Turns `volume export` into `export`.
+fn lift_verb(command: &clap::Command, words: &mut Vec<OsString>) {
+    let word = |index: usize| words.get(index).and_then(|word| word.to_str()).unwrap_or_default();
+    let found = TOP_LEVEL
+        .iter()
+        .find(|(kind, verbs, _)| is_one_of(command, word(1), &[kind]) && verbs.contains(&word(2)));
+    if let Some((_, _, replacement)) = found {
+        words.splice(1..3, [OsString::from(replacement)]);
+    }
+}
+
+/// Joins the rules of a schedule that was typed without quotes. An option with several values would
+/// also take the name of the volume.
+fn join_rules(command: &clap::Command, words: &mut Vec<OsString>) {
+    let word = |index: usize| words.get(index).and_then(|word| word.to_str()).unwrap_or_default();
+    let mut options = (0..words.len()).take_while(|at| word(*at) != "--");
+    let Some(flag) = options.find(|at| word(*at).split('=').next() == Some("--snapshots")) else {
+        return;
+    };
+    let continues = |at: &usize| {
+        let (name, _) = word(*at).split_once([':', '=']).unwrap_or_default();
+        Period::ALL.iter().any(|period| period.name().eq_ignore_ascii_case(name))
+            || word(at - 1).ends_with(':')
+    };
+    let first = flag + usize::from(word(flag) == "--snapshots");
+    let Some(last) = (first + 1..words.len()).take_while(continues).last() else { return };
+    // The name of an existing volume can look like a rule.
+    let is_set = matches!(word(2), "set" | "update");
+    if is_set && command.clone().try_get_matches_from(&*words).is_ok() {
+        return;
+    }
+    let joined = words[first..=last].join(OsStr::new(" "));
+    words.splice(first..=last, [joined]);
+}
+
 fn is_kind(command: &clap::Command, word: &str) -> bool {
     is_one_of(command, word, &KINDS)
 }
@@ -122,6 +211,11 @@ mod tests {
             ("end session abc", "session end abc"),
             ("cancel add-0-4", "operation cancel add-0-4"),
             ("health", "health"),
+            ("cluster status --format json", "health --output json"),
+            ("device list --format json", "devices --output json"),
+            ("vol export a b --format raw", "export a b --format raw"),
+            ("volume rm export", "volume rm export"),
+            ("set --snapshots daily:1 daily:2", "volume set --snapshots daily:1 daily:2"),
             ("ls --format json", "volume ls --output json"),
             ("ls -q", "volume ls --output=name"),
             ("session list --quiet", "session list --output=name"),

@@ -71,6 +71,7 @@ pub(crate) struct AttachArgs {
 
     /// The size of the new volume, for example 10GiB. Default: the default size of the cluster.
     #[arg(long, requires = "create", value_name = "SIZE")]
+    #[arg(value_parser = crate::size::parse_and_warn)]
     size: Option<ByteSize>,
 
     /// The device to use. Default: the first free /dev/nbdN.
@@ -308,6 +309,7 @@ async fn find(
                 description: String::new(),
                 labels: Labels::default(),
                 source: None,
+                snapshot_schedule: None,
             };
             return VolumeRef::create(api_flags, nbd, Duration::ZERO, volume, None).await.map(Some);
         }

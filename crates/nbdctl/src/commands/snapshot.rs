@@ -1,17 +1,20 @@
 //! `nbdctl snapshot`: take, list, show, label and delete snapshots.
+//!
+//! - `remove`: deletes some or all snapshots of a volume.
+
+mod remove;
 
 use std::time::Duration;
 
 use clap::Subcommand;
 use nbd_api::{CreateSnapshot, Page, Snapshot, UpdateSnapshot};
-use nbd_model::is_snapshot_name;
-use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
 
 use crate::api::{ApiFlags, Client, Url, VolumeLookup};
 use crate::commands::volume;
 use crate::failure::{Failure, NOT_FOUND};
-use crate::labels::{self, Label};
-use crate::output::{Cell, Column, CommandContext, Output, terminal};
+use crate::labels::{self, Label, LabelChanges, Selector};
+use crate::output::{Cell, Column, CommandContext, Output};
+use crate::snapshot_name::{SnapshotArgs, split};
 use crate::{human, once, shell};
 
 /// After a lost response, the same command counts as a retry for this long. A later command wants
@@ -49,55 +52,49 @@ enum Command {
         /// List only the snapshots of this volume.
         #[arg(value_name = "VOLUME")]
         volume: Option<String>,
-        /// List only snapshots with this label. Repeat the option to require several labels.
-        #[arg(long = "label", short = 'l', alias = "selector", value_name = "KEY=VALUE")]
-        labels: Vec<Label>,
+        #[command(flatten)]
+        selector: Selector,
         /// List at most this number of snapshots. Default: all.
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
         limit: Option<u64>,
     },
     /// Show the details of a snapshot, and how to read it.
     #[command(after_help = SHOW_HELP, aliases = ["inspect", "info", "describe"])]
-    Show {
-        /// The snapshot.
-        #[arg(value_name = "VOLUME@NAME", value_parser = export_name)]
-        snapshot: String,
-    },
+    Show(SnapshotArgs),
     /// Change the labels of a snapshot.
     #[command(after_help = LABEL_HELP, aliases = ["set", "update"])]
-    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true)
-              .args(["pairs", "labels", "unlabel"]))]
     #[command(override_usage = "nbdctl snapshot label [OPTIONS] <VOLUME@NAME> [KEY=VALUE]...")]
     Label {
         /// The snapshot.
-        #[arg(value_name = "VOLUME@NAME", value_parser = export_name)]
+        #[arg(value_name = "VOLUME@NAME")]
         snapshot: String,
-        /// The labels to set.
-        #[arg(value_name = "KEY=VALUE")]
-        pairs: Vec<Label>,
-        /// A label to set, as for `nbdctl volume set`.
-        #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
-        labels: Vec<Label>,
-        /// A label to remove. Repeat the option for several labels.
-        #[arg(long, value_name = "KEY")]
-        unlabel: Vec<String>,
+        #[command(flatten)]
+        changes: LabelChanges,
     },
     /// Delete snapshots. On a terminal, nbdctl asks for confirmation.
-    #[command(after_help = RM_HELP, aliases = ["remove", "delete", "del"])]
+    #[command(after_help = remove::HELP, aliases = ["remove", "delete", "del"])]
     Rm {
-        /// The snapshots.
-        #[arg(required = true, value_name = "VOLUME@NAME", value_parser = export_name)]
+        /// The snapshots, or a volume followed by names of its snapshots.
+        #[arg(required = true, value_name = "VOLUME@NAME")]
         snapshots: Vec<String>,
-        /// Disconnect attached clients, and delete the snapshots.
-        #[arg(long, short)]
-        force: bool,
-        /// If clones need a snapshot, hide it now and free it with the last of them.
-        #[arg(long)]
-        when_unused: bool,
-        /// Do not ask for confirmation.
-        #[arg(long, short)]
-        yes: bool,
+        #[command(flatten)]
+        flags: remove::Flags,
     },
+    /// Delete all snapshots of a volume. On a terminal, nbdctl asks for confirmation.
+    #[command(after_help = remove::PURGE_HELP)]
+    Purge {
+        /// The name of the volume.
+        volume: String,
+        #[command(flatten)]
+        flags: remove::Flags,
+    },
+    /// Create a writable copy of a snapshot, as `nbdctl volume clone` does.
+    #[command(after_help = "Example:\n  nbdctl snapshot clone vol1@monday test1")]
+    #[command(override_usage = "nbdctl snapshot clone [OPTIONS] <VOLUME@NAME> <NEW>")]
+    Clone(volume::CloneArgs),
+    /// Give a volume the content of a snapshot, as `nbdctl volume rollback` does.
+    #[command(after_help = "Example:\n  nbdctl snapshot rollback vol1@monday", alias = "revert")]
+    Rollback(volume::RollbackArgs),
 }
 
 pub(crate) const HELP: &str = "\
@@ -144,44 +141,24 @@ Examples:
   nbdctl snapshot label vol1@monday checked=yes
   nbdctl snapshot label vol1@monday --unlabel checked";
 
-const RM_HELP: &str = "\
-Examples:
-  nbdctl snapshot rm vol1@monday
-  nbdctl snapshot rm vol1@monday vol1@tuesday --yes
-  nbdctl snapshot rm vol1@monday --force         # disconnects its clients
-  nbdctl snapshot rm base@v1 --when-unused       # although it has clones
-
-Without these options, a snapshot with attached clients or with clones is not deleted, and the exit
-code is 3. The space of a deleted snapshot becomes free soon after.";
-
-/// Splits `VOLUME@NAME`. The names of old volumes can contain `@`, so the last one counts.
-fn split(text: &str) -> Result<(&str, &str), String> {
-    match text.rsplit_once('@').filter(|(volume, _)| !volume.is_empty()) {
-        Some((volume, name)) if is_snapshot_name(name) => Ok((volume, name)),
-        Some(_) => Err(SNAPSHOT_NAME_RULE.to_owned()),
-        None => Err("expected VOLUME@NAME, as `nbdctl snapshot list` prints it".to_owned()),
-    }
-}
-
-fn export_name(text: &str) -> Result<String, String> {
-    split(text).map(|_| text.to_owned())
-}
-
 /// The list of a volume's snapshots.
 pub(crate) fn url_of_volume(volume: &str) -> Url {
     Url::new("/volumes").then(volume).then("snapshots")
 }
 
-/// Finds the URL of the snapshot `VOLUME@NAME`.
-fn find(client: &Client, export: &str) -> Result<Url, Failure> {
-    let (volume, name) = split(export).map_err(Failure::usage)?;
+fn url_of(snapshot: &Snapshot) -> Url {
+    Url::new("/snapshots").then(&snapshot.id).about(&snapshot.export)
+}
+
+/// Finds the URL of a snapshot.
+fn find(client: &Client, (volume, name): (&str, &str)) -> Result<Url, Failure> {
     let page: Page<Snapshot> = client.fetch(&url_of_volume(volume).with("snapshot", name))?;
     let Some(snapshot) = page.items.iter().find(|snapshot| snapshot.name == name) else {
         let list = format!("`{}` shows its snapshots", shell::nbdctl("snapshot list", &[volume]));
         let message = format!("volume {volume:?} has no snapshot {name:?}");
         return Err(Failure::new(NOT_FOUND, message).hint(list));
     };
-    Ok(Url::new("/snapshots").then(&snapshot.id).about(export))
+    Ok(url_of(snapshot))
 }
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
@@ -197,22 +174,26 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             };
             create(context, volume, &CreateSnapshot { name, labels }, key.as_deref())
         }
-        Command::List { volume, labels, limit } => {
+        Command::List { volume, selector, limit } => {
+            let labels = selector.labels();
             let url = volume.as_deref().map_or_else(|| Url::new("/snapshots"), url_of_volume);
             context.list(&labels::select(url, &labels), limit.into(), list_columns(), list_row)
         }
-        Command::Show { snapshot } => {
-            let url = find(&context.client, &snapshot)?;
+        Command::Show(snapshot) => {
+            let url = find(&context.client, snapshot.names()?)?;
             context.show(&url, details_of)
         }
-        Command::Label { snapshot, pairs, labels, unlabel } => {
-            let labels = labels::changes([pairs, labels].concat(), unlabel);
-            label(context, &snapshot, &UpdateSnapshot { labels })
+        Command::Label { snapshot, changes } => {
+            label(context, &snapshot, &UpdateSnapshot { labels: changes.patch() })
         }
-        Command::Rm { snapshots, force, when_unused, yes } => {
-            confirm_removal(&snapshots, yes)?;
-            remove(context, &snapshots, &[("force", force), ("when_unused", when_unused)])
+        Command::Rm { snapshots, flags } => remove::named(context, &snapshots, &flags),
+        Command::Purge { volume, flags } => remove::all(context, &volume, &flags),
+        Command::Clone(args) => {
+            // Otherwise `snapshot clone vol1 monday` would copy the present content to `monday`.
+            split(&args.source)?;
+            args.run(context)
         }
+        Command::Rollback(args) => args.run(context),
     }
 }
 
@@ -290,30 +271,9 @@ fn label(
     export: &str,
     update: &UpdateSnapshot,
 ) -> Result<(), Failure> {
-    let response = context.client.patch(&find(&context.client, export)?, update)?;
+    let response = context.client.patch(&find(&context.client, split(export)?)?, update)?;
     context.out.print_response(&response, |_, snapshot: &Snapshot| {
         let labels = labels::summary(&snapshot.labels);
         format!("{} changed; its labels: {labels}\n", human::name(&snapshot.export))
-    })
-}
-
-fn confirm_removal(exports: &[String], yes: bool) -> Result<(), Failure> {
-    let shown: Vec<String> = exports.iter().map(|export| human::name(export)).collect();
-    let question = match shown.as_slice() {
-        [one] => format!("Delete the snapshot {one}?"),
-        many => format!("Delete {} snapshots: {}?", many.len(), many.join(" ")),
-    };
-    terminal::confirm(&question, yes)
-}
-
-/// Deletes each snapshot, and continues after a failure.
-fn remove(
-    mut context: CommandContext,
-    exports: &[String],
-    flags: &[(&str, bool)],
-) -> Result<(), Failure> {
-    Failure::for_each_name(exports, |export| {
-        context.client.delete(&find(&context.client, export)?.with_flags(flags))?;
-        context.out.print_message(&format!("{} deleted", human::name(export)))
     })
 }

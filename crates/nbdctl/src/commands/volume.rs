@@ -1,31 +1,38 @@
 //! `nbdctl volume`: create, show, grow and delete volumes.
 //!
-//! - `clones`: clones, rolls back and flattens volumes.
+//! - `clones`: rolls back and flattens volumes.
+//! - `create`: creates and clones volumes.
 //! - `grow`: makes growing by `+SIZE` safe to retry.
 //! - `offline`: lists the volumes in a data directory.
+//! - `schedule`: parses `--snapshots`.
 //! - `set`: changes one volume, or all volumes with a label.
 
 mod clones;
+mod create;
 mod grow;
 mod offline;
+mod schedule;
 mod set;
 
 use std::str::FromStr;
 
 use clap::{Subcommand, ValueEnum};
 use nbd_api::{
-    CreateVolume, Fenced, ListedVolume, ResizeVolume, Shard, SnapshotUse, TraceVolume, Traced,
+    Fenced, ListedVolume, ResizeVolume, Shard, SnapshotUse, TraceVolume, Traced, UpdateVolume,
     Volume, VolumeDetails,
 };
 use nbd_service::{ByteSize, stderr};
 
-use crate::api::{ApiFlags, ApiResponse, Url};
+pub(crate) use self::clones::RollbackArgs;
+pub(crate) use self::create::CloneArgs;
+use crate::api::{ApiFlags, Url};
 use crate::commands::shard;
 use crate::data_dir::DataDirFlags;
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
-use crate::labels::{self, Label};
+use crate::labels::{self, Label, LabelChanges, Selector};
 use crate::output::{Cell, Column, CommandContext, Output, terminal};
+use crate::size::{MIB, bare_warning, parse_and_warn};
 
 /// Flags of `nbdctl volume`.
 #[derive(Debug, clap::Args)]
@@ -37,33 +44,19 @@ pub(crate) struct Args {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Create a volume.
-    #[command(after_help = CREATE_HELP, alias = "new")]
-    Create {
-        /// The name to which clients attach.
-        name: String,
-        /// The size, for example 10GiB. Default: the default size of the cluster.
-        #[arg(long, short, short_alias = 'L', value_name = "SIZE")]
-        size: Option<ByteSize>,
-        /// A description of the volume.
-        #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
-        description: String,
-        /// A label of the volume. Repeat the option for several labels.
-        #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
-        labels: Vec<Label>,
-        /// An idempotency key, unique to this volume. Repeating the command with the same key
-        /// creates the volume only once.
-        #[arg(long, value_name = "WORD", value_parser = key)]
-        key: Option<String>,
-    },
+    #[command(after_help = create::HELP, alias = "new")]
+    Create(create::Args),
+    /// Create a writable copy of a snapshot or a volume, at once.
+    #[command(after_help = create::CLONE_HELP)]
+    Clone(CloneArgs),
     /// List volumes.
     #[command(after_help = LIST_HELP, alias = "ls")]
     List {
         /// List only volumes whose names begin with this text.
         #[arg(long, value_name = "TEXT")]
         prefix: Option<String>,
-        /// List only volumes with this label. Repeat the option to require several labels.
-        #[arg(long = "label", short = 'l', alias = "selector", value_name = "KEY=VALUE")]
-        labels: Vec<Label>,
+        #[command(flatten)]
+        selector: Selector,
         /// Sort by this property.
         #[arg(long, alias = "sort-by", default_value = "name", value_name = "ORDER")]
         sort: Sort,
@@ -113,6 +106,15 @@ enum Command {
     /// Change the description, the labels and the snapshot schedule of volumes.
     #[command(after_help = set::HELP, alias = "update")]
     Set(set::Args),
+    /// Change the labels of a volume.
+    #[command(after_help = "Example:\n  nbdctl volume label vol1 tier=gold --unlabel team")]
+    #[command(override_usage = "nbdctl volume label [OPTIONS] <NAME> [KEY=VALUE]...")]
+    Label {
+        /// The name of the volume.
+        name: String,
+        #[command(flatten)]
+        changes: LabelChanges,
+    },
     #[command(flatten)]
     Clones(clones::Command),
     /// Take a volume from its single writer for good. The writer's device fails.
@@ -158,15 +160,6 @@ Examples:
   nbdctl volume list --label team=a
   nbdctl volume grow vol1 +5GiB
   nbdctl volume rm vol1";
-
-const CREATE_HELP: &str = "\
-Examples:
-  nbdctl volume create vol1 --size 10GiB
-  nbdctl volume create db/main --size 1TiB --description 'the shop' --label team=a --label tier=gold
-  nbdctl volume create vol2 --key order-4711     # safe to retry
-
-If the name is in use, the exit code is 3. A repeated command succeeds if the existing volume
-matches the request and is unused.";
 
 const LIST_HELP: &str = "\
 Examples:
@@ -244,7 +237,7 @@ impl FromStr for NewSize {
         let size =
             |text: &str| text.parse().map(ByteSize::bytes).map_err(|error| error.to_string());
         match text.strip_prefix('+') {
-            Some(more) => size(more).map(Self::By),
+            Some(more) => parse_and_warn(more).map(|more| Self::By(more.bytes())),
             None if text.trim().parse::<u64>().is_ok() => size(text).map(Self::ToBare),
             None => size(text).map(Self::To),
         }
@@ -268,13 +261,10 @@ fn url(name: &str) -> Url {
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let context = CommandContext::new(api_flags)?;
     match args.command {
-        Command::Create { name, size, description, labels, key } => {
-            let labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
-            let size = size.map(ByteSize::bytes);
-            let volume = CreateVolume { name, size, description, labels, source: None };
-            create(context, &volume, key.as_deref())
-        }
-        Command::List { prefix, labels, sort, reverse, limit, source } => {
+        Command::Create(args) => create::run(context, args),
+        Command::Clone(args) => args.run(context),
+        Command::List { prefix, selector, sort, reverse, limit, source } => {
+            let labels = selector.labels();
             if let Some(dir) = &source.data_dir {
                 let store = source.open(dir, api_flags)?;
                 let query = offline::Query { prefix, labels, sort, reverse, limit };
@@ -303,6 +293,10 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             }
         }
         Command::Set(args) => set::run(context, args),
+        Command::Label { name, changes } => {
+            let update = UpdateVolume { labels: changes.patch(), ..UpdateVolume::default() };
+            set::set_one(context, &name, &update)
+        }
         Command::Clones(command) => clones::run(context, command),
         Command::Fence { name } => fence(context, &name),
         Command::Trace { name, requests } => trace(context, &name, requests),
@@ -318,27 +312,6 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     }
 }
 
-fn create(
-    mut context: CommandContext,
-    volume: &CreateVolume,
-    key: Option<&str>,
-) -> Result<(), Failure> {
-    let response = match context.client.create(&Url::new("/volumes"), volume, key) {
-        // An earlier attempt may have created the volume, although its response was lost.
-        Err(failure) if failure.code() == CONFLICT && key.is_none() => {
-            find_unused_match(&context, volume).ok_or(failure)?
-        }
-        response => response?,
-    };
-    let verb = if response.status == 200 { "already exists" } else { "created" };
-    context.out.print_response(&response, |_, volume: &Volume| {
-        let (name, size) = (human::name(&volume.name), human::size(volume.size));
-        format!("{name} {verb}: {size}, on shard {}\n", volume.shard)
-    })?;
-    note_insufficient_space(&context, &volume.name);
-    Ok(())
-}
-
 /// Tells the user if the disks cannot hold the whole volume. A failed check fails no command.
 fn note_insufficient_space(context: &CommandContext, name: &str) {
     let Ok(mut details) = context.client.fetch::<VolumeDetails>(&url(name)) else { return };
@@ -352,18 +325,6 @@ fn note_insufficient_space(context: &CommandContext, name: &str) {
             "note: the disks have space for only {free} more of {name}; beyond that, writes fail"
         ));
     }
-}
-
-/// Returns the existing volume if it matches the request and is unused.
-fn find_unused_match(context: &CommandContext, request: &CreateVolume) -> Option<ApiResponse> {
-    let details: VolumeDetails = context.client.fetch(&url(&request.name)).ok()?;
-    let VolumeDetails { volume, allocated, parent, sessions, .. } = details;
-    let is_match = parent.is_none()
-        && request.size.is_none_or(|size| size == volume.size)
-        && request.description == volume.description
-        && request.labels == volume.labels;
-    let text = serde_json::to_string(&volume).ok()?;
-    (is_match && allocated == 0 && sessions == 0).then_some(ApiResponse { status: 200, text })
 }
 
 fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<(), Failure> {
@@ -470,14 +431,12 @@ fn explain_bare(failure: Failure, number: u64) -> Failure {
     if failure.code() != CONFLICT {
         return failure;
     }
-    let size = human::size(number);
-    failure.note(format!("warning: {number} has no unit, so it means bytes: {size}"))
+    failure.note(bare_warning(number))
 }
 
 /// Refuses to shrink a volume of `size` bytes to `number` bytes if the user probably means MiB, as
 /// rbd does. Scripts pass real byte counts, so all other numbers stay valid.
 fn refuse_likely_mib(number: u64, size: u64) -> Result<(), Failure> {
-    const MIB: u64 = 1 << 20;
     /// A resize rarely multiplies the size by more than this.
     const GROWTH_MAX: u64 = 4;
     let is_likely_mib = number < MIB || number <= size / MIB * GROWTH_MAX;

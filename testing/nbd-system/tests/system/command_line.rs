@@ -1,6 +1,8 @@
 //! What people type into `nbdctl`, and what they paste from its output.
 
+mod forms;
 mod messages;
+mod schedules;
 mod settings;
 
 use crate::up::managed::fails;

@@ -1,5 +1,6 @@
 //! `nbdctl detach`: ends a block device.
 
+use nbd_api::command::Command;
 use nbd_attach::{Device, Error, Listed, Machine, State};
 
 use super::command::ClientCommand;
@@ -10,7 +11,7 @@ use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 #[derive(Debug, clap::Args)]
 pub(crate) struct DetachArgs {
     /// The device, as /dev/nbdN.
-    #[arg(required_unless_present = "volume")]
+    #[arg(required_unless_present = "volume", value_parser = device)]
     device: Option<Device>,
 
     /// Detach the device of this volume.
@@ -45,6 +46,12 @@ pub(crate) fn detach(args: &DetachArgs) -> Result<(), Failure> {
         println!("{device} is detached");
     }
     Ok(())
+}
+
+/// Parses a device. Other tools take the name of the volume in its place.
+fn device(text: &str) -> Result<Device, String> {
+    let by_volume = || Command::new("detach", &[]).option("--volume", text).line(None);
+    text.parse().map_err(|error| format!("{error}; for a volume, use `{}`", by_volume()))
 }
 
 fn device_of(machine: &Machine, volume: &str) -> Result<Device, Failure> {

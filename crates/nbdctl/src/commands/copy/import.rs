@@ -73,6 +73,7 @@ pub(crate) struct Args {
 
     /// The size of the new volume. Default: the size of the image.
     #[arg(long, requires = "create", value_name = "SIZE")]
+    #[arg(value_parser = crate::size::parse_and_warn)]
     size: Option<ByteSize>,
 
     /// Overwrite existing data in the volume.
@@ -337,6 +338,7 @@ async fn create(
         description: String::new(),
         labels: Labels::default(),
         source: None,
+        snapshot_schedule: None,
     };
     Ok(VolumeRef::create(api_flags, &args.common.nbd, args.common.retry_for.get(), volume, key)
         .await?)

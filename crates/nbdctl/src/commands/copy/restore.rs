@@ -373,6 +373,7 @@ impl Restore<'_> {
             description: unfinished_description(saved, schedule),
             labels: saved.labels.clone(),
             source: None,
+            snapshot_schedule: None,
         };
         let create = move |client: &Client| client.create(&Url::new("/volumes"), &request, None);
         let volume: Volume = self.cluster.call(Box::new(create)).await?.parse()?;

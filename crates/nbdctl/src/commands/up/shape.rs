@@ -54,6 +54,7 @@ pub(super) struct ShapeFlags {
 
     /// The size of volumes that are created on first attach. Saved for later starts. Default: 1GiB.
     #[arg(long, value_name = "SIZE")]
+    #[arg(value_parser = crate::size::parse_and_warn)]
     pub(super) size: Option<ByteSize>,
 
     /// The base of the nodes' ports. Node nbd-N-M serves NBD at PORT + 100 N + 10 M + 1, gRPC at

@@ -1,61 +1,22 @@
-//! `nbdctl volume clone`, `rollback` and `flatten`.
+//! `nbdctl volume rollback` and `flatten`.
 
 use clap::Subcommand;
-use nbd_api::{CreateVolume, Parent, RollbackVolume, RolledBack, Volume};
+use nbd_api::{Parent, RollbackVolume, RolledBack};
 
 use super::grow::REPEATED_WITHIN;
 use super::{key, url};
-use crate::api::Url;
 use crate::commands::operation;
 use crate::failure::Failure;
-use crate::labels::Label;
 use crate::output::{CommandContext, terminal};
+use crate::snapshot_name::SnapshotArgs;
 use crate::{human, once, shell};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Create a writable copy of a snapshot or a volume, at once.
-    #[command(after_help = CLONE_HELP)]
-    Clone {
-        /// The snapshot to copy, as VOLUME@SNAPSHOT, or the volume.
-        #[arg(value_name = "VOLUME")]
-        source: String,
-        /// The name of the clone.
-        #[arg(value_name = "NEW")]
-        name: String,
-        /// A description of the clone.
-        #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
-        description: String,
-        /// A label of the clone. Repeat the option for several labels.
-        #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
-        labels: Vec<Label>,
-        /// An idempotency key, unique to this clone. Repeating the command with the same key
-        /// creates the clone only once.
-        #[arg(long, value_name = "WORD", value_parser = key)]
-        key: Option<String>,
-    },
     /// Give a volume the content of one of its snapshots. On a terminal, nbdctl asks for
     /// confirmation.
     #[command(after_help = ROLLBACK_HELP, alias = "revert")]
-    Rollback {
-        /// The name of the volume.
-        name: String,
-        /// The name of the snapshot.
-        snapshot: String,
-        /// Disconnect attached clients, and roll back.
-        #[arg(long, short)]
-        force: bool,
-        /// Take no snapshot of the current content. The rollback cannot be undone.
-        #[arg(long)]
-        discard_current: bool,
-        /// Do not ask for confirmation.
-        #[arg(long, short)]
-        yes: bool,
-        /// An idempotency key, unique to this rollback. Repeating the command with the same key
-        /// rolls back only once.
-        #[arg(long, value_name = "WORD", value_parser = key)]
-        key: Option<String>,
-    },
+    Rollback(RollbackArgs),
     /// Copy the data that a volume inherits, so that it no longer needs its parent.
     #[command(after_help = FLATTEN_HELP)]
     Flatten {
@@ -67,17 +28,28 @@ pub(super) enum Command {
     },
 }
 
-const CLONE_HELP: &str = "\
-Examples:
-  nbdctl volume clone vol1@monday test1
-  nbdctl volume clone vol1 test2 --label team=a     # the current content
-
-A clone shares the data of its source, and needs space only for its own writes. If the name is in
-use, the exit code is 3. If the command gets no response, repeat it.";
+#[derive(Debug, clap::Args)]
+pub(crate) struct RollbackArgs {
+    #[command(flatten)]
+    target: SnapshotArgs,
+    /// Disconnect attached clients, and roll back.
+    #[arg(long, short)]
+    force: bool,
+    /// Take no snapshot of the current content. The rollback cannot be undone.
+    #[arg(long)]
+    discard_current: bool,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+    /// An idempotency key, unique to this rollback. Repeating the command with the same key
+    /// rolls back only once.
+    #[arg(long, value_name = "WORD", value_parser = key)]
+    key: Option<String>,
+}
 
 const ROLLBACK_HELP: &str = "\
 Examples:
-  nbdctl volume rollback vol1 monday
+  nbdctl volume rollback vol1@monday
   nbdctl volume rollback vol1 monday --force --yes     # disconnects its clients
 
 The current content becomes the snapshot before-rollback-TIME, and all other snapshots stay. Without
@@ -94,17 +66,7 @@ lack the disk space, the exit code is 3.";
 
 pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), Failure> {
     match command {
-        Command::Clone { source, name, description, labels, key } => {
-            let labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
-            let request =
-                CreateVolume { name, size: None, description, labels, source: Some(source) };
-            clone(context, &request, key.as_deref())
-        }
-        Command::Rollback { name, snapshot, force, discard_current, yes, key } => {
-            let request = RollbackVolume { snapshot, force, discard_current };
-            terminal::confirm(&rollback_question(&name, &request), yes)?;
-            rollback(context, &name, &request, key.as_deref())
-        }
+        Command::Rollback(args) => args.run(context),
         Command::Flatten { name, no_wait } => {
             let response = context.client.post_empty(&url(&name).then("flatten"))?;
             operation::report_started(&mut context, &response, !no_wait)
@@ -112,19 +74,14 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
     }
 }
 
-fn clone(
-    mut context: CommandContext,
-    request: &CreateVolume,
-    key: Option<&str>,
-) -> Result<(), Failure> {
-    let source = request.source.as_deref().unwrap_or_default();
-    let url = Url::new("/volumes");
-    let response = once::post(&context.client, &url, request, key, REPEATED_WITHIN)?;
-    let verb = if response.status == 200 { "was already cloned" } else { "cloned" };
-    context.out.print_response(&response, |_, volume: &Volume| {
-        let (name, size) = (human::name(&volume.name), human::size(volume.size));
-        format!("{name} {verb} from {}: {size}, on shard {}\n", human::name(source), volume.shard)
-    })
+impl RollbackArgs {
+    pub(crate) fn run(self, context: CommandContext) -> Result<(), Failure> {
+        let Self { target, force, discard_current, yes, key } = self;
+        let (name, snapshot) = target.names()?;
+        let request = RollbackVolume { snapshot: snapshot.to_owned(), force, discard_current };
+        terminal::confirm(&rollback_question(name, &request), yes)?;
+        rollback(context, name, &request, key.as_deref())
+    }
 }
 
 fn rollback_question(name: &str, request: &RollbackVolume) -> String {

@@ -1,8 +1,8 @@
 //! `nbdctl volume set`: changes one volume, or all volumes with a label.
 
 use nbd_api::{UpdateVolume, Volume};
-use nbd_model::Schedule;
 
+use super::schedule::ScheduleFlag;
 use super::url;
 use crate::api::{ListScope, Url};
 use crate::failure::{Failure, NOT_FOUND};
@@ -31,10 +31,8 @@ pub(super) struct Args {
     /// A label to remove. Repeat the option for several labels.
     #[arg(long, value_name = "KEY")]
     unlabel: Vec<String>,
-    /// How many automatic snapshots to keep for each period: hourly, daily, weekly and monthly.
-    /// `none` removes the schedule.
-    #[arg(long, value_name = "SCHEDULE")]
-    snapshots: Option<Schedule>,
+    #[command(flatten)]
+    schedule: ScheduleFlag,
 }
 
 pub(super) const HELP: &str = "\
@@ -48,15 +46,25 @@ Examples:
 --selector changes the volumes that have the label now, and no later ones. If no volume has it, the
 exit code is 2.";
 
-pub(super) fn run(mut context: CommandContext, args: Args) -> Result<(), Failure> {
+pub(super) fn run(context: CommandContext, args: Args) -> Result<(), Failure> {
     let update = UpdateVolume {
         description: args.description,
         labels: labels::changes(args.labels, args.unlabel),
-        snapshot_schedule: args.snapshots.map(|schedule| schedule.to_string()),
+        snapshot_schedule: args.schedule.schedule()?.map(|schedule| schedule.to_string()),
     };
-    let Some(name) = args.name else { return set_selected(context, &args.selector, &update) };
-    let response = context.client.patch(&url(&name), &update)?;
-    context.out.print_response(&response, |_, volume| changed_line(volume, &update))
+    match args.name {
+        Some(name) => set_one(context, &name, &update),
+        None => set_selected(context, &args.selector, &update),
+    }
+}
+
+pub(super) fn set_one(
+    mut context: CommandContext,
+    name: &str,
+    update: &UpdateVolume,
+) -> Result<(), Failure> {
+    let response = context.client.patch(&url(name), update)?;
+    context.out.print_response(&response, |_, volume| changed_line(volume, update))
 }
 
 /// Changes each selected volume, and continues after a failure.

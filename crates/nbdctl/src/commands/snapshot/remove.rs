@@ -1,0 +1,116 @@
+//! `nbdctl snapshot rm` and `purge`.
+
+use std::collections::HashMap;
+
+use nbd_api::Snapshot;
+
+use super::{find, url_of, url_of_volume};
+use crate::api::{Client, ListScope, Url};
+use crate::failure::{Failure, NOT_FOUND};
+use crate::output::{CommandContext, check_complete, terminal};
+use crate::snapshot_name::split;
+use crate::{human, shell};
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Flags {
+    /// Disconnect attached clients, and delete the snapshots.
+    #[arg(long, short)]
+    force: bool,
+    /// If clones need a snapshot, hide it now and free it with the last of them.
+    #[arg(long)]
+    when_unused: bool,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+}
+
+pub(super) const HELP: &str = "\
+Examples:
+  nbdctl snapshot rm vol1@monday
+  nbdctl snapshot rm vol1 monday tuesday --yes
+  nbdctl snapshot rm vol1@monday --force         # disconnects its clients
+  nbdctl snapshot rm base@v1 --when-unused       # although it has clones
+
+Without these options, a snapshot with attached clients or with clones is not deleted, and the exit
+code is 3. The space of a deleted snapshot becomes free soon after.";
+
+pub(super) const PURGE_HELP: &str = "\
+Examples:
+  nbdctl snapshot purge vol1
+  nbdctl volume set vol1 --snapshots none && nbdctl snapshot purge vol1 --yes
+
+A schedule stays, and takes new snapshots. Without --force or --when-unused, snapshots with clients
+or clones stay too, and the exit code is 3.";
+
+/// Deletes each named snapshot, and continues after a failure.
+pub(super) fn named(
+    mut context: CommandContext,
+    words: &[String],
+    flags: &Flags,
+) -> Result<(), Failure> {
+    let exports = full_names(words)?;
+    confirm_removal(&exports, flags.yes)?;
+    Failure::for_each_name(&exports, |export| {
+        delete(&context.client, find(&context.client, split(export)?)?, flags)?;
+        context.out.print_message(&format!("{} deleted", human::name(export)))
+    })
+}
+
+/// Deletes the snapshots that `volume` has now, and continues after a failure.
+pub(super) fn all(mut context: CommandContext, volume: &str, flags: &Flags) -> Result<(), Failure> {
+    let mut snapshots: Vec<Snapshot> = Vec::new();
+    check_complete(&context.client.pages(
+        &url_of_volume(volume),
+        ListScope::All,
+        |mut page| {
+            snapshots.append(&mut page);
+            Ok(())
+        },
+    )?)?;
+    if snapshots.is_empty() {
+        return context.out.print_message(&format!("{} has no snapshots", human::name(volume)));
+    }
+    let exports: Vec<_> = snapshots.iter().map(|it| it.export.clone()).collect();
+    let by_name: HashMap<_, _> = snapshots.iter().map(|it| (it.export.as_str(), it)).collect();
+    confirm_removal(&exports, flags.yes)?;
+    Failure::for_each_name(&exports, |export| {
+        match delete(&context.client, url_of(by_name[export]), flags) {
+            Ok(()) => context.out.print_message(&format!("{} deleted", human::name(export))),
+            // The schedule may have deleted the snapshot meanwhile.
+            Err(failure) if failure.code() == NOT_FOUND => Ok(()),
+            Err(failure) => Err(failure),
+        }
+    })
+}
+
+/// Reads `VOLUME@NAME...` or `VOLUME NAME...`. One invalid word refuses the whole line.
+fn full_names(words: &[String]) -> Result<Vec<String>, Failure> {
+    let is_short = !words.iter().any(|word| word.contains('@'));
+    let exports = match words {
+        [volume] if is_short => {
+            let purge = shell::nbdctl("snapshot purge", &[volume]);
+            return Err(Failure::usage(format!("{volume:?} names no snapshot: write VOLUME@NAME"))
+                .hint(format!("`{purge}` deletes all snapshots of the volume")));
+        }
+        [volume, names @ ..] if is_short => {
+            names.iter().map(|name| format!("{volume}@{name}")).collect()
+        }
+        _ => words.to_vec(),
+    };
+    exports.iter().try_for_each(|export| split(export).map(drop))?;
+    Ok(exports)
+}
+
+fn confirm_removal(exports: &[String], yes: bool) -> Result<(), Failure> {
+    let shown: Vec<String> = exports.iter().map(|export| human::name(export)).collect();
+    let question = match shown.as_slice() {
+        [one] => format!("Delete the snapshot {one}?"),
+        many => format!("Delete {} snapshots: {}?", many.len(), many.join(" ")),
+    };
+    terminal::confirm(&question, yes)
+}
+
+fn delete(client: &Client, url: Url, flags: &Flags) -> Result<(), Failure> {
+    let url = url.with_flags(&[("force", flags.force), ("when_unused", flags.when_unused)]);
+    client.delete(&url).map(drop)
+}
