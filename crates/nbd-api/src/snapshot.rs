@@ -30,7 +30,8 @@ pub struct Snapshot {
     pub labels: Labels,
     /// Creation time.
     pub created: Option<Timestamp>,
-    /// Whether the volume's schedule took the snapshot. The schedule also deletes it.
+    /// Whether the volume's schedule took the snapshot, and will delete it. False while the
+    /// snapshot has the label `cinderblock/keep`.
     pub automatic: bool,
     /// Number of sessions.
     pub sessions: u32,

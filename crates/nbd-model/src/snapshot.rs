@@ -7,6 +7,9 @@ use crate::level::FormatLevel;
 use crate::limits::SNAPSHOT_NAME_BYTES_MAX;
 use crate::outcome::Labels;
 
+/// A snapshot with this label is never deleted automatically, whatever the label's value.
+pub const KEEP_LABEL: &str = "cinderblock/keep";
+
 /// The replicated metadata of a snapshot. Clones share the name and the labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotInfo {
@@ -38,6 +41,14 @@ pub struct SnapshotInfo {
     /// Whether the snapshot exists only as a parent. Clients cannot list or read it, its name is
     /// free, and its volume may be deleted.
     pub is_hidden: bool,
+}
+
+impl SnapshotInfo {
+    /// Whether the leader may delete the snapshot by itself.
+    #[must_use]
+    pub fn may_expire(&self) -> bool {
+        self.is_automatic && !self.labels.contains_key(KEEP_LABEL)
+    }
 }
 
 /// Whether a shard at `level` may give this name to a new volume. With snapshots, `@` separates the

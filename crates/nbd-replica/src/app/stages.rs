@@ -302,7 +302,8 @@ impl<'a> NodeContext<'a> {
             let detached = DetachedSessions::new(config.tuning.session_expiry.get());
             let writers = SilentWriters::new(config.tuning.writer_timeout.get());
             let due = DueSnapshots::default();
-            (group.shard(), HostedShard { group, attached, detached, writers, due, hosting })
+            let (id, snapshot_expiry) = (group.shard(), Arc::default());
+            (id, HostedShard { group, attached, detached, writers, due, snapshot_expiry, hosting })
         };
         let hosted: HashMap<_, _> = handles.iter().map(hosted).collect();
         let client = |shard: &HostedShard| shard.client(Arc::clone(&access));

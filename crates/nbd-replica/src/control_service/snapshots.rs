@@ -69,7 +69,7 @@ fn view(reader: &ShardReader, volume: &VolumeInfo, info: &SnapshotInfo) -> v1::V
         size: info.size,
         labels: labels.collect(),
         created_ms: info.created_ms,
-        automatic: info.is_automatic,
+        automatic: info.may_expire(),
         sessions: count(reader.sessions_of(info.id)),
         clones: clones.iter().take(CLONES_NAMED_MAX).map(|it| it.name.to_string()).collect(),
         clone_count: count(clones.len()),
@@ -303,6 +303,7 @@ impl ControlLeader<'_> {
         check::label_names("remove_labels", &request.remove_labels)?;
         self.require_snapshots().await?;
         let id = VolumeId(request.snapshot);
+        let _no_expiry = self.shard.snapshot_expiry.read().await;
         let command = command::encode_update_snapshot(id, &set_labels, &request.remove_labels);
         match self.run(command.map_err(encode_error)?).await? {
             Outcome::SnapshotChanged(info) => {

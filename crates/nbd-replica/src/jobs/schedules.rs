@@ -57,11 +57,17 @@ fn deletion_counter(shard: &HostedShard, reason: &'static str) -> Counter {
     counter!("snapshots_automatic_deleted_total", "shard" => shard, "reason" => reason)
 }
 
-/// Deletes a snapshot, unless it is in use. Returns whether it was deleted.
+/// Deletes a snapshot, unless it is in use or kept. Returns whether it was deleted.
 async fn delete_unused(shard: &HostedShard, snapshot: &SnapshotInfo) -> Result<bool, RunError> {
     // The log would reject the deletion too, but each attempt costs an entry.
     let reader = shard.group.reader();
     if reader.sessions_of(snapshot.id) > 0 || !reader.clones_of(snapshot.id).is_empty() {
+        return Ok(false);
+    }
+    // The log does not look at labels, and a user may have kept the snapshot since it was chosen.
+    let _labels = shard.snapshot_expiry.write().await;
+    let current = shard.read_as_leader(|| reader.volume_snapshot(snapshot.id)).await?;
+    if !current.is_some_and(|it| it.may_expire()) {
         return Ok(false);
     }
     let outcome = shard.group.run(encode_delete_snapshot(snapshot.id, false)).await?;

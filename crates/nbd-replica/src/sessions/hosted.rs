@@ -44,7 +44,7 @@ use nbd_model::{
 };
 use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
-use tokio::sync::mpsc;
+use tokio::sync::{RwLock, mpsc};
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -108,6 +108,9 @@ pub(crate) struct HostedShard {
     pub(crate) detached: DetachedSessions,
     pub(crate) writers: SilentWriters,
     pub(crate) due: DueSnapshots,
+    /// An automatic deletion holds this lock from its look at a snapshot's labels to its outcome.
+    /// Changes of these labels share it. So no snapshot expires after a user has kept it.
+    pub(crate) snapshot_expiry: Arc<RwLock<()>>,
     pub(crate) hosting: Arc<HostingContext>,
 }
 

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use nbd_api::{CreateSnapshot, Page, Snapshot, UpdateSnapshot};
+use nbd_model::snapshot::KEEP_LABEL;
 
 use crate::api::{ApiFlags, Client, Url, VolumeLookup};
 use crate::commands::volume;
-use crate::failure::{Failure, NOT_FOUND};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::labels::{self, Label, LabelChanges, Selector};
 use crate::output::{Cell, Column, CommandContext, Output};
 use crate::snapshot_name::{SnapshotArgs, split};
@@ -71,6 +72,9 @@ enum Command {
         #[command(flatten)]
         changes: LabelChanges,
     },
+    /// Keep an automatic snapshot until you delete it.
+    #[command(after_help = KEEP_HELP)]
+    Keep(SnapshotArgs),
     /// Delete snapshots. On a terminal, nbdctl asks for confirmation.
     #[command(after_help = remove::HELP, aliases = ["remove", "delete", "del"])]
     Rm {
@@ -141,6 +145,14 @@ Examples:
   nbdctl snapshot label vol1@monday checked=yes
   nbdctl snapshot label vol1@monday --unlabel checked";
 
+const KEEP_HELP: &str = "\
+Examples:
+  nbdctl snapshot keep vol1@auto-2026-12-18T04
+  nbdctl snapshot label vol1@auto-2026-12-18T04 --unlabel cinderblock/keep     # undoes it
+
+Neither the schedule nor a full disk deletes a snapshot with the label cinderblock/keep. A node of a
+release without this command ignores the label. While you have such nodes, clone the snapshot.";
+
 /// The list of a volume's snapshots.
 pub(crate) fn url_of_volume(volume: &str) -> Url {
     Url::new("/volumes").then(volume).then("snapshots")
@@ -186,6 +198,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Label { snapshot, changes } => {
             label(context, &snapshot, &UpdateSnapshot { labels: changes.patch() })
         }
+        Command::Keep(snapshot) => keep(context, &snapshot),
         Command::Rm { snapshots, flags } => remove::named(context, &snapshots, &flags),
         Command::Purge { volume, flags } => remove::all(context, &volume, &flags),
         Command::Clone(args) => {
@@ -276,4 +289,21 @@ fn label(
         let labels = labels::summary(&snapshot.labels);
         format!("{} changed; its labels: {labels}\n", human::name(&snapshot.export))
     })
+}
+
+fn keep(mut context: CommandContext, snapshot: &SnapshotArgs) -> Result<(), Failure> {
+    let url = find(&context.client, snapshot.names()?)?;
+    let labels = [(KEEP_LABEL.to_owned(), Some("true".to_owned()))].into();
+    let response = context.client.patch(&url, &UpdateSnapshot { labels })?;
+    let Snapshot { export, automatic, .. } = response.parse()?;
+    let name = human::name(&export);
+    if automatic {
+        let clone = shell::nbdctl("volume clone", &[&export, "NEW"]);
+        let message = format!("{name} can still expire: its leader runs an earlier release");
+        let hint = format!("upgrade all nodes, or keep the snapshot with `{clone}`");
+        return Err(Failure::new(CONFLICT, message).hint(hint));
+    }
+    context
+        .out
+        .print_response(&response, |_, _: &Snapshot| format!("{name} stays until you delete it\n"))
 }

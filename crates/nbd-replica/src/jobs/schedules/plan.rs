@@ -67,8 +67,8 @@ pub(super) fn is_due(schedule: Schedule, slot: TimeSlot, snapshots: &[SnapshotIn
     !snapshots.iter().rev().any(|it| *it.name == name || (it.is_automatic && is_in_slot(it)))
 }
 
-/// The automatic snapshots that no rule keeps. `snapshots` are those of one volume, oldest first.
-/// The newest automatic snapshot never expires.
+/// The automatic snapshots that no rule and no user keeps. `snapshots` are those of one volume,
+/// oldest first. The newest automatic snapshot never expires.
 pub(super) fn expired(schedule: Schedule, snapshots: &[SnapshotInfo]) -> Vec<&SnapshotInfo> {
     if schedule.is_none() {
         return Vec::new();
@@ -82,15 +82,15 @@ pub(super) fn expired(schedule: Schedule, snapshots: &[SnapshotInfo]) -> Vec<&Sn
         let firsts: Vec<_> = all.filter(|(_, at)| seen.insert(at.start(period))).collect();
         kept.extend(firsts.into_iter().rev().take(count).map(|(first, _)| first.id));
     }
-    automatic.into_iter().filter(|it| !kept.contains(&it.id)).collect()
+    automatic.into_iter().filter(|it| it.may_expire() && !kept.contains(&it.id)).collect()
 }
 
 /// The snapshots that may be deleted for lack of space: all automatic ones but the newest of each
-/// volume. `snapshots` and the result are ordered oldest first.
+/// volume and those that users keep. `snapshots` and the result are ordered oldest first.
 pub(super) fn expendable(mut snapshots: Vec<SnapshotInfo>) -> Vec<SnapshotInfo> {
     snapshots.retain(|it| it.is_automatic);
     let newest: BTreeMap<_, _> = snapshots.iter().map(|it| (it.volume, it.id)).collect();
-    snapshots.retain(|it| newest[&it.volume] != it.id);
+    snapshots.retain(|it| it.may_expire() && newest[&it.volume] != it.id);
     snapshots
 }
 

@@ -1,9 +1,10 @@
 //! The commands for schedules.
 
+use nbd_testkit::wait_until;
 use tempfile::TempDir;
 
 use super::assert_refused;
-use crate::up::managed::json;
+use crate::up::managed::{json, succeeds};
 use crate::up::support::Up;
 
 #[test]
@@ -32,4 +33,18 @@ fn schedules_are_read_as_people_write_them() {
         assert_refused(&up, command, code, text);
     }
     assert_eq!(json(&up, "show v")["snapshot_schedule"], "daily:9");
+}
+
+#[test]
+fn an_automatic_snapshot_is_kept_and_given_back_to_its_schedule() {
+    let directory = TempDir::new().unwrap();
+    let up = Up::start(directory.path(), &["--replicas=1"]);
+    succeeds(&up, "volume create v --snapshots monthly:2");
+    let first = || json(&up, "snapshot list v")[0].clone();
+    wait_until("an automatic snapshot", || first()["automatic"] == true);
+    let export = first()["export"].as_str().unwrap().to_owned();
+    succeeds(&up, &format!("snapshot keep {export}"));
+    assert_eq!(first()["automatic"], false);
+    succeeds(&up, &format!("snapshot label {export} --unlabel cinderblock/keep"));
+    assert_eq!(first()["automatic"], true);
 }

@@ -1,4 +1,5 @@
-use nbd_model::{LogIndex, VolumeId, is_snapshot_name};
+use nbd_model::snapshot::KEEP_LABEL;
+use nbd_model::{Labels, LogIndex, VolumeId, is_snapshot_name};
 
 use super::*;
 
@@ -139,4 +140,18 @@ fn a_shortage_spares_the_newest_automatic_snapshot_of_each_volume() {
     }
     all.snapshots = expendable(all.snapshots);
     assert_eq!(all.names(), ["a1", "b1", "a2"]);
+}
+
+#[test]
+fn a_kept_snapshot_outlasts_its_rule_and_a_shortage() {
+    let mut volume = Volume::new("hourly:2");
+    volume.check(0);
+    volume.snapshots[0].labels = Labels::from([(KEEP_LABEL.to_owned(), String::new())]).into();
+    (0..4).for_each(|hour| volume.check(hour * HOUR));
+    assert_eq!(volume.names(), ["1970-01-01T00", "1970-01-01T02", "1970-01-01T03"]);
+    assert_eq!(expendable(volume.snapshots.clone()), volume.snapshots[1..2]);
+
+    volume.snapshots[0].labels = Labels::new().into();
+    volume.check(3 * HOUR);
+    assert_eq!(volume.names(), ["1970-01-01T02", "1970-01-01T03"]);
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use nbd_front::SessionEvent;
 use nbd_log::io::MemoryDisk;
+use nbd_model::command::{encode_configure_volume, encode_update_snapshot};
 use nbd_model::limits::{CHUNK_BYTES, to_usize};
+use nbd_model::snapshot::KEEP_LABEL;
 use nbd_model::{
     FormatLevel, Labels, NewSnapshot, Outcome, Rejection, Rollback, VolumeId,
     encode_automatic_snapshot, encode_create_snapshot, encode_create_volume,
@@ -200,6 +202,26 @@ async fn a_snapshot_stays_if_it_cannot_end_the_shortage_or_the_operator_keeps_it
     assert_eq!((count(&futile), count(&kept)), (2, 2));
     futile.stop().await;
     kept.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_stays_if_it_is_kept_after_its_deletion_was_planned() {
+    let leader = start_on(&MemoryDisk::new(1)).await;
+    let (group, expiry) = (&leader.hosted.group, &leader.hosted.snapshot_expiry);
+    let find = |name| group.reader().snapshot_by_name(leader.volume, name);
+    take(&leader, "kept").await;
+    take(&leader, "expired").await;
+    let labelling = expiry.read().await;
+    let schedule = "monthly:1".parse().unwrap();
+    group.run(encode_configure_volume(leader.volume, schedule, 1)).await.unwrap();
+    wait_until("a deletion that waits for the lock", || expiry.try_read().is_err()).await;
+    let keep = Labels::from([(KEEP_LABEL.to_owned(), String::new())]);
+    group.run(encode_update_snapshot(find("kept").unwrap().id, &keep, &[]).unwrap()).await.unwrap();
+    drop(labelling);
+
+    wait_until("the next deletion", || find("expired").is_none()).await;
+    assert!(find("kept").is_some());
+    leader.stop().await;
 }
 
 // Goal: flattens that nobody asked for do not fill the disk together.
