@@ -366,11 +366,13 @@ pub(super) async fn find(
     let ask = |shard| api.cluster.get_volume(shard, deadline.left(), request.clone());
     match redirects::by_name(api, name, ask).await {
         Ok(found) => Ok(found),
-        Err(CallError::NotFound { .. } | CallError::Invalid { .. }) => {
-            Err(ErrorResponse::not_found(format!("there is no volume {name:?}")))
-        }
+        Err(CallError::NotFound { .. } | CallError::Invalid { .. }) => Err(unknown(name)),
         Err(error) => Err(error.into()),
     }
+}
+
+fn unknown(name: &str) -> ErrorResponse {
+    ErrorResponse::not_found(format!("there is no volume {name:?}"))
 }
 
 /// Finds a volume's id, for calls that change it.
@@ -556,7 +558,10 @@ pub(super) async fn trace(
     let request = v1::TraceVolumeRequest { target: None, name, requests };
     let deadline = api.deadline();
     let ask = |shard| api.cluster.trace_volume(shard, deadline.left(), request.clone());
-    let (_, reply) = redirects::by_name(&api, &request.name, ask).await?;
+    let (_, reply) = match redirects::by_name(&api, &request.name, ask).await {
+        Err(CallError::NotFound { .. }) => return Err(unknown(&request.name)),
+        answer => answer?,
+    };
     let search = api.jaeger_ui.as_deref().map(|base| search(base, reply.volume));
     Ok(Json(Traced { requests, sessions: reply.sessions, search }))
 }

@@ -4,6 +4,7 @@ use std::io;
 
 use nbd_api::command::Command;
 use nbd_api::{FieldProblem, IDEMPOTENCY_KEY, Problem, ProblemType};
+use nbd_model::SnapshotName;
 use nbd_service::exit::USAGE;
 use nbd_service::http::client;
 use nbd_tls::{LoadError, Reason};
@@ -78,6 +79,11 @@ fn explain_problem(
     };
     let name = subject.unwrap_or("NAME");
     match (problem.kind, retry_after) {
+        // An empty segment makes the path unknown, which is all that the server reports.
+        (ProblemType::NotFound, _) if name.is_empty() => Failure::new(code, "the name is empty"),
+        (ProblemType::NotFound, _) if SnapshotName::parse(name).is_some() => {
+            failure.hint("`nbdctl snapshot --help` lists the commands that take VOLUME@NAME")
+        }
         (ProblemType::Unauthorized, _) => failure.hint(token_hint(settings)),
         (ProblemType::Forbidden, _) => failure.hint("use a token with the admin role"),
         (ProblemType::TlsRequired, _) if settings.server.is_https() => failure
@@ -87,7 +93,13 @@ fn explain_problem(
         }
         (ProblemType::VolumeAttached | ProblemType::SnapshotAttached, _) => {
             let list = Command::new("session list", &[]).option("--volume", name).line(None);
-            failure.hint(format!("`{list}` shows the clients; --force disconnects them"))
+            let failure =
+                failure.hint(format!("`{list}` shows the clients; --force disconnects them"));
+            if problem.kind == ProblemType::SnapshotAttached {
+                return failure;
+            }
+            let fence = shell::nbdctl("volume fence", &[name]);
+            failure.hint(format!("a disconnected single writer is not listed; `{fence}` ends it"))
         }
         (ProblemType::VolumeHasSnapshots, _) => {
             let list = shell::nbdctl("snapshot list", &[name]);

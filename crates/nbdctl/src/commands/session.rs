@@ -20,6 +20,9 @@ enum Command {
     /// List the clients of volumes, with their addresses and the bytes read and written.
     #[command(after_help = LIST_HELP, aliases = ["ls", "get", "ps"])]
     List {
+        /// The same as --volume.
+        #[arg(value_name = "VOLUME", conflicts_with = "volume")]
+        name: Option<String>,
         /// List only the clients of this volume and its snapshots, or of VOLUME@SNAPSHOT.
         #[arg(long, value_name = "VOLUME")]
         volume: Option<String>,
@@ -69,7 +72,8 @@ A device attaches again at once. `nbdctl volume fence` keeps it out.";
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let context = CommandContext::new(api_flags)?;
     match args.command {
-        Command::List { volume, shard, limit } => {
+        Command::List { name, volume, shard, limit } => {
+            let volume = volume.or(name);
             let url = Url::new("/sessions").with_some("volume", volume).with_some("shard", shard);
             list(context, &url, limit)
         }

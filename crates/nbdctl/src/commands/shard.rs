@@ -8,7 +8,7 @@ use nbd_service::HostPort;
 
 use crate::api::{ApiFlags, ListScope, Url};
 use crate::commands::operation;
-use crate::failure::Failure;
+use crate::failure::{CONFLICT, Failure};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, Style, terminal};
 
@@ -124,7 +124,8 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         }
         Command::Transfer { shard, node } => {
             let url = url(shard).then("transfer");
-            let response = context.client.post(&url, &TransferLeadership { node })?;
+            let response = context.client.post(&url, &TransferLeadership { node });
+            let response = response.map_err(|failure| point_to_replicas(failure, shard))?;
             context.out.print_response(&response, |_, shard: &Shard| match &shard.leader {
                 Some(leader) => format!("shard {} is led by {leader}\n", shard.shard),
                 None => format!("shard {} is electing a leader\n", shard.shard),
@@ -139,7 +140,8 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Remove { shard, replica, yes } => {
             let question = format!("Remove replica {replica} of shard {shard} and its data?");
             terminal::confirm(&question, yes)?;
-            context.client.delete(&url(shard).then("members").then(replica))?;
+            let response = context.client.delete(&url(shard).then("members").then(replica));
+            response.map_err(|failure| point_to_replicas(failure, shard))?;
             context.out.print_message(&format!("replica {replica} of shard {shard} removed"))
         }
         Command::Replace { shard, replica, node, grpc, wait } => {
@@ -148,6 +150,16 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             let response = context.client.post(&url, &ReplaceMember { node, grpc })?;
             operation::report_started(&mut context, &response, wait)
         }
+    }
+}
+
+/// A refusal names replicas only by their ids, or not at all.
+fn point_to_replicas(failure: Failure, shard: u32) -> Failure {
+    match failure.code() {
+        CONFLICT => {
+            failure.hint(format!("`nbdctl shard show {shard}` shows the state of its replicas"))
+        }
+        _ => failure,
     }
 }
 

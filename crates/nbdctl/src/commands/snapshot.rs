@@ -67,7 +67,7 @@ enum Command {
     #[command(override_usage = "nbdctl snapshot label [OPTIONS] <VOLUME@NAME> [KEY=VALUE]...")]
     Label {
         /// The snapshot.
-        #[arg(value_name = "VOLUME@NAME")]
+        #[arg(value_name = "VOLUME@NAME", value_parser = full_name)]
         snapshot: String,
         #[command(flatten)]
         changes: LabelChanges,
@@ -152,6 +152,10 @@ Examples:
 
 Neither the schedule nor a full disk deletes a snapshot with the label cinderblock/keep. A node of a
 release without this command ignores the label. While you have such nodes, clone the snapshot.";
+
+fn full_name(text: &str) -> Result<String, Failure> {
+    split(text).map(|_| text.to_owned())
+}
 
 /// The list of a volume's snapshots.
 pub(crate) fn url_of_volume(volume: &str) -> Url {

@@ -67,6 +67,26 @@ fn a_name_in_use_is_named_whichever_shard_has_it() {
 }
 
 #[test]
+fn refusals_name_the_next_step() {
+    let directory = TempDir::new().unwrap();
+    let up = Up::start(directory.path(), &["--replicas=1"]);
+    succeeds(&up, "volume create v");
+    let writer = up.connect("v@single:00112233445566778899aabbccddeeff");
+    assert!(succeeds(&up, "session list v").contains("single:0011"));
+    for (command, code, text) in [
+        ("volume rm v", 3, "`nbdctl volume fence v`"),
+        ("volume rm v@s", 2, "nbdctl snapshot"),
+        ("volume rm ", 2, "the name is empty"),
+        ("volume trace w", 2, "no volume \"w\""),
+        ("snapshot label v s a=b", 64, "expected VOLUME@NAME"),
+        ("shard remove 0 1", 3, "`nbdctl shard show 0`"),
+    ] {
+        assert_refused(&up, command, code, text);
+    }
+    drop(writer);
+}
+
+#[test]
 fn a_missing_control_api_points_to_its_listen_address() {
     let server = format!("--server=127.0.0.1:{}", free_port());
     let (_, errors) = exits(nbdctl().args(["health", &server]), 4);
