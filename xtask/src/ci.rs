@@ -64,7 +64,8 @@ fn in_background(root: &Path, args: &[&str]) -> anyhow::Result<()> {
     nice.args(["-n", "19", "timeout", "--foreground", "45m"])
         .arg(cargo(root).get_program())
         .arg("--quiet")
-        .args(args);
+        .args(args)
+        .envs(test::compiler(root));
     // A file, because a hung child of cargo would keep a pipe open.
     let log = tempfile::NamedTempFile::new()?;
     nice.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?);

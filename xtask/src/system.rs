@@ -48,7 +48,9 @@ pub(crate) fn compose(root: &Path, args: ComposeArgs) -> anyhow::Result<()> {
 fn program(root: &Path) -> anyhow::Result<Command> {
     // `--examples` enables the features of dev-dependencies, so that the tests share this build.
     let build = ["build", "--bin=nbd-system", "--bin=nbdctl", "--examples"];
-    process::run(process::cargo(root).args(build).args(test::WORKSPACE))?;
+    process::run(
+        process::cargo(root).envs(test::compiler(root)).args(build).args(test::WORKSPACE),
+    )?;
     let directory = test::target_directory(root)?.join("debug");
     let mut command = Command::new(directory.join("nbd-system"));
     command.env(test::BIN_DIR, directory).env_remove("PROTOC");

@@ -33,6 +33,11 @@ pub(crate) const WORKSPACE: [&str; 4] = [
     "nbd-sim/planted-faults,nbd-sim-services/planted-faults",
 ];
 
+/// The variable for each cargo command that shares the build of the tests.
+pub(crate) fn compiler(root: &Path) -> [(&'static str, PathBuf); 1] {
+    [("RUSTC_WORKSPACE_WRAPPER", root.join("xtask/rustc-for-tests"))]
+}
+
 /// These packages need the build of the whole workspace, for its programs or its planted faults.
 const NEED_WORKSPACE: [&str; 4] = ["nbd-system", "nbd-sim", "nbd-sim-services", "xtask"];
 
@@ -116,13 +121,16 @@ impl<'a> Suite<'a> {
             Some(name) if !NEED_WORKSPACE.contains(&name) => &["--locked", "--package", name],
             _ => &WORKSPACE,
         };
+        let mut build = process::cargo(root);
+        build.envs(compiler(root)).args(["build", "--bins", "--tests"]).args(selection);
         // The installation mostly waits for the network and the disk, and the build needs no tool.
         thread::scope(|scope| {
             scope.spawn(|| tools::ensure(root, &target, tiers, may_install));
-            process::run(process::cargo(root).args(["build", "--bins", "--tests"]).args(selection))
+            process::run(&mut build)
         })?;
         let files = tempfile::tempdir().context("create a temporary directory")?;
         let mut list = process::cargo_like(&nextest, root);
+        list.envs(compiler(root));
         list.args(["nextest", "list", "--list-type=binaries-only", "--message-format=json"]);
         fs::write(files.path().join("binaries.json"), process::output(list.args(selection))?)?;
         println!("the build took {:.0} s", started.elapsed().as_secs_f64());
