@@ -137,6 +137,8 @@ fn an_image_that_holds_a_part_of_a_disk_is_refused() {
     refuses(&fixture, "doubled", "has a blank line before the extent");
     let messages = fixture.shell("tail -c 8192 fixed | nbdctl import - v --create --size=1MiB", 1);
     assert!(messages.contains("is incomplete"), "{messages}");
+    fixture.shell("nbdctl volume rm v -f; rm DiskDescriptor.xml; mkfifo DiskDescriptor.xml", 0);
+    imports(&fixture, "parallels");
 }
 
 #[test]

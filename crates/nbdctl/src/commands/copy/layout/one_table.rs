@@ -145,7 +145,12 @@ pub(super) fn parallels(scan: &mut Scan<'_>) -> Result<()> {
 /// Whether the descriptor beside a Parallels image lists it as one of several snapshots. The image
 /// itself does not record a parent.
 fn has_parallels_snapshots(image: &Path) -> bool {
-    let text = LocalFile::open(&image.with_file_name("DiskDescriptor.xml"))
+    let descriptor = image.with_file_name("DiskDescriptor.xml");
+    // Opening a FIFO would wait for a writer.
+    if !descriptor.is_file() {
+        return false;
+    }
+    let text = LocalFile::open(&descriptor)
         .and_then(|file| file.read_blocking(0, usize::try_from(file.size().min(READ_BYTES_MAX))?))
         .unwrap_or_default();
     let (text, name) = (String::from_utf8_lossy(&text), image.file_name().unwrap_or_default());

@@ -143,7 +143,7 @@ fn grains(
         let sector @ 2.. = le(entry) else { return Ok(()) };
         scan.table(sector * SECTOR, table_len, 4, |scan, index, entry| {
             let sector @ 2.. = le(entry) else { return Ok(()) };
-            each(scan, table * table_len + index, sector * SECTOR)
+            each(scan, table.saturating_mul(table_len).saturating_add(index), sector * SECTOR)
         })
     })
 }
