@@ -94,10 +94,13 @@ impl<'a> Rotation<'a> {
         for (slot, volumes) in due {
             self.take(slot, volumes, now_ms).await?;
         }
+        let failures = BTreeMap::from_iter(self.failures[failed_before..].iter().copied());
+        // The deletions can take minutes. A snapshot that exists must not look overdue meanwhile.
+        for (volume, _) in &open {
+            self.shard.due.end(*volume, failures.get(volume).copied());
+        }
         for (volume, visit) in open {
-            let failed = self.failures[failed_before..].iter().find(|(id, _)| *id == volume);
-            self.shard.due.end(volume, failed.map(|(_, failure)| *failure));
-            let is_done = self.delete_expired(volume).await? && failed.is_none();
+            let is_done = self.delete_expired(volume).await? && !failures.contains_key(&volume);
             let retry_at = (!is_done).then(|| Instant::now() + RETRY_DELAY);
             self.visits.insert(volume, Visit { retry_at, ..visit });
         }

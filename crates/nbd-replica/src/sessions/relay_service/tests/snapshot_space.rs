@@ -20,6 +20,7 @@ use nbd_store::limits::LAYERS_MAX;
 
 use super::support::{Client, DEADLINE, Leader};
 use crate::config::{SnapshotsWhenFull, Tuning};
+use crate::sessions::hosted::ScheduleFailure;
 
 const CHUNK: usize = to_usize(CHUNK_BYTES);
 
@@ -221,6 +222,25 @@ async fn a_snapshot_stays_if_it_is_kept_after_its_deletion_was_planned() {
 
     wait_until("the next deletion", || find("expired").is_none()).await;
     assert!(find("kept").is_some());
+    leader.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_deletions_of_one_volume_keep_no_other_overdue() {
+    let leader = start_on(&MemoryDisk::new(1)).await;
+    let (shard, create) = (&leader.hosted, encode_create_volume("other", 4096, "").unwrap());
+    let Ok(Outcome::VolumeCreated(other)) = shard.group.run(create).await else { panic!() };
+    take(&leader, "expired").await;
+    shard.due.end(other.id, Some(ScheduleFailure::VolumeLimit));
+    let no_deletion = shard.snapshot_expiry.read().await;
+    for volume in [other.id, leader.volume] {
+        let command = encode_configure_volume(volume, "monthly:1".parse().unwrap(), 1);
+        shard.group.run(command).await.unwrap();
+    }
+
+    wait_until("a deletion that waits", || shard.snapshot_expiry.try_read().is_err()).await;
+    assert_eq!(shard.due.failure_of(other.id), None);
+    drop(no_deletion);
     leader.stop().await;
 }
 
