@@ -1,17 +1,17 @@
 //! `nbdctl volume clone`, `rollback` and `flatten`.
 
-use nbd_testkit::wait_until;
+use nbd_testkit::{noise, wait_until};
 use tempfile::TempDir;
 
 use crate::up::managed::{fails, json, succeeds};
-use crate::up::support::{Up, random_bytes};
+use crate::up::support::Up;
 
 #[test]
 fn a_volume_is_cloned_rolled_back_and_flattened() {
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--replicas=1"]);
     let read = |export| up.connect(export).read(0, 1 << 20).unwrap();
-    let (monday, tuesday) = (random_bytes(1, 1 << 20), random_bytes(2, 1 << 20));
+    let (monday, tuesday) = (noise(1, 1 << 20), noise(2, 1 << 20));
     succeeds(&up, "volume create db --size 64MiB");
     let mut client = up.connect("db");
     client.write(0, &monday).unwrap();

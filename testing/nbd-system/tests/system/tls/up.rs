@@ -6,10 +6,10 @@ use std::process::Command;
 
 use nbd_ca::{Authority, BALANCER, Mode, Policy, Role, Validity};
 use nbd_testkit::process::Signal;
-use nbd_testkit::{NbdClient, free_port, nbdctl, wait_until};
+use nbd_testkit::{NbdClient, free_port, nbdctl, noise, wait_until};
 use tempfile::TempDir;
 
-use crate::up::support::{Up, command, exits, fails_in_one_line, random_bytes};
+use crate::up::support::{Up, command, exits, fails_in_one_line};
 
 /// A working directory with the data of a cluster in `data`, and a file `image`.
 struct Site(TempDir);
@@ -17,7 +17,7 @@ struct Site(TempDir);
 impl Site {
     fn new() -> Self {
         let site = Self(TempDir::new().unwrap());
-        fs::write(site.path("image"), random_bytes(1, 3 << 20)).unwrap();
+        fs::write(site.path("image"), noise(1, 3 << 20)).unwrap();
         site
     }
 

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use nbd_testkit::{nbdctl, wait_until};
+use nbd_testkit::{nbdctl, noise, wait_until};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::up::support::{Up, exits, random_bytes};
+use crate::up::support::{Up, exits};
 
 /// A cluster and a directory for its data and for backups.
 pub(super) struct Site {
@@ -118,10 +118,10 @@ impl Site {
 fn all_volumes_return_in_another_cluster() {
     let (old, new) = (Site::start("--shards=2"), Site::start("--shards=1"));
     let flags = ["--label=team=a", "--label=tier=gold", "--description=the\nshop"];
-    old.create("db/main", 1 << 30, &flags, &random_bytes(1, 1 << 20));
+    old.create("db/main", 1 << 30, &flags, &noise(1, 1 << 20));
     let long = "ä".repeat(2000);
     for (seed, name) in (2..).zip(["../../x", "..", "-rf *", "db_main", "DB_MAIN", &long]) {
-        old.create(name, 4608, &[], &random_bytes(seed, 4608));
+        old.create(name, 4608, &[], &noise(seed, 4608));
     }
     let client = old.up.connect("db/main");
     let texts =
@@ -158,8 +158,8 @@ fn all_volumes_return_in_another_cluster() {
 #[test]
 fn a_restore_replaces_a_volume_only_on_request_and_from_an_intact_image() {
     let site = Site::start("--shards=1");
-    site.create("a", 1 << 20, &[], &random_bytes(1, 8192));
-    site.create("b", 1 << 20, &[], &random_bytes(2, 8192));
+    site.create("a", 1 << 20, &[], &noise(1, 8192));
+    site.create("b", 1 << 20, &[], &noise(2, 8192));
     site.copy("backup b", 0, &[]);
     let original = site.volumes();
     exits(&mut site.up.nbdctl(&["volume", "rm", "a", "--force"]), 0);
@@ -199,8 +199,8 @@ fn a_restore_replaces_a_volume_only_on_request_and_from_an_intact_image() {
 #[test]
 fn interrupted_backups_and_restores_continue() {
     let site = Site::start("--shards=1");
-    site.create("a", 4096, &[], &random_bytes(1, 4096));
-    site.create("large", 8 << 20, &["--description=ours"], &random_bytes(2, 8 << 20));
+    site.create("a", 4096, &[], &noise(1, 4096));
+    site.create("large", 8 << 20, &["--description=ours"], &noise(2, 8 << 20));
     let original = site.volumes();
     site.interrupt("backup b");
     assert!(!site.path("b/manifest.json").exists());
@@ -225,13 +225,13 @@ fn interrupted_backups_and_restores_continue() {
 #[test]
 fn a_repeated_backup_deletes_no_finished_image() {
     let (old, new) = (Site::start("--shards=1"), Site::start("--shards=1"));
-    old.create("a", 4096, &[], &random_bytes(1, 4096));
-    old.create("large", 8 << 20, &[], &random_bytes(2, 8 << 20));
+    old.create("a", 4096, &[], &noise(1, 4096));
+    old.create("large", 8 << 20, &[], &noise(2, 8 << 20));
     old.interrupt("backup b");
     fs::rename(old.path("b"), new.path("b")).unwrap();
     new.copy("backup b", 3, &["a is not in the cluster", "--restart"]);
     // The rebuilt cluster gives this volume the id of the old one.
-    new.create("a", 4096, &[], &random_bytes(3, 4096));
+    new.create("a", 4096, &[], &noise(3, 4096));
     new.copy("backup b", 3, &["a was recreated or resized"]);
     new.copy("restore b --check --allow-unfinished", 0, &["verified 1 image"]);
     exits(&mut new.up.nbdctl(&["volume", "rm", "a", "--force"]), 0);
@@ -241,7 +241,7 @@ fn a_repeated_backup_deletes_no_finished_image() {
 
 #[test]
 fn a_continued_restore_keeps_foreign_data() {
-    let (site, data) = (Site::start("--shards=1"), random_bytes(1, 8192));
+    let (site, data) = (Site::start("--shards=1"), noise(1, 8192));
     site.create("a", 1 << 20, &["--description=ours"], &data);
     site.copy("backup b", 0, &[]);
     let (original, manifest) = (site.volumes(), site.manifest("b"));
@@ -257,7 +257,7 @@ fn a_continued_restore_keeps_foreign_data() {
     site.copy("restore b", 0, &["restored 1 volume"]);
     assert_eq!((site.volumes(), &site.list()[0]["id"]), (original.clone(), &id));
 
-    leave(&random_bytes(2, 8192));
+    leave(&noise(2, 8192));
     let foreign = site.volumes();
     site.copy("restore b", 3, &["a differs from the backup"]);
     site.copy("restore b --skip-existing", 0, &["kept 1"]);

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use nbd_client::content::checksum;
-use nbd_testkit::nbdctl;
 use nbd_testkit::process::Signal;
+use nbd_testkit::{nbdctl, noise};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::up::support::{Up, exits, random_bytes};
+use crate::up::support::{Up, exits};
 
 const SIZE: usize = 8 << 20;
 
@@ -43,7 +43,7 @@ fn cluster_with_checkpoint(directory: &TempDir, replicas: &str) -> (Up, Vec<u8>)
     let (data, flags) = (directory.path().join("data"), ["--shards=2", "--size=8MiB", replicas]);
     let up = Up::start(&data, &flags);
     let mut content = vec![0; SIZE];
-    content[1 << 20..2 << 20].copy_from_slice(&random_bytes(1, 1 << 20));
+    content[1 << 20..2 << 20].copy_from_slice(&noise(1, 1 << 20));
     up.connect("vol1").write(1 << 20, &content[1 << 20..2 << 20]).unwrap();
     assert!(up.end(Signal::TERM).0.success());
     (Up::start(&data, &flags), content)
@@ -145,7 +145,7 @@ fn a_majority_of_killed_nodes_has_the_last_write() {
 fn damage_is_named_and_never_exported_as_data() {
     let directory = TempDir::new().unwrap();
     let (up, mut content) = cluster_with_checkpoint(&directory, "--replicas=1");
-    let (mut client, logged) = (up.connect("vol1"), random_bytes(2, 4096));
+    let (mut client, logged) = (up.connect("vol1"), noise(2, 4096));
     client.write(0, &logged).unwrap();
     // Damage in the last batch of the log would pass for a torn write.
     (1..3).for_each(|block| client.write(block * 4096, &[0; 4096]).unwrap());

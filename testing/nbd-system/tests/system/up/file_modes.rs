@@ -4,11 +4,11 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
 
-use nbd_testkit::{nbdctl, require_tools};
+use nbd_testkit::{nbdctl, noise, require_tools};
 use tempfile::TempDir;
 
 use crate::up::backup::Site;
-use crate::up::support::{Up, exits, random_bytes};
+use crate::up::support::{Up, exits};
 
 fn mode(path: &Path) -> u32 {
     path.metadata().unwrap().mode() & 0o777
@@ -32,7 +32,7 @@ fn assert_keeps_rights(path: &Path, mode: u32, replace: impl FnOnce()) {
 fn an_export_keeps_the_rights_of_the_file_that_it_replaces() {
     require_tools!["qemu-img", "qemu-nbd"];
     let site = Site::start("--shards=1");
-    site.create("v", 8 << 20, &[], &random_bytes(1, 8 << 20));
+    site.create("v", 8 << 20, &[], &noise(1, 8 << 20));
     fs::write(site.path("image"), "").unwrap();
     for (format, old_mode) in [("raw", 0o600), ("qcow2", 0o660), ("vmdk", 0o440)] {
         assert_keeps_rights(&site.path("image"), old_mode, || {

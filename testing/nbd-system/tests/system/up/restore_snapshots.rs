@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use nbd_testkit::wait_until;
+use nbd_testkit::{noise, wait_until};
 
 use crate::up::backup::Site;
-use crate::up::support::{exits, random_bytes};
+use crate::up::support::exits;
 
 /// Starts a cluster whose volume `v` has the snapshot `old`.
 fn start(data: &[u8]) -> Site {
@@ -26,7 +26,7 @@ fn run(site: &Site, line: &str) {
 
 #[test]
 fn a_restore_keeps_snapshots_and_clones() {
-    let site = start(&random_bytes(1, 8 << 20));
+    let site = start(&noise(1, 8 << 20));
     site.copy("backup b", 0, &[]);
     let original = site.volumes();
     run(&site, "volume resize v --size=16MiB");
@@ -53,7 +53,7 @@ fn a_restore_keeps_snapshots_and_clones() {
 
 #[test]
 fn a_schedule_is_paused_until_the_restore_is_complete() {
-    let site = start(&random_bytes(1, 8 << 20));
+    let site = start(&noise(1, 8 << 20));
     site.copy("backup b", 0, &[]);
     run(&site, "volume set v --snapshots=hourly:1 --description=other");
     site.interrupt("restore b --overwrite");

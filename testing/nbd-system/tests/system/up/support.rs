@@ -313,8 +313,3 @@ pub(crate) fn exits(command: &mut Command, code: i32) -> (Vec<u8>, String) {
     assert_eq!(output.status.code(), Some(code), "{command:?}\n{errors}");
     (output.stdout, errors)
 }
-
-/// Bytes that differ for each `seed` and each block.
-pub(crate) fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
-    nbd_testkit::noise(seed, len)
-}
