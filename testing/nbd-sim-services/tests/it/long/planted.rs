@@ -42,7 +42,7 @@ const CASES: [Case; 32] = [
     case("missing-chunk-unrepaired", ("incident", "lost-chunk"), 1, "replicas differ"),
     case("new-address-ignored", ("incident", "moved-node"), 1, "must pass /readyz"),
     case("own-disk-only", ("outage", "small-disk"), 10, "has the members"),
-    case("own-log-only", ("incident", "shared-disk"), 27, "overwrites must continue"),
+    case("own-log-only", ("incident", "shared-disk"), 37, "overwrites must continue"),
     case("panic-ignored", ("incident", "panic"), 1, "must end after a panic"),
     case("partial-block-unrepaired", ("damage", "damaged-range"), 10, "input/output error"),
     case("raise-unprepared", ("upgrade", "downgrade"), 4, "not locked out"),
