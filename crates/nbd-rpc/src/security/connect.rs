@@ -159,7 +159,7 @@ impl From<Refusal> for PlainReason {
     fn from(refusal: Refusal) -> Self {
         // A node without TLS answers with HTTP/2 or closes the connection, whichever comes first.
         if matches!(refusal.reason, Reason::NotTls | Reason::Closed) {
-            let text = "the node does not answer with TLS; start it with --tls";
+            let text = "the node does not answer with TLS; if it is running, start it with --tls";
             let is_refusal = refusal.reason == Reason::NotTls;
             return Self { is_refusal, ..Self::new(Reason::NotTls.label(), text) };
         }

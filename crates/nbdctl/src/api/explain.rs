@@ -89,7 +89,7 @@ fn explain_problem(
         (ProblemType::TlsRequired, _) if settings.server.is_https() => failure
             .hint("`nbdctl ca issue admin NAME` creates a TLS directory; name it with --tls DIR"),
         (ProblemType::TlsRequired, _) => {
-            failure.hint("use --server https://HOST:PORT, and name a TLS directory with --tls DIR")
+            failure.hint("use --server https://HOST:PORT, and an admin's directory as --tls DIR")
         }
         (ProblemType::VolumeAttached | ProblemType::SnapshotAttached, _) => {
             let list = Command::new("session list", &[]).option("--volume", name).line(None);
