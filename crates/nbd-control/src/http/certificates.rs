@@ -28,16 +28,18 @@ pub(super) async fn renew(
     State(api): State<Arc<Api>>,
     encrypted: Option<Extension<Encrypted>>,
     params: Params,
-    Body(mut fields): Body,
+    body: Result<Body, ErrorResponse>,
 ) -> Result<Json<RenewedCertificate>, ErrorResponse> {
     params.none()?;
-    let request = fields.text("request", 1..=SIGNING_REQUEST_BYTES_MAX);
-    let request = fields.required("request", request);
-    fields.finish()?;
+    // This comes first, because even a valid body can exceed what a stranger may send.
     let Some(caller) = encrypted.and_then(|Extension(encrypted)| encrypted.peer) else {
         let detail = "a renewal needs HTTPS and the current certificate of the process";
         return Err(ErrorResponse::new(ProblemType::TlsRequired, detail));
     };
+    let Body(mut fields) = body?;
+    let request = fields.text("request", 1..=SIGNING_REQUEST_BYTES_MAX);
+    let request = fields.required("request", request);
+    fields.finish()?;
     let Some(ca) = api.ca.clone() else {
         let detail = "this control API renews no certificates: start it with --ca DIR";
         return Err(ErrorResponse::conflict(detail));

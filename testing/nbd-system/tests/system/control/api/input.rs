@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use nbd_testkit::{Cluster, DEADLINE, http};
+use nbd_testkit::{Cluster, DEADLINE};
 
 #[test]
 fn a_stranger_gets_one_small_request_for_each_connection() {
@@ -16,13 +16,19 @@ fn a_stranger_gets_one_small_request_for_each_connection() {
         assert_eq!(stream.read(&mut [0]).unwrap(), 0, "the server speaks HTTP/2");
     }
     let body = format!("token={}", "x".repeat(9000));
-    for (path, kind) in [
-        ("/console/login", "application/x-www-form-urlencoded"),
-        ("/api/v1/certificates/renew", "application/json"),
+    for (path, kind, status) in [
+        ("/console/login", "application/x-www-form-urlencoded", 413),
+        ("/api/v1/certificates/renew", "application/json", 403),
     ] {
-        let headers = [("Content-Type", kind)];
-        let answer = http::request(control.http_address(), "POST", path, &headers, body.as_bytes());
-        assert_eq!(answer.unwrap().status, 413, "{path}");
+        // The answer must come although most of the body never does.
+        let head = format!("Host: localhost\r\nContent-Type: {kind}\r\nContent-Length: 1000000");
+        let mut stream = TcpStream::connect(control.http_address()).unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        let request = format!("POST {path} HTTP/1.1\r\n{head}\r\n\r\n{body}");
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut start = [0; 12];
+        stream.read_exact(&mut start).unwrap();
+        assert_eq!(String::from_utf8_lossy(&start), format!("HTTP/1.1 {status}"), "{path}");
     }
     let status =
         |bytes| control.send("GET", "/livez", &[("Cookie", &"x".repeat(bytes))], "").status;
