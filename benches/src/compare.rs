@@ -58,6 +58,10 @@ pub(crate) struct Args {
     /// Does not measure etcd, even if it is installed.
     #[arg(long)]
     no_etcd: bool,
+    /// Leaves out the raw disk, the bare model, qemu-nbd and nbdkit. This saves time, and keeps the
+    /// runs equally long.
+    #[arg(long)]
+    no_baselines: bool,
     /// Directory for bench.json and bench.svg.
     #[arg(long, default_value = "target/bench-results")]
     out: PathBuf,
@@ -140,11 +144,15 @@ fn start(
     if args.limits {
         systems.extend(System::limits(dir, replica));
     }
-    systems.extend([System::raw_disk(dir)?, System::bare(dir)?]);
+    if !args.no_baselines {
+        systems.extend([System::raw_disk(dir)?, System::bare(dir)?]);
+    }
     if let Some(before) = before {
         systems.push(System::cinderblock("before", Attachment::Balancer, dir, &before.replica()));
     }
-    systems.extend([System::qemu_nbd(dir)?, System::nbdkit(dir)?]);
+    if !args.no_baselines {
+        systems.extend([System::qemu_nbd(dir)?, System::nbdkit(dir)?]);
+    }
     if !args.no_etcd {
         match tool("etcd") {
             Some(_) => systems.push(System::etcd(dir)?),
