@@ -117,6 +117,10 @@ pub struct ClusterName(String);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeName(String);
 
+/// Nodes that can fail together, such as those of a rack, a room or a machine.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Zone(String);
+
 macro_rules! checked_name {
     ($($name:ident),*) => {$(
         impl $name {
@@ -143,7 +147,7 @@ macro_rules! checked_name {
         }
     )*};
 }
-checked_name!(ClusterName, NodeName);
+checked_name!(ClusterName, NodeName, Zone);
 
 impl VolumeId {
     /// The `number`-th volume of `shard`.

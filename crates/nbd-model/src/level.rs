@@ -21,16 +21,20 @@ impl FormatLevel {
     /// Adds readers and single writers: `meta.redb` 5, shard snapshot 4, and the commands 19 to 21.
     pub const WRITERS: Self = Self(3);
 
-    /// Adds snapshots, schedules and clones: `meta.redb` 6, shard snapshot 5, and the commands from
-    /// 22 on.
+    /// Adds snapshots, schedules and clones: `meta.redb` 6, shard snapshot 5, and the commands 22
+    /// to 33.
     pub const SNAPSHOTS: Self = Self(4);
 
     /// Adds log batches whose large payloads lie in the data file: `meta.redb` 7 and shard
     /// snapshot 6.
     pub const DIRECT_WRITES: Self = Self(5);
 
+    /// Adds the limits of volumes, the cluster map and moves: `meta.redb` 8, shard snapshot 7, and
+    /// the commands from 34 on.
+    pub const GROWTH: Self = Self(6);
+
     /// The highest level that this release supports.
-    pub const LATEST: Self = Self::DIRECT_WRITES;
+    pub const LATEST: Self = Self::GROWTH;
 
     /// A level for tests of upgrades, which no release supports.
     pub const TRIAL: Self = Self::LATEST.next();

@@ -12,6 +12,7 @@
 //! - [`schedule`]: when automatic snapshots are taken, and how many are kept.
 //! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
 //! - [`placement`][]: maps a volume name to its shard; [`shard_map`]: the nodes of each shard.
+//! - [`cluster_map`]: the nodes and shards of a cluster that grows; [`moves`]: why replicas move.
 //! - [`redirect`]: the names of clones that live outside the shard of their name.
 //! - [`timeline`]: shows whether two replicas have the same history.
 //! - [`level`]: which formats a shard may use; [`limits`]: the sizes and limits of the format.
@@ -21,6 +22,7 @@
 
 pub mod checksum;
 pub mod cluster_id;
+pub mod cluster_map;
 pub mod command;
 pub mod extent;
 #[cfg(test)]
@@ -32,6 +34,7 @@ pub mod level;
 pub mod limits;
 pub mod members;
 pub mod membership;
+pub mod moves;
 pub mod outcome;
 pub mod placement;
 pub mod range;
@@ -46,6 +49,7 @@ pub mod timeline;
 pub mod writer;
 
 pub use cluster_id::{ClusterId, InvalidClusterId};
+pub use cluster_map::{ClusterMap, MapNode, Placement};
 pub use command::{
     Command, CommandError, CommandHeader, CommandKind, DecodedCommand, EntryDefect, Mutation,
     MutationKind, NewVolume, VolumeResize, VolumeUpdate, WriteBuilder, WriterClaim, decode_all,
@@ -68,11 +72,12 @@ pub use command::{
 pub use extent::{BlockStatus, Extent};
 pub use ids::{
     ChunkIndex, ClusterName, Epoch, InvalidName, LogIndex, NodeName, Owner, ReplicaId, SessionId,
-    ShardId, Term, VolumeId,
+    ShardId, Term, VolumeId, Zone,
 };
 pub use level::{FormatLevel, UnsupportedLevel};
 pub use members::{Formation, ReplicaAddresses, ReplicaInfo, ReplicaRegistration};
 pub use membership::{Membership, MembershipChange};
+pub use moves::MoveReason;
 pub use outcome::{KnownRollback, Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
 pub use placement::{DEFAULT_VOLUME_NAME, shard_of, volume_name};
 pub use range::ByteRange;

@@ -292,6 +292,30 @@ faults! {
         /// A checkpoint keeps to its plan although the log is nearly full.
         PaceIgnoresFill = "pace-ignores-fill",
     }
+
+    /// The faults of the map, of moves and of limits, with their names.
+    OF_GROWTH {
+        /// A process serves no client until the leader of shard 0 has confirmed its map.
+        MapOnIoPath = "map-on-io-path",
+        /// A shard creates a volume whose name belongs to another shard.
+        StaleMapCreates = "stale-map-creates",
+        /// Founders that have given their replicas away form the shards of their file again.
+        FoundersFormAgain = "founders-form-again",
+        /// A move removes the old voter before the new replica has its copy.
+        RemoveBeforeCopy = "remove-before-copy",
+        /// A move may put two voters of a shard into one zone.
+        ZoneIgnored = "zone-ignored",
+        /// A shard begins a move although its members have changed since the order.
+        StaleOrder = "stale-order",
+        /// A node deletes each replica that its map does not list.
+        DeleteByMap = "delete-by-map",
+        /// Repairs start although many nodes are silent, or the shard's leader hears the node.
+        RepairStorm = "repair-storm",
+        /// A move starts without regard to the space of its target.
+        TargetOverfilled = "target-overfilled",
+        /// The requests that wait for the limit of a volume may take all memory.
+        LimitStarves = "limit-starves",
+    }
 }
 
 #[cfg(feature = "planted-faults")]

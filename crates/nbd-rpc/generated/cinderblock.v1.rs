@@ -395,6 +395,45 @@ pub struct PrepareFormatLevelRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PrepareFormatLevelReply {}
+/// The numbers are those of `nbd_model::MoveReason`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum MoveReason {
+    Unspecified = 0,
+    Repair = 1,
+    Zone = 2,
+    Removal = 3,
+    Full = 4,
+    Balance = 5,
+}
+impl MoveReason {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "MOVE_REASON_UNSPECIFIED",
+            Self::Repair => "MOVE_REASON_REPAIR",
+            Self::Zone => "MOVE_REASON_ZONE",
+            Self::Removal => "MOVE_REASON_REMOVAL",
+            Self::Full => "MOVE_REASON_FULL",
+            Self::Balance => "MOVE_REASON_BALANCE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "MOVE_REASON_UNSPECIFIED" => Some(Self::Unspecified),
+            "MOVE_REASON_REPAIR" => Some(Self::Repair),
+            "MOVE_REASON_ZONE" => Some(Self::Zone),
+            "MOVE_REASON_REMOVAL" => Some(Self::Removal),
+            "MOVE_REASON_FULL" => Some(Self::Full),
+            "MOVE_REASON_BALANCE" => Some(Self::Balance),
+            _ => None,
+        }
+    }
+}
 pub mod admin_client {
     use tonic::transport::Channel;
     use tonic::{Request, Response, Status};
@@ -4174,6 +4213,522 @@ pub mod control_server {
                             request,
                             |service, request| service.get_diagnostics(request),
                         )
+                }
+                _ => unimplemented(),
+            }
+        }
+    }
+}
+/// A field with the value 0 leaves its setting as it is.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetClusterRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    #[prost(enumeration = "Placement", tag = "2")]
+    pub placement: i32,
+    #[prost(uint64, tag = "3")]
+    pub replace_after_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetNodeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub zone: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MapChanged {
+    /// The first version of the map that has the change.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Placement {
+    Unspecified = 0,
+    Manual = 1,
+    Auto = 2,
+    Paused = 3,
+}
+impl Placement {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PLACEMENT_UNSPECIFIED",
+            Self::Manual => "PLACEMENT_MANUAL",
+            Self::Auto => "PLACEMENT_AUTO",
+            Self::Paused => "PLACEMENT_PAUSED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PLACEMENT_UNSPECIFIED" => Some(Self::Unspecified),
+            "PLACEMENT_MANUAL" => Some(Self::Manual),
+            "PLACEMENT_AUTO" => Some(Self::Auto),
+            "PLACEMENT_PAUSED" => Some(Self::Paused),
+            _ => None,
+        }
+    }
+}
+pub mod map_client {
+    use tonic::transport::Channel;
+    use tonic::{Request, Response, Status};
+    use crate::BoxFuture;
+    use crate::client::Client;
+    /// Every node serves this API, also one without replicas. The leader of shard 0 answers the calls
+    /// that change the map, and other nodes forward them. These calls fail with FAILED_PRECONDITION
+    /// while the cluster has no map.
+    #[derive(Debug, Clone)]
+    pub struct MapClient<T = Channel>(Client<T>);
+    impl MapClient {
+        pub fn new(channel: Channel) -> Self {
+            Self(Client::new(channel))
+        }
+        /// Limits the size of a received message. The default is 4 MiB.
+        #[must_use]
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
+        }
+        /// Limits the size of a sent message. The default is no limit.
+        #[must_use]
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
+        }
+        pub fn set_cluster(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetClusterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.call_set_cluster(request.into_request())
+        }
+        fn call_set_cluster(
+            &mut self,
+            request: Request<super::SetClusterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.0.unary("/cinderblock.v1.Map/SetCluster", request)
+        }
+        /// Fails with NOT_FOUND for a node that the map lacks.
+        pub fn set_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetNodeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.call_set_node(request.into_request())
+        }
+        fn call_set_node(
+            &mut self,
+            request: Request<super::SetNodeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.0.unary("/cinderblock.v1.Map/SetNode", request)
+        }
+    }
+}
+pub mod map_server {
+    use std::convert::Infallible;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+    use tonic::{Request, Response, Status};
+    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    /// Every node serves this API, also one without replicas. The leader of shard 0 answers the calls
+    /// that change the map, and other nodes forward them. These calls fail with FAILED_PRECONDITION
+    /// while the cluster has no map.
+    #[tonic::async_trait]
+    pub trait Map: Send + Sync + 'static {
+        async fn set_cluster(
+            &self,
+            request: Request<super::SetClusterRequest>,
+        ) -> Result<Response<super::MapChanged>, Status>;
+        /// Fails with NOT_FOUND for a node that the map lacks.
+        async fn set_node(
+            &self,
+            request: Request<super::SetNodeRequest>,
+        ) -> Result<Response<super::MapChanged>, Status>;
+    }
+    #[derive(Debug, Clone)]
+    pub struct MapServer(Server<dyn Map>);
+    impl MapServer {
+        pub fn new(service: impl Map) -> Self {
+            Self(Server::new(Arc::new(service)))
+        }
+        /// Limits the size of a received message. The default is 4 MiB.
+        #[must_use]
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
+        }
+        /// Limits the size of a sent message. The default is no limit.
+        #[must_use]
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
+        }
+    }
+    impl tonic::server::NamedService for MapServer {
+        const NAME: &'static str = "cinderblock.v1.Map";
+    }
+    impl tonic::codegen::Service<HttpRequest> for MapServer {
+        type Response = tonic::codegen::http::Response<tonic::body::Body>;
+        type Error = Infallible;
+        type Future = HttpReply;
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, request: HttpRequest) -> HttpReply {
+            match request.uri().path() {
+                "/cinderblock.v1.Map/SetCluster" => {
+                    self.0
+                        .unary(request, |service, request| service.set_cluster(request))
+                }
+                "/cinderblock.v1.Map/SetNode" => {
+                    self.0.unary(request, |service, request| service.set_node(request))
+                }
+                _ => unimplemented(),
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeReport {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// 16 bytes: the random id of the data directory.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub directory: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "4")]
+    pub capacity_bytes: u64,
+    #[prost(uint64, tag = "5")]
+    pub free_bytes: u64,
+    #[prost(message, repeated, tag = "6")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaUsage>,
+    #[prost(message, repeated, tag = "7")]
+    pub led: ::prost::alloc::vec::Vec<LedShard>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaUsage {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// A number that changes while the replica catches up.
+    #[prost(uint64, tag = "3")]
+    pub progress: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LedShard {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    #[prost(uint64, tag = "3")]
+    pub applied: u64,
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "5")]
+    pub writes_per_second: u64,
+    #[prost(message, repeated, tag = "6")]
+    pub members: ::prost::alloc::vec::Vec<LedMember>,
+    #[prost(message, repeated, tag = "7")]
+    pub moves: ::prost::alloc::vec::Vec<RunningMove>,
+    #[prost(string, repeated, tag = "8")]
+    pub cordoned: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "9")]
+    pub preferred_leaders: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LedMember {
+    #[prost(uint64, tag = "1")]
+    pub replica: u64,
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub is_voter: bool,
+    #[prost(bool, tag = "4")]
+    pub has_caught_up: bool,
+    /// Absent while the member answers.
+    #[prost(uint64, optional, tag = "5")]
+    pub silent_ms: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunningMove {
+    #[prost(uint64, tag = "1")]
+    pub old: u64,
+    #[prost(uint64, tag = "2")]
+    pub new: u64,
+    #[prost(string, tag = "3")]
+    pub from: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub to: ::prost::alloc::string::String,
+    /// Unspecified if an operator has started the replacement.
+    #[prost(enumeration = "MoveReason", tag = "5")]
+    pub reason: i32,
+    /// Clients write faster than the new replica copies.
+    #[prost(bool, tag = "6")]
+    pub is_outpaced: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetPlanRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Plan {
+    #[prost(uint64, tag = "1")]
+    pub map_version: u64,
+    #[prost(enumeration = "Placement", tag = "2")]
+    pub placement: i32,
+    #[prost(uint64, tag = "3")]
+    pub replace_after_ms: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub nodes: ::prost::alloc::vec::Vec<PlannedNode>,
+    /// Running moves come first. With manual or paused placement, the others do not start.
+    #[prost(message, repeated, tag = "5")]
+    pub actions: ::prost::alloc::vec::Vec<PlannedAction>,
+    #[prost(message, repeated, tag = "6")]
+    pub obstacles: ::prost::alloc::vec::Vec<PlanObstacle>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlannedNode {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub zone: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub is_leaving: bool,
+    /// Absent while the node's reports arrive.
+    #[prost(uint64, optional, tag = "4")]
+    pub silent_ms: ::core::option::Option<u64>,
+    /// Both are 0 until the node has reported to this leader.
+    #[prost(uint64, tag = "5")]
+    pub capacity_bytes: u64,
+    #[prost(uint64, tag = "6")]
+    pub free_bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlannedAction {
+    #[prost(enumeration = "planned_action::Kind", tag = "1")]
+    pub kind: i32,
+    #[prost(uint32, tag = "2")]
+    pub shard: u32,
+    #[prost(string, tag = "3")]
+    pub from: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub to: ::prost::alloc::string::String,
+    /// One word, such as "repair" or "balance". It is "operator" for `nbdctl shard replace`.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+    /// The size of the replica that moves.
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    #[prost(bool, tag = "7")]
+    pub is_running: bool,
+}
+/// Nested message and enum types in `PlannedAction`.
+pub mod planned_action {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        Unspecified = 0,
+        Move = 1,
+        Cancel = 2,
+        Transfer = 3,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "KIND_UNSPECIFIED",
+                Self::Move => "KIND_MOVE",
+                Self::Cancel => "KIND_CANCEL",
+                Self::Transfer => "KIND_TRANSFER",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "KIND_UNSPECIFIED" => Some(Self::Unspecified),
+                "KIND_MOVE" => Some(Self::Move),
+                "KIND_CANCEL" => Some(Self::Cancel),
+                "KIND_TRANSFER" => Some(Self::Transfer),
+                _ => None,
+            }
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanObstacle {
+    /// One word for programs, such as "no_zone".
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(uint32, optional, tag = "2")]
+    pub shard: ::core::option::Option<u32>,
+    /// What the planner cannot do, why, and the remedy.
+    #[prost(string, tag = "3")]
+    pub message: ::prost::alloc::string::String,
+    /// False if waiting is enough, such as for the end of another copy.
+    #[prost(bool, tag = "4")]
+    pub needs_operator: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveNodeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// Keeps a leaving node after all.
+    #[prost(bool, tag = "3")]
+    pub cancel: bool,
+}
+pub mod planner_client {
+    use tonic::transport::Channel;
+    use tonic::{Request, Response, Status};
+    use crate::BoxFuture;
+    use crate::client::Client;
+    /// Every node serves this API. The leader of shard 0 answers, and other nodes forward the calls.
+    /// All calls fail with FAILED_PRECONDITION while the cluster has no map.
+    #[derive(Debug, Clone)]
+    pub struct PlannerClient<T = Channel>(Client<T>);
+    impl PlannerClient {
+        pub fn new(channel: Channel) -> Self {
+            Self(Client::new(channel))
+        }
+        /// Limits the size of a received message. The default is 4 MiB.
+        #[must_use]
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
+        }
+        /// Limits the size of a sent message. The default is no limit.
+        #[must_use]
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
+        }
+        /// A node describes its disk and its replicas.
+        pub fn report(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NodeReport>,
+        ) -> BoxFuture<'_, Result<Response<super::ReportReply>, Status>> {
+            self.call_report(request.into_request())
+        }
+        fn call_report(
+            &mut self,
+            request: Request<super::NodeReport>,
+        ) -> BoxFuture<'_, Result<Response<super::ReportReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Planner/Report", request)
+        }
+        /// Returns the settings, the nodes, and what the planner does. Also works with manual placement.
+        pub fn get_plan(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetPlanRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::Plan>, Status>> {
+            self.call_get_plan(request.into_request())
+        }
+        fn call_get_plan(
+            &mut self,
+            request: Request<super::GetPlanRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::Plan>, Status>> {
+            self.0.unary("/cinderblock.v1.Planner/GetPlan", request)
+        }
+        /// Marks a node as leaving. The planner moves its replicas away, and then takes it out of the map.
+        /// Fails with NOT_FOUND for an unknown node, and with FAILED_PRECONDITION if placement is manual,
+        /// or if the other nodes cannot take the replicas.
+        pub fn remove_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.call_remove_node(request.into_request())
+        }
+        fn call_remove_node(
+            &mut self,
+            request: Request<super::RemoveNodeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.0.unary("/cinderblock.v1.Planner/RemoveNode", request)
+        }
+    }
+}
+pub mod planner_server {
+    use std::convert::Infallible;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+    use tonic::{Request, Response, Status};
+    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    /// Every node serves this API. The leader of shard 0 answers, and other nodes forward the calls.
+    /// All calls fail with FAILED_PRECONDITION while the cluster has no map.
+    #[tonic::async_trait]
+    pub trait Planner: Send + Sync + 'static {
+        /// A node describes its disk and its replicas.
+        async fn report(
+            &self,
+            request: Request<super::NodeReport>,
+        ) -> Result<Response<super::ReportReply>, Status>;
+        /// Returns the settings, the nodes, and what the planner does. Also works with manual placement.
+        async fn get_plan(
+            &self,
+            request: Request<super::GetPlanRequest>,
+        ) -> Result<Response<super::Plan>, Status>;
+        /// Marks a node as leaving. The planner moves its replicas away, and then takes it out of the map.
+        /// Fails with NOT_FOUND for an unknown node, and with FAILED_PRECONDITION if placement is manual,
+        /// or if the other nodes cannot take the replicas.
+        async fn remove_node(
+            &self,
+            request: Request<super::RemoveNodeRequest>,
+        ) -> Result<Response<super::MapChanged>, Status>;
+    }
+    #[derive(Debug, Clone)]
+    pub struct PlannerServer(Server<dyn Planner>);
+    impl PlannerServer {
+        pub fn new(service: impl Planner) -> Self {
+            Self(Server::new(Arc::new(service)))
+        }
+        /// Limits the size of a received message. The default is 4 MiB.
+        #[must_use]
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
+        }
+        /// Limits the size of a sent message. The default is no limit.
+        #[must_use]
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
+        }
+    }
+    impl tonic::server::NamedService for PlannerServer {
+        const NAME: &'static str = "cinderblock.v1.Planner";
+    }
+    impl tonic::codegen::Service<HttpRequest> for PlannerServer {
+        type Response = tonic::codegen::http::Response<tonic::body::Body>;
+        type Error = Infallible;
+        type Future = HttpReply;
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, request: HttpRequest) -> HttpReply {
+            match request.uri().path() {
+                "/cinderblock.v1.Planner/Report" => {
+                    self.0.unary(request, |service, request| service.report(request))
+                }
+                "/cinderblock.v1.Planner/GetPlan" => {
+                    self.0.unary(request, |service, request| service.get_plan(request))
+                }
+                "/cinderblock.v1.Planner/RemoveNode" => {
+                    self.0
+                        .unary(request, |service, request| service.remove_node(request))
                 }
                 _ => unimplemented(),
             }

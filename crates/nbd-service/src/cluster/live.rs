@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use nbd_model::ClusterId;
+use nbd_model::{ClusterId, ClusterMap};
 use tokio::sync::watch;
 
 use super::ClusterConfig;
@@ -20,12 +20,13 @@ pub type IdSource = Box<dyn Fn() -> Option<ClusterId> + Send + Sync>;
 pub(super) struct State {
     pub(super) config: Arc<ClusterConfig>,
     pub(super) reload_error: Option<String>,
+    map: Option<Arc<ClusterMap>>,
     id_source: OnceLock<IdSource>,
 }
 
 impl State {
     pub(super) fn new(config: ClusterConfig) -> Self {
-        Self { config: Arc::new(config), reload_error: None, id_source: OnceLock::new() }
+        Self { config: Arc::new(config), reload_error: None, map: None, id_source: OnceLock::new() }
     }
 
     pub(super) fn known_id(&self) -> Option<ClusterId> {
@@ -54,6 +55,18 @@ impl LiveCluster {
     #[must_use]
     pub fn current(&self) -> Arc<ClusterConfig> {
         Arc::clone(&self.0.borrow().config)
+    }
+
+    /// The newest cluster map that this process has seen.
+    #[must_use]
+    pub fn map(&self) -> Option<Arc<ClusterMap>> {
+        self.0.borrow().map.clone()
+    }
+
+    /// Whether the map, and not the file, says where the replicas are.
+    #[must_use]
+    pub fn follows_map(&self) -> bool {
+        self.map().is_some_and(|map| map.placement.follows_map())
     }
 
     /// Why the last reload failed. `None` if it succeeded, or if there was none.

@@ -1,0 +1,67 @@
+//! What each node tells the planner.
+
+use std::time::Duration;
+
+use nbd_model::{LogIndex, MoveReason, NodeName, ReplicaId, ShardId, Term};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeReport {
+    pub node: NodeName,
+    pub capacity_bytes: u64,
+    pub free_bytes: u64,
+    /// All replicas on the node's disk, also removed ones that it has not deleted yet.
+    pub replicas: Vec<ReplicaReport>,
+    /// The shards that the node leads.
+    pub led: Vec<ShardReport>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplicaReport {
+    pub shard: ShardId,
+    /// The disk space that the replica takes now.
+    pub bytes: u64,
+    /// A number that changes while the replica catches up.
+    pub progress: u64,
+}
+
+/// A shard as its leader sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShardReport {
+    pub shard: ShardId,
+    /// With `applied`, tells the newer of two reports.
+    pub term: Term,
+    pub applied: LogIndex,
+    /// The disk space that a complete replica takes.
+    pub bytes: u64,
+    pub writes_per_second: u64,
+    /// Voters and learners. After the change of a disk, a node can have one of each.
+    pub members: Vec<MemberReport>,
+    pub moves: Vec<MoveReport>,
+    /// All nodes that this shard knows as cordoned, also those without a member.
+    pub cordoned: Vec<NodeName>,
+    pub preferred_leaders: Vec<NodeName>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberReport {
+    pub replica: ReplicaId,
+    pub node: NodeName,
+    pub is_voter: bool,
+    /// The member answers, and has nearly all committed entries.
+    pub has_caught_up: bool,
+    /// How long this leader has missed the member. `None` while the member answers.
+    pub silent_for: Option<Duration>,
+}
+
+/// A replacement in progress.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MoveReport {
+    pub old: ReplicaId,
+    pub new: ReplicaId,
+    pub from: NodeName,
+    pub to: NodeName,
+    /// `None` if an operator has started the replacement.
+    pub reason: Option<MoveReason>,
+    /// Clients write faster than the new replica copies, so its passes do not shrink.
+    pub is_outpaced: bool,
+}
