@@ -113,7 +113,7 @@ impl Overview {
         for (shard, reply) in self.answering() {
             let replacements = &reply.replacements;
             ids.extend(replacements.iter().map(|replacement| {
-                let v1::Replacement { old, new } = *replacement;
+                let v1::Replacement { old, new, .. } = *replacement;
                 OperationId::Replace { shard, old, new }
             }));
             for member in members(reply) {

@@ -3168,6 +3168,9 @@ pub struct VolumeActivity {
 pub struct GetShardRequest {
     #[prost(message, optional, tag = "1")]
     pub target: ::core::option::Option<ShardTarget>,
+    /// Asks for `largest_family`, for which the leader visits all volumes.
+    #[prost(bool, tag = "2")]
+    pub with_largest_family: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetShardReply {
@@ -3201,6 +3204,19 @@ pub struct GetShardReply {
     /// One element for each reason.
     #[prost(message, repeated, tag = "26")]
     pub overdue_schedules: ::prost::alloc::vec::Vec<OverdueSchedules>,
+    /// Absent unless it was requested, and for a shard without volumes.
+    #[prost(message, optional, tag = "30")]
+    pub largest_family: ::core::option::Option<Family>,
+}
+/// A volume with its snapshots and all their clones.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Family {
+    /// The name of its oldest volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Bytes in the leader's data file.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
 }
 /// A load balancer or node that serves clients of a shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3218,6 +3234,9 @@ pub struct Replacement {
     pub old: u64,
     #[prost(uint64, tag = "2")]
     pub new: u64,
+    /// Unspecified if an operator has started the replacement.
+    #[prost(enumeration = "MoveReason", tag = "3")]
+    pub reason: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CordonNodeRequest {

@@ -168,7 +168,7 @@ impl Cluster {
         shard: ShardId,
         time: Duration,
     ) -> Result<v1::GetShardReply, CallError> {
-        let reply = self.get_shard(shard, time, v1::GetShardRequest { target: None }).await?;
+        let reply = self.get_shard(shard, time, v1::GetShardRequest::default()).await?;
         match &reply.members {
             Some(members) => self.update_contacts(shard, members),
             None => {

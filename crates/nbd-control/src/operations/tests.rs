@@ -67,7 +67,7 @@ fn a_replica_is_added_until_it_votes_or_is_gone() {
 #[test]
 fn a_replacement_is_one_operation() {
     let mut in_progress = shard(vec![replica(1), replica(2), learner(3)]);
-    in_progress.replacements.push(v1::Replacement { old: 2, new: 3 });
+    in_progress.replacements.push(v1::Replacement { old: 2, new: 3, reason: 0 });
     let cluster = overview(vec![in_progress]);
     assert_eq!(state(&cluster, "replace-0-2-3"), OperationState::Running);
     let running: Vec<_> = cluster.running().into_iter().map(|running| running.id).collect();

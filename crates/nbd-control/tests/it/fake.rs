@@ -558,6 +558,7 @@ impl Control for Node {
             let members = v1::MembersReply { members, leader, term: 3, committed: 9 };
             Ok(v1::GetShardReply {
                 flattens: Vec::new(),
+                largest_family: None,
                 overdue_schedules: Vec::new(),
                 format_level: 1,
                 older_front_ends: Vec::new(),
@@ -643,7 +644,7 @@ impl Node {
             shard.next_replica += 1;
             let learner = v1::Member { voter: false, ..member(id, &node, "127.0.0.1:1") };
             shard.members.push(learner);
-            shard.replacements.extend(old.map(|old| v1::Replacement { old, new: id }));
+            shard.replacements.extend(old.map(|old| v1::Replacement { old, new: id, reason: 0 }));
             Ok(id)
         });
         Ok(at.await?.into_inner())

@@ -544,7 +544,7 @@ impl ControlLeader<'_> {
         let reader = self.reader();
         let cordoned = reader.cordoned().iter().map(ToString::to_string).collect();
         let replacement = |(old, new): (nbd_model::ReplicaId, nbd_model::ReplicaId)| {
-            v1::Replacement { old: old.get(), new: new.get() }
+            v1::Replacement { old: old.get(), new: new.get(), reason: 0 }
         };
         let front_end =
             |(name, level_max): (_, FormatLevel)| v1::FrontEnd { name, level_max: level_max.get() };
@@ -555,6 +555,7 @@ impl ControlLeader<'_> {
             members: Some(members),
             flattens: self.flattens(),
             overdue_schedules: self.overdue_schedules(),
+            largest_family: None,
             volumes: reader.volume_count() as u64,
             provisioned: reader.provisioned_bytes(),
             allocated,

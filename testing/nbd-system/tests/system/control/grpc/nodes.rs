@@ -168,7 +168,7 @@ mod long {
         let new_id = replace().unwrap().replica;
         assert_eq!(replica_of(&node), Some((new_id, false)), "promoted too early for this test");
         let replacements = caller.shard().replacements;
-        assert_eq!(replacements, [v1::Replacement { old, new: new_id }]);
+        assert_eq!(replacements, [v1::Replacement { old, new: new_id, reason: 0 }]);
         cluster.at_mut(leader).kill_9();
         wait_until("another leader", || leader_is(&cluster, |at| at != leader));
         assert_eq!(

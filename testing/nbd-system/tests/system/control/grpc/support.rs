@@ -207,7 +207,7 @@ impl Caller {
     }
 
     pub(crate) fn shard(&self) -> v1::GetShardReply {
-        let request = v1::GetShardRequest { target: target() };
+        let request = v1::GetShardRequest { target: target(), ..Default::default() };
         let reply = self.call(|mut client| {
             let request = request.clone();
             async move { client.get_shard(request).await }
