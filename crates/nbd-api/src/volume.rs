@@ -35,12 +35,20 @@ pub struct Volume {
     pub labels: Labels,
     /// Creation time. Absent if an older version created the volume.
     pub created: Option<Timestamp>,
-    /// Time of the last change to the size, description, labels or schedule.
+    /// Time of the last change to the size, description, labels, schedule or limits.
     pub modified: Option<Timestamp>,
     /// How many automatic snapshots the volume keeps for each period. Null without a schedule.
     #[serde(default)]
     #[schema(example = "hourly:24 daily:14")]
     pub snapshot_schedule: Option<String>,
+    /// The most requests a second, over all clients. Absent without a limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = 5000)]
+    pub iops_limit: Option<u64>,
+    /// The most bytes a second that all clients read and write. Absent without a limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = 209_715_200)]
+    pub bandwidth_limit: Option<u64>,
 }
 
 /// A volume in a list, with its disk usage and number of clients.
@@ -149,9 +157,17 @@ pub struct CreateVolume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "hourly:24 daily:14")]
     pub snapshot_schedule: Option<String>,
+    /// The most requests a second: at least 10. Default, or 0: no limit, also for a clone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = 5000, maximum = 1_000_000_000)]
+    pub iops_limit: Option<u64>,
+    /// The most bytes a second: at least 1 MiB. Default, or 0: no limit, also for a clone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = 209_715_200, maximum = 1_099_511_627_776_u64)]
+    pub bandwidth_limit: Option<u64>,
 }
 
-/// Changes to a volume's description, labels and schedule, as a JSON merge patch (RFC 7396).
+/// Changes to a volume's properties, as a JSON merge patch (RFC 7396).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateVolume {
@@ -166,6 +182,14 @@ pub struct UpdateVolume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "hourly:24 daily:14")]
     pub snapshot_schedule: Option<String>,
+    /// The most requests a second: at least 10. Null or 0 removes the limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = 5000, maximum = 1_000_000_000)]
+    pub iops_limit: Option<u64>,
+    /// The most bytes a second: at least 1 MiB. Null or 0 removes the limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = 209_715_200, maximum = 1_099_511_627_776_u64)]
+    pub bandwidth_limit: Option<u64>,
 }
 
 /// A request to trace the next I/O requests of a volume.

@@ -9,6 +9,7 @@ use crate::link;
 
 const CREATE: &str = "/console/volumes/create";
 const GROW: &str = "/console/volumes/grow";
+const LIMIT: &str = "/console/volumes/limit";
 const DELETE: &str = "/console/volumes/delete";
 const SNAPSHOT: &str = "/console/volumes/snapshots/create";
 const DELETE_SNAPSHOT: &str = "/console/volumes/snapshots/delete";
@@ -24,6 +25,7 @@ const CANCEL: &str = "/console/operations/cancel";
 pub enum Action {
     CreateVolume,
     GrowVolume { name: String },
+    LimitVolume { name: String },
     // The id keeps an old form from deleting a newer volume with the same name.
     DeleteVolume { name: String, id: String },
     TakeSnapshot { volume: String },
@@ -37,8 +39,19 @@ pub enum Action {
 
 impl Action {
     /// The paths of all actions.
-    pub const PATHS: [&str; 10] =
-        [CREATE, GROW, DELETE, SNAPSHOT, DELETE_SNAPSHOT, END, REPLACE, DRAIN, UNCORDON, CANCEL];
+    pub const PATHS: [&str; 11] = [
+        CREATE,
+        GROW,
+        LIMIT,
+        DELETE,
+        SNAPSHOT,
+        DELETE_SNAPSHOT,
+        END,
+        REPLACE,
+        DRAIN,
+        UNCORDON,
+        CANCEL,
+    ];
 
     /// The action at `path`. Returns `None` if the path is unknown or a parameter is missing.
     pub fn parse<'a>(path: &str, parameter: impl Fn(&str) -> Option<&'a str>) -> Option<Self> {
@@ -46,6 +59,7 @@ impl Action {
         Some(match path {
             CREATE => Self::CreateVolume,
             GROW => Self::GrowVolume { name: get("name")? },
+            LIMIT => Self::LimitVolume { name: get("name")? },
             DELETE => Self::DeleteVolume { name: get("name")?, id: get("id")? },
             SNAPSHOT => Self::TakeSnapshot { volume: get("volume")? },
             DELETE_SNAPSHOT => {
@@ -66,6 +80,7 @@ impl Action {
         match self {
             Self::CreateVolume => create_link(),
             Self::GrowVolume { name } => grow_link(name),
+            Self::LimitVolume { name } => limit_link(name),
             Self::DeleteVolume { name, id } => delete_link(name, id),
             Self::TakeSnapshot { volume } => snapshot_link(volume),
             Self::DeleteSnapshot { volume, name, id } => delete_snapshot_link(volume, name, id),
@@ -83,6 +98,7 @@ impl Action {
         let (page, done) = match self {
             Self::CreateVolume => (link::volume(&values.name), "created"),
             Self::GrowVolume { name } => (link::volume(name), "grown"),
+            Self::LimitVolume { name } => (link::volume(name), "limited"),
             Self::DeleteVolume { .. } => (link::VOLUMES.to_owned(), "deleted"),
             Self::TakeSnapshot { volume } => (link::volume(volume), "snapshot-taken"),
             Self::DeleteSnapshot { volume, .. } => (link::volume(volume), "snapshot-deleted"),
@@ -102,6 +118,7 @@ impl Action {
         Some(match done {
             "created" => "The volume was created.",
             "grown" => "The volume has its new size.",
+            "limited" => "The volume has its new limits.",
             "deleted" => "The volume was deleted.",
             "snapshot-taken" => "The snapshot was taken.",
             "snapshot-deleted" => "The snapshot was deleted.",
@@ -117,7 +134,9 @@ impl Action {
     /// The page to which a user returns without making the change.
     pub(crate) fn back_link(&self) -> String {
         match self {
-            Self::GrowVolume { name } | Self::DeleteVolume { name, .. } => link::volume(name),
+            Self::GrowVolume { name }
+            | Self::LimitVolume { name }
+            | Self::DeleteVolume { name, .. } => link::volume(name),
             Self::TakeSnapshot { volume } | Self::DeleteSnapshot { volume, .. } => {
                 link::volume(volume)
             }
@@ -144,6 +163,9 @@ impl Action {
             Self::GrowVolume { name } => {
                 Command::new("volume grow", &[name, or(&values.size, "SIZE")])
             }
+            Self::LimitVolume { name } => Command::new("volume set", &[name])
+                .option("--iops", or(&values.iops_limit, "0"))
+                .option("--bandwidth", or(&values.bandwidth_limit, "0")),
             Self::DeleteVolume { name, .. } => Command::new("volume rm", &[name])
                 .flag("--with-snapshots", values.with_snapshots)
                 .flag("--when-unused", values.with_snapshots && values.when_unused)
@@ -178,6 +200,10 @@ pub(crate) fn create_link() -> String {
 
 pub(crate) fn grow_link(name: &str) -> String {
     link::with(GROW, &[("name", name)])
+}
+
+pub(crate) fn limit_link(name: &str) -> String {
+    link::with(LIMIT, &[("name", name)])
 }
 
 pub(crate) fn delete_link(name: &str, id: &str) -> String {

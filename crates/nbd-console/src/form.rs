@@ -13,6 +13,10 @@ pub struct FormValues {
     pub name: String,
     /// A size with its unit.
     pub size: String,
+    /// Requests a second. Empty means no limit.
+    pub iops_limit: String,
+    /// Bytes a second, with a unit. Empty means no limit.
+    pub bandwidth_limit: String,
     /// The description of a new volume.
     pub description: String,
     /// One `KEY=VALUE` on each line.
@@ -36,6 +40,8 @@ impl FormValues {
         Self {
             name: get("name"),
             size: get("size"),
+            iops_limit: get("iops_limit"),
+            bandwidth_limit: get("bandwidth_limit"),
             description: get("description"),
             labels: get("labels"),
             node: get("node"),
@@ -82,6 +88,7 @@ impl FormPage {
         match self.action {
             Action::CreateVolume => "Create volume",
             Action::GrowVolume { .. } => "Grow volume",
+            Action::LimitVolume { .. } => "Set limits",
             Action::DeleteVolume { .. } => "Delete volume",
             Action::TakeSnapshot { .. } => "Take snapshot",
             Action::DeleteSnapshot { .. } => "Delete snapshot",
@@ -97,7 +104,9 @@ impl FormPage {
         let object = match &self.action {
             Action::CreateVolume => return "Create a volume".to_owned(),
             Action::GrowVolume { name } | Action::DeleteVolume { name, .. } => name.short(),
-            Action::TakeSnapshot { volume } => format!("of {}", volume.short()),
+            Action::TakeSnapshot { volume } | Action::LimitVolume { name: volume } => {
+                format!("of {}", volume.short())
+            }
             Action::DeleteSnapshot { volume, name, .. } => format!("{volume}@{name}").short(),
             Action::EndSession { id, .. } | Action::CancelOperation { id } => id.short(),
             Action::DrainNode { node } | Action::UncordonNode { node } => node.short(),
@@ -151,7 +160,8 @@ impl FormPage {
     /// Why the change failed, and what to do.
     fn failure(&self) -> Option<String> {
         let problem = self.problem.as_ref()?;
-        let fields = ["name", "size", "description", "labels", "node"];
+        let fields =
+            ["name", "size", "description", "labels", "node", "iops_limit", "bandwidth_limit"];
         if fields.iter().any(|field| self.error(field).is_some()) {
             return Some("Nothing was changed. Correct the marked fields.".to_owned());
         }

@@ -54,6 +54,7 @@
 //! | 29 FlattenVolume | 0 | yes | 0 | |
 //! | 30 SetRedirect, 31 RemoveRedirect | 0 | the clone | 0 | name of the clone |
 //! | 32 ConfirmClone, 33 DiscardClone | 0 | the clone | 0 | name of the clone |
+//! | 34 LimitVolume | 0 | yes | offset = now in ms | see `volume_limits` |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
@@ -66,6 +67,7 @@ mod redirect;
 mod schedule;
 mod snapshot;
 mod typed;
+mod volume_limits;
 mod writer;
 
 use std::ops::Range;
@@ -92,6 +94,7 @@ pub use self::snapshot::{
     encode_update_snapshot,
 };
 pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
+pub use self::volume_limits::encode_limit_volume;
 pub use self::writer::{
     WriterClaim, encode_fence, encode_hold_right, encode_open_reader, encode_open_writer,
 };
@@ -186,6 +189,8 @@ pub enum CommandKind {
     ConfirmClone = 32,
     /// Deletes a pending clone. Needs [`FormatLevel::SNAPSHOTS`].
     DiscardClone = 33,
+    /// Sets the limits of a volume. Needs [`FormatLevel::GROWTH`].
+    LimitVolume = 34,
 }
 
 impl CommandKind {
@@ -224,6 +229,7 @@ impl CommandKind {
             31 => Self::RemoveRedirect,
             32 => Self::ConfirmClone,
             33 => Self::DiscardClone,
+            34 => Self::LimitVolume,
             _ => return None,
         })
     }
@@ -254,6 +260,7 @@ impl CommandKind {
                 | Self::UpdateVolume
                 | Self::UpdateSnapshot
                 | Self::ConfigureVolume
+                | Self::LimitVolume
                 | Self::CreateSnapshot
                 | Self::CloneVolume
                 | Self::RollbackVolume
@@ -304,6 +311,9 @@ impl CommandHeader {
     /// check it. Replay must give the same result, so the check starts with level 4.
     #[must_use]
     pub const fn is_allowed_at(&self, level: FormatLevel) -> bool {
+        if self.kind as u8 >= CommandKind::LimitVolume as u8 {
+            return FormatLevel::GROWTH.check(level).is_ok();
+        }
         let is_of_snapshots = self.kind as u8 > CommandKind::HoldRight as u8 || self.with_snapshots;
         !is_of_snapshots || FormatLevel::SNAPSHOTS.check(level).is_ok()
     }

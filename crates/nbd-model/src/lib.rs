@@ -6,7 +6,7 @@
 //! - [`ids`]: the ids of shards, replicas, volumes and sessions, and Raft's counters.
 //! - [`cluster_id`]: the ID that tells clusters of the same name apart.
 //! - [`command`]: the operations in a log entry; [`outcome`]: their results.
-//! - [`writer`]: who may write to a volume.
+//! - [`writer`]: who may write to a volume. [`volume_limits`]: how fast its clients may be.
 //! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
 //! - [`snapshot`]: the metadata and names of snapshots. [`snapshot_name`]: `VOLUME@SNAPSHOT`.
 //! - [`schedule`]: when automatic snapshots are taken, and how many are kept.
@@ -46,6 +46,7 @@ pub mod snapshot;
 pub mod snapshot_name;
 pub mod tail;
 pub mod timeline;
+pub mod volume_limits;
 pub mod writer;
 
 pub use cluster_id::{ClusterId, InvalidClusterId};
@@ -87,4 +88,5 @@ pub use shard_map::{ShardMap, ShardMapError};
 pub use snapshot::{SnapshotInfo, is_new_volume_name, is_snapshot_name};
 pub use snapshot_name::SnapshotName;
 pub use timeline::Timeline;
+pub use volume_limits::{InvalidLimit, LimitsChange, VolumeLimits};
 pub use writer::{Access, InvalidWriterId, WriteRight, WriterId};

@@ -8,6 +8,7 @@ use crate::members::ReplicaInfo;
 use crate::redirect::NameHolder;
 use crate::schedule::Schedule;
 use crate::snapshot::SnapshotInfo;
+use crate::volume_limits::VolumeLimits;
 use crate::writer::{Access, WriteRight};
 
 /// Labels of a volume: names and values, see [`crate::labels`].
@@ -29,7 +30,7 @@ pub struct VolumeInfo {
     /// The creation time by the requester's clock, in milliseconds since the Unix epoch; 0 if
     /// unknown.
     pub created_ms: u64,
-    /// The time of the last change to the size, description, labels or schedule.
+    /// The time of the last change to the size, description, labels, schedule or limits.
     pub modified_ms: u64,
     /// XXH3-128 of the idempotency key of the create request, or 0 without a key.
     pub key: u128,
@@ -39,6 +40,8 @@ pub struct VolumeInfo {
     pub right: WriteRight,
     /// When the leader takes and deletes automatic snapshots.
     pub schedule: Schedule,
+    /// How fast the clients may be. A rollback keeps the limits, and a clone begins without any.
+    pub limits: VolumeLimits,
     /// The id under which the chunks are stored. Equals `id` until the first rollback.
     pub branch: VolumeId,
     /// The snapshot from which the volume inherits the chunks that it has not changed.
@@ -80,6 +83,7 @@ impl VolumeInfo {
             fingerprint: 0,
             right: WriteRight::NONE,
             schedule: Schedule::NONE,
+            limits: VolumeLimits::NONE,
             branch: id,
             parent: None,
             has_inherited: false,

@@ -9,6 +9,7 @@
 mod check;
 mod clones;
 mod leader;
+mod limits;
 mod redirects;
 mod snapshots;
 mod wire;
@@ -292,6 +293,15 @@ impl Control for ControlService {
     ) -> Result<Response<v1::ConfigureVolumeReply>, Status> {
         at_leader!(self, request, configure_volume, |leader, message, _shard| {
             leader.configure_volume(&message).await?
+        })
+    }
+
+    async fn limit_volume(
+        &self,
+        request: Request<v1::LimitVolumeRequest>,
+    ) -> Result<Response<v1::LimitVolumeReply>, Status> {
+        at_leader!(self, request, limit_volume, |leader, message, _shard| {
+            leader.limit_volume(&message).await?
         })
     }
 

@@ -2711,7 +2711,7 @@ pub struct Volume {
     /// Creation time; 0 if unknown.
     #[prost(uint64, tag = "6")]
     pub created_ms: u64,
-    /// Time of the last change to size, description, labels or schedule.
+    /// Time of the last change to size, description, labels, schedule or limits.
     #[prost(uint64, tag = "7")]
     pub modified_ms: u64,
     /// The snapshot schedule, such as "hourly:24 daily:14". Empty if there is none.
@@ -2720,6 +2720,11 @@ pub struct Volume {
     /// The id under which the content is stored since the last rollback; 0 before the first one.
     #[prost(uint64, tag = "25")]
     pub branch: u64,
+    /// Requests and bytes a second. 0 means no limit.
+    #[prost(uint64, tag = "30")]
+    pub iops_limit: u64,
+    #[prost(uint64, tag = "31")]
+    pub bandwidth_limit: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateVolumeRequest {
@@ -2901,6 +2906,26 @@ pub struct ConfigureVolumeRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfigureVolumeReply {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<Volume>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LimitVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// If absent, the call only checks that the shard would accept these limits for a new volume.
+    #[prost(uint64, optional, tag = "2")]
+    pub volume: ::core::option::Option<u64>,
+    /// As in `Volume`. An absent limit is unchanged.
+    #[prost(uint64, optional, tag = "3")]
+    pub iops: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub bandwidth: ::core::option::Option<u64>,
+    #[prost(uint64, tag = "5")]
+    pub now_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LimitVolumeReply {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<Volume>,
 }
@@ -3677,6 +3702,19 @@ pub mod control_client {
         ) -> BoxFuture<'_, Result<Response<super::ConfigureVolumeReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/ConfigureVolume", request)
         }
+        /// Sets or removes a volume's limits. Needs format level 6. Earlier releases answer UNIMPLEMENTED.
+        pub fn limit_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LimitVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::LimitVolumeReply>, Status>> {
+            self.call_limit_volume(request.into_request())
+        }
+        fn call_limit_volume(
+            &mut self,
+            request: Request<super::LimitVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::LimitVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/LimitVolume", request)
+        }
         /// Takes a snapshot of a volume. A retry with the same key gets the same snapshot.
         pub fn create_snapshot(
             &mut self,
@@ -3971,6 +4009,11 @@ pub mod control_server {
             &self,
             request: Request<super::ConfigureVolumeRequest>,
         ) -> Result<Response<super::ConfigureVolumeReply>, Status>;
+        /// Sets or removes a volume's limits. Needs format level 6. Earlier releases answer UNIMPLEMENTED.
+        async fn limit_volume(
+            &self,
+            request: Request<super::LimitVolumeRequest>,
+        ) -> Result<Response<super::LimitVolumeReply>, Status>;
         /// Takes a snapshot of a volume. A retry with the same key gets the same snapshot.
         async fn create_snapshot(
             &self,
@@ -4147,6 +4190,10 @@ pub mod control_server {
                             request,
                             |service, request| service.configure_volume(request),
                         )
+                }
+                "/cinderblock.v1.Control/LimitVolume" => {
+                    self.0
+                        .unary(request, |service, request| service.limit_volume(request))
                 }
                 "/cinderblock.v1.Control/CreateSnapshot" => {
                     self.0

@@ -21,6 +21,7 @@
 //! - [`layers`]: finds the newest unflushed content of a block.
 //! - [`volume_snapshots`]: takes, deletes and lists the snapshots of volumes.
 //! - [`schedules`]: stores and lists the schedules of volumes.
+//! - [`volume_limits`]: stores and finds the limits of volumes.
 //! - [`branches`]: clones, rollback and flatten.
 //! - [`ancestry`]: finds the content that a volume or snapshot inherits.
 //! - [`hole_space`]: the space that the trims of a clone need.
@@ -52,6 +53,7 @@ pub(crate) mod state;
 pub(crate) mod status;
 pub(crate) mod stored;
 pub(crate) mod unknown;
+mod volume_limits;
 mod volume_snapshots;
 mod writers;
 

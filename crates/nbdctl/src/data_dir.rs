@@ -153,6 +153,8 @@ pub(crate) fn volumes(store: &OfflineStore) -> Vec<ListedVolume> {
                 created: from_millis(info.created_ms),
                 modified: from_millis(info.modified_ms),
                 snapshot_schedule: (!info.schedule.is_none()).then(|| info.schedule.to_string()),
+                iops_limit: Some(info.limits.iops).filter(|limit| *limit > 0),
+                bandwidth_limit: Some(info.limits.bandwidth).filter(|limit| *limit > 0),
             };
             // Damaged metadata of one volume must not hide the others.
             let allocated = reader.stored().allocated_bytes(info.id).ok();

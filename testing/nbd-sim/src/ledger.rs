@@ -422,6 +422,7 @@ impl Model {
                 | CommandKind::FlattenVolume
                 | CommandKind::UpdateSnapshot
                 | CommandKind::ConfigureVolume
+                | CommandKind::LimitVolume
                 | CommandKind::SetRedirect
                 | CommandKind::RemoveRedirect
                 | CommandKind::ConfirmClone

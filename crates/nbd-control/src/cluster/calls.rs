@@ -109,6 +109,7 @@ calls! { Control, control, target, target, require_upgrade:
     Idempotent rollback_volume(RollbackVolumeRequest) -> RollbackVolumeReply;
     Idempotent flatten_volume(FlattenVolumeRequest) -> FlattenVolumeReply;
     Idempotent configure_volume(ConfigureVolumeRequest) -> ConfigureVolumeReply;
+    Idempotent limit_volume(LimitVolumeRequest) -> LimitVolumeReply;
     Idempotent create_snapshot(CreateSnapshotRequest) -> CreateSnapshotReply;
     ReadOnly get_snapshot(GetSnapshotRequest) -> GetSnapshotReply;
     ReadOnly list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;

@@ -122,6 +122,8 @@ fn volume() -> Volume {
         created: timestamp(),
         modified: timestamp(),
         snapshot_schedule: Some("hourly:24 daily:14".to_owned()),
+        iops_limit: Some(5000),
+        bandwidth_limit: Some(200 << 20),
     }
 }
 
@@ -385,6 +387,8 @@ pub(super) fn examples() -> Vec<Example> {
         labels: labels(),
         source: None,
         snapshot_schedule: None,
+        iops_limit: None,
+        bandwidth_limit: None,
     };
     let update = json!({"description": "Ours", "labels": {"tier": "silver", "old": null}});
     let resize = ResizeVolume { size: 2 << 30, force: false };

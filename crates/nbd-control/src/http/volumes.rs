@@ -15,7 +15,7 @@ use nbd_api::{
 };
 use nbd_model::labels::is_label_name;
 use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
-use nbd_model::{ShardId, VolumeId};
+use nbd_model::{LimitsChange, ShardId, VolumeId};
 use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
 
@@ -43,6 +43,8 @@ pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
         modified_ms,
         snapshot_schedule,
         branch,
+        iops_limit,
+        bandwidth_limit,
     } = volume;
     Volume {
         name,
@@ -55,6 +57,8 @@ pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
         created: from_millis(created_ms),
         modified: from_millis(modified_ms),
         snapshot_schedule: Some(snapshot_schedule).filter(|text| !text.is_empty()),
+        iops_limit: (iops_limit != 0).then_some(iops_limit),
+        bandwidth_limit: (bandwidth_limit != 0).then_some(bandwidth_limit),
     }
 }
 
@@ -272,11 +276,38 @@ pub(super) fn split_labels(
     (set, removed)
 }
 
+/// Validates the body of a request to create a volume.
+fn parse_create(mut fields: Fields) -> Result<CreateVolume, ErrorResponse> {
+    let name = fields.volume_name();
+    let size = fields.size();
+    let description = fields.text("description", 0..=DESCRIPTION_BYTES_MAX).unwrap_or_default();
+    let labels = fields.labels();
+    let source = fields.text("source", 1..=clones::SOURCE_BYTES_MAX);
+    if source.is_some() && size.is_some() {
+        fields.reject("/size", "a clone has the size of its source: resize it afterwards");
+    }
+    let schedule = fields.snapshot_schedule().filter(|schedule| !schedule.is_none());
+    let snapshot_schedule = schedule.map(|schedule| schedule.to_string());
+    let LimitsChange { iops, bandwidth } = fields.limits();
+    let [iops_limit, bandwidth_limit] = [iops, bandwidth].map(|it| it.filter(|limit| *limit > 0));
+    fields.finish()?;
+    Ok(CreateVolume {
+        name,
+        size,
+        description,
+        labels,
+        source,
+        snapshot_schedule,
+        iops_limit,
+        bandwidth_limit,
+    })
+}
+
 /// Create a volume
 ///
 /// Only written data uses disk space. With `source`, the volume is a clone that shares the data of
 /// a snapshot or of another volume. A retry with the same `Idempotency-Key` returns 200 and creates
-/// nothing. The schedule is set in a second step, which such a retry completes.
+/// nothing. The schedule and the limits are set in further steps, which such a retry completes.
 #[utoipa::path(
     post, path = "/volumes", tag = "volumes", operation_id = "createVolume",
     params(IdempotencyKey),
@@ -292,27 +323,28 @@ pub(super) async fn create(
     State(api): State<Arc<Api>>,
     params: Params,
     headers: HeaderMap,
-    Body(mut fields): Body,
+    Body(fields): Body,
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
     let key = IdempotencyKey::parse(&headers)?;
-    let CreateVolume { name, size, description, labels, source, snapshot_schedule } = {
-        let name = fields.volume_name();
-        let size = fields.size();
-        let description = fields.text("description", 0..=DESCRIPTION_BYTES_MAX).unwrap_or_default();
-        let labels = fields.labels();
-        let source = fields.text("source", 1..=clones::SOURCE_BYTES_MAX);
-        if source.is_some() && size.is_some() {
-            fields.reject("/size", "a clone has the size of its source: resize it afterwards");
-        }
-        let schedule = fields.snapshot_schedule().filter(|schedule| !schedule.is_none());
-        let snapshot_schedule = schedule.map(|schedule| schedule.to_string());
-        fields.finish()?;
-        CreateVolume { name, size, description, labels, source, snapshot_schedule }
-    };
+    let CreateVolume {
+        name,
+        size,
+        description,
+        labels,
+        source,
+        snapshot_schedule,
+        iops_limit,
+        bandwidth_limit,
+    } = parse_create(fields)?;
+    let limits = LimitsChange { iops: iops_limit, bandwidth: bandwidth_limit };
     // The nodes may have started after the last round of questions.
     let checked = api.cluster.shard_count_check().ask().await;
     checked.map_err(|error| ErrorResponse::unavailable(error.to_string()))?;
+    if !limits.is_empty() {
+        // A cluster that is too old for limits must not create the volume without them.
+        set_limits(&api, api.cluster.shard_of(&name), None, limits, api.deadline()).await?;
+    }
     let default_size = api.cluster.config().volumes().default_size.bytes();
     let request = v1::CreateVolumeRequest {
         target: None,
@@ -332,7 +364,12 @@ pub(super) async fn create(
         }
     };
     let mut volume = reply.volume.ok_or_else(|| incomplete(shard))?;
-    // A late retry must not replace a schedule that somebody has set since.
+    // A late retry must not replace limits or a schedule that somebody has set since.
+    if !limits.is_empty() && (volume.iops_limit, volume.bandwidth_limit) == (0, 0) {
+        let done = format!("volume {:?} was created, but may lack its limits", volume.name);
+        let changed = set_limits(&api, shard, Some(volume.id), limits, api.deadline()).await;
+        volume = changed.map_err(|error| error.after(&done))?.ok_or_else(|| incomplete(shard))?;
+    }
     if let Some(schedule) = snapshot_schedule.filter(|_| volume.snapshot_schedule.is_empty()) {
         let done = format!("volume {:?} was created, but may lack its schedule", volume.name);
         let changed = set_schedule(&api, shard, volume.id, schedule, api.deadline()).await;
@@ -341,6 +378,19 @@ pub(super) async fn create(
     let volume = view(shard, volume);
     let status = key.creation_status(reply.repeated);
     Ok(with_location(status, format!("{PREFIX}/volumes/{}", percent_encode(&volume.name)), volume))
+}
+
+/// Without a volume, only checks that the shard accepts limits.
+async fn set_limits(
+    api: &Api,
+    shard: ShardId,
+    volume: Option<u64>,
+    LimitsChange { iops, bandwidth }: LimitsChange,
+    deadline: Deadline,
+) -> Result<Option<v1::Volume>, ErrorResponse> {
+    let request =
+        v1::LimitVolumeRequest { target: None, volume, iops, bandwidth, now_ms: now_ms() };
+    Ok(api.cluster.limit_volume(shard, deadline.left(), request).await?.volume)
 }
 
 async fn set_schedule(
@@ -423,10 +473,10 @@ pub(super) async fn get(
     }))
 }
 
-/// Change a volume's description, labels and snapshot schedule
+/// Change a volume's description, labels, snapshot schedule and limits
 ///
 /// The body is a JSON merge patch (RFC 7396). Absent fields are unchanged, and null removes a
-/// label or the schedule.
+/// label, the schedule or a limit.
 #[utoipa::path(
     patch, path = "/volumes/{name}", tag = "volumes", operation_id = "updateVolume",
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
@@ -442,16 +492,20 @@ pub(super) async fn update(
 ) -> Result<Json<Volume>, ErrorResponse> {
     params.none()?;
     let (description, labels) = (fields.description(), fields.label_changes());
-    let schedule = fields.snapshot_schedule();
+    let (schedule, limits) = (fields.snapshot_schedule(), fields.limits());
     fields.finish()?;
     let deadline = api.deadline();
     let (shard, volume) = id_of(&api, &name, deadline).await?;
-    // The schedule comes first, so that a shard that is too old for it changes nothing.
+    // The newest feature comes first, so that a shard that is too old for it changes nothing.
+    let mut changed = None;
+    if !limits.is_empty() {
+        changed = set_limits(&api, shard, Some(volume), limits, deadline).await?;
+    }
     if let Some(schedule) = schedule {
-        let changed = set_schedule(&api, shard, volume, schedule.to_string(), deadline).await?;
-        if description.is_none() && labels.is_empty() {
-            return Ok(Json(view(shard, changed)));
-        }
+        changed = Some(set_schedule(&api, shard, volume, schedule.to_string(), deadline).await?);
+    }
+    if let Some(changed) = changed.filter(|_| description.is_none() && labels.is_empty()) {
+        return Ok(Json(view(shard, changed)));
     }
     let (set_labels, remove_labels) = split_labels(labels);
     let request = v1::UpdateVolumeRequest {

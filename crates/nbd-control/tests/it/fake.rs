@@ -449,6 +449,13 @@ impl Control for Node {
         .await
     }
 
+    async fn limit_volume(
+        &self,
+        _: Request<v1::LimitVolumeRequest>,
+    ) -> Result<GrpcResponse<v1::LimitVolumeReply>, Status> {
+        unimplemented()
+    }
+
     async fn configure_volume(
         &self,
         _: Request<v1::ConfigureVolumeRequest>,

@@ -13,6 +13,7 @@ use crate::members::{ReplicaRegistration, decode_node, decode_registration};
 use crate::range::ByteRange;
 use crate::redirect::RedirectStep;
 use crate::schedule::Schedule;
+use crate::volume_limits::LimitsChange;
 
 /// One operation on a shard. [`DecodedCommand::parse`] creates it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,6 +79,15 @@ pub enum Command<'a> {
         volume: VolumeId,
         /// The new schedule.
         schedule: Schedule,
+        /// The modification time, in milliseconds since the Unix epoch.
+        now_ms: u64,
+    },
+    /// Sets the limits of a volume.
+    LimitVolume {
+        /// The volume to change.
+        volume: VolumeId,
+        /// The new limits.
+        change: LimitsChange,
         /// The modification time, in milliseconds since the Unix epoch.
         now_ms: u64,
     },
@@ -306,6 +316,11 @@ impl DecodedCommand {
             CommandKind::ConfigureVolume => Command::ConfigureVolume {
                 volume,
                 schedule: Schedule::from_bytes(body)?,
+                now_ms: offset,
+            },
+            CommandKind::LimitVolume => Command::LimitVolume {
+                volume,
+                change: super::volume_limits::decode_change(body)?,
                 now_ms: offset,
             },
             CommandKind::UpdateSnapshot => Command::UpdateSnapshot {

@@ -135,17 +135,26 @@ impl SnapshotQuery {
 impl ControlLeader<'_> {
     /// Fails unless the shard's format level has snapshots.
     pub(super) async fn require_snapshots(&self) -> Result<(), Status> {
+        self.require_level(FormatLevel::SNAPSHOTS, "snapshots").await
+    }
+
+    /// Fails unless the shard has the format level that `features` need.
+    pub(super) async fn require_level(
+        &self,
+        needed: FormatLevel,
+        features: &str,
+    ) -> Result<(), Status> {
         let level = self.read_as_leader(ShardReader::format_level).await?;
-        let (shard, needed) = (self.shard.group.shard(), FormatLevel::SNAPSHOTS);
+        let shard = self.shard.group.shard();
         if level >= needed {
             return Ok(());
         }
         let text = format!(
-            "shard {shard} has format level {level}, and snapshots need level {needed}: upgrade \
+            "shard {shard} has format level {level}, and {features} need level {needed}: upgrade \
              all processes, then run `nbdctl cluster upgrade`"
         );
         if self.rising_to >= Some(needed) {
-            // The caller retries, so that a snapshot works right after a cluster's first start.
+            // The caller retries, so that the call works right after a cluster's first start.
             let text = format!("a new shard needs some seconds to raise its level; {text}");
             return Err(Status::unavailable(text));
         }

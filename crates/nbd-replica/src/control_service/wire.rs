@@ -12,7 +12,7 @@ use crate::group::attachment::{Attachment, IoTotals};
 use crate::group::recent::{RecentTotals, Requests};
 
 /// Upper bound for the encoded size of a volume and its usage, without name, description or labels.
-const VOLUME_BYTES: usize = 200;
+const VOLUME_BYTES: usize = 224;
 
 /// Encoded size of a label, excluding its name and value.
 const LABEL_BYTES: usize = 8;
@@ -29,6 +29,8 @@ pub(super) fn volume(info: &VolumeInfo) -> v1::Volume {
         modified_ms: info.modified_ms,
         branch: if info.branch == info.id { 0 } else { info.branch.0 },
         snapshot_schedule: schedule(info),
+        iops_limit: info.limits.iops,
+        bandwidth_limit: info.limits.bandwidth,
     }
 }
 

@@ -25,6 +25,7 @@
 //! tag 4 has the last 16 rollbacks with a key, oldest first:
 //!     | key u128 | snapshot u64 | snapshot of the previous content u64, or 0 |
 //! tag 5 is an empty value, if the volume is a clone that waits for its redirect
+//! tag 6 has the limits, each 0 for none: | iops u64 | bandwidth u64 |
 //!
 //! shard (key: shard u32)
 //! 0             8              16       24       32         40            48               52
@@ -47,7 +48,7 @@ use nbd_model::outcome::shared_labels;
 use nbd_model::tail::{put_field, take_field};
 use nbd_model::{
     ChunkIndex, KnownRollback, LogIndex, ReplicaId, Schedule, SessionId, Term, VolumeId,
-    VolumeInfo, WriteRight, WriterId,
+    VolumeInfo, VolumeLimits, WriteRight, WriterId,
 };
 
 /// Bytes of a sealed value's checksum.
@@ -60,6 +61,7 @@ const TAG_SCHEDULE: u8 = 2;
 const TAG_BRANCH: u8 = 3;
 const TAG_ROLLBACKS: u8 = 4;
 const TAG_PENDING: u8 = 5;
+const TAG_LIMITS: u8 = 6;
 
 fn seal_of(key: &[u8], body: &[u8]) -> [u8; SEAL_BYTES] {
     let mut crc = Crc32c::new();
@@ -168,6 +170,7 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
         || has_right
         || !info.schedule.is_none()
         || info.has_inherited
+        || info.limits != VolumeLimits::NONE
     {
         out.extend(created_ms.to_le_bytes());
         out.extend(modified_ms.to_le_bytes());
@@ -191,6 +194,9 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     }
     if info.needs_redirect {
         put_field(&mut out, TAG_PENDING, &[]);
+    }
+    if info.limits != VolumeLimits::NONE {
+        put_field(&mut out, TAG_LIMITS, &info.limits.to_bytes());
     }
     out
 }
@@ -268,6 +274,9 @@ pub(crate) fn decode_volume(id: VolumeId, body: &[u8]) -> Option<VolumeInfo> {
         info.schedule = Schedule::from_bytes(schedule)?;
     }
     decode_branch(&mut rest, &mut info)?;
+    if let Some(limits) = take_field(&mut rest, TAG_LIMITS) {
+        info.limits = VolumeLimits::from_bytes(limits)?;
+    }
     rest.0.is_empty().then_some(info)
 }
 
@@ -331,6 +340,15 @@ mod tests {
         let schedule = "hourly:24 weekly:8".parse().unwrap();
         let info = VolumeInfo { schedule, ..VolumeInfo::new(VolumeId(1), "n", 4096, "d") };
         assert!(encode_volume(&info).ends_with(&[2, 4, 0, 24, 0, 8, 0]));
+        assert_eq!(decode_volume(info.id, &encode_volume(&info)), Some(info));
+    }
+
+    #[test]
+    fn the_limits_are_a_tagged_tail() {
+        let limits = VolumeLimits { iops: 10, bandwidth: 1 << 24 };
+        let info = VolumeInfo { limits, ..VolumeInfo::new(VolumeId(1), "n", 4096, "d") };
+        let tail = [6, 16, 0, 10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0];
+        assert!(encode_volume(&info).ends_with(&tail));
         assert_eq!(decode_volume(info.id, &encode_volume(&info)), Some(info));
     }
 

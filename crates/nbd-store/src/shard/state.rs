@@ -194,6 +194,9 @@ impl ShardState {
                 }
                 self.delete_volume(index, volume, force, with_snapshots)
             }
+            Command::LimitVolume { volume, change, now_ms } => {
+                metadata.limit_volume(volume, change, now_ms)
+            }
             Command::ConfigureVolume { volume, schedule, now_ms } => {
                 metadata.configure_volume(volume, schedule, now_ms)
             }

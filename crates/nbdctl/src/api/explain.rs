@@ -128,6 +128,8 @@ fn option(field: &str) -> String {
         ("labels", Some(label)) => format!("--label {}", human::name(&label)),
         ("labels" | "label", None) => "--label".to_owned(),
         ("snapshot_schedule", _) => "--snapshots".to_owned(),
+        ("iops_limit", _) => "--iops".to_owned(),
+        ("bandwidth_limit", _) => "--bandwidth".to_owned(),
         (IDEMPOTENCY_KEY, _) => "--key".to_owned(),
         (
             "size" | "description" | "force" | "requests" | "grpc" | "prefix" | "sort" | "limit"

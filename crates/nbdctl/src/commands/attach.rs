@@ -310,6 +310,8 @@ async fn find(
                 labels: Labels::default(),
                 source: None,
                 snapshot_schedule: None,
+                iops_limit: None,
+                bandwidth_limit: None,
             };
             return VolumeRef::create(api_flags, nbd, Duration::ZERO, volume, None).await.map(Some);
         }

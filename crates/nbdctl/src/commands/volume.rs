@@ -3,6 +3,7 @@
 //! - `clones`: rolls back and flattens volumes.
 //! - `create`: creates and clones volumes.
 //! - `grow`: makes growing by `+SIZE` safe to retry.
+//! - `limits`: parses `--iops` and `--bandwidth`.
 //! - `offline`: lists the volumes in a data directory.
 //! - `schedule`: parses `--snapshots`.
 //! - `set`: changes one volume, or all volumes with a label.
@@ -10,6 +11,7 @@
 mod clones;
 mod create;
 mod grow;
+mod limits;
 mod offline;
 mod schedule;
 mod set;
@@ -103,7 +105,7 @@ enum Command {
         #[arg(long, hide = true)]
         allow_shrink: bool,
     },
-    /// Change the description, the labels and the snapshot schedule of volumes.
+    /// Change the description, the labels, the snapshot schedule and the limits of volumes.
     #[command(after_help = set::HELP, alias = "update")]
     Set(set::Args),
     /// Change the labels of a volume.
@@ -398,6 +400,7 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
         ("Held by", remark(&details.holder)),
         ("Health", details.health.map(shard::health).into_iter().collect()),
         ("Reason", remark(&details.health_reason)),
+        ("Limits", remark(&limits::summary(volume))),
     ]);
     out.details(&rows)
 }

@@ -32,6 +32,9 @@ pub(super) async fn form(
     let values = FormValues { key: new_key(), ..FormValues::parse(|name| query.one(name)) };
     let mut page = blank_page(&api, frame, action, values);
     add_facts(&api, &mut page).await?;
+    if query.one("iops_limit").is_none() {
+        fill_limits(&mut page);
+    }
     Ok(html(&page))
 }
 
@@ -105,7 +108,9 @@ async fn add_subject(api: &Arc<Api>, page: &mut FormPage) -> Result<(), ErrorRes
         Action::DeleteSnapshot { volume, name, id } => {
             page.snapshot = Some(snapshot(api, volume, name, id).await?)
         }
-        Action::GrowVolume { name } | Action::TakeSnapshot { volume: name } => {
+        Action::GrowVolume { name }
+        | Action::LimitVolume { name }
+        | Action::TakeSnapshot { volume: name } => {
             page.volume = Some(volume(api, name, None).await?)
         }
         Action::DeleteVolume { name, id } => page.volume = Some(volume(api, name, Some(id)).await?),
@@ -185,8 +190,11 @@ async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), 
             snapshots::delete(state, Segments(id), flags).await.map(drop)
         }
         Action::GrowVolume { name } => {
-            let body = Body(with_size(Map::new(), &values.size));
+            let body = Body(with_size(Map::new(), "size", &values.size));
             volumes::resize(state, Segments(name), none, body).await.map(drop)
+        }
+        Action::LimitVolume { name } => {
+            volumes::update(state, Segments(name), none, new_limits(values)).await.map(drop)
         }
         Action::DeleteVolume { name, id } => {
             let deadline = api.deadline();
@@ -232,7 +240,24 @@ fn new_volume(values: &FormValues) -> Body {
     let mut object = labelled(values);
     object.insert("name".to_owned(), values.name.clone().into());
     object.insert("description".to_owned(), values.description.clone().into());
-    Body(reject_bad_label(with_size(object, &values.size), values))
+    Body(reject_bad_label(with_size(object, "size", &values.size), values))
+}
+
+/// Puts the volume's limits into the fields, so that a change of one limit keeps the other.
+fn fill_limits(page: &mut FormPage) {
+    let Some(VolumeDetails { volume, .. }) = &page.volume else { return };
+    let bandwidth = volume.bandwidth_limit.map(ByteSize::new);
+    page.values.iops_limit = volume.iops_limit.map(|it| it.to_string()).unwrap_or_default();
+    page.values.bandwidth_limit = bandwidth.map(|it| it.to_string()).unwrap_or_default();
+}
+
+fn new_limits(values: &FormValues) -> Body {
+    let [iops, bandwidth] = [&values.iops_limit, &values.bandwidth_limit]
+        .map(|text| if text.is_empty() { "0" } else { text.trim_end_matches("/s") });
+    // The API explains what is wrong with a text that is no number.
+    let iops = iops.parse::<u64>().map_or_else(|_| iops.into(), Value::from);
+    let object = Map::from_iter([("iops_limit".to_owned(), iops)]);
+    Body(with_size(object, "bandwidth_limit", bandwidth))
 }
 
 fn new_snapshot(values: &FormValues) -> OptionalBody {
@@ -258,14 +283,14 @@ fn reject_bad_label(mut fields: Fields, values: &FormValues) -> Fields {
 }
 
 /// Adds the size, unless it is empty. People write sizes with units, and the API takes bytes.
-fn with_size(mut object: Map<String, Value>, size: &str) -> Fields {
+fn with_size(mut object: Map<String, Value>, field: &str, size: &str) -> Fields {
     let parsed = (!size.is_empty()).then(|| size.parse::<ByteSize>());
     if let Some(Ok(size)) = &parsed {
-        object.insert("size".to_owned(), size.bytes().into());
+        object.insert(field.to_owned(), size.bytes().into());
     }
     let mut fields = Fields::new(object);
     if let Some(Err(error)) = parsed {
-        fields.reject("/size", error.to_string());
+        fields.reject(&format!("/{field}"), error.to_string());
     }
     fields
 }
@@ -275,6 +300,8 @@ fn audited(values: &FormValues) -> Value {
     let FormValues {
         name,
         size,
+        iops_limit,
+        bandwidth_limit,
         description,
         labels,
         node,
@@ -286,6 +313,8 @@ fn audited(values: &FormValues) -> Value {
     let texts = [
         ("name", name),
         ("size", size),
+        ("iops_limit", iops_limit),
+        ("bandwidth_limit", bandwidth_limit),
         ("description", description),
         ("labels", labels),
         ("node", node),

@@ -9,7 +9,7 @@ use nbd_model::limits::{
     VOLUME_NAME_BYTES_MAX,
 };
 use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
-use nbd_model::{Schedule, is_snapshot_name};
+use nbd_model::{LimitsChange, Schedule, is_snapshot_name};
 use nbd_service::ByteSize;
 use serde_json::{Map, Value};
 
@@ -125,6 +125,28 @@ impl Fields {
         }
         let schedule = text?.parse::<Schedule>();
         schedule.map_err(|error| self.reject("/snapshot_schedule", error.to_string())).ok()
+    }
+
+    /// Takes the optional limits of a volume. Null becomes 0, which means no limit.
+    pub(crate) fn limits(&mut self) -> LimitsChange {
+        LimitsChange {
+            iops: self.limit("iops_limit", |iops| LimitsChange { iops, bandwidth: None }),
+            bandwidth: self
+                .limit("bandwidth_limit", |bandwidth| LimitsChange { iops: None, bandwidth }),
+        }
+    }
+
+    fn limit(&mut self, name: &str, change: fn(Option<u64>) -> LimitsChange) -> Option<u64> {
+        let limit = match self.left.remove(name)? {
+            Value::Null => Some(0),
+            value => value.as_u64().or_else(|| value.as_f64().and_then(whole)),
+        };
+        if limit.is_none() {
+            self.reject(&pointer(&[name]), "must be a whole number, or 0 for no limit");
+        } else if let Err(error) = change(limit).check() {
+            self.reject(&pointer(&[name]), error.to_string());
+        }
+        limit
     }
 
     /// Takes the optional volume size.

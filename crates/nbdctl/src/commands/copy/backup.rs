@@ -150,6 +150,8 @@ async fn save(
         description,
         labels,
         snapshot_schedule,
+        iops_limit: volume.iops_limit,
+        bandwidth_limit: volume.bandwidth_limit,
         file,
         checksum,
         created,
@@ -236,6 +238,8 @@ impl<'a> Unfinished<'a> {
             description,
             labels,
             snapshot_schedule,
+            iops_limit: volume.iops_limit,
+            bandwidth_limit: volume.bandwidth_limit,
             ..saved
         })
     }

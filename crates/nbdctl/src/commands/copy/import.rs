@@ -339,6 +339,8 @@ async fn create(
         labels: Labels::default(),
         source: None,
         snapshot_schedule: None,
+        iops_limit: None,
+        bandwidth_limit: None,
     };
     Ok(VolumeRef::create(api_flags, &args.common.nbd, args.common.retry_for.get(), volume, key)
         .await?)

@@ -47,9 +47,13 @@ pub(super) struct SavedVolume {
     pub(super) size: u64,
     pub(super) description: String,
     pub(super) labels: Labels,
-    /// Earlier releases do not write this field, and ignore it.
+    /// Earlier releases do not write this field and the limits, and ignore them.
     #[serde(default)]
     pub(super) snapshot_schedule: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) iops_limit: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) bandwidth_limit: Option<u64>,
     /// The name of the image in [`IMAGES_DIR`].
     pub(super) file: String,
     /// The [`ImageChecksum`] in hexadecimal digits.

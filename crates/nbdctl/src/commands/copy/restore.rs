@@ -374,6 +374,8 @@ impl Restore<'_> {
             labels: saved.labels.clone(),
             source: None,
             snapshot_schedule: None,
+            iops_limit: None,
+            bandwidth_limit: None,
         };
         let create = move |client: &Client| client.create(&Url::new("/volumes"), &request, None);
         let volume: Volume = self.cluster.call(Box::new(create)).await?.parse()?;
@@ -398,25 +400,41 @@ impl Restore<'_> {
         self.finish(saved, volume).await
     }
 
-    /// Sets the schedule and the real description. An earlier schedule would take a snapshot of
-    /// incomplete data.
+    /// Sets the schedule, the limits and the real description. An earlier schedule would take a
+    /// snapshot of incomplete data, and earlier limits would slow the import.
     async fn finish(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
         let now = self.unchanged(volume).await?.volume;
         if let Some(schedule) = missing_schedule(saved, &now) {
             let snapshot_schedule = Some(schedule.to_owned());
             let update = UpdateVolume { snapshot_schedule, ..UpdateVolume::default() };
-            match self.update(volume, update).await {
-                Ok(_) => {}
-                Err(failure) if failure.code() == UNAVAILABLE => return Err(failure),
-                // A cluster that is too old for schedules must still get the data.
-                Err(failure) => self.progress.warn(&format!(
-                    "warning: {} is restored without its snapshot schedule {schedule}: {failure}",
-                    human::name(&saved.name)
-                )),
-            }
+            self.add_setting(volume, update, &format!("snapshot schedule {schedule}")).await?;
+        }
+        let iops_limit = saved.iops_limit.filter(|_| now.iops_limit.is_none());
+        let bandwidth_limit = saved.bandwidth_limit.filter(|_| now.bandwidth_limit.is_none());
+        if iops_limit.is_some() || bandwidth_limit.is_some() {
+            let update = UpdateVolume { iops_limit, bandwidth_limit, ..UpdateVolume::default() };
+            self.add_setting(volume, update, "limits").await?;
         }
         let description = Some(saved.description.clone());
         self.update(volume, UpdateVolume { description, ..UpdateVolume::default() }).await.map(drop)
+    }
+
+    /// Only warns after a refusal: a cluster that is too old for a setting must still get the data.
+    async fn add_setting(
+        &self,
+        volume: &Volume,
+        update: UpdateVolume,
+        setting: &str,
+    ) -> Result<(), Failure> {
+        match self.update(volume, update).await {
+            Ok(_) => {}
+            Err(failure) if failure.code() == UNAVAILABLE => return Err(failure),
+            Err(failure) => self.progress.warn(&format!(
+                "warning: {} is restored without its {setting}: {failure}",
+                human::name(&volume.name)
+            )),
+        }
+        Ok(())
     }
 
     async fn update(&self, volume: &Volume, update: UpdateVolume) -> Result<Volume, Failure> {

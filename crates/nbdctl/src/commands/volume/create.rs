@@ -4,6 +4,7 @@ use nbd_api::{CreateVolume, Volume, VolumeDetails};
 use nbd_service::ByteSize;
 
 use super::grow::REPEATED_WITHIN;
+use super::limits::LimitFlags;
 use super::schedule::ScheduleFlag;
 use super::{key, note_insufficient_space, url};
 use crate::api::{ApiResponse, Url};
@@ -51,6 +52,8 @@ struct NewVolumeFlags {
     labels: Vec<Label>,
     #[command(flatten)]
     schedule: ScheduleFlag,
+    #[command(flatten)]
+    limits: LimitFlags,
     /// An idempotency key, unique to the new volume. Repeating the command with the same key
     /// creates the volume only once.
     #[arg(long, value_name = "WORD", value_parser = key)]
@@ -83,7 +86,7 @@ impl CloneArgs {
 }
 
 pub(super) fn run(context: CommandContext, args: Args) -> Result<(), Failure> {
-    let NewVolumeFlags { description, labels, schedule, key } = args.flags;
+    let NewVolumeFlags { description, labels, schedule, limits, key } = args.flags;
     let schedule = schedule.schedule()?.filter(|schedule| !schedule.is_none());
     let request = CreateVolume {
         name: args.name,
@@ -92,6 +95,8 @@ pub(super) fn run(context: CommandContext, args: Args) -> Result<(), Failure> {
         labels: labels.into_iter().map(|label| (label.key, label.value)).collect(),
         source: args.from,
         snapshot_schedule: schedule.map(|schedule| schedule.to_string()),
+        iops_limit: limits.iops.filter(|limit| *limit > 0),
+        bandwidth_limit: limits.bandwidth.filter(|limit| *limit > 0),
     };
     match request.source {
         Some(_) => clone(context, &request, key.as_deref()),
@@ -128,6 +133,8 @@ fn find_unused_match(context: &CommandContext, request: &CreateVolume) -> Option
         && request.size.is_none_or(|size| size == volume.size)
         && request.description == volume.description
         && request.labels == volume.labels
+        && request.iops_limit.is_none_or(|limit| Some(limit) == volume.iops_limit)
+        && request.bandwidth_limit.is_none_or(|limit| Some(limit) == volume.bandwidth_limit)
         && request.snapshot_schedule.iter().all(|it| Some(it) == volume.snapshot_schedule.as_ref());
     let text = serde_json::to_string(&volume).ok()?;
     (is_match && allocated == 0 && sessions == 0).then_some(ApiResponse { status: 200, text })

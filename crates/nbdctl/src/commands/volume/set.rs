@@ -2,6 +2,7 @@
 
 use nbd_api::{UpdateVolume, Volume};
 
+use super::limits::{self, LimitFlags};
 use super::schedule::ScheduleFlag;
 use super::url;
 use crate::api::{ListScope, Url};
@@ -14,7 +15,7 @@ use crate::output::{CommandContext, check_complete};
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true)
-          .args(["description", "labels", "unlabel", "snapshots"]))]
+          .args(["description", "labels", "unlabel", "snapshots", "iops", "bandwidth"]))]
 pub(super) struct Args {
     /// The name of the volume.
     #[arg(required_unless_present = "selector")]
@@ -33,6 +34,8 @@ pub(super) struct Args {
     unlabel: Vec<String>,
     #[command(flatten)]
     schedule: ScheduleFlag,
+    #[command(flatten)]
+    limits: LimitFlags,
 }
 
 pub(super) const HELP: &str = "\
@@ -42,6 +45,8 @@ Examples:
   nbdctl volume set vol1 --snapshots 'hourly:24 daily:14'
   nbdctl volume set --selector tier=gold --snapshots daily:30
   nbdctl volume set vol1 --snapshots none        # keeps the existing snapshots
+  nbdctl volume set vol1 --iops 5000 --bandwidth 200MiB
+  nbdctl volume set vol1 --iops 0                # removes this limit
 
 --selector changes the volumes that have the label now, and no later ones. If no volume has it, the
 exit code is 2.";
@@ -51,6 +56,8 @@ pub(super) fn run(context: CommandContext, args: Args) -> Result<(), Failure> {
         description: args.description,
         labels: labels::changes(args.labels, args.unlabel),
         snapshot_schedule: args.schedule.schedule()?.map(|schedule| schedule.to_string()),
+        iops_limit: args.limits.iops,
+        bandwidth_limit: args.limits.bandwidth,
     };
     match args.name {
         Some(name) => set_one(context, &name, &update),
@@ -97,12 +104,16 @@ fn set_selected(
 
 fn changed_line(volume: &Volume, update: &UpdateVolume) -> String {
     let mut line = format!("{} changed", human::name(&volume.name));
-    if update.snapshot_schedule.is_none() || !update.labels.is_empty() {
+    let has_limits = update.iops_limit.is_some() || update.bandwidth_limit.is_some();
+    if (update.snapshot_schedule.is_none() && !has_limits) || !update.labels.is_empty() {
         line += &format!("; its labels: {}", labels::summary(&volume.labels));
     }
     if update.snapshot_schedule.is_some() {
         let schedule = volume.snapshot_schedule.as_deref().unwrap_or("none");
         line += &format!("; its snapshot schedule: {}", human::visible(schedule));
+    }
+    if has_limits {
+        line += &format!("; its limits: {}", limits::summary(volume).as_deref().unwrap_or("none"));
     }
     line + "\n"
 }
