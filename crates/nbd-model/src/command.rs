@@ -55,6 +55,7 @@
 //! | 30 SetRedirect, 31 RemoveRedirect | 0 | the clone | 0 | name of the clone |
 //! | 32 ConfirmClone, 33 DiscardClone | 0 | the clone | 0 | name of the clone |
 //! | 34 LimitVolume | 0 | yes | offset = now in ms | see `volume_limits` |
+//! | 36 BeginMove | seq = reason | 0 | old replica, new replica | see `moves` |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
@@ -63,6 +64,7 @@ mod branch;
 mod catalogue;
 mod identity;
 mod level;
+mod moves;
 mod redirect;
 mod schedule;
 mod snapshot;
@@ -86,6 +88,7 @@ pub use self::catalogue::{
 };
 pub use self::identity::{encode_bar_node, encode_set_cluster_id};
 pub use self::level::{encode_set_format_level, needs_own_entry};
+pub use self::moves::MoveOrder;
 pub use self::redirect::encode_redirect_step;
 pub use self::schedule::encode_configure_volume;
 pub use self::snapshot::{
@@ -191,6 +194,8 @@ pub enum CommandKind {
     DiscardClone = 33,
     /// Sets the limits of a volume. Needs [`FormatLevel::GROWTH`].
     LimitVolume = 34,
+    /// Begins the move of a replica to another node. Needs [`FormatLevel::GROWTH`].
+    BeginMove = 36,
 }
 
 impl CommandKind {
@@ -230,6 +235,7 @@ impl CommandKind {
             32 => Self::ConfirmClone,
             33 => Self::DiscardClone,
             34 => Self::LimitVolume,
+            36 => Self::BeginMove,
             _ => return None,
         })
     }
@@ -257,6 +263,7 @@ impl CommandKind {
             Self::CreateVolume
                 | Self::NewVolume
                 | Self::RegisterReplica
+                | Self::BeginMove
                 | Self::UpdateVolume
                 | Self::UpdateSnapshot
                 | Self::ConfigureVolume

@@ -78,7 +78,7 @@ pub use ids::{
 pub use level::{FormatLevel, UnsupportedLevel};
 pub use members::{Formation, ReplicaAddresses, ReplicaInfo, ReplicaRegistration};
 pub use membership::{Membership, MembershipChange};
-pub use moves::MoveReason;
+pub use moves::{Move, MoveReason};
 pub use outcome::{KnownRollback, Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
 pub use placement::{DEFAULT_VOLUME_NAME, shard_of, volume_name};
 pub use range::ByteRange;

@@ -1,5 +1,18 @@
 //! Moves: the replacements of replicas that the planner orders.
 
+use crate::ids::ReplicaId;
+
+/// A move that the log of its shard has recorded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Move {
+    /// The member that leaves.
+    pub old: ReplicaId,
+    /// The replica that takes its place.
+    pub new: ReplicaId,
+    /// Why the planner has ordered the move.
+    pub reason: MoveReason,
+}
+
 /// Why a replica moves. The most urgent reason comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveReason {

@@ -19,7 +19,10 @@
 //!                       2 cluster ID u128, if there is one
 //!                       3 an empty value, if all shards have the cluster ID
 //!                       4 barred nodes, oldest first, if there are any: | length u8 | name |
+//!                       5 the move, if there is one: | old u64 | reason u8 |
 //! ```
+
+mod moves;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +31,7 @@ use nbd_model::limits::{BARRED_MAX, CORDONED_MAX, REPLICAS_KNOWN_MAX};
 use nbd_model::members::{decode_node, put_node_and_addresses, take_node_and_addresses};
 use nbd_model::tail::{put_field, take_field};
 use nbd_model::{
-    ClusterId, FormatLevel, Formation, Membership, MembershipChange, NodeName, Rejection,
+    ClusterId, FormatLevel, Formation, Membership, MembershipChange, Move, NodeName, Rejection,
     ReplicaId, ReplicaInfo, ReplicaRegistration,
 };
 
@@ -36,6 +39,7 @@ const TAG_LEVEL: u8 = 1;
 const TAG_CLUSTER_ID: u8 = 2;
 const TAG_ID_IN_ALL_SHARDS: u8 = 3;
 const TAG_BARRED: u8 = 4;
+const TAG_MOVE: u8 = 5;
 
 /// The part of a shard's state that describes its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,6 +52,8 @@ pub(crate) struct Members {
     pub(crate) cordoned: BTreeSet<NodeName>,
     /// Maps a member to its planned replacement.
     pub(crate) replacements: BTreeMap<ReplicaId, ReplicaId>,
+    /// The one of `replacements` that the planner has ordered.
+    pub(crate) running_move: Option<Move>,
     /// A replica that joined late starts with the level of its formation, ahead of its log. So the
     /// effect of other commands must not depend on the level.
     pub(crate) level: FormatLevel,
@@ -67,6 +73,7 @@ impl Default for Members {
             next_replica: 1,
             cordoned: BTreeSet::new(),
             replacements: BTreeMap::new(),
+            running_move: None,
             level: FormatLevel::FIRST,
             cluster_id: None,
             id_in_all_shards: false,
@@ -130,6 +137,7 @@ impl Members {
     fn forget(&mut self, replica: ReplicaId) {
         self.replicas.remove(&replica);
         self.replacements.retain(|old, new| *old != replica && *new != replica);
+        self.forget_ended_move();
     }
 
     /// Cordons or uncordons a node.
@@ -177,12 +185,14 @@ impl Members {
     ) -> Result<(), Rejection> {
         let Some(new) = new else {
             self.replacements.remove(&old);
+            self.forget_ended_move();
             return Ok(());
         };
         if old == new || !self.membership.contains(old) || !self.replicas.contains_key(&new) {
             return Err(Rejection::BadCommand);
         }
         self.replacements.insert(old, new);
+        self.forget_ended_move();
         Ok(())
     }
 
@@ -294,6 +304,9 @@ impl Members {
             }
             put_field(&mut out, TAG_BARRED, &names);
         }
+        if let Some(step) = self.running_move {
+            put_field(&mut out, TAG_MOVE, &moves::encode(step));
+        }
         out
     }
 
@@ -338,11 +351,13 @@ impl Members {
             replicas: infos,
             next_replica,
             cordoned,
-            replacements,
             level,
             cluster_id,
             id_in_all_shards: take_field(&mut rest, TAG_ID_IN_ALL_SHARDS).is_some(),
             barred: decode_barred(take_field(&mut rest, TAG_BARRED).unwrap_or_default())?,
+            running_move: take_field(&mut rest, TAG_MOVE)
+                .and_then(|it| moves::decode(it, &replacements)),
+            replacements,
         };
         // Encoding the result again detects duplicates and a wrong order.
         (rest.0.is_empty() && members.is_valid() && members.encode() == body).then_some(members)

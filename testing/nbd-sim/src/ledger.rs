@@ -416,6 +416,7 @@ impl Model {
                 | CommandKind::UpdateVolume
                 | CommandKind::CordonNode
                 | CommandKind::SetReplacement
+                | CommandKind::BeginMove
                 | CommandKind::SetFormatLevel
                 | CommandKind::SetClusterId
                 | CommandKind::CopyInherited

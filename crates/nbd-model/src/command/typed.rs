@@ -2,6 +2,7 @@
 
 use super::branch::{FlattenStep, Rollback, decode_rollback, decode_step};
 use super::level::decode_prepared;
+use super::moves::MoveOrder;
 use super::redirect;
 use super::snapshot::{CreateSnapshotBody, UpdateSnapshotBody};
 use super::writer::{WriterClaim, decode_claim};
@@ -153,6 +154,8 @@ pub enum Command<'a> {
         /// The node, data directory and addresses of the replica.
         registration: ReplicaRegistration,
     },
+    /// Begins the move of a replica to another node.
+    BeginMove(MoveOrder),
     /// Cordons or uncordons a node.
     CordonNode {
         /// The name of the node.
@@ -356,6 +359,7 @@ impl DecodedCommand {
                 id: ReplicaId::new(length)?,
                 registration: decode_registration(body)?,
             },
+            CommandKind::BeginMove => Command::BeginMove(MoveOrder::decode(&self.header, body)?),
             CommandKind::CordonNode => {
                 Command::CordonNode { node: decode_node(body)?, cordoned: length != 0 }
             }

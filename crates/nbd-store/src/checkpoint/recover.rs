@@ -100,6 +100,7 @@ impl Checkpointer {
             members.membership = Membership::of_voters([replica]);
             members.replicas.retain(|id, _| *id == replica);
             members.replacements.clear();
+            members.running_move = None;
         }
         let metadata = Metadata::by_shard(contents)?.remove(&shard);
         let metadata = metadata.expect("the shard was added above");

@@ -1,5 +1,6 @@
-use nbd_model::ReplicaAddresses;
+use nbd_model::command::MoveOrder;
 use nbd_model::limits::ADDRESS_BYTES_MAX;
+use nbd_model::{MoveReason, ReplicaAddresses};
 
 use super::*;
 use crate::golden;
@@ -29,6 +30,42 @@ fn three() -> Members {
     }
     members.membership = Membership::of_voters([id(1), id(2), id(3)]);
     members
+}
+
+fn order(members: &[u64], old: u64, new: u64, node: &str) -> MoveOrder {
+    MoveOrder {
+        step: Move { old: id(old), new: id(new), reason: MoveReason::Zone },
+        members: members.iter().copied().map(id).collect(),
+        target: registration(node, node.as_bytes()[0].into()),
+    }
+}
+
+#[test]
+fn a_shard_has_one_move_and_rejects_stale_orders() {
+    let mut members = three();
+    members.begin_move(order(&[1, 2, 3], 1, 4, "d")).unwrap();
+    assert!(members.encode().ends_with(&[5, 9, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]));
+    assert_eq!(Members::decode(&members.encode()).as_ref(), Some(&members));
+    assert!(members.begin_move(order(&[1, 2, 3], 2, 5, "e")).is_err());
+    members.change(MembershipChange::AddVoter(id(4)));
+    members.change(MembershipChange::Remove(id(1)));
+    assert_eq!(members.running_move, None);
+    assert!(members.begin_move(order(&[1, 2, 3], 2, 6, "e")).is_err());
+    members.begin_move(order(&[2, 3, 4], 2, 7, "e")).unwrap();
+}
+
+#[test]
+fn the_target_of_a_move_replays_the_orders_with_the_same_result() {
+    let orders = [order(&[1, 2], 1, 4, "d"), order(&[1, 2, 3], 2, 5, "d")];
+    let apply = |members: &mut Members| {
+        assert_eq!(orders.clone().map(|order| members.begin_move(order).is_ok()), [false, true]);
+        members.change(MembershipChange::AddLearner(id(5)));
+    };
+    let mut leader = three();
+    apply(&mut leader);
+    let mut target = Members::from_formation(&leader.formation(id(5))).unwrap();
+    apply(&mut target);
+    assert_eq!(target, leader);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, READ_BYTES_MAX, to_usize};
 use nbd_model::{
-    ChunkIndex, ClusterId, FormatLevel, Formation, LogIndex, Membership, NodeName, ReplicaId,
+    ChunkIndex, ClusterId, FormatLevel, Formation, LogIndex, Membership, Move, NodeName, ReplicaId,
     ReplicaInfo, SessionId, SessionInfo, ShardId, VolumeId, VolumeInfo,
 };
 
@@ -236,6 +236,12 @@ impl ShardReader {
     #[must_use]
     pub fn replacements(&self) -> BTreeMap<ReplicaId, ReplicaId> {
         self.shard.state.read().metadata.members.replacements.clone()
+    }
+
+    /// The replacement that the planner has ordered, if one runs.
+    #[must_use]
+    pub fn running_move(&self) -> Option<Move> {
+        self.shard.state.read().metadata.members.running_move
     }
 
     /// Locates the current content of `[offset, offset + len)`, which the returned plan then

@@ -222,6 +222,9 @@ impl ShardState {
                 .register(id, registration)
                 .map(Box::new)
                 .map_or_else(Outcome::Rejected, Outcome::ReplicaRegistered),
+            Command::BeginMove(order) => {
+                done_or_rejected(Arc::make_mut(&mut metadata.members).begin_move(order))
+            }
             Command::CordonNode { node, cordoned } => {
                 done_or_rejected(Arc::make_mut(&mut metadata.members).cordon(node, cordoned))
             }
