@@ -6,6 +6,7 @@
 //!  changes       the change completes or fails, even if its client has disconnected
 //!  event streams the client leaves, the operation ends, or shutdown begins
 //!  reloads       shutdown begins
+//!  map           shutdown begins
 //!  token file    shutdown begins
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
 //!  cluster ID    all shards are known to have the ID, or shutdown begins
@@ -99,6 +100,7 @@ impl ControlApi {
         let cluster = Cluster::new(config.live, security, config.deadline);
         shutdown
             .spawn(shutdown.token().run_until_cancelled_owned(cluster.clone().follow_reloads()));
+        shutdown.spawn(shutdown.token().run_until_cancelled_owned(cluster.maps().follow()));
         follow_shard_count(&cluster, &shutdown);
         let (id_search, stop) = (cluster.id_search().clone().follow(), shutdown.token());
         shutdown.spawn(async move { _ = stop.run_until_cancelled(id_search).await });

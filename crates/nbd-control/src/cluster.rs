@@ -17,6 +17,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_map::MapFollower;
 use nbd_model::ShardId;
 use nbd_rpc::{Channels, IdSearch, KnownCluster, Security, ShardCountCheck, v1};
 use nbd_service::{ClusterConfig, LiveCluster};
@@ -63,6 +64,12 @@ impl Cluster {
             IdSearch::following(known, Box::new(move || nodes.current().grpc_addresses()));
         let inner = Inner { live, deadline, channels, shard_count, id_search, discovered };
         Self { inner: Arc::new(inner) }
+    }
+
+    /// Gets the cluster map from the nodes.
+    pub(crate) fn maps(&self) -> MapFollower {
+        MapFollower::new(self.inner.live.clone(), self.id_search().cluster().clone())
+            .through(self.inner.channels.clone())
     }
 
     /// Learns and keeps the cluster ID.

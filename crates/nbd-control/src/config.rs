@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use nbd_ca::Authority;
+use nbd_map::JoinFlags;
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE};
 use nbd_service::tls::{self, LoadError, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
@@ -36,6 +37,9 @@ pub struct Args {
     /// The cluster file. If omitted, the cluster is read from NBD_SHARDS.
     #[arg(long, env = "NBD_CLUSTER_FILE", value_name = "FILE")]
     pub cluster: Option<PathBuf>,
+
+    #[command(flatten)]
+    pub join: JoinFlags,
 
     /// Listen address of the API. Default: 127.0.0.1:8080, or 0.0.0.0:8080 with --token-file.
     #[arg(long, env = "NBD_CONTROL_HTTP", value_name = "ADDR")]
@@ -231,12 +235,6 @@ impl Config {
     #[must_use]
     pub fn with_tls(self, tls: Option<Tls>) -> Self {
         Self { tls, ..self }
-    }
-
-    /// Makes the service follow the reloads of `live`, which must start with the same cluster.
-    #[must_use]
-    pub(crate) fn with_reloads(self, live: LiveCluster) -> Self {
-        Self { live, ..self }
     }
 
     /// Validates the trace variables, for `--check-config`. A normal start only warns about them.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use nbd_rpc::OwnRole;
 use nbd_service::exit::{parse_args, report};
 use nbd_service::shutdown::StopSignals;
 use nbd_service::telemetry::PrometheusHandle;
@@ -25,17 +26,30 @@ pub fn main() -> ExitCode {
 /// # Errors
 /// The settings are invalid, or the service fails.
 pub fn run(args: Args) -> Result<(), Failure> {
-    let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
     let (log_format, check_config) = (args.log_format, args.check_config);
+    if let Some(join) = args.join.parse().map_err(Failure::usage)? {
+        let tls = args.tls.open().map_err(Failure::usage)?;
+        return program::run(log_format, |metrics| async move {
+            let found = join.find(tls, OwnRole::Control).await?;
+            let config = Config::new(found.config, args).map_err(Failure::usage)?;
+            config.live.offer(found.map.into());
+            if check_config { check(&config) } else { serve(config, None, metrics).await }
+        });
+    }
+    let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
     let file = args.cluster.clone();
     let config = Config::new(cluster, args).map_err(Failure::usage)?;
     if check_config {
-        config.check_traces().map_err(Failure::usage)?;
-        config.check_tokens().map_err(Failure::usage)?;
-        write!(io::stdout(), "{config}").context("print the configuration")?;
-        return Ok(());
+        return check(&config);
     }
     program::run(log_format, |metrics| serve(config, file, metrics))
+}
+
+/// Implements `--check-config`.
+fn check(config: &Config) -> Result<(), Failure> {
+    config.check_traces().map_err(Failure::usage)?;
+    config.check_tokens().map_err(Failure::usage)?;
+    Ok(write!(io::stdout(), "{config}").context("print the configuration")?)
 }
 
 /// The first signal starts a graceful shutdown. A second signal exits immediately.
@@ -44,8 +58,7 @@ async fn serve(
     file: Option<PathBuf>,
     metrics: PrometheusHandle,
 ) -> Result<(), Failure> {
-    let reloader = Reloader::install(config.cluster.clone(), file)?;
-    let config = config.with_reloads(reloader.live());
+    let reloader = Reloader::install(config.live.clone(), file)?;
     reloader.spawn();
     let mut signals = StopSignals::install().context("watch for signals")?;
     let started = tokio::select! {

@@ -10,6 +10,7 @@
 //!  readiness     each shard's leader was reached, or 10 s have passed, or shutdown begins
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
 //!  reloads       shutdown begins (a task for the cluster file, and one for the TLS directory)
+//!  map           shutdown begins
 //!  reports       shutdown begins, and the nodes have been told
 //!  HTTP server   another process has taken over, or shutdown begins; pending responses are sent
 //!  finder        all of the above have ended (a task for each shard, and its watchers)
@@ -27,6 +28,7 @@ use nbd_front::{
     ClusterAccess, ConnectionLimit, Finder, Front, NodeChannels, ShardClient, ShardCountCheck,
     Takeover, prepare_failovers,
 };
+use nbd_map::MapFollower;
 use nbd_model::Owner;
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::{OwnRole, Security};
@@ -111,6 +113,9 @@ impl LoadBalancer {
         let known = finder.id_search().cluster().clone();
         let shard_count = ShardCountCheck::new(known.clone(), config.cluster.grpc_addresses());
         follow_reloads(config.live.clone(), shard_count.clone(), &shutdown);
+        let maps = MapFollower::new(config.live.clone(), known.clone());
+        let maps = maps.through(finder.links().channels().clone()).follow();
+        shutdown.spawn(shutdown.token().run_until_cancelled_owned(maps));
         let readiness = readiness(&finder, &shard_count, &shutdown);
         let AcquiredSockets { nbd, http, takeover, predecessor } =
             found.acquire(&config, &identity, &known, leaders_reached(&finder)).await?;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Parser;
 use nbd_front::limits::PROCESS_NAME_BYTES_MAX;
 use nbd_front::{InvalidDefaultSize, check_default_size};
+use nbd_map::JoinFlags;
 use nbd_model::FormatLevel;
 use nbd_service::tls::{self, LoadError, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
@@ -28,6 +29,9 @@ pub struct Args {
     /// The cluster file. If omitted, the cluster is read from NBD_SHARDS.
     #[arg(long, env = "NBD_CLUSTER_FILE", value_name = "FILE")]
     pub cluster: Option<PathBuf>,
+
+    #[command(flatten)]
+    pub join: JoinFlags,
 
     /// Name of this load balancer in the control API's session list: 1 to 255 bytes without control
     /// characters. Default: the host name.
@@ -222,12 +226,6 @@ impl Config {
     #[must_use]
     pub fn with_tls(self, tls: Option<Tls>) -> Self {
         Self { tls, ..self }
-    }
-
-    /// Makes the service follow the reloads of `live`, which must start with the same cluster.
-    #[must_use]
-    pub(crate) fn with_reloads(self, live: LiveCluster) -> Self {
-        Self { live, ..self }
     }
 
     /// Validates the trace variables, for `--check-config`. A normal start only warns about them.

@@ -3,10 +3,17 @@
 //! Shard 0 stores the map. The log of each shard decides its members, and the map follows with a
 //! delay. So the map says where to ask, and proves nothing about a replica.
 
+mod encoding;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::ids::{NodeName, ShardId, Zone};
+use crate::cluster_id::ClusterId;
+use crate::ids::{NAME_BYTES_MAX, NodeName, ShardId, Term, Zone};
+use crate::limits::TERM_JUMP_MIN;
 use crate::members::ReplicaAddresses;
 
 /// Maximum number of nodes in the map. Each reports to one leader, and gets every new map.
@@ -14,6 +21,12 @@ pub const NODES_MAX: usize = 256;
 
 /// Maximum number of shards in the map, which must fit into one log entry.
 pub const MAP_SHARDS_MAX: usize = 4096;
+
+/// Maximum size of an encoded map: that of the largest write.
+pub const MAP_BYTES_MAX: usize = 1 << 20;
+
+/// A jump of the term skips this many versions, which lost entries may have used.
+const VERSIONS_SKIPPED: u64 = 1_000_000;
 
 /// A node with this many replicas gets no further one, because they share its log and threads.
 pub const NODE_REPLICAS_MAX: usize = 64;
@@ -40,6 +53,23 @@ pub struct ClusterMap {
     pub nodes: BTreeMap<NodeName, MapNode>,
     /// The nodes of each shard's voters and learners.
     pub shards: BTreeMap<ShardId, Vec<NodeName>>,
+    /// The cluster whose addresses the map has. A restored copy starts with its original's map.
+    pub cluster: Option<ClusterId>,
+    /// The settings of `cluster.toml`, for processes that have no such file.
+    pub policy: MapPolicy,
+    /// The names and directories of the last [`NODES_MAX`] removed nodes, oldest first.
+    pub removed: Vec<(NodeName, u128)>,
+}
+
+/// The settings that the map takes from `cluster.toml`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct MapPolicy {
+    /// Whether the first attach creates a volume.
+    pub auto_create: bool,
+    /// The size of such a volume, in bytes.
+    pub default_size: u64,
+    /// The nodes that should lead a shard, best first.
+    pub preferred_leaders: BTreeMap<ShardId, Vec<NodeName>>,
 }
 
 /// Who places the replicas.
@@ -65,6 +95,66 @@ pub struct MapNode {
     pub zone: Zone,
     /// The node gives its replicas away, and then leaves the map.
     pub is_leaving: bool,
+    /// How the node was last started.
+    pub flags: NodeFlags,
+}
+
+/// The flags of a node's process that the map remembers.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NodeFlags {
+    /// The node has `--join`, so a `cluster.toml` that lists it is outdated.
+    pub has_joined: bool,
+    /// The value of `--zone`. Only a new value replaces a zone that an operator has set since.
+    pub zone: Option<Zone>,
+}
+
+impl ClusterMap {
+    /// Takes a node out of the map, and keeps it from registering again by itself.
+    pub fn remove_node(&mut self, name: &NodeName) {
+        let Some(node) = self.nodes.remove(name) else { return };
+        self.shards.values_mut().for_each(|nodes| nodes.retain(|other| other != name));
+        if self.removed.len() >= NODES_MAX {
+            self.removed.remove(0);
+        }
+        self.removed.push((name.clone(), node.directory));
+    }
+
+    /// Whether the node was removed, and has not joined again.
+    #[must_use]
+    pub fn is_removed(&self, name: &NodeName) -> bool {
+        !self.nodes.contains_key(name) && self.removed.iter().any(|(other, _)| other == name)
+    }
+
+    /// Whether a shard lists the node.
+    #[must_use]
+    pub fn has_replica_on(&self, name: &NodeName) -> bool {
+        self.shards.values().any(|nodes| nodes.contains(name))
+    }
+
+    /// The lowest version that a leader of shard 0 may write in `term`. The term jumps after lost
+    /// writes, so the next map replaces all that the lost entries had.
+    #[must_use]
+    pub const fn first_version_in(term: Term) -> u64 {
+        (term.0 / TERM_JUMP_MIN).saturating_mul(VERSIONS_SKIPPED).saturating_add(1)
+    }
+}
+
+impl MapNode {
+    /// A node without flags that is not leaving.
+    #[must_use]
+    pub fn new(directory: u128, addresses: ReplicaAddresses, zone: Zone) -> Self {
+        Self { directory, addresses, zone, is_leaving: false, flags: NodeFlags::default() }
+    }
+}
+
+/// The zone of a node without `--zone`: the host of its gRPC address, or its name on loopback.
+#[must_use]
+pub fn default_zone(node: &NodeName, grpc: &str) -> Zone {
+    let host = grpc.rsplit_once(':').map_or(grpc, |(host, _)| host).trim_matches(['[', ']']);
+    let is_loopback = host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        || host.rsplit('.').next() == Some("localhost");
+    let label: String = host.replace(':', "-").chars().take(NAME_BYTES_MAX).collect();
+    label.parse().ok().filter(|_| !is_loopback).unwrap_or_else(|| node.into())
 }
 
 impl Placement {

@@ -55,6 +55,7 @@
 //! | 30 SetRedirect, 31 RemoveRedirect | 0 | the clone | 0 | name of the clone |
 //! | 32 ConfirmClone, 33 DiscardClone | 0 | the clone | 0 | name of the clone |
 //! | 34 LimitVolume | 0 | yes | offset = now in ms | see `volume_limits` |
+//! | 35 SetMap | 0 | 0 | length = expected version | the cluster map |
 //! | 36 BeginMove | seq = reason | 0 | old replica, new replica | see `moves` |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
@@ -64,6 +65,7 @@ mod branch;
 mod catalogue;
 mod identity;
 mod level;
+mod map;
 mod moves;
 mod redirect;
 mod schedule;
@@ -88,6 +90,7 @@ pub use self::catalogue::{
 };
 pub use self::identity::{encode_bar_node, encode_set_cluster_id};
 pub use self::level::{encode_set_format_level, needs_own_entry};
+pub use self::map::encode_set_map;
 pub use self::moves::MoveOrder;
 pub use self::redirect::encode_redirect_step;
 pub use self::schedule::encode_configure_volume;
@@ -194,6 +197,8 @@ pub enum CommandKind {
     DiscardClone = 33,
     /// Sets the limits of a volume. Needs [`FormatLevel::GROWTH`].
     LimitVolume = 34,
+    /// Replaces the cluster map. Needs [`FormatLevel::GROWTH`].
+    SetMap = 35,
     /// Begins the move of a replica to another node. Needs [`FormatLevel::GROWTH`].
     BeginMove = 36,
 }
@@ -235,6 +240,7 @@ impl CommandKind {
             32 => Self::ConfirmClone,
             33 => Self::DiscardClone,
             34 => Self::LimitVolume,
+            35 => Self::SetMap,
             36 => Self::BeginMove,
             _ => return None,
         })
@@ -276,6 +282,7 @@ impl CommandKind {
                 | Self::SetFormatLevel
                 | Self::SetClusterId
                 | Self::BarNode
+                | Self::SetMap
                 | Self::SetRedirect
                 | Self::RemoveRedirect
                 | Self::ConfirmClone

@@ -149,6 +149,12 @@ macro_rules! checked_name {
 }
 checked_name!(ClusterName, NodeName, Zone);
 
+impl From<&NodeName> for Zone {
+    fn from(node: &NodeName) -> Self {
+        Self(node.0.clone())
+    }
+}
+
 impl VolumeId {
     /// The `number`-th volume of `shard`.
     #[must_use]

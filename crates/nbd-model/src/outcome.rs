@@ -217,6 +217,7 @@ pub enum Rejection {
     /// - a replica id that was assigned before,
     /// - a replacement that names an unknown replica,
     /// - a format level that skips a level, or for which a member is not prepared,
+    /// - a cluster map that does not follow the stored one,
     /// - a second cluster ID.
     #[error("malformed command")]
     BadCommand = 6,

@@ -73,6 +73,15 @@ impl ShardMap {
         Ok(Self { shards, count })
     }
 
+    /// The same shards on the nodes that host them now. Learners count, so no limit applies.
+    #[must_use]
+    pub fn moved_to(&self, nodes_of: impl Fn(ShardId) -> Vec<NodeName>) -> Self {
+        Self {
+            shards: self.shards().map(|(shard, _)| nodes_of(shard)).collect(),
+            count: self.count,
+        }
+    }
+
     /// Number of shards.
     #[must_use]
     pub const fn shard_count(&self) -> NonZeroU32 {

@@ -379,12 +379,6 @@ impl Config {
         Self { tls, ..self }
     }
 
-    /// Makes the service follow the reloads of `live`, which must start with the same cluster.
-    #[must_use]
-    pub(crate) fn with_reloads(self, live: LiveCluster) -> Self {
-        Self { live, ..self }
-    }
-
     /// Validates the tracing variables for `--check-config`. Invalid values do not prevent a start.
     ///
     /// # Errors

@@ -52,8 +52,7 @@ async fn serve(
     file: Option<PathBuf>,
     metrics: PrometheusHandle,
 ) -> Result<(), Failure> {
-    let reloader = Reloader::install(config.cluster.clone(), file)?;
-    let config = config.with_reloads(reloader.live());
+    let reloader = Reloader::install(config.live.clone(), file)?;
     let signal = shutdown::wait_for_signal();
     tokio::pin!(signal);
     let replica = tokio::select! {

@@ -4310,6 +4310,61 @@ pub struct MapChanged {
     #[prost(uint64, tag = "1")]
     pub version: u64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetMapRequest {
+    /// As in `ShardAddress`. A process that joins leaves the name out.
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    /// The version that the caller has.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// A node that is current delays its reply for some seconds, unless it gets a newer map.
+    #[prost(bool, tag = "3")]
+    pub wait: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetMapReply {
+    /// The name of the cluster.
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    /// Empty if the node knows none.
+    #[prost(string, tag = "2")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub node: ::prost::alloc::string::String,
+    /// A random number of the node's process.
+    #[prost(fixed64, tag = "4")]
+    pub instance: u64,
+    /// Encoded as in the log. Empty unless the node has a newer map than the caller.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub map: ::prost::bytes::Bytes,
+    /// The node has a replica of shard 0 that knows a leader, so it gets each new map at once.
+    #[prost(bool, tag = "6")]
+    pub is_current: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegisterRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    /// The id is 0.
+    #[prost(message, optional, tag = "2")]
+    pub node: ::core::option::Option<ReplicaInfo>,
+    /// As in `GetMapReply`.
+    #[prost(fixed64, tag = "3")]
+    pub instance: u64,
+    /// The value of `--zone`, or empty.
+    #[prost(string, tag = "4")]
+    pub zone: ::prost::alloc::string::String,
+    /// The node has `--join`.
+    #[prost(bool, tag = "5")]
+    pub has_joined: bool,
+    /// Changes nothing, and does not call the node back. A new node asks before it writes any file.
+    #[prost(bool, tag = "6")]
+    pub check_only: bool,
+    /// The node's `cluster.toml`, if the map should take its volume policy and preferred leaders.
+    #[prost(string, tag = "7")]
+    pub file: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Placement {
@@ -4366,6 +4421,33 @@ pub mod map_client {
         pub fn max_encoding_message_size(self, limit: usize) -> Self {
             Self(self.0.max_encoding_message_size(limit))
         }
+        /// Returns the newest map that this node has. Never forwarded, so it works while shard 0 is down.
+        pub fn get_map(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetMapRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetMapReply>, Status>> {
+            self.call_get_map(request.into_request())
+        }
+        fn call_get_map(
+            &mut self,
+            request: Request<super::GetMapRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetMapReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Map/GetMap", request)
+        }
+        /// Adds the calling node to the map, or updates its entry. Only the leader of shard 0 accepts the
+        /// call. It fails with FAILED_PRECONDITION if the node may not join.
+        pub fn register(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RegisterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.call_register(request.into_request())
+        }
+        fn call_register(
+            &mut self,
+            request: Request<super::RegisterRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.0.unary("/cinderblock.v1.Map/Register", request)
+        }
         pub fn set_cluster(
             &mut self,
             request: impl tonic::IntoRequest<super::SetClusterRequest>,
@@ -4404,6 +4486,17 @@ pub mod map_server {
     /// while the cluster has no map.
     #[tonic::async_trait]
     pub trait Map: Send + Sync + 'static {
+        /// Returns the newest map that this node has. Never forwarded, so it works while shard 0 is down.
+        async fn get_map(
+            &self,
+            request: Request<super::GetMapRequest>,
+        ) -> Result<Response<super::GetMapReply>, Status>;
+        /// Adds the calling node to the map, or updates its entry. Only the leader of shard 0 accepts the
+        /// call. It fails with FAILED_PRECONDITION if the node may not join.
+        async fn register(
+            &self,
+            request: Request<super::RegisterRequest>,
+        ) -> Result<Response<super::MapChanged>, Status>;
         async fn set_cluster(
             &self,
             request: Request<super::SetClusterRequest>,
@@ -4443,6 +4536,12 @@ pub mod map_server {
         }
         fn call(&mut self, request: HttpRequest) -> HttpReply {
             match request.uri().path() {
+                "/cinderblock.v1.Map/GetMap" => {
+                    self.0.unary(request, |service, request| service.get_map(request))
+                }
+                "/cinderblock.v1.Map/Register" => {
+                    self.0.unary(request, |service, request| service.register(request))
+                }
                 "/cinderblock.v1.Map/SetCluster" => {
                     self.0
                         .unary(request, |service, request| service.set_cluster(request))

@@ -25,7 +25,7 @@ use crate::{CallRefusal, RecentWarnings};
 
 /// The roles that may call a method, or all methods of a service. The first match counts. Only
 /// nodes may call what is not listed.
-pub const RULES: [(&str, &[Role]); 12] = [
+pub const RULES: [(&str, &[Role]); 17] = [
     ("RaftTransport", &[Node]),
     ("Chunks", &[Node]),
     ("Session", FRONT_ENDS),
@@ -40,6 +40,11 @@ pub const RULES: [(&str, &[Role]); 12] = [
     ("Admin/MayRestart", &[Node]),
     ("Admin/PrepareFormatLevel", &[Node]),
     ("Admin", MANAGERS),
+    ("Map/GetMap", &[Node, Balancer, Control, Admin]),
+    ("Map/Register", &[Node]),
+    ("Map", MANAGERS),
+    ("Planner/Report", &[Node]),
+    ("Planner", MANAGERS),
 ];
 
 /// The roles that serve NBD clients. Only they may open relays.

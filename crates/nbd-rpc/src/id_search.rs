@@ -108,7 +108,8 @@ impl IdSearch {
     /// # Errors
     /// This process has no ID, and the nodes disagree.
     pub fn check(&self) -> Result<(), MixedClusters> {
-        self.0.verdict.lock().clone().unwrap_or(Ok(()))
+        // The cluster map can bring the ID after a tie.
+        self.0.verdict.lock().clone().filter(|_| self.0.cluster.id().is_none()).unwrap_or(Ok(()))
     }
 
     /// Like [`Self::check`], but first asks the nodes if none has ever answered. Call it before

@@ -132,7 +132,7 @@ impl KnownCluster {
     }
 
     /// Demands the known ID from all shards.
-    pub(crate) fn require_in_all_shards(&self) {
+    pub fn require_in_all_shards(&self) {
         self.0.state.lock().in_all_shards = true;
     }
 

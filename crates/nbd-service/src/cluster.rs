@@ -36,6 +36,7 @@ mod address;
 mod change;
 mod error;
 mod live;
+mod overlay;
 mod raw;
 mod reload;
 #[cfg(test)]
@@ -51,6 +52,8 @@ pub use self::address::{HostPort, InvalidAddress};
 pub use self::change::RunningNode;
 pub use self::error::{ConfigError, ConfigSource, InvalidValue};
 pub use self::live::{IdSource, LiveCluster};
+use self::overlay::Origin;
+pub use self::raw::CLUSTER_DEFAULT;
 pub use self::reload::Reloader;
 use crate::exit::Failure;
 use crate::units::ByteSize;
@@ -81,6 +84,7 @@ pub struct ClusterConfig {
     /// One list for each shard.
     preferred_leaders: Vec<Vec<NodeName>>,
     volumes: VolumePolicy,
+    origin: Origin,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -269,10 +273,15 @@ impl ClusterConfig {
     }
 
     /// A checksum of the settings, with which processes compare their configurations. Comments,
-    /// formatting and the order of `[[nodes]]` do not change it.
+    /// formatting and the order of `[[nodes]]` do not change it, nor does the map. It is 0 with
+    /// `--join`.
     #[must_use]
     pub fn digest(&self) -> u32 {
-        raw::digest(self)
+        match self.origin {
+            Origin::File => raw::digest(self),
+            Origin::Overlay { digest } => digest,
+            Origin::Join => 0,
+        }
     }
 
     fn with_preferred_leaders(
@@ -309,7 +318,7 @@ impl ClusterConfig {
         check_replicas(origin, &nodes, &shards)?;
         check_volumes(origin, volumes)?;
         let preferred_leaders = shards.shards().map(|_| Vec::new()).collect();
-        Ok(Self { name, id: None, nodes, shards, preferred_leaders, volumes })
+        Ok(Self { name, id: None, nodes, shards, preferred_leaders, volumes, origin: Origin::File })
     }
 }
 

@@ -20,19 +20,21 @@
 //!                       3 an empty value, if all shards have the cluster ID
 //!                       4 barred nodes, oldest first, if there are any: | length u8 | name |
 //!                       5 the move, if there is one: | old u64 | reason u8 |
+//!                       6 the cluster map, if there is one; the tag repeats for each 65,535 bytes
 //! ```
 
 mod moves;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use nbd_model::input::Input;
 use nbd_model::limits::{BARRED_MAX, CORDONED_MAX, REPLICAS_KNOWN_MAX};
 use nbd_model::members::{decode_node, put_node_and_addresses, take_node_and_addresses};
 use nbd_model::tail::{put_field, take_field};
 use nbd_model::{
-    ClusterId, FormatLevel, Formation, Membership, MembershipChange, Move, NodeName, Rejection,
-    ReplicaId, ReplicaInfo, ReplicaRegistration,
+    ClusterId, ClusterMap, FormatLevel, Formation, Membership, MembershipChange, Move, NodeName,
+    Rejection, ReplicaId, ReplicaInfo, ReplicaRegistration,
 };
 
 const TAG_LEVEL: u8 = 1;
@@ -40,6 +42,7 @@ const TAG_CLUSTER_ID: u8 = 2;
 const TAG_ID_IN_ALL_SHARDS: u8 = 3;
 const TAG_BARRED: u8 = 4;
 const TAG_MOVE: u8 = 5;
+const TAG_MAP: u8 = 6;
 
 /// The part of a shard's state that describes its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,6 +65,8 @@ pub(crate) struct Members {
     pub(crate) id_in_all_shards: bool,
     /// Removed nodes that must not join by themselves, oldest first.
     pub(crate) barred: Vec<NodeName>,
+    /// Set only in shard 0. A formation lacks it, because a joining replica replays old versions.
+    pub(crate) map: Option<Arc<ClusterMap>>,
 }
 
 impl Default for Members {
@@ -78,6 +83,7 @@ impl Default for Members {
             cluster_id: None,
             id_in_all_shards: false,
             barred: Vec::new(),
+            map: None,
         }
     }
 }
@@ -162,6 +168,15 @@ impl Members {
             }
             self.barred.push(node);
         }
+    }
+
+    /// Replaces the map of version `expected` with a newer one.
+    pub(crate) fn set_map(&mut self, expected: u64, map: Arc<ClusterMap>) -> Result<(), Rejection> {
+        if self.map.as_ref().map_or(0, |old| old.version) != expected || map.version <= expected {
+            return Err(Rejection::BadCommand);
+        }
+        self.map = Some(map);
+        Ok(())
     }
 
     /// Stores the cluster ID. Rejects any other ID than the first.
@@ -307,6 +322,10 @@ impl Members {
         if let Some(step) = self.running_move {
             put_field(&mut out, TAG_MOVE, &moves::encode(step));
         }
+        if let Some(map) = &self.map {
+            let map = map.encode().expect("a decoded map is within the limits");
+            map.chunks(u16::MAX.into()).for_each(|piece| put_field(&mut out, TAG_MAP, piece));
+        }
         out
     }
 
@@ -358,10 +377,16 @@ impl Members {
             running_move: take_field(&mut rest, TAG_MOVE)
                 .and_then(|it| moves::decode(it, &replacements)),
             replacements,
+            map: take_map(&mut rest),
         };
         // Encoding the result again detects duplicates and a wrong order.
         (rest.0.is_empty() && members.is_valid() && members.encode() == body).then_some(members)
     }
+}
+
+fn take_map(rest: &mut Input<'_>) -> Option<Arc<ClusterMap>> {
+    let pieces: Vec<_> = std::iter::from_fn(|| take_field(rest, TAG_MAP)).collect();
+    ClusterMap::decode(&pieces.concat()).map(Arc::new)
 }
 
 fn decode_barred(mut value: &[u8]) -> Option<Vec<NodeName>> {

@@ -9,6 +9,7 @@
 //!   spare       4 MiB that let a deletion finish on a full disk (see `checkpoint::spare`)
 //!   given-up-N  a replica of shard N that joins under a new id (see `given_up`)
 //!   superseded-N-R  shard N continues without replica R (see `superseded`)
+//!   map         the newest cluster map that the node has seen (see `map_file`)
 //!   origin-N    shows whether the directory was copied (see `origin`)
 //!   cluster-id  the cluster ID of a restored copy (see `assigned_id`)
 //!   restored    a restored copy that has not started yet (see `assigned_id`)

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{
     ASN1Time, AttributeTypeAndValue, FromDer as _, X509Certificate, X509Name,
 };
@@ -111,6 +112,17 @@ impl Certificate {
             not_before: system_time(parsed.validity().not_before),
             not_after: system_time(parsed.validity().not_after),
             der: der.to_vec(),
+        })
+    }
+
+    /// The cluster in the certificate of a node, in lower case.
+    #[must_use]
+    pub fn cluster(&self) -> Option<String> {
+        let (_, parsed) = X509Certificate::from_der(&self.der).ok()?;
+        let prefix = format!("{}.node.", self.identity.name.to_ascii_lowercase());
+        parsed.subject_alternative_name().ok()??.value.general_names.iter().find_map(|name| {
+            let GeneralName::DNSName(name) = name else { return None };
+            Some(name.strip_prefix(&prefix)?.strip_suffix(".cinderblock.internal")?.to_owned())
         })
     }
 

@@ -426,6 +426,7 @@ impl Model {
                 | CommandKind::LimitVolume
                 | CommandKind::SetRedirect
                 | CommandKind::RemoveRedirect
+                | CommandKind::SetMap
                 | CommandKind::ConfirmClone
                 | CommandKind::DiscardClone
                 | CommandKind::BarNode => {}

@@ -1,5 +1,7 @@
 //! Commands with named fields, as the state machine applies them.
 
+use std::sync::Arc;
+
 use super::branch::{FlattenStep, Rollback, decode_rollback, decode_step};
 use super::level::decode_prepared;
 use super::moves::MoveOrder;
@@ -8,6 +10,7 @@ use super::snapshot::{CreateSnapshotBody, UpdateSnapshotBody};
 use super::writer::{WriterClaim, decode_claim};
 use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody};
 use crate::cluster_id::ClusterId;
+use crate::cluster_map::ClusterMap;
 use crate::ids::{Epoch, NodeName, Owner, ReplicaId, SessionId, VolumeId};
 use crate::level::FormatLevel;
 use crate::members::{ReplicaRegistration, decode_node, decode_registration};
@@ -190,6 +193,13 @@ pub enum Command<'a> {
         node: NodeName,
         /// `false` admits the node again.
         barred: bool,
+    },
+    /// Replaces the cluster map.
+    SetMap {
+        /// The version that the stored map must have; 0 for none.
+        expected: u64,
+        /// The new map, with a higher version.
+        map: Arc<ClusterMap>,
     },
     /// Opens a read-only session.
     OpenReader {
@@ -377,6 +387,9 @@ impl DecodedCommand {
             },
             CommandKind::BarNode => {
                 Command::BarNode { node: decode_node(body)?, barred: length != 0 }
+            }
+            CommandKind::SetMap => {
+                Command::SetMap { expected: length, map: ClusterMap::decode(body)?.into() }
             }
             CommandKind::OpenReader => Command::OpenReader { session, volume, owner: owner() },
             CommandKind::OpenWriter => Command::OpenWriter(decode_claim(&self.header, body)?),

@@ -76,13 +76,13 @@ pub(super) fn check(
     if new.volumes.default_size.bytes() > VOLUME_BYTES_MAX {
         return Err(RefusedChange::DefaultSize(new.volumes.default_size));
     }
-    node.map_or(Ok(()), |node| check_node(old, new, node))
+    node.map_or(Ok(()), |node| check_node(old, new, &node.name))
 }
 
 fn check_node(
     old: &ClusterConfig,
     new: &ClusterConfig,
-    RunningNode { name, unformed }: &RunningNode,
+    name: &NodeName,
 ) -> Result<(), RefusedChange> {
     let node = name.clone();
     if new.node(name).is_none() {
@@ -91,6 +91,16 @@ fn check_node(
     if old.node(name) != new.node(name) {
         return Err(RefusedChange::OwnAddresses(node));
     }
+    Ok(())
+}
+
+/// Checks the lists of the shards, which matter only with manual placement.
+pub(super) fn check_shards(
+    old: &ClusterConfig,
+    new: &ClusterConfig,
+    RunningNode { name, unformed }: &RunningNode,
+) -> Result<(), RefusedChange> {
+    let node = name.clone();
     for (shard, before) in old.shards.shards() {
         let after = new.replicas(shard);
         match (before.contains(name), after.contains(name)) {
@@ -120,7 +130,10 @@ mod tests {
         let unformed = unformed.iter().copied().map(ShardId).collect();
         let running = name.map(|name| RunningNode { name: node(name), unformed });
         let (old, new) = (parse(DEMO).unwrap(), parse(&DEMO.replace(from, to)).unwrap());
-        check(&old, &new, None, running.as_ref()).err().map(|refusal| refusal.to_string())
+        let refusal = check(&old, &new, None, running.as_ref()).err();
+        refusal
+            .or_else(|| check_shards(&old, &new, &running?).err())
+            .map(|refusal| refusal.to_string())
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The configuration that is in effect, which a [reload](super::Reloader) can replace.
+//! The configuration that is in effect. A [reload](super::Reloader) or a new map can replace it.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -8,29 +8,42 @@ use tokio::sync::watch;
 
 use super::ClusterConfig;
 
-/// Reads the current configuration of a process. Only the [`Reloader`](super::Reloader) changes it.
+/// The current configuration of a process. Clones share it.
 ///
 /// Each read takes a lock briefly, so keep reads off the path of I/O requests.
 #[derive(Debug, Clone)]
-pub struct LiveCluster(pub(super) watch::Receiver<State>);
+pub struct LiveCluster {
+    /// Notifies only if the configuration in effect changes.
+    state: watch::Sender<State>,
+    seen: watch::Receiver<State>,
+    /// Notifies of each new map.
+    maps: watch::Sender<()>,
+}
 
 /// Returns the cluster ID that the process uses, once it knows one.
 pub type IdSource = Box<dyn Fn() -> Option<ClusterId> + Send + Sync>;
 
-pub(super) struct State {
-    pub(super) config: Arc<ClusterConfig>,
-    pub(super) reload_error: Option<String>,
+struct State {
+    file: Arc<ClusterConfig>,
     map: Option<Arc<ClusterMap>>,
+    /// Follows from `file` and `map`.
+    config: Arc<ClusterConfig>,
+    /// The registration of such a node ends manual placement.
+    is_joining_node: bool,
+    reload_error: Option<String>,
     id_source: OnceLock<IdSource>,
 }
 
 impl State {
-    pub(super) fn new(config: ClusterConfig) -> Self {
-        Self { config: Arc::new(config), reload_error: None, map: None, id_source: OnceLock::new() }
+    fn follows_map(&self) -> bool {
+        self.is_joining_node || self.map.as_ref().is_some_and(|map| map.placement.follows_map())
     }
 
-    pub(super) fn known_id(&self) -> Option<ClusterId> {
-        self.id_source.get()?()
+    /// Updates the configuration in effect, and returns whether it has changed.
+    fn combine(&mut self) -> bool {
+        let map = self.map.as_ref().filter(|_| self.follows_map() || self.file.has_joined());
+        let new = map.map_or_else(|| Arc::clone(&self.file), |map| self.file.overlaid(map).into());
+        std::mem::replace(&mut self.config, new) != self.config
     }
 }
 
@@ -41,46 +54,113 @@ impl fmt::Debug for State {
 }
 
 impl LiveCluster {
-    /// A configuration that never changes.
+    /// Starts with `config`, and without a map.
     #[must_use]
     pub fn fixed(config: ClusterConfig) -> Self {
-        Self(watch::channel(State::new(config)).1)
+        let config = Arc::new(config);
+        let (state, seen) = watch::channel(State {
+            file: Arc::clone(&config),
+            map: None,
+            config,
+            is_joining_node: false,
+            reload_error: None,
+            id_source: OnceLock::new(),
+        });
+        Self { state, seen, maps: watch::Sender::new(()) }
+    }
+
+    /// For a node with `--join`, which follows the map even before placement has left manual.
+    #[must_use]
+    pub fn of_joining_node(config: ClusterConfig, map: ClusterMap) -> Self {
+        let live = Self::fixed(config);
+        live.state.send_modify(|state| state.is_joining_node = true);
+        live.offer(map.into());
+        live
     }
 
     /// Makes reloads refuse a `cluster_id` other than that of `source`. Only the first call counts.
     pub fn set_id_source(&self, source: IdSource) {
-        let _ = self.0.borrow().id_source.set(source);
+        let _ = self.state.borrow().id_source.set(source);
     }
 
+    /// The file, overlaid with the map unless placement is manual.
     #[must_use]
     pub fn current(&self) -> Arc<ClusterConfig> {
-        Arc::clone(&self.0.borrow().config)
+        Arc::clone(&self.state.borrow().config)
+    }
+
+    /// The file alone. With `--join`, the configuration at the start.
+    #[must_use]
+    pub fn file(&self) -> Arc<ClusterConfig> {
+        Arc::clone(&self.state.borrow().file)
     }
 
     /// The newest cluster map that this process has seen.
     #[must_use]
     pub fn map(&self) -> Option<Arc<ClusterMap>> {
-        self.0.borrow().map.clone()
+        self.state.borrow().map.clone()
+    }
+
+    /// The version of [`Self::map`]; 0 without one.
+    #[must_use]
+    pub fn map_version(&self) -> u64 {
+        self.map().map_or(0, |map| map.version)
     }
 
     /// Whether the map, and not the file, says where the replicas are.
     #[must_use]
     pub fn follows_map(&self) -> bool {
-        self.map().is_some_and(|map| map.placement.follows_map())
+        self.state.borrow().follows_map()
+    }
+
+    /// Takes `map` if it is the newest, and returns whether it is. The caller has checked that the
+    /// map belongs to this cluster.
+    pub fn offer(&self, map: Arc<ClusterMap>) -> bool {
+        let mut is_newest = false;
+        self.state.send_if_modified(|state| {
+            is_newest = state.map.as_ref().is_none_or(|old| old.version < map.version);
+            if is_newest {
+                state.map = Some(map);
+            }
+            is_newest && state.combine()
+        });
+        self.maps.send_if_modified(|()| is_newest)
+    }
+
+    /// Waits for a map that is newer than `version`. Cancel safe.
+    pub async fn map_after(&self, version: u64) -> Arc<ClusterMap> {
+        let mut maps = self.maps.subscribe();
+        loop {
+            if let Some(map) = self.map().filter(|map| map.version > version) {
+                return map;
+            }
+            // The wait cannot fail, because `self` has a sender.
+            let _ = maps.changed().await;
+        }
     }
 
     /// Why the last reload failed. `None` if it succeeded, or if there was none.
     #[must_use]
     pub fn reload_error(&self) -> Option<String> {
-        self.0.borrow().reload_error.clone()
+        self.state.borrow().reload_error.clone()
     }
 
-    /// Waits for a configuration that this handle has not returned from here yet. Never returns if
-    /// the configuration is fixed. Cancel safe.
+    /// Waits for a configuration that this handle has not returned from here yet. Cancel safe.
     pub async fn changed(&mut self) -> Arc<ClusterConfig> {
-        if self.0.changed().await.is_err() {
-            std::future::pending::<()>().await;
-        }
+        // The wait cannot fail, because `self` has a sender.
+        let _ = self.seen.changed().await;
         self.current()
+    }
+
+    pub(super) fn known_id(&self) -> Option<ClusterId> {
+        self.state.borrow().id_source.get()?()
+    }
+
+    /// Records the new file of a reload, or why the reload failed.
+    pub(super) fn reloaded(&self, result: Result<ClusterConfig, String>) {
+        self.state.send_if_modified(|state| {
+            state.reload_error = result.map(|file| state.file = Arc::new(file)).err();
+            state.combine()
+        });
     }
 }

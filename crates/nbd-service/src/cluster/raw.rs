@@ -22,7 +22,7 @@ const AUTO_CREATE: &str = "NBD_AUTO_CREATE";
 const DEFAULT_SIZE: &str = "NBD_DEFAULT_SIZE";
 
 /// The cluster's name if `NBD_CLUSTER` is not set.
-const CLUSTER_DEFAULT: &str = "cinderblock";
+pub const CLUSTER_DEFAULT: &str = "cinderblock";
 
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
@@ -112,12 +112,7 @@ fn parse_node(
         grpc: address("grpc", &raw.grpc)?,
         http: address("http", &raw.http)?,
     };
-    let listen = NodeAddresses {
-        nbd: addresses.nbd.to_listen(),
-        grpc: addresses.grpc.to_listen(),
-        http: addresses.http.to_listen(),
-    };
-    Ok(NodeConfig { name, addresses, listen })
+    Ok(NodeConfig::new(name, addresses))
 }
 
 fn parse_shards(

@@ -8,16 +8,13 @@
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use anyhow::Context as _;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
 use tracing::{error, info};
 
 use super::change::{self, RunningNode};
-use super::live::State;
 use super::{ClusterConfig, LiveCluster};
 use crate::exit::Failure;
 use crate::tasks::{self, BoxFuture};
@@ -27,12 +24,12 @@ use crate::workers::run_blocking;
 /// reply small if the file is not text.
 const ERROR_CHARS_MAX: usize = 1000;
 
-/// Owns the current configuration of a process.
+/// Reloads the configuration of a process.
 #[derive(Debug)]
 pub struct Reloader {
-    /// `None` if the configuration comes from the environment.
+    /// `None` if the configuration comes from the environment or from `--join`.
     file: Option<PathBuf>,
-    state: watch::Sender<State>,
+    live: LiveCluster,
     hangups: Signal,
 }
 
@@ -40,16 +37,16 @@ pub struct Reloader {
 type DescribeNode<'a> = &'a (dyn Fn() -> Option<RunningNode> + Sync);
 
 impl Reloader {
-    /// Starts with `config`, which was read from `file`. From now on, a SIGHUP waits for
+    /// Starts with `live`, which was read from `file`. From now on, a SIGHUP waits for
     /// [`run`](Self::run). Needs a runtime.
     ///
     /// # Errors
     /// The operating system refuses a signal handler.
-    pub fn install(config: ClusterConfig, file: Option<PathBuf>) -> Result<Self, Failure> {
-        Self::register_metrics(&config);
+    pub fn install(live: LiveCluster, file: Option<PathBuf>) -> Result<Self, Failure> {
+        Self::register_metrics(&live.file());
         let hangups = signal(SignalKind::hangup()).context("watch for SIGHUP")?;
-        let state = watch::Sender::new(State::new(config));
-        Ok(Self { file, state, hangups })
+        let file = file.filter(|_| !live.file().has_joined());
+        Ok(Self { file, live, hangups })
     }
 
     /// Gives the metrics their values before the first reload. A service without a reloader calls
@@ -65,11 +62,6 @@ impl Reloader {
         gauge!("config_digest").set(config.digest());
     }
 
-    #[must_use]
-    pub fn live(&self) -> LiveCluster {
-        LiveCluster(self.state.subscribe())
-    }
-
     /// Reloads in the background until the process ends. For a process without replicas.
     pub fn spawn(self) {
         tasks::spawn(self.run(&|| None));
@@ -82,6 +74,9 @@ impl Reloader {
             while self.hangups.recv().await.is_some() {
                 match &self.file {
                     Some(file) => self.reload(file, node).await,
+                    None if self.live.file().has_joined() => {
+                        info!("nothing to reload: with --join, the map describes the cluster");
+                    }
                     None => info!("nothing to reload: the environment describes the cluster"),
                 }
             }
@@ -90,30 +85,27 @@ impl Reloader {
     }
 
     async fn reload(&self, file: &Path, node: DescribeNode<'_>) {
-        let (old, path) = (self.live().current(), file.to_owned());
+        let (old, path) = (self.live.file(), file.to_owned());
         let loaded = run_blocking(move || ClusterConfig::load(&path)).await;
         let checked = loaded.map_err(anyhow::Error::new).and_then(|new| {
-            let known_id = self.state.borrow().known_id();
-            change::check(&old, &new, known_id, node().as_ref())?;
+            let node = node();
+            change::check(&old, &new, self.live.known_id(), node.as_ref())?;
+            if let Some(node) = node.filter(|_| !self.live.follows_map()) {
+                change::check_shards(&old, &new, &node)?;
+            }
             Ok(new)
         });
         let (file, result) = (file.display(), if checked.is_ok() { "ok" } else { "failed" });
         match checked {
             Ok(new) => {
                 let (changed, digest) = (new != *old, format!("{:08x}", new.digest()));
-                self.state.send_if_modified(|state| {
-                    (state.config, state.reload_error) = (Arc::new(new), None);
-                    changed
-                });
+                self.live.reloaded(Ok(new));
                 info!(%file, changed, %digest, "configuration reloaded");
             }
             Err(error) => {
                 let reason = describe(&error);
                 error!(%file, reason, "cannot reload the configuration: the old one stays");
-                self.state.send_if_modified(|state| {
-                    state.reload_error = Some(reason);
-                    false
-                });
+                self.live.reloaded(Err(reason));
             }
         }
         self.set_gauges();
@@ -121,9 +113,8 @@ impl Reloader {
     }
 
     fn set_gauges(&self) {
-        let state = self.state.borrow();
-        gauge!("config_last_reload_successful").set(u8::from(state.reload_error.is_none()));
-        gauge!("config_digest").set(state.config.digest());
+        gauge!("config_last_reload_successful").set(u8::from(self.live.reload_error().is_none()));
+        gauge!("config_digest").set(self.live.file().digest());
     }
 }
 

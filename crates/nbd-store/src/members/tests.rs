@@ -69,6 +69,26 @@ fn the_target_of_a_move_replays_the_orders_with_the_same_result() {
 }
 
 #[test]
+fn a_map_replaces_only_the_expected_one_and_may_exceed_a_field() {
+    let nodes: Vec<NodeName> = (0..7).map(|n| format!("n{n}").parse().unwrap()).collect();
+    let map = |version| {
+        let shards = (0..4096).map(|shard| (nbd_model::ShardId(shard), nodes.clone())).collect();
+        Arc::new(ClusterMap { version, shards, ..ClusterMap::default() })
+    };
+    let mut members = three();
+    for (expected, version, is_taken) in
+        [(1, 2, false), (0, 1, true), (0, 2, false), (1, 1, false), (1, 9, true)]
+    {
+        assert_eq!(members.set_map(expected, map(version)).is_ok(), is_taken);
+    }
+    let mut body = members.encode();
+    assert!(body.len() > 1 << 16);
+    assert_eq!(Members::decode(&body).unwrap().map, Some(map(9)));
+    *body.last_mut().unwrap() = 1;
+    assert_eq!(Members::decode(&body), None);
+}
+
+#[test]
 fn golden_bytes() {
     let mut members = Members::default();
     register(&mut members, registration("nbd-1-2", 0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10))

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, READ_BYTES_MAX, to_usize};
 use nbd_model::{
-    ChunkIndex, ClusterId, FormatLevel, Formation, LogIndex, Membership, Move, NodeName, ReplicaId,
-    ReplicaInfo, SessionId, SessionInfo, ShardId, VolumeId, VolumeInfo,
+    ChunkIndex, ClusterId, ClusterMap, FormatLevel, Formation, LogIndex, Membership, Move,
+    NodeName, ReplicaId, ReplicaInfo, SessionId, SessionInfo, ShardId, VolumeId, VolumeInfo,
 };
 
 use super::Shard;
@@ -212,6 +212,12 @@ impl ShardReader {
     #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.shard.state.read().metadata.members.cluster_id
+    }
+
+    /// The cluster map in the shard's log. Only shard 0 has one.
+    #[must_use]
+    pub fn cluster_map(&self) -> Option<Arc<ClusterMap>> {
+        self.shard.state.read().metadata.members.map.clone()
     }
 
     /// Whether this shard has recorded that all shards have the cluster ID.

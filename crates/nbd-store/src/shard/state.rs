@@ -240,6 +240,9 @@ impl ShardState {
             Command::SetClusterId { id, in_all_shards } => done_or_rejected(
                 Arc::make_mut(&mut metadata.members).set_cluster_id(id, in_all_shards),
             ),
+            Command::SetMap { expected, map } => {
+                done_or_rejected(Arc::make_mut(&mut metadata.members).set_map(expected, map))
+            }
             Command::BarNode { node, barred } => {
                 Arc::make_mut(&mut metadata.members).bar(node, barred);
                 Outcome::Done

@@ -1,0 +1,182 @@
+//! Keeps the map of a process current, over one connection.
+//!
+//! The process waits for the next map at one node of shard 0, while that node knows a leader.
+//! Otherwise it asks random nodes, so the newest map also spreads while shard 0 is down.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics::{describe_gauge, gauge};
+use nbd_model::{ClusterMap, NodeName, ShardId};
+use nbd_planted::{Fault, is_planted};
+use nbd_rpc::{BoxFuture, Channels, KnownCluster, reason, v1};
+use nbd_service::LiveCluster;
+use nbd_service::tasks::TaskSet;
+use rand::seq::IndexedRandom as _;
+use tokio::time::sleep;
+use tracing::{debug, info};
+
+use crate::get_map;
+
+/// How long a node delays its reply if it has no newer map. A caller leaves a node that has lost
+/// contact with shard 0 after this time.
+pub const WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// The first pause before another node is asked. It doubles while no node is current.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+
+/// A cluster of an earlier release is asked at this interval forever.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Brings the maps of a process's own cluster into its configuration.
+#[derive(Debug, Clone)]
+pub struct MapFollower {
+    live: LiveCluster,
+    cluster: KnownCluster,
+    /// Without these, each connection closes after its use.
+    shared: Option<Channels>,
+}
+
+impl MapFollower {
+    #[must_use]
+    pub const fn new(live: LiveCluster, cluster: KnownCluster) -> Self {
+        Self { live, cluster, shared: None }
+    }
+
+    /// Uses the connections that the process keeps to the nodes anyway.
+    #[must_use]
+    pub fn through(self, channels: Channels) -> Self {
+        Self { shared: Some(channels), ..self }
+    }
+
+    /// Takes `map` if it belongs to this cluster, and is the newest.
+    ///
+    /// A process without a cluster ID takes that of the map, unless placement is manual. It could
+    /// not find the ID otherwise, because the nodes of its file may host nothing any more.
+    pub fn accept(&self, map: Arc<ClusterMap>) {
+        let ClusterMap { cluster: Some(id), version, placement, .. } = *map else { return };
+        let is_own = self.cluster.id().map_or_else(|| placement.follows_map(), |own| own == id);
+        if !is_own {
+            return;
+        }
+        if placement.follows_map() {
+            if self.cluster.learn(ShardId(0), id).is_err() {
+                return;
+            }
+            self.cluster.require_in_all_shards();
+        }
+        let followed = self.live.follows_map();
+        if self.live.offer(map) && placement.follows_map() && !followed {
+            info!(version, "following the cluster map");
+        }
+        gauge!("cluster_map_version").set(self.live.map_version() as f64);
+    }
+
+    /// Asks all known nodes once, and takes the newest map. In a process without a cluster ID, the
+    /// nodes vote, so that one wrong address does not lead to another cluster.
+    #[must_use]
+    pub fn ask_all(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let (channels, mut calls) = (self.channels(), TaskSet::new());
+            for (node, address) in self.nodes() {
+                let timeout = self.cluster.security().connect_timeout();
+                let call = get_map(&channels, &address, self.request(false), timeout);
+                calls.spawn(async move { call.await.ok().filter(|it| it.node == node.as_str()) });
+            }
+            let mut replies = Vec::new();
+            while let Some(reply) = calls.join_next().await {
+                replies.extend(reply.ok().flatten().filter(|it| !it.cluster_id.is_empty()));
+                if let Some(reply) = replies.pop_if(|_| self.cluster.id().is_some()) {
+                    self.take(&reply);
+                }
+            }
+            for reply in &replies {
+                let votes = replies.iter().filter(|it| it.cluster_id == reply.cluster_id).count();
+                if 2 * votes > replies.len() {
+                    self.take(reply);
+                }
+            }
+        })
+    }
+
+    /// Follows the map, and never returns.
+    #[must_use]
+    pub fn follow(self) -> BoxFuture<'static, ()> {
+        self.follow_unless(Box::new(|| false))
+    }
+
+    /// Like [`Self::follow`], but asks nobody while `is_current` holds.
+    #[must_use]
+    pub fn follow_unless(
+        self,
+        is_current: Box<dyn Fn() -> bool + Send + Sync>,
+    ) -> BoxFuture<'static, ()> {
+        describe_gauge!("cluster_map_version", "Version of the newest known cluster map, or 0.");
+        gauge!("cluster_map_version").set(self.live.map_version() as f64);
+        Box::pin(async move {
+            let mut pause = PAUSE_MIN;
+            for round in 0_u64.. {
+                let is_first = round == 0 && self.live.map().is_none();
+                if !is_current() && (self.cluster.id().is_none() || is_first) {
+                    self.ask_all().await;
+                }
+                if let Some(address) = self.cluster.id().and_then(|_| self.pick(round % 2 == 0)) {
+                    let channels = self.channels();
+                    while !is_current() && self.wait_at(&channels, &address).await {
+                        pause = PAUSE_MIN;
+                    }
+                }
+                sleep(pause).await;
+                pause = (pause * 2).min(PAUSE_MAX);
+            }
+        })
+    }
+
+    /// Waits for the next map at one node. Returns whether the node is worth asking again.
+    async fn wait_at(&self, channels: &Channels, address: &str) -> bool {
+        let timeout = WAIT_MAX + self.cluster.security().connect_timeout();
+        let before = self.live.map_version();
+        match get_map(channels, address, self.request(true), timeout).await {
+            Ok(reply) => {
+                self.take(&reply);
+                reply.is_current && (reply.map.is_empty() || self.live.map_version() > before)
+            }
+            Err(status) => {
+                debug!(address, why = reason(&status), "node sends no cluster map");
+                false
+            }
+        }
+    }
+
+    fn take(&self, reply: &v1::GetMapReply) {
+        if (reply.is_current || !is_planted(Fault::MapOnIoPath))
+            && let Some(map) = ClusterMap::decode(&reply.map)
+        {
+            self.accept(map.into());
+        }
+    }
+
+    /// The gRPC addresses of the nodes in the map and in the file.
+    fn nodes(&self) -> BTreeMap<NodeName, String> {
+        let (file, current) = (self.live.file(), self.live.current());
+        let nodes = file.nodes().iter().chain(current.nodes());
+        nodes.map(|node| (node.name.clone(), node.addresses.grpc.to_string())).collect()
+    }
+
+    /// The gRPC address of a random node.
+    fn pick(&self, of_first_shard: bool) -> Option<String> {
+        let (mut nodes, current) = (self.nodes(), self.live.current());
+        nodes.retain(|name, _| !of_first_shard || current.replicas(ShardId(0)).contains(name));
+        Vec::from_iter(nodes.into_values()).choose(&mut rand::rng()).cloned()
+    }
+
+    fn request(&self, wait: bool) -> v1::GetMapRequest {
+        let (cluster, version) = (self.cluster.node_label(), self.live.map_version());
+        v1::GetMapRequest { cluster, version, wait }
+    }
+
+    fn channels(&self) -> Channels {
+        self.shared.clone().unwrap_or_else(|| Channels::new(self.cluster.security()))
+    }
+}

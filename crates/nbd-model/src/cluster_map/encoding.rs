@@ -1,0 +1,136 @@
+//! The encoding of the map in the log, in files and in messages. Integers are little-endian.
+//!
+//! ```text
+//! | version u64 | cluster ID u128 | placement u8 | replace after, ms u64 |
+//! | auto-create u8 | default size u64 |
+//! Five lists follow, each after its count u16:
+//! nodes:      | directory u128 | name and addresses, as in a registration | zone | --zone |
+//!             | is leaving u8 | has joined u8 |
+//! removed:    | name | directory u128 |
+//! names:      | name |, sorted; the next two lists refer to their positions
+//! shards:     | shard u32 | count u16 | positions u16 |
+//! preferred leaders: as shards
+//! A name or zone: | length u8 | text |
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
+use std::time::Duration;
+
+use super::{
+    ClusterMap, MAP_BYTES_MAX, MAP_SHARDS_MAX, MapNode, MapPolicy, NODES_MAX, NodeFlags, Placement,
+};
+use crate::cluster_id::ClusterId;
+use crate::ids::{NodeName, ShardId, Zone};
+use crate::input::Input;
+use crate::limits::REPLICAS_KNOWN_MAX;
+use crate::members::{put_node_and_addresses, take_node_and_addresses};
+
+/// The position is the stored number.
+const PLACEMENTS: [Placement; 3] = [Placement::Manual, Placement::Auto, Placement::Paused];
+
+/// Shards and preferred leaders can also name nodes that the map lacks.
+const NAMES_MAX: usize = 4 * NODES_MAX;
+
+type NodeLists = BTreeMap<ShardId, Vec<NodeName>>;
+
+impl ClusterMap {
+    /// Returns `None` if the map exceeds a limit.
+    #[must_use]
+    pub fn encode(&self) -> Option<Vec<u8>> {
+        let mut out = self.version.to_le_bytes().to_vec();
+        out.extend(self.cluster.map_or([0; 16], ClusterId::to_bytes));
+        out.push(PLACEMENTS.iter().position(|it| *it == self.placement)?.try_into().ok()?);
+        out.extend(u64::try_from(self.replace_after.as_millis()).ok()?.to_le_bytes());
+        out.push(self.policy.auto_create.into());
+        out.extend(self.policy.default_size.to_le_bytes());
+        put_count(&mut out, self.nodes.len(), NODES_MAX)?;
+        for (name, MapNode { directory, addresses, zone, is_leaving, flags }) in &self.nodes {
+            out.extend(directory.to_le_bytes());
+            put_node_and_addresses(&mut out, name, addresses.is_bounded().then_some(addresses)?);
+            put_name(&mut out, zone.as_str())?;
+            put_name(&mut out, flags.zone.as_ref().map_or("", Zone::as_str))?;
+            out.extend([*is_leaving, flags.has_joined].map(u8::from));
+        }
+        put_count(&mut out, self.removed.len(), NODES_MAX)?;
+        for (name, directory) in &self.removed {
+            put_name(&mut out, name.as_str())?;
+            out.extend(directory.to_le_bytes());
+        }
+        let lists = [&self.shards, &self.policy.preferred_leaders];
+        let names: BTreeSet<_> = lists.iter().flat_map(|it| it.values().flatten()).collect();
+        let names = Vec::from_iter(names);
+        put_count(&mut out, names.len(), NAMES_MAX)?;
+        names.iter().try_for_each(|name| put_name(&mut out, name.as_str()))?;
+        lists.iter().try_for_each(|lists| put_lists(&mut out, lists, &names))?;
+        (out.len() <= MAP_BYTES_MAX).then_some(out)
+    }
+
+    /// Returns `None` if `bytes` are malformed. Safe for untrusted input.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let rest = &mut Input(bytes);
+        let (version, cluster) = (rest.u64()?, ClusterId::from_bytes(rest.take(16)?));
+        let placement = *PLACEMENTS.get(usize::from(rest.u8()?))?;
+        let replace_after = Duration::from_millis(rest.u64()?);
+        let (auto_create, default_size) = (rest.u8()? != 0, rest.u64()?);
+        let nodes = take_list(rest, NODES_MAX, take_node)?;
+        let removed = take_list(rest, NODES_MAX, |rest| Some((take_name(rest)?, rest.u128()?)))?;
+        let names: Vec<NodeName> = take_list(rest, NAMES_MAX, take_name)?;
+        let (shards, preferred_leaders) = (take_lists(rest, &names)?, take_lists(rest, &names)?);
+        let policy = MapPolicy { auto_create, default_size, preferred_leaders };
+        let map =
+            Self { version, placement, replace_after, nodes, shards, cluster, policy, removed };
+        // Encoding the result again detects duplicates, a wrong order and further bytes.
+        (map.encode()? == bytes).then_some(map)
+    }
+}
+
+fn put_count(out: &mut Vec<u8>, count: usize, max: usize) -> Option<()> {
+    out.extend(u16::try_from(count).ok()?.to_le_bytes());
+    (count <= max).then_some(())
+}
+
+fn put_name(out: &mut Vec<u8>, name: &str) -> Option<()> {
+    out.push(name.len().try_into().ok()?);
+    out.extend(name.as_bytes());
+    Some(())
+}
+
+fn put_lists(out: &mut Vec<u8>, lists: &NodeLists, names: &[&NodeName]) -> Option<()> {
+    put_count(out, lists.len(), MAP_SHARDS_MAX)?;
+    lists.iter().try_for_each(|(shard, nodes)| {
+        out.extend(shard.0.to_le_bytes());
+        put_count(out, nodes.len(), REPLICAS_KNOWN_MAX)?;
+        nodes.iter().try_for_each(|it| put_count(out, names.binary_search(&it).ok()?, NAMES_MAX))
+    })
+}
+
+fn take_list<T, L: FromIterator<T>>(
+    rest: &mut Input<'_>,
+    max: usize,
+    take: impl Fn(&mut Input<'_>) -> Option<T>,
+) -> Option<L> {
+    let count = rest.u16().filter(|count| usize::from(*count) <= max)?;
+    (0..count).map(|_| take(rest)).collect()
+}
+
+fn take_name<N: FromStr>(rest: &mut Input<'_>) -> Option<N> {
+    let len = rest.u8()?;
+    str::from_utf8(rest.take(len.into())?).ok()?.parse().ok()
+}
+
+fn take_node(rest: &mut Input<'_>) -> Option<(NodeName, MapNode)> {
+    let directory = rest.u128()?;
+    let (name, addresses) = take_node_and_addresses(rest)?;
+    let (zone, flag, is_leaving) = (take_name(rest)?, take_name(rest), rest.u8()? != 0);
+    let flags = NodeFlags { zone: flag, has_joined: rest.u8()? != 0 };
+    Some((name, MapNode { directory, addresses, zone, is_leaving, flags }))
+}
+
+fn take_lists(rest: &mut Input<'_>, names: &[NodeName]) -> Option<NodeLists> {
+    let name = |rest: &mut Input<'_>| names.get(usize::from(rest.u16()?)).cloned();
+    take_list(rest, MAP_SHARDS_MAX, |rest| {
+        Some((ShardId(rest.u32()?), take_list(rest, REPLICAS_KNOWN_MAX, name)?))
+    })
+}
