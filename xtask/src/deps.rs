@@ -27,7 +27,7 @@ const DEVELOPMENT_ONLY: [&str; 8] = [
 
 /// Crates without a runtime, transport or command line, so that tests and simulations can run them
 /// unchanged. Their errors are typed, because callers must distinguish failures.
-const PURE: [&str; 8] = [
+const PURE: [&str; 9] = [
     "nbd-proto",
     "nbd-model",
     "nbd-log",
@@ -36,6 +36,7 @@ const PURE: [&str; 8] = [
     "nbd-shard",
     "nbd-session",
     "nbd-relay",
+    "nbd-placement",
 ];
 
 /// [`PURE`] crates must not depend on these crates, not even indirectly.

@@ -65,3 +65,17 @@ pub struct MoveReport {
     /// Clients write faster than the new replica copies, so its passes do not shrink.
     pub is_outpaced: bool,
 }
+
+impl ShardReport {
+    pub(crate) fn member_ids(&self) -> Vec<ReplicaId> {
+        let mut ids: Vec<_> = self.members.iter().map(|member| member.replica).collect();
+        ids.sort_unstable();
+        ids
+    }
+
+    /// The nodes of members and moves, with repeats. A move begins before its learner is a member.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &NodeName> {
+        let targets = self.moves.iter().map(|running| &running.to);
+        self.members.iter().map(|member| &member.node).chain(targets)
+    }
+}

@@ -1,0 +1,203 @@
+//! The rules for replicas that must leave their nodes.
+
+use std::time::Duration;
+
+use nbd_model::MoveReason;
+use nbd_model::cluster_map::{FILL_PERCENT_MAX, REPLACE_CORDONED_AFTER};
+use nbd_planted::{Fault, is_planted};
+
+use crate::limits::{DEAD_AFTER_MIN, SENDS_MAX};
+use crate::obstacle::{Blocker, Obstacle};
+use crate::plan::Action;
+use crate::targets::Fit;
+use crate::view::{Member, Shard, View};
+
+impl View<'_> {
+    /// Replaces dead members, first in the shards that are closest to losing their majority.
+    pub(crate) fn repair(&mut self) {
+        let mut missed = Vec::new();
+        for (index, shard) in self.shards.iter().enumerate().filter(|(_, s)| s.has_majority) {
+            for &old in &shard.members {
+                // After the change of a disk, the voter stands for both members of its node.
+                let has_voter = |m: &Member<'_>| m.node == old.node && m.report.is_voter;
+                if old.report.is_voter || !shard.members.iter().any(has_voter) {
+                    missed.extend(self.verdict(shard, old).map(|verdict| (index, old, verdict)));
+                }
+            }
+        }
+        missed.sort_by_key(|(shard, old, _)| (self.shards[*shard].margin(), !old.report.is_voter));
+        for (shard, old, verdict) in missed {
+            if !self.stays(&self.shards[shard], old) {
+                continue;
+            }
+            let is_leaving = self.nodes[old.node].is_leaving;
+            let reason = if is_leaving { MoveReason::Removal } else { MoveReason::Repair };
+            if let Err(by) = verdict.and_then(|()| self.relocate(shard, old, reason, true)) {
+                self.plan.obstacles.push(self.blocked(shard, old.node, reason, by));
+            }
+        }
+    }
+
+    /// `Ok` if the member is dead, an error if it is missed but must stay, and otherwise `None`.
+    pub(crate) fn verdict(
+        &self,
+        shard: &Shard<'_>,
+        member: Member<'_>,
+    ) -> Option<Result<(), Blocker>> {
+        let node = &self.nodes[member.node];
+        let planted = node.silent_for.filter(|_| is_planted(Fault::RepairStorm));
+        let by_leader = member.report.silent_for.or(planted)?;
+        let at_least = if node.is_cordoned { REPLACE_CORDONED_AFTER } else { Duration::ZERO };
+        let wait = self.map.replace_after.max(at_least);
+        let Some(by_planner) = node.silent_for else {
+            let is_disputed = node.is_leaving || by_leader >= wait.max(DEAD_AFTER_MIN);
+            return (is_disputed && by_leader >= DEAD_AFTER_MIN && !shard.is_busy)
+                .then(|| Err(Blocker::Disputed { leader: self.name(shard.leader) }));
+        };
+        let silence =
+            by_leader.min(by_planner).min(self.now.saturating_sub(self.planner.outage_at));
+        let left = wait.saturating_sub(silence).max(DEAD_AFTER_MIN.saturating_sub(by_planner));
+        Some(if node.is_leaving || left.is_zero() {
+            Ok(())
+        } else {
+            Err(Blocker::MayReturn { left })
+        })
+    }
+
+    /// Moves live replicas out of shared zones, and off leaving and full nodes.
+    pub(crate) fn evacuate(&mut self) {
+        for reason in [MoveReason::Zone, MoveReason::Removal, MoveReason::Full] {
+            let mut blocked = Vec::new();
+            for index in 0..self.shards.len() {
+                let shard = &self.shards[index];
+                let members = shard.members.iter().copied();
+                let mut olds: Vec<_> =
+                    members.filter(|old| self.must_leave(shard, *old, reason)).collect();
+                olds.sort_by(|a, b| {
+                    let rank = |m: &Member<'_>| (!self.nodes[m.node].is_leaving, shard.prefers(*m));
+                    let density = |m: &Member<'_>| self.nodes[m.node].density(0.0);
+                    rank(a).cmp(&rank(b)).then_with(|| density(b).total_cmp(&density(a)))
+                });
+                if reason == MoveReason::Zone {
+                    olds.truncate(1);
+                }
+                for old in olds {
+                    if let Err(by) = self.relocate(index, old, reason, false) {
+                        blocked.push((index, old.node, by));
+                    }
+                }
+            }
+            if reason == MoveReason::Full {
+                // Any shard can relieve a node. The smallest one tells why none does.
+                blocked.retain(|(_, from, by)| {
+                    self.is_full(*from) || matches!(by, Blocker::NodeBusy { .. })
+                });
+                blocked.reverse();
+                blocked.sort_by_key(|(_, from, _)| *from);
+                blocked.dedup_by_key(|(_, from, _)| *from);
+            }
+            for (shard, from, by) in blocked {
+                self.plan.obstacles.push(self.blocked(shard, from, reason, by));
+            }
+        }
+    }
+
+    /// Takes leaving nodes out of the map once no shard has, or can still get, a member there.
+    pub(crate) fn forget_nodes(&mut self) {
+        if self.shards.iter().filter(|shard| shard.has_majority).count() < self.map.shards.len() {
+            return;
+        }
+        for node in self.nodes.iter().filter(|node| node.is_leaving) {
+            let is_used = self.shards.iter().any(|Shard { memory, .. }| {
+                let ordered = memory.orders.iter().map(|order| &order.to);
+                memory.report.nodes().chain(ordered).any(|name| name == node.name)
+            });
+            let memory = self.planner.nodes.get(node.name);
+            if !is_used && memory.is_none_or(|memory| memory.forgetting_until <= self.now) {
+                self.plan.actions.push(Action::Forget { node: node.name.clone() });
+            }
+        }
+    }
+
+    /// Places all replicas of leaving nodes. Returns those that find no target, with their nodes.
+    pub(crate) fn try_removals(mut self) -> Vec<(usize, Obstacle)> {
+        let mut blocked = Vec::new();
+        for shard in 0..self.shards.len() {
+            let mut leaving = self.shards[shard].homes.clone();
+            leaving.retain(|home| self.nodes[*home].is_leaving);
+            // One move can free the zone that another needs, so each gets a second try.
+            for is_last_try in [false, true] {
+                for from in std::mem::take(&mut leaving) {
+                    match self.choose_target(&self.shards[shard], from, Fit::Resting, |_| 0) {
+                        Ok(to) => self.assign(shard, from, to),
+                        Err(by) if is_last_try => {
+                            blocked
+                                .push((from, self.blocked(shard, from, MoveReason::Removal, by)));
+                        }
+                        Err(_) => leaving.push(from),
+                    }
+                }
+            }
+        }
+        blocked
+    }
+
+    fn must_leave(&self, shard: &Shard<'_>, member: Member<'_>, reason: MoveReason) -> bool {
+        let Member { node, report } = member;
+        let applies = match reason {
+            MoveReason::Zone => {
+                self.nodes[node].zone.is_some() && !self.has_free_zone(shard, node, node)
+            }
+            MoveReason::Removal => self.nodes[node].is_leaving,
+            MoveReason::Full => self.is_full(node),
+            MoveReason::Repair | MoveReason::Balance => false,
+        };
+        applies && shard.has_majority && report.silent_for.is_none() && self.stays(shard, member)
+    }
+
+    fn is_full(&self, node: usize) -> bool {
+        self.nodes[node].capacity > 0.0 && self.nodes[node].fill() > FILL_PERCENT_MAX as f64
+    }
+
+    /// Whether `member` is at neither end of a move.
+    fn stays(&self, shard: &Shard<'_>, member: Member<'_>) -> bool {
+        let mut moves = shard.memory.report.moves.iter();
+        shard.homes.contains(&member.node) && moves.all(|m| m.to != *self.nodes[member.node].name)
+    }
+
+    /// Starts the move of `old`, or keeps a place for it.
+    fn relocate(
+        &mut self,
+        index: usize,
+        old: Member<'_>,
+        reason: MoveReason,
+        is_dead: bool,
+    ) -> Result<(), Blocker> {
+        let shard = &self.shards[index];
+        if shard.is_busy {
+            return Err(Blocker::ShardBusy);
+        }
+        // A repair takes any free node. Others wait for the best one, which saves a later move.
+        let delay = |to| if is_dead { self.repair_delay(to) } else { 0 };
+        let to = self.choose_target(shard, old.node, Fit::Now, delay)?;
+        if !is_dead && let Some(weak) = shard.members.iter().find(|m| !self.is_healthy(**m)) {
+            return Err(Blocker::Degraded { node: self.name(weak.node) });
+        }
+        let sender = shard.leader;
+        let is_receiving = self.nodes[to].receives > 0;
+        if !is_receiving && self.nodes[sender].sends < SENDS_MAX {
+            self.start_move(index, old, to, reason);
+            return Ok(());
+        }
+        if is_dead {
+            self.preempt(sender, to);
+        }
+        self.assign(index, old.node, to);
+        (self.nodes[sender].is_wanted, self.nodes[to].is_wanted) = (true, true);
+        Err(Blocker::NodeBusy { node: self.name(if is_receiving { to } else { sender }) })
+    }
+
+    fn blocked(&self, shard: usize, from: usize, reason: MoveReason, by: Blocker) -> Obstacle {
+        Obstacle::Blocked { shard: self.shards[shard].id, from: self.name(from), reason, by }
+    }
+}

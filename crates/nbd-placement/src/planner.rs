@@ -1,0 +1,223 @@
+//! The planner's interface: it records reports and orders, and runs the rules.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use nbd_model::{ClusterMap, NodeName, ShardId};
+
+use crate::limits::{REPORT_INTERVAL, REST, SILENT_AFTER, TRANSFER_INTERVAL};
+use crate::memory::{Backoff, NodeMemory, Order, ShardMemory, Transfer};
+use crate::obstacle::Obstacle;
+use crate::plan::{Action, CancelReason, Plan};
+use crate::report::{NodeReport, ShardReport};
+use crate::view::View;
+
+/// Each new leader of shard 0 makes a new planner, so that all waits begin again.
+#[derive(Debug)]
+pub struct Planner {
+    pub(crate) started_at: Duration,
+    pub(crate) nodes: BTreeMap<NodeName, NodeMemory>,
+    pub(crate) shards: BTreeMap<ShardId, ShardMemory>,
+    /// When too many nodes were last silent. They return one by one, so the waits begin again.
+    pub(crate) outage_at: Duration,
+    /// When a plan last had no moves.
+    idle_at: Duration,
+    has_planned: bool,
+}
+
+impl Planner {
+    #[must_use]
+    pub const fn new(now: Duration) -> Self {
+        Self {
+            started_at: now,
+            nodes: BTreeMap::new(),
+            shards: BTreeMap::new(),
+            outage_at: now,
+            idle_at: now,
+            has_planned: false,
+        }
+    }
+
+    /// Records a report, which may be late or out of order.
+    pub fn report(&mut self, now: Duration, report: NodeReport) {
+        for led in &report.led {
+            let new = || ShardMemory::new(now, &report.node, led);
+            let shard = self.shards.entry(led.shard).or_insert_with(new);
+            let target = shard.update(now, &report.node, led);
+            if let Some(target) = target.and_then(|target| self.nodes.get_mut(&target)) {
+                (target.backoff, shard.backoff) = (Backoff::default(), Backoff::default());
+            }
+        }
+        for replica in &report.replicas {
+            let Some(shard) = self.shards.get_mut(&replica.shard) else { continue };
+            for running in shard.report.moves.iter().filter(|running| running.to == report.node) {
+                if let Some(progress) = shard.progress.get_mut(&running.new)
+                    && progress.value.replace(replica.progress) != Some(replica.progress)
+                {
+                    progress.changed_at = now;
+                }
+            }
+        }
+        let node = self.nodes.entry(report.node.clone()).or_default();
+        (node.report, node.heard_at) = (Some(report), now);
+    }
+
+    /// What should happen next. An action counts only after [`Self::started`], so a caller may
+    /// also just display the plan.
+    pub fn plan(&mut self, now: Duration, map: &ClusterMap) -> Plan {
+        self.follow(now, map);
+        let mut view = View::new(self, now, map);
+        view.review_moves();
+        let halt = view.halt();
+        let is_outage = matches!(halt, Some(Obstacle::ManySilent { .. }));
+        if halt.is_none() {
+            view.repair();
+            view.evacuate();
+            view.balance_data();
+        }
+        let is_idle = view.plan.actions.is_empty() && view.plan.running.is_empty();
+        // Moves change leaders too, and a shard's next transfer would have to wait long.
+        if halt.is_none() && (is_idle || now.saturating_sub(self.idle_at) > TRANSFER_INTERVAL) {
+            view.balance_leaders();
+        }
+        view.forget_nodes();
+        let plan = view.finish(halt);
+        if is_outage {
+            self.outage_at = now;
+        }
+        if is_idle {
+            self.idle_at = now;
+        }
+        plan
+    }
+
+    /// Records that the caller is about to carry out `action`.
+    pub fn started(&mut self, now: Duration, action: &Action) {
+        match action {
+            Action::Move { shard, members, from, to, reason, .. } => {
+                let Some(shard) = self.shards.get_mut(shard) else { return };
+                shard.orders.retain(|order| order.to != *to);
+                shard.orders.push(Order {
+                    members: members.clone(),
+                    from: from.clone(),
+                    to: to.clone(),
+                    reason: *reason,
+                    at: now,
+                    has_failed: false,
+                });
+            }
+            Action::Cancel { shard, new, to, reason, .. } => {
+                let Some(shard) = self.shards.get_mut(shard) else { return };
+                if let Some(progress) = shard.progress.get_mut(new) {
+                    progress.cancelling_until = now + SILENT_AFTER;
+                }
+                match (reason, self.nodes.get_mut(to)) {
+                    (CancelReason::Outpaced, _) => shard.rests_until = now + REST,
+                    (CancelReason::Stalled, Some(target)) => target.rests_until = now + REST,
+                    // The target may still report, if only the shard's leader cannot reach it.
+                    (CancelReason::TargetDead, Some(target)) => target.backoff.fail(now),
+                    _ => {}
+                }
+            }
+            Action::Transfer { shard, to, .. } => {
+                let Some(shard) = self.shards.get_mut(shard) else { return };
+                let term = shard.report.term;
+                shard.transfer =
+                    Some(Transfer { to: to.clone(), term, at: now, has_failed: false });
+            }
+            Action::Forget { node } => {
+                let Some(node) = self.nodes.get_mut(node) else { return };
+                node.forgetting_until = now + REPORT_INTERVAL;
+            }
+        }
+    }
+
+    /// Records that a started action was refused, or has timed out and may still happen.
+    pub fn failed(&mut self, now: Duration, action: &Action) {
+        match action {
+            Action::Move { shard, to, .. } => {
+                let Some(shard) = self.shards.get_mut(shard) else { return };
+                let Some(order) = shard.orders.iter_mut().find(|order| order.to == *to) else {
+                    return;
+                };
+                (order.at, order.has_failed) = (now, true);
+                shard.backoff.fail(now);
+                if let Some(target) = self.nodes.get_mut(to) {
+                    target.backoff.fail(now);
+                }
+            }
+            Action::Transfer { shard, .. } => {
+                let Some(shard) = self.shards.get_mut(shard) else { return };
+                if let Some(transfer) = &mut shard.transfer {
+                    transfer.has_failed = true;
+                }
+            }
+            // The plan repeats these after a pause, for as long as they are needed.
+            Action::Cancel { .. } | Action::Forget { .. } => {}
+        }
+    }
+
+    /// Checks that the staying nodes can take the replicas of `node` and of all leaving nodes.
+    pub fn check_removal(
+        &self,
+        now: Duration,
+        map: &ClusterMap,
+        node: &NodeName,
+    ) -> Result<(), Obstacle> {
+        let mut view = View::new(self, now, map);
+        if view.is_starting() {
+            return Err(Obstacle::Starting);
+        }
+        let Some(index) = view.index_of(node) else { return Ok(()) };
+        let is_unknown = |shard| !self.shards.contains_key(shard);
+        let unknown = map.shards.iter().find(|(id, nodes)| is_unknown(*id) && nodes.contains(node));
+        if let Some((&shard, _)) = unknown {
+            return Err(Obstacle::NoMajority { shard });
+        }
+        view.nodes[index].is_leaving = true;
+        let mut blocked = view.try_removals();
+        if let Some(own) = blocked.iter().position(|(from, _)| *from == index) {
+            return Err(blocked.swap_remove(own).1);
+        }
+        // Another removal that is blocked anyway is no reason to refuse this one.
+        let before = View::new(self, now, map).try_removals().len();
+        blocked.into_iter().nth(before).map_or(Ok(()), |(_, obstacle)| Err(obstacle))
+    }
+
+    /// The last report of `node`.
+    #[must_use]
+    pub fn node(&self, node: &NodeName) -> Option<&NodeReport> {
+        self.nodes.get(node)?.report.as_ref()
+    }
+
+    /// How long this planner has missed `node`. `None` while its reports arrive.
+    #[must_use]
+    pub fn silent_for(&self, now: Duration, node: &NodeName) -> Option<Duration> {
+        let heard_at = self.nodes.get(node).map_or(self.started_at, |node| node.heard_at);
+        Some(now.saturating_sub(heard_at)).filter(|silence| *silence > SILENT_AFTER)
+    }
+
+    /// The newest report about `shard`, and the leader that sent it.
+    #[must_use]
+    pub fn shard(&self, shard: ShardId) -> Option<(&NodeName, &ShardReport)> {
+        self.shards.get(&shard).map(|shard| (&shard.leader, &shard.report))
+    }
+
+    /// Begins the wait for each new node of the map, and drops what the map no longer has.
+    fn follow(&mut self, now: Duration, map: &ClusterMap) {
+        let heard_at = if self.has_planned { now } else { self.started_at };
+        self.has_planned = true;
+        for name in map.nodes.keys() {
+            if !self.nodes.contains_key(name) {
+                self.nodes.insert(name.clone(), NodeMemory { heard_at, ..NodeMemory::default() });
+            }
+        }
+        let is_recent = |heard_at| now.saturating_sub(heard_at) <= SILENT_AFTER;
+        self.shards.retain(|id, shard| is_recent(shard.heard_at) || map.shards.contains_key(id));
+        self.nodes.retain(|name, node| {
+            is_recent(node.heard_at)
+                || map.nodes.contains_key(name)
+                || self.shards.values().any(|shard| shard.report.nodes().any(|node| node == name))
+        });
+    }
+}

@@ -1,0 +1,119 @@
+//! Which nodes may take a replica, and which of them is best.
+
+use nbd_model::cluster_map::{FILL_PERCENT_MAX, NODE_REPLICAS_MAX};
+use nbd_model::{ClusterMap, NodeName, Zone};
+use nbd_planted::{Fault, is_planted};
+
+use crate::limits::FILL_GAP_EVEN;
+use crate::obstacle::Blocker;
+use crate::view::{Shard, Usage, View};
+
+/// Whether the map has the node `to`, in a zone without any of a shard's `staying` nodes.
+pub fn zone_allows<'a>(
+    map: &ClusterMap,
+    staying: impl Iterator<Item = &'a NodeName>,
+    to: &NodeName,
+) -> bool {
+    let zone = |name: &NodeName| map.nodes.get(name).map(|node| &node.zone);
+    is_free(zone(to), staying.filter_map(zone))
+}
+
+/// How close a node is to taking a replica. The closest node explains a blocked move best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fit {
+    Never,
+    Unavailable,
+    ReplicaLimit,
+    NoSpace,
+    Resting,
+    AfterDeletion,
+    Now,
+}
+
+impl<'a> View<'a> {
+    pub(crate) fn fit(&self, shard: &Shard<'_>, from: usize, to: usize) -> Fit {
+        let node = &self.nodes[to];
+        let has_space = |usage: Usage| {
+            node.points(usage.bytes + shard.bytes) < FILL_PERCENT_MAX as f64
+                || is_planted(Fault::TargetOverfilled)
+        };
+        let mut peak = node.peak;
+        if shard.reserved.contains(&to) {
+            peak = Usage { bytes: peak.bytes - shard.bytes, replicas: peak.replicas - 1 };
+        }
+        if node.is_leaving || shard.homes.contains(&to) || !self.has_free_zone(shard, from, to) {
+            Fit::Never
+        } else if !node.is_open() {
+            Fit::Unavailable
+        } else if node.settled.replicas >= NODE_REPLICAS_MAX {
+            Fit::ReplicaLimit
+        } else if !has_space(node.settled) {
+            Fit::NoSpace
+        } else if node.is_resting {
+            Fit::Resting
+        } else if shard.holders.contains(&to)
+            || peak.replicas >= NODE_REPLICAS_MAX
+            || !has_space(peak)
+        {
+            Fit::AfterDeletion
+        } else {
+            Fit::Now
+        }
+    }
+
+    /// Whether `to` is in another zone than each node of the shard except `from`.
+    pub(crate) fn has_free_zone(&self, shard: &Shard<'_>, from: usize, to: usize) -> bool {
+        is_free(self.nodes[to].zone, self.staying_zones(shard, from))
+    }
+
+    /// The best node with the `needed` fit. The lowest `delay` decides first, then the fewest failed
+    /// orders, then the fill, and then the number of replicas.
+    pub(crate) fn choose_target(
+        &self,
+        shard: &Shard<'_>,
+        from: usize,
+        needed: Fit,
+        delay: impl Fn(usize) -> u8,
+    ) -> Result<usize, Blocker> {
+        let fits = (0..self.nodes.len()).map(|to| (self.fit(shard, from, to), to));
+        let mut targets: Vec<_> = (fits.clone().filter(|(fit, _)| *fit >= needed))
+            .map(|(_, to)| ((delay(to), self.nodes[to].backoff.failures(self.now)), to))
+            .collect();
+        let first = targets.iter().map(|(rank, _)| *rank).min();
+        targets.retain(|(rank, _)| Some(*rank) == first);
+        let targets = targets.iter().map(|(_, to)| *to);
+        let fill = |to: usize| self.nodes[to].fill() + self.nodes[to].points(shard.bytes);
+        let lowest = targets.clone().map(fill).fold(f64::INFINITY, f64::min);
+        targets
+            .filter(|to| fill(*to) <= lowest + FILL_GAP_EVEN)
+            .min_by(|a, b| self.nodes[*a].density(0.5).total_cmp(&self.nodes[*b].density(0.5)))
+            .ok_or_else(|| self.blocker(shard, from, fits.max().unwrap_or((Fit::Never, from))))
+    }
+
+    fn blocker(&self, shard: &Shard<'_>, from: usize, (fit, closest): (Fit, usize)) -> Blocker {
+        let (node, bytes) = (self.name(closest), shard.memory.report.bytes);
+        match (fit, self.nodes[closest].zone.cloned()) {
+            (Fit::Never, _) | (_, None) => {
+                let mut taken: Vec<_> = self.staying_zones(shard, from).cloned().collect();
+                taken.sort();
+                taken.dedup();
+                let vacant = self.nodes[from].zone.filter(|zone| !taken.contains(zone)).cloned();
+                Blocker::NoZone { vacant, taken }
+            }
+            (Fit::Unavailable, Some(zone)) => Blocker::Unavailable { node, zone },
+            (Fit::ReplicaLimit, Some(zone)) => Blocker::ReplicaLimit { zone },
+            (Fit::NoSpace, Some(zone)) => Blocker::NoSpace { bytes, zone },
+            (Fit::Resting, _) => Blocker::Resting { node },
+            (Fit::AfterDeletion | Fit::Now, _) => Blocker::OldReplica { node },
+        }
+    }
+
+    fn staying_zones(&self, shard: &Shard<'_>, from: usize) -> impl Iterator<Item = &'a Zone> {
+        let staying = shard.homes.iter().filter(move |home| **home != from);
+        staying.filter_map(|home| self.nodes[*home].zone)
+    }
+}
+
+fn is_free<'a>(zone: Option<&Zone>, mut taken: impl Iterator<Item = &'a Zone>) -> bool {
+    zone.is_some_and(|zone| taken.all(|other| other != zone) || is_planted(Fault::ZoneIgnored))
+}

@@ -1,0 +1,358 @@
+//! The cluster as it will be after the running moves. The rules add their own moves to this view.
+//!
+//! Nodes and shards refer to each other by index. Bytes are floating-point numbers, so no report
+//! can overflow a sum.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use nbd_model::{ClusterMap, MoveReason, NodeName, ReplicaId, ShardId, Zone};
+use nbd_planted::{Fault, is_planted};
+
+use crate::cancel::Preemptible;
+use crate::limits::{DELAY_MAX, FAILURES_REPORTED, SHARD_BACKOFF_MAX, SILENT_AFTER};
+use crate::memory::{Backoff, ShardMemory};
+use crate::obstacle::Obstacle;
+use crate::plan::{Action, Plan, RunningMove};
+use crate::planner::Planner;
+use crate::report::MemberReport;
+
+pub(crate) struct View<'a> {
+    pub planner: &'a Planner,
+    pub now: Duration,
+    pub map: &'a ClusterMap,
+    /// The nodes of the map, and then the nodes that only reports name.
+    pub nodes: Vec<Node<'a>>,
+    /// The shards that have been reported, the largest first, because these fit on fewer nodes.
+    pub shards: Vec<Shard<'a>>,
+    pub preemptible: Vec<Preemptible>,
+    pub plan: Plan,
+    indexes: BTreeMap<&'a NodeName, usize>,
+}
+
+pub(crate) struct Node<'a> {
+    pub name: &'a NodeName,
+    /// `None` if the map lacks the node.
+    pub zone: Option<&'a Zone>,
+    pub silent_for: Option<Duration>,
+    pub is_leaving: bool,
+    pub is_cordoned: bool,
+    pub is_resting: bool,
+    /// An urgent move waits for the node, so balancing must not occupy it.
+    pub is_wanted: bool,
+    pub backoff: Backoff,
+    /// 0 until the node has reported.
+    pub capacity: f64,
+    /// The usage when all copies have arrived, and before any replica is deleted.
+    pub peak: Usage,
+    /// The usage when the old replicas are deleted too.
+    pub settled: Usage,
+    pub receives: usize,
+    pub sends: usize,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Usage {
+    pub bytes: f64,
+    pub replicas: usize,
+}
+
+pub(crate) struct Shard<'a> {
+    pub id: ShardId,
+    pub memory: &'a ShardMemory,
+    pub bytes: f64,
+    pub leader: usize,
+    pub members: Vec<Member<'a>>,
+    /// The nodes of the members after all moves.
+    pub homes: Vec<usize>,
+    /// The nodes that report a replica.
+    pub holders: Vec<usize>,
+    /// The nodes whose peak usage includes the shard.
+    pub reserved: Vec<usize>,
+    /// A recent report shows a leader that hears most voters.
+    pub has_majority: bool,
+    /// A change is running or planned, or has just failed.
+    pub is_busy: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Member<'a> {
+    pub node: usize,
+    pub report: &'a MemberReport,
+}
+
+impl<'a> View<'a> {
+    pub(crate) fn new(planner: &'a Planner, now: Duration, map: &'a ClusterMap) -> Self {
+        let mut view = Self {
+            planner,
+            now,
+            map,
+            nodes: Vec::new(),
+            shards: Vec::new(),
+            preemptible: Vec::new(),
+            plan: Plan::default(),
+            indexes: BTreeMap::new(),
+        };
+        let mut stored: BTreeMap<ShardId, Vec<(usize, f64)>> = BTreeMap::new();
+        for name in map.nodes.keys() {
+            let node = view.add_node(name);
+            for replica in planner.node(name).iter().flat_map(|report| &report.replicas) {
+                stored.entry(replica.shard).or_default().push((node, replica.bytes as f64));
+            }
+        }
+        for memory in map.shards.keys().filter_map(|id| planner.shards.get(id)) {
+            view.add_shard(memory, &stored.remove(&memory.report.shard).unwrap_or_default());
+        }
+        // A shard without a report may have a move, which continues when it has a leader again.
+        for replicas in stored.values() {
+            let complete = replicas.iter().map(|(_, bytes)| *bytes).fold(0.0, f64::max);
+            for &(node, bytes) in replicas {
+                view.nodes[node].peak.add(complete - bytes);
+                view.nodes[node].settled.add(complete - bytes);
+            }
+        }
+        view.shards.sort_by(|a, b| b.bytes.total_cmp(&a.bytes));
+        view
+    }
+
+    pub(crate) fn index_of(&self, name: &NodeName) -> Option<usize> {
+        self.indexes.get(name).copied()
+    }
+
+    pub(crate) fn name(&self, node: usize) -> NodeName {
+        self.nodes[node].name.clone()
+    }
+
+    /// Whether first reports may be on their way, and with them the moves of an earlier planner.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.now.saturating_sub(self.planner.started_at) <= SILENT_AFTER
+            && (self.shards.len() < self.map.shards.len()
+                || self.map.nodes.keys().any(|name| self.planner.node(name).is_none()))
+    }
+
+    /// The reason why nothing may start.
+    pub(crate) fn halt(&self) -> Option<Obstacle> {
+        let nodes = self.map.nodes.len();
+        let silent = self.nodes[..nodes].iter().filter(|node| node.silent_for.is_some()).count();
+        if silent * 3 > nodes && !is_planted(Fault::RepairStorm) {
+            return Some(Obstacle::ManySilent { silent, nodes });
+        }
+        self.is_starting().then_some(Obstacle::Starting)
+    }
+
+    pub(crate) fn is_healthy(&self, member: Member<'_>) -> bool {
+        member.report.is_voter
+            && member.report.has_caught_up
+            && member.report.silent_for.is_none()
+            && self.nodes[member.node].silent_for.is_none()
+    }
+
+    /// Whether balancing may touch the shard.
+    pub(crate) fn is_steady(&self, shard: &Shard<'_>) -> bool {
+        shard.has_majority
+            && !shard.is_busy
+            && shard.members.iter().all(|member| self.is_healthy(*member))
+    }
+
+    /// Counts a move that starts now or later.
+    pub(crate) fn assign(&mut self, shard: usize, from: usize, to: usize) {
+        let shard = &mut self.shards[shard];
+        shard.is_busy = true;
+        shard.homes.retain(|home| *home != from);
+        shard.homes.push(to);
+        if !shard.reserved.contains(&to) {
+            shard.reserved.push(to);
+            self.nodes[to].peak.add(shard.bytes);
+        }
+        self.nodes[to].settled.add(shard.bytes);
+        let source = &mut self.nodes[from].settled;
+        source.bytes -= shard.bytes;
+        source.replicas = source.replicas.saturating_sub(1);
+    }
+
+    pub(crate) fn start_move(&mut self, shard: usize, old: Member<'_>, to: usize, why: MoveReason) {
+        self.assign(shard, old.node, to);
+        let Shard { id, memory, leader, .. } = self.shards[shard];
+        self.nodes[leader].sends += 1;
+        self.nodes[to].receives += 1;
+        self.plan.actions.push(Action::Move {
+            shard: id,
+            members: memory.report.member_ids(),
+            old: old.report.replica,
+            from: self.name(old.node),
+            to: self.name(to),
+            reason: why,
+            bytes: memory.report.bytes,
+        });
+    }
+
+    /// Adds the obstacles that belong to no single move.
+    pub(crate) fn finish(mut self, halt: Option<Obstacle>) -> Plan {
+        if !self.is_starting() {
+            let unknown = self.map.shards.keys().filter(|id| !self.planner.shards.contains_key(id));
+            let lost = self.shards.iter().filter(|shard| !shard.has_majority);
+            let shards = unknown.copied().chain(lost.map(|shard| shard.id));
+            self.plan.obstacles.extend(shards.map(|shard| Obstacle::NoMajority { shard }));
+        }
+        self.plan.obstacles.extend(halt);
+        for node in &self.nodes {
+            let failures = node.backoff.failures(self.now);
+            if failures >= FAILURES_REPORTED {
+                let node = node.name.clone();
+                self.plan.obstacles.push(Obstacle::OrdersFail { node, failures });
+            }
+        }
+        self.plan.obstacles.sort_by_key(|obstacle| (!obstacle.needs_operator(), obstacle.shard()));
+        self.plan
+    }
+
+    fn add_node(&mut self, name: &'a NodeName) -> usize {
+        *self.indexes.entry(name).or_insert_with(|| {
+            let (entry, memory) = (self.map.nodes.get(name), self.planner.nodes.get(name));
+            let report = entry.and(memory).and_then(|memory| memory.report.as_ref());
+            let (capacity, free) = report.map_or((0, 0), |r| (r.capacity_bytes, r.free_bytes));
+            let usage = Usage { bytes: capacity.saturating_sub(free) as f64, replicas: 0 };
+            self.nodes.push(Node {
+                name,
+                zone: entry.map(|entry| &entry.zone),
+                silent_for: self.planner.silent_for(self.now, name),
+                is_leaving: entry.is_some_and(|entry| entry.is_leaving),
+                is_cordoned: false,
+                is_resting: memory.is_some_and(|memory| self.now < memory.rests_until),
+                is_wanted: false,
+                backoff: memory.map(|memory| memory.backoff).unwrap_or_default(),
+                capacity: capacity as f64,
+                peak: usage,
+                settled: usage,
+                receives: 0,
+                sends: 0,
+            });
+            self.nodes.len() - 1
+        })
+    }
+
+    /// `stored` has the bytes of the shard on each node that reports a replica.
+    fn add_shard(&mut self, memory: &'a ShardMemory, stored: &[(usize, f64)]) {
+        let report = &memory.report;
+        for name in &report.cordoned {
+            if let Some(node) = self.index_of(name) {
+                self.nodes[node].is_cordoned = true;
+            }
+        }
+        let member =
+            |report: &'a MemberReport| Member { node: self.add_node(&report.node), report };
+        let members: Vec<_> = report.members.iter().map(member).collect();
+        let homes: Vec<_> = members.iter().map(|member| member.node).collect();
+        let holders: Vec<_> = stored.iter().map(|(node, _)| *node).collect();
+        let mut shard = Shard {
+            id: report.shard,
+            memory,
+            bytes: report.bytes as f64,
+            leader: self.add_node(&memory.leader),
+            members,
+            reserved: [&homes[..], &holders[..]].concat(),
+            homes,
+            holders,
+            has_majority: false,
+            is_busy: memory.backoff.is_pausing(self.now, SHARD_BACKOFF_MAX)
+                || memory.transfer.as_ref().is_some_and(|transfer| !transfer.has_failed),
+        };
+        shard.has_majority =
+            self.now.saturating_sub(memory.heard_at) <= SILENT_AFTER && shard.margin() > 0;
+        self.add_copies(&mut shard);
+
+        // A node's report can be older or newer than the shard's. So each replica counts with what
+        // that report lacks of its complete size.
+        for &index in &shard.reserved {
+            let has = stored.iter().find(|(node, _)| *node == index).map_or(0.0, |(_, has)| *has);
+            let (node, missing) = (&mut self.nodes[index], (shard.bytes - has).max(0.0));
+            node.peak.add(missing);
+            if shard.homes.contains(&index) {
+                node.settled.add(missing);
+            } else {
+                node.settled.bytes -= has;
+            }
+        }
+        self.shards.push(shard);
+    }
+
+    /// Counts the moves, orders and learners of `shard`.
+    fn add_copies(&mut self, shard: &mut Shard<'a>) {
+        let ShardMemory { report, orders, heard_at, .. } = shard.memory;
+        let is_copying = |m: &&Member<'_>| !m.report.is_voter && m.report.silent_for.is_none();
+        let mut targets: Vec<_> = shard.members.iter().filter(is_copying).map(|m| m.node).collect();
+        let shown = report.moves.iter().map(|running| (&running.from, &running.to, running.reason));
+        let ordered = orders.iter().filter(|order| !order.has_failed);
+        for (from, to, reason) in shown.chain(ordered.map(|o| (&o.from, &o.to, Some(o.reason)))) {
+            let (source, target) = (self.index_of(from), self.add_node(to));
+            shard.homes.retain(|home| Some(*home) != source);
+            shard.homes.push(target);
+            targets.push(target);
+            let (from, to, bytes) = (from.clone(), to.clone(), report.bytes);
+            self.plan.running.push(RunningMove { shard: shard.id, from, to, reason, bytes });
+        }
+        for order in orders.iter().filter(|order| order.has_failed) {
+            let target = self.add_node(&order.to);
+            shard.reserved.push(target);
+            targets.extend(shard.is_busy.then_some(target));
+        }
+        shard.reserved.extend(&targets);
+        for nodes in [&mut targets, &mut shard.homes, &mut shard.reserved] {
+            nodes.sort_unstable();
+            nodes.dedup();
+        }
+        shard.is_busy |= !targets.is_empty();
+        // A shard without a leader copies nothing, and must not block the repairs of others.
+        if self.now.saturating_sub(*heard_at) <= DELAY_MAX {
+            self.nodes[shard.leader].sends += targets.len();
+            for target in targets {
+                self.nodes[target].receives += 1;
+            }
+        }
+    }
+}
+
+impl Node<'_> {
+    /// Whether the node may get replicas and leaders.
+    pub(crate) fn is_open(&self) -> bool {
+        self.capacity > 0.0 && self.silent_for.is_none() && !self.is_leaving && !self.is_cordoned
+    }
+
+    /// `bytes` as a percentage of the disk.
+    pub(crate) fn points(&self, bytes: f64) -> f64 {
+        bytes * 100.0 / self.capacity.max(1.0)
+    }
+
+    pub(crate) fn fill(&self) -> f64 {
+        self.points(self.settled.bytes)
+    }
+
+    /// Replicas for each byte of capacity, with `more` replicas. Shards grow, so a larger disk
+    /// should have more of them.
+    pub(crate) fn density(&self, more: f64) -> f64 {
+        (self.settled.replicas as f64 + more) / self.capacity.max(1.0)
+    }
+}
+
+impl Usage {
+    fn add(&mut self, bytes: f64) {
+        self.bytes += bytes;
+        self.replicas += 1;
+    }
+}
+
+impl<'a> Shard<'a> {
+    pub(crate) fn member(&self, replica: ReplicaId) -> Option<Member<'a>> {
+        self.members.iter().copied().find(|member| member.report.replica == replica)
+    }
+
+    /// The voters that the leader hears, minus those that it misses.
+    pub(crate) fn margin(&self) -> i64 {
+        let voters = self.members.iter().filter(|member| member.report.is_voter);
+        voters.map(|voter| if voter.report.silent_for.is_none() { 1 } else { -1 }).sum()
+    }
+
+    pub(crate) fn prefers(&self, member: Member<'_>) -> bool {
+        self.memory.report.preferred_leaders.contains(&member.report.node)
+    }
+}
