@@ -4,7 +4,7 @@
 //! permit with the reply. Small and large requests have separate budgets, so that slow clients with
 //! large payloads cannot starve small requests.
 //!
-//! The shards of a process share the budget ([`ByteBudget::shared`]). Requests keep their permits
+//! The shards of a process share the budget ([`ShardBudgets`]). Requests keep their permits
 //! until they are answered, which may never happen in a shard without a majority. Half of the
 //! budget is therefore divided into one guaranteed quota per shard. The other half is first come,
 //! first served, but only for shards that have a leader:
@@ -19,19 +19,19 @@
 //!
 //! Overwrites can wait for a full disk indefinitely, and hold all this memory meanwhile. Users must
 //! still be able to copy their data away, so a front end keeps a further quota for each shard's
-//! reads ([`ByteBudget::for_clients`]).
+//! reads ([`ShardBudgets::for_clients`]).
+
+mod shards;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
-use nbd_planted::{Fault, is_planted};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, TryAcquireError};
+
+pub use self::shards::ShardBudgets;
 
 /// Requests up to this size use the budget for small requests.
 pub(crate) const SMALL_REQUEST_BYTES_MAX: u64 = 128 << 10;
-
-/// One part in this many of a front end's memory is kept for reads.
-const READS_DIVISOR: u64 = 16;
 
 /// A share of the budget, released on drop.
 #[derive(Debug)]
@@ -72,39 +72,72 @@ pub struct ByteBudget {
     large: Pool,
     /// Only for reads that find no other memory.
     reads: Option<Pool>,
+    /// Keeps the quotas of a shard reserved.
+    _claim: Option<Arc<shards::Claim>>,
 }
 
 /// The budget for one size class of requests.
 #[derive(Debug, Clone)]
 struct Pool {
     /// Guaranteed to this shard.
-    own: Quota,
-    /// Shared with the other shards, if there are any.
-    common: Option<Quota>,
+    own: Arc<Quota>,
+    /// Shared with the other shards. Empty while there are none.
+    common: Option<Arc<Quota>>,
     /// Requests that wait for `own`.
     waiting: Arc<AtomicUsize>,
 }
 
-/// A fixed number of bytes, guarded by one semaphore.
-#[derive(Debug, Clone)]
+/// A number of bytes, guarded by one semaphore.
+#[derive(Debug)]
 struct Quota {
     semaphore: Arc<Semaphore>,
-    bytes_max: u32,
+    bytes_max: AtomicU32,
+    /// Permits above `bytes_max`, which were in use when the quota shrank.
+    surplus: AtomicUsize,
+    shrunk: Notify,
 }
 
 impl Quota {
-    fn new(bytes_max: u32) -> Self {
-        let bytes_max = bytes_max.max(1);
-        Self { semaphore: Arc::new(Semaphore::new(bytes_max as usize)), bytes_max }
+    fn new(bytes_max: u32) -> Arc<Self> {
+        Arc::new(Self {
+            semaphore: Arc::new(Semaphore::new(bytes_max as usize)),
+            bytes_max: bytes_max.into(),
+            surplus: AtomicUsize::new(0),
+            shrunk: Notify::new(),
+        })
+    }
+
+    fn bytes_max(&self) -> u32 {
+        self.bytes_max.load(Ordering::Acquire)
+    }
+
+    fn resize(&self, bytes_max: u32) {
+        let before = self.bytes_max.swap(bytes_max, Ordering::AcqRel);
+        if bytes_max < before {
+            self.surplus.fetch_add((before - bytes_max) as usize, Ordering::Relaxed);
+            self.shrunk.notify_waiters();
+        } else {
+            self.semaphore.add_permits((bytes_max - before) as usize);
+        }
+        self.drop_surplus();
+    }
+
+    fn drop_surplus(&self) {
+        if self.surplus.load(Ordering::Relaxed) > 0 {
+            let surplus = self.surplus.swap(0, Ordering::Relaxed);
+            let left = surplus - self.semaphore.forget_permits(surplus);
+            self.surplus.fetch_add(left, Ordering::Relaxed);
+        }
     }
 
     /// The permits that a request of `bytes` needs. An oversized request takes the whole quota
     /// instead of waiting forever. The process can thus exceed its budget by one request per quota.
     fn permits_for(&self, bytes: u64) -> u32 {
-        u32::try_from(bytes).unwrap_or(u32::MAX).min(self.bytes_max)
+        u32::try_from(bytes).unwrap_or(u32::MAX).min(self.bytes_max().max(1))
     }
 
     fn try_acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        self.drop_surplus();
         match Arc::clone(&self.semaphore).try_acquire_many_owned(self.permits_for(bytes)) {
             Ok(permit) => Some(permit),
             Err(TryAcquireError::NoPermits) => None,
@@ -115,14 +148,7 @@ impl Quota {
 
 impl Pool {
     fn new(bytes_max: u32) -> Self {
-        Self { own: Quota::new(bytes_max), common: None, waiting: Arc::default() }
-    }
-
-    /// Divides `bytes_max` among `count` pools.
-    fn shared(bytes_max: u32, count: u32) -> impl Iterator<Item = Self> {
-        let common = (count > 1).then(|| Quota::new(bytes_max / 2));
-        let own = if count > 1 { bytes_max / 2 / count } else { bytes_max };
-        (0..count).map(move |_| Self { common: common.clone(), ..Self::new(own) })
+        Self { own: Quota::new(bytes_max.max(1)), common: None, waiting: Arc::default() }
     }
 
     fn permit(&self, permit: OwnedSemaphorePermit) -> BytePermit {
@@ -132,10 +158,18 @@ impl Pool {
     async fn acquire(&self, bytes: u64) -> BytePermit {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let _waiting = WaiterGuard(&self.waiting);
-        let share = self.own.permits_for(bytes);
-        match Arc::clone(&self.own.semaphore).acquire_many_owned(share).await {
-            Ok(permit) => self.permit(permit),
-            Err(_) => unreachable!("the budget is never closed"),
+        loop {
+            // A smaller quota may never have the permits that the request has asked for.
+            let shrunk = self.own.shrunk.notified();
+            self.own.drop_surplus();
+            let share = self.own.permits_for(bytes);
+            tokio::select! {
+                biased;
+                permit = Arc::clone(&self.own.semaphore).acquire_many_owned(share) => {
+                    return self.permit(permit.expect("the budget is never closed"));
+                }
+                () = shrunk => {}
+            }
         }
     }
 }
@@ -155,26 +189,7 @@ impl ByteBudget {
     #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         let (small, large) = split(bytes_max);
-        Self { small: Pool::new(small), large: Pool::new(large), reads: None }
-    }
-
-    /// Divides `bytes_max` among the budgets of `count` shards.
-    pub fn shared(bytes_max: u64, count: usize) -> impl Iterator<Item = Self> {
-        let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let (small, large) = split(bytes_max);
-        let pools = Pool::shared(small, count).zip(Pool::shared(large, count));
-        let undivided = is_planted(Fault::ShardsShareMemory).then(|| Self::new(bytes_max));
-        pools.map(move |(small, large)| {
-            undivided.clone().unwrap_or(Self { small, large, reads: None })
-        })
-    }
-
-    /// Like [`Self::shared`], but keeps a part of `bytes_max` for the reads of each shard.
-    pub(crate) fn for_clients(bytes_max: u64, count: usize) -> impl Iterator<Item = Self> {
-        let kept = bytes_max / READS_DIVISOR;
-        let each = u32::try_from(kept / count.max(1) as u64).unwrap_or(u32::MAX);
-        let budgets = Self::shared(bytes_max - kept, count);
-        budgets.map(move |budget| Self { reads: Some(Pool::new(each)), ..budget })
+        Self { small: Pool::new(small), large: Pool::new(large), reads: None, _claim: None }
     }
 
     const fn pool(&self, bytes: u64) -> &Pool {
@@ -185,7 +200,7 @@ impl ByteBudget {
     pub(crate) fn is_plentiful(&self) -> bool {
         let quotas = || std::iter::once(&self.large.own).chain(&self.large.common);
         let free: usize = quotas().map(|quota| quota.semaphore.available_permits()).sum();
-        let total: usize = quotas().map(|quota| quota.bytes_max as usize).sum();
+        let total: usize = quotas().map(|quota| quota.bytes_max() as usize).sum();
         free > total / 4 * 3
     }
 
@@ -193,7 +208,7 @@ impl ByteBudget {
     #[must_use]
     pub fn try_acquire(&self, bytes: u64) -> Option<BytePermit> {
         let pool = self.pool(bytes);
-        if bytes > u64::from(pool.own.bytes_max) {
+        if bytes > u64::from(pool.own.bytes_max()) {
             // Prefer the common half: this request would use up the guaranteed quota and exceed it.
             self.try_acquire_common(bytes).or_else(|| self.try_acquire_own(bytes))
         } else {
@@ -238,6 +253,10 @@ fn split(bytes_max: u64) -> (u32, u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn shared(bytes_max: u64, count: u32) -> impl Iterator<Item = ByteBudget> {
+        ShardBudgets::new(bytes_max).of_all((0..count).map(nbd_model::ShardId)).into_iter()
+    }
 
     #[tokio::test]
     async fn large_requests_do_not_starve_small_ones() {
@@ -294,7 +313,7 @@ mod tests {
     // Bug: requests of a shard without a majority took the memory that all others needed.
     #[tokio::test]
     async fn each_shard_has_a_part_that_no_other_can_take() {
-        let mut budgets = ByteBudget::shared(64 << 20, 3);
+        let mut budgets = shared(64 << 20, 3);
         let (stuck, healthy) = (budgets.next().unwrap(), budgets.next().unwrap());
         let held: Vec<_> = std::iter::from_fn(|| stuck.try_acquire(4096)).collect();
         let large: Vec<_> = std::iter::from_fn(|| stuck.try_acquire(1 << 20)).collect();
@@ -315,7 +334,7 @@ mod tests {
 
     #[tokio::test]
     async fn leaderless_shards_do_not_use_the_common_half() {
-        let mut budgets = ByteBudget::shared(64 << 20, 2);
+        let mut budgets = shared(64 << 20, 2);
         let (stuck, healthy) = (budgets.next().unwrap(), budgets.next().unwrap());
         let held: Vec<_> = std::iter::from_fn(|| stuck.try_acquire_own(4096)).collect();
         assert_eq!(held.len() << 12, 4 << 20);
@@ -326,7 +345,8 @@ mod tests {
     #[tokio::test]
     async fn an_oversized_request_prefers_the_common_half() {
         // For large requests: 24 MiB in common, and 12 MiB for each shard.
-        let budget = ByteBudget::shared(64 << 20, 2).next().unwrap();
+        let mut budgets = shared(64 << 20, 2);
+        let budget = budgets.next().unwrap();
         let _common = budget.try_acquire(16 << 20).unwrap();
         let own = budget.try_acquire_own(12 << 20).expect("the guaranteed quota is unused");
         assert!(budget.try_acquire(16 << 20).is_none());
@@ -336,7 +356,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_single_shard_gets_the_whole_budget() {
-        let budget = ByteBudget::shared(64 << 20, 1).next().unwrap();
+        let budget = shared(64 << 20, 1).next().unwrap();
         assert!(budget.try_acquire(48 << 20).is_some());
     }
 }

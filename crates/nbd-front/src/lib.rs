@@ -52,7 +52,7 @@ mod volumes;
 pub use attachment::{
     AttachmentEvent, BudgetShare, QueryData, ReadBuffer, ReadData, ReservedMutation, SpaceGuard,
 };
-pub use budget::{ByteBudget, BytePermit};
+pub use budget::{ByteBudget, BytePermit, ShardBudgets};
 pub use buffer_pool::{BufferPool, PooledBuffer, SharedBufferPool};
 pub use finder::{Finder, ShardFinder, ShardStatus};
 pub use local::{
@@ -62,7 +62,7 @@ pub use local::{
 pub use nbd::{
     ConnectionLimit, Front, HandOffController, Listener, MalformedSnapshot, Offer, OfferError,
     OfferKind, PreparedConnection, SESSION_SNAPSHOT_BYTES_MAX, SPLICED_SNAPSHOT_BYTES_MAX,
-    Takeover,
+    ServedShards, Takeover,
 };
 pub use nbd_rpc::{IdSearch, KnownCluster, ShardCountCheck};
 pub use output::Output;

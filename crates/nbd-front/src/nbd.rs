@@ -4,7 +4,7 @@
 //! - [`attach`]: runs the handshake and opens the session.
 //! - [`start_tls`]: the TLS handshake within it.
 //! - [`exports`]: lists, finds and creates volumes, and finds their snapshots.
-//! - [`look_up`]: finds the shard of a volume by its name.
+//! - [`look_up`]: finds the shard of a volume by its name. [`served`]: the shards to look in.
 //! - [`export_name`]: the suffixes `@ro` and `@single`. [`open`]: opens their sessions.
 //! - [`connection`]: the transmission phase, one task per connection.
 //! - [`splice`]: the alternative, which forwards bytes to a replica's NBD server.
@@ -23,6 +23,7 @@ mod in_flight;
 mod listener;
 mod look_up;
 mod open;
+mod served;
 mod splice;
 mod start_tls;
 mod takeover;
@@ -40,7 +41,6 @@ use nbd_tls::Tls;
 use tokio::sync::watch;
 
 use self::splice::Splicing;
-use crate::budget::ByteBudget;
 use crate::metrics::NbdMetrics;
 use crate::route::NbdAddress;
 use crate::sessions::Sessions;
@@ -52,6 +52,7 @@ pub use handover::{
     SPLICED_SNAPSHOT_BYTES_MAX,
 };
 pub use listener::Listener;
+pub use served::ServedShards;
 pub use takeover::{OfferError, PreparedConnection, Takeover};
 
 /// State shared by all connections of a process.
@@ -60,12 +61,9 @@ pub struct Front {
     pub(crate) shard_count: NonZeroU32,
     /// Set in a load balancer, which must have the same number of shards as the nodes.
     pub(crate) shard_count_check: Option<ShardCountCheck>,
-    /// The shards that this process serves, wherever their leaders are.
-    pub(crate) shards: HashMap<ShardId, ShardClient>,
+    pub(crate) shards: ServedShards,
     /// Read only during handshakes, for the policy on missing volumes.
     pub(crate) cluster: LiveCluster,
-    /// The memory budget for each shard's requests.
-    pub(crate) budgets: HashMap<ShardId, ByteBudget>,
     pub(crate) shutdown: Shutdown,
     pub(crate) handover: HandOffController,
     pub(crate) metrics: NbdMetrics,
@@ -90,15 +88,12 @@ impl Front {
         request_bytes_max: u64,
         shutdown: Shutdown,
     ) -> Self {
-        let budgets = ByteBudget::for_clients(request_bytes_max, shards.len());
-        let budgets = shards.keys().copied().zip(budgets).collect();
         let handover = HandOffController::new(&shutdown);
         Self {
             shard_count: cluster.current().shard_count(),
             shard_count_check: None,
-            shards,
+            shards: ServedShards::new(shards, request_bytes_max),
             cluster,
-            budgets,
             shutdown,
             handover,
             metrics: NbdMetrics::new(),
@@ -134,6 +129,12 @@ impl Front {
     #[must_use]
     pub fn traced(self, tracer: Tracer) -> Self {
         Self { tracer, ..self }
+    }
+
+    /// The handle with which a node adds and removes shards.
+    #[must_use]
+    pub fn shards(&self) -> ServedShards {
+        self.shards.clone()
     }
 
     /// The list of attached clients.

@@ -37,8 +37,6 @@ mod shards;
 mod stages;
 pub(crate) mod starting;
 
-#[cfg(test)]
-use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -58,7 +56,7 @@ use nbd_service::workers::Worker;
 use nbd_service::{Readiness, Shutdown};
 use nbd_store::OpenError;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
@@ -66,10 +64,9 @@ use self::services::Services;
 use crate::config::{Config, RAFT_TICK};
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::failure::Failure;
-use crate::group::handle::{GroupHandle, GroupKeeper};
+use crate::group::handle::GroupHandle;
 use crate::members::admin_service::avoided;
-#[cfg(test)]
-use crate::sessions::hosted::HostedShard;
+use crate::registry::RegistryGuard;
 
 /// A running node.
 #[derive(Debug)]
@@ -85,14 +82,12 @@ pub struct Replica {
     abandon: CancellationToken,
     shutdown: Shutdown,
     shutdown_deadline: Duration,
-    handles: Vec<GroupHandle>,
-    keepers: Vec<GroupKeeper>,
+    pub(crate) replicas: RegistryGuard,
+    /// Drops the keepers of all groups.
+    keepers: DropGuard,
     /// The group tasks, including those of shards that are still forming.
     groups: TaskTracker,
     services: Services,
-    /// For tests that act as another node.
-    #[cfg(test)]
-    pub(crate) shards: HashMap<ShardId, HostedShard>,
     log_thread: Worker,
     checkpoints: CheckpointHandle,
     checkpoint_thread: Worker,
@@ -197,13 +192,15 @@ impl Replica {
     /// The applied index and the format level of each replica on this node.
     #[must_use]
     pub fn format_levels(&self) -> Vec<(ShardId, LogIndex, FormatLevel)> {
-        let readers = self.handles.iter().map(GroupHandle::reader);
+        let groups = self.replicas.0.groups();
+        let readers = groups.iter().map(GroupHandle::reader);
         readers.map(|reader| (reader.shard(), reader.applied(), reader.format_level())).collect()
     }
 
     /// What a reload of the configuration must know about this node.
     pub(crate) fn running_node(&self) -> RunningNode {
-        let unformed = self.handles.iter().filter(|group| group.reader().formation().is_none());
+        let groups = self.replicas.0.groups();
+        let unformed = groups.iter().filter(|group| group.reader().formation().is_none());
         RunningNode {
             name: self.node.clone(),
             unformed: unformed.map(GroupHandle::shard).collect(),
@@ -243,7 +240,7 @@ impl Replica {
         self.readiness.drain();
         // Transfer leadership first. Local requests then continue at the next leader, and clients
         // of other nodes do not wait for this node to drain.
-        transfer_all(&self.handles).await;
+        transfer_all(&self.replicas.0.groups()).await;
         self.drain().await;
         self.finish().await
     }
@@ -279,7 +276,7 @@ impl Replica {
             abandon.cancel();
         });
         self.checkpoints.begin_shutdown();
-        self.handles.iter().for_each(|group| group.reader().stop_waiting_for_space());
+        self.replicas.0.groups().iter().for_each(|group| group.reader().stop_waiting_for_space());
         let (log, checkpoint) = (self.log_thread, self.checkpoint_thread);
         let checkpoints = self.checkpoints;
         let log_ended = log.join().await;
@@ -292,6 +289,7 @@ impl Replica {
             warn!(node = %self.node, "thread failed during shutdown");
         }
         self.tracer.shutdown().await;
+        drop(self.replicas);
         drop(self.lock);
         self.failure.reason().map_or(Ok(()), Err)
     }

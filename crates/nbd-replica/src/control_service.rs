@@ -15,7 +15,6 @@ mod snapshots;
 mod wire;
 mod writers;
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,6 +29,7 @@ use nbd_rpc::{CallRefusal, Channels, MESSAGE_BYTES_MAX, not_begun, v1, with_time
 use nbd_service::LiveCluster;
 use nbd_service::trace::{Incoming, Span, TRACEPARENT, Tracer};
 use nbd_service::workers::spawn_blocking;
+use nbd_store::SpaceGauge;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -41,7 +41,7 @@ use crate::members::admin_service::{AdminService, find_leader};
 use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
 use crate::members::new_shard::RAISE_MAX;
-use crate::members::waker::ControllerWaker;
+use crate::registry::{HostedReplica, Replicas};
 use crate::sessions::hosted::HostedShard;
 
 /// Metadata key that marks a forwarded call, so that it is not forwarded again.
@@ -50,17 +50,12 @@ const FORWARDED_KEY: &str = "cinderblock-passed-on";
 /// Timeout for the leader's reply. A leader without a majority steps down much sooner.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Debug, Clone)]
-pub(crate) struct ControlShard {
-    pub(crate) hosted: HostedShard,
-    /// Wakes the membership controller after a change.
-    pub(crate) controller: ControllerWaker,
-}
-
 #[derive(Debug)]
 pub(crate) struct ControlParts {
     pub(crate) identity: Arc<NodeIdentity>,
-    pub(crate) shards: HashMap<ShardId, ControlShard>,
+    pub(crate) shards: Replicas,
+    pub(crate) space: Arc<SpaceGauge>,
+    pub(crate) tracer: Tracer,
     /// Provides the status of the node's replicas.
     pub(crate) admin: AdminService,
     pub(crate) cluster: LiveCluster,
@@ -82,8 +77,8 @@ pub(crate) struct ControlService {
 }
 
 /// Where a call is answered.
-enum ControlCallTarget<'a> {
-    Local(&'a ControlShard),
+enum ControlCallTarget {
+    Local(Arc<HostedReplica>),
     Remote(ControlClient<Channel>),
 }
 
@@ -91,8 +86,7 @@ enum ControlCallTarget<'a> {
 pub(crate) fn service(parts: ControlParts) -> ControlServer {
     let channels = Channels::new(parts.identity.cluster.security());
     let parts = Arc::new(parts);
-    let tracer = parts.shards.values().next().map(|shard| shard.hosted.hosting.tracer.clone());
-    let tracer = tracer.unwrap_or_default();
+    let tracer = parts.tracer.clone();
     ControlServer::new(ControlService { parts, channels, tracer })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
@@ -108,11 +102,11 @@ impl ControlService {
         &self,
         target: Option<&v1::ShardTarget>,
         metadata: &MetadataMap,
-    ) -> Result<ControlCallTarget<'_>, Status> {
+    ) -> Result<ControlCallTarget, Status> {
         let target = target.ok_or(CallRefusal::Malformed("no shard is named"))?;
         let id = ShardId(target.shard);
         self.parts.identity.cluster.check(&target.cluster, id)?;
-        let shard = self.parts.shards.get(&id).ok_or(CallRefusal::Shard(id))?;
+        let shard = self.parts.shards.get(id).ok_or(CallRefusal::Shard(id))?;
         let leader = find_leader(&shard.hosted.group).await?;
         if leader.local {
             return Ok(ControlCallTarget::Local(shard));
@@ -141,7 +135,7 @@ impl ControlService {
         Some(span.with("rpc.system", "grpc").with("rpc.method", method))
     }
 
-    fn leader<'a>(&self, shard: &'a ControlShard) -> ControlLeader<'a> {
+    fn leader<'a>(&self, shard: &'a HostedReplica) -> ControlLeader<'a> {
         let ControlParts { admin, diagnostics, identity, incarnation, .. } = &*self.parts;
         let is_young = admin.is_new_node() && diagnostics.serving_since.elapsed() < RAISE_MAX;
         let rising_to = is_young.then_some(identity.level_max);
@@ -186,7 +180,7 @@ macro_rules! at_leader {
         let answered: Result<_, Status> = async {
             match $self.call_target($message.target.as_ref(), &metadata).await? {
                 ControlCallTarget::Local($shard) => {
-                    let $leader = $self.leader($shard);
+                    let $leader = $self.leader(&$shard);
                     let answer = async { Ok::<_, Status>($here) };
                     let answered = tokio::time::timeout(REPLY_TIMEOUT, answer).await;
                     Ok(Response::new(answered.map_err(|_| majority_timeout())??))
@@ -465,25 +459,21 @@ impl Control for ControlService {
             }
             Err(error) => return Err(Status::internal(error.to_string())),
         };
-        let mut shards: Vec<_> = parts.shards.keys().copied().collect();
-        shards.sort_unstable();
         let cluster = parts.cluster.current();
-        let shard = |id: &ShardId| {
-            let HostedShard { group, hosting, .. } = &parts.shards[id].hosted;
-            let preferred = cluster.preferred_leaders(*id).iter();
+        let shard = |replica: &Arc<HostedReplica>| {
+            let HostedShard { group, hosting, .. } = &replica.hosted;
+            let id = group.shard();
+            let preferred = cluster.preferred_leaders(id).iter();
             v1::NodeShard {
                 shard: id.0,
-                status: parts.admin.replica_status(*id),
-                has_cluster_id: offers_id && known.id_of(*id).is_some(),
+                status: parts.admin.replica_status(id),
+                has_cluster_id: offers_id && known.id_of(id).is_some(),
                 preferred_leaders: preferred.map(ToString::to_string).collect(),
                 declines_leadership: group.status().is_disk_suspect
                     || hosting.shutdown.has_started(),
             }
         };
-        let first = parts.shards.get(&FIRST_SHARD).map(|shard| shard.hosted.group.reader());
-        // All shards share the disk.
-        let space =
-            parts.shards.values().next().map(|shard| &shard.hosted.hosting.reservations.space);
+        let first = parts.shards.reader(FIRST_SHARD);
         Ok(Response::new(v1::GetNodeReply {
             node: parts.identity.node.to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -491,15 +481,15 @@ impl Control for ControlService {
             facts: Some(parts.diagnostics.facts()),
             disk_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
             disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
-            writable_bytes: space.map_or(0, |space| space.available_bytes()),
-            has_spare_file: space.is_some_and(|space| space.has_spare_file()),
-            shards: shards.iter().map(shard).collect(),
+            writable_bytes: parts.space.available_bytes(),
+            has_spare_file: parts.space.has_spare_file(),
+            shards: parts.shards.all().iter().map(shard).collect(),
             level_max: parts.identity.level_max.get(),
             shard_count: cluster.shard_count().get(),
             config_digest: cluster.digest(),
             reload_error: parts.cluster.reload_error().unwrap_or_default(),
             cluster_id: id_to_wire(known.id()),
-            id_in_all_shards: first.is_some_and(nbd_store::ShardReader::is_id_in_all_shards),
+            id_in_all_shards: first.is_some_and(|reader| reader.is_id_in_all_shards()),
             tls: known.security().status(),
             balancers: parts.balancers.with_tls(Instant::now()),
             known_balancers: parts.balancers.known(Instant::now()),

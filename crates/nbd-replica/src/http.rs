@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::registry::Replicas;
 use crate::repair::chunk_service::DIGEST_RANGES_MAX;
 use axum::Json;
 use axum::Router;
@@ -50,7 +51,7 @@ pub(crate) struct Health {
     pub(crate) obstacles: Obstacles,
     pub(crate) failure: Failure,
     pub(crate) deadline: Duration,
-    pub(crate) shards: Vec<Arc<ShardProbe>>,
+    pub(crate) shards: Replicas,
     pub(crate) checkpoints: CheckpointHandle,
 }
 
@@ -116,8 +117,8 @@ struct ResyncHealth {
 async fn health_handler(State(health): State<Arc<Health>>) -> (StatusCode, Json<HealthReport>) {
     // Probe concurrently, so that the response takes at most one deadline.
     let mut probes = TaskSet::new();
-    for probe in &health.shards {
-        let (probe, deadline) = (Arc::clone(probe), health.deadline);
+    for replica in health.shards.all() {
+        let (probe, deadline) = (Arc::clone(&replica.probe), health.deadline);
         probes.spawn(async move { probe.result(deadline).await });
     }
     let mut shards = probes.join_all().await;
@@ -289,8 +290,8 @@ async fn digest_handler(
     health.checkpoints.attempt().await;
     let failed = |error: String| (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n"));
     let mut shards = Vec::new();
-    for probe in &health.shards {
-        let reader = probe.group.reader().clone();
+    for replica in health.shards.all() {
+        let reader = replica.group.reader().clone();
         let digested = spawn_blocking(move || digest(&reader)).await;
         let digested = digested.map_err(|error| failed(error.to_string()))?;
         shards.push(digested.map_err(|error| failed(error.to_string()))?);

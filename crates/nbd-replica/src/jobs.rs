@@ -35,7 +35,7 @@ pub(crate) struct JobParts {
 }
 
 /// Starts all jobs of `shard`. [`redirects`] stops with the node's services. The other jobs stop
-/// when the shutdown begins.
+/// when the shutdown begins. All stop when the replica ends.
 pub(crate) fn start(shard: &HostedShard, parts: JobParts) {
     let JobParts { when_full, cluster, addresses, services, stop } = parts;
     let shutdown = &shard.hosting.shutdown;

@@ -16,6 +16,7 @@
 //! | --- | --- |
 //! | [`program`], [`config`] | the process and its settings |
 //! | [`app`] | starts and stops all tasks; documents the shutdown order |
+//! | `registry` | the replicas that run on this node now |
 //! | `sessions` | serves front ends: in this process (`hosted`) and in others (`relay_service`) |
 //! | `group` | the task that owns one replica of a shard, and its handle |
 //! | `disk` | the log thread, the checkpoint thread, disk space |
@@ -42,6 +43,7 @@ mod limits;
 mod members;
 mod metrics;
 pub mod program;
+mod registry;
 mod repair;
 mod sessions;
 pub mod transport;

@@ -292,6 +292,7 @@ async fn resolve(
     let mut target = exports::target(front, name).await?;
     handshake.offer_multi_conn(!target.is_single());
     let (shard, found) = exports::find(front, &target).await?;
+    let shard = &shard;
     if found.as_ref().is_some_and(|export| export.is_snapshot) {
         target.access = Access::ReadOnly;
     }

@@ -217,8 +217,7 @@ struct Connection {
 impl Connection {
     fn new(attached: Attached) -> Self {
         let Attached { stream, input, negotiated, client, meter, front } = attached;
-        let budget = front.budgets.get(&client.shard().id()).expect("every shard has a budget");
-        let budget = budget.clone();
+        let budget = front.shards.budget(client.shard().id());
         // The keys of a TLS connection cannot leave this process.
         let hand_off = if stream.is_tls() { HandOff::never(&front) } else { HandOff::new(&front) };
         loopback::disable_pacing(stream.tcp());

@@ -84,9 +84,8 @@ pub(super) async fn list(front: &Front) -> (Vec<(ExportName, String)>, Option<Ex
         return (Vec::new(), Some(refusal));
     }
     let mut requests = TaskSet::new();
-    for (&id, shard) in &front.shards {
-        let shard = shard.clone();
-        requests.spawn(async move { (id, timeout(LIST_MAX, shard.volumes()).await) });
+    for shard in front.shards.all() {
+        requests.spawn(async move { (shard.id(), timeout(LIST_MAX, shard.volumes()).await) });
     }
     let (mut exports, mut refusal) = (Vec::new(), None);
     while let Some(Ok((shard, answer))) = requests.join_next().await {
@@ -129,10 +128,10 @@ pub(super) async fn target<'a>(
 
 /// Returns the client of the target's shard, and the volume or snapshot. It is `None` if an attach
 /// would create a volume.
-pub(super) async fn find<'a>(
-    front: &'a Front,
+pub(super) async fn find(
+    front: &Front,
     target: &Target<'_>,
-) -> Result<(&'a ShardClient, Option<Export>), ExportRefusal> {
+) -> Result<(ShardClient, Option<Export>), ExportRefusal> {
     let free_in = match look_up(front, target.volume).await? {
         Lookup::Found(shard, volume) => return Ok((shard, Some((*volume).into()))),
         Lookup::Free(shard) => Some(shard),
@@ -141,7 +140,7 @@ pub(super) async fn find<'a>(
     let missing = match SnapshotName::parse(target.volume) {
         None => NO_VOLUME_OR_SNAPSHOT,
         Some(name) => match look_up(front, name.volume).await? {
-            Lookup::Found(shard, volume) => match find_snapshot(shard, volume.id, name).await? {
+            Lookup::Found(shard, volume) => match find_snapshot(&shard, volume.id, name).await? {
                 Some(_) if target.is_single() => return Err(SNAPSHOT_WRITER),
                 Some(snapshot) => return Ok((shard, Some(snapshot))),
                 None => NO_SNAPSHOT,
@@ -157,7 +156,7 @@ pub(super) async fn find<'a>(
         // A device would conclude that its volume was deleted, and fail for good.
         Access::ReadOnly | Access::Single(_) => OTHER_SHARD,
     })?;
-    if target.volume.contains('@') && (shard.excludes_at_names() || has_snapshots(shard).await?) {
+    if target.volume.contains('@') && (shard.excludes_at_names() || has_snapshots(&shard).await?) {
         // The new volume would hide a snapshot, and a mistyped name would read as zeroes.
         return Err(missing);
     }

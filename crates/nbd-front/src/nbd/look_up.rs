@@ -19,18 +19,18 @@ pub(super) const OTHER_SHARD: ExportRefusal = ExportRefusal::Platform(
 );
 
 /// The result of looking for a volume by its exact name.
-pub(super) enum Lookup<'a> {
+pub(super) enum Lookup {
     /// The volume, and the shard that holds it.
-    Found(&'a ShardClient, Box<VolumeInfo>),
+    Found(ShardClient, Box<VolumeInfo>),
     /// No volume has the name. A new one would belong to this shard.
-    Free(&'a ShardClient),
+    Free(ShardClient),
     /// This node cannot ask the shard.
     NotHosted,
 }
 
 /// Every name of a volume in a handshake is resolved here.
-pub(super) async fn look_up<'a>(front: &'a Front, name: &str) -> Result<Lookup<'a>, ExportRefusal> {
-    let Some(home) = front.shards.get(&shard_of(name.as_bytes(), front.shard_count)) else {
+pub(super) async fn look_up(front: &Front, name: &str) -> Result<Lookup, ExportRefusal> {
+    let Some(home) = front.shards.get(shard_of(name.as_bytes(), front.shard_count)) else {
         return Ok(search_clone(front, name).await);
     };
     // Such a name usually means a volume of another shard, which must not depend on this one.
@@ -40,10 +40,10 @@ pub(super) async fn look_up<'a>(front: &'a Front, name: &str) -> Result<Lookup<'
     let stopped = |GroupStopped| ExportRefusal::Shutdown;
     let (shard, described) = match home.describe(name).await.map_err(stopped)? {
         Described::Redirect(clone) => {
-            let shard = front.shards.get(&clone.shard()).ok_or(OTHER_SHARD)?;
-            (shard, shard.describe(name).await.map_err(stopped)?)
+            let shard = front.shards.get(clone.shard()).ok_or(OTHER_SHARD)?;
+            (shard.clone(), shard.describe(name).await.map_err(stopped)?)
         }
-        described => (home, described),
+        described => (home.clone(), described),
     };
     Ok(described.volume().map_or(Lookup::Free(home), |volume| Lookup::Found(shard, volume)))
 }
@@ -52,15 +52,15 @@ pub(super) async fn look_up<'a>(front: &'a Front, name: &str) -> Result<Lookup<'
 /// `splice` mode sends clients to such nodes.
 ///
 /// A clone is visible only while it has its name, so the home shard need not confirm the result.
-async fn search_clone<'a>(front: &'a Front, name: &str) -> Lookup<'a> {
+async fn search_clone(front: &Front, name: &str) -> Lookup {
     let mut requests = TaskSet::new();
-    for shard in front.shards.values() {
-        let (shard, name) = (shard.clone(), name.to_owned());
+    for shard in front.shards.all() {
+        let name = name.to_owned();
         requests.spawn(async move { timeout(CLONE_SEARCH_MAX, shard.describe(&name)).await });
     }
     while let Some(answer) = requests.join_next().await {
         if let Ok(Ok(Ok(Described::Volume(clone)))) = answer
-            && let Some(shard) = front.shards.get(&clone.id.shard())
+            && let Some(shard) = front.shards.get(clone.id.shard())
         {
             return Lookup::Found(shard, clone);
         }

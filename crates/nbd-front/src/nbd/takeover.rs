@@ -100,13 +100,13 @@ impl Takeover {
         let SessionSnapshot { id, epoch, next_seq, volume, negotiated, input } =
             SessionSnapshot::decode(snapshot)?;
         let [socket] = exactly(sockets)?;
-        let shard = self.front.shards.get(&volume.shard()).ok_or(OfferError::OtherShard)?;
+        let shard = self.front.shards.get(volume.shard()).ok_or(OfferError::OtherShard)?;
         let stream = into_stream(socket)?;
         let peer = canonical(stream.peer_addr()?);
         // The snapshot does not record when the client connected.
         let at = ClientInfo::now(&peer);
         let session = (id, epoch, next_seq);
-        let client = Box::new(SessionClient::resumed(shard.clone(), volume, at, session));
+        let client = Box::new(SessionClient::resumed(shard, volume, at, session));
         let input = BytesMut::from(&input[..]);
         self.admit(stream, peer, RestoredState::Session { input, negotiated, client })
     }
@@ -118,10 +118,10 @@ impl Takeover {
     ) -> Result<PreparedConnection, OfferError> {
         let SplicedSnapshot { volume, export, at, unsent } = SplicedSnapshot::decode(snapshot)?;
         let [client, server] = exactly(sockets)?;
-        let shard = self.front.shards.get(&volume.shard()).ok_or(OfferError::OtherShard)?;
+        let shard = self.front.shards.get(volume.shard()).ok_or(OfferError::OtherShard)?;
         let (stream, server) = (into_stream(client)?, into_stream(server)?);
         let peer = canonical(stream.peer_addr()?);
-        let backend = Backend::taken_over(server, at, volume, shard);
+        let backend = Backend::taken_over(server, at, volume, &shard);
         self.admit(stream, peer, RestoredState::Spliced { export, backend, unsent })
     }
 

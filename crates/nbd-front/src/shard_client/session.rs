@@ -506,7 +506,7 @@ impl SessionClient {
         let epoch = self.session.epoch();
         let rejection = match result {
             Ok(opened) => return self.opened(epoch, opened).await,
-            Err(AttachError::Stopped) => return Err(GroupStopped.into()),
+            Err(AttachError::Stopped) => check_open(&self.route).map(|()| None)?,
             Err(AttachError::Unavailable) => None,
             Err(AttachError::Rejected(rejection)) => Some(rejection),
         };
@@ -573,7 +573,9 @@ impl SessionClient {
         trace: Option<Context>,
     ) -> Result<(), GroupStopped> {
         match &mut self.state {
-            State::Local { local, .. } => local.mutate(command, share, trace).await?,
+            State::Local { local, .. } => {
+                local.mutate(command, share, trace).await.or_else(|_| check_open(&self.route))?;
+            }
             State::Remote(remote) => remote.mutate(seq, command, trace),
             State::Waiting { .. } | State::Attaching { .. } => {}
         }
@@ -646,7 +648,7 @@ impl SessionClient {
             }
             AttachmentEvent::Reserved(reserved) => {
                 if let State::Local { local, .. } = &self.state {
-                    local.propose(reserved).await?;
+                    local.propose(reserved).await.or_else(|_| check_open(&self.route))?;
                 }
             }
             AttachmentEvent::Refused { seq, failed } => return Ok(self.refused(epoch, seq, failed)),
@@ -754,6 +756,12 @@ impl SessionClient {
             }
         }
     }
+}
+
+/// Fails if the process stops. A route outlives a local replica that has moved away. It then names
+/// another leader, to which the session resends its requests.
+fn check_open(route: &watch::Receiver<Route>) -> Result<(), GroupStopped> {
+    route.has_changed().map(drop).map_err(|_| GroupStopped)
 }
 
 /// Appends a piece of a read. Without `holes`, all data is merged into one run.

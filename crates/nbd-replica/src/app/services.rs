@@ -1,6 +1,5 @@
 //! The gRPC server, and the background tasks that maintain data and membership.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use nbd_rpc::v1::session_server::SessionServer;
 use nbd_rpc::v1::tls_reports_server::TlsReportsServer;
 use nbd_rpc::{IdSearch, KnownCluster, MESSAGE_BYTES_MAX};
 use nbd_service::tasks;
-use nbd_store::{AssignedIdFile, ChunkKey, FormError, RecoveredShard, RejoinMarkers, ShardReader};
+use nbd_store::{AssignedIdFile, ChunkKey, FormError, RecoveredShard, RejoinMarkers};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -24,7 +23,7 @@ use tracing::{info, warn};
 use crate::app::readiness::CatchUp;
 use crate::balancer_reports::BalancerReports;
 use crate::config::Config;
-use crate::control_service::{self, ControlParts, ControlShard};
+use crate::control_service::{self, ControlParts};
 use crate::diagnostics::{self, Diagnostics};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::disk::failure::Failure;
@@ -33,24 +32,23 @@ use crate::group::handle::GroupHandle;
 use crate::group::peers::{Addresses, GroupEvents};
 use crate::group::throttle::Throttle;
 use crate::jobs::JobParts;
-use crate::members::admin_service::{AdminParts, AdminService, AdminShard};
+use crate::members::admin_service::{AdminParts, AdminService};
 use crate::members::cluster_id::IdKeeper;
 use crate::members::formation::{
     AdminPeers, FormationError, Founders, NodeIdentity, ShardFormer, addresses_to_wire,
 };
-use crate::members::isolation::{IsolationWatch, WatchedShard};
+use crate::members::isolation::IsolationWatch;
 use crate::members::join::{GivenUpRecord, MemberWatch, RemovedShards};
 use crate::members::membership_controller::MembershipController;
 use crate::members::obstacles::Obstacles;
 use crate::members::preferred_leader::PreferredLeader;
-use crate::members::restart_turns::RestartTurns;
 use crate::members::supersession::SupersessionWatch;
-use crate::members::waker::ControllerWaker;
+use crate::registry::{HostedReplica, Replicas};
 use crate::repair::blocks::{RepairParts, Repairer};
 use crate::repair::chunk_service::{ChunkService, ChunkServiceParts};
-use crate::repair::resync::{ChunkPeers, ResyncParts, ResyncProgress};
+use crate::repair::resync::{ChunkPeers, ResyncParts};
 use crate::repair::scrub::{Comparer, ScrubParts, ScrubState, Scrubber};
-use crate::sessions::hosted::{BlockRepair, HostedShard};
+use crate::sessions::hosted::{BlockRepair, HostingContext};
 use crate::sessions::node_port::{GrpcConnections, NodePort};
 use crate::transport::{Transport, TransportHandle};
 
@@ -58,16 +56,13 @@ use crate::transport::{Transport, TransportHandle};
 /// its connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The resync progress of each shard. `None` while no resync runs.
-pub(super) type ResyncProgresses = HashMap<ShardId, watch::Receiver<Option<ResyncProgress>>>;
-
 /// The parts of the gRPC server that [`Services`] does not own.
 pub(super) struct GrpcParts {
     /// Incoming connections.
     pub(super) connections: GrpcConnections,
     pub(super) sessions: SessionServer,
     pub(super) diagnostics: Diagnostics,
-    pub(super) hosted: HashMap<ShardId, HostedShard>,
+    pub(super) hosting: Arc<HostingContext>,
     /// Identifies this run of the process: its start time in nanoseconds since 1970.
     pub(super) incarnation: u64,
 }
@@ -78,6 +73,8 @@ pub(super) struct DirectoryIdentity {
     pub(super) given_up: RejoinMarkers,
     pub(super) cluster: KnownCluster,
     pub(super) assigned_id: AssignedIdFile,
+    /// No shard is formed.
+    pub(super) is_new: bool,
 }
 
 /// Services that all shards of a node use, apart from the log and the store. Clones share state.
@@ -85,9 +82,8 @@ pub(super) struct DirectoryIdentity {
 pub(super) struct Services {
     identity: Arc<NodeIdentity>,
     addresses: Addresses,
-    /// From the configuration at the start. A reload cannot change those of an unformed shard.
-    founders: Arc<HashMap<ShardId, Founders>>,
-    groups: Vec<GroupHandle>,
+    replicas: Replicas,
+    id_search: IdSearch,
     checkpoints: CheckpointHandle,
     failure: Failure,
     transport: TransportHandle,
@@ -120,42 +116,33 @@ impl Services {
         config: &Config,
         addresses: Addresses,
         directory: DirectoryIdentity,
-        groups: &[GroupHandle],
+        replicas: Replicas,
         checkpoints: CheckpointHandle,
         failure: Failure,
         damaged: mpsc::Sender<ChunkKey>,
     ) -> Self {
         let stop = CancellationToken::new();
-        let by_shard: HashMap<_, _> = groups.iter().map(|g| (g.shard(), g.clone())).collect();
         let node = config.node.clone();
         let own = addresses.of(&node).unwrap_or_default();
-        let DirectoryIdentity { id: directory, given_up, cluster, assigned_id } = directory;
+        let DirectoryIdentity { id: directory, given_up, cluster, assigned_id, is_new } = directory;
         let transport = Transport::new(cluster.clone(), node.clone(), directory, rand::random())
             .with_addresses(addresses_to_wire(&own))
             .with_level_max(config.level_max);
-        let events = Arc::new(GroupEvents { groups: by_shard, addresses: addresses.clone() });
+        let events =
+            Arc::new(GroupEvents { replicas: replicas.clone(), addresses: addresses.clone() });
         let transport = transport.spawn(events, stop.clone());
         let admin_peers = Arc::new(AdminPeers::new(cluster.security()));
         let chunk_peers = Arc::new(ChunkPeers::new(cluster.clone()));
-        let readers: HashMap<ShardId, ShardReader> =
-            groups.iter().map(|group| (group.shard(), group.reader().clone())).collect();
         let repairer = Repairer::new(RepairParts {
-            readers,
+            replicas: replicas.clone(),
             peers: Arc::clone(&chunk_peers),
             addresses: addresses.clone(),
             checkpoints: checkpoints.clone(),
             damaged,
         });
-        let founders = |shard: ShardId| Founders {
-            nodes: config
-                .cluster
-                .replicas(shard)
-                .iter()
-                .map(|node| (node.clone(), addresses.configured(node).unwrap_or_default()))
-                .collect(),
-        };
-        let founders =
-            groups.iter().map(|group| (group.shard(), founders(group.shard()))).collect();
+        let live = config.live.clone();
+        let nodes = Box::new(move || live.current().grpc_addresses());
+        let id_search = IdSearch::following(cluster.clone(), nodes);
         Self {
             identity: Arc::new(NodeIdentity {
                 cluster,
@@ -164,8 +151,8 @@ impl Services {
                 addresses: own,
                 level_max: config.level_max,
             }),
-            founders: Arc::new(founders),
-            groups: groups.to_vec(),
+            replicas,
+            id_search,
             transport,
             admin_peers,
             comparer: Comparer {
@@ -178,7 +165,7 @@ impl Services {
             obstacles: Obstacles::default(),
             given_up,
             assigned_id,
-            is_new_node: groups.iter().all(|group| group.reader().formation().is_none()),
+            is_new_node: is_new,
             throttle: Arc::new(Throttle::new(config.tuning.resync_bytes_per_second.bytes())),
             pass_bytes_max: config.tuning.pass_bytes_max(),
             addresses,
@@ -187,6 +174,28 @@ impl Services {
             stop,
             tasks: TaskTracker::new(),
         }
+    }
+
+    /// The same services, for the tasks of one replica. These tasks stop with the node at the latest.
+    pub(super) fn for_replica(&self) -> Self {
+        let own = Self { stop: self.stop.child_token(), tasks: TaskTracker::new(), ..self.clone() };
+        let scope = own.clone();
+        self.spawn(async move {
+            scope.stop.cancelled().await;
+            scope.stop_tasks().await;
+        });
+        own
+    }
+
+    pub(super) const fn replicas(&self) -> &Replicas {
+        &self.replicas
+    }
+
+    pub(super) fn founders(&self, config: &Config, shard: ShardId) -> Founders {
+        let nodes = config.cluster.replicas(shard).iter();
+        let nodes =
+            nodes.map(|node| (node.clone(), self.addresses.configured(node).unwrap_or_default()));
+        Founders { nodes: nodes.collect() }
     }
 
     pub(super) fn addresses(&self) -> Addresses {
@@ -219,7 +228,7 @@ impl Services {
             addresses: self.addresses.clone(),
             removed: self.removed.clone(),
         };
-        self.groups.iter().map(of_group).collect()
+        self.replicas.groups().iter().map(of_group).collect()
     }
 
     /// Spawns a background task. The task itself must exit when `stop` is cancelled.
@@ -227,8 +236,14 @@ impl Services {
         tasks::spawn(self.tasks.track_future(task));
     }
 
+    /// Spawns a background task, and drops it when the services stop.
+    pub(super) fn spawn_until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let stop = self.stop.clone();
+        self.spawn(async move { _ = stop.run_until_cancelled(task).await });
+    }
+
     /// Waits until the shard is formed, and returns the initial state of its group.
-    pub(super) async fn form(&self, reader: &ShardReader) -> Result<Formation, FormationError> {
+    pub(super) async fn form(&self, replica: &HostedReplica) -> Result<Formation, FormationError> {
         let former = ShardFormer {
             identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
@@ -237,8 +252,7 @@ impl Services {
             assigned_id: self.assigned_id.clone(),
             stop: self.stop.clone(),
         };
-        let founders = self.founders.get(&reader.shard());
-        former.form(reader, founders.ok_or(FormationError::NotFounder(reader.shard()))?).await
+        former.form(replica.group.reader(), &replica.founders).await
     }
 
     /// Empties a shard and makes it a new replica. The old replica must have stopped.
@@ -262,12 +276,21 @@ impl Services {
         }
     }
 
-    /// Starts the task that maintains this node's membership in a group.
-    pub(super) fn watch_membership(
-        &self,
-        group: &GroupHandle,
-        resync: &watch::Receiver<Option<ResyncProgress>>,
-    ) {
+    /// Starts the tasks that maintain a replica's membership, cluster ID and gauges.
+    pub(super) fn maintain(&self, replica: &HostedReplica) {
+        let HostedReplica { group, resync, controller, turns, .. } = replica;
+        let preferred =
+            PreferredLeader::new(Arc::clone(&self.identity), group.clone(), self.addresses());
+        let (node, waker) = (self.identity.node.clone(), controller.clone());
+        let (turns, stop) = (turns.clone(), self.stop.clone());
+        let controller =
+            MembershipController::new(node, group.clone(), waker, turns, preferred, stop);
+        self.spawn(controller.run());
+        let (search, failure) = (self.id_search.clone(), self.failure.clone());
+        let keeper =
+            IdKeeper { group: group.clone(), search, obstacles: self.obstacles(), failure };
+        self.spawn_until_stop(keeper.run());
+        self.spawn_until_stop(gauges::watch(group.clone()));
         let watch = MemberWatch {
             group: group.clone(),
             identity: Arc::clone(&self.identity),
@@ -300,26 +323,17 @@ impl Services {
         if was_formed {
             watch.check_at_start().await;
         }
-        let stop = self.stop.clone();
-        self.spawn(async move { _ = stop.run_until_cancelled(watch.run()).await });
+        self.spawn_until_stop(watch.run());
     }
 
     /// Starts the isolation watch, if it is configured. The returned channel receives the reason to
     /// exit.
-    pub(super) fn watch_isolation(
-        &self,
-        config: &Config,
-        resync: &ResyncProgresses,
-    ) -> watch::Receiver<Option<String>> {
+    pub(super) fn watch_isolation(&self, config: &Config) -> watch::Receiver<Option<String>> {
         let (exit_reason, isolated) = watch::channel(None);
         let Some(after) = config.isolation_exit else { return isolated };
-        let shard = |group: &GroupHandle| {
-            let (group, resync) = (group.clone(), resync[&group.shard()].clone());
-            WatchedShard { group, resync }
-        };
         let watch = IsolationWatch {
             after,
-            shards: self.groups.iter().map(shard).collect(),
+            shards: self.replicas.clone(),
             identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
             addresses: self.addresses.clone(),
@@ -339,37 +353,13 @@ impl Services {
         port: NodePort,
         parts: GrpcParts,
         config: &Config,
-        resync: &ResyncProgresses,
         damaged: mpsc::Receiver<ChunkKey>,
     ) {
         let scrub = ScrubState::default();
-        let controllers: HashMap<ShardId, ControllerWaker> =
-            self.groups.iter().map(|group| (group.shard(), ControllerWaker::default())).collect();
-        let turns: HashMap<ShardId, RestartTurns> =
-            self.groups.iter().map(|group| (group.shard(), RestartTurns::default())).collect();
-        for group in &self.groups {
-            let (node, waker) = (self.identity.node.clone(), controllers[&group.shard()].clone());
-            let (turns, stop) = (turns[&group.shard()].clone(), self.stop.clone());
-            let preferred =
-                PreferredLeader::new(Arc::clone(&self.identity), group.clone(), self.addresses());
-            let controller =
-                MembershipController::new(node, group.clone(), waker, turns, preferred, stop);
-            self.spawn(controller.run());
-        }
-        let (reloads, stop) =
-            (self.addresses().follow_reloads(self.groups.clone()), self.stop.clone());
-        self.spawn(async move { _ = stop.run_until_cancelled(reloads).await });
-        let shard = |group: &GroupHandle| {
-            let id = group.shard();
-            let founders = self.founders[&id].clone();
-            let (group, resync) = (group.clone(), resync[&id].clone());
-            let (controller, turns) = (controllers[&id].clone(), turns[&id].clone());
-            let attached = parts.hosted[&id].attached.clone();
-            (id, AdminShard { group, founders, resync, controller, turns, attached })
-        };
+        self.spawn_until_stop(self.addresses().follow_reloads(self.replicas.clone()));
         let admin = AdminService::new(AdminParts {
             identity: Arc::clone(&self.identity),
-            shards: self.groups.iter().map(shard).collect(),
+            shards: self.replicas.clone(),
             peers: Arc::clone(&self.admin_peers),
             removed: self.removed.clone(),
             scrub: scrub.clone(),
@@ -377,9 +367,6 @@ impl Services {
             addresses: self.addresses.clone(),
             checkpoints: self.checkpoints.clone(),
         });
-        let hosted = |(id, hosted): (ShardId, HostedShard)| {
-            (id, ControlShard { hosted, controller: controllers[&id].clone() })
-        };
         let writes = Arc::clone(&parts.diagnostics.writes);
         self.spawn(diagnostics::watch_pending_write(writes, self.stop.clone()));
         let balancers = BalancerReports::new(self.identity.cluster.clone());
@@ -387,18 +374,18 @@ impl Services {
             balancers: balancers.clone(),
             diagnostics: parts.diagnostics,
             identity: Arc::clone(&self.identity),
-            shards: parts.hosted.into_iter().map(hosted).collect(),
+            shards: self.replicas.clone(),
+            space: Arc::clone(&parts.hosting.reservations.space),
+            tracer: parts.hosting.tracer.clone(),
             admin: admin.clone(),
             cluster: config.live.clone(),
             data_dir: config.data_dir.clone(),
             started_ms: parts.incarnation / 1_000_000,
             incarnation: parts.incarnation,
         });
-        let readers = self.groups.iter().map(|group| (group.shard(), group.reader().clone()));
         let chunks = ChunkService::new(ChunkServiceParts {
             cluster: self.identity.cluster.clone(),
-            readers: readers.collect(),
-            groups: self.groups.iter().map(|group| (group.shard(), group.clone())).collect(),
+            replicas: self.replicas.clone(),
             checkpoints: self.checkpoints.clone(),
             repairer: self.repairer.clone(),
         });
@@ -419,7 +406,6 @@ impl Services {
                     .max_decoding_message_size(MESSAGE_BYTES_MAX)
                     .max_encoding_message_size(MESSAGE_BYTES_MAX),
             );
-        self.keep_cluster_id(config);
         self.spawn(port.run(self.stop.clone()));
         let stop = self.stop.clone();
         self.spawn(async move {
@@ -438,8 +424,7 @@ impl Services {
         });
         self.spawn(self.repairer.clone().run(damaged, self.stop.clone()));
         let scrubber = Scrubber::new(ScrubParts {
-            groups: self.groups.clone(),
-            resync: resync.clone(),
+            replicas: self.replicas.clone(),
             comparer: self.comparer.clone(),
             repairer: self.repairer.clone(),
             state: scrub,
@@ -449,21 +434,7 @@ impl Services {
             stop: self.stop.clone(),
         });
         self.spawn(scrubber.run());
-        let (groups, data_dir) = (self.groups.clone(), config.data_dir.clone());
-        self.spawn(gauges::watch(groups, data_dir, self.stop.clone()));
-    }
-
-    /// Starts the tasks that give each shard the cluster ID.
-    fn keep_cluster_id(&self, config: &Config) {
-        let live = config.live.clone();
-        let nodes = Box::new(move || live.current().grpc_addresses());
-        let search = IdSearch::following(self.identity.cluster.clone(), nodes);
-        for group in &self.groups {
-            let (group, search, failure) = (group.clone(), search.clone(), self.failure.clone());
-            let keeper = IdKeeper { group, search, obstacles: self.obstacles(), failure };
-            let stop = self.stop.clone();
-            self.spawn(async move { _ = stop.run_until_cancelled(keeper.run()).await });
-        }
+        self.spawn_until_stop(gauges::watch_disk(config.data_dir.clone()));
     }
 
     pub(super) fn job_parts(&self, config: &Config) -> JobParts {
@@ -478,9 +449,14 @@ impl Services {
 
     /// Stops all services. The groups must have stopped before.
     pub(super) async fn stop(self) {
+        self.stop_tasks().await;
+        self.transport.closed().await;
+    }
+
+    /// Stops the background tasks, and waits for them.
+    pub(super) async fn stop_tasks(&self) {
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;
-        self.transport.closed().await;
     }
 }

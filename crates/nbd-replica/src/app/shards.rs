@@ -1,9 +1,10 @@
 //! Turns recovered shards into running groups.
 
-use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_consensus::{GroupConfig, limits};
+use nbd_front::{ClusterAccess, ServedShards, ShardBudgets, end_earlier_sessions};
 use nbd_log::log::LogReader;
 use nbd_model::{Formation, LogIndex, SessionId, ShardId};
 use nbd_service::Shutdown;
@@ -16,17 +17,24 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, error, info, warn};
 
 use super::StartError;
-use super::services::{ResyncProgresses, Services};
+use super::services::Services;
 use crate::config::{Config, RAFT_TICK};
 use crate::disk::checkpoint_thread::JobError;
 use crate::disk::failure::Failure;
 use crate::disk::log_thread::LogHandle;
 use crate::disk::space::NodeSpace;
 use crate::group::fetch::LogFetcher;
-use crate::group::handle::{GroupHandle, GroupMailbox};
+use crate::group::handle::{self, GroupMailbox};
 use crate::group::task::{GroupParts, GroupTask, Renewal};
+use crate::http::ShardProbe;
+use crate::jobs;
 use crate::members::formation::FormationError;
+use crate::members::restart_turns::RestartTurns;
+use crate::members::waker::ControllerWaker;
+use crate::registry::HostedReplica;
 use crate::repair::resync::{self, ResyncDriver, ResyncHandle};
+use crate::sessions::hosted::{HostedShard, HostingContext, end_attachments};
+use crate::sessions::leader_search;
 
 /// Delay between attempts to empty a shard on a full disk.
 const RESET_PAUSE: Duration = Duration::from_secs(1);
@@ -43,40 +51,85 @@ pub(super) struct ShardStarter {
     pub(super) shutdown: Shutdown,
     pub(super) tracer: Tracer,
     pub(super) space: NodeSpace,
+    pub(super) hosting: Arc<HostingContext>,
+    pub(super) access: Arc<ClusterAccess>,
+    /// The shards of the node's own front end.
+    pub(super) served: ServedShards,
+    pub(super) relay_budgets: ShardBudgets,
+    pub(super) groups: TaskTracker,
+    pub(super) stop_groups: CancellationToken,
 }
 
 impl ShardStarter {
-    /// Starts each shard as soon as it is formed.
-    pub(super) fn start_all(
-        self,
-        shards: Vec<(RecoveredShard, GroupHandle, GroupMailbox)>,
-        groups: &TaskTracker,
-    ) -> ResyncProgresses {
-        let mut progresses = HashMap::new();
-        for (shard, handle, mailbox) in shards {
-            let (resync, inbox) = resync::inbox();
-            let driver = ResyncDriver::new(self.services.resync_parts(handle.clone()), inbox);
-            progresses.insert(shard.shard, driver.progress());
-            self.services.spawn(driver.run());
-            self.services.watch_membership(&handle, &progresses[&shard.shard]);
-            tasks::spawn(groups.track_future(self.clone().run(shard, handle, mailbox, resync)));
+    /// Registers replicas, and starts their tasks. A group starts as soon as its shard is formed.
+    pub(super) fn start(&self, shards: Vec<RecoveredShard>) {
+        let mut groups = Vec::new();
+        for shard in shards {
+            let own = Self { services: self.services.for_replica(), ..self.clone() };
+            let (replica, mailbox, resync) = own.register(&shard);
+            groups.push(async move { own.run(shard, &replica, mailbox, resync).await });
         }
-        progresses
+        // The limits of a group depend on the number of all replicas.
+        for group in groups {
+            tasks::spawn(self.groups.track_future(group));
+        }
+    }
+
+    /// Makes a replica known to the node's services, and starts its background tasks.
+    fn register(
+        &self,
+        recovered: &RecoveredShard,
+    ) -> (Arc<HostedReplica>, GroupMailbox, ResyncHandle) {
+        let Self { config, services, shutdown, access, .. } = self;
+        let shard = recovered.shard;
+        let (group, keeper, mailbox) =
+            handle::mailbox(recovered.reader.clone(), config.tuning.pass_bytes_max());
+        let stopped = self.stop_groups.clone().cancelled_owned();
+        services.spawn_until_stop(async move {
+            stopped.await;
+            drop(keeper);
+        });
+        let group =
+            leader_search::start(group, &access.cluster, &services.addresses(), &config.node);
+        let (resync, inbox) = resync::inbox();
+        let driver = ResyncDriver::new(services.resync_parts(group.clone()), inbox);
+        let hosted = HostedShard::new(group.clone(), Arc::clone(&self.hosting), config);
+        let client = hosted.client(Arc::clone(access));
+        let probe =
+            ShardProbe::new(client.clone(), group.clone(), driver.progress(), services.removed());
+        let replica = Arc::new(HostedReplica {
+            group,
+            hosted,
+            resync: driver.progress(),
+            founders: services.founders(config, shard),
+            controller: ControllerWaker::default(),
+            turns: RestartTurns::default(),
+            relay_budget: self.relay_budgets.of(shard),
+            probe: Arc::new(probe),
+        });
+        services.replicas().insert(Arc::clone(&replica));
+        self.served.insert(client.clone());
+        services.spawn(driver.run());
+        services.maintain(&replica);
+        services.spawn_until_stop(end_earlier_sessions(client));
+        jobs::start(&replica.hosted, services.job_parts(config));
+        shutdown.spawn(end_attachments(replica.hosted.clone()));
+        (replica, mailbox, resync)
     }
 
     /// Forms the shard if necessary, then runs its group until the node stops. If the group removes
     /// the replica and readmits the node, a new replica continues.
     async fn run(
-        self,
+        &self,
         recovered: RecoveredShard,
-        handle: GroupHandle,
+        replica: &HostedReplica,
         mailbox: GroupMailbox,
         resync: ResyncHandle,
     ) {
-        let shard = recovered.shard;
+        let (shard, handle) = (recovered.shard, &replica.group);
         let was_formed = recovered.formation.is_some();
         let formed = tokio::select! {
-            formed = self.services.form(&recovered.reader) => formed,
+            formed = self.services.form(replica) => formed,
             // An unformed replica has acknowledged nothing, so it can stop at once.
             () = self.shutdown.started() => return,
         };
@@ -89,7 +142,7 @@ impl ShardStarter {
             }
         };
         tokio::select! {
-            () = self.services.watch_supersession(&handle, was_formed) => {}
+            () = self.services.watch_supersession(handle, was_formed) => {}
             () = self.shutdown.started() => return,
         }
         let mut next = Some((recovered, formation, mailbox));
@@ -175,7 +228,7 @@ impl ShardStarter {
         settings.is_copy = is_copy;
         let log_bytes_max = self.config.tuning.log_bytes_max.bytes();
         settings.uncommitted_bytes_max =
-            uncommitted_bytes_max(log_bytes_max, self.config.shards.len());
+            uncommitted_bytes_max(log_bytes_max, self.services.replicas().len());
         let retention = self.config.tuning.log_retention_bytes.bytes().min(log_bytes_max / 4);
         if raft.applied == LogIndex::ZERO && was_formed && raft.kept.is_empty() {
             debug!(%shard, "formed shard has an empty log");

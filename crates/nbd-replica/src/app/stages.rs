@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use nbd_front::{ClusterAccess, Front, Listener, NodeChannels, ShardClient, end_earlier_sessions};
+use nbd_front::{ClusterAccess, Front, Listener, NodeChannels, ShardBudgets};
 use nbd_log::io::{Disk, DiskLock, FileDisk};
-use nbd_model::{Owner, ShardId};
+use nbd_model::Owner;
 use nbd_rpc::KnownCluster;
 use nbd_service::http::serve_http;
 use nbd_service::listen;
@@ -16,14 +16,14 @@ use nbd_service::tls::Tls;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::workers::{Worker, run_blocking};
 use nbd_service::{Readiness, Shutdown, health, trace};
-use nbd_store::{ChunkKey, NodeStore, SpaceGauge, StoreOptions};
+use nbd_store::{ChunkKey, NodeStore, StoreOptions};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
-use super::services::{DirectoryIdentity, GrpcParts, ResyncProgresses, Services};
+use super::services::{DirectoryIdentity, GrpcParts, Services};
 use super::shards::ShardStarter;
 use super::starting::StartupServer;
 use super::{Replica, StartError, readiness, rebuild};
@@ -33,20 +33,14 @@ use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_
 use crate::disk::failure::Failure;
 use crate::disk::log_thread;
 use crate::disk::space::{NodeSpace, disk_id};
-use crate::disk::write_times::WriteTimes;
-use crate::group::handle::{self, GroupHandle, GroupKeeper};
 use crate::group::peers::Addresses;
-use crate::http::{Health, ShardProbe};
-use crate::jobs;
+use crate::http::Health;
 use crate::members::cluster_id;
-use crate::metrics::ReplyMetrics;
-use crate::sessions::hosted::{
-    Attachments, CorruptReads, DetachedSessions, DueSnapshots, Flattens, HostedShard,
-    HostingContext, SilentWriters, SpaceReservations, end_attachments,
-};
+use crate::registry::{RegistryGuard, Replicas};
+use crate::sessions::hosted::{HostingContext, SpaceReservations};
 use crate::sessions::node_port::NodePort;
-use crate::sessions::relay_service::{RelayService, owner_number};
-use crate::sessions::{leader_search, session_service};
+use crate::sessions::relay_service::{self, RelayService, owner_number};
+use crate::sessions::session_service;
 
 /// Implements [`Replica::start_on`].
 pub(super) async fn start(
@@ -81,12 +75,13 @@ pub(super) async fn start(
     config.live.set_id_source(Box::new(move || in_use.id()));
     let node = NodeContext::new(&config, known);
     let (damaged_tx, damaged) = mpsc::channel(REPAIR_QUEUE_MAX);
-    let running = node.start_groups(store, damaged_tx)?;
-    let shards = node.host_shards(&running);
-    node.serve_peers(grpc.socket, &running, &shards, damaged, metrics.clone());
-    let isolated = running.services.watch_isolation(&config, &running.resync);
-    let readiness = readiness::serve(running.services.catch_ups(), &node.shutdown);
-    let (front, router) = node.build_servers(&running, shards.clients, &readiness, metrics);
+    let front = node.front();
+    let running = node.start_groups(store, &front, damaged_tx)?;
+    let services = running.starter.services.clone();
+    node.serve_peers(grpc.socket, &running.starter, damaged, metrics.clone());
+    let isolated = services.watch_isolation(&config);
+    let readiness = readiness::serve(services.catch_ups(), &node.shutdown);
+    let router = node.router(&services, &front, &readiness, metrics);
 
     let NodeContext { failure, shutdown, abandon, checkpoints, tracer, .. } = node;
     drop(starting);
@@ -106,12 +101,10 @@ pub(super) async fn start(
         abandon,
         shutdown,
         shutdown_deadline: config.tuning.shutdown_deadline.get(),
-        handles: running.handles,
-        keepers: running.keepers,
-        groups: running.groups,
-        services: running.services,
-        #[cfg(test)]
-        shards: shards.hosted,
+        replicas: RegistryGuard(services.replicas().clone()),
+        keepers: running.starter.stop_groups.drop_guard(),
+        groups: running.starter.groups,
+        services,
         log_thread: running.log_thread,
         checkpoints,
         checkpoint_thread: running.checkpoint_thread,
@@ -133,24 +126,10 @@ struct NodeContext<'a> {
 
 /// The group tasks, with the threads and services that they use.
 struct RunningGroups {
-    handles: Vec<GroupHandle>,
-    keepers: Vec<GroupKeeper>,
-    groups: TaskTracker,
-    resync: ResyncProgresses,
-    services: Services,
-    space: Arc<SpaceGauge>,
-    write_times: Arc<WriteTimes>,
+    starter: ShardStarter,
     log_thread: Worker,
     checkpoint_thread: Worker,
     lock: Box<dyn DiskLock>,
-}
-
-/// The node's shards, as front ends use them.
-struct HostedShards {
-    hosted: HashMap<ShardId, HostedShard>,
-    /// For the node's own front end.
-    clients: HashMap<ShardId, ShardClient>,
-    access: Arc<ClusterAccess>,
 }
 
 impl<'a> NodeContext<'a> {
@@ -172,6 +151,7 @@ impl<'a> NodeContext<'a> {
     fn start_groups(
         &self,
         store: NodeStore,
+        front: &Front,
         damaged_tx: mpsc::Sender<ChunkKey>,
     ) -> Result<RunningGroups, StartError> {
         let Self { config, known, failure, shutdown, abandon, checkpoints, tracer } = self;
@@ -198,23 +178,16 @@ impl<'a> NodeContext<'a> {
         )
         .map_err(StartError::Thread)?;
 
-        let (mut handles, mut keepers, mut recovered) = (Vec::new(), Vec::new(), Vec::new());
-        let addresses = Addresses::new(config.live.clone());
-        let pass_bytes_max = config.tuning.pass_bytes_max();
-        for shard in shards {
-            let (handle, keeper, mailbox) = handle::mailbox(shard.reader.clone(), pass_bytes_max);
-            let handle = leader_search::start(handle, known, &addresses, &config.node);
-            handles.push(handle.clone());
-            keepers.push(keeper);
+        let (addresses, replicas) = (Addresses::new(config.live.clone()), Replicas::default());
+        for shard in &shards {
             // Keep the recovered entries until the group sets its own retention.
             segments.retain(shard.shard, shard.raft.compacted.0);
-            recovered.push((shard, handle, mailbox));
         }
         let checkpoint_thread = CheckpointThread {
             checkpointer,
             segments,
             space: Arc::clone(&space),
-            groups: handles.clone(),
+            replicas: replicas.clone(),
             handle: checkpoints.clone(),
             damaged: damaged_tx.clone(),
             failure: failure.clone(),
@@ -230,19 +203,22 @@ impl<'a> NodeContext<'a> {
                 given_up: rejoin_markers,
                 cluster: known.clone(),
                 assigned_id,
+                is_new: shards.iter().all(|shard| shard.formation.is_none()),
             },
-            &handles,
+            replicas.clone(),
             checkpoints.clone(),
             failure.clone(),
             damaged_tx,
         );
-        let groups = TaskTracker::new();
-        let write_times = log_handle.write_times();
+        let reservations =
+            SpaceReservations { space: Arc::clone(&space), checkpoints: checkpoints.clone() };
+        let hosting =
+            HostingContext::new(config, reservations, services.repair(), shutdown, tracer);
         let starter = ShardStarter {
             config: Config::clone(config),
             log: log_handle,
             log_reader,
-            services: services.clone(),
+            services,
             failure: failure.clone(),
             abandon: abandon.clone(),
             shutdown: shutdown.clone(),
@@ -251,84 +227,42 @@ impl<'a> NodeContext<'a> {
                 gauge: Arc::clone(&space),
                 checkpoints: checkpoints.clone(),
                 disk: config.disk_id.unwrap_or_else(|| disk_id(&config.data_dir)),
-                shards: u32::try_from(handles.len()).unwrap_or(u32::MAX),
+                replicas,
             },
+            hosting: Arc::new(hosting),
+            access: Arc::new(self.access()),
+            served: front.shards(),
+            relay_budgets: ShardBudgets::new(relay_service::BYTES_MAX),
+            groups: TaskTracker::new(),
+            stop_groups: CancellationToken::new(),
         };
-        let resync = starter.start_all(recovered, &groups);
-        Ok(RunningGroups {
-            handles,
-            keepers,
-            groups,
-            resync,
-            services,
-            space,
-            write_times,
-            log_thread,
-            checkpoint_thread,
-            lock,
-        })
+        starter.start(shards);
+        Ok(RunningGroups { starter, log_thread, checkpoint_thread, lock })
     }
 
-    /// Makes the shards available to front ends, and starts their background work.
-    fn host_shards(&self, running: &RunningGroups) -> HostedShards {
-        let Self { config, shutdown, checkpoints, tracer, .. } = self;
-        let RunningGroups { handles, services, space, .. } = running;
-        let access = Arc::new(ClusterAccess {
+    fn access(&self) -> ClusterAccess {
+        let Self { config, shutdown, .. } = self;
+        ClusterAccess {
             cluster: self.known.clone(),
             owner: Owner { node: owner_number(config.node.as_str()), incarnation: incarnation() },
             name: config.node.as_str().into(),
             level_max: config.level_max,
             links: NodeChannels::new(self.known.security()),
             shutdown: shutdown.clone(),
-        });
-        let hosting = Arc::new(HostingContext {
-            shard_count: config.cluster.shard_count(),
-            started: tokio::time::Instant::now(),
-            shares_lease: config.tuning.read_mode != crate::config::ReadModeArg::Exclusive,
-            reservations: SpaceReservations {
-                space: Arc::clone(space),
-                checkpoints: checkpoints.clone(),
-            },
-            flattens: Flattens::new(config.tuning.flatten_bytes_per_second.bytes()),
-            repair: services.repair(),
-            shutdown: shutdown.clone(),
-            corrupt: CorruptReads::new(),
-            tracer: tracer.clone(),
-            replies: ReplyMetrics::new(),
-        });
-        let hosted = |group: &GroupHandle| {
-            let (group, hosting) = (group.clone(), Arc::clone(&hosting));
-            let attached = Attachments::default();
-            let detached = DetachedSessions::new(config.tuning.session_expiry.get());
-            let writers = SilentWriters::new(config.tuning.writer_timeout.get());
-            let due = DueSnapshots::default();
-            let (id, snapshot_expiry) = (group.shard(), Arc::default());
-            (id, HostedShard { group, attached, detached, writers, due, snapshot_expiry, hosting })
-        };
-        let hosted: HashMap<_, _> = handles.iter().map(hosted).collect();
-        let client = |shard: &HostedShard| shard.client(Arc::clone(&access));
-        let clients: HashMap<_, _> =
-            hosted.iter().map(|(id, shard)| (*id, client(shard))).collect();
-        for (id, shard) in &hosted {
-            shutdown.spawn(end_earlier_sessions(clients[id].clone()));
-            jobs::start(shard, services.job_parts(config));
-            shutdown.spawn(end_attachments(shard.clone()));
         }
-        HostedShards { hosted, clients, access }
     }
 
     /// Serves gRPC and relays to other processes, and starts the background tasks.
     fn serve_peers(
         &self,
         grpc: TcpListener,
-        running: &RunningGroups,
-        shards: &HostedShards,
+        starter: &ShardStarter,
         damaged: mpsc::Receiver<ChunkKey>,
         metrics: PrometheusHandle,
     ) {
         let Self { config, shutdown, .. } = self;
-        let RunningGroups { services, resync, .. } = running;
-        let HostedShards { hosted, access, .. } = shards;
+        let ShardStarter { services, access, hosting, .. } = starter;
+        let hosted = services.replicas();
         let sessions = session_service::service(
             access.cluster.clone(),
             hosted.clone(),
@@ -340,54 +274,53 @@ impl<'a> NodeContext<'a> {
         let diagnostics = Diagnostics {
             config: Config::clone(config),
             serving_since: Instant::now(),
-            writes: Arc::clone(&running.write_times),
+            writes: starter.log.write_times(),
             transport: services.transport(),
             metrics,
         };
-        let parts =
-            GrpcParts { connections, sessions, diagnostics, hosted: hosted.clone(), incarnation };
-        services.serve(port, parts, config, resync, damaged);
+        let parts = GrpcParts {
+            connections,
+            sessions,
+            diagnostics,
+            hosting: Arc::clone(hosting),
+            incarnation,
+        };
+        services.serve(port, parts, config, damaged);
     }
 
-    /// Builds the NBD front end and the HTTP routes.
-    fn build_servers(
+    /// Builds the NBD front end. Each replica adds its shard.
+    fn front(&self) -> Front {
+        let Self { config, shutdown, tracer, .. } = self;
+        let bytes_max = config.tuning.request_bytes_max.bytes();
+        Front::new(config.live.clone(), HashMap::new(), bytes_max, shutdown.clone())
+            .traced(tracer.clone())
+            .secured_by(config.tls.clone())
+    }
+
+    /// Builds the HTTP routes.
+    fn router(
         &self,
-        running: &RunningGroups,
-        clients: HashMap<ShardId, ShardClient>,
+        services: &Services,
+        front: &Front,
         readiness: &Readiness,
         metrics: PrometheusHandle,
-    ) -> (Front, axum::Router) {
-        let Self { config, failure, shutdown, checkpoints, tracer, .. } = self;
-        let RunningGroups { handles, resync, .. } = running;
-        let probe = |group: &GroupHandle| {
-            let id = group.shard();
-            let (client, resync) = (clients[&id].clone(), resync[&id].clone());
-            Arc::new(ShardProbe::new(client, group.clone(), resync, running.services.removed()))
-        };
+    ) -> axum::Router {
+        let Self { config, failure, checkpoints, tracer, .. } = self;
         let health = Health {
             node: config.node.clone(),
             cluster: self.known.clone(),
-            obstacles: running.services.obstacles(),
+            obstacles: services.obstacles(),
             failure: failure.clone(),
             deadline: config.tuning.health_deadline.get(),
-            shards: handles.iter().map(probe).collect(),
+            shards: services.replicas().clone(),
             checkpoints: checkpoints.clone(),
         };
-        let front = Front::new(
-            config.live.clone(),
-            clients,
-            config.tuning.request_bytes_max.bytes(),
-            shutdown.clone(),
-        )
-        .traced(tracer.clone())
-        .secured_by(config.tls.clone());
         let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: false };
         let traced = axum::middleware::from_fn_with_state(traces, trace::traced);
-        let router = health::probes(readiness.clone(), metrics)
+        health::probes(readiness.clone(), metrics)
             .merge(crate::http::router(Arc::new(health)))
             .merge(front.sessions().router())
-            .layer(traced);
-        (front, router)
+            .layer(traced)
     }
 }
 

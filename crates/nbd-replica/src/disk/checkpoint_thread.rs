@@ -38,8 +38,8 @@ use crate::disk::prefill::{Prefiller, STEP_INTERVAL};
 use crate::disk::space::recall::{RecallSignals, SlotRecall};
 use crate::disk::space::reclaim::ReclaimPace;
 use crate::disk::space::returns::SpaceReturns;
-use crate::group::handle::GroupHandle;
 use crate::metrics::CheckpointMetrics;
+use crate::registry::Replicas;
 
 /// Interval between checks of the log size and the free disk space.
 const POLL: Duration = Duration::from_millis(200);
@@ -345,7 +345,7 @@ pub(crate) struct CheckpointThread {
     pub(crate) checkpointer: Checkpointer,
     pub(crate) segments: Arc<SegmentPool>,
     pub(crate) space: Arc<SpaceGauge>,
-    pub(crate) groups: Vec<GroupHandle>,
+    pub(crate) replicas: Replicas,
     pub(crate) handle: CheckpointHandle,
     /// The repair queue, for damaged chunks that a checkpoint finds.
     pub(crate) damaged: mpsc::Sender<ChunkKey>,
@@ -434,7 +434,8 @@ impl CheckpointThread {
             }
             let age_max = self.checkpointer.dirty_age_max();
             let aged = dirty_since.is_some_and(|since: Instant| since.elapsed() >= age_max);
-            let deleted = self.groups.iter().any(|group| group.reader().has_deleted_snapshots());
+            let deleted =
+                self.replicas.all().iter().any(|it| it.group.reader().has_deleted_snapshots());
             let aged = reclaim.needs_checkpoint(Instant::now(), deleted) || aged;
             let aged = self.exchange_slots(&mut recall) || aged;
             // A blocked checkpoint is always due, because no log is freed until it succeeds.
@@ -496,7 +497,7 @@ impl CheckpointThread {
             self.announce();
         }
         let holds_slots = |shard| self.segments.slots_need_relocation(shard);
-        if self.groups.iter().any(|group| holds_slots(group.shard()))
+        if self.replicas.groups().iter().any(|group| holds_slots(group.shard()))
             && recall.try_relocation(Instant::now())
         {
             self.announce_with(holds_slots);
@@ -642,7 +643,7 @@ impl CheckpointThread {
     fn should_free_space(&self) -> bool {
         self.checkpointer.is_short_of_space()
             || self.checkpointer.has_reclaimable()
-            || self.groups.iter().any(|group| group.reader().has_deleted_snapshots())
+            || self.replicas.all().iter().any(|it| it.group.reader().has_deleted_snapshots())
     }
 
     /// Runs one checkpoint. `since` is when damaged chunks first blocked it, if they did.
@@ -733,7 +734,7 @@ impl CheckpointThread {
 
     /// Like [`Self::announce`]. Also requests a relocation in the selected shards.
     fn announce_with(&self, must_relocate: impl Fn(ShardId) -> bool) {
-        for group in &self.groups {
+        for group in self.replicas.groups() {
             let shard = group.shard();
             match group.reader().stored().snapshot() {
                 Ok(at) => {

@@ -41,6 +41,7 @@ use nbd_store::SpaceGauge;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::disk::checkpoint_thread::CheckpointHandle;
+use crate::registry::Replicas;
 
 /// The disk space of this node, from which its replicas build their reports.
 #[derive(Debug, Clone)]
@@ -49,8 +50,8 @@ pub(crate) struct NodeSpace {
     pub(crate) checkpoints: CheckpointHandle,
     /// See [`disk_id`].
     pub(crate) disk: u64,
-    /// Number of shards that share the space.
-    pub(crate) shards: u32,
+    /// The replicas that share the space.
+    pub(crate) replicas: Replicas,
 }
 
 /// Identifies the file system of `data_dir`, to detect replicas that share one. 0 means unknown.

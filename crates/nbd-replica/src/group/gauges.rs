@@ -8,7 +8,6 @@ use metrics::{Gauge, gauge};
 use nbd_consensus::{PeerStatus, Role};
 use nbd_service::workers::spawn_blocking;
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::group::handle::GroupHandle;
@@ -31,28 +30,36 @@ struct MemberGauges {
     known: BTreeMap<String, (Gauge, Gauge)>,
 }
 
-/// Updates the gauges until the node stops.
-pub(crate) async fn watch(groups: Vec<GroupHandle>, data_dir: PathBuf, stop: CancellationToken) {
-    let updating = async {
-        let disk = gauge!("store_disk_bytes");
-        let mut members: Vec<MemberGauges> =
-            groups.iter().map(|_| MemberGauges::default()).collect();
-        let mut ticks = tokio::time::interval(MEMBERS_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut number = 0_u32;
-        loop {
-            ticks.tick().await;
-            for (group, members) in groups.iter().zip(&mut members) {
-                members.update(group).await;
-            }
-            if number.is_multiple_of(USAGE_EVERY) {
-                update_usage(&groups).await;
-                update_disk_size(&disk, data_dir.clone()).await;
-            }
-            number = number.wrapping_add(1);
+/// Updates the gauges of a replica. Never returns.
+pub(crate) async fn watch(group: GroupHandle) {
+    let mut members = MemberGauges::default();
+    let mut ticks = tokio::time::interval(MEMBERS_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    for number in (0..USAGE_EVERY).cycle() {
+        ticks.tick().await;
+        members.update(&group).await;
+        if number == 0 {
+            update_usage(&group).await;
         }
-    };
-    stop.run_until_cancelled(updating).await;
+    }
+}
+
+/// Updates the size of the disk. Never returns.
+pub(crate) async fn watch_disk(data_dir: PathBuf) {
+    let disk = gauge!("store_disk_bytes");
+    loop {
+        update_disk_size(&disk, data_dir.clone()).await;
+        tokio::time::sleep(MEMBERS_INTERVAL * USAGE_EVERY).await;
+    }
+}
+
+impl Drop for MemberGauges {
+    fn drop(&mut self) {
+        for (alive, lag) in self.known.values() {
+            alive.set(UNSET);
+            lag.set(UNSET);
+        }
+    }
 }
 
 impl MemberGauges {
@@ -85,22 +92,18 @@ impl MemberGauges {
     }
 }
 
-async fn update_usage(groups: &[GroupHandle]) {
-    for group in groups {
-        let (shard, reader) = (group.shard().to_string(), group.reader().clone());
-        let provisioned = float(reader.provisioned_bytes());
-        gauge!("shard_provisioned_bytes", "shard" => shard.clone()).set(provisioned);
-        gauge!("shard_snapshots", "shard" => shard.clone())
-            .set(float(reader.snapshot_count() as u64));
-        gauge!("shard_preserved_bytes", "shard" => shard.clone())
-            .set(float(reader.preserved_total()));
-        let result = spawn_blocking(move || reader.stored().allocated_total());
-        match result.await {
-            Ok(Ok(bytes)) => gauge!("shard_allocated_bytes", "shard" => shard).set(float(bytes)),
-            // Client reads get the same database error, and report it.
-            Ok(Err(error)) => debug!(shard, %error, "cannot count allocated bytes"),
-            Err(error) => debug!(shard, %error, "cannot count allocated bytes"),
-        }
+async fn update_usage(group: &GroupHandle) {
+    let (shard, reader) = (group.shard().to_string(), group.reader().clone());
+    let provisioned = float(reader.provisioned_bytes());
+    gauge!("shard_provisioned_bytes", "shard" => shard.clone()).set(provisioned);
+    gauge!("shard_snapshots", "shard" => shard.clone()).set(float(reader.snapshot_count() as u64));
+    gauge!("shard_preserved_bytes", "shard" => shard.clone()).set(float(reader.preserved_total()));
+    let result = spawn_blocking(move || reader.stored().allocated_total());
+    match result.await {
+        Ok(Ok(bytes)) => gauge!("shard_allocated_bytes", "shard" => shard).set(float(bytes)),
+        // Client reads get the same database error, and report it.
+        Ok(Err(error)) => debug!(shard, %error, "cannot count allocated bytes"),
+        Err(error) => debug!(shard, %error, "cannot count allocated bytes"),
     }
 }
 

@@ -12,6 +12,7 @@ use parking_lot::RwLock;
 use tracing::info;
 
 use crate::group::handle::GroupHandle;
+use crate::registry::Replicas;
 use crate::transport::{PeerAddress, PeerEvents};
 
 /// Resolves node addresses. Precedence, highest first:
@@ -48,13 +49,13 @@ impl Addresses {
         &self.cluster
     }
 
-    /// Makes the `groups` use the addresses of each reloaded configuration. Never returns.
-    pub(crate) async fn follow_reloads(mut self, groups: Vec<GroupHandle>) {
+    /// Makes the `replicas` use the addresses of each reloaded configuration. Never returns.
+    pub(crate) async fn follow_reloads(mut self, replicas: Replicas) {
         let mut old = self.cluster.current();
         loop {
             let new = self.cluster.changed().await;
             self.prefer_changed(&old, &new);
-            for group in &groups {
+            for group in replicas.groups() {
                 group.addresses_reloaded().await;
             }
             old = new;
@@ -149,26 +150,26 @@ pub(crate) fn peer_addresses(members: &[ReplicaInfo]) -> BTreeMap<ReplicaId, Pee
 /// Forwards transport events to the groups.
 #[derive(Debug)]
 pub(crate) struct GroupEvents {
-    pub(crate) groups: HashMap<ShardId, GroupHandle>,
+    pub(crate) replicas: Replicas,
     pub(crate) addresses: Addresses,
 }
 
 impl PeerEvents for GroupEvents {
     fn message(&self, shard: ShardId, _to: ReplicaId, _from: ReplicaId, bytes: Bytes) {
-        if let Some(group) = self.groups.get(&shard) {
-            group.message(bytes);
+        if let Some(replica) = self.replicas.get(shard) {
+            replica.group.message(bytes);
         }
     }
 
     fn traces(&self, shard: ShardId, traces: Vec<TraceNote>) {
-        if let Some(group) = self.groups.get(&shard) {
-            group.traces(traces);
+        if let Some(replica) = self.replicas.get(shard) {
+            replica.group.traces(traces);
         }
     }
 
     fn space(&self, shard: ShardId, from: ReplicaId, report: SpaceReport) {
-        if let Some(group) = self.groups.get(&shard) {
-            group.space_reported(from, report);
+        if let Some(replica) = self.replicas.get(shard) {
+            replica.group.space_reported(from, report);
         }
     }
 
@@ -176,7 +177,8 @@ impl PeerEvents for GroupEvents {
     /// that its configuration lists for the shard. It trusts others only while it has no leader,
     /// because a leader's log soon names every member.
     fn may_have_joined(&self, shard: ShardId, peer: ReplicaId, node: &NodeName) -> bool {
-        let Some(group) = self.groups.get(&shard) else { return false };
+        let Some(replica) = self.replicas.get(shard) else { return false };
+        let group = &replica.group;
         let formation = group.reader().formation();
         formation.is_some_and(|formed| peer.get() >= formed.next_replica)
             && (self.addresses.cluster().current().replicas(shard).contains(node)
@@ -184,19 +186,19 @@ impl PeerEvents for GroupEvents {
     }
 
     fn unknown_sender(&self, shard: ShardId, peer: ReplicaId, node: &NodeName, directory: u128) {
-        if let Some(group) = self.groups.get(&shard) {
-            group.newcomer(peer, node, directory);
+        if let Some(replica) = self.replicas.get(shard) {
+            replica.group.newcomer(peer, node, directory);
         }
     }
 
     fn connection_lost(&self, node: &NodeName) {
-        for group in self.groups.values() {
+        for group in self.replicas.groups() {
             group.connection_lost(node);
         }
     }
 
     fn announced(&self, node: &NodeName, directory: u128, addresses: &NodeAddresses) -> bool {
-        let known = self.groups.values().find_map(|group| {
+        let known = self.replicas.groups().iter().find_map(|group| {
             let replicas = group.reader().replicas();
             replicas.into_iter().find(|info| info.node == *node && info.directory == directory)
         });
@@ -207,18 +209,18 @@ impl PeerEvents for GroupEvents {
 
     fn moved(&self, node: &NodeName) {
         if self.addresses.use_announced(node) {
-            self.groups.values().for_each(GroupHandle::peer_moved);
+            self.replicas.groups().iter().for_each(GroupHandle::peer_moved);
         }
     }
 
     fn unreachable(&self, shard: ShardId, peer: ReplicaId) {
-        if let Some(group) = self.groups.get(&shard) {
-            group.unreachable(peer);
+        if let Some(replica) = self.replicas.get(shard) {
+            replica.group.unreachable(peer);
         }
     }
 
     fn format_level(&self, shard: ShardId) -> FormatLevel {
-        self.groups.get(&shard).map_or(FormatLevel::FIRST, |group| group.reader().format_level())
+        self.replicas.get(shard).map_or(FormatLevel::FIRST, |it| it.group.reader().format_level())
     }
 }
 

@@ -23,7 +23,7 @@ const SCANS_PER_EXPIRY: u32 = 8;
 /// Closes sessions that stay detached for the expiry time while this node leads. Runs until the
 /// node stops.
 pub(super) async fn run(shard: HostedShard) {
-    let stopping = shard.hosting.shutdown.token();
+    let stopping = shard.stopping.child_token();
     let label = shard.group.shard().to_string();
     let open_sessions = gauge!("shard_sessions", "shard" => label.clone());
     let expired = counter!("shard_sessions_expired_total", "shard" => label);

@@ -65,7 +65,7 @@ struct Flattener<'a> {
 
 /// Flattens the shard's volumes whenever this node leads. Runs until the node stops.
 pub(crate) async fn run(shard: HostedShard) {
-    let (stopping, mut route) = (shard.hosting.shutdown.token(), shard.group.route());
+    let (stopping, mut route) = (shard.stopping.child_token(), shard.group.route());
     let each_term = async {
         loop {
             match timeout(FOLLOWER_CHECKPOINT, route.wait_for(|route| route.serving)).await {

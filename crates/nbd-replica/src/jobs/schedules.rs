@@ -35,7 +35,7 @@ pub(crate) async fn run(shard: HostedShard, when_full: SnapshotsWhenFull) {
     };
     // A snapshot can wait for a checkpoint that lacks space. That must not delay the deletions.
     let all = async { tokio::join!(Rotation::new(&shard).run(), relief, count_overdue(&shard)) };
-    shard.hosting.shutdown.token().run_until_cancelled(all).await;
+    shard.stopping.run_until_cancelled(all).await;
 }
 
 /// Runs beside the rotation, which may be stuck in the snapshot that is overdue.

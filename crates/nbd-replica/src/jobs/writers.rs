@@ -13,7 +13,7 @@ const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Measures the silence of single writers while this node leads. Runs until the node stops.
 pub(super) async fn run(shard: HostedShard) {
-    let (stopping, route) = (shard.hosting.shutdown.token(), shard.group.route());
+    let (stopping, route) = (shard.stopping.child_token(), shard.group.route());
     let pause = shard.writers.report_interval().min(SCAN_INTERVAL_MAX);
     let mut ticks = tokio::time::interval(pause);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -9,7 +9,6 @@ mod leader;
 mod replacement;
 mod rules;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,7 +22,6 @@ use nbd_rpc::v1::admin_server::Admin;
 use nbd_rpc::v1::status_reply::Role as WireRole;
 use nbd_rpc::{Credentials, not_begun, v1, with_timeout};
 use nbd_store::Supersession;
-use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
@@ -33,15 +31,12 @@ use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
 use crate::members::formation::{
-    AdminPeers, Founders, NO_NEW_CLUSTER, NodeIdentity, check_founders, formation_reply,
-    record_to_wire, registration_from_wire,
+    AdminPeers, NO_NEW_CLUSTER, NodeIdentity, check_founders, formation_reply, record_to_wire,
+    registration_from_wire,
 };
 use crate::members::join::RemovedShards;
-use crate::members::restart_turns::RestartTurns;
-use crate::members::waker::ControllerWaker;
-use crate::repair::resync::ResyncProgress;
+use crate::registry::{HostedReplica, Replicas};
 use crate::repair::scrub::ScrubState;
-use crate::sessions::hosted::Attachments;
 
 pub(crate) use self::barring::BARRED_MARK;
 pub(crate) use self::leader::{AdminLeader, find_leader, not_leader};
@@ -63,23 +58,10 @@ const REMOVAL_NOTICED_MAX: Duration = Duration::from_secs(8);
 /// Interval between checks whether a node has noticed its removal.
 const REMOVAL_POLL: Duration = Duration::from_millis(200);
 
-#[derive(Debug, Clone)]
-pub(crate) struct AdminShard {
-    pub(crate) group: GroupHandle,
-    pub(crate) founders: Founders,
-    pub(crate) resync: watch::Receiver<Option<ResyncProgress>>,
-    /// Wakes the membership controller after a change.
-    pub(crate) controller: ControllerWaker,
-    /// Decides which isolated node may exit.
-    pub(crate) turns: RestartTurns,
-    /// The front ends of these attachments must support a new format level.
-    pub(crate) attached: Attachments,
-}
-
 #[derive(Debug)]
 pub(crate) struct AdminParts {
     pub(crate) identity: Arc<NodeIdentity>,
-    pub(crate) shards: HashMap<ShardId, AdminShard>,
+    pub(crate) shards: Replicas,
     pub(crate) peers: Arc<AdminPeers>,
     pub(crate) removed: RemovedShards,
     pub(crate) scrub: ScrubState,
@@ -112,14 +94,14 @@ impl AdminService {
         self.parts.is_new_node
     }
 
-    fn shard(&self, to: &v1::ShardAddress) -> Result<&AdminShard, Status> {
+    fn shard(&self, to: &v1::ShardAddress) -> Result<Arc<HostedReplica>, Status> {
         let shard = ShardId(to.shard);
         self.parts.identity.cluster.check(&to.cluster, shard)?;
         self.hosted(shard)
     }
 
-    fn hosted(&self, shard: ShardId) -> Result<&AdminShard, Status> {
-        Ok(self.parts.shards.get(&shard).ok_or(CallRefusal::Shard(shard))?)
+    fn hosted(&self, shard: ShardId) -> Result<Arc<HostedReplica>, Status> {
+        Ok(self.parts.shards.get(shard).ok_or(CallRefusal::Shard(shard))?)
     }
 
     /// Checks that the caller is the node `claimed`, in whose name it calls. A member of the shard
@@ -132,7 +114,7 @@ impl AdminService {
     ) -> Result<(), CallRefusal> {
         caller.check_node(claimed).or_else(|refusal| {
             let forwarded = to.filter(|to| to.forwarded);
-            let shard = forwarded.and_then(|to| self.parts.shards.get(&ShardId(to.shard)));
+            let shard = forwarded.and_then(|to| self.parts.shards.get(ShardId(to.shard)));
             if shard.is_some_and(|shard| shard.group.has_member(caller)) {
                 return Ok(());
             }
@@ -143,7 +125,7 @@ impl AdminService {
 
     /// Wakes the shard's membership controller.
     fn wake_controller(&self, leader: &AdminLeader) {
-        if let Some(shard) = self.parts.shards.get(&leader.group.shard()) {
+        if let Some(shard) = self.parts.shards.get(leader.group.shard()) {
             shard.controller.wake();
         }
     }
@@ -234,11 +216,11 @@ impl AdminService {
 
     /// Returns the status of the local replica, or `None` if this node does not host the shard.
     pub(crate) fn replica_status(&self, shard: ShardId) -> Option<v1::StatusReply> {
-        self.parts.shards.get(&shard).map(|shard| self.status_of(shard))
+        self.parts.shards.get(shard).map(|shard| self.status_of(&shard))
     }
 
-    fn status_of(&self, shard: &AdminShard) -> v1::StatusReply {
-        let AdminShard { group, resync, .. } = shard;
+    fn status_of(&self, shard: &HostedReplica) -> v1::StatusReply {
+        let HostedReplica { group, resync, .. } = shard;
         let formation = group.reader().formation();
         let (status, route) = (group.status(), group.route().borrow().clone());
         let role = match &formation {
@@ -426,7 +408,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::StatusReply>, Status> {
         let v1::StatusRequest { to, with_timeline } = request.into_inner();
         let shard = self.shard(&to.ok_or(CallRefusal::Malformed("no address"))?)?;
-        let mut reply = self.status_of(shard);
+        let mut reply = self.status_of(&shard);
         if with_timeline {
             reply.timeline = shard.group.reader().timeline().encode().into();
         }
@@ -441,7 +423,7 @@ impl Admin for AdminService {
         self.check_caller(&Credentials::of(&request), to.as_ref(), node)?;
         at_leader!(self, request, may_restart, |leader, message| {
             let (shard, node) = (leader.group.shard(), node_name(&message.node)?);
-            let turns = &self.parts.shards.get(&shard).ok_or(CallRefusal::Shard(shard))?.turns;
+            let turns = &self.hosted(shard)?.turns;
             let wait = leader.may_restart(turns, &node, message.incarnation).await?.err();
             info!(%shard, %node, granted = wait.is_none(), "isolated node requested a restart");
             let wait_ms =
@@ -466,7 +448,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::PrepareFormatLevelReply>, Status> {
         let v1::PrepareFormatLevelRequest { to, replica, level } = request.into_inner();
         let to = to.ok_or(CallRefusal::Malformed("no address"))?;
-        self.prepare(self.shard(&to)?, replica_id(replica)?, parse_level(level)?).await?;
+        self.prepare(&*self.shard(&to)?, replica_id(replica)?, parse_level(level)?).await?;
         Ok(Response::new(v1::PrepareFormatLevelReply {}))
     }
 }

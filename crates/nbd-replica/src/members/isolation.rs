@@ -35,7 +35,7 @@ use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
 use crate::members::formation::{AdminPeers, NodeIdentity};
 use crate::members::join::RemovedShards;
-use crate::repair::resync::ResyncProgress;
+use crate::registry::{HostedReplica, Replicas};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -107,16 +107,9 @@ impl IsolationRule {
             self.since.clear();
         }
         self.checked_at = Some(now);
-        for &(shard, state) in states {
-            match state {
-                IsolationState::Isolated => {
-                    self.since.entry(shard).or_insert(now);
-                }
-                _ => {
-                    self.since.remove(&shard);
-                }
-            }
-        }
+        let isolated = states.iter().filter(|(_, state)| *state == IsolationState::Isolated);
+        let since = |&(shard, _): &_| (shard, self.since.get(&shard).copied().unwrap_or(now));
+        self.since = isolated.map(since).collect();
         let dispensable = |&(_, state): &(ShardId, IsolationState)| {
             matches!(
                 state,
@@ -132,17 +125,11 @@ impl IsolationRule {
     }
 }
 
-#[derive(Debug)]
-pub(crate) struct WatchedShard {
-    pub(crate) group: GroupHandle,
-    pub(crate) resync: watch::Receiver<Option<ResyncProgress>>,
-}
-
 /// The task that decides whether the node should exit.
 #[derive(Debug)]
 pub(crate) struct IsolationWatch {
     pub(crate) after: Duration,
-    pub(crate) shards: Vec<WatchedShard>,
+    pub(crate) shards: Replicas,
     pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) peers: Arc<AdminPeers>,
     pub(crate) addresses: Addresses,
@@ -217,10 +204,8 @@ impl IsolationWatch {
         if is_planted(Fault::ExitWithoutTurn) {
             return Ok(());
         }
-        let mut shards: Vec<&WatchedShard> = self.shards.iter().collect();
         // All nodes ask in the same order, so that one of two competing nodes gets all permissions.
-        shards.sort_by_key(|shard| shard.group.shard());
-        for shard in shards {
+        for shard in self.shards.all() {
             let id = shard.group.shard();
             if states.contains(&(id, IsolationState::Removed)) {
                 continue;
@@ -260,17 +245,14 @@ impl IsolationWatch {
     /// Checks the node's state in all shards concurrently.
     async fn check(self: &Arc<Self>) -> Vec<(ShardId, IsolationState)> {
         let mut checks = TaskSet::new();
-        for index in 0..self.shards.len() {
+        for shard in self.shards.all() {
             let watch = Arc::clone(self);
-            checks.spawn(async move {
-                let shard = &watch.shards[index];
-                (shard.group.shard(), watch.check_shard(shard).await)
-            });
+            checks.spawn(async move { (shard.group.shard(), watch.check_shard(&shard).await) });
         }
         checks.join_all().await
     }
 
-    async fn check_shard(&self, shard: &WatchedShard) -> IsolationState {
+    async fn check_shard(&self, shard: &HostedReplica) -> IsolationState {
         let (group, status) = (&shard.group, shard.group.status());
         if self.removed.contains(group.shard()) {
             return IsolationState::Removed;

@@ -6,7 +6,7 @@
 
 mod histories;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use tracing::{debug, error, info, warn};
 
 use crate::disk::checkpoint_thread::{CheckpointHandle, REPAIR_QUEUE_MAX};
 use crate::group::peers::Addresses;
+use crate::registry::Replicas;
 use crate::repair::resync::ChunkPeers;
 use crate::repair::resync::source::{BlockCopy, ChunkSource, SourceError};
 use crate::sessions::hosted::{BlockFetch, BlockFetchError, BlockRepair};
@@ -67,7 +68,7 @@ impl std::fmt::Debug for RepairMetrics {
 
 #[derive(Debug, Clone)]
 pub(crate) struct RepairParts {
-    pub(crate) readers: HashMap<ShardId, ShardReader>,
+    pub(crate) replicas: Replicas,
     pub(crate) peers: Arc<ChunkPeers>,
     pub(crate) addresses: Addresses,
     pub(crate) checkpoints: CheckpointHandle,
@@ -123,7 +124,7 @@ impl Repairer {
         damaged: &[DamagedBlock],
     ) -> Result<Vec<Bytes>, BlockFetchError> {
         let shard = volume.shard();
-        let Some(reader) = self.parts.readers.get(&shard) else {
+        let Some(reader) = &self.parts.replicas.reader(shard) else {
             return Err(BlockFetchError::AllDamaged);
         };
         // A usable copy must include all changes up to this entry.
@@ -228,7 +229,7 @@ impl Repairer {
     /// Restores a damaged chunk and its preserved versions from other replicas. The key of a
     /// snapshot restores only what that snapshot reads. Returns whether all is intact afterwards.
     pub(crate) async fn repair(&self, chunk: ChunkKey) -> bool {
-        let Some(reader) = self.parts.readers.get(&chunk.0.shard()) else { return false };
+        let Some(reader) = &self.parts.replicas.reader(chunk.0.shard()) else { return false };
         let mut is_intact = self.repair_version(reader, chunk).await;
         for snapshot in histories::snapshots_reading(reader, chunk).await {
             is_intact &= self.repair_version(reader, (snapshot, chunk.1)).await;
@@ -336,8 +337,8 @@ impl Repairer {
 
     /// The other members of the shard at their current addresses, voters first.
     pub(crate) fn sources(&self, shard: ShardId) -> Vec<(ReplicaInfo, ChunkSource)> {
-        let reader = self.parts.readers.get(&shard);
-        let Some(me) = reader.and_then(ShardReader::formation) else { return Vec::new() };
+        let reader = self.parts.replicas.reader(shard);
+        let Some(me) = reader.as_ref().and_then(ShardReader::formation) else { return Vec::new() };
         let mut members: Vec<_> = self
             .parts
             .addresses

@@ -8,7 +8,6 @@ mod fetch;
 pub(crate) mod histories;
 pub(crate) mod snapshot;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -34,6 +33,7 @@ use self::fetch::{FetchKind, send_chunks};
 use self::snapshot::SnapshotMessages;
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::group::handle::GroupHandle;
+use crate::registry::Replicas;
 use crate::repair::blocks::Repairer;
 
 /// Maximum number of concurrent calls over all peers and shards. A peer makes one or two per shard.
@@ -65,8 +65,7 @@ const MEASURE_MAX: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone)]
 pub(crate) struct ChunkServiceParts {
     pub(crate) cluster: KnownCluster,
-    pub(crate) readers: HashMap<ShardId, ShardReader>,
-    pub(crate) groups: HashMap<ShardId, GroupHandle>,
+    pub(crate) replicas: Replicas,
     pub(crate) checkpoints: CheckpointHandle,
     /// Repairs requested chunks that turn out to be damaged.
     pub(crate) repairer: Repairer,
@@ -82,7 +81,7 @@ pub(crate) struct ChunkService {
 /// A call that has passed the checks and holds a permit.
 struct AdmittedCall {
     reader: ShardReader,
-    group: Option<GroupHandle>,
+    group: GroupHandle,
     from: ReplicaId,
     /// The local replica at the time of admission.
     replica: ReplicaId,
@@ -123,7 +122,8 @@ impl ChunkService {
         let to = to.ok_or(CallRefusal::Malformed("no address"))?;
         let shard = ShardId(to.shard);
         self.parts.cluster.check(&to.cluster, shard)?;
-        let reader = self.parts.readers.get(&shard).ok_or(CallRefusal::Shard(shard))?.clone();
+        let group = self.parts.replicas.get(shard).ok_or(CallRefusal::Shard(shard))?.group.clone();
+        let reader = group.reader().clone();
         let from = replica_id(to.from)?;
         let Some(formation) = reader.formation() else {
             return Err(Status::unavailable(format!("shard {shard} is not formed here yet")));
@@ -135,18 +135,15 @@ impl ChunkService {
             let text = format!("shard {shard} knows no replica {from}");
             return Err(Status::failed_precondition(text));
         }
-        let group = self.parts.groups.get(&shard).cloned();
         // The same indexes may name other entries here.
-        if group.as_ref().is_some_and(|group| !group.shares_history_with(from)) {
+        if !group.shares_history_with(from) {
             let text = format!("shard {shard} has another history here than at replica {from}");
             return Err(Status::failed_precondition(text));
         }
         let permit = Arc::clone(&self.calls).try_acquire_owned().map_err(|_| {
             CallRefusal::TooMany { what: "concurrent calls for chunks", limit: CALLS_MAX }
         })?;
-        if let Some(group) = &group {
-            group.write_throttle().record_call(Instant::now(), from);
-        }
+        group.write_throttle().record_call(Instant::now(), from);
         Ok(AdmittedCall { reader, group, from, replica: formation.replica, permit })
     }
 
@@ -225,7 +222,7 @@ impl Chunks for ChunkService {
         let snapshot = self.recent_snapshot(&call, at_least, fresh).await?;
         let AdmittedCall { reader, group, from, permit, .. } = call;
         // With `since` at its maximum, the caller only waits for a checkpoint and copies nothing.
-        let copied_to = group.filter(|_| since != u64::MAX);
+        let copied_to = (since != u64::MAX).then_some(group);
         if let Some(group) = &copied_to {
             // The group must keep the entries after the snapshot until the copy finishes.
             let notified = group.copying(from, snapshot.applied).await;
@@ -298,8 +295,7 @@ impl Chunks for ChunkService {
     ) -> Result<Response<v1::EndPassReply>, Status> {
         let v1::EndPassRequest { to, upto } = request.into_inner();
         let AdmittedCall { group, from, .. } = self.admit(to)?;
-        let log_suffices =
-            group.is_some_and(|group| group.write_throttle().end_pass(from, LogIndex(upto)));
+        let log_suffices = group.write_throttle().end_pass(from, LogIndex(upto));
         Ok(Response::new(v1::EndPassReply { log_suffices }))
     }
 

@@ -11,7 +11,7 @@
 pub(crate) mod holes;
 pub(crate) mod snapshots;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,7 +23,6 @@ use nbd_rpc::v1;
 use nbd_service::workers::run_blocking;
 use nbd_shard::resync::{digest_range_from, unequal_ranges};
 use nbd_store::{ChunkImage, ChunkKey, ReadError, ReceiveError, ShardReader};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tracing::{debug, error, info, warn};
@@ -32,11 +31,12 @@ use self::snapshots::Verdict;
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::group::handle::GroupHandle;
 use crate::group::throttle::Throttle;
+use crate::registry::Replicas;
 use crate::repair::blocks::{Repairer, wait_until_applied};
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
+use crate::repair::resync::ChunkPeers;
 use crate::repair::resync::compare::{mismatches, snapshot_mismatches};
 use crate::repair::resync::source::{ChunkSource, SourceError};
-use crate::repair::resync::{ChunkPeers, ResyncProgress};
 
 /// Chunks to read in one batch: up to 4 MiB.
 const PAGE_CHUNKS: usize = 64;
@@ -227,9 +227,7 @@ impl ScrubState {
 
 #[derive(Debug)]
 pub(crate) struct ScrubParts {
-    pub(crate) groups: Vec<GroupHandle>,
-    /// The scrub skips shards with a running resync.
-    pub(crate) resync: HashMap<ShardId, watch::Receiver<Option<ResyncProgress>>>,
+    pub(crate) replicas: Replicas,
     pub(crate) comparer: Comparer,
     pub(crate) repairer: Repairer,
     pub(crate) state: ScrubState,
@@ -362,7 +360,7 @@ impl Scrubber {
         loop {
             let counts = &self.parts.state.counts;
             counts.running.store(true, Ordering::Relaxed);
-            for group in &self.parts.groups {
+            for group in &self.parts.replicas.groups() {
                 if let Err(error) = self.scrub_shard(group).await {
                     let error = nbd_rpc::reason(&error);
                     info!(shard = %group.shard(), %error, "scrub skipped a shard");
@@ -402,8 +400,9 @@ impl Scrubber {
         self.compare(group).await
     }
 
+    /// Also true once the replica has ended.
     fn is_resyncing(&self, shard: ShardId) -> bool {
-        self.parts.resync.get(&shard).is_some_and(|progress| progress.borrow().is_some())
+        self.parts.replicas.get(shard).is_none_or(|replica| replica.resync.borrow().is_some())
     }
 
     fn count_mismatch(&self) {

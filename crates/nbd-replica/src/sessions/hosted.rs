@@ -46,8 +46,10 @@ use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
 use tokio::sync::{RwLock, mpsc};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use crate::config::{Config, ReadModeArg};
 use crate::group::handle::{GroupHandle, ReadPermit};
 use crate::metrics::ReplyMetrics;
 
@@ -76,6 +78,29 @@ pub(crate) struct HostingContext {
     pub(crate) corrupt: CorruptReads,
     pub(crate) tracer: Tracer,
     pub(crate) replies: ReplyMetrics,
+}
+
+impl HostingContext {
+    pub(crate) fn new(
+        config: &Config,
+        reservations: SpaceReservations,
+        repair: Arc<dyn BlockRepair>,
+        shutdown: &Shutdown,
+        tracer: &Tracer,
+    ) -> Self {
+        Self {
+            shard_count: config.cluster.shard_count(),
+            started: Instant::now(),
+            shares_lease: config.tuning.read_mode != ReadModeArg::Exclusive,
+            reservations,
+            flattens: Flattens::new(config.tuning.flatten_bytes_per_second.bytes()),
+            repair,
+            shutdown: shutdown.clone(),
+            corrupt: CorruptReads::new(),
+            tracer: tracer.clone(),
+            replies: ReplyMetrics::new(),
+        }
+    }
 }
 
 /// Counts reads that found a damaged block.
@@ -111,6 +136,9 @@ pub(crate) struct HostedShard {
     /// An automatic deletion holds this lock from its look at a snapshot's labels to its outcome.
     /// Changes of these labels share it. So no snapshot expires after a user has kept it.
     pub(crate) snapshot_expiry: Arc<RwLock<()>>,
+    /// Cancelled when the shutdown begins, or the replica ends. Queries clone this struct, and
+    /// cloning a bare token takes a lock.
+    pub(crate) stopping: Arc<CancellationToken>,
     pub(crate) hosting: Arc<HostingContext>,
 }
 
@@ -127,6 +155,19 @@ pub(crate) struct WrongShard {
 }
 
 impl HostedShard {
+    pub(crate) fn new(group: GroupHandle, hosting: Arc<HostingContext>, config: &Config) -> Self {
+        Self {
+            group,
+            attached: Attachments::default(),
+            detached: DetachedSessions::new(config.tuning.session_expiry.get()),
+            writers: SilentWriters::new(config.tuning.writer_timeout.get()),
+            due: DueSnapshots::default(),
+            snapshot_expiry: Arc::default(),
+            stopping: Arc::new(hosting.shutdown.token().child_token()),
+            hosting,
+        }
+    }
+
     /// Checks that a new volume belongs to this shard. The log cannot decide this, because the
     /// number of shards is not replicated.
     pub(crate) fn admit_volume(&self, name: &str) -> Result<(), WrongShard> {

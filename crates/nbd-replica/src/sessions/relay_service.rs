@@ -22,13 +22,11 @@ mod query;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::{ByteBudget, RelayStream, SharedBufferPool};
-use nbd_model::ShardId;
 use nbd_relay::{FromLeader, PREAMBLE};
 use nbd_rpc::{KnownCluster, NodeConnection, RecentWarnings};
 use nbd_service::Shutdown;
@@ -38,7 +36,7 @@ use tokio::sync::Semaphore;
 use tracing::debug;
 
 pub(crate) use self::caller::owner_number;
-use crate::sessions::hosted::HostedShard;
+use crate::registry::Replicas;
 
 /// Maximum number of open relays. An idle relay costs a few KiB.
 const RELAYS_MAX: usize = 16_384;
@@ -48,7 +46,7 @@ const RELAYS_MAX: usize = 16_384;
 /// Query replies have a second budget of this size, so that slow readers do not block writes. Both
 /// are separate from the budget of local clients. Otherwise two nodes that relay to each other
 /// could deadlock.
-const BYTES_MAX: u64 = 64 << 20;
+pub(crate) const BYTES_MAX: u64 = 64 << 20;
 
 /// Timeout for the caller's preamble, and for its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,10 +63,7 @@ pub(crate) struct RelayService {
 #[derive(Debug)]
 struct Shared {
     cluster: KnownCluster,
-    shards: HashMap<ShardId, HostedShard>,
-    /// Each shard has its own budget, because mutations keep their share while a full disk blocks
-    /// them.
-    mutation_budgets: HashMap<ShardId, ByteBudget>,
+    shards: Replicas,
     query_budget: ByteBudget,
     read_buffers: SharedBufferPool,
     relays: Arc<Semaphore>,
@@ -79,15 +74,9 @@ struct Shared {
 }
 
 impl RelayService {
-    pub(crate) fn new(
-        cluster: KnownCluster,
-        shards: HashMap<ShardId, HostedShard>,
-        shutdown: Shutdown,
-    ) -> Self {
-        let budgets = ByteBudget::shared(BYTES_MAX, shards.len());
+    pub(crate) fn new(cluster: KnownCluster, shards: Replicas, shutdown: Shutdown) -> Self {
         let shared = Shared {
             cluster,
-            mutation_budgets: shards.keys().copied().zip(budgets).collect(),
             shards,
             query_budget: ByteBudget::new(BYTES_MAX),
             read_buffers: SharedBufferPool::default(),

@@ -9,7 +9,6 @@
 mod watch;
 mod wire;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use nbd_front::{Described, NodeChannels, RunError, SnapshotDescription, WriterReport};
@@ -24,6 +23,7 @@ use tonic::{Request, Response, Status};
 
 use self::watch::{VIEWS_MAX, WATCHERS_MAX, Watcher};
 use crate::group::peers::Addresses;
+use crate::registry::Replicas;
 use crate::sessions::hosted::HostedShard;
 
 /// Maximum size of a page of volumes.
@@ -45,7 +45,7 @@ pub(crate) struct SessionService {
 #[derive(Debug)]
 struct Shared {
     cluster: KnownCluster,
-    shards: HashMap<ShardId, HostedShard>,
+    shards: Replicas,
     watchers: Arc<Semaphore>,
     /// Resolves node addresses. With `None`, the registered addresses are used.
     addresses: Option<Addresses>,
@@ -58,7 +58,7 @@ struct Shared {
 /// Watchers get node addresses from `addresses`, or the registered addresses if it is `None`.
 pub(crate) fn service(
     cluster: KnownCluster,
-    shards: HashMap<ShardId, HostedShard>,
+    shards: Replicas,
     addresses: Option<Addresses>,
 ) -> SessionServer {
     let watchers = Arc::new(Semaphore::new(WATCHERS_MAX));
@@ -71,12 +71,12 @@ pub(crate) fn service(
 
 impl Shared {
     /// Finds the addressed shard.
-    fn shard(&self, target: Option<&v1::ShardTarget>) -> Result<&HostedShard, CallRefusal> {
+    fn shard(&self, target: Option<&v1::ShardTarget>) -> Result<HostedShard, CallRefusal> {
         let target = target.ok_or(CallRefusal::Malformed("no shard is named"))?;
         let shard = ShardId(target.shard);
         // Check the cluster first, because a wrong cluster also explains an unknown shard.
         self.cluster.check(&target.cluster, shard)?;
-        self.shards.get(&shard).ok_or(CallRefusal::Shard(shard))
+        Ok(self.shards.get(shard).ok_or(CallRefusal::Shard(shard))?.hosted.clone())
     }
 
     /// Returns a client for the leader if the caller asks for forwarding and another node leads.
@@ -166,7 +166,7 @@ impl Session for SessionService {
         request: Request<v1::RunRequest>,
     ) -> Result<Response<v1::RunReply>, Status> {
         use v1::run_reply::Result as Reply;
-        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let shard = &self.shared.shard(request.get_ref().target.as_ref())?;
         let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let request = request.into_inner();
         if let Some(mut leader) = leader {
@@ -194,7 +194,7 @@ impl Session for SessionService {
         request: Request<v1::DescribeRequest>,
     ) -> Result<Response<v1::DescribeReply>, Status> {
         use v1::describe_reply::Result as Reply;
-        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let shard = &self.shared.shard(request.get_ref().target.as_ref())?;
         let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let request = request.into_inner();
         if let Some(mut leader) = leader {
@@ -214,7 +214,7 @@ impl Session for SessionService {
         request: Request<v1::DescribeSnapshotRequest>,
     ) -> Result<Response<v1::DescribeSnapshotReply>, Status> {
         use v1::describe_snapshot_reply::Result as Reply;
-        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let shard = &self.shared.shard(request.get_ref().target.as_ref())?;
         let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let request = request.into_inner();
         if let Some(mut leader) = leader {
@@ -236,7 +236,7 @@ impl Session for SessionService {
         request: Request<v1::ListRequest>,
     ) -> Result<Response<v1::ListReply>, Status> {
         use v1::list_reply::Result as Reply;
-        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let shard = &self.shared.shard(request.get_ref().target.as_ref())?;
         let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let request = request.into_inner();
         if let Some(mut leader) = leader {
@@ -256,7 +256,7 @@ impl Session for SessionService {
         request: Request<v1::GetWriterRequest>,
     ) -> Result<Response<v1::GetWriterReply>, Status> {
         use v1::get_writer_reply::Result as Reply;
-        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let shard = &self.shared.shard(request.get_ref().target.as_ref())?;
         let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let request = request.into_inner();
         if let Some(mut leader) = leader {
@@ -279,7 +279,7 @@ impl Session for SessionService {
         request: Request<v1::ReportWriterRequest>,
     ) -> Result<Response<v1::ReportWriterReply>, Status> {
         use v1::report_writer_reply::Result as Reply;
-        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let shard = &self.shared.shard(request.get_ref().target.as_ref())?;
         let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let request = request.into_inner();
         if let Some(mut leader) = leader {
@@ -300,7 +300,7 @@ impl Session for SessionService {
         &self,
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<nbd_rpc::Replies<v1::ShardView>>, Status> {
-        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let shard = &self.shared.shard(request.get_ref().target.as_ref())?;
         let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let Ok(permit) = Arc::clone(&self.shared.watchers).try_acquire_owned() else {
             let what = "watchers of its shards";
@@ -318,7 +318,7 @@ impl Session for SessionService {
         let watcher = Watcher {
             group: shard.group.clone(),
             addresses: self.shared.addresses.clone(),
-            stop: shutdown.token(),
+            stop: shard.stopping.child_token(),
         };
         shutdown.spawn(async move {
             match forwarded {

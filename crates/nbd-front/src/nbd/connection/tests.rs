@@ -319,7 +319,7 @@ impl Fixture {
     }
 
     fn hold_memory(&self) -> Vec<BytePermit> {
-        std::iter::from_fn(|| self.front.budgets[&SHARD].try_acquire(4096)).collect()
+        std::iter::from_fn(|| self.front.shards.budget(SHARD).try_acquire(4096)).collect()
     }
 
     /// Closes the client's socket and asserts that the connection ends soon.
@@ -420,7 +420,7 @@ async fn requests_that_wait_for_a_leader_hold_up_no_other_shard() {
         }));
     }
     // Wait until the clients have exhausted their shard's budget.
-    while fixture.front.budgets[&SHARD].try_acquire(LEN).is_some() {
+    while fixture.front.shards.budget(SHARD).try_acquire(LEN).is_some() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     for len in [4096, LEN, 32 << 20] {
@@ -493,7 +493,8 @@ async fn requests_that_wait_when_the_server_stops_get_no_answer() {
         fixture.write().await;
         fixture.wait_for_mutations(1).await;
         let mut memory = fixture.hold_memory();
-        let for_read = || fixture.front.budgets[&SHARD].acquire_for_read(128 << 10);
+        let budget = fixture.front.shards.budget(SHARD);
+        let for_read = || budget.acquire_for_read(128 << 10);
         while let Ok(permit) = tokio::time::timeout(Duration::ZERO, for_read()).await {
             memory.push(permit);
         }

@@ -318,7 +318,7 @@ impl NodeSpace {
             file_slots: file,
             disk_slots: disk,
             claimed_slots: claimed,
-            shards: self.shards,
+            shards: u32::try_from(self.replicas.len()).unwrap_or(u32::MAX),
             trims_only,
             question: 0,
             answered: 0,

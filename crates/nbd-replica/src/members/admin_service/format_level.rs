@@ -20,8 +20,9 @@ use tonic::Status;
 use tonic::transport::Channel;
 use tracing::info;
 
-use super::{AdminLeader, AdminService, AdminShard, CALL_TIMEOUT, FORWARD_DEADLINE, not_leader};
+use super::{AdminLeader, AdminService, CALL_TIMEOUT, FORWARD_DEADLINE, not_leader};
 use crate::disk::checkpoint_thread::JobError;
+use crate::registry::HostedReplica;
 
 pub(super) fn parse_level(level: u32) -> Result<FormatLevel, CallRefusal> {
     FormatLevel::new(level).ok_or(CallRefusal::Malformed("a format level is at least 1"))
@@ -63,7 +64,7 @@ impl AdminService {
         let membership = reader.membership();
         let mut members = self.parts.addresses.resolve(reader.replicas());
         members.retain(|member| membership.contains(member.id));
-        let hosted = self.parts.shards.get(&shard).ok_or(CallRefusal::Shard(shard))?;
+        let hosted = &self.hosted(shard)?.hosted;
         if let Some((name, level_max)) = hosted.attached.front_ends_below(level).pop_first() {
             return Err(too_old(&format!("front end {name}"), level, level_max));
         }
@@ -95,7 +96,7 @@ impl AdminService {
     /// Prepares this node's data directory, if the node holds `replica`.
     pub(super) async fn prepare(
         &self,
-        shard: &AdminShard,
+        shard: &HostedReplica,
         replica: ReplicaId,
         level: FormatLevel,
     ) -> Result<(), Status> {

@@ -141,7 +141,6 @@ fn nodes_that_are_configured_differently_do_not_form_together() {
 }
 
 mod loopback {
-    use std::collections::HashMap;
     use std::sync::Arc;
 
     use nbd_log::io::MemoryDisk;
@@ -153,10 +152,9 @@ mod loopback {
     use crate::disk::checkpoint_thread::{CheckpointThread, REPAIR_QUEUE_MAX};
     use crate::disk::failure::Failure;
     use crate::group::handle::{self, GroupKeeper, GroupMailbox};
-    use crate::members::admin_service::{AdminParts, AdminService, AdminShard};
+    use crate::members::admin_service::{AdminParts, AdminService};
     use crate::members::join::RemovedShards;
-    use crate::members::restart_turns::RestartTurns;
-    use crate::members::waker::ControllerWaker;
+    use crate::registry::{HostedReplica, Replicas};
     use crate::repair::scrub::ScrubState;
 
     const SHARD: ShardId = ShardId(0);
@@ -193,12 +191,14 @@ mod loopback {
             } = store;
             let reader = shards.remove(0).reader;
             let (group, keeper, mailbox) = handle::mailbox(reader.clone(), u64::MAX);
+            let shard =
+                HostedReplica { founders: founders.clone(), ..HostedReplica::idle(group, &space) };
             let checkpoints = CheckpointHandle::new();
             let checkpointing = CheckpointThread {
                 checkpointer,
                 segments,
                 space,
-                groups: Vec::new(),
+                replicas: Replicas::default(),
                 handle: checkpoints.clone(),
                 damaged: tokio::sync::mpsc::channel(REPAIR_QUEUE_MAX).0,
                 failure: Failure::default(),
@@ -213,17 +213,12 @@ mod loopback {
                 directory: stored.directory,
                 addresses: ReplicaAddresses { grpc, ..Default::default() },
             });
-            let resync = tokio::sync::watch::channel(None).1;
-            let (founders, controller) = (founders.clone(), ControllerWaker::default());
-            let turns = RestartTurns::default();
-            let attached = crate::sessions::hosted::Attachments::default();
-            let shard = AdminShard { group, founders, resync, controller, turns, attached };
             let text = "name = 'demo'\n[[nodes]]\nname = 'n1'\nnbd = 'n1:1'\ngrpc = 'n1:2'\n\
                         http = 'n1:3'\n[[shards]]\nreplicas = ['n1']";
             let cluster = nbd_service::ClusterConfig::from_toml(text, "cluster.toml".as_ref());
             let service = AdminService::new(AdminParts {
                 identity: Arc::clone(&identity),
-                shards: HashMap::from([(SHARD, shard)]),
+                shards: Replicas::only(shard),
                 peers: Arc::clone(&peers),
                 removed: RemovedShards::default(),
                 scrub: ScrubState::default(),

@@ -60,9 +60,7 @@ pub(super) async fn send_chunks(
             if messages.send(Ok(message)).await.is_err() {
                 return;
             }
-            if let Some(group) = &call.group {
-                group.write_throttle().record_sent(Instant::now(), call.from, bytes);
-            }
+            call.group.write_throttle().record_sent(Instant::now(), call.from, bytes);
         }
         if disk_failed {
             break;

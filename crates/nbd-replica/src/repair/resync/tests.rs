@@ -5,7 +5,6 @@ mod rejoin;
 mod repair;
 mod snapshots;
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -34,8 +33,10 @@ use super::source::{ChunkStream, SourceError, receive_snapshot};
 use super::*;
 use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX};
 use crate::disk::failure::Failure;
+use crate::group::handle::{self, GroupKeeper, GroupMailbox};
 use crate::group::peers::Addresses;
 use crate::group::throttle::Throttle;
+use crate::registry::{HostedReplica, Replicas};
 use crate::repair::blocks::{RepairParts, Repairer};
 use crate::repair::chunk_service::snapshot::{
     BODY_BYTES_MAX, PIECE_BYTES_MAX, SESSION_RECORD_BYTES_MAX, SnapshotMessages,
@@ -68,6 +69,8 @@ struct Node {
     writer: ShardWriter,
     reader: ShardReader,
     checkpoints: CheckpointHandle,
+    replicas: Replicas,
+    _group: (GroupKeeper, GroupMailbox),
     checkpointing: Option<Worker>,
     damaged: (mpsc::Sender<nbd_store::ChunkKey>, Option<mpsc::Receiver<nbd_store::ChunkKey>>),
     /// The configured addresses of the peers. At first no peer has one.
@@ -114,11 +117,13 @@ impl Node {
         checkpointer.form(SHARD, &formation).unwrap();
         let (checkpoints, failure) = (CheckpointHandle::new(), Failure::default());
         let (sender, receiver) = mpsc::channel(REPAIR_QUEUE_MAX);
+        let (group, keeper, mailbox) = handle::mailbox(shard.reader.clone(), u64::MAX);
+        let replicas = Replicas::only(HostedReplica::idle(group, &space));
         let checkpointing = CheckpointThread {
             checkpointer,
             segments,
             space,
-            groups: Vec::new(),
+            replicas: Replicas::default(),
             handle: checkpoints.clone(),
             damaged: sender.clone(),
             failure: failure.clone(),
@@ -129,6 +134,8 @@ impl Node {
             log,
             writer: shard.writer,
             reader: shard.reader,
+            replicas,
+            _group: (keeper, mailbox),
             checkpoints,
             checkpointing: Some(checkpointing),
             damaged: (sender, Some(receiver)),
@@ -191,8 +198,7 @@ impl Node {
     fn chunk_service(&self) -> ChunkService {
         ChunkService::new(ChunkServiceParts {
             cluster: "test".parse().unwrap(),
-            readers: HashMap::from([(SHARD, self.reader.clone())]),
-            groups: HashMap::new(),
+            replicas: self.replicas.clone(),
             checkpoints: self.checkpoints.clone(),
             repairer: self.repairer(self.addresses.clone()),
         })
@@ -200,7 +206,7 @@ impl Node {
 
     fn repairer(&self, addresses: Addresses) -> Repairer {
         Repairer::new(RepairParts {
-            readers: HashMap::from([(SHARD, self.reader.clone())]),
+            replicas: self.replicas.clone(),
             peers: peers(),
             addresses,
             checkpoints: self.checkpoints.clone(),

@@ -257,7 +257,7 @@ impl Drop for AttachmentGuard {
 /// Ends an attachment as soon as this replica applies the end of its session. Runs until the node
 /// stops.
 pub(crate) async fn end_attachments(shard: HostedShard) {
-    let stopping = shard.hosting.shutdown.token();
+    let stopping = shard.stopping.child_token();
     let ended = shard.group.sessions_ended();
     loop {
         tokio::select! {

@@ -14,8 +14,8 @@ use nbd_front::limits::{
     INLINE_READ_BYTES_MAX, MUTATIONS_IN_FLIGHT_MAX, OUTPUT_BYTES_MAX, SLOW_CLIENT_TIMEOUT, is_slow,
 };
 use nbd_front::{
-    AttachRequest, AttachmentEvent, BufferPool, BytePermit, GroupStopped, LocalAttachment as _,
-    ReceiveStatus, RelayStream, RunError,
+    AttachRequest, AttachmentEvent, BufferPool, ByteBudget, BytePermit, GroupStopped,
+    LocalAttachment as _, ReceiveStatus, RelayStream, RunError,
 };
 use nbd_model::command::COMMAND_HEADER_BYTES;
 use nbd_model::{CommandHeader, Epoch, Outcome, SessionId, ShardId, encode_open_session};
@@ -34,6 +34,7 @@ use super::piece::CachedPiece;
 use super::query::{PieceContent, QueryTask, ReplyPiece};
 use super::{HELLO_TIMEOUT, RelayEnd, Shared, caller, send};
 use crate::group::clock;
+use crate::registry::HostedReplica;
 use crate::sessions::hosted::read::CachedRead;
 use crate::sessions::hosted::{HostedAttachment, HostedShard, query_span_name};
 
@@ -85,10 +86,11 @@ pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<()
         caller::admit(shared, &relay.credentials(), &shard.group, &hello)?;
         Ok::<_, RelayEnd>((hello, shard))
     };
-    let (hello, shard) = tokio::select! {
+    let (hello, replica) = tokio::select! {
         begun = begin => begun?,
         () = shared.shutdown.started() => return Err(stopping()),
     };
+    let shard = &replica.hosted;
     if hello.forward
         && let Some(leader) = shard.remote_leader()
     {
@@ -107,7 +109,7 @@ pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<()
     if reply != AttachReply::Attached {
         return Err(RelayEnd::closed("not attached"));
     }
-    RelayAttachment::new(shared, shard, &hello, relay).run().await
+    RelayAttachment::new(shared, &replica, &hello, relay).run().await
 }
 
 async fn hello(relay: &mut RelayStream) -> Result<Hello, RelayEnd> {
@@ -138,11 +140,11 @@ fn receive(relay: &mut RelayStream, ready: Ready) -> Result<(), RelayEnd> {
 }
 
 /// Finds the addressed shard.
-fn shard<'a>(shared: &'a Shared, hello: &Hello) -> Result<&'a HostedShard, CallRefusal> {
+fn shard(shared: &Shared, hello: &Hello) -> Result<Arc<HostedReplica>, CallRefusal> {
     let shard = ShardId(hello.shard);
     // Check the cluster first, because a wrong cluster also explains an unknown shard.
     shared.cluster.check(&hello.cluster, shard)?;
-    shared.shards.get(&shard).ok_or(CallRefusal::Shard(shard))
+    shared.shards.get(shard).ok_or(CallRefusal::Shard(shard))
 }
 
 /// Opens or resumes the session in the log.
@@ -179,6 +181,7 @@ struct RelayAttachment<'a> {
     relay: &'a mut RelayStream,
     session: SessionId,
     epoch: Epoch,
+    budget: ByteBudget,
     local: HostedAttachment,
     answers: mpsc::Receiver<AttachmentEvent>,
     pieces: mpsc::Receiver<ReplyPiece>,
@@ -207,7 +210,7 @@ struct RelayAttachment<'a> {
 impl<'a> RelayAttachment<'a> {
     fn new(
         shared: &'a Shared,
-        shard: &HostedShard,
+        replica: &HostedReplica,
         hello: &Hello,
         relay: &'a mut RelayStream,
     ) -> Self {
@@ -223,7 +226,8 @@ impl<'a> RelayAttachment<'a> {
             relay,
             session,
             epoch,
-            local: HostedAttachment::new(shard.clone(), attaching, sender),
+            budget: replica.relay_budget.clone(),
+            local: HostedAttachment::new(replica.hosted.clone(), attaching, sender),
             answers,
             pieces,
             pieces_sender,
@@ -375,7 +379,7 @@ impl<'a> RelayAttachment<'a> {
             return Ok(self.local.mutate(&header, command, None, trace).await?);
         }
         let bytes = command.len() as u64;
-        let budget = &self.shared.mutation_budgets[&self.local.shard.group.shard()];
+        let budget = &self.budget;
         if let Some(share) = budget.try_acquire(bytes) {
             return Ok(self.local.mutate(&header, command, Some(Arc::new(share)), trace).await?);
         }

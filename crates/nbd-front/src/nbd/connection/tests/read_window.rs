@@ -10,7 +10,7 @@ const MIB: u64 = 1 << 20;
 /// large requests. Asserts that exactly `expected` reads reach the leader.
 async fn assert_in_flight(len: u64, held_mib: usize, expected: usize) {
     let mut fixture = Fixture::new(ReplyStyle::Simple).await;
-    let budget = &fixture.front.budgets[&SHARD];
+    let budget = &fixture.front.shards.budget(SHARD);
     let _held: Vec<_> = (0..held_mib).map(|_| budget.try_acquire(MIB).unwrap()).collect();
     assert_reads_reach_leader(&mut fixture, len, expected).await;
 }
@@ -56,7 +56,7 @@ async fn a_client_with_unread_replies_keeps_the_narrow_window() {
 async fn reads_continue_while_writes_hold_all_their_memory() {
     for (len, expected) in [(MIB / 8, 16), (MIB, 2), (8 * MIB, 1)] {
         let mut fixture = Fixture::new(ReplyStyle::Simple).await;
-        let budget = fixture.front.budgets[&SHARD].clone();
+        let budget = fixture.front.shards.budget(SHARD);
         let take_all = |bytes| Vec::from_iter(std::iter::from_fn(|| budget.try_acquire(bytes)));
         let _held = [take_all(MIB), take_all(MIB / 8)];
         let [large, small] = [MIB, MIB / 8].map(|bytes| budget.acquire(bytes));

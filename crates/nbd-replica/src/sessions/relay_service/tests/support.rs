@@ -116,7 +116,7 @@ impl Leader {
         config.listen.http = free;
         config.level_max = level_max;
         let replica = Replica::start_on(disk, config, recorder()).await.unwrap();
-        let hosted = replica.shards.values().next().unwrap().clone();
+        let hosted = replica.replicas.0.all()[0].hosted.clone();
         let shard = hosted.client(access());
         let create = command::encode_create_volume("vol", 256 << 20, "").unwrap();
         let Outcome::VolumeCreated(volume) = shard.run(&create).await.unwrap() else {
@@ -127,8 +127,8 @@ impl Leader {
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let cluster = "demo".parse().unwrap();
-        let service = session_service::service(cluster, replica.shards.clone(), None);
-        let (cluster, shards) = (access().cluster.clone(), replica.shards.clone());
+        let service = session_service::service(cluster, replica.replicas.0.clone(), None);
+        let (cluster, shards) = (access().cluster.clone(), replica.replicas.0.clone());
         let relays = RelayService::new(cluster, shards, hosted.hosting.shutdown.clone());
         let (port, callers) = NodePort::new(listener, nbd_rpc::Security::default(), relays.clone());
         tokio::spawn(port.run(stop.clone()));
@@ -162,7 +162,7 @@ impl Leader {
 
     /// Exhausts the relays' budget for small mutations until the permits are dropped.
     pub(super) fn hold_budget(&self) -> Vec<BytePermit> {
-        let budget = &self.relays.shared.mutation_budgets[&self.hosted.group.shard()];
+        let budget = &self.relays.shared.shards.all()[0].relay_budget;
         std::iter::from_fn(|| budget.try_acquire(4096)).collect()
     }
 

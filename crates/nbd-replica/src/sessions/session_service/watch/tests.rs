@@ -19,6 +19,7 @@ use tonic::{Code, Streaming};
 use super::super::*;
 use crate::app::Replica;
 use crate::config::{Config, Tuning};
+use crate::registry::{HostedReplica, Replicas};
 
 /// Long enough for any step, even on a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -75,10 +76,11 @@ impl Fixture {
         };
         tokio::time::timeout(DEADLINE, led).await.unwrap();
 
-        let (id, shard) = replica.shards.iter().next().unwrap();
+        let shard = replica.replicas.0.all().remove(0);
         let route = channel::Sender::new(Route::default());
         let group = shard.group.with_route(route.subscribe());
-        let shards = HashMap::from([(*id, HostedShard { group, ..shard.clone() })]);
+        let hosted = HostedShard { group, ..shard.hosted.clone() };
+        let shards = Replicas::only(HostedReplica { hosted, ..(*shard).clone() });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         // The node has moved since its shard was formed.
@@ -195,8 +197,7 @@ async fn watchers_of_other_clusters_and_shards_are_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_are_limited_and_release_their_permits() {
     let fixture = Fixture::start().await;
-    let (id, shard) = fixture.replica.shards.iter().next().unwrap();
-    let shards = HashMap::from([(*id, shard.clone())]);
+    let shards = fixture.replica.replicas.0.clone();
     let shared = Shared {
         leaders: NodeChannels::default(),
         cluster: cluster_name(),
