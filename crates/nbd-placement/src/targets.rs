@@ -1,7 +1,7 @@
 //! Which nodes may take a replica, and which of them is best.
 
 use nbd_model::cluster_map::{FILL_PERCENT_MAX, NODE_REPLICAS_MAX};
-use nbd_model::{ClusterMap, NodeName, Zone};
+use nbd_model::{ClusterMap, NodeName};
 use nbd_planted::{Fault, is_planted};
 
 use crate::limits::FILL_GAP_EVEN;
@@ -30,7 +30,7 @@ pub(crate) enum Fit {
     Now,
 }
 
-impl<'a> View<'a> {
+impl View<'_> {
     pub(crate) fn fit(&self, shard: &Shard<'_>, from: usize, to: usize) -> Fit {
         let node = &self.nodes[to];
         let has_space = |usage: Usage| {
@@ -63,11 +63,12 @@ impl<'a> View<'a> {
 
     /// Whether `to` is in another zone than each node of the shard except `from`.
     pub(crate) fn has_free_zone(&self, shard: &Shard<'_>, from: usize, to: usize) -> bool {
-        is_free(self.nodes[to].zone, self.staying_zones(shard, from))
+        let zone = |node: usize| self.nodes[node].zone_number;
+        is_free(zone(to), shard.staying(from).filter_map(zone))
     }
 
-    /// The best node with the `needed` fit. The lowest `delay` decides first, then the fewest failed
-    /// orders, then the fill, and then the number of replicas.
+    /// The best node with the `needed` fit. The lowest `delay` decides first, then the fewest
+    /// failed orders, then the fill, and then the number of replicas.
     pub(crate) fn choose_target(
         &self,
         shard: &Shard<'_>,
@@ -75,7 +76,8 @@ impl<'a> View<'a> {
         needed: Fit,
         delay: impl Fn(usize) -> u8,
     ) -> Result<usize, Blocker> {
-        let fits = (0..self.nodes.len()).map(|to| (self.fit(shard, from, to), to));
+        let fits: Vec<_> = (0..self.nodes.len()).map(|to| self.fit(shard, from, to)).collect();
+        let fits = fits.iter().copied().zip(0..);
         let mut targets: Vec<_> = (fits.clone().filter(|(fit, _)| *fit >= needed))
             .map(|(_, to)| ((delay(to), self.nodes[to].backoff.failures(self.now)), to))
             .collect();
@@ -94,10 +96,11 @@ impl<'a> View<'a> {
         let (node, bytes) = (self.name(closest), shard.memory.report.bytes);
         match (fit, self.nodes[closest].zone.cloned()) {
             (Fit::Never, _) | (_, None) => {
-                let mut taken: Vec<_> = self.staying_zones(shard, from).cloned().collect();
+                let zone = |node: usize| self.nodes[node].zone.cloned();
+                let mut taken: Vec<_> = shard.staying(from).filter_map(zone).collect();
                 taken.sort();
                 taken.dedup();
-                let vacant = self.nodes[from].zone.filter(|zone| !taken.contains(zone)).cloned();
+                let vacant = zone(from).filter(|zone| !taken.contains(zone));
                 Blocker::NoZone { vacant, taken }
             }
             (Fit::Unavailable, Some(zone)) => Blocker::Unavailable { node, zone },
@@ -107,13 +110,8 @@ impl<'a> View<'a> {
             (Fit::AfterDeletion | Fit::Now, _) => Blocker::OldReplica { node },
         }
     }
-
-    fn staying_zones(&self, shard: &Shard<'_>, from: usize) -> impl Iterator<Item = &'a Zone> {
-        let staying = shard.homes.iter().filter(move |home| **home != from);
-        staying.filter_map(|home| self.nodes[*home].zone)
-    }
 }
 
-fn is_free<'a>(zone: Option<&Zone>, mut taken: impl Iterator<Item = &'a Zone>) -> bool {
+fn is_free<Z: PartialEq>(zone: Option<Z>, mut taken: impl Iterator<Item = Z>) -> bool {
     zone.is_some_and(|zone| taken.all(|other| other != zone) || is_planted(Fault::ZoneIgnored))
 }

@@ -27,6 +27,7 @@ pub(crate) struct View<'a> {
     pub shards: Vec<Shard<'a>>,
     pub preemptible: Vec<Preemptible>,
     pub plan: Plan,
+    zone_numbers: BTreeMap<&'a Zone, usize>,
     indexes: BTreeMap<&'a NodeName, usize>,
 }
 
@@ -34,6 +35,8 @@ pub(crate) struct Node<'a> {
     pub name: &'a NodeName,
     /// `None` if the map lacks the node.
     pub zone: Option<&'a Zone>,
+    /// Stands for the zone, because a plan compares zones millions of times.
+    pub zone_number: Option<usize>,
     pub silent_for: Option<Duration>,
     pub is_leaving: bool,
     pub is_cordoned: bool,
@@ -91,6 +94,7 @@ impl<'a> View<'a> {
             shards: Vec::new(),
             preemptible: Vec::new(),
             plan: Plan::default(),
+            zone_numbers: BTreeMap::new(),
             indexes: BTreeMap::new(),
         };
         let mut stored: BTreeMap<ShardId, Vec<(usize, f64)>> = BTreeMap::new();
@@ -212,9 +216,11 @@ impl<'a> View<'a> {
             let report = entry.and(memory).and_then(|memory| memory.report.as_ref());
             let (capacity, free) = report.map_or((0, 0), |r| (r.capacity_bytes, r.free_bytes));
             let usage = Usage { bytes: capacity.saturating_sub(free) as f64, replicas: 0 };
+            let (zone, index) = (entry.map(|entry| &entry.zone), self.nodes.len());
             self.nodes.push(Node {
                 name,
-                zone: entry.map(|entry| &entry.zone),
+                zone,
+                zone_number: zone.map(|zone| *self.zone_numbers.entry(zone).or_insert(index)),
                 silent_for: self.planner.silent_for(self.now, name),
                 is_leaving: entry.is_some_and(|entry| entry.is_leaving),
                 is_cordoned: false,
@@ -227,7 +233,7 @@ impl<'a> View<'a> {
                 receives: 0,
                 sends: 0,
             });
-            self.nodes.len() - 1
+            index
         })
     }
 
@@ -344,6 +350,11 @@ impl Usage {
 impl<'a> Shard<'a> {
     pub(crate) fn member(&self, replica: ReplicaId) -> Option<Member<'a>> {
         self.members.iter().copied().find(|member| member.report.replica == replica)
+    }
+
+    /// The nodes that keep the shard if it leaves `from`.
+    pub(crate) fn staying(&self, from: usize) -> impl Iterator<Item = usize> {
+        self.homes.iter().copied().filter(move |home| *home != from)
     }
 
     /// The voters that the leader hears, minus those that it misses.

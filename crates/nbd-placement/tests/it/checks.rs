@@ -1,0 +1,118 @@
+//! The safety rules, checked for each action against the true state of the model.
+
+use std::time::Duration;
+
+use nbd_model::{MoveReason, ShardId};
+use nbd_placement::Action;
+
+use crate::world::{Shard, World, index};
+
+impl World {
+    pub(crate) fn check(&self, action: &Action) {
+        match action {
+            Action::Move { shard: id, members, from, to, reason, .. } => {
+                let shard = self.check_quorums(*id);
+                assert!(self.awaited().all(|(other, _)| other != *id), "one move: {action:?}");
+                assert!(!self.map.nodes[to].is_leaving, "leaving target: {action:?}");
+                if !shard.has(members) {
+                    return assert!(self.is_lossy, "one move: wrong members in {action:?}");
+                }
+                let (from, to) = (index(from), index(to));
+                let shares_zone = |node: usize| self.nodes[node].zone == self.nodes[to].zone;
+                let mut staying = shard.nodes().into_iter().filter(|node| *node != from);
+                assert!(!staying.any(shares_zone), "zones: {action:?}");
+                self.check_space(*id, to);
+                if *reason == MoveReason::Repair {
+                    self.check_death(shard, from);
+                }
+                if !self.is_lossy {
+                    self.check_copies(shard, to);
+                }
+            }
+            Action::Transfer { shard, .. } => {
+                self.check_quorums(*shard);
+                let start = self.now.saturating_sub(Duration::from_secs(600));
+                let is_repeat = (self.history.iter().rev())
+                    .take_while(|(at, _)| *at > start.max(self.planner_since))
+                    .any(|(_, a)| matches!(a, Action::Transfer { shard: s, .. } if s == shard));
+                assert!(self.is_lossy || !is_repeat, "early transfer: {action:?}");
+            }
+            Action::Cancel { shard, .. } => self.check_majority(*shard),
+            Action::Forget { node } => {
+                let is_used = |shard: &Shard| {
+                    shard.nodes().contains(&index(node)) && !self.may_be_unknown(shard)
+                };
+                assert!(!self.shards.iter().any(is_used), "forgotten with a member: {node}");
+            }
+        }
+    }
+
+    /// How old the planner's knowledge may be.
+    fn lag(&self) -> Duration {
+        Duration::from_secs(if self.is_lossy { 30 } else { 15 })
+    }
+
+    /// A late order of the previous planner is in no report yet. Only the nodes can guard that.
+    fn may_be_unknown(&self, shard: &Shard) -> bool {
+        self.is_lossy
+            && shard.running_since.abs_diff(self.planner_since) <= self.lag()
+            && self.now <= shard.running_since + self.lag()
+    }
+
+    /// The shards and targets of the moves that the planner has ordered and waits for.
+    fn awaited(&self) -> impl Iterator<Item = (ShardId, usize)> {
+        self.orders.iter().filter_map(|order| match order {
+            (_, Action::Move { shard, to, members, .. }, true) => {
+                self.shards[shard.0 as usize].has(members).then(|| (*shard, index(to)))
+            }
+            _ => None,
+        })
+    }
+
+    fn check_majority(&self, id: ShardId) {
+        let shard = &self.shards[id.0 as usize];
+        let is_led = shard.leader.is_some() || self.now <= shard.leader_since + self.lag();
+        assert!(is_led, "dead nodes: shard {id} has no majority");
+    }
+
+    fn check_quorums(&self, id: ShardId) -> &Shard {
+        self.check_majority(id);
+        let is_silent = |n: &usize| self.nodes[*n].heard_at + Duration::from_secs(15) <= self.now;
+        let silent = self.listed().into_iter().filter(is_silent).count();
+        assert!(silent * 3 <= self.map.nodes.len(), "dead nodes: {silent} are silent");
+        &self.shards[id.0 as usize]
+    }
+
+    fn check_death(&self, shard: &Shard, number: usize) {
+        let (node, wait) = (&self.nodes[number], self.map.replace_after);
+        assert!(node.heard_at + wait <= self.now, "dead nodes: the planner has heard {number}");
+        let missed = [node.down_since.map(|since| (since, self.now)), Some(node.outage)];
+        let is_long = |(start, end)| start + wait <= end && self.now <= end + self.lag();
+        assert!(missed.into_iter().flatten().any(is_long), "dead nodes: {number} is alive");
+        let led_for = self.now - shard.leader_since;
+        assert!(led_for >= wait || led_for <= self.lag(), "dead nodes: the leader is new");
+    }
+
+    fn check_space(&self, id: ShardId, to: usize) {
+        let node = &self.nodes[to];
+        let is_known = |shard: &Shard| shard.nodes().contains(&to) && !self.may_be_unknown(shard);
+        let ordered = self.awaited().filter(|(_, target)| *target == to).map(|(shard, _)| shard);
+        let ordered = ordered.chain([id]).map(|id| &self.shards[id.0 as usize]);
+        let shards: Vec<_> = self.shards.iter().filter(|s| is_known(s)).chain(ordered).collect();
+        let bytes = node.other_bytes + shards.iter().map(|shard| shard.bytes).sum::<u64>();
+        assert!(bytes * 100 < node.capacity * 85, "space: shard {id} overfills node {to}");
+        assert!(shards.len() <= 64, "space: node {to} has too many replicas");
+    }
+
+    fn check_copies(&self, shard: &Shard, to: usize) {
+        let running = self
+            .shards
+            .iter()
+            .filter_map(|shard| Some((Some(shard.leader?), index(&shard.running.as_ref()?.to))));
+        let ordered = self.awaited().map(|(id, to)| (self.shards[id.0 as usize].leader, to));
+        let copies: Vec<_> = running.chain(ordered).collect();
+        assert!(copies.iter().all(|(_, target)| *target != to), "node {to} receives two copies");
+        let sent = copies.iter().filter(|(sender, _)| *sender == shard.leader).count();
+        assert!(sent < 2, "node {:?} sends three copies", shard.leader);
+    }
+}

@@ -1,0 +1,8 @@
+//! Runs the real planner against a model of a cluster.
+
+#![allow(clippy::unwrap_used)]
+
+mod checks;
+mod rules;
+mod simulation;
+mod world;

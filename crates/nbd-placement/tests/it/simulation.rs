@@ -1,0 +1,303 @@
+//! A cluster with unequal disks, zones and shards grows to 100 nodes, and then suffers faults.
+//!
+//! `CINDERBLOCK_SEED` is one seed, or a range such as `0..200`.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use nbd_model::MoveReason;
+use nbd_placement::Action;
+use nbd_planted::{Fault, plant};
+use rand::RngExt;
+
+use crate::world::{GIB, HOT, World, index};
+
+struct Simulation {
+    world: World,
+    zones: usize,
+    figures: Figures,
+}
+
+/// The worst value of each bound.
+#[derive(Default)]
+struct Figures {
+    first_move: Duration,
+    above_zone: f64,
+    leader_gap: usize,
+    /// The bytes that each join has moved, and its fair part.
+    joins: Vec<(f64, f64)>,
+    repair_delay: Duration,
+}
+
+impl Simulation {
+    fn new(seed: u64) -> Self {
+        let mut world = World::new(seed);
+        world.map.replace_after = Duration::from_secs(120);
+        let (founders, shards) = if seed.is_multiple_of(2) { (3, 64) } else { (12, 256) };
+        let zones = [3, 4, 6, 1000][world.rng.random_range(0..4)];
+        for node in 0..founders {
+            world.join(node % zones, 2000 * GIB);
+        }
+        for shard in 0..shards {
+            let nodes = [0, 1, 2].map(|offset| (shard + offset) % founders);
+            let bytes = world.rng.random_range(4 * GIB..32 * GIB);
+            let writes = world.rng.random_range(0..40u64).pow(2);
+            world.add_shard(&nodes, bytes).writes = writes;
+        }
+        world.settle();
+        Self { world, zones, figures: Figures::default() }
+    }
+
+    fn add_node(&mut self) -> usize {
+        let zone = self.world.rng.random_range(0..self.zones);
+        let capacity = [1000, 2000, 2000, 4000][self.world.rng.random_range(0..4)];
+        self.world.join(zone, capacity * GIB)
+    }
+
+    fn any_node(&mut self) -> usize {
+        let nodes = self.world.listed();
+        nodes[self.world.rng.random_range(0..nodes.len())]
+    }
+
+    /// The time, target, reason and size of each move after `start`.
+    fn moves(&self, start: Duration) -> Vec<(Duration, usize, MoveReason, u64)> {
+        let history = self.world.history.iter().filter(|(at, _)| *at > start);
+        let moves = history.filter_map(|(at, action)| match action {
+            Action::Move { to, reason, bytes, .. } => {
+                Some((*at - start, index(to), *reason, *bytes))
+            }
+            _ => None,
+        });
+        moves.collect()
+    }
+
+    fn grow(&mut self, size: usize) {
+        while self.world.nodes.len() < size {
+            let (start, first) = (self.world.now, self.world.nodes.len());
+            let count = self.world.rng.random_range(1..=first / 4 + 1).min(size - first);
+            let joined: Vec<_> = (0..count).map(|_| self.add_node()).collect();
+            self.world.settle();
+            let moves = self.moves(start);
+            let first_move = moves.first().map_or(Duration::ZERO, |(at, ..)| *at);
+            assert!(first_move.as_secs() <= 30, "the first move came after {first_move:?}");
+            self.figures.first_move = self.figures.first_move.max(first_move);
+
+            let moved = moves.iter().map(|(.., bytes)| *bytes as f64).sum::<f64>();
+            let fair = joined.iter().map(|node| self.fair_part(*node)).sum::<f64>();
+            // A fair part can be smaller than one shard.
+            let shard = self.world.shards.iter().map(|shard| shard.bytes).max().unwrap() as f64;
+            assert!(moved <= 1.5 * fair + shard, "node {first} moved {:.2} parts", moved / fair);
+            self.figures.joins.push((moved, fair));
+            self.check_balance();
+            self.write_data();
+        }
+    }
+
+    /// The bytes of `node` at equal fills, except that a zone has at most one copy of the data.
+    fn fair_part(&self, node: usize) -> f64 {
+        let World { nodes, shards, .. } = &self.world;
+        let mut zones = vec![0.0; self.zones];
+        nodes.iter().for_each(|node| zones[node.zone] += node.capacity as f64);
+        let own = zones[nodes[node].zone];
+        zones.sort_by(|a, b| b.total_cmp(a));
+        let level = |full: usize| (3 - full) as f64 / zones[full..].iter().sum::<f64>();
+        let data = shards.iter().map(|shard| shard.bytes as f64).sum::<f64>();
+        data * nodes[node].capacity as f64 * (0..3).map(level).fold(0.0, f64::max).min(1.0 / own)
+    }
+
+    /// Shards grow unevenly, up to an eighth of the smallest disk.
+    fn write_data(&mut self) {
+        let world = &mut self.world;
+        if world.nodes.iter().all(|node| node.fill() < 60.0) {
+            for shard in &mut world.shards {
+                let grown = shard.bytes / 100 * world.rng.random_range(90..140);
+                shard.bytes = grown.min(125 * GIB);
+            }
+            world.settle();
+        }
+    }
+
+    fn check_balance(&mut self) {
+        let (world, listed) = (&self.world, self.world.listed());
+        let leaderships: Vec<_> = (0..world.nodes.len()).map(|n| world.leaderships(n)).collect();
+        for &number in &listed {
+            let node = &world.nodes[number];
+            let zone = listed.iter().copied().filter(|n| world.nodes[*n].zone == node.zone);
+            let used: u64 = zone.clone().map(|n| world.nodes[n].used()).sum();
+            let capacity: u64 = zone.clone().map(|n| world.nodes[n].capacity).sum();
+            let above = node.fill() - used as f64 * 100.0 / capacity as f64;
+            // A node with the most replicas allowed cannot relieve its zone.
+            if zone.clone().all(|n| world.nodes[n].replicas.len() < 64) {
+                assert!(above <= 10.0, "node {number} is {above:.1} points above its zone");
+                self.figures.above_zone = self.figures.above_zone.max(above);
+            }
+
+            // The nodes of a small zone have many more replicas than those of a large zone.
+            let equal = listed.iter().filter(|n| {
+                let other = &world.nodes[**n];
+                other.capacity == node.capacity
+                    && other.replicas.len().abs_diff(node.replicas.len()) <= 1
+            });
+            // A node with few replicas cannot lead more than all of them.
+            let able = equal.filter(|n| leaderships[**n] < world.nodes[**n].replicas.len());
+            let gap = able.map(|n| leaderships[number].saturating_sub(leaderships[*n])).max();
+            assert!(gap <= Some(2), "node {number} leads {gap:?} shards more than an equal one");
+            self.figures.leader_gap = self.figures.leader_gap.max(gap.unwrap_or(0));
+        }
+    }
+
+    /// A short outage, lost reports, a new planner and a large outage must move nothing.
+    fn false_alarms(&mut self) {
+        let (start, node) = (self.world.now, self.any_node());
+        let world = &mut self.world;
+        world.stop(node);
+        world.run(50);
+        world.change_planner();
+        world.run(50);
+        world.start(node);
+        world.nodes[node].is_muted = true;
+        world.run(100);
+        world.nodes[node].is_muted = false;
+        let many = 0..world.nodes.len() / 3 + 1;
+        many.clone().for_each(|node| world.stop(node));
+        world.run(150);
+        for half in [0, 1] {
+            many.clone().filter(|node| node % 2 == half).for_each(|node| world.start(node));
+            world.run(20);
+        }
+        world.settle();
+        assert_eq!(self.moves(start), []);
+    }
+
+    fn lose_node(&mut self) {
+        let world = &mut self.world;
+        let peers =
+            |node: usize| world.nodes.iter().filter(|n| n.zone == world.nodes[node].zone).count();
+        let rank = |node: &usize| (peers(*node), world.nodes[*node].replicas.len());
+        let node = world.listed().into_iter().max_by_key(rank).unwrap();
+        let (due, lost) = (world.now + world.map.replace_after, world.nodes[node].replicas.len());
+        world.stop(node);
+        world.run(150);
+        let mut repairs = self.moves(due - Duration::from_secs(1));
+        repairs.retain(|(_, _, reason, _)| *reason == MoveReason::Repair);
+        let delay = repairs.first().expect("no repair has started").0 - Duration::from_secs(1);
+        self.figures.repair_delay = self.figures.repair_delay.max(delay);
+        let targets: BTreeSet<_> = repairs.iter().map(|(_, to, ..)| to).collect();
+        assert!(targets.len() >= lost.min(3), "only {targets:?} repair {lost} replicas");
+        self.world.settle();
+        assert!(self.world.shards.iter().all(|shard| !shard.nodes().contains(&node)));
+        self.world.start(node);
+        self.world.settle();
+    }
+
+    /// Other programs nearly fill most disks, so that space limits the moves.
+    fn chaos(&mut self, steps: usize) {
+        let world = &mut self.world;
+        for node in &mut world.nodes {
+            let used = node.capacity / 100 * world.rng.random_range(72..92);
+            node.other_bytes = used.saturating_sub(node.used());
+        }
+        world.step();
+        (world.is_lossy, world.copied_per_step) = (true, 5 * GIB);
+        let mut troubled = Vec::new();
+        for step in 0..steps {
+            if self.world.rng.random_bool(0.2) {
+                let node = self.any_node();
+                self.disturb(node);
+                troubled.push((step + (1 << self.world.rng.random_range(1..9)), node));
+            }
+            for (_, node) in troubled.extract_if(.., |(end, _)| *end == step || step + 1 == steps) {
+                self.world.start(node);
+                let node = &mut self.world.nodes[node];
+                (node.is_muted, node.is_stuck, node.refuses, node.is_cordoned) = Default::default();
+            }
+            self.world.step();
+        }
+        let world = &mut self.world;
+        world.nodes.iter_mut().for_each(|node| node.other_bytes = 0);
+        world.shards.iter_mut().for_each(|shard| shard.writes %= HOT);
+        world.copied_per_step = 100 * GIB;
+        world.calm_down();
+        world.settle();
+        assert_eq!(world.plan.obstacles, []);
+        assert!(world.map.nodes.values().all(|node| !node.is_leaving));
+        for shard in &world.shards {
+            let zones: BTreeSet<_> = shard.nodes().iter().map(|n| world.nodes[*n].zone).collect();
+            assert_eq!((shard.members.len(), zones.len()), (3, 3));
+        }
+        self.check_balance();
+    }
+
+    fn disturb(&mut self, node: usize) {
+        let world = &mut self.world;
+        let shard = world.rng.random_range(0..world.shards.len());
+        match world.rng.random_range(0..20) {
+            0 => world.change_planner(),
+            1 => drop(self.add_node()),
+            2 | 3 => drop(world.remove(node)),
+            4 | 5 => world.nodes[node].is_muted = true,
+            6 | 7 => world.nodes[node].is_stuck = true,
+            8 => world.nodes[node].refuses = true,
+            9 => world.nodes[node].is_cordoned = true,
+            10 | 11 => world.shards[shard].writes = HOT,
+            _ => world.stop(node),
+        }
+    }
+}
+
+fn simulate(seed: u64, chaos_steps: usize) {
+    println!("CINDERBLOCK_SEED={seed}");
+    let mut simulation = Simulation::new(seed);
+    simulation.grow(30);
+    simulation.false_alarms();
+    simulation.grow(100);
+    simulation.lose_node();
+    simulation.chaos(chaos_steps);
+    let Figures { first_move, above_zone, leader_gap, joins, repair_delay } = simulation.figures;
+    let worst = joins.iter().map(|(moved, fair)| moved / fair).fold(0.0, f64::max);
+    let (moved, fair) = joins.iter().fold((0.0, 0.0), |sum, join| (sum.0 + join.0, sum.1 + join.1));
+    println!(
+        "first move {first_move:?}, points above the zone {above_zone:.1}, gap of leaderships \
+         {leader_gap}, fair parts moved {:.2} (worst {worst:.2}), repair {repair_delay:?} late",
+        moved / fair
+    );
+    assert!(moved <= 1.5 * fair);
+}
+
+fn seeds(default: Range<u64>) -> Range<u64> {
+    let Ok(text) = std::env::var("CINDERBLOCK_SEED") else { return default };
+    let number = |text: &str| text.parse::<u64>().expect("a seed, or a range such as 0..200");
+    match text.split_once("..") {
+        Some((first, end)) => number(first)..number(end),
+        None => number(&text)..number(&text) + 1,
+    }
+}
+
+#[test]
+fn a_cluster_grows_to_100_nodes_and_heals() {
+    (0..2).for_each(|seed| simulate(seed, 200));
+}
+
+#[test]
+fn the_simulation_finds_the_planted_faults() {
+    let faults = [
+        (Fault::ZoneIgnored, "zones:"),
+        (Fault::RepairStorm, "dead nodes:"),
+        (Fault::TargetOverfilled, "space:"),
+    ];
+    for (fault, rule) in faults {
+        plant(Some(fault));
+        let mut runs = (1..10).map(|seed| std::panic::catch_unwind(|| simulate(2 * seed, 200)));
+        let failure = runs.find_map(Result::err).expect(rule).downcast::<String>().unwrap();
+        assert!(failure.starts_with(rule), "{fault:?}: {failure}");
+    }
+}
+
+mod long {
+    #[test]
+    fn fresh_seeds_pass() {
+        let first = u64::from(rand::random::<u32>());
+        super::seeds(first..first + 4).for_each(|seed| super::simulate(seed, 1000));
+    }
+}

@@ -1,0 +1,416 @@
+//! A model of nodes, disks, shards and copies around the real planner.
+//!
+//! A modelled shard rejects stale orders, and checks nothing else. So it hides no wrong decision.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use nbd_model::cluster_map::REPLACE_AFTER_DEFAULT;
+use nbd_model::{
+    ClusterMap, LogIndex, MapNode, MoveReason, NodeName, Placement, ReplicaAddresses, ReplicaId,
+    ShardId, Term,
+};
+use nbd_placement::{
+    Action, MemberReport, MoveReport, NodeReport, Plan, Planner, REPORT_INTERVAL, ReplicaReport,
+    ShardReport,
+};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+pub(crate) const GIB: u64 = 1 << 30;
+
+/// A balancing move of a shard with this many writes a second never ends.
+pub(crate) const HOT: u64 = 50_000;
+
+pub(crate) struct World {
+    pub rng: StdRng,
+    pub now: Duration,
+    pub map: ClusterMap,
+    pub planner: Planner,
+    pub planner_since: Duration,
+    pub nodes: Vec<Node>,
+    pub shards: Vec<Shard>,
+    /// Reports and orders are late or lost.
+    pub is_lossy: bool,
+    pub copied_per_step: u64,
+    pub plan: Plan,
+    pub history: Vec<(Duration, Action)>,
+    /// Each order on its way, with its arrival, and whether the current planner waits for it.
+    pub orders: Vec<(Duration, Action, bool)>,
+    reports: Vec<(Duration, NodeReport)>,
+    is_calming: bool,
+    last_id: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Node {
+    pub zone: usize,
+    pub capacity: u64,
+    pub other_bytes: u64,
+    /// The stored bytes of each shard.
+    pub replicas: BTreeMap<usize, u64>,
+    pub down_since: Option<Duration>,
+    /// The start and end of the last outage.
+    pub outage: (Duration, Duration),
+    /// The shards reach the node, but its reports are lost.
+    pub is_muted: bool,
+    /// Copies to the node make no progress.
+    pub is_stuck: bool,
+    pub refuses: bool,
+    pub is_cordoned: bool,
+    pub heard_at: Duration,
+}
+
+#[derive(Default)]
+pub(crate) struct Shard {
+    pub bytes: u64,
+    pub writes: u64,
+    pub members: Vec<Member>,
+    pub running: Option<MoveReport>,
+    pub running_since: Duration,
+    pub leader: Option<usize>,
+    /// When the shard got or lost its leader.
+    pub leader_since: Duration,
+    pub preferred: Vec<NodeName>,
+    term: u64,
+    applied: u64,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Member {
+    pub id: ReplicaId,
+    pub node: usize,
+    pub is_voter: bool,
+}
+
+pub(crate) fn name(node: usize) -> NodeName {
+    format!("n{node}").parse().unwrap()
+}
+
+pub(crate) fn index(name: &NodeName) -> usize {
+    name.as_str()[1..].parse().unwrap()
+}
+
+fn shard_id(shard: usize) -> ShardId {
+    ShardId(shard.try_into().unwrap())
+}
+
+impl World {
+    pub(crate) fn new(seed: u64) -> Self {
+        let (placement, replace_after) = (Placement::Auto, REPLACE_AFTER_DEFAULT);
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            now: Duration::ZERO,
+            map: ClusterMap { placement, replace_after, ..ClusterMap::default() },
+            planner: Planner::new(Duration::ZERO),
+            planner_since: Duration::ZERO,
+            nodes: Vec::new(),
+            shards: Vec::new(),
+            is_lossy: false,
+            copied_per_step: 100 * GIB,
+            plan: Plan::default(),
+            history: Vec::new(),
+            orders: Vec::new(),
+            reports: Vec::new(),
+            is_calming: false,
+            last_id: 0,
+        }
+    }
+
+    pub(crate) fn join(&mut self, zone: usize, capacity: u64) -> usize {
+        let label = format!("z{zone}").parse().unwrap();
+        let entry = MapNode::new(0, ReplicaAddresses::default(), label);
+        self.map.nodes.insert(name(self.nodes.len()), entry);
+        // A running planner learns of the node in the next step.
+        let heard_at = if self.now.is_zero() { self.now } else { self.now + REPORT_INTERVAL };
+        self.nodes.push(Node { zone, capacity, heard_at, ..Node::default() });
+        self.nodes.len() - 1
+    }
+
+    /// The first of `nodes` leads.
+    pub(crate) fn add_shard(&mut self, nodes: &[usize], bytes: u64) -> &mut Shard {
+        let shard = self.shards.len();
+        self.map.shards.insert(shard_id(shard), nodes.iter().copied().map(name).collect());
+        self.shards.push(Shard { bytes, leader: Some(nodes[0]), ..Shard::default() });
+        for &node in nodes {
+            self.add_member(shard, node, true);
+        }
+        &mut self.shards[shard]
+    }
+
+    pub(crate) fn add_member(&mut self, shard: usize, node: usize, is_voter: bool) -> ReplicaId {
+        self.last_id += 1;
+        let id = ReplicaId::new(self.last_id).unwrap();
+        self.shards[shard].members.push(Member { id, node, is_voter });
+        self.nodes[node].replicas.insert(shard, 0);
+        id
+    }
+
+    pub(crate) fn stop(&mut self, node: usize) {
+        self.nodes[node].down_since.get_or_insert(self.now);
+    }
+
+    pub(crate) fn start(&mut self, node: usize) {
+        if let Some(since) = self.nodes[node].down_since.take() {
+            self.nodes[node].outage = (since, self.now);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, node: usize) -> Result<(), nbd_placement::Obstacle> {
+        self.planner.check_removal(self.now, &self.map, &name(node))?;
+        self.map.nodes.get_mut(&name(node)).unwrap().is_leaving = true;
+        Ok(())
+    }
+
+    pub(crate) fn change_planner(&mut self) {
+        (self.planner, self.planner_since) = (Planner::new(self.now), self.now);
+        self.nodes.iter_mut().for_each(|node| node.heard_at = node.heard_at.max(self.now));
+        self.orders.iter_mut().for_each(|(_, _, is_awaited)| *is_awaited = false);
+    }
+
+    /// Ends the losses. The checks stay lenient until all late messages and retries are over.
+    pub(crate) fn calm_down(&mut self) {
+        self.is_calming = true;
+        self.settle();
+        (self.is_lossy, self.is_calming) = (false, false);
+    }
+
+    /// The nodes of the map.
+    pub(crate) fn listed(&self) -> Vec<usize> {
+        self.map.nodes.keys().map(index).collect()
+    }
+
+    pub(crate) fn leaderships(&self, node: usize) -> usize {
+        self.shards.iter().filter(|shard| shard.leader == Some(node)).count()
+    }
+
+    pub(crate) fn run(&mut self, seconds: u64) {
+        (0..seconds / REPORT_INTERVAL.as_secs()).for_each(|_| self.step());
+    }
+
+    /// Runs until the planner does nothing, even after all its pauses have ended.
+    pub(crate) fn settle(&mut self) {
+        let mut idle_steps = 0;
+        for _ in 0..5000 {
+            self.step();
+            let is_idle = self.plan.actions.is_empty()
+                && self.plan.running.is_empty()
+                && self.reports.is_empty()
+                && self.orders.is_empty();
+            idle_steps = if is_idle { idle_steps + 1 } else { 0 };
+            match idle_steps {
+                1 => self.now += Duration::from_secs(3600),
+                2 => return,
+                _ => {}
+            }
+        }
+        panic!("the planner does not come to rest: {:?}", self.history.last_chunk::<8>());
+    }
+
+    pub(crate) fn step(&mut self) {
+        self.now += REPORT_INTERVAL;
+        self.deliver_orders();
+        (0..self.shards.len()).for_each(|shard| self.advance(shard));
+        self.delete_replicas();
+        self.send_reports();
+        self.plan = self.planner.plan(self.now, &self.map);
+        for action in self.plan.actions.clone() {
+            self.check(&action);
+            self.planner.started(self.now, &action);
+            self.history.push((self.now, action.clone()));
+            let times_out = self.happens(0.05);
+            if times_out {
+                self.planner.failed(self.now, &action);
+            }
+            if !times_out || self.happens(0.5) {
+                let arrival = self.arrival();
+                self.orders.push((arrival, action, !times_out));
+            }
+        }
+    }
+
+    fn happens(&mut self, probability: f64) -> bool {
+        self.is_lossy && !self.is_calming && self.rng.random_bool(probability)
+    }
+
+    fn arrival(&mut self) -> Duration {
+        let steps = if self.happens(0.1) { self.rng.random_range(1..=3) } else { 0 };
+        self.now + REPORT_INTERVAL * steps
+    }
+
+    fn deliver_orders(&mut self) {
+        let due: Vec<_> = self.orders.extract_if(.., |(at, ..)| *at <= self.now).collect();
+        for (_, action, is_awaited) in due {
+            if self.obey(action.clone()).is_none() && is_awaited {
+                self.planner.failed(self.now, &action);
+            }
+        }
+    }
+
+    /// `None` is a refusal.
+    fn obey(&mut self, action: Action) -> Option<()> {
+        match action {
+            Action::Move { shard, members, old, from, to, reason, .. } => {
+                let (shard, target) = (shard.0 as usize, &self.nodes[index(&to)]);
+                let hosts = target.is_up() && !target.refuses && self.map.nodes.contains_key(&to);
+                self.shards[shard].leader.filter(|_| hosts && self.shards[shard].has(&members))?;
+                assert!(self.shards[shard].running.is_none(), "one move: shard {shard} has two");
+                let (new, reason) = (self.add_member(shard, index(&to), false), Some(reason));
+                let running = MoveReport { old, new, from, to, reason, is_outpaced: false };
+                self.shards[shard].running = Some(running);
+                self.shards[shard].running_since = self.now;
+            }
+            Action::Cancel { shard, new, .. } => {
+                let shard = &mut self.shards[shard.0 as usize];
+                shard.leader.filter(|leader| Some(*leader) != shard.node_of(new))?;
+                shard.running.take_if(|running| running.new == new)?;
+                shard.members.retain(|member| member.id != new);
+            }
+            Action::Transfer { shard, replica, .. } => {
+                let shard = &mut self.shards[shard.0 as usize];
+                let node = shard.leader.and(shard.node_of(replica))?;
+                shard.elect(Some(node), self.now);
+            }
+            Action::Forget { node } => drop(self.map.nodes.remove(&node)),
+        }
+        Some(())
+    }
+
+    fn advance(&mut self, number: usize) {
+        let shard = &mut self.shards[number];
+        shard.applied += 1;
+        let voters = shard.members.iter().filter(|member| member.is_voter).map(|voter| voter.node);
+        let live: Vec<_> = voters.clone().filter(|node| self.nodes[*node].is_up()).collect();
+        if live.len() * 2 <= voters.count() {
+            return shard.elect(None, self.now);
+        }
+        if shard.leader.is_none_or(|leader| !live.contains(&leader)) {
+            shard.elect(Some(live[self.rng.random_range(0..live.len())]), self.now);
+        }
+        for node in live {
+            self.nodes[node].replicas.insert(number, shard.bytes);
+        }
+        let Some(running) = &mut shard.running else { return };
+        let (source, target) = (index(&running.from), index(&running.to));
+        running.is_outpaced = shard.writes >= HOT;
+        let is_outpaced = running.is_outpaced && running.reason == Some(MoveReason::Balance);
+        if !self.nodes[target].is_up() || self.nodes[target].is_stuck || is_outpaced {
+            return;
+        }
+        let copied = self.nodes[target].replicas.get_mut(&number).unwrap();
+        *copied = shard.bytes.min(*copied + self.copied_per_step);
+        if *copied < shard.bytes {
+            return;
+        }
+        let new = shard.members.iter_mut().find(|member| member.id == running.new).unwrap();
+        // A live voter stays for one step after the promotion.
+        if std::mem::replace(&mut new.is_voter, true) || !self.nodes[source].is_up() {
+            shard.members.retain(|member| member.node != source);
+            shard.running = None;
+            let nodes = shard.members.iter().map(|member| name(member.node));
+            self.map.shards.insert(shard_id(number), nodes.collect());
+            self.advance(number);
+        }
+    }
+
+    fn delete_replicas(&mut self) {
+        for (number, node) in self.nodes.iter_mut().enumerate().filter(|(_, node)| node.is_up()) {
+            node.replicas.retain(|shard, _| {
+                let shard = &self.shards[*shard];
+                shard.members.iter().any(|member| member.node == number)
+                    || shard.leader.is_none()
+                    || self.is_lossy && self.rng.random_bool(0.7)
+            });
+        }
+    }
+
+    fn send_reports(&mut self) {
+        let cordoned = (0..self.nodes.len()).filter(|node| self.nodes[*node].is_cordoned);
+        let cordoned: Vec<_> = cordoned.map(name).collect();
+        for node in self.listed() {
+            if self.nodes[node].is_up() && !self.nodes[node].is_muted && !self.happens(0.02) {
+                let arrival = self.arrival();
+                self.reports.push((arrival, self.report(node, &cordoned)));
+            }
+        }
+        let due: Vec<_> = self.reports.extract_if(.., |(at, _)| *at <= self.now).collect();
+        // Late reports come after the current ones.
+        for (_, report) in due.into_iter().rev() {
+            self.nodes[index(&report.node)].heard_at = self.now;
+            self.planner.report(self.now, report);
+        }
+    }
+
+    pub(crate) fn report(&self, number: usize, cordoned: &[NodeName]) -> NodeReport {
+        let node = &self.nodes[number];
+        let replica =
+            |(&shard, &bytes)| ReplicaReport { shard: shard_id(shard), bytes, progress: bytes };
+        let led = node.replicas.keys().filter(|shard| self.shards[**shard].leader == Some(number));
+        NodeReport {
+            node: name(number),
+            capacity_bytes: node.capacity,
+            free_bytes: node.capacity.saturating_sub(node.used()),
+            replicas: node.replicas.iter().map(replica).collect(),
+            led: led.map(|shard| self.shard_report(*shard, cordoned)).collect(),
+        }
+    }
+
+    fn shard_report(&self, number: usize, cordoned: &[NodeName]) -> ShardReport {
+        let shard = &self.shards[number];
+        let member = |&Member { id, node, is_voter }| {
+            let down_since = self.nodes[node].down_since;
+            MemberReport {
+                replica: id,
+                node: name(node),
+                is_voter,
+                has_caught_up: is_voter && down_since.is_none(),
+                silent_for: down_since.map(|since| self.now - since.max(shard.leader_since)),
+            }
+        };
+        ShardReport {
+            shard: shard_id(number),
+            term: Term(shard.term),
+            applied: LogIndex(shard.applied),
+            bytes: shard.bytes,
+            writes_per_second: shard.writes,
+            members: shard.members.iter().map(member).collect(),
+            moves: shard.running.iter().cloned().collect(),
+            cordoned: cordoned.to_vec(),
+            preferred_leaders: shard.preferred.clone(),
+        }
+    }
+}
+
+impl Node {
+    pub(crate) fn is_up(&self) -> bool {
+        self.down_since.is_none()
+    }
+
+    pub(crate) fn used(&self) -> u64 {
+        self.other_bytes + self.replicas.values().sum::<u64>()
+    }
+
+    pub(crate) fn fill(&self) -> f64 {
+        self.used() as f64 * 100.0 / self.capacity as f64
+    }
+}
+
+impl Shard {
+    pub(crate) fn has(&self, members: &[ReplicaId]) -> bool {
+        self.members.iter().map(|member| &member.id).eq(members)
+    }
+
+    pub(crate) fn nodes(&self) -> Vec<usize> {
+        self.members.iter().map(|member| member.node).collect()
+    }
+
+    pub(crate) fn elect(&mut self, leader: Option<usize>, now: Duration) {
+        if self.leader != leader {
+            (self.leader, self.leader_since, self.term) = (leader, now, self.term + 1);
+        }
+    }
+
+    fn node_of(&self, id: ReplicaId) -> Option<usize> {
+        self.members.iter().find(|member| member.id == id).map(|member| member.node)
+    }
+}
