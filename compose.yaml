@@ -172,6 +172,22 @@ services:
     volumes: ["nbd-2-3:/data"]
     ports: ["${NBD_BIND:-127.0.0.1}:${NBD_2_3_HTTP_PORT:-8123}:8080"]
 
+  # A further node for the running cluster: `docker compose --profile grow up -d`. This turns on
+  # automatic placement for good (docs/GROWTH.md). Give the profile to later commands too.
+  nbd-3-1:
+    <<: *replica
+    profiles: [grow]
+    environment:
+      <<: *environment
+      NBD_JOIN: nbd-1-1:7400,nbd-1-2:7400,nbd-1-3:7400
+      NBD_NODE: nbd-3-1
+      # A container keeps its name, but not its IP address.
+      NBD_ADVERTISE: nbd-3-1
+      NBD_NODE_NBD_PORT: "10809"
+      NBD_NODE_GRPC_PORT: "7400"
+      NBD_NODE_HTTP_PORT: "8080"
+    volumes: ["nbd-3-1:/data"]
+
   # The API has no tokens here, so it ignores NBD_BIND and is published only to this machine.
   nbd-control:
     <<: [*image, *hardened]
@@ -261,5 +277,6 @@ volumes:
   nbd-2-1:
   nbd-2-2:
   nbd-2-3:
+  nbd-3-1:
   prometheus:
   grafana:

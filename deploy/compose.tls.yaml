@@ -56,6 +56,7 @@ services:
       - tls-nbd-2-1:/tls/nbd-2-1
       - tls-nbd-2-2:/tls/nbd-2-2
       - tls-nbd-2-3:/tls/nbd-2-3
+      - tls-nbd-3-1:/tls/nbd-3-1
 
   nbd: *balancer
   nbd-lb-1: *balancer
@@ -68,6 +69,9 @@ services:
   nbd-2-1: {<<: *process, volumes: ["tls-nbd-2-1:/tls"]}
   nbd-2-2: {<<: *process, volumes: ["tls-nbd-2-2:/tls"]}
   nbd-2-3: {<<: *process, volumes: ["tls-nbd-2-3:/tls"]}
+  # This node joins later, and needs its certificate first:
+  #   docker compose run --rm tls nbdctl ca issue node nbd-3-1 --host nbd-3-1 --owner 10001:10001
+  nbd-3-1: {<<: *process, volumes: ["tls-nbd-3-1:/tls"]}
 
   nbd-control:
     <<: *process
@@ -90,3 +94,4 @@ volumes:
   tls-nbd-2-1:
   tls-nbd-2-2:
   tls-nbd-2-3:
+  tls-nbd-3-1:

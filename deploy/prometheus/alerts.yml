@@ -106,6 +106,16 @@ groups:
           summary: "Shard {{ $labels.shard }} is missing a replica"
           description: The leader reaches only {{ $value }} replicas. The shard needs a majority.
 
+      - alert: CinderblockPlacementBlocked
+        expr: >-
+          max by (cluster, namespace) (
+            placement_obstacles and on (cluster, namespace, node) raft_role{shard="0"} == 1) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The planner cannot repair or move replicas
+          description: "`nbdctl cluster plan` names the obstacles and their remedies."
+
       - alert: CinderblockLeaderUnstable
         expr: max by (cluster, namespace, shard) (changes(raft_term[10m])) > 5
         labels: {severity: warning}
@@ -232,9 +242,10 @@ groups:
           description: The log of the process has the reason and the remedy.
 
       - alert: CinderblockConfigDiffers
+        # A process with --join has no file, and the digest 0.
         expr: >-
           count by (cluster, namespace) (
-            count_values by (cluster, namespace) ("digest", config_digest)) > 1
+            count_values by (cluster, namespace) ("digest", config_digest != 0)) > 1
         for: 1h
         labels: {severity: warning}
         annotations:

@@ -471,3 +471,17 @@ tests:
         eval_time: 11m
         exp_samples:
           - {labels: '{shard="0"}', value: 1}
+
+  - name: the planner stays blocked under a new leader, and the former leader does not count
+    interval: 1m
+    input_series:
+      - {series: 'placement_obstacles{node="a"}', values: '1x20'}
+      - {series: 'placement_obstacles{node="b"}', values: '0x5 2x6 0x7'}
+      - {series: 'raft_role{node="a",shard="0"}', values: '1x5 0x14'}
+      - {series: 'raft_role{node="b",shard="0"}', values: '0x5 1x14'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="CinderblockPlacementBlocked", alertstate="firing"})
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{}', value: 1}
+      - {expr: 'ALERTS{alertname="CinderblockPlacementBlocked"}', eval_time: 15m, exp_samples: []}

@@ -12,7 +12,14 @@ scrape_configs:
     tls_config: &tls {ca_file: /tls/ca-cert.pem}
     static_configs:
       - targets: [nbd-1-1:8080, nbd-1-2:8080, nbd-1-3:8080, nbd-2-1:8080, nbd-2-2:8080, nbd-2-3:8080]
+    # The node of the profile `grow` is a target only while it runs.
+    dns_sd_configs:
+      - {names: [nbd-3-1], type: A, port: 8080}
     relabel_configs: &node
+      - source_labels: [__meta_dns_name]
+        regex: (.+)
+        replacement: $1:8080
+        target_label: __address__
       - source_labels: [__address__]
         regex: ([^:]+):.*
         target_label: node

@@ -9,6 +9,7 @@
 //! - [`clone`]: the parents of volumes, and rollback.
 //! - [`certificate`]: the renewal of certificates.
 //! - [`operation`]: long-running operations.
+//! - [`placement`]: the planner and its settings.
 //! - [`upgrade`]: format levels.
 //! - [`tls`]: the state of TLS.
 //! - [`page`]: paginated lists.
@@ -28,6 +29,7 @@ pub mod command;
 pub mod node;
 pub mod operation;
 pub mod page;
+pub mod placement;
 pub mod problem;
 pub mod session;
 pub mod shard;
@@ -44,11 +46,12 @@ pub use clone::{Parent, RollbackVolume, RolledBack};
 pub use cluster::{
     Cluster, ClusterHealth, HealthStatus, HealthWarning, ShardHealth, StopBlocker, StopCheck,
 };
-pub use node::{Node, NodeDiagnostics, NodeShard, NodeState};
+pub use node::{Node, NodeDiagnostics, NodeShard, NodeState, UpdateNode};
 pub use operation::{
     Operation, OperationEvent, OperationEventKind, OperationKind, OperationState, Progress,
 };
 pub use page::Page;
+pub use placement::{ClusterSettings, Placement, Plan, PlanObstacle, PlannedAction, UpdateCluster};
 pub use problem::{FieldProblem, Problem, ProblemType};
 pub use session::{Attachment, IoCounts, LostSession, Session};
 pub use shard::{

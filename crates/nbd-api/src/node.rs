@@ -15,7 +15,7 @@ pub enum NodeState {
     Down,
 }
 
-/// A process that hosts replicas of one or more shards.
+/// A process that hosts replicas of shards.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Node {
     /// The node's name.
@@ -41,6 +41,24 @@ pub struct Node {
     pub grpc: String,
     /// The replicas that the node hosts.
     pub shards: Vec<NodeShard>,
+    /// Nodes of one zone can fail together. Absent below format level 6.
+    #[serde(default)]
+    pub zone: Option<String>,
+    /// The node gives its replicas away, and then leaves the cluster.
+    #[serde(default)]
+    pub leaving: bool,
+    /// The percentage of `disk` that is not available for new data. Absent if the node is down.
+    #[serde(default)]
+    pub fill_percent: Option<u64>,
+}
+
+/// A request to change a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateNode {
+    /// The node's new zone.
+    #[schema(example = "rack-a", pattern = "^[A-Za-z0-9._-]{1,64}$")]
+    pub zone: String,
 }
 
 /// A node's replica of a shard.

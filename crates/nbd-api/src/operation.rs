@@ -20,6 +20,8 @@ pub enum OperationKind {
     Drain,
     /// Copies the data that a volume inherits from its parent.
     Flatten,
+    /// Moves all replicas away from a node, and takes it out of the cluster.
+    Remove,
 }
 
 /// The state of an operation.
@@ -48,12 +50,16 @@ pub struct Operation {
     pub message: String,
     /// The affected shard, if any.
     pub shard: Option<u32>,
-    /// The node that hosts the affected replica, or the node being drained.
+    /// The node that hosts the affected replica, or the node being drained or removed.
     pub node: Option<String>,
     /// Progress so far. Absent if unknown.
     pub progress: Option<Progress>,
     /// Whether the operation can be cancelled in its current state.
     pub cancellable: bool,
+    /// Why the planner moves the replica: `repair`, `zone`, `removal`, `full` or `balance`. Absent
+    /// for other operations, and after the move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 /// The progress of an operation.

@@ -94,8 +94,8 @@ pub struct TransferLeadership {
     pub node: Option<String>,
 }
 
-/// A request to add a replica. The node must be running, have an empty data directory, and be
-/// listed for the shard in its own configuration.
+/// A request to add a replica. The node must be running. With manual placement, it must also have
+/// an empty data directory, and be listed for the shard in its own configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddMember {

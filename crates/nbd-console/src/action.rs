@@ -17,6 +17,9 @@ const END: &str = "/console/clients/end";
 const REPLACE: &str = "/console/shards/replace";
 const DRAIN: &str = "/console/nodes/drain";
 const UNCORDON: &str = "/console/nodes/uncordon";
+const ZONE: &str = "/console/nodes/zone";
+const REMOVE: &str = "/console/nodes/remove";
+pub(crate) const PLACEMENT: &str = "/console/nodes/placement";
 const CANCEL: &str = "/console/operations/cancel";
 
 /// A change, with the resource to which it applies. The control API validates the fields.
@@ -34,12 +37,15 @@ pub enum Action {
     ReplaceReplica { shard: String, replica: String },
     DrainNode { node: String },
     UncordonNode { node: String },
+    SetZone { node: String },
+    RemoveNode { node: String },
+    SetPlacement,
     CancelOperation { id: String },
 }
 
 impl Action {
     /// The paths of all actions.
-    pub const PATHS: [&str; 11] = [
+    pub const PATHS: [&str; 14] = [
         CREATE,
         GROW,
         LIMIT,
@@ -50,6 +56,9 @@ impl Action {
         REPLACE,
         DRAIN,
         UNCORDON,
+        ZONE,
+        REMOVE,
+        PLACEMENT,
         CANCEL,
     ];
 
@@ -69,6 +78,9 @@ impl Action {
             REPLACE => Self::ReplaceReplica { shard: get("shard")?, replica: get("replica")? },
             DRAIN => Self::DrainNode { node: get("node")? },
             UNCORDON => Self::UncordonNode { node: get("node")? },
+            ZONE => Self::SetZone { node: get("node")? },
+            REMOVE => Self::RemoveNode { node: get("node")? },
+            PLACEMENT => Self::SetPlacement,
             CANCEL => Self::CancelOperation { id: get("id")? },
             _ => return None,
         })
@@ -88,6 +100,9 @@ impl Action {
             Self::ReplaceReplica { shard, replica } => replace_link(shard, replica),
             Self::DrainNode { node } => drain_link(node),
             Self::UncordonNode { node } => uncordon_link(node),
+            Self::SetZone { node } => zone_link(node),
+            Self::RemoveNode { node } => remove_link(node),
+            Self::SetPlacement => PLACEMENT.to_owned(),
             Self::CancelOperation { id } => cancel_link(id),
         }
     }
@@ -106,6 +121,9 @@ impl Action {
             Self::ReplaceReplica { .. } => (link::OPERATIONS.to_owned(), "replacing"),
             Self::DrainNode { .. } => (link::NODES.to_owned(), "draining"),
             Self::UncordonNode { .. } => (link::NODES.to_owned(), "uncordoned"),
+            Self::SetZone { .. } => (link::NODES.to_owned(), "zone-set"),
+            Self::RemoveNode { .. } => (link::NODES.to_owned(), "removing"),
+            Self::SetPlacement => (link::NODES.to_owned(), "placement-set"),
             Self::CancelOperation { .. } => (link::OPERATIONS.to_owned(), "cancelled"),
         };
         link::with(&page, &[("done", done)])
@@ -126,6 +144,11 @@ impl Action {
             "replacing" => "The replacement has started. It leaves this list when it is complete.",
             "draining" => "The node is cordoned, and its shards are moving to other leaders.",
             "uncordoned" => "The node may lead shards again.",
+            "zone-set" => "The node has its new zone.",
+            "removing" => {
+                "The removal has started. Keep the node running until it leaves this list."
+            }
+            "placement-set" => "The settings of placement were changed.",
             "cancelled" => "The operation was cancelled.",
             _ => return None,
         })
@@ -143,7 +166,11 @@ impl Action {
             Self::CreateVolume => link::VOLUMES.to_owned(),
             Self::EndSession { .. } => link::CLIENTS.to_owned(),
             Self::ReplaceReplica { .. } => link::SHARDS.to_owned(),
-            Self::DrainNode { .. } | Self::UncordonNode { .. } => link::NODES.to_owned(),
+            Self::DrainNode { .. }
+            | Self::UncordonNode { .. }
+            | Self::SetZone { .. }
+            | Self::RemoveNode { .. }
+            | Self::SetPlacement => link::NODES.to_owned(),
             Self::CancelOperation { .. } => link::OPERATIONS.to_owned(),
         }
     }
@@ -189,6 +216,13 @@ impl Action {
             }
             Self::DrainNode { node } => Command::new("node drain", &[node]),
             Self::UncordonNode { node } => Command::new("node uncordon", &[node]),
+            Self::SetZone { node } => {
+                Command::new("node set", &[node]).option("--zone", or(&values.zone, "ZONE"))
+            }
+            Self::RemoveNode { node } => Command::new("node remove", &[node]),
+            Self::SetPlacement => Command::new("cluster set", &[])
+                .option("--placement", &values.placement)
+                .option("--replace-after", &values.replace_after),
             Self::CancelOperation { id } => Command::new("operation cancel", &[id]),
         }
     }
@@ -232,6 +266,14 @@ pub(crate) fn drain_link(node: &str) -> String {
 
 pub(crate) fn uncordon_link(node: &str) -> String {
     link::with(UNCORDON, &[("node", node)])
+}
+
+pub(crate) fn zone_link(node: &str) -> String {
+    link::with(ZONE, &[("node", node)])
+}
+
+pub(crate) fn remove_link(node: &str) -> String {
+    link::with(REMOVE, &[("node", node)])
 }
 
 pub(crate) fn cancel_link(id: &str) -> String {

@@ -23,6 +23,12 @@ pub struct FormValues {
     pub labels: String,
     /// The node of a new replica.
     pub node: String,
+    /// The new zone of a node.
+    pub zone: String,
+    /// `auto` or `paused`.
+    pub placement: String,
+    /// How long a node may be silent, with a unit.
+    pub replace_after: String,
     /// Whether to delete a volume or snapshot that has clients.
     pub force: bool,
     /// Whether to delete a volume's snapshots with it.
@@ -45,6 +51,9 @@ impl FormValues {
             description: get("description"),
             labels: get("labels"),
             node: get("node"),
+            zone: get("zone"),
+            placement: get("placement"),
+            replace_after: get("replace_after_seconds"),
             force: field("force") == Some("true"),
             with_snapshots: field("with_snapshots") == Some("true"),
             when_unused: field("when_unused") == Some("true"),
@@ -96,6 +105,9 @@ impl FormPage {
             Action::ReplaceReplica { .. } => "Replace replica",
             Action::DrainNode { .. } => "Drain node",
             Action::UncordonNode { .. } => "Uncordon node",
+            Action::SetZone { .. } => "Set zone",
+            Action::RemoveNode { .. } => "Remove node",
+            Action::SetPlacement => "Change placement",
             Action::CancelOperation { .. } => "Cancel operation",
         }
     }
@@ -109,7 +121,11 @@ impl FormPage {
             }
             Action::DeleteSnapshot { volume, name, .. } => format!("{volume}@{name}").short(),
             Action::EndSession { id, .. } | Action::CancelOperation { id } => id.short(),
-            Action::DrainNode { node } | Action::UncordonNode { node } => node.short(),
+            Action::DrainNode { node }
+            | Action::UncordonNode { node }
+            | Action::RemoveNode { node } => node.short(),
+            Action::SetZone { node } => format!("of {}", node.short()),
+            Action::SetPlacement => return self.verb().to_owned(),
             Action::ReplaceReplica { shard, replica } => {
                 format!("{replica} of shard {shard}").short()
             }
@@ -120,7 +136,10 @@ impl FormPage {
     const fn is_destructive(&self) -> bool {
         matches!(
             self.action,
-            Action::DeleteVolume { .. } | Action::DeleteSnapshot { .. } | Action::EndSession { .. }
+            Action::DeleteVolume { .. }
+                | Action::DeleteSnapshot { .. }
+                | Action::EndSession { .. }
+                | Action::RemoveNode { .. }
         )
     }
 
@@ -160,8 +179,17 @@ impl FormPage {
     /// Why the change failed, and what to do.
     fn failure(&self) -> Option<String> {
         let problem = self.problem.as_ref()?;
-        let fields =
-            ["name", "size", "description", "labels", "node", "iops_limit", "bandwidth_limit"];
+        let fields = [
+            "name",
+            "size",
+            "description",
+            "labels",
+            "node",
+            "iops_limit",
+            "bandwidth_limit",
+            "zone",
+            "replace_after_seconds",
+        ];
         if fields.iter().any(|field| self.error(field).is_some()) {
             return Some("Nothing was changed. Correct the marked fields.".to_owned());
         }

@@ -103,6 +103,7 @@ impl Words for OperationKind {
             Self::Resync => "Resync a replica",
             Self::Drain => "Drain a node",
             Self::Flatten => "Flatten a volume",
+            Self::Remove => "Remove a node",
         };
         words.to_owned()
     }

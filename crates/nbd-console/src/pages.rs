@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 
 use askama::Template;
 use nbd_api::{
-    Balancer, Cluster, ClusterActivity, ClusterHealth, ListedVolume, Node, Operation, Page,
+    Balancer, Cluster, ClusterActivity, ClusterHealth, ListedVolume, Node, Operation, Page, Plan,
     Problem, Session, Shard, ShardHealth, Snapshot, StopCheck, VolumeDetails,
 };
 
@@ -224,6 +224,8 @@ pub struct NodesPage {
     /// Whether all cordoned nodes can stop together.
     pub stop: StopCheck,
     pub balancers: Vec<Balancer>,
+    /// `None` if the cluster has no map, or the planner does not answer.
+    pub plan: Option<Plan>,
 }
 
 impl NodesPage {

@@ -7,10 +7,12 @@
 //! - [`calls`]: one method for each call.
 //! - [`error`]: classifies failed calls.
 //! - [`id`]: keeps calls away from other clusters.
+//! - [`map`]: the cluster map, as far as this process knows it.
 
 pub(crate) mod calls;
 pub(crate) mod error;
 mod id;
+pub(crate) mod map;
 pub(crate) mod retry;
 
 use std::collections::HashMap;

@@ -18,6 +18,7 @@ mod idempotency;
 mod input;
 mod nodes;
 mod operations;
+mod placement;
 mod problem;
 mod redirects;
 mod reference;
@@ -152,7 +153,8 @@ fn require_any_shard(asked: usize, missing: &[u32]) -> Result<(), ErrorResponse>
 /// The resource routes with their OpenAPI descriptions.
 fn resources() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
-        .routes(routes!(summary::cluster))
+        .routes(routes!(summary::cluster, placement::update_cluster))
+        .routes(routes!(placement::plan))
         .routes(routes!(summary::cluster_health))
         .routes(routes!(nodes::check_stop))
         .routes(routes!(upgrade::get, upgrade::raise))
@@ -180,7 +182,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(activity::cluster))
         .routes(routes!(balancers::list))
         .routes(routes!(nodes::list))
-        .routes(routes!(nodes::get))
+        .routes(routes!(nodes::get, placement::update_node, placement::remove_node))
         .routes(routes!(nodes::diagnostics))
         .routes(routes!(nodes::cordon))
         .routes(routes!(nodes::uncordon))

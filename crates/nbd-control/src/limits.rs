@@ -139,6 +139,15 @@ pub const CLOCK_SKEW_MS_MAX: i128 = 2000;
 /// Timeout for fetching a node's diagnostics, which can have several megabytes.
 pub const DIAGNOSTICS_DEADLINE: Duration = Duration::from_secs(3);
 
+/// The range of `replace_after_seconds`. The nodes have the same limits.
+pub(crate) const REPLACE_AFTER_SECONDS: std::ops::RangeInclusive<u32> = 1..=365 * 86_400;
+
+/// A family cannot be divided. Above this percentage of a node, the planner hardly finds it a place.
+pub(crate) const FAMILY_PERCENT_MAX: u64 = 25;
+
+/// A shard with fewer voters stops when it loses one.
+pub(crate) const SAFE_VOTERS_MIN: usize = 3;
+
 /// Maximum value of `requests` in a trace request.
 pub const TRACED_MAX: u32 = 1000;
 

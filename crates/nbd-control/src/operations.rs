@@ -4,13 +4,14 @@
 //! same state.
 
 pub(crate) mod flatten;
+mod removal;
 
 use std::fmt;
 use std::str::FromStr;
 
 use nbd_api::operation::ProgressUnit;
 use nbd_api::{Operation, OperationKind, OperationState, Progress};
-use nbd_model::ShardId;
+use nbd_model::{MoveReason, NodeName, ShardId};
 use nbd_rpc::v1;
 
 use crate::cluster::CallError;
@@ -29,6 +30,8 @@ pub(crate) enum OperationId {
     Drain { node: String },
     /// `flatten-{volume}`
     Flatten { volume: String },
+    /// `remove-{node}`
+    Remove { node: NodeName },
 }
 
 impl fmt::Display for OperationId {
@@ -39,6 +42,7 @@ impl fmt::Display for OperationId {
             Self::Resync { shard, replica } => write!(f, "resync-{shard}-{replica}"),
             Self::Drain { node } => write!(f, "drain-{node}"),
             Self::Flatten { volume } => write!(f, "flatten-{volume}"),
+            Self::Remove { node } => write!(f, "remove-{node}"),
         }
     }
 }
@@ -57,6 +61,9 @@ impl FromStr for OperationId {
         }
         if kind == "flatten" && !rest.is_empty() {
             return Ok(Self::Flatten { volume: rest.to_owned() });
+        }
+        if kind == "remove" {
+            return Ok(Self::Remove { node: rest.parse().map_err(|_| InvalidOperationId)? });
         }
         let numbers: Result<Vec<u64>, _> = rest.split('-').map(str::parse).collect();
         let numbers = numbers.map_err(|_| InvalidOperationId)?;
@@ -80,7 +87,7 @@ impl OperationId {
             Self::Add { shard, .. } | Self::Replace { shard, .. } | Self::Resync { shard, .. } => {
                 Some(*shard)
             }
-            Self::Drain { .. } | Self::Flatten { .. } => None,
+            Self::Drain { .. } | Self::Flatten { .. } | Self::Remove { .. } => None,
         }
     }
 }
@@ -94,6 +101,9 @@ impl Overview {
         if let OperationId::Drain { node } = id {
             return Ok(self.nodes.contains_key(node).then(|| self.drain(node)));
         }
+        if let OperationId::Remove { node } = id {
+            return Ok(self.removal(node));
+        }
         let Some((shard, reply)) = id.shard().and_then(|shard| self.shards.get_key_value(&shard))
         else {
             return Ok(None);
@@ -103,7 +113,9 @@ impl Overview {
             OperationId::Add { replica, .. } => self.add(*shard, reply, replica),
             OperationId::Replace { old, new, .. } => self.replace(*shard, reply, old, new),
             OperationId::Resync { replica, .. } => self.resyncing(*shard, reply, replica),
-            OperationId::Drain { .. } | OperationId::Flatten { .. } => return Ok(None),
+            OperationId::Drain { .. }
+            | OperationId::Flatten { .. }
+            | OperationId::Remove { .. } => return Ok(None),
         }))
     }
 
@@ -126,6 +138,8 @@ impl Overview {
             }
         }
         ids.extend(self.nodes.keys().map(|node| OperationId::Drain { node: node.clone() }));
+        let mapped = self.map.iter().flat_map(|map| map.nodes.keys());
+        ids.extend(mapped.map(|node| OperationId::Remove { node: node.clone() }));
         ids.sort();
         let operations = ids.iter().filter_map(|id| self.operation(id).ok()?);
         let running = operations.filter(|operation| operation.state == OperationState::Running);
@@ -150,10 +164,18 @@ impl Overview {
 
     fn replace(&self, shard: ShardId, reply: &v1::GetShardReply, old: u64, new: u64) -> Operation {
         let found = member(reply, new);
-        let in_progress = reply.replacements.iter().any(|is| is.old == old && is.new == new);
+        let in_progress = reply.replacements.iter().find(|is| is.old == old && is.new == new);
+        let reason = in_progress.and_then(|it| MoveReason::from_number(it.reason));
+        let reason = reason.map(|reason| reason.as_str().to_owned());
         let (state, message) = match found {
-            _ if in_progress => {
-                let text = format!("replica {new} is catching up to replace replica {old}");
+            _ if in_progress.is_some() => {
+                let mut text = format!("replica {new} is catching up to replace replica {old}");
+                if let Some(reason) = &reason {
+                    let from = member(reply, old).map(|it| format!(" from {}", node_of(it)));
+                    let to = found.map(|it| format!(" to {}", node_of(it)));
+                    let [from, to] = [from, to].map(Option::unwrap_or_default);
+                    text = format!("the planner moves shard {shard}{from}{to} (reason: {reason})");
+                }
                 (OperationState::Running, text)
             }
             Some(member) if member.voter && self::member(reply, old).is_none() => {
@@ -165,7 +187,8 @@ impl Overview {
             None => not_member(shard, new),
         };
         let id = OperationId::Replace { shard, old, new };
-        self.replica_operation(&id, OperationKind::Replace, state, message, found)
+        let operation = self.replica_operation(&id, OperationKind::Replace, state, message, found);
+        Operation { reason, ..operation }
     }
 
     fn resyncing(&self, shard: ShardId, reply: &v1::GetShardReply, replica: u64) -> Operation {
@@ -207,6 +230,7 @@ impl Overview {
             node,
             progress,
             cancellable: running && kind != OperationKind::Resync,
+            reason: None,
         }
     }
 
@@ -240,6 +264,7 @@ impl Overview {
             node: Some(node.to_owned()),
             progress,
             cancellable: running,
+            reason: None,
         }
     }
 

@@ -3,19 +3,21 @@
 mod balancers;
 mod health;
 mod majority;
+pub(crate) mod placement;
 mod upgrade;
 mod warnings;
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_api::time::from_millis;
 use nbd_api::{
-    ClusterHealth, HealthStatus, Member, MemberRole, Node, NodeShard, NodeState, Resync, Shard,
-    ShardHealth,
+    ClusterHealth, HealthStatus, Member, MemberRole, Node, NodeShard, NodeState, Plan, Resync,
+    Shard, ShardHealth,
 };
-use nbd_model::ShardId;
+use nbd_model::{ClusterMap, ShardId};
 use nbd_rpc::v1;
 use nbd_rpc::v1::status_reply::Role;
 use nbd_service::panics::contained;
@@ -34,8 +36,11 @@ pub(crate) struct Overview {
     pub(crate) shards: BTreeMap<ShardId, Result<v1::GetShardReply, CallError>>,
     /// The nodes that host the queried shards or are configured for them, by name.
     pub(crate) nodes: BTreeMap<String, NodeView>,
-    /// The configured nodes of each queried shard.
+    /// The nodes that should vote in each queried shard.
     pub(crate) configured: BTreeMap<ShardId, Vec<String>>,
+    pub(crate) map: Option<Arc<ClusterMap>>,
+    /// `None` unless the planner was asked, and has answered.
+    pub(crate) plan: Option<Plan>,
     pub(crate) own_configuration: OwnConfiguration,
     pub(crate) own_tls: Option<v1::TlsStatus>,
     pub(crate) token_file_error: Option<String>,
@@ -99,10 +104,14 @@ impl Overview {
         .await;
         let shards: BTreeMap<_, _> = replies.into_iter().collect();
         let config = cluster.config();
-        let names = |shard| config.replicas(shard).iter().map(ToString::to_string);
-        let configured = shards.keys().map(|shard| (*shard, names(*shard).collect())).collect();
+        let follows_map = cluster.followed_map().is_some();
+        let configured = shards.iter().map(|(shard, reply)| match reply {
+            Ok(reply) if follows_map => (*shard, placement::intended_voters(reply)),
+            _ => (*shard, config.replicas(*shard).iter().map(ToString::to_string).collect()),
+        });
+        let configured = configured.collect();
         let own_configuration = OwnConfiguration::of(cluster);
-        Self { shards, nodes: BTreeMap::new(), configured, own_configuration, ..Self::default() }
+        Self { shards, configured, map: cluster.map(), own_configuration, ..Self::default() }
     }
 
     /// Queries the shards and then their nodes.
@@ -368,6 +377,12 @@ impl Overview {
             writable: report.map(|reply| reply.writable_bytes),
             grpc: grpc.clone(),
             shards: self.replicas_on(name, report),
+            zone: self.map_node(name).map(|node| node.zone.to_string()),
+            leaving: self.map_node(name).is_some_and(|node| node.is_leaving),
+            fill_percent: report.and_then(|reply| {
+                let used = reply.disk_bytes.saturating_sub(reply.writable_bytes);
+                used.saturating_mul(100).checked_div(reply.disk_bytes)
+            }),
         })
     }
 

@@ -412,9 +412,13 @@ impl Control for ControlService {
         &self,
         request: Request<v1::GetShardRequest>,
     ) -> Result<Response<v1::GetShardReply>, Status> {
-        at_leader!(self, request, get_shard, |leader, message, _shard| leader
-            .shard(&self.parts.admin, self.parts.identity.level_max)
-            .await?)
+        at_leader!(self, request, get_shard, |leader, message, _shard| {
+            let mut reply = leader.shard(&self.parts.admin, self.parts.identity.level_max).await?;
+            if message.with_largest_family {
+                reply.largest_family = leader.largest_family().await?;
+            }
+            reply
+        })
     }
 
     async fn cordon_node(

@@ -1,11 +1,14 @@
 //! Opens the data directory of a stopped node, for `volume list` and `export`.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use nbd_api::time::from_millis;
 use nbd_api::{ListedVolume, Parent, SnapshotUse, Volume};
+use nbd_log::io::FileDisk;
+use nbd_model::ClusterMap;
 use nbd_store::offline::{OfflineError, OfflineShard, OfflineStore, ReplayLimit};
-use nbd_store::{Damage, OpenError};
+use nbd_store::{Damage, MapFile, OpenError};
 
 use crate::api::ApiFlags;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
@@ -87,6 +90,14 @@ impl DataDirFlags {
         );
         Remark { text, is_warning }
     }
+}
+
+/// The cluster map in a data directory, unless placement is manual. A damaged map counts as none,
+/// because it only says where to ask.
+pub(crate) fn followed_map(dir: &Path) -> Option<ClusterMap> {
+    // Opening would create a missing directory.
+    let disk = dir.is_dir().then(|| FileDisk::open(dir))?.ok()?;
+    MapFile::new(Arc::new(disk)).read().ok()?.filter(|map| map.placement.follows_map())
 }
 
 /// A line about the replica of a shard.

@@ -41,9 +41,16 @@ fn session(text: &str) -> Value {
         "pending": 0}})
 }
 
+fn plan(text: &str) -> Value {
+    json!({"map_version": 1, "placement": "auto", "replace_after_seconds": 600,
+        "actions": [{"kind": text, "shard": 0, "from": text, "to": text, "reason": text,
+            "bytes": 1, "running": true}],
+        "obstacles": [{"kind": text, "message": text, "needs_operator": true}]})
+}
+
 fn node(text: &str) -> Value {
     json!({"node": text, "state": "up", "cordoned": false, "version": text, "disk": 1000,
-        "writable": 250, "grpc": text, "shards": []})
+        "writable": 250, "grpc": text, "shards": [], "zone": text})
 }
 
 fn shard(number: usize, text: &str) -> Value {
@@ -124,6 +131,7 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             frame: frame(),
             stop: from_value(json!({"ok": true, "nodes": [], "blockers": []})).unwrap(),
             balancers: vec![from_value(balancer).unwrap()],
+            plan: from_value(plan(text)).unwrap(),
             nodes: from_value(list(json!([node(text)]))).unwrap(),
         },
         &OperationsPage {
@@ -237,6 +245,7 @@ fn each_form_shows_its_command() {
         [
             "nbdctl volume create 'a b' --size 'a b' --description 'a b' --label 'a b'",
             "nbdctl volume grow 'a b' 'a b'",
+            "nbdctl volume set 'a b' --iops 'a b' --bandwidth 'a b'",
             "nbdctl volume rm 'a b'",
             "nbdctl snapshot create 'a b' 'a b' --label 'a b'",
             "nbdctl snapshot rm 'a b@a b'",
@@ -244,6 +253,9 @@ fn each_form_shows_its_command() {
             "nbdctl shard replace 'a b' 'a b' 'a b'",
             "nbdctl node drain 'a b'",
             "nbdctl node uncordon 'a b'",
+            "nbdctl node set 'a b' --zone 'a b'",
+            "nbdctl node remove 'a b'",
+            "nbdctl cluster set --placement 'a b' --replace-after 'a b'",
             "nbdctl operation cancel 'a b'",
         ]
     );

@@ -7,6 +7,8 @@ use nbd_model::ShardId;
 use nbd_rpc::identity::node_name;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::control_client::ControlClient;
+use nbd_rpc::v1::map_client::MapClient;
+use nbd_rpc::v1::planner_client::PlannerClient;
 use nbd_rpc::{MESSAGE_BYTES_MAX, reason, v1, with_timeout};
 use nbd_service::trace::{Span, TRACEPARENT, client_span};
 use tonic::Request;
@@ -28,6 +30,14 @@ fn admin(channel: Channel) -> AdminClient<Channel> {
     AdminClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+fn map(channel: Channel) -> MapClient<Channel> {
+    MapClient::new(channel)
+}
+
+fn planner(channel: Channel) -> PlannerClient<Channel> {
+    PlannerClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 /// The client span of a call, if the HTTP request is traced.
@@ -57,7 +67,7 @@ impl CallSpan {
     }
 }
 
-/// Generates methods that send `message` to a shard through the `Control` or `Admin` service. Each
+/// Generates methods that send `message` to a shard through one of the gRPC services. Each
 /// entry starts with its [`RetryPolicy`]. `on_error` converts the status of each failed attempt.
 macro_rules! calls {
     ($service:ident, $client:ident, $field:ident, $address:ident, $on_error:ident: $(
@@ -127,6 +137,16 @@ calls! { Admin, admin, to, address, identity:
     Idempotent replace_replica(ReplaceReplicaRequest) -> ReplaceReplicaReply;
     Idempotent transfer_leadership(TransferLeadershipRequest) -> TransferLeadershipReply;
     Idempotent raise_format_level(RaiseFormatLevelRequest) -> RaiseFormatLevelReply;
+}
+
+calls! { Map, map, to, address, require_upgrade:
+    Idempotent set_cluster(SetClusterRequest) -> MapChanged;
+    Idempotent set_node(SetNodeRequest) -> MapChanged;
+}
+
+calls! { Planner, planner, to, address, require_upgrade:
+    ReadOnly get_plan(GetPlanRequest) -> Plan;
+    Idempotent remove_node(RemoveNodeRequest) -> MapChanged;
 }
 
 impl Cluster {

@@ -149,7 +149,7 @@ fn frame(api: &Api, request: &Request, origin: &Origin) -> Frame {
 /// Asks all shards and nodes. The cost does not depend on the number of volumes.
 async fn survey(api: &Api) -> Overview {
     let time = api.list_deadline().min(OVERVIEW_DEADLINE);
-    Overview::of_all(&api.cluster, time).await.with_own_files(&api.cluster, api.tokens.as_ref())
+    Overview::with_plan(&api.cluster, time).await.with_own_files(&api.cluster, api.tokens.as_ref())
 }
 
 /// Adds the cluster's health to the header of a page.

@@ -126,7 +126,7 @@ fn declare_problems(method: &str, operation: &mut Value) {
         (401, true),
         (403, true),
         (404, may_be_missing),
-        (409, changes),
+        (409, changes || operation["operationId"] == "getPlan"),
         (413, body),
         (415, body),
         (422, changes),

@@ -239,6 +239,9 @@ fn node() -> Node {
         writable: Some(64 << 30),
         grpc: "10.0.0.1:7400".to_owned(),
         shards: vec![NodeShard { shard: 0, replica: 1, role: MemberRole::Leader }],
+        zone: Some("rack-a".to_owned()),
+        leaving: false,
+        fill_percent: Some(75),
     }
 }
 
@@ -295,6 +298,7 @@ fn adding() -> Operation {
             seconds_left: Some(3),
         }),
         cancellable: true,
+        reason: None,
     }
 }
 
@@ -326,6 +330,29 @@ fn flattening() -> Operation {
         cancellable: false,
         ..adding()
     }
+}
+
+fn placement_examples() -> [Example; 4] {
+    let settings = ClusterSettings { placement: Placement::Auto, replace_after_seconds: 600 };
+    let update =
+        UpdateCluster { placement: Some(Placement::Auto), replace_after_seconds: Some(600) };
+    let [kind, from, to, reason] = ["move", "nbd-1-1", "nbd-1-4", "balance"].map(str::to_owned);
+    let action = PlannedAction { kind, shard: 0, from, to, reason, bytes: 64 << 20, running: true };
+    let plan = Plan { map_version: 7, settings, actions: vec![action], obstacles: Vec::new() };
+    let removing = Operation {
+        id: "remove-nbd-1-1".to_owned(),
+        kind: OperationKind::Remove,
+        message: "node nbd-1-1 has 1 replica left".to_owned(),
+        progress: None,
+        ..draining()
+    };
+    let zone = UpdateNode { zone: "rack-a".to_owned() };
+    [
+        example("getPlan").gets(&plan),
+        example("updateCluster").sends(&update).gets(&settings),
+        example("updateNode").with("node", "nbd-1-1").sends(&zone).gets(&node()),
+        example("removeNode").with("node", "nbd-1-1").gets(&removing),
+    ]
 }
 
 fn rollback() -> Example {
@@ -485,5 +512,6 @@ pub(super) fn examples() -> Vec<Example> {
         operations("watchOperation").gets(&event()),
     ];
     examples.extend(snapshot_examples());
+    examples.extend(placement_examples());
     examples
 }

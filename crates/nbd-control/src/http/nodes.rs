@@ -18,7 +18,7 @@ use crate::cluster::CallError;
 use crate::operations::OperationId;
 use crate::overview::{Overview, fan_out};
 
-fn unknown(node: &str) -> ErrorResponse {
+pub(super) fn unknown(node: &str) -> ErrorResponse {
     ErrorResponse::not_found(format!("there is no node {node:?}"))
 }
 
@@ -118,7 +118,7 @@ pub(super) async fn check_stop(
     }
 }
 
-/// Cordons the node in each shard that it hosts, or in all shards if it hosts none.
+/// Cordons the node in each shard that it hosts or may get, or in all shards if it hosts none.
 async fn set_cordon(api: &Api, node: &str) -> Result<(), ErrorResponse> {
     let before = Overview::of_all(&api.cluster, api.list_deadline()).await;
     if !before.nodes.contains_key(node) {
@@ -127,6 +127,11 @@ async fn set_cordon(api: &Api, node: &str) -> Result<(), ErrorResponse> {
     let mut shards = before.shards_of(node);
     if shards.is_empty() {
         shards = api.cluster.shards().collect();
+    } else if before.followed_map().is_some() {
+        // Any shard may move to the node. One that is down elsewhere must not prevent a drain.
+        shards.extend(before.answering().map(|(shard, _)| shard));
+        shards.sort();
+        shards.dedup();
     }
     record_cordon(api, shards, node, true).await
 }
@@ -230,6 +235,9 @@ fn former_node(node: String) -> Node {
         writable: None,
         grpc: String::new(),
         shards: Vec::new(),
+        zone: None,
+        leaving: false,
+        fill_percent: None,
     }
 }
 

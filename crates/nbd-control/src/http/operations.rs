@@ -16,6 +16,7 @@ use super::Api;
 use super::clones::flatten_operation;
 use super::input::{Params, Segments};
 use super::nodes::clear_cordon;
+use super::placement::set_leaving;
 use super::problem::ErrorResponse;
 use super::shards::remove;
 use crate::limits::{STREAM_KEEPALIVE, STREAMS_MAX, WATCH_INTERVAL};
@@ -24,7 +25,10 @@ use crate::operations::OperationId;
 use crate::overview::Overview;
 
 /// Parses `id` and derives the operation's current state from the cluster.
-async fn fetch_operation(api: &Api, id: &str) -> Result<(OperationId, Operation), ErrorResponse> {
+pub(super) async fn fetch_operation(
+    api: &Api,
+    id: &str,
+) -> Result<(OperationId, Operation), ErrorResponse> {
     let unknown = || ErrorResponse::not_found(format!("there is no operation {id:?}"));
     let parsed: OperationId = id.parse().map_err(|_| unknown())?;
     if let OperationId::Flatten { volume } = &parsed {
@@ -34,7 +38,7 @@ async fn fetch_operation(api: &Api, id: &str) -> Result<(OperationId, Operation)
     let overview = match parsed.shard() {
         Some(shard) if shard.0 >= api.shard_count() => return Err(unknown()),
         Some(shard) => Overview::of(&api.cluster, [shard], api.cluster.deadline()).await,
-        None => Overview::of_all(&api.cluster, api.list_deadline()).await,
+        None => Overview::with_plan(&api.cluster, api.list_deadline()).await,
     };
     let operation = overview.operation(&parsed)?.ok_or_else(unknown)?;
     Ok((parsed, operation))
@@ -52,7 +56,7 @@ pub(super) async fn list(
     params: Params,
 ) -> Result<Json<Page<Operation>>, ErrorResponse> {
     params.none()?;
-    let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
+    let overview = Overview::with_plan(&api.cluster, api.list_deadline()).await;
     let (items, missing_shards) = (overview.running(), overview.missing());
     Ok(Json(Page { items, next: None, missing_shards }))
 }
@@ -78,6 +82,7 @@ pub(super) async fn get(
 /// Cancel an operation
 ///
 /// Cancelling an add or a replace removes the new replica. Cancelling a drain uncordons the node.
+/// Cancelling a removal keeps the node. The planner may start a cancelled move again.
 #[utoipa::path(
     delete, path = "/operations/{id}", tag = "operations", operation_id = "cancelOperation",
     params(("id" = String, Path, description = "The operation's id.")),
@@ -103,6 +108,7 @@ pub(super) async fn cancel(
             remove(&api.cluster, *shard, *new, Some(*old), time).await?;
         }
         OperationId::Drain { node } => clear_cordon(&api, node).await?,
+        OperationId::Remove { node } => set_leaving(&api, node, false).await?,
         OperationId::Resync { .. } | OperationId::Flatten { .. } => {
             return Err(ErrorResponse::conflict("a resync or a flatten cannot be cancelled"));
         }

@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use nbd_api::{AddMember, Operation, PREFIX, Page, ReplaceMember, Shard, TransferLeadership};
-use nbd_model::{NodeName, ShardId};
+use nbd_model::{ClusterMap, NodeName, ShardId};
 use nbd_rpc::v1;
 use nbd_service::HostPort;
 use nbd_service::cluster::GRPC_PORT;
@@ -169,15 +169,32 @@ fn new_member(fields: &mut Fields) -> Option<(NodeName, Option<String>)> {
 }
 
 /// The gRPC address of a node: the `given` one, or the one in the list of nodes. An unknown node is
-/// expected at the host of its name.
-async fn address_of(api: &Api, node: &NodeName, given: Option<String>) -> String {
+/// expected at the host of its name, if placement is manual.
+async fn address_of(
+    api: &Api,
+    node: &NodeName,
+    given: Option<String>,
+) -> Result<String, ErrorResponse> {
     let cluster = &api.cluster;
+    if let Some(map) = cluster.followed_map() {
+        check_mapped(&map, node)?;
+    }
     if let Some(address) = given.or_else(|| cluster.configured_address(node.as_str())) {
-        return address;
+        return Ok(address);
     }
     let overview = Overview::of_shards(cluster, cluster.shards(), api.list_deadline()).await;
     let listed = overview.addresses(cluster).remove(node.as_str());
-    listed.unwrap_or_else(|| format!("{node}:{GRPC_PORT}"))
+    Ok(listed.unwrap_or_else(|| format!("{node}:{GRPC_PORT}")))
+}
+
+/// Rejects a node that the map lacks, or that is leaving, as the host of a new replica.
+fn check_mapped(map: &ClusterMap, node: &NodeName) -> Result<(), ErrorResponse> {
+    let remedy = match map.nodes.get(node) {
+        Some(known) if !known.is_leaving => return Ok(()),
+        Some(_) => format!("is leaving: run `nbdctl node remove {node} --cancel` first"),
+        None => "is not in the cluster: start it with `nbd-replica --join` first".to_owned(),
+    };
+    Err(ErrorResponse::conflict(format!("node {node} {remedy}")))
 }
 
 /// Rejects a cordoned node as the host of a new replica.
@@ -210,8 +227,8 @@ async fn accepted(
 
 /// Add a replica to a shard
 ///
-/// The node must be running, have an empty data directory, and be configured for the shard. The new
-/// replica copies the shard's data and then becomes a voter.
+/// The node must be running. With manual placement, it must also have an empty data directory, and
+/// be configured for the shard. The new replica copies the shard's data and then becomes a voter.
 #[utoipa::path(
     post, path = "/shards/{shard}/members", tag = "shards", operation_id = "addMember",
     params(("shard" = u32, Path, description = "The shard's number.")),
@@ -232,7 +249,7 @@ pub(super) async fn add_member(
     let Some((node, grpc)) = new else {
         return Err(ErrorResponse::invalid("/node", "is required"));
     };
-    let grpc = address_of(&api, &node, grpc).await;
+    let grpc = address_of(&api, &node, grpc).await?;
     let deadline = api.deadline();
     check_not_cordoned(&api, shard, &node, deadline).await?;
     let request = v1::AddReplicaRequest { to: None, node: node.to_string(), grpc };
@@ -326,7 +343,7 @@ pub(super) async fn replace_member(
     let Some((node, grpc)) = new else {
         return Err(ErrorResponse::invalid("/node", "is required"));
     };
-    let grpc = address_of(&api, &node, grpc).await;
+    let grpc = address_of(&api, &node, grpc).await?;
     let deadline = api.deadline();
     let old = known_member(&api, shard, &replica, deadline).await?;
     check_not_cordoned(&api, shard, &node, deadline).await?;

@@ -106,7 +106,8 @@ pub(super) async fn cluster_health(
     params: Params,
 ) -> Result<Json<ClusterHealth>, ErrorResponse> {
     params.none()?;
-    let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
+    let mut overview = Overview::with_plan(&api.cluster, api.list_deadline()).await;
+    overview.ask_families(&api.cluster).await;
     Ok(Json(overview.with_own_files(&api.cluster, api.tokens.as_ref()).health()))
 }
 

@@ -74,6 +74,10 @@ pub(super) async fn raise(
         if level == FormatLevel::CLUSTER_ID.get() {
             api.cluster.await_id(deadline.left()).await;
         }
+        if level == FormatLevel::GROWTH.get() {
+            // The caller's next request may need the map. The level is raised in any case.
+            _ = api.cluster.await_map(0, deadline.left()).await;
+        }
     }
     Ok(Json(upgrade))
 }

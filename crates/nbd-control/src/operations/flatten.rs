@@ -62,6 +62,7 @@ fn operation(
         node: None,
         progress: None,
         cancellable: false,
+        reason: None,
     }
 }
 

@@ -1,8 +1,9 @@
 //! The conditions that make a shard degraded, and advice for a serving shard.
 
 use nbd_api::{Member, MemberRole};
-use nbd_model::ShardId;
-use nbd_service::ByteSize;
+use nbd_model::cluster_map::REPLACE_CORDONED_AFTER;
+use nbd_model::{Placement, ShardId};
+use nbd_service::{ByteSize, HumanDuration};
 
 use super::Overview;
 use super::majority::spare_voters;
@@ -35,10 +36,7 @@ impl Overview {
         }
         let down = self.down_nodes(shard);
         if !down.is_empty() {
-            advice.push(format!(
-                "start {}, or replace a lost replica with `nbdctl shard replace`",
-                down.join(", ")
-            ));
+            advice.push(format!("start {}, or {}", down.join(", "), self.remedy_for_loss(&down)));
         }
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();
         let wanted = self.configured.get(&shard).map_or(0, Vec::len);
@@ -66,6 +64,20 @@ impl Overview {
             );
         }
         (!advice.is_empty()).then(|| advice.join("; "))
+    }
+
+    fn remedy_for_loss(&self, down: &[&str]) -> String {
+        let Some(map) = self.map.as_ref().filter(|map| map.placement == Placement::Auto) else {
+            return "replace a lost replica with `nbdctl shard replace`".to_owned();
+        };
+        let mut wait = map.replace_after;
+        if down.iter().any(|node| self.is_cordoned_somewhere(node)) {
+            wait = wait.max(REPLACE_CORDONED_AFTER);
+        }
+        format!(
+            "the planner tries a repair after {} of silence (see `nbdctl cluster plan`)",
+            HumanDuration::new(wait)
+        )
     }
 
     /// The configured nodes of `shard` that host none of its members.

@@ -27,6 +27,14 @@ impl Overview {
                 Ok(_) => {}
             }
         }
+        // The planner may give a replica to any node.
+        if level < target && self.followed_map().is_some() {
+            let spare = self.reports().filter(|(name, _)| self.shards_of(name).is_empty());
+            blockers.extend(spare.filter_map(|(name, node)| {
+                let reason = too_old("the node may get replicas, and", node.level_max, target)?;
+                Some(UpgradeBlocker { shard: 0, process: Some(name.to_owned()), reason })
+            }));
+        }
         Some(Upgrade { level: level.get(), target_level: target.get(), shards, blockers })
     }
 

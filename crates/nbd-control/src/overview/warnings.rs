@@ -10,6 +10,7 @@ pub(super) mod configuration;
 mod disks;
 mod histories;
 mod links;
+mod placement;
 mod schedules;
 
 use nbd_api::HealthWarning;
@@ -27,6 +28,7 @@ impl Overview {
         warnings.extend(balancers::warnings(self));
         warnings.extend(links::warnings(self));
         warnings.extend(disks::warnings(self));
+        warnings.extend(placement::warnings(self));
         warnings.extend(certificates::warnings(self));
         warnings.extend(schedules::warnings(self));
         warnings.extend(configuration::warnings(self));

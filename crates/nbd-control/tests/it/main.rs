@@ -10,6 +10,7 @@ mod document;
 mod fake;
 mod lists;
 mod operations;
+mod placement;
 mod problems;
 mod schemathesis;
 mod snapshots;

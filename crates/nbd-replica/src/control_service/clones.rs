@@ -251,6 +251,12 @@ impl ControlLeader<'_> {
         })
     }
 
+    pub(super) async fn largest_family(&self) -> Result<Option<v1::Family>, Status> {
+        let family = self.read_blocking(|reader| reader.stored().largest_family()).await;
+        let family = family.map_err(|error| Status::internal(error.to_string()))?;
+        Ok(family.map(|(volume, bytes)| v1::Family { volume: volume.to_string(), bytes }))
+    }
+
     /// Describes the shard's running flattens.
     pub(super) fn flattens(&self) -> Vec<v1::Flatten> {
         let (running, flattens) = (self.reader().flattening(), &self.shard.hosting.flattens);

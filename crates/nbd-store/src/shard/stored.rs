@@ -9,6 +9,7 @@
 //! - [`freeable`]: finds the snapshots whose deletion frees space.
 
 mod digests;
+mod families;
 mod flatten;
 mod freeable;
 mod histories;

@@ -130,10 +130,11 @@ fn option(field: &str) -> String {
         ("snapshot_schedule", _) => "--snapshots".to_owned(),
         ("iops_limit", _) => "--iops".to_owned(),
         ("bandwidth_limit", _) => "--bandwidth".to_owned(),
+        ("replace_after_seconds", _) => "--replace-after, in seconds".to_owned(),
         (IDEMPOTENCY_KEY, _) => "--key".to_owned(),
         (
             "size" | "description" | "force" | "requests" | "grpc" | "prefix" | "sort" | "limit"
-            | "shard" | "volume",
+            | "shard" | "volume" | "zone",
             _,
         ) => format!("--{name}"),
         ("name" | "node" | "source" | "snapshot", _) => format!("the {name}"),

@@ -126,6 +126,9 @@ fn issue(ca: &Authority, flags: &Issue) -> Result<Report, Failure> {
     let target = install::target(ca, common, role)?;
     let validity = common.days.map(Validity::days).unwrap_or_default();
     let issued = ca.issue(role, name, &hosts, validity)?;
+    if let Some(owner) = flags.owner {
+        owner.take_over(&issued.directory)?;
+    }
     let advice = deliver(ca, &issued, target)?;
     Ok(Report::Issued(issued, advice))
 }

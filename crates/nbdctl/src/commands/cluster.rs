@@ -1,6 +1,8 @@
-//! `nbdctl cluster`: shows and raises the format level. [`id`] has the commands for the cluster ID.
+//! `nbdctl cluster`: shows and raises the format level. [`id`] has the commands for the cluster ID,
+//! and [`placement`] those for the planner.
 
 mod id;
+mod placement;
 
 use std::path::PathBuf;
 
@@ -22,9 +24,15 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Show the next actions of the planner, and what blocks them.
+    #[command(after_help = placement::PLAN_HELP)]
+    Plan,
+    /// Turn on or pause automatic placement, or set when a silent node is replaced.
+    #[command(after_help = placement::SET_HELP)]
+    Set(placement::Settings),
     /// Raise the format level after all processes run the new release, or show which ones are not
     /// ready. After the raise, no node can return to the earlier release.
-    #[command(after_help = HELP)]
+    #[command(after_help = UPGRADE_HELP)]
     Upgrade {
         /// Only show the levels and the processes that are not ready.
         #[arg(long, alias = "dry-run")]
@@ -51,11 +59,19 @@ enum Command {
 
 pub(crate) const HELP: &str = "\
 Examples:
+  nbdctl cluster plan
+  nbdctl cluster set --placement auto
+  nbdctl cluster upgrade";
+
+const UPGRADE_HELP: &str = "\
+Examples:
   nbdctl cluster upgrade --check
   nbdctl cluster upgrade";
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     match args.command {
+        Command::Plan => placement::plan(api_flags),
+        Command::Set(settings) => placement::set(&settings, api_flags),
         Command::Upgrade { check } => upgrade(check, api_flags),
         Command::Id => id::show(api_flags),
         Command::NewId => id::make(api_flags),

@@ -1,13 +1,14 @@
-//! `nbdctl node`: shows, cordons and drains nodes.
+//! `nbdctl node`: shows, changes, drains and removes nodes.
 //!
 //! - `stop`: drains nodes, and checks whether they can be stopped.
 
 mod stop;
 
 use clap::Subcommand;
-use nbd_api::{MemberRole, Node, NodeState};
+use nbd_api::{MemberRole, Node, NodeState, UpdateNode};
 
 use crate::api::{ApiFlags, ListScope, Url};
+use crate::commands::operation;
 use crate::commands::shard::{optional, role};
 use crate::failure::Failure;
 use crate::human;
@@ -68,6 +69,28 @@ enum Command {
         /// The name of the node.
         node: String,
     },
+    /// Change the zone of a node. Automatic placement keeps the voters of a shard in different
+    /// zones.
+    #[command(after_help = "Example:\n  nbdctl node set nbd-1-1 --zone rack-a")]
+    Set {
+        /// The name of the node.
+        node: String,
+        /// A label for nodes that can fail together, such as a rack, a room or a machine.
+        #[arg(long, value_name = "ZONE")]
+        zone: String,
+    },
+    /// Move the replicas of a live or dead node to other nodes, and then forget the node.
+    #[command(aliases = ["rm", "delete"], after_help = REMOVE_HELP)]
+    Remove {
+        /// The name of the node.
+        node: String,
+        /// Wait until the node has left the cluster, and show the progress.
+        #[arg(long)]
+        wait: bool,
+        /// End a removal that is in progress, and keep the node.
+        #[arg(long, conflicts_with = "wait")]
+        cancel: bool,
+    },
 }
 
 pub(crate) const HELP: &str = "\
@@ -75,7 +98,16 @@ Examples:
   nbdctl node list
   nbdctl node ok-to-stop nbd-1-1
   nbdctl node drain nbd-1-1 --wait
-  nbdctl node uncordon nbd-1-1";
+  nbdctl node uncordon nbd-1-1
+  nbdctl node set nbd-1-1 --zone rack-a
+  nbdctl node remove nbd-1-2 --wait";
+
+const REMOVE_HELP: &str = "\
+Examples:
+  nbdctl node remove nbd-1-2 --wait && systemctl disable --now nbd-replica@nbd-1-2
+  nbdctl node remove nbd-1-2 --cancel
+
+If placement is manual, or the other nodes cannot take the replicas, the exit code is 3.";
 
 fn url(node: &str) -> Url {
     Url::new("/nodes").then(node)
@@ -92,6 +124,20 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::OkToStop { nodes } => stop::check(context, &nodes),
         Command::Cordon { node } => cordon(context, &node, "cordon"),
         Command::Uncordon { node } => cordon(context, &node, "uncordon"),
+        Command::Set { node, zone } => {
+            let response = context.client.patch(&url(&node), &UpdateNode { zone })?;
+            context.out.print_response(&response, |_, node: &Node| {
+                let zone = optional(node.zone.as_deref()).text;
+                format!("{} is in zone {zone}\n", human::visible(&node.node))
+            })
+        }
+        Command::Remove { node, cancel: true, .. } => {
+            operation::cancel(context, &format!("remove-{node}"))
+        }
+        Command::Remove { node, wait, .. } => {
+            let response = context.client.delete(&url(&node))?;
+            operation::report_started(&mut context, &response, wait)
+        }
     }
 }
 
@@ -115,6 +161,8 @@ fn list(mut context: CommandContext) -> Result<(), Failure> {
         Column::right("FREE"),
         Column::left("GRPC"),
         Column::left("REASON"),
+        Column::left("ZONE"),
+        Column::right("FILL"),
     ];
     context.list(&Url::new("/nodes"), ListScope::Unpaged, columns, |out, node: &Node| {
         let leads = node.shards.iter().filter(|shard| shard.role == MemberRole::Leader).count();
@@ -131,18 +179,22 @@ fn list(mut context: CommandContext) -> Result<(), Failure> {
             amount(node.disk),
             amount(node.disk_free),
             human::visible(&node.grpc).into(),
-            human::visible(node.reason.as_deref().unwrap_or_default()).into(),
+            optional(node.reason.as_deref()),
+            optional(node.zone.as_deref()),
+            node.fill_percent.map_or_else(Cell::none, |fill| format!("{fill}%").into()),
         ]
     })
 }
 
 fn state(node: &Node) -> Cell {
-    match (node.state, node.cordoned) {
-        (NodeState::Up, false) => Cell::new("up", Style::Good),
-        (NodeState::Up, true) => Cell::new("up,cordoned", Style::Warn),
-        (NodeState::Down, false) => Cell::new("down", Style::Bad),
-        (NodeState::Down, true) => Cell::new("down,cordoned", Style::Bad),
-    }
+    let (state, style) = match node.state {
+        NodeState::Up if node.cordoned || node.leaving => ("up", Style::Warn),
+        NodeState::Up => ("up", Style::Good),
+        NodeState::Down => ("down", Style::Bad),
+    };
+    let cordoned = if node.cordoned { ",cordoned" } else { "" };
+    let leaving = if node.leaving { ",leaving" } else { "" };
+    Cell::new(format!("{state}{cordoned}{leaving}"), style)
 }
 
 fn details(out: &Output, node: &Node) -> String {
@@ -160,6 +212,7 @@ fn details(out: &Output, node: &Node) -> String {
         ("Free", amount(node.disk_free)),
         ("Writable", amount(node.writable)),
         ("gRPC", vec![human::visible(&node.grpc).into()]),
+        ("Zone", node.zone.iter().map(|zone| human::visible(zone).into()).collect()),
     ]);
     let columns = vec![Column::right("SHARD"), Column::right("REPLICA"), Column::left("ROLE")];
     let row = |shard: &nbd_api::NodeShard| {

@@ -60,7 +60,6 @@ Examples:
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;
-    let url = |id: &str| Url::new("/operations").then(id);
     match args.command {
         Command::List | Command::Get { id: None } => list(context),
         Command::Show { id } | Command::Get { id: Some(id) } => context.show(&url(&id), details),
@@ -68,11 +67,17 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             let json = context.out.is_json();
             watch(&mut context, &id, json)
         }
-        Command::Cancel { id } => {
-            let response = context.client.delete(&url(&id))?;
-            context.out.print_response(&response, |_, operation: &Operation| line(operation))
-        }
+        Command::Cancel { id } => cancel(context, &id),
     }
+}
+
+pub(crate) fn cancel(mut context: CommandContext, id: &str) -> Result<(), Failure> {
+    let response = context.client.delete(&url(id))?;
+    context.out.print_response(&response, |_, operation: &Operation| line(operation))
+}
+
+fn url(id: &str) -> Url {
+    Url::new("/operations").then(id)
 }
 
 fn list(mut context: CommandContext) -> Result<(), Failure> {

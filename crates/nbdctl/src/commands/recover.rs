@@ -49,8 +49,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// The cluster file, for the addresses of the other nodes. Default: the addresses from when
-    /// they joined.
+    /// The cluster file, for the addresses of the other nodes. Default: the addresses that the
+    /// directory has stored.
     #[arg(long, env = "NBD_CLUSTER_FILE", value_name = "FILE")]
     cluster: Option<PathBuf>,
 
@@ -108,8 +108,9 @@ fn inspect(
         return Err(Failure::usage(message).hint("check --cluster"));
     }
     let selected = select(&store, &args.shards)?;
-    let peers =
-        peers::ask(&store, &selected, cluster, crate::commands::replica::security(tls, name)?)?;
+    let (map, security) =
+        (data_dir::followed_map(dir), crate::commands::replica::security(tls, name)?);
+    let peers = peers::ask(&store, &selected, cluster, map.as_ref(), security)?;
     let (mut report, mut confirmed) = (Report::new(&store.identity, dir), Vec::new());
     for (shard, peers) in selected.into_iter().zip(peers) {
         let fitness = shard.fitness().map_err(|error| {
@@ -163,10 +164,14 @@ fn carry_out(
     terminal::confirm(&question, args.yes)?;
     change(&args.data_dir, confirmed)?;
     report.mark_recovered();
+    let refill = match data_dir::followed_map(&args.data_dir) {
+        Some(_) => "Join new nodes, and run `nbdctl shard add` for each missing replica",
+        None => "Start the other nodes with empty directories",
+    };
     out.print_message(&format!(
         "Recovered {shards}. Next steps:\n  \
          1. Start node {node}. It has the only copy until other nodes have joined.\n  \
-         2. Start the other nodes with empty directories.\n  \
+         2. {refill}.\n  \
          3. Attach the clients again, and check their file systems."
     ))
 }

@@ -47,8 +47,8 @@ enum Command {
         /// The new leader. Default: the most up-to-date node that is not cordoned.
         node: Option<String>,
     },
-    /// Add a replica. The node must be running, be configured for the shard, and have no replica of
-    /// it. The node first deletes any data left from a removed replica.
+    /// Add a replica. The node must be running, and with manual placement be configured for the
+    /// shard. The node first deletes any data left from a removed replica.
     #[command(after_help = ADD_HELP)]
     Add {
         /// The number of the shard.

@@ -154,7 +154,7 @@ async fn watch(
             () = sleep_until(wake_at.unwrap_or(started_at)), if wake_at.is_some() => {
                 if !reported_waiting && started_at.elapsed() >= WAITING_AFTER {
                     reported_waiting = true;
-                    print_out(&format!("{}\n", waiting(supervisor, plan)));
+                    print_out(&format!("{}\n{}", waiting(supervisor, plan), plan.joined_note()));
                 }
                 continue;
             }
@@ -208,11 +208,11 @@ fn can_continue(supervisor: &Supervisor, plan: &Plan, index: usize, welcomed: bo
         return false;
     }
     let lives = |node: &&nbd_model::NodeName| {
-        plan.index_of(node).is_some_and(|index| supervisor.state(index) != ServiceState::Exited)
+        plan.index_of(node).is_none_or(|index| supervisor.state(index) != ServiceState::Exited)
     };
     let has_majority =
         |nodes: &[nbd_model::NodeName]| nodes.iter().filter(lives).count() * 2 > nodes.len();
-    plan.cluster.shard_map().shards().all(|(_, nodes)| has_majority(nodes))
+    plan.placed.shard_map().shards().all(|(_, nodes)| has_majority(nodes))
 }
 
 fn waiting(supervisor: &Supervisor, plan: &Plan) -> String {

@@ -111,6 +111,7 @@ mod tests {
             node: None,
             progress,
             cancellable: true,
+            reason: None,
         }
     }
 

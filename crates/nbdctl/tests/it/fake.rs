@@ -431,6 +431,7 @@ fn node(name: &str, up: bool) -> Value {
         "cordoned": !up, "version": some(json!("0.1.0")), "started": some(json!(ago(50 * HOUR))),
         "disk": some(json!(100_u64 << 30)), "disk_free": some(json!(50_u64 << 30)),
         "writable": some(json!(40_u64 << 30)), "grpc": "127.0.0.1:11112",
+        "zone": "rack-a", "fill_percent": some(json!(60)),
         "shards": [{"shard": 0, "replica": 1, "role": if up { "leader" } else { "voter" }}]})
 }
 

@@ -41,6 +41,10 @@ pub(crate) const BALANCERS: [&str; 3] = ["nbd-lb-1", "nbd-lb-2", "nbd-lb-3"];
 pub(crate) const REPLICAS: [[&str; 3]; 2] =
     [["nbd-1-1", "nbd-1-2", "nbd-1-3"], ["nbd-2-1", "nbd-2-2", "nbd-2-3"]];
 
+/// The node that joins the running cluster, and the option that selects it.
+pub(crate) const JOINER: &str = "nbd-3-1";
+pub(crate) const GROW: &str = "--profile=grow";
+
 /// Timeout for a compose command that starts or stops all services.
 const COMPOSE_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -177,7 +181,7 @@ impl Cluster {
     /// Removes containers and networks, and optionally volumes.
     pub(crate) fn down(&self, volumes: bool) -> anyhow::Result<()> {
         let args = if volumes { &["down", "--volumes"][..] } else { &["down"] };
-        self.compose(args).map(drop)
+        self.compose(&[&[GROW], args].concat()).map(drop)
     }
 
     /// Waits, with a timeout, until all Docker health checks pass.

@@ -4,16 +4,17 @@ use std::net::TcpListener;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use nbd_model::shard_of;
 use nbd_testkit::{SpanCollector, seed, tools};
 
 use crate::compose::TestArgs;
 use crate::compose::clients::{self, IMAGE_BYTES, PATTERN_BYTES};
-use crate::compose::cluster::{BALANCERS, Cluster, REPLICAS, services};
+use crate::compose::cluster::{BALANCERS, CONTROL, Cluster, GROW, JOINER, REPLICAS, services};
 use crate::compose::engine::{Engine, host_address};
 use crate::compose::image;
 use crate::compose::metrics::Scrapes;
+use crate::compose::poll::wait_for;
 use crate::compose::steps::Steps;
 use crate::compose::sweeper::{Sweeper, image_of};
 use crate::compose::tls;
@@ -145,12 +146,28 @@ fn test_plain(
         copied.check(cluster)?;
     }
     steps.done("containers recreated on the same volumes: all data intact");
+    grow(cluster)?;
+    steps.done("one command added a node: it is healthy, and votes in a shard");
     cluster.down(true)?;
     if !cluster.containers()?.is_empty() {
         bail!("containers are left: {:?}", cluster.containers()?);
     }
     steps.done("taken down");
     Ok(())
+}
+
+/// Adds the node of the profile. The others are in balance, so it gets its replica by hand.
+fn grow(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.compose(&[GROW, "up", "--detach", "--no-build", JOINER])?;
+    wait_for("the new node", || {
+        let node = cluster.get(CONTROL, &format!("/api/v1/nodes/{JOINER}"))?.json();
+        ensure!(node["state"] == "up" && node["zone"] == JOINER, "{node}");
+        let health = cluster.container(JOINER)?.health;
+        ensure!(health == "healthy", "its container is {health}");
+        Ok(())
+    })?;
+    cluster.compose(&["exec", "-T", CONTROL, "nbdctl", "shard", "add", "1", JOINER, "--wait"])?;
+    check_no_panics(cluster)
 }
 
 fn build_image(args: &TestArgs, steps: &Steps, tag: &str) -> anyhow::Result<()> {

@@ -8,14 +8,14 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Json};
 use nbd_api::{IDEMPOTENCY_KEY, ProblemType, Snapshot, VolumeDetails};
 use nbd_console::{Action, FormPage, FormValues, Frame};
-use nbd_service::ByteSize;
+use nbd_service::{ByteSize, HumanDuration};
 use serde_json::{Map, Value};
 
 use super::{Submitted, fields, html, params, survey, with_health};
 use crate::http::guard::AuditBody;
 use crate::http::input::{self, Body, Fields, OptionalBody, Params, Segments};
 use crate::http::problem::{AuditOutcome, ErrorResponse, status_and_title};
-use crate::http::{Api, nodes, operations, sessions, shards, snapshots, volumes};
+use crate::http::{Api, nodes, operations, placement, sessions, shards, snapshots, volumes};
 use crate::overview::{members, node_of};
 
 /// Shows a form. The query can fill its fields, which the script uses to update the command.
@@ -118,9 +118,12 @@ async fn add_subject(api: &Arc<Api>, page: &mut FormPage) -> Result<(), ErrorRes
             let shard = input::shard(shard, api.shard_count())?;
             let status = api.cluster.shard(shard, api.list_deadline()).await?;
             let config = api.cluster.config();
-            let configured = config.replicas(shard).iter().map(ToString::to_string);
+            let candidates = match api.cluster.followed_map() {
+                Some(map) => map.nodes.keys().cloned().collect(),
+                None => config.replicas(shard).to_vec(),
+            };
             let is_free = |node: &String| members(&status).all(|member| node_of(member) != node);
-            page.nodes = configured.filter(is_free).collect();
+            page.nodes = candidates.iter().map(ToString::to_string).filter(is_free).collect();
         }
         Action::DrainNode { node } => {
             let asked = params(&[("node", node)]);
@@ -131,6 +134,9 @@ async fn add_subject(api: &Arc<Api>, page: &mut FormPage) -> Result<(), ErrorRes
         Action::CreateVolume
         | Action::EndSession { .. }
         | Action::UncordonNode { .. }
+        | Action::SetZone { .. }
+        | Action::RemoveNode { .. }
+        | Action::SetPlacement
         | Action::CancelOperation { .. } => {}
     }
     Ok(())
@@ -222,6 +228,17 @@ async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), 
         }
         Action::DrainNode { node } => nodes::drain(state, Segments(node), none).await.map(drop),
         Action::UncordonNode { node } => nodes::clear_cordon(api, &node).await,
+        Action::SetZone { node } => {
+            let zone = ("zone".to_owned(), values.zone.clone().into());
+            let body = Body(Fields::new(Map::from_iter([zone])));
+            placement::update_node(state, Segments(node), none, body).await.map(drop)
+        }
+        Action::RemoveNode { node } => {
+            placement::remove_node(state, Segments(node), none).await.map(drop)
+        }
+        Action::SetPlacement => {
+            placement::update_cluster(state, none, new_settings(values)?).await.map(drop)
+        }
         Action::CancelOperation { id } => {
             operations::cancel(state, Segments(id), none).await.map(drop)
         }
@@ -268,6 +285,21 @@ fn new_snapshot(values: &FormValues) -> OptionalBody {
     OptionalBody(reject_bad_label(Fields::new(object), values))
 }
 
+/// People write times with units, and the API takes seconds.
+fn new_settings(values: &FormValues) -> Result<Body, ErrorResponse> {
+    let mut object = Map::new();
+    if !values.placement.is_empty() {
+        object.insert("placement".to_owned(), values.placement.clone().into());
+    }
+    if !values.replace_after.is_empty() {
+        let time = values.replace_after.parse::<HumanDuration>();
+        let time =
+            time.map_err(|it| ErrorResponse::invalid("/replace_after_seconds", it.to_string()))?;
+        object.insert("replace_after_seconds".to_owned(), time.get().as_secs().into());
+    }
+    Ok(Body(Fields::new(object)))
+}
+
 /// An object with the field `labels`.
 fn labelled(values: &FormValues) -> Map<String, Value> {
     let pairs = values.label_lines().filter_map(|line| line.split_once('='));
@@ -308,6 +340,9 @@ fn audited(values: &FormValues) -> Value {
         force,
         with_snapshots,
         when_unused,
+        zone,
+        placement,
+        replace_after,
         key: _,
     } = values;
     let texts = [
@@ -318,6 +353,9 @@ fn audited(values: &FormValues) -> Value {
         ("description", description),
         ("labels", labels),
         ("node", node),
+        ("zone", zone),
+        ("placement", placement),
+        ("replace_after", replace_after),
     ];
     let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
     let texts = texts.map(|(field, text)| (field, Value::from(text.as_str())));

@@ -135,7 +135,7 @@ pub(super) async fn nodes(api: State<Arc<Api>>, Extension(frame): Extension<Fram
     let stop = overview.check_stop(&cordoned.map(|it| it.node.as_str()).collect());
     // A green notice would read as a permission to stop the node.
     frame.notice.take_if(|_| stop.blockers.iter().any(|blocker| blocker.hosted));
-    html(&NodesPage { frame, nodes, stop, balancers: overview.balancers() })
+    html(&NodesPage { frame, nodes, stop, balancers: overview.balancers(), plan: overview.plan })
 }
 
 pub(super) async fn operations(api: State<Arc<Api>>, Extension(frame): Extension<Frame>) -> Answer {

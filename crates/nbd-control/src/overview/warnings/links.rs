@@ -25,7 +25,7 @@ fn judge(overview: &Overview, node: &str, link: &v1::BrokenLink) -> Option<Healt
         return None;
     }
     let network = "check the network and the firewalls between the two machines";
-    let advice = if *address == target.grpc {
+    let advice = if *address == target.grpc || overview.followed_map().is_some() {
         network.to_owned()
     } else {
         format!(

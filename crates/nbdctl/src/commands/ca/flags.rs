@@ -13,6 +13,7 @@ Examples:
   nbdctl ca init --cluster cluster.toml --host lb.example --host 10.0.0.5
   nbdctl ca issue client alice --install
   nbdctl ca issue node nbd-1-4 --cluster cluster.toml
+  nbdctl ca issue node nbd-1-5 --host 10.0.0.15      # for nbd-replica --join
   nbdctl ca renew
   nbdctl ca revoke alice
   nbdctl ca list";
@@ -110,6 +111,10 @@ pub(super) struct Issue {
     /// For a node: a cluster.toml that contains its addresses.
     #[arg(long, value_name = "FILE")]
     pub(super) cluster: Option<PathBuf>,
+
+    /// Give the new directory and its files to this user and group. Needs root.
+    #[arg(long, value_name = "UID:GID")]
+    pub(super) owner: Option<Owner>,
 
     #[command(flatten)]
     pub(super) common: CertificateFlags,

@@ -1,11 +1,11 @@
-//! `nbdctl ca init --owner`: gives the directories of a new CA to the user of the services.
+//! `--owner` of `nbdctl ca`: gives new TLS directories to the user of the services.
 //!
-//! Each file that the CA writes gets the owner of its directory, so no file needs a change.
+//! Each file that the CA writes gets the owner of its directory, so later files need no change.
 
-use std::fs;
 use std::os::unix::fs::lchown;
 use std::path::Path;
 use std::str::FromStr;
+use std::{fs, io};
 
 use nbd_ca::{BALANCER, CONTROL, Setup};
 
@@ -39,14 +39,28 @@ impl Owner {
             return Ok(());
         }
         for path in below.iter().map(AsRef::as_ref).chain([dir]) {
-            let (user, group) = (Some(self.user), Some(self.group));
-            fs::create_dir_all(path).and_then(|()| lchown(path, user, group)).map_err(|error| {
-                let (path, reason) = (path.display(), nbd_rpc::reason(&error));
-                Failure::new(FAILED, format!("cannot set the owner of {path}: {reason}"))
-                    .hint("--owner needs root")
-            })?;
+            fs::create_dir_all(path).and_then(|()| self.take(path)).map_err(refusal(path))?;
         }
         Ok(())
+    }
+
+    /// Gives a TLS directory with its files to this owner.
+    pub(super) fn take_over(self, dir: &Path) -> Result<(), Failure> {
+        let mut files = fs::read_dir(dir).map_err(refusal(dir))?;
+        files.try_for_each(|file| self.take(&file?.path())).map_err(refusal(dir))?;
+        self.take(dir).map_err(refusal(dir))
+    }
+
+    fn take(self, path: &Path) -> io::Result<()> {
+        lchown(path, Some(self.user), Some(self.group))
+    }
+}
+
+fn refusal(path: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| {
+        let (path, reason) = (path.display(), nbd_rpc::reason(&error));
+        Failure::new(FAILED, format!("cannot set the owner of {path}: {reason}"))
+            .hint("--owner needs root")
     }
 }
 

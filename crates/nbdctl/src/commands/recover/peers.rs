@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use nbd_model::NodeName;
+use nbd_model::{ClusterMap, NodeName};
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::{Channels, KnownCluster, Security, v1};
 use nbd_service::ClusterConfig;
@@ -28,21 +28,26 @@ pub(super) struct Peer {
 }
 
 /// Returns the peers of each shard, sorted by name. These are its members and its configured nodes.
+/// With a `map`, all nodes are asked, because the shard may have moved while this node was down.
 pub(super) fn ask(
     store: &OfflineStore,
     shards: &[&OfflineShard],
     cluster: Option<&ClusterConfig>,
+    map: Option<&ClusterMap>,
     security: Security,
 ) -> io::Result<Vec<Vec<Peer>>> {
     let me = &store.identity;
     // The nodes of a restored copy answer only callers that name its ID.
     let id = store.assigned_id.or_else(|| cluster?.pinned_id());
     let known = KnownCluster::new(me.cluster.clone(), id, security);
+    let mapped = map.map(|map| mapped_addresses(store, map, cluster));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let answers = runtime.block_on(async {
         let (channels, mut calls) = (Channels::new(known.security()), TaskSet::new());
         for (nth, shard) in shards.iter().enumerate() {
-            for (node, grpc) in addresses(shard, cluster).into_iter().filter(|it| it.0 != me.node) {
+            let mut nodes = addresses(shard, cluster);
+            nodes.extend(mapped.clone().unwrap_or_default());
+            for (node, grpc) in nodes.into_iter().filter(|it| it.0 != me.node) {
                 // Another node at the address must count as an answer of the wrong node.
                 let channel = channels.to(None, &grpc).map_err(|error| error.to_string());
                 let cluster = known.label(shard.shard);
@@ -60,7 +65,12 @@ pub(super) fn ask(
     // The look-up of a lost machine's name may still hang.
     runtime.shutdown_background();
     let mut peers: Vec<Vec<Peer>> = shards.iter().map(|_| Vec::new()).collect();
-    answers.into_iter().for_each(|(nth, peer)| peers[nth].push(peer));
+    for (nth, peer) in answers {
+        let is_member = shards[nth].reader.replicas().iter().any(|it| it.node == peer.node);
+        if map.is_none() || is_member || peer.answer.is_ok() || peer.is_denied {
+            peers[nth].push(peer);
+        }
+    }
     peers.iter_mut().for_each(|peers| peers.sort_by(|one, other| one.node.cmp(&other.node)));
     Ok(peers)
 }
@@ -77,6 +87,27 @@ fn addresses(shard: &OfflineShard, cluster: Option<&ClusterConfig>) -> BTreeMap<
         }
     }
     addresses
+}
+
+/// The gRPC addresses of all nodes in the map.
+fn mapped_addresses(
+    store: &OfflineStore,
+    map: &ClusterMap,
+    cluster: Option<&ClusterConfig>,
+) -> BTreeMap<NodeName, String> {
+    let of_config = |config: &ClusterConfig| {
+        config.nodes().iter().map(|it| (it.name.clone(), it.addresses.grpc.to_string())).collect()
+    };
+    // The map of a restored copy may still have the addresses of the original.
+    if store.assigned_id.is_some_and(|id| map.cluster != Some(id)) {
+        return cluster.map(of_config).unwrap_or_default();
+    }
+    match cluster {
+        Some(cluster) => of_config(&cluster.overlaid(map)),
+        None => {
+            map.nodes.iter().map(|(name, it)| (name.clone(), it.addresses.grpc.clone())).collect()
+        }
+    }
 }
 
 async fn status(

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::api::{ApiResponse, Client, Settings, Url};
-use crate::failure::{FAILED, Failure, NOT_ALLOWED, UNAVAILABLE};
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::human;
 
 /// Number of concurrent requests. Hanging nodes thus wait together.
@@ -27,6 +27,7 @@ const PAGES_MAX: usize = 50;
 const DIRECTORY_CHARS_MAX: usize = 56;
 
 const NODES_FILE: &str = "nodes.json";
+const PLAN_FILE: &str = "plan.json";
 
 /// The collected files.
 #[derive(Debug, Default)]
@@ -78,6 +79,7 @@ pub(super) fn collect(settings: &Settings, timeout: Duration) -> Result<Bundle, 
         part(NODES_FILE, Url::new("/nodes"), Kind::List),
         part("shards.json", Url::new("/shards"), Kind::List),
         part("operations.json", Url::new("/operations"), Kind::List),
+        part(PLAN_FILE, Url::new("/cluster/plan"), Kind::Object),
         part("control-metrics.txt", Url::metrics(), Kind::Text),
     ];
     let mut fetched = collector.fetch_all(&parts);
@@ -99,7 +101,10 @@ pub(super) fn collect(settings: &Settings, timeout: Duration) -> Result<Bundle, 
     let mut bundle = Bundle::default();
     for (part, Fetched { files, failure }) in parts.iter().zip(fetched) {
         bundle.files.extend(files);
-        let failure = failure.map(Failure::without_notes);
+        // A cluster without a map has no plan, and an earlier control API lacks the route.
+        let is_absent =
+            |it: &Failure| part.path == PLAN_FILE && matches!(it.code(), CONFLICT | NOT_FOUND);
+        let failure = failure.filter(|it| !is_absent(it)).map(Failure::without_notes);
         bundle.missing.extend(failure.map(|failure| format!("{}: {failure}", part.path)));
     }
     Ok(bundle)

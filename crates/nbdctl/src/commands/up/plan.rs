@@ -23,6 +23,8 @@ pub(super) const CONTROL_NAME: &str = "nbd-control";
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) cluster: ClusterConfig,
+    /// Where the replicas are. With automatic placement, this can name nodes that run elsewhere.
+    pub(super) placed: ClusterConfig,
     /// Whether this run creates the cluster. A new cluster forms only when all its nodes are
     /// running.
     pub(super) is_new: bool,
@@ -70,11 +72,23 @@ pub(super) fn make(args: Args) -> Result<(Plan, Directory), Failure> {
     };
     let Shape { cluster, added } =
         shape.map_err(|error| Failure::usage(error.context(error_context(&args.data_dir))))?;
+    let placed = placed(&cluster, &added, &data_dir).map_err(Failure::usage)?;
     let Args { tuning, log_format, .. } = args;
     let tuning = super::log_size::fit_to_disk(tuning, &data_dir, cluster.nodes().len());
     let ca_dir = None;
-    let mut plan =
-        Plan { cluster, is_new, added, nbd, http, api, data_dir, ca_dir, tuning, log_format };
+    let mut plan = Plan {
+        cluster,
+        placed,
+        is_new,
+        added,
+        nbd,
+        http,
+        api,
+        data_dir,
+        ca_dir,
+        tuning,
+        log_format,
+    };
     plan.balancer()?;
     plan.control()?;
     for node in plan.cluster.nodes() {
@@ -90,6 +104,23 @@ pub(super) fn make(args: Args) -> Result<(Plan, Directory), Failure> {
     }
     plan.ca_dir = super::tls::prepare(&plan)?;
     Ok((plan, directory))
+}
+
+/// Overlays the file with the newest map that its nodes have stored.
+fn placed(
+    cluster: &ClusterConfig,
+    added: &[NodeName],
+    data_dir: &Path,
+) -> anyhow::Result<ClusterConfig> {
+    let directories = cluster.nodes().iter().map(|node| Directory::of_node(data_dir, &node.name));
+    let maps = directories.filter_map(|directory| crate::data_dir::followed_map(&directory));
+    let Some(map) = maps.max_by_key(|map| map.version) else { return Ok(cluster.clone()) };
+    anyhow::ensure!(
+        added.is_empty(),
+        "--replicas adds no replicas once placement is automatic; add a node with `nbd-replica \
+         --join`, and a replica with `nbdctl shard add`"
+    );
+    Ok(cluster.overlaid(&map))
 }
 
 /// The configuration for a single-node cluster of an early version, which did not save its ports.
@@ -194,6 +225,18 @@ impl Plan {
             BALANCER => BALANCER_NAME,
             CONTROL => CONTROL_NAME,
             replica => self.cluster.nodes()[replica - FIRST_REPLICA].name.as_str(),
+        }
+    }
+
+    /// A sentence about the nodes that have joined from elsewhere. Empty if there are none.
+    pub(super) fn joined_note(&self) -> String {
+        let joined = self.placed.nodes().iter().filter(|node| self.index_of(&node.name).is_none());
+        let names: Vec<&str> = joined.map(|node| node.name.as_str()).collect();
+        match names.is_empty() {
+            true => String::new(),
+            false => {
+                format!("Joined nodes, which you must start yourself: {}.\n", names.join(", "))
+            }
         }
     }
 

@@ -118,10 +118,10 @@ fn local(address: &HostPort) -> HostPort {
     format!("{host}:{}", address.port()).parse().unwrap_or_else(|_| address.clone())
 }
 
-/// The line about newly added nodes, if any.
+/// The line about nodes that were added, or have joined, if any.
 fn added(plan: &Plan) -> String {
     if plan.added.is_empty() {
-        return String::new();
+        return plan.joined_note();
     }
     let names: Vec<&str> = plan.added.iter().map(nbd_model::NodeName::as_str).collect();
     format!("New: {}. Each becomes a voter once it has caught up.\n", names.join(", "))
@@ -130,7 +130,7 @@ fn added(plan: &Plan) -> String {
 /// `1 shard of 3 replicas`, or `2 shards of 3 replicas on 3 nodes`. If the shards differ: `2
 /// shards, 5 replicas on 5 nodes`.
 fn shape(plan: &Plan) -> String {
-    let map = plan.cluster.shard_map();
+    let map = plan.placed.shard_map();
     let counts: Vec<usize> = map.shards().map(|(_, nodes)| nodes.len()).collect();
     let shards = counted(counts.len(), "shard");
     let replicas = match counts.iter().all(|count| *count == counts[0]) {
@@ -139,7 +139,7 @@ fn shape(plan: &Plan) -> String {
     };
     match counts.len() {
         1 => replicas,
-        _ => format!("{replicas} on {}", counted(plan.cluster.nodes().len(), "node")),
+        _ => format!("{replicas} on {}", counted(plan.placed.nodes().len(), "node")),
     }
 }
 

@@ -1,0 +1,109 @@
+//! Automatic placement: its settings, and what the planner does.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Who places the replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Placement {
+    /// The operator does, with `cluster.toml`.
+    Manual,
+    /// The planner does.
+    Auto,
+    /// The planner starts nothing, not even a repair.
+    Paused,
+}
+
+impl Placement {
+    /// The word in JSON.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Manual => "manual",
+            Self::Auto => "auto",
+            Self::Paused => "paused",
+        }
+    }
+}
+
+/// The settings of placement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterSettings {
+    /// Who places the replicas.
+    pub placement: Placement,
+    /// How long a node may be silent before other nodes take over its replicas.
+    pub replace_after_seconds: u64,
+}
+
+/// A request to change the settings of placement. An absent field keeps its value.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateCluster {
+    /// `auto` or `paused`. Placement never returns to `manual`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<Placement>,
+    /// How long a node may be silent before other nodes take over its replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, minimum = 1, maximum = 31_536_000)]
+    pub replace_after_seconds: Option<u64>,
+}
+
+/// What the planner does next, and what blocks it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Plan {
+    /// Rises with each change of the nodes, their shards or the settings.
+    pub map_version: u64,
+    /// The settings of placement.
+    #[serde(flatten)]
+    pub settings: ClusterSettings,
+    /// Running moves come first. The others start only if placement is `auto`.
+    pub actions: Vec<PlannedAction>,
+    /// What the planner should do, but cannot.
+    pub obstacles: Vec<PlanObstacle>,
+}
+
+impl Plan {
+    /// The state of one of the plan's actions, for people.
+    #[must_use]
+    pub const fn state_of(&self, action: &PlannedAction) -> &'static str {
+        match self.settings.placement {
+            _ if action.running => "running",
+            Placement::Auto => "next",
+            Placement::Manual | Placement::Paused => "held",
+        }
+    }
+}
+
+/// One step of the planner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PlannedAction {
+    /// `move` for a replica, `cancel` for a running move, or `transfer` for a leadership. Later
+    /// versions can add kinds.
+    pub kind: String,
+    /// The shard's number.
+    pub shard: u32,
+    /// The node that gives up the replica or the leadership.
+    pub from: String,
+    /// The node that takes over.
+    pub to: String,
+    /// One word, such as `repair`, `zone`, `removal`, `full`, `balance` or `operator`.
+    pub reason: String,
+    /// The size of the replica that moves, in bytes.
+    pub bytes: u64,
+    /// Whether the action has started.
+    pub running: bool,
+}
+
+/// Something that keeps the planner from an action.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PlanObstacle {
+    /// One word for programs. Later versions can add kinds.
+    pub kind: String,
+    /// The affected shard. Absent if it is no single shard.
+    pub shard: Option<u32>,
+    /// What the planner cannot do, why, and the remedy.
+    pub message: String,
+    /// False if waiting is enough.
+    pub needs_operator: bool,
+}

@@ -1,0 +1,153 @@
+//! Handlers for the plan, and for the changes of the cluster map.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use nbd_api::{
+    ClusterSettings, Node, Operation, PREFIX, Placement, Plan, UpdateCluster, UpdateNode,
+};
+use nbd_model::{ClusterMap, NodeName, Zone};
+use nbd_rpc::v1;
+
+use super::input::{Body, Fields, Params, Segments};
+use super::nodes::{self, unknown};
+use super::operations::fetch_operation;
+use super::problem::ErrorResponse;
+use super::{Api, with_location};
+use crate::cluster::CallError;
+use crate::cluster::map::MAP_SHARD;
+use crate::limits::REPLACE_AFTER_SECONDS;
+use crate::operations::OperationId;
+use crate::overview::placement::fetch_plan;
+
+/// Show the plan
+///
+/// Returns the planner's next actions, and what blocks them. With manual or paused placement, shows
+/// what the planner would do. Needs format level 6, and a leader of shard 0.
+#[utoipa::path(
+    get, path = "/cluster/plan", tag = "cluster", operation_id = "getPlan",
+    responses((status = 200, description = "The plan.", body = Plan))
+)]
+pub(super) async fn plan(
+    State(api): State<Arc<Api>>,
+    params: Params,
+) -> Result<Json<Plan>, ErrorResponse> {
+    params.none()?;
+    Ok(Json(fetch_plan(&api.cluster, api.cluster.deadline()).await?))
+}
+
+/// Change the settings of placement
+///
+/// Placement never returns to `manual`. Needs format level 6.
+#[utoipa::path(
+    patch, path = "/cluster", tag = "cluster", operation_id = "updateCluster",
+    request_body(content = UpdateCluster, description = "The settings to change."),
+    responses((status = 200, description = "The new settings.", body = ClusterSettings))
+)]
+pub(super) async fn update_cluster(
+    State(api): State<Arc<Api>>,
+    params: Params,
+    Body(mut fields): Body,
+) -> Result<Json<ClusterSettings>, ErrorResponse> {
+    params.none()?;
+    let placement = placement(&mut fields).into();
+    let seconds = fields.count("replace_after_seconds", REPLACE_AFTER_SECONDS);
+    fields.finish()?;
+    let replace_after_ms = seconds.map_or(0, u64::from) * 1000;
+    let request = v1::SetClusterRequest { to: None, placement, replace_after_ms };
+    let deadline = api.deadline();
+    let changed = api.cluster.set_cluster(MAP_SHARD, deadline.left(), request).await?;
+    let map = api.cluster.await_map(changed.version, deadline.left()).await?;
+    Ok(Json(settings(&map)))
+}
+
+fn placement(fields: &mut Fields) -> v1::Placement {
+    match fields.text("placement", 0..=usize::MAX).as_deref() {
+        Some("auto") => return v1::Placement::Auto,
+        Some("paused") => return v1::Placement::Paused,
+        Some(_) => fields.reject("/placement", "must be auto or paused"),
+        None => {}
+    }
+    v1::Placement::Unspecified
+}
+
+const fn settings(map: &ClusterMap) -> ClusterSettings {
+    let placement = match map.placement {
+        nbd_model::Placement::Manual => Placement::Manual,
+        nbd_model::Placement::Auto => Placement::Auto,
+        nbd_model::Placement::Paused => Placement::Paused,
+    };
+    ClusterSettings { placement, replace_after_seconds: map.replace_after.as_secs() }
+}
+
+/// Change a node's zone
+///
+/// With automatic placement, replicas then move until no shard has two voters in one zone. Needs
+/// format level 6.
+#[utoipa::path(
+    patch, path = "/nodes/{node}", tag = "nodes", operation_id = "updateNode",
+    params(("node" = String, Path, description = "The node's name.")),
+    request_body(content = UpdateNode, description = "The zone."),
+    responses((status = 200, description = "The node.", body = Node))
+)]
+pub(super) async fn update_node(
+    State(api): State<Arc<Api>>,
+    Segments(node): Segments<String>,
+    params: Params,
+    Body(mut fields): Body,
+) -> Result<Json<Node>, ErrorResponse> {
+    params.none()?;
+    let zone = fields.text("zone", 0..=usize::MAX);
+    if let Some(Err(error)) = zone.as_deref().map(str::parse::<Zone>) {
+        fields.reject("/zone", error.to_string());
+    }
+    let zone = fields.required("zone", zone);
+    fields.finish()?;
+    let request = v1::SetNodeRequest { to: None, node: node_name(&node)?.to_string(), zone };
+    let deadline = api.deadline();
+    let changed = api.cluster.set_node(MAP_SHARD, deadline.left(), request).await?;
+    api.cluster.await_map(changed.version, deadline.left()).await?;
+    nodes::get(State(api), Segments(node), params).await
+}
+
+/// Remove a node
+///
+/// Moves the replicas of a live or dead node to other nodes, and then forgets the node. Fails if
+/// placement is manual, or if the other nodes cannot take the replicas.
+#[utoipa::path(
+    delete, path = "/nodes/{node}", tag = "nodes", operation_id = "removeNode",
+    params(("node" = String, Path, description = "The node's name.")),
+    responses((status = 202, description = "The operation has started.", body = Operation,
+        headers(("Location" = String, description = "The operation's URL."))))
+)]
+pub(super) async fn remove_node(
+    State(api): State<Arc<Api>>,
+    Segments(node): Segments<String>,
+    params: Params,
+) -> Result<Response, ErrorResponse> {
+    params.none()?;
+    let node = node_name(&node)?;
+    set_leaving(&api, &node, true).await?;
+    let id = OperationId::Remove { node }.to_string();
+    let (_, operation) = fetch_operation(&api, &id).await?;
+    Ok(with_location(StatusCode::ACCEPTED, format!("{PREFIX}/operations/{id}"), operation))
+}
+
+/// Starts or cancels the removal of a node.
+pub(super) async fn set_leaving(
+    api: &Api,
+    node: &NodeName,
+    is_leaving: bool,
+) -> Result<(), CallError> {
+    let request = v1::RemoveNodeRequest { to: None, node: node.to_string(), cancel: !is_leaving };
+    let deadline = api.deadline();
+    let changed = api.cluster.remove_node(MAP_SHARD, deadline.left(), request).await?;
+    api.cluster.await_map(changed.version, deadline.left()).await.map(drop)
+}
+
+fn node_name(text: &str) -> Result<NodeName, ErrorResponse> {
+    text.parse().map_err(|_| unknown(text))
+}

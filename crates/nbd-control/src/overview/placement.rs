@@ -1,0 +1,111 @@
+//! What the cluster map and the planner add to an overview.
+
+use std::time::Duration;
+
+use nbd_api::{ClusterSettings, Placement, Plan, PlanObstacle, PlannedAction};
+use nbd_model::{ClusterMap, MapNode, NodeName};
+use nbd_rpc::v1;
+use nbd_rpc::v1::planned_action::Kind;
+
+use super::{Overview, fan_out, member, members, node_of};
+use crate::cluster::map::MAP_SHARD;
+use crate::cluster::{CallError, Cluster};
+use crate::limits::{FAMILY_PERCENT_MAX, NODE_DEADLINE};
+
+impl Overview {
+    /// Like [`of_all`](Self::of_all), and asks the planner meanwhile. A silent planner is no error,
+    /// because the overview has the state of its shard.
+    pub(crate) async fn with_plan(cluster: &Cluster, time: Duration) -> Self {
+        let plan = async {
+            cluster.map()?;
+            fetch_plan(cluster, time).await.ok()
+        };
+        let (overview, plan) = tokio::join!(Self::of_all(cluster, time), plan);
+        Self { plan, ..overview }
+    }
+
+    /// Asks for the largest family of each shard that is large enough for a warning. The cost
+    /// depends on the number of volumes.
+    pub(crate) async fn ask_families(&mut self, cluster: &Cluster) {
+        let large = self.answering().filter(|(_, it)| self.outgrown(it, it.allocated).is_some());
+        let large: Vec<_> = large.map(|(shard, _)| shard).collect();
+        let replies = fan_out(large, |shard| {
+            let cluster = cluster.clone();
+            let request = v1::GetShardRequest { target: None, with_largest_family: true };
+            async move { (shard, cluster.get_shard(shard, NODE_DEADLINE, request).await) }
+        });
+        for (shard, reply) in replies.await {
+            if let (Some(Ok(known)), Ok(reply)) = (self.shards.get_mut(&shard), reply) {
+                known.largest_family = reply.largest_family;
+            }
+        }
+    }
+
+    /// The shard's smallest node, if a family of `bytes` is too large for automatic placement there.
+    pub(super) fn outgrown(&self, reply: &v1::GetShardReply, bytes: u64) -> Option<&str> {
+        self.followed_map()?;
+        let hosts =
+            self.reports().filter(|(name, _)| members(reply).any(|it| node_of(it) == *name));
+        let (disk, name) = hosts.map(|(name, node)| (node.disk_bytes, name)).min()?;
+        (bytes > disk / 100 * FAMILY_PERCENT_MAX).then_some(name)
+    }
+
+    /// The map, unless placement is manual.
+    pub(crate) fn followed_map(&self) -> Option<&ClusterMap> {
+        self.map.as_deref().filter(|map| map.placement.follows_map())
+    }
+
+    pub(crate) fn map_node(&self, name: &str) -> Option<&MapNode> {
+        self.map.as_ref()?.nodes.get(&name.parse::<NodeName>().ok()?)
+    }
+
+    /// The obstacles that waiting does not remove.
+    pub(crate) fn blockers(&self) -> impl Iterator<Item = &PlanObstacle> {
+        self.plan.iter().flat_map(|plan| &plan.obstacles).filter(|it| it.needs_operator)
+    }
+}
+
+/// The nodes that should vote in a shard that the planner manages. The map cannot tell, because it
+/// lags, and also lists the target of a move.
+pub(super) fn intended_voters(reply: &v1::GetShardReply) -> Vec<String> {
+    // A dead voter is removed before its successor votes.
+    let vacant = reply.replacements.iter().filter(|it| member(reply, it.old).is_none());
+    let successors = vacant.filter_map(|it| member(reply, it.new)).filter(|it| !it.voter);
+    let voters = members(reply).filter(|it| it.voter);
+    voters.chain(successors).map(|it| node_of(it).to_owned()).collect()
+}
+
+pub(crate) async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan, CallError> {
+    let plan = cluster.get_plan(MAP_SHARD, time, v1::GetPlanRequest::default()).await?;
+    let placement = match plan.placement() {
+        v1::Placement::Unspecified | v1::Placement::Manual => Placement::Manual,
+        v1::Placement::Auto => Placement::Auto,
+        v1::Placement::Paused => Placement::Paused,
+    };
+    let obstacle = |v1::PlanObstacle { kind, shard, message, needs_operator }| PlanObstacle {
+        kind,
+        shard,
+        message,
+        needs_operator,
+    };
+    Ok(Plan {
+        map_version: plan.map_version,
+        settings: ClusterSettings {
+            placement,
+            replace_after_seconds: plan.replace_after_ms / 1000,
+        },
+        actions: plan.actions.into_iter().map(action).collect(),
+        obstacles: plan.obstacles.into_iter().map(obstacle).collect(),
+    })
+}
+
+fn action(action: v1::PlannedAction) -> PlannedAction {
+    let kind = match action.kind() {
+        Kind::Move => "move",
+        Kind::Cancel => "cancel",
+        Kind::Transfer => "transfer",
+        Kind::Unspecified => "other",
+    };
+    let v1::PlannedAction { shard, from, to, reason, bytes, is_running: running, .. } = action;
+    PlannedAction { kind: kind.to_owned(), shard, from, to, reason, bytes, running }
+}

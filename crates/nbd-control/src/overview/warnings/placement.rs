@@ -1,0 +1,81 @@
+//! What automatic placement cannot mend without an operator.
+
+use nbd_api::{HealthWarning, PlanObstacle};
+use nbd_model::{ClusterMap, Placement, ShardId};
+use nbd_rpc::v1;
+
+use super::{Overview, warning};
+use crate::limits::{FAMILY_PERCENT_MAX, SAFE_VOTERS_MIN};
+use crate::overview::{members, node_of};
+
+pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
+    let Some(map) = overview.followed_map() else { return Vec::new() };
+    let mut warnings = blocked(overview);
+    if map.placement == Placement::Paused {
+        let message = "placement is paused, so no dead node is replaced".to_owned();
+        let advice = "resume it with `nbdctl cluster set --placement auto`".to_owned();
+        warnings.push(warning("placement_paused", None, message, advice));
+    }
+    for (shard, reply) in overview.answering() {
+        warnings.extend(few_voters(overview, map, shard, reply));
+        warnings.extend(large_family(overview, reply));
+    }
+    // No shard is degraded by such a node, so nothing else would name it.
+    for (name, node) in &overview.nodes {
+        if node.answer.is_err() && overview.shards_of(name).is_empty() {
+            let message = format!("{name} is down, and has no replicas");
+            let advice = format!("start it, or forget it with `nbdctl node remove {name}`");
+            warnings.push(warning("node_down", Some(name), message, advice));
+        }
+    }
+    warnings
+}
+
+/// One warning for each kind of obstacle, because one dead node can block many shards alike.
+fn blocked(overview: &Overview) -> Vec<HealthWarning> {
+    let mut blockers: Vec<&PlanObstacle> = overview.blockers().collect();
+    blockers.sort_by_key(|it| &it.kind);
+    let describe = |alike: &[&PlanObstacle]| {
+        let message = format!("the planner is blocked: {}", alike[0].message);
+        let advice = match alike.len() - 1 {
+            0 => "`nbdctl cluster plan` shows the whole plan".to_owned(),
+            more => format!("`nbdctl cluster plan` lists {more} more of this kind"),
+        };
+        warning("placement_blocked", None, message, advice)
+    };
+    blockers.chunk_by(|one, other| one.kind == other.kind).map(describe).collect()
+}
+
+/// The planner keeps the number of voters, also the single one that a recovery leaves. A cluster
+/// without a further zone is small by design.
+fn few_voters(
+    overview: &Overview,
+    map: &ClusterMap,
+    shard: ShardId,
+    reply: &v1::GetShardReply,
+) -> Option<HealthWarning> {
+    let count = members(reply).count();
+    if count >= SAFE_VOTERS_MIN {
+        return None;
+    }
+    let hosts: Vec<_> = members(reply).filter_map(|it| overview.map_node(node_of(it))).collect();
+    let free = map.nodes.iter().filter(|(_, node)| !node.is_leaving);
+    let free = free.filter(|(_, node)| hosts.iter().all(|host| host.zone != node.zone));
+    let space = |name: &str| Some(overview.nodes.get(name)?.answer.as_ref().ok()?.writable_bytes);
+    let (node, _) = free.max_by_key(|(name, _)| space(name.as_str()))?;
+    let replicas = if count == 1 { "replica" } else { "replicas" };
+    let message = format!("shard {shard} has only {count} {replicas}, and the planner adds none");
+    let advice = format!("add one, such as with `nbdctl shard add {shard} {node}`");
+    Some(warning("few_voters", None, message, advice))
+}
+
+fn large_family(overview: &Overview, reply: &v1::GetShardReply) -> Option<HealthWarning> {
+    let v1::Family { volume, bytes } = reply.largest_family.as_ref()?;
+    let node = overview.outgrown(reply, *bytes)?;
+    let message = format!(
+        "volume {volume:?} with its snapshots and clones fills more than {FAMILY_PERCENT_MAX}% of \
+         {node}"
+    );
+    let advice = "they must fit on one node: delete snapshots or clones, or add larger nodes";
+    Some(warning("family_large", Some(node), message, advice.to_owned()))
+}

@@ -1,0 +1,100 @@
+//! `nbdctl cluster plan` and `nbdctl cluster set`.
+
+use std::time::Duration;
+
+use nbd_api::{ClusterSettings, Placement, Plan, PlannedAction, UpdateCluster};
+use nbd_service::HumanDuration;
+
+use crate::api::{ApiFlags, Url};
+use crate::failure::Failure;
+use crate::human;
+use crate::output::{Cell, Column, CommandContext, Output};
+
+pub(super) const PLAN_HELP: &str = "\
+With manual or paused placement, the actions are held: the plan shows what the planner would do.
+
+Examples:
+  nbdctl cluster plan
+  nbdctl cluster plan --output json | jq .obstacles";
+
+pub(super) const SET_HELP: &str = "\
+Examples:
+  nbdctl cluster set --placement auto
+  nbdctl cluster set --placement paused
+  nbdctl cluster set --replace-after 30m";
+
+/// Flags of `nbdctl cluster set`.
+#[derive(Debug, clap::Args)]
+#[group(required = true, multiple = true)]
+pub(super) struct Settings {
+    /// Whether the planner acts. Placement begins as manual, and never returns to it.
+    #[arg(long, value_name = "MODE")]
+    placement: Option<PlacementFlag>,
+
+    /// How long a node may be silent before other nodes take over its replicas. At first: 10m.
+    #[arg(long, value_name = "TIME")]
+    replace_after: Option<HumanDuration>,
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum PlacementFlag {
+    /// Replace dead nodes, and balance data and leaders.
+    Auto,
+    /// Start nothing, not even a repair.
+    Paused,
+}
+
+pub(super) fn plan(api_flags: &ApiFlags) -> Result<(), Failure> {
+    CommandContext::new(api_flags)?.show(&Url::new("/cluster/plan"), plan_text)
+}
+
+pub(super) fn set(settings: &Settings, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let mut context = CommandContext::new(api_flags)?;
+    let placement = settings.placement.map(|flag| match flag {
+        PlacementFlag::Auto => Placement::Auto,
+        PlacementFlag::Paused => Placement::Paused,
+    });
+    let replace_after_seconds = settings.replace_after.map(|time| time.get().as_secs());
+    let update = UpdateCluster { placement, replace_after_seconds };
+    let response = context.client.patch(&Url::new("/cluster"), &update)?;
+    context.out.print_response(&response, settings_text)
+}
+
+fn settings_text(out: &Output, settings: &ClusterSettings) -> String {
+    let replace_after = HumanDuration::new(Duration::from_secs(settings.replace_after_seconds));
+    out.details(&[
+        ("Placement", vec![settings.placement.as_str().into()]),
+        ("Replace after", vec![replace_after.to_string().into()]),
+    ])
+}
+
+fn plan_text(out: &Output, plan: &Plan) -> String {
+    let mut text = settings_text(out, &plan.settings) + "\n";
+    if !plan.actions.is_empty() {
+        text += &action_table(out, plan);
+    } else if plan.obstacles.is_empty() {
+        text += "The planner has nothing to do.\n";
+    }
+    for obstacle in &plan.obstacles {
+        let state = if obstacle.needs_operator { "blocked" } else { "waiting" };
+        text += &format!("{state}: {}\n", human::visible(&obstacle.message));
+    }
+    if plan.settings.placement != Placement::Auto {
+        text += "No action starts until `nbdctl cluster set --placement auto`.\n";
+    }
+    text
+}
+
+fn action_table(out: &Output, plan: &Plan) -> String {
+    let mut columns = vec![Column::right("SHARD")];
+    columns.extend(["ACTION", "FROM", "TO", "REASON", "STATE"].map(Column::left));
+    columns.push(Column::right("SIZE"));
+    let row = |action: &PlannedAction| {
+        let PlannedAction { shard, kind, from, to, reason, bytes, .. } = action;
+        let mut row = vec![Cell::number((*shard).into())];
+        row.extend([kind, from, to, reason].map(|text| Cell::from(human::visible(text))));
+        row.extend([Cell::from(plan.state_of(action)), human::amount(*bytes).into()]);
+        row
+    };
+    out.table(columns, plan.actions.iter().map(row).collect())
+}
