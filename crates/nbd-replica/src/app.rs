@@ -61,7 +61,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
 use self::services::Services;
-use crate::config::{Config, RAFT_TICK};
+use crate::config::{Config, InvalidConfig, RAFT_TICK};
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::failure::Failure;
 use crate::group::handle::GroupHandle;
@@ -99,6 +99,13 @@ pub struct Replica {
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
+    #[error(transparent)]
+    Config(#[from] InvalidConfig),
+    #[error(transparent)]
+    Join(#[from] nbd_map::JoinError),
+    /// The leader of shard 0 has not registered a new node.
+    #[error("cannot join the cluster: {0}")]
+    Refused(String),
     #[error(transparent)]
     Listen(#[from] ListenError),
     /// The HTTP socket cannot be duplicated for the probes that run while the store opens.

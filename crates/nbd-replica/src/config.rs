@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser};
 use nbd_front::{InvalidDefaultSize, check_default_size};
-use nbd_model::{FormatLevel, NodeName, ShardId};
-use nbd_rpc::{OwnRole, Security};
+use nbd_map::JoinFlags;
+use nbd_model::{FormatLevel, InvalidName, NodeFlags, NodeName, ShardId, Zone};
+use nbd_rpc::{KnownCluster, OwnRole, Security};
 use nbd_service::tls::{self, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
@@ -20,9 +21,35 @@ pub struct Args {
     #[arg(long, env = "NBD_CLUSTER_FILE", value_name = "FILE")]
     pub cluster: Option<PathBuf>,
 
-    /// Name of this node in the cluster.
-    #[arg(long, env = "NBD_NODE", value_name = "NAME")]
-    pub node: NodeName,
+    #[command(flatten)]
+    pub join: JoinFlags,
+
+    /// Name of this node in the cluster. With --join, the default is the name in the data
+    /// directory, or else the host name.
+    #[arg(long, env = "NBD_NODE", value_name = "NAME", required_unless_present = "join")]
+    pub node: Option<NodeName>,
+
+    /// The rack, room or machine of this node. The replicas of a shard go to different zones.
+    /// Default: the host of the gRPC address. Only a new value overrides `nbdctl node set --zone`.
+    #[arg(long, env = "NBD_ZONE", value_name = "NAME")]
+    pub zone: Option<String>,
+
+    /// With --join: the host name or IP address at which others reach this node. Default: the
+    /// address from which the node connects to the cluster.
+    #[arg(long, env = "NBD_ADVERTISE", value_name = "HOST")]
+    pub advertise: Option<String>,
+
+    /// With --join: the port for NBD clients.
+    #[arg(long, env = "NBD_NODE_NBD_PORT", default_value_t = 11001, value_name = "PORT")]
+    pub nbd_port: u16,
+
+    /// With --join: the port for other processes of the cluster.
+    #[arg(long, env = "NBD_NODE_GRPC_PORT", default_value_t = 11002, value_name = "PORT")]
+    pub grpc_port: u16,
+
+    /// With --join: the port for health checks and metrics.
+    #[arg(long, env = "NBD_NODE_HTTP_PORT", default_value_t = 11003, value_name = "PORT")]
+    pub http_port: u16,
 
     /// Where this node keeps its data. Created if missing.
     #[arg(long, env = "NBD_DATA_DIR", value_name = "DIR")]
@@ -272,6 +299,12 @@ pub struct Config {
     pub(crate) cluster: ClusterConfig,
     pub(crate) live: LiveCluster,
     pub(crate) node: NodeName,
+    /// The value of `--zone`.
+    pub(crate) zone: Option<Zone>,
+    /// The node has `--join`, and starts only if the cluster registers it.
+    pub(crate) is_new: bool,
+    /// Where others reach the node.
+    pub(crate) addresses: NodeAddresses,
     pub(crate) listen: NodeAddresses,
     pub(crate) data_dir: PathBuf,
     pub(crate) shards: Vec<ShardId>,
@@ -297,8 +330,23 @@ pub enum InvalidConfig {
         /// The names of all configured nodes.
         known: String,
     },
-    #[error("node {0} holds no shard")]
+    #[error(
+        "node {0} holds no shard: list it for a shard, or start the other nodes and run `nbdctl \
+         cluster set --placement auto`"
+    )]
     NoShards(NodeName),
+    #[error("--node is missing: give the name of this node")]
+    NoName,
+    #[error("give --node, because the host name {0}")]
+    HostName(InvalidName),
+    #[error(
+        "--advertise is {0:?}: give a host name or an IP address of this machine, without a port"
+    )]
+    Advertise(String),
+    #[error("cannot find this machine's address, because no node answers: give --advertise")]
+    NoAddress,
+    #[error("--nbd-port, --grpc-port and --http-port must be different, and from 1 to 65535")]
+    Ports,
     #[error(transparent)]
     Trace(#[from] InvalidTrace),
     #[error("{name} is {value}: must be {allowed}")]
@@ -335,11 +383,8 @@ impl Config {
             let names: Vec<_> = cluster.nodes().iter().map(|n| n.name.to_string()).collect();
             return Err(InvalidConfig::UnknownNode { node, known: names.join(", ") });
         };
-        let listen = known.listen.clone();
+        let (addresses, listen) = (known.addresses.clone(), known.listen.clone());
         let shards: Vec<_> = cluster.shards_of(&node).collect();
-        if shards.is_empty() {
-            return Err(InvalidConfig::NoShards(node));
-        }
         check_default_size(cluster.volumes())?;
         check_sizes(&tuning)?;
         for (name, value) in [
@@ -354,6 +399,9 @@ impl Config {
             live: LiveCluster::fixed(cluster.clone()),
             cluster,
             node,
+            zone: None,
+            is_new: false,
+            addresses,
             listen,
             data_dir,
             shards,
@@ -371,6 +419,31 @@ impl Config {
     /// connections, so the running node calls it once.
     pub(crate) fn security(&self) -> Security {
         Security::new(self.tls.clone(), self.cluster.name(), OwnRole::Node(self.node.clone()))
+    }
+
+    /// The cluster as configured, for calls before the store is open.
+    pub(crate) fn expected_cluster(&self) -> KnownCluster {
+        KnownCluster::new(self.cluster.name().clone(), self.cluster.pinned_id(), self.security())
+    }
+
+    pub(crate) fn flags(&self) -> NodeFlags {
+        NodeFlags { has_joined: self.cluster.has_joined(), zone: self.zone.clone() }
+    }
+
+    /// Takes the node's shards from the configuration in effect. Only the planner can give a node
+    /// its first shard later.
+    pub(crate) fn settle_shards(&mut self) -> Result<(), InvalidConfig> {
+        self.shards = self.live.current().shards_of(&self.node).collect();
+        if self.shards.is_empty() && !self.live.follows_map() {
+            return Err(InvalidConfig::NoShards(self.node.clone()));
+        }
+        Ok(())
+    }
+
+    /// Sets `--zone`.
+    #[must_use]
+    pub fn with_zone(self, zone: Option<Zone>) -> Self {
+        Self { zone, ..self }
     }
 
     /// Replaces the TLS directory. `None` turns TLS off.
@@ -476,6 +549,9 @@ impl fmt::Display for Config {
         writeln!(f, "\n# node {node}")?;
         writeln!(f, "data directory       {}", data_dir.display())?;
         writeln!(f, "shards               {}", shards.join(", "))?;
+        if let Some(zone) = &self.zone {
+            writeln!(f, "zone                 {zone}")?;
+        }
         writeln!(f, "NBD                  {}", listen.nbd)?;
         writeln!(f, "gRPC                 {}", listen.grpc)?;
         writeln!(f, "HTTP                 {}", listen.http)?;
@@ -537,8 +613,8 @@ mod tests {
     fn unknown_nodes_and_nodes_without_shards_are_rejected() {
         let error = config(ONE, "c", Tuning::defaults()).unwrap_err();
         assert_eq!(error.to_string(), "node c is not in the cluster: its nodes are a, b");
-        let error = config(ONE, "b", Tuning::defaults()).unwrap_err();
-        assert_eq!(error.to_string(), "node b holds no shard");
+        let error = config(ONE, "b", Tuning::defaults()).unwrap().settle_shards().unwrap_err();
+        assert!(error.to_string().starts_with("node b holds no shard: "), "{error}");
     }
 
     #[test]

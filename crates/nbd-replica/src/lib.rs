@@ -22,6 +22,7 @@
 //! | `disk` | the log thread, the checkpoint thread, disk space |
 //! | [`transport`] | Raft messages between nodes |
 //! | `members` | formation, membership changes, leadership transfers, exit of isolated nodes |
+//! | `map` | the cluster map: its changes, its file, and the registration of this node |
 //! | `repair` | resync, scrub, repair of damaged blocks |
 //! | `jobs` | the leader's background work: schedules, flattens, redirects, timeouts |
 //! | `control_service` | the gRPC service behind the control API |
@@ -40,6 +41,7 @@ mod group;
 mod http;
 mod jobs;
 mod limits;
+mod map;
 mod members;
 mod metrics;
 pub mod program;
@@ -51,3 +53,4 @@ pub mod transport;
 pub use app::{Replica, StartError};
 pub use config::{Args, Config, InvalidConfig, SnapshotsWhenFull, Tuning};
 pub use disk::failure::Failure;
+pub use map::joining::JoinSettings;

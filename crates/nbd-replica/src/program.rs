@@ -6,12 +6,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
+use nbd_map::JoinFlags;
 use nbd_service::exit::{parse_args, report};
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::{ClusterConfig, Failure, Reloader, program, shutdown};
 
 use crate::app::last_resort;
-use crate::{Args, Config, Replica};
+use crate::{Args, Config, InvalidConfig, JoinSettings, Replica, StartError};
 
 /// Parses the command line, serves until shutdown, and returns the exit code.
 pub fn main() -> ExitCode {
@@ -26,24 +27,48 @@ pub fn main() -> ExitCode {
 /// # Errors
 /// The settings are invalid, or the service fails.
 pub fn run(args: Args) -> Result<(), Failure> {
+    let node = || args.node.clone().ok_or_else(|| Failure::usage(InvalidConfig::NoName));
     if args.discard_damaged_log {
-        let report = last_resort::discard_log(&args.data_dir, &args.node)?;
+        let report = last_resort::discard_log(&args.data_dir, &node()?)?;
         write!(io::stdout(), "{report}")
             .context("the log was discarded, but the report is lost")?;
         return Ok(());
     }
-    let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
-    let file = args.cluster.clone();
-    let config = Config::new(cluster, args.node, args.data_dir, args.tuning)
-        .and_then(|config| config.with_isolation_exit(args.isolation_exit))
-        .map_err(Failure::usage)?
-        .with_tls(args.tls.open().map_err(Failure::usage)?);
-    if args.check_config {
-        config.check_traces().map_err(Failure::usage)?;
-        write!(io::stdout(), "{config}").context("print the configuration")?;
-        return Ok(());
+    let zone = JoinFlags::value("--zone", args.zone.as_deref()).map_err(Failure::usage)?;
+    let complete = |config: Config| {
+        config.with_zone(zone).with_isolation_exit(args.isolation_exit).map_err(Failure::usage)
+    };
+    let tls = || args.tls.open().map_err(Failure::usage);
+    if let Some(join) = args.join.parse().map_err(Failure::usage)? {
+        let advertise = args.advertise.filter(|host| !host.is_empty());
+        let ports = [args.nbd_port, args.grpc_port, args.http_port];
+        let settings = JoinSettings { join, node: args.node, advertise, ports };
+        let joining = Config::joining(settings, None, args.data_dir, args.tuning, tls()?);
+        return program::run(args.log_format, |metrics| async move {
+            let config = complete(joining.await.map_err(failure)?)?;
+            if args.check_config { check(&config) } else { serve(config, None, metrics).await }
+        });
     }
-    program::run(args.log_format, |metrics| serve(config, file, metrics))
+    let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
+    let config = Config::new(cluster, node()?, args.data_dir, args.tuning);
+    let config = complete(config.map_err(Failure::usage)?)?.with_tls(tls()?);
+    if args.check_config {
+        return check(&config);
+    }
+    program::run(args.log_format, |metrics| serve(config, args.cluster, metrics))
+}
+
+/// Implements `--check-config`.
+fn check(config: &Config) -> Result<(), Failure> {
+    config.check_traces().map_err(Failure::usage)?;
+    Ok(write!(io::stdout(), "{config}").context("print the configuration")?)
+}
+
+fn failure(error: StartError) -> Failure {
+    match error {
+        StartError::Config(invalid) => Failure::usage(invalid),
+        error => error.into(),
+    }
 }
 
 /// Runs the node until a signal arrives, or the node fails or is isolated.
@@ -56,7 +81,7 @@ async fn serve(
     let signal = shutdown::wait_for_signal();
     tokio::pin!(signal);
     let replica = tokio::select! {
-        started = Replica::start(config, metrics) => started?,
+        started = Replica::start(config, metrics) => started.map_err(failure)?,
         signal = &mut signal => {
             signal.context("watch for signals")?;
             return Ok(());

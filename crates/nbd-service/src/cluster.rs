@@ -209,8 +209,14 @@ impl ClusterConfig {
     /// The gRPC addresses of the configured nodes of each shard.
     #[must_use]
     pub fn grpc_addresses(&self) -> Vec<Vec<String>> {
+        self.shards.shards().map(|(shard, _)| self.grpc_addresses_of(shard)).collect()
+    }
+
+    /// The gRPC addresses of the configured nodes of `shard`.
+    #[must_use]
+    pub fn grpc_addresses_of(&self, shard: ShardId) -> Vec<String> {
         let address = |name| Some(self.node(name)?.addresses.grpc.to_string());
-        self.shards.shards().map(|(_, nodes)| nodes.iter().filter_map(address).collect()).collect()
+        self.replicas(shard).iter().filter_map(address).collect()
     }
 
     /// The number of shards, which is fixed when the cluster is created.

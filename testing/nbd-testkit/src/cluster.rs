@@ -1,6 +1,7 @@
 //! A cluster of real processes on this machine.
 
 mod builder;
+mod growth;
 mod tls;
 
 use std::path::{Path, PathBuf};
@@ -40,6 +41,8 @@ pub struct Cluster {
     network: Option<Network>,
     /// Overrides the `nbd-replica` of this workspace.
     program: Option<PathBuf>,
+    /// The flags of every node.
+    arguments: Vec<String>,
     environment: Vec<(String, String)>,
     /// Whether nodes may discard their data as damaged.
     expects_damage: bool,

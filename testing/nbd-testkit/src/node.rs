@@ -63,6 +63,16 @@ impl NodeProcess {
         self.set_argument(&format!("--data-dir={}", directory.display()));
     }
 
+    /// Replaces the cluster file with the flag `join`, from the next start on.
+    pub fn use_join(&mut self, join: &str) {
+        self.remove_argument("--cluster");
+        self.set_argument(join);
+        let ports = [self.nbd_address().1, self.grpc, self.http_address().1];
+        for (protocol, port) in ["nbd", "grpc", "http"].into_iter().zip(ports) {
+            self.set_argument(&format!("--{protocol}-port={port}"));
+        }
+    }
+
     /// Removes all data of a stopped node, as if its disk had been replaced.
     ///
     /// # Panics

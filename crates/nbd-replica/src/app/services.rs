@@ -13,7 +13,7 @@ use nbd_rpc::v1::session_server::SessionServer;
 use nbd_rpc::v1::tls_reports_server::TlsReportsServer;
 use nbd_rpc::{IdSearch, KnownCluster, MESSAGE_BYTES_MAX};
 use nbd_service::tasks;
-use nbd_store::{AssignedIdFile, ChunkKey, FormError, RecoveredShard, RejoinMarkers};
+use nbd_store::{AssignedIdFile, ChunkKey, FormError, MapFile, RecoveredShard, RejoinMarkers};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -32,6 +32,8 @@ use crate::group::handle::GroupHandle;
 use crate::group::peers::{Addresses, GroupEvents};
 use crate::group::throttle::Throttle;
 use crate::jobs::JobParts;
+use crate::map::registration::Registration;
+use crate::map::{self, MapEditor};
 use crate::members::admin_service::{AdminParts, AdminService};
 use crate::members::cluster_id::IdKeeper;
 use crate::members::formation::{
@@ -82,6 +84,7 @@ pub(super) struct DirectoryIdentity {
 pub(super) struct Services {
     identity: Arc<NodeIdentity>,
     addresses: Addresses,
+    map: MapEditor,
     replicas: Replicas,
     id_search: IdSearch,
     checkpoints: CheckpointHandle,
@@ -123,7 +126,7 @@ impl Services {
     ) -> Self {
         let stop = CancellationToken::new();
         let node = config.node.clone();
-        let own = addresses.of(&node).unwrap_or_default();
+        let own = config.addresses.to_text();
         let DirectoryIdentity { id: directory, given_up, cluster, assigned_id, is_new } = directory;
         let transport = Transport::new(cluster.clone(), node.clone(), directory, rand::random())
             .with_addresses(addresses_to_wire(&own))
@@ -143,14 +146,16 @@ impl Services {
         let live = config.live.clone();
         let nodes = Box::new(move || live.current().grpc_addresses());
         let id_search = IdSearch::following(cluster.clone(), nodes);
+        let identity = Arc::new(NodeIdentity {
+            cluster,
+            node,
+            directory,
+            addresses: own,
+            level_max: config.level_max,
+        });
         Self {
-            identity: Arc::new(NodeIdentity {
-                cluster,
-                node,
-                directory,
-                addresses: own,
-                level_max: config.level_max,
-            }),
+            map: MapEditor::new(Arc::clone(&identity), config.live.clone(), replicas.clone()),
+            identity,
             replicas,
             id_search,
             transport,
@@ -202,6 +207,21 @@ impl Services {
         self.addresses.clone()
     }
 
+    pub(super) fn map(&self) -> MapEditor {
+        self.map.clone()
+    }
+
+    /// Starts the tasks of the cluster map. Waits until a new node is registered, or says why not.
+    pub(super) async fn register(&self, config: &Config, file: MapFile) -> Result<(), String> {
+        self.spawn(map::upkeep::follow(self.map(), self.stop.clone()));
+        let registration = Registration::new(self.map(), config.flags());
+        if config.is_new {
+            registration.join().await?;
+        }
+        self.spawn(map::upkeep::record(config.live.clone(), registration, file, self.stop.clone()));
+        Ok(())
+    }
+
     pub(super) fn removed(&self) -> RemovedShards {
         self.removed.clone()
     }
@@ -245,6 +265,7 @@ impl Services {
     /// Waits until the shard is formed, and returns the initial state of its group.
     pub(super) async fn form(&self, replica: &HostedReplica) -> Result<Formation, FormationError> {
         let former = ShardFormer {
+            live: self.addresses.cluster().clone(),
             identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
             checkpoints: self.checkpoints.clone(),
@@ -392,6 +413,7 @@ impl Services {
         let services = Routes::new(self.transport.service())
             .add_service(parts.sessions)
             .add_service(control)
+            .add_service(map::service::server(self.map(), self.stop.clone()))
             .add_service(
                 TlsReportsServer::new(balancers)
                     .max_decoding_message_size(BALANCER_REPORT_BYTES_MAX),

@@ -35,6 +35,7 @@ use crate::disk::log_thread;
 use crate::disk::space::{NodeSpace, disk_id};
 use crate::group::peers::Addresses;
 use crate::http::Health;
+use crate::map::start::{Stored, ask_others};
 use crate::members::cluster_id;
 use crate::registry::{RegistryGuard, Replicas};
 use crate::sessions::hosted::{HostingContext, SpaceReservations};
@@ -45,31 +46,47 @@ use crate::sessions::session_service;
 /// Implements [`Replica::start_on`].
 pub(super) async fn start(
     disk: Option<Arc<dyn Disk>>,
-    config: Config,
+    mut config: Config,
     metrics: PrometheusHandle,
 ) -> Result<Replica, StartError> {
     crate::metrics::describe();
-    let bind = |protocol, address| listen::bind(protocol, address, "in cluster.toml");
-    let mut nbd = bind("NBD", &config.listen.nbd).await?;
-    let mut grpc = bind("gRPC", &config.listen.grpc).await?;
-    let http = bind("HTTP", &config.listen.http).await?;
+    let hint = if config.cluster.has_joined() {
+        "with --advertise and the port flags"
+    } else {
+        "in cluster.toml"
+    };
+    let listen = config.listen.clone();
+    let bind = |protocol, address| listen::bind(protocol, address, hint);
+    let mut nbd = bind("NBD", &listen.nbd).await?;
+    let mut grpc = bind("gRPC", &listen.grpc).await?;
+    let http = bind("HTTP", &listen.http).await?;
 
     let (name, hosted, tls) = (config.node.clone(), config.shards.clone(), config.tls.clone());
     let starting = StartupServer::serve(&http.socket, name, hosted, metrics.clone(), tls)
         .map_err(StartError::StartupServer)?;
+    let mut stored = Stored::read(disk.clone(), &config.data_dir).await?;
+    stored.load(&config);
+    if stored.must_ask(&config) {
+        // Founders that start together must not wait for each other's answers.
+        drop(grpc);
+        ask_others(&config).await;
+        grpc = bind("gRPC", &listen.grpc).await?;
+    }
+    config.settle_shards()?;
     let store = match open_store(&config, disk.clone()).await {
         Err(StartError::Open { source, .. }) if source.damage().is_some() => {
             // The wait can be long. Clients and peers must be refused, and not left waiting.
             drop((nbd, grpc));
             let store = rebuild::recover(&config, disk, source, &starting).await?;
-            nbd = bind("NBD", &config.listen.nbd).await?;
-            grpc = bind("gRPC", &config.listen.grpc).await?;
+            nbd = bind("NBD", &listen.nbd).await?;
+            grpc = bind("gRPC", &listen.grpc).await?;
             store
         }
         opened => opened?,
     };
 
     let known = cluster_id::at_start(&config.cluster, config.security(), &store)
+        .and_then(|known| stored.confirm(&config, &known).map(|()| known))
         .map_err(|reason| StartError::ClusterId { path: config.data_dir.clone(), reason })?;
     let in_use = known.clone();
     config.live.set_id_source(Box::new(move || in_use.id()));
@@ -79,8 +96,12 @@ pub(super) async fn start(
     let running = node.start_groups(store, &front, damaged_tx)?;
     let services = running.starter.services.clone();
     node.serve_peers(grpc.socket, &running.starter, damaged, metrics.clone());
+    let registered = services.register(&config, stored.file).await;
     let isolated = services.watch_isolation(&config);
     let readiness = readiness::serve(services.catch_ups(), &node.shutdown);
+    if registered.is_err() {
+        readiness.drain();
+    }
     let router = node.router(&services, &front, &readiness, metrics);
 
     let NodeContext { failure, shutdown, abandon, checkpoints, tracer, .. } = node;
@@ -90,7 +111,7 @@ pub(super) async fn start(
     shutdown.spawn(Listener::new(nbd.socket, Arc::new(front), connections_max).run());
     info!(node = %config.node, nbd = %nbd.address, grpc = %grpc.address, http = %http.address,
           "started");
-    Ok(Replica {
+    let replica = Replica {
         node: config.node,
         nbd: nbd.address,
         grpc: grpc.address,
@@ -110,7 +131,13 @@ pub(super) async fn start(
         checkpoint_thread: running.checkpoint_thread,
         tracer,
         lock: running.lock,
-    })
+    };
+    if let Err(refusal) = registered {
+        // The refusal matters more than a failure of the stop.
+        let _ = replica.stop().await;
+        return Err(StartError::Refused(refusal));
+    }
+    Ok(replica)
 }
 
 /// The settings and the node-wide handles that the stages share.

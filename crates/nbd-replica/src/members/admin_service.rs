@@ -31,8 +31,8 @@ use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
 use crate::members::formation::{
-    AdminPeers, NO_NEW_CLUSTER, NodeIdentity, check_founders, formation_reply, record_to_wire,
-    registration_from_wire,
+    AdminPeers, NO_NEW_CLUSTER, NodeIdentity, check_founders, formation_reply, only_joins,
+    record_to_wire, registration_from_wire,
 };
 use crate::members::join::RemovedShards;
 use crate::registry::{HostedReplica, Replicas};
@@ -314,6 +314,9 @@ impl Admin for AdminService {
         }?;
         let formation = shard.group.reader().formation();
         if formation.is_none() && !nodes.is_empty() {
+            if only_joins(self.parts.addresses.cluster()) {
+                return Err(Status::failed_precondition("the shard exists: the map has its nodes"));
+            }
             if cluster.pinned().is_some() {
                 let node = &self.parts.identity.node;
                 return Err(Status::failed_precondition(format!("node {node}: {NO_NEW_CLUSTER}")));

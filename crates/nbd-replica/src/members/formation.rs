@@ -12,7 +12,7 @@
 //! | anything else | ask again |
 //!
 //! A node whose configuration has the cluster ID never forms a new group, because that cluster
-//! exists already.
+//! exists already. Nor does a node that follows the map: the shard may have left its founders.
 //!
 //! Two rounds are necessary, because an answer may be stale when the last one arrives. The second
 //! round proves that every node was still fresh after all directories existed. So no node can have
@@ -21,15 +21,18 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use nbd_map::MapFollower;
 use nbd_model::{
     FormatLevel, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo,
     ReplicaRegistration, ShardId,
 };
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_from_bytes, directory_to_bytes, node_name, replica_id};
 use nbd_rpc::known_cluster::{id_to_wire, parse_id};
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::{Channels, KnownCluster, MESSAGE_BYTES_MAX, Security, v1, with_timeout};
+use nbd_service::LiveCluster;
 use nbd_service::tasks::TaskSet;
 use nbd_service::workers::run_blocking;
 use nbd_store::{AssignedIdFile, FormError, ShardReader};
@@ -275,6 +278,7 @@ pub(crate) enum FormationError {
 pub(crate) struct ShardFormer {
     pub(crate) identity: std::sync::Arc<NodeIdentity>,
     pub(crate) peers: std::sync::Arc<AdminPeers>,
+    pub(crate) live: LiveCluster,
     pub(crate) checkpoints: CheckpointHandle,
     pub(crate) obstacles: Obstacles,
     pub(crate) assigned_id: AssignedIdFile,
@@ -315,6 +319,9 @@ impl ShardFormer {
         shard: ShardId,
         founders: &Founders,
     ) -> Result<Formation, FormationError> {
+        if only_joins(&self.live) {
+            return Ok(self.join(shard, &[]).await);
+        }
         let mut others: Vec<(ReplicaId, NodeName, String)> = Vec::new();
         let mut my_id = None;
         for (id, (node, grpc)) in (1..).filter_map(ReplicaId::new).zip(&founders.nodes) {
@@ -332,6 +339,14 @@ impl ShardFormer {
         loop {
             let now = self.ask_all(shard, founders, &others, &mut refusals).await;
             let is_new = now.values().all(|state| matches!(state, FounderState::Fresh(_)));
+            if is_new && now.len() == ids.len() && now == last {
+                // The founders are about to form. Other nodes of the file may have a map by now.
+                MapFollower::new(self.live.clone(), self.identity.cluster.clone()).ask_all().await;
+            }
+            if only_joins(&self.live) {
+                self.obstacles.clear(shard);
+                return Ok(self.join(shard, &[]).await);
+            }
             if is_new && self.identity.cluster.pinned().is_some() {
                 self.obstacles.set(shard, NO_NEW_CLUSTER);
                 tokio::time::sleep(wait).await;
@@ -414,6 +429,11 @@ impl ShardFormer {
         }
         answers
     }
+}
+
+/// Whether this node must neither form a shard, nor help other founders to do so.
+pub(crate) fn only_joins(live: &LiveCluster) -> bool {
+    live.follows_map() && (live.file().has_joined() || !is_planted(Fault::FoundersFormAgain))
 }
 
 /// Parses a founder's reply, and checks that it comes from `node`.

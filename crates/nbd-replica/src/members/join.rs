@@ -60,12 +60,17 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
 impl ShardFormer {
-    /// Obtains a replica id for this data directory through any of the `contacts`. Retries forever.
+    /// Obtains a replica id for this data directory through any of the `contacts`, or the nodes
+    /// that the map lists. Retries forever.
     pub(crate) async fn join(&self, shard: ShardId, contacts: &[String]) -> Formation {
         let (began, mut wait, mut logged) = (Instant::now(), RETRY_MIN, None);
         loop {
             let (mut refusals, mut answers) = (Vec::new(), Vec::new());
-            for contact in contacts {
+            let mut mapped = self.live.current().grpc_addresses_of(shard);
+            let is_further =
+                |at: &String| *at != self.identity.addresses.grpc && !contacts.contains(at);
+            mapped.retain(|at| self.live.follows_map() && is_further(at));
+            for contact in contacts.iter().chain(&mapped) {
                 match join_through(&self.peers, &self.identity, shard, None, contact).await {
                     Ok(formation) => {
                         self.obstacles.clear(shard);

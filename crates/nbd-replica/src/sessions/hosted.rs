@@ -42,6 +42,7 @@ use nbd_model::{
     Command, FormatLevel, Outcome, Rejection, ShardId, VolumeId, VolumeInfo, decode_all,
     is_new_volume_name, shard_of,
 };
+use nbd_planted::{Fault, is_planted};
 use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
 use tokio::sync::{RwLock, mpsc};
@@ -173,7 +174,7 @@ impl HostedShard {
     pub(crate) fn admit_volume(&self, name: &str) -> Result<(), WrongShard> {
         let (asked, shard_count) = (self.group.shard(), self.hosting.shard_count);
         let home = shard_of(name.as_bytes(), shard_count);
-        if home == asked {
+        if home == asked || is_planted(Fault::StaleMapCreates) {
             return Ok(());
         }
         let error = WrongShard { home, asked, shard_count };

@@ -183,6 +183,7 @@ impl ClusterBuilder {
             network,
             program,
             environment,
+            arguments: self.arguments,
             expects_damage: false,
             name: self.name,
             authority: None,

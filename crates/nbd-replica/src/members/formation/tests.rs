@@ -213,9 +213,13 @@ mod loopback {
                 directory: stored.directory,
                 addresses: ReplicaAddresses { grpc, ..Default::default() },
             });
-            let text = "name = 'demo'\n[[nodes]]\nname = 'n1'\nnbd = 'n1:1'\ngrpc = 'n1:2'\n\
-                        http = 'n1:3'\n[[shards]]\nreplicas = ['n1']";
-            let cluster = nbd_service::ClusterConfig::from_toml(text, "cluster.toml".as_ref());
+            let text = format!(
+                "name = 'demo'\n[[nodes]]\nname = 'n1'\nnbd = 'n1:1'\ngrpc = '{}'\n\
+                 http = 'n1:3'\n[[shards]]\nreplicas = ['n1']",
+                listener.local_addr().unwrap()
+            );
+            let cluster = nbd_service::ClusterConfig::from_toml(&text, "cluster.toml".as_ref());
+            let live = LiveCluster::fixed(cluster.unwrap());
             let service = AdminService::new(AdminParts {
                 identity: Arc::clone(&identity),
                 shards: Replicas::only(shard),
@@ -223,14 +227,13 @@ mod loopback {
                 removed: RemovedShards::default(),
                 scrub: ScrubState::default(),
                 is_new_node: true,
-                addresses: crate::group::peers::Addresses::new(nbd_service::LiveCluster::fixed(
-                    cluster.unwrap(),
-                )),
+                addresses: crate::group::peers::Addresses::new(live.clone()),
                 checkpoints: checkpoints.clone(),
             });
             let server = nbd_rpc::server().add_service(AdminServer::new(service));
             tokio::spawn(server.serve_with_incoming(nbd_rpc::incoming(listener)));
             let former = ShardFormer {
+                live,
                 identity,
                 peers,
                 checkpoints: checkpoints.clone(),

@@ -1,0 +1,32 @@
+//! The cluster map on a node. "The map" in docs/internals/PLACEMENT.md explains its rules.
+//!
+//! - [`start`], [`joining`]: the map with which a node starts, with a file or with `--join`.
+//! - [`editor`]: changes the map at the leader of shard 0, which [`leader_link`] finds.
+//! - [`census`]: asks all shards for their members.
+//! - [`service`]: the gRPC service `Map`. [`admission`] decides which nodes may register.
+//! - [`registration`]: keeps this node's own entry current.
+//! - [`upkeep`]: follows and stores the map.
+
+mod admission;
+mod census;
+mod editor;
+pub(crate) mod joining;
+mod leader_link;
+pub(crate) mod registration;
+pub(crate) mod service;
+pub(crate) mod start;
+pub(crate) mod upkeep;
+
+use nbd_model::FormatLevel;
+use tonic::Status;
+
+pub(crate) use self::editor::MapEditor;
+
+/// The refusal of a call that needs the map.
+pub(crate) fn no_map() -> Status {
+    Status::failed_precondition(format!(
+        "the cluster has no map yet, because all shards need format level {}: run `nbdctl cluster \
+         upgrade`",
+        FormatLevel::GROWTH
+    ))
+}

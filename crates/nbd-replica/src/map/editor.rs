@@ -1,0 +1,175 @@
+//! Changes the map at the leader of shard 0.
+
+use std::sync::Arc;
+
+use nbd_front::RunError;
+use nbd_map::MapFollower;
+use nbd_model::cluster_map::{MAP_SHARDS_MAX, NODES_MAX, REPLACE_AFTER_DEFAULT};
+use nbd_model::command::encode_set_map;
+use nbd_model::{ClusterMap, FormatLevel, Outcome, Term};
+use nbd_rpc::v1::{self, NotBegun};
+use nbd_rpc::{CallRefusal, not_begun};
+use nbd_service::LiveCluster;
+use tokio::sync::Mutex;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+use tracing::info;
+
+use super::census::Census;
+use super::leader_link::LeaderLink;
+use super::no_map;
+use crate::group::handle::GroupHandle;
+use crate::members::cluster_id::FIRST_SHARD;
+use crate::members::formation::NodeIdentity;
+use crate::registry::Replicas;
+
+/// Every node has one, also without a replica of shard 0. Clones share state.
+#[derive(Debug, Clone)]
+pub(crate) struct MapEditor {
+    pub(super) identity: Arc<NodeIdentity>,
+    pub(super) live: LiveCluster,
+    pub(super) follower: MapFollower,
+    /// Tells this process from another one with the same name.
+    pub(super) instance: u64,
+    replicas: Replicas,
+    link: LeaderLink,
+    /// The last term in which this leader has asked all nodes for their maps. Held during a change.
+    asked_in: Arc<Mutex<Option<Term>>>,
+}
+
+impl MapEditor {
+    pub(crate) fn new(identity: Arc<NodeIdentity>, live: LiveCluster, replicas: Replicas) -> Self {
+        Self {
+            follower: MapFollower::new(live.clone(), identity.cluster.clone()),
+            link: LeaderLink::new(live.clone(), identity.cluster.clone()),
+            instance: rand::random(),
+            asked_in: Arc::default(),
+            identity,
+            live,
+            replicas,
+        }
+    }
+
+    /// The group of shard 0, while this node serves as its leader.
+    pub(crate) fn leading(&self) -> Option<GroupHandle> {
+        let group = &self.replicas.get(FIRST_SHARD)?.group;
+        let leads = group.route().borrow().serving;
+        leads.then(|| group.clone())
+    }
+
+    /// Whether this node answers a call for the leader of shard 0. Otherwise it must forward it.
+    pub(crate) fn is_local(&self, to: Option<&v1::ShardAddress>) -> Result<bool, Status> {
+        let to = to.ok_or(CallRefusal::Malformed("no address"))?;
+        self.identity.cluster.check_node(&to.cluster)?;
+        let leads = self.leading().is_some();
+        if to.forwarded && !leads { Err(not_leader()) } else { Ok(leads) }
+    }
+
+    /// Makes `call` at the leader of shard 0. The call must be safe to repeat.
+    pub(crate) async fn call_leader<T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        call: impl Fn(Channel, v1::ShardAddress) -> F,
+    ) -> Result<Response<T>, Status> {
+        self.link.call(self.known_leader(), call).await
+    }
+
+    /// Commits the result of `change`, unless the log has that map already. Returns its version.
+    /// Builds the first map if there is none.
+    pub(crate) async fn update(
+        &self,
+        change: impl FnOnce(&mut ClusterMap) -> Result<(), Status>,
+    ) -> Result<u64, Status> {
+        let mut asked_in = self.asked_in.lock().await;
+        let group = self.leading().ok_or_else(not_leader)?;
+        group.barrier().await.map_err(|_| not_leader())?;
+        if group.reader().format_level() < FormatLevel::GROWTH {
+            return Err(no_map());
+        }
+        let term = group.status().term;
+        if *asked_in != Some(term) {
+            // If the shard has lost entries, other nodes have a newer map than its log.
+            self.follower.ask_all().await;
+            *asked_in = Some(term);
+        }
+        let stored = self.publish();
+        let mut map = match self.live.map() {
+            Some(newest) => ClusterMap::clone(&newest),
+            None => self.first_map(&group).await?,
+        };
+        change(&mut map)?;
+        self.forget_retired_nodes(&mut map);
+        let version_min = ClusterMap::first_version_in(term);
+        if stored.as_deref() != Some(&map) || map.version < version_min {
+            map.version = map.version.saturating_add(1).max(version_min);
+            commit(&group, stored.map_or(0, |old| old.version), &map).await?;
+            self.publish();
+        }
+        Ok(map.version)
+    }
+
+    /// Whether the local replica of shard 0 gets each new map.
+    pub(super) fn is_current(&self) -> bool {
+        let is_copying =
+            self.replicas.get(FIRST_SHARD).is_some_and(|it| it.resync.borrow().is_some());
+        self.known_leader().is_some() && !is_copying
+    }
+
+    /// Passes the map of the local replica of shard 0 on to this process, and returns it.
+    pub(super) fn publish(&self) -> Option<Arc<ClusterMap>> {
+        let stored = self.replicas.reader(FIRST_SHARD)?.cluster_map()?;
+        if stored.version > self.live.map_version() {
+            let cluster = &self.identity.cluster;
+            self.follower.accept(match cluster.pinned().filter(|_| cluster.is_copy()) {
+                Some(id) => self.live.file().map_for_copy(ClusterMap::clone(&stored), id).into(),
+                None => Arc::clone(&stored),
+            });
+        }
+        Some(stored)
+    }
+
+    fn known_leader(&self) -> Option<String> {
+        let route = self.replicas.get(FIRST_SHARD)?.group.route();
+        route.borrow().leader.as_ref().map(|leader| leader.grpc.clone())
+    }
+
+    async fn first_map(&self, group: &GroupHandle) -> Result<ClusterMap, Status> {
+        let cluster = self.identity.cluster.id();
+        if cluster.is_none() || !group.reader().is_id_in_all_shards() {
+            return Err(no_map());
+        }
+        let (replace_after, policy) = (REPLACE_AFTER_DEFAULT, self.live.file().policy());
+        let mut map = ClusterMap { cluster, replace_after, policy, ..ClusterMap::default() };
+        Census::take(&self.identity, &self.live).await?.apply(&mut map);
+        Ok(map)
+    }
+
+    /// With manual placement, an operator retires a node by taking it out of its shards and the file.
+    fn forget_retired_nodes(&self, map: &mut ClusterMap) {
+        if !map.placement.follows_map() {
+            let (file, mut nodes) = (self.live.file(), std::mem::take(&mut map.nodes));
+            nodes.retain(|name, _| file.node(name).is_some() || map.has_replica_on(name));
+            map.nodes = nodes;
+        }
+    }
+}
+
+pub(super) fn not_leader() -> Status {
+    not_begun(NotBegun::NotLeader, "this node does not lead shard 0")
+}
+
+async fn commit(group: &GroupHandle, expected: u64, map: &ClusterMap) -> Result<(), Status> {
+    let command = encode_set_map(expected, map).ok_or_else(|| {
+        Status::failed_precondition(format!(
+            "the cluster map holds at most {NODES_MAX} nodes and {MAP_SHARDS_MAX} shards"
+        ))
+    })?;
+    match group.run(command).await {
+        Ok(Outcome::Done) => {
+            info!(version = map.version, nodes = map.nodes.len(), "cluster map committed");
+            Ok(())
+        }
+        Ok(_) => Err(not_begun(NotBegun::NotLeader, "the map has changed meanwhile: ask again")),
+        Err(RunError::NotLeader) => Err(not_leader()),
+        Err(error) => Err(Status::unavailable(error.to_string())),
+    }
+}

@@ -1,0 +1,252 @@
+//! The gRPC service [`Map`].
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use nbd_map::{WAIT_MAX, get_map};
+use nbd_model::cluster_map::MAP_BYTES_MAX;
+use nbd_model::{
+    ClusterMap, FormatLevel, MapNode, NodeFlags, Placement, ReplicaRegistration, Zone,
+};
+use nbd_rpc::identity::{check_level, node_name};
+use nbd_rpc::known_cluster::id_to_wire;
+use nbd_rpc::v1::map_client::MapClient;
+use nbd_rpc::v1::map_server::{Map, MapServer};
+use nbd_rpc::{CallRefusal, Channels, Credentials, reason, v1};
+use nbd_service::{ClusterConfig, HumanDuration, NodeAddresses};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+use tracing::info;
+
+use super::admission::{Refusal, entry_for};
+use super::census::Census;
+use super::editor::not_leader;
+use super::{MapEditor, no_map};
+use crate::members::formation::registration_from_wire;
+
+/// A shorter time would make each election look like a dead node.
+const REPLACE_AFTER: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(365 * 24 * 3600);
+
+/// How long a running node may take to answer the leader. A node that misses it loses its name.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+
+#[derive(Debug)]
+struct MapService {
+    editor: MapEditor,
+    /// Ends the waiting calls, which would delay the node's stop.
+    stop: CancellationToken,
+}
+
+pub(crate) fn server(editor: MapEditor, stop: CancellationToken) -> MapServer {
+    MapServer::new(MapService { editor, stop }).max_decoding_message_size(MAP_BYTES_MAX)
+}
+
+impl MapService {
+    /// Like [`MapEditor::update`]. With `ends_manual`, manual placement first turns to auto.
+    async fn change(
+        &self,
+        ends_manual: bool,
+        change: impl FnOnce(&mut ClusterMap) -> Result<(), Status>,
+    ) -> Result<Response<v1::MapChanged>, Status> {
+        let MapEditor { identity, live, .. } = &self.editor;
+        let is_manual = live.map().is_none_or(|map| !map.placement.follows_map());
+        let census =
+            if ends_manual && is_manual { Some(Census::take(identity, live).await?) } else { None };
+        let updated = self.editor.update(|map| {
+            if let Some(census) = census.filter(|_| !map.placement.follows_map()) {
+                census.apply(map);
+                map.placement = Placement::Auto;
+            }
+            change(map)
+        });
+        Ok(Response::new(v1::MapChanged { version: updated.await? }))
+    }
+
+    /// Asks which process listens at `grpc`.
+    async fn probe(&self, grpc: &str) -> Result<v1::GetMapReply, Status> {
+        let cluster = &self.editor.identity.cluster;
+        let request =
+            v1::GetMapRequest { cluster: cluster.node_label(), version: u64::MAX, wait: false };
+        get_map(&Channels::new(cluster.security()), grpc, request, PROBE_TIMEOUT).await
+    }
+
+    /// Fails if another process than `instance` runs under the name of `new`.
+    async fn check_name(
+        &self,
+        new: &ReplicaRegistration,
+        old: &MapNode,
+        instance: u64,
+    ) -> Result<(), Refusal> {
+        let grpc = &old.addresses.grpc;
+        match self.probe(grpc).await {
+            Ok(other) if other.node == new.node.as_str() && other.instance != instance => {
+                Err(Refusal::NameInUse(new.node.clone(), grpc.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless the process `instance` answers at `grpc`.
+    async fn call_back(&self, grpc: &str, instance: u64) -> Result<(), Refusal> {
+        let why = match self.probe(grpc).await {
+            Ok(reply) if reply.instance == instance => return Ok(()),
+            Ok(reply) => format!("node {:.64} answers there", reply.node),
+            Err(status) => reason(&status),
+        };
+        Err(Refusal::Unreachable(grpc.to_owned(), why))
+    }
+}
+
+#[tonic::async_trait]
+impl Map for MapService {
+    async fn get_map(
+        &self,
+        request: Request<v1::GetMapRequest>,
+    ) -> Result<Response<v1::GetMapReply>, Status> {
+        let v1::GetMapRequest { cluster: mut label, version, wait } = request.into_inner();
+        let MapEditor { identity, live, instance, .. } = &self.editor;
+        let cluster = identity.cluster.name().to_string();
+        if label.is_empty() || label.starts_with('/') {
+            label.insert_str(0, &cluster);
+        }
+        identity.cluster.check_observer(&label)?;
+        self.editor.publish();
+        if wait && self.editor.is_current() {
+            self.stop.run_until_cancelled(timeout(WAIT_MAX, live.map_after(version))).await;
+        }
+        let newer = live.map().filter(|map| map.version > version);
+        Ok(Response::new(v1::GetMapReply {
+            cluster,
+            cluster_id: id_to_wire(identity.cluster.id()),
+            node: identity.node.to_string(),
+            instance: *instance,
+            map: newer.and_then(|map| map.encode()).unwrap_or_default().into(),
+            is_current: self.editor.is_current() && !self.stop.is_cancelled(),
+        }))
+    }
+
+    async fn register(
+        &self,
+        request: Request<v1::RegisterRequest>,
+    ) -> Result<Response<v1::MapChanged>, Status> {
+        let caller = Credentials::of(&request);
+        let v1::RegisterRequest { to, node, instance, zone, has_joined, check_only, file } =
+            request.into_inner();
+        let node = node.ok_or(CallRefusal::Malformed("the registration names no node"))?;
+        caller.check_node(&node.node)?;
+        self.editor.is_local(to.as_ref())?;
+        let group = self.editor.leading().ok_or_else(not_leader)?;
+        let (level_max, new) =
+            (FormatLevel::reported(node.level_max), registration_from_wire(node)?);
+        check_level(group.shard(), group.reader().format_level(), &new.node, level_max)?;
+        NodeAddresses::parse(&new.addresses)
+            .ok_or(CallRefusal::Malformed("an address that is not host:port"))?;
+        let zone = (!zone.is_empty()).then(|| parse_zone(&zone)).transpose()?;
+        let file = (!file.is_empty()).then(|| ClusterConfig::from_toml(&file, "file".as_ref()));
+        let file = file.transpose().map_err(|_| CallRefusal::Malformed("invalid cluster.toml"))?;
+
+        self.editor.publish();
+        let (map, flags) =
+            (self.editor.live.map().ok_or_else(no_map)?, NodeFlags { has_joined, zone });
+        entry_for(&map, &new, &flags)?;
+        let old = map.nodes.get(&new.node);
+        if let Some(old) = old {
+            self.check_name(&new, old, instance).await?;
+        }
+        if check_only {
+            return Ok(Response::new(v1::MapChanged { version: map.version }));
+        }
+        // The file may lead to one of its nodes through a proxy.
+        if has_joined || self.editor.live.file().node(&new.node).is_none() {
+            self.call_back(&new.addresses.grpc, instance).await?;
+        }
+        let changed = self.change(has_joined, |map| {
+            if map.nodes.get(&new.node).is_some_and(|now| Some(now) != old) {
+                return Err(Status::unavailable("the node's entry has changed meanwhile"));
+            }
+            map.nodes.insert(new.node.clone(), entry_for(map, &new, &flags)?);
+            if let Some(file) = file {
+                map.policy = file.policy();
+            }
+            Ok(())
+        });
+        let changed = changed.await?;
+        if changed.get_ref().version > map.version {
+            info!(node = %new.node, grpc = new.addresses.grpc, "node registered");
+        }
+        Ok(changed)
+    }
+
+    async fn set_cluster(
+        &self,
+        request: Request<v1::SetClusterRequest>,
+    ) -> Result<Response<v1::MapChanged>, Status> {
+        let message = request.into_inner();
+        let placement = parse_placement(message.placement)?;
+        let replace_after = parse_replace_after(message.replace_after_ms)?;
+        if !self.editor.is_local(message.to.as_ref())? {
+            let forward = |channel, to| {
+                let request = v1::SetClusterRequest { to: Some(to), ..message.clone() };
+                async move { MapClient::new(channel).set_cluster(request).await }
+            };
+            return self.editor.call_leader(forward).await;
+        }
+        let changed = self.change(placement.is_some_and(Placement::follows_map), |map| {
+            if placement == Some(Placement::Manual) && map.placement.follows_map() {
+                return Err(Status::failed_precondition(
+                    "placement cannot return to manual, because cluster.toml no longer says where \
+                     the replicas are: use `--placement paused`",
+                ));
+            }
+            map.placement = placement.unwrap_or(map.placement);
+            map.replace_after = replace_after.unwrap_or(map.replace_after);
+            Ok(())
+        });
+        changed.await
+    }
+
+    async fn set_node(
+        &self,
+        request: Request<v1::SetNodeRequest>,
+    ) -> Result<Response<v1::MapChanged>, Status> {
+        let message = request.into_inner();
+        let (node, zone) = (node_name(&message.node)?, parse_zone(&message.zone)?);
+        if !self.editor.is_local(message.to.as_ref())? {
+            let forward = |channel, to| {
+                let request = v1::SetNodeRequest { to: Some(to), ..message.clone() };
+                async move { MapClient::new(channel).set_node(request).await }
+            };
+            return self.editor.call_leader(forward).await;
+        }
+        let unknown = || Status::not_found(format!("the cluster has no node {node}"));
+        let changed = self.change(false, |map| {
+            map.nodes.get_mut(&node).ok_or_else(unknown)?.zone = zone;
+            Ok(())
+        });
+        changed.await
+    }
+}
+
+fn parse_zone(text: &str) -> Result<Zone, CallRefusal> {
+    Ok(text.parse()?)
+}
+
+fn parse_placement(number: i32) -> Result<Option<Placement>, CallRefusal> {
+    Ok(match number.try_into().map_err(|_| CallRefusal::Malformed("an unknown placement"))? {
+        v1::Placement::Unspecified => None,
+        v1::Placement::Manual => Some(Placement::Manual),
+        v1::Placement::Auto => Some(Placement::Auto),
+        v1::Placement::Paused => Some(Placement::Paused),
+    })
+}
+
+fn parse_replace_after(ms: u64) -> Result<Option<Duration>, Status> {
+    let time = Duration::from_millis(ms);
+    if ms != 0 && !REPLACE_AFTER.contains(&time) {
+        let time = HumanDuration::new(time);
+        return Err(Status::invalid_argument(format!("replace-after is {time}: use 1s to a year")));
+    }
+    Ok((ms != 0).then_some(time))
+}
