@@ -25,10 +25,12 @@
 //! - `stages`: starts a node, stage by stage.
 //! - `starting`: HTTP probes while the store opens.
 //! - `rebuild`: replaces a damaged data directory with an empty one.
-//! - `shards`: turns recovered shards into running groups.
+//! - `shards`: turns recovered shards into running groups, and deletes the replicas that end.
+//! - `host`: adds replicas while the node runs.
 //! - `services`: the gRPC server and the background tasks.
 //! - `readiness`: decides when the node is ready.
 
+mod host;
 pub(crate) mod last_resort;
 pub(crate) mod readiness;
 mod rebuild;
@@ -54,7 +56,7 @@ use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::Tracer;
 use nbd_service::workers::Worker;
 use nbd_service::{Readiness, Shutdown};
-use nbd_store::OpenError;
+use nbd_store::{OpenError, SpaceWaits};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
@@ -88,6 +90,7 @@ pub struct Replica {
     /// The group tasks, including those of shards that are still forming.
     groups: TaskTracker,
     services: Services,
+    space_waits: SpaceWaits,
     log_thread: Worker,
     checkpoints: CheckpointHandle,
     checkpoint_thread: Worker,
@@ -283,7 +286,7 @@ impl Replica {
             abandon.cancel();
         });
         self.checkpoints.begin_shutdown();
-        self.replicas.0.groups().iter().for_each(|group| group.reader().stop_waiting_for_space());
+        self.space_waits.stop();
         let (log, checkpoint) = (self.log_thread, self.checkpoint_thread);
         let checkpoints = self.checkpoints;
         let log_ended = log.join().await;
@@ -296,7 +299,7 @@ impl Replica {
             warn!(node = %self.node, "thread failed during shutdown");
         }
         self.tracer.shutdown().await;
-        drop(self.replicas);
+        drop((self.replicas, self.space_waits));
         drop(self.lock);
         self.failure.reason().map_or(Ok(()), Err)
     }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use nbd_model::cluster_map::NODE_REPLICAS_MAX;
+
 /// Capacity of a group's request queue. Connections wait while the queue is full.
 pub(crate) const GROUP_MAILBOX_MAX: usize = 1024;
 
@@ -14,6 +16,9 @@ pub(crate) const GROUP_CONTROL_MAX: usize = 4096;
 /// [`nbd_shard::limits::APPENDS_OUTSTANDING_MAX`] jobs, and a node has at most a few dozen busy
 /// groups.
 pub(crate) const LOG_QUEUE_MAX: usize = 65_536;
+
+const _: () =
+    assert!(LOG_QUEUE_MAX >= 2 * NODE_REPLICAS_MAX * nbd_shard::limits::APPENDS_OUTSTANDING_MAX);
 
 /// Entry bytes that the log thread combines into one durable write.
 pub(crate) const LOG_BATCH_BYTES_MAX: usize = 4 << 20;

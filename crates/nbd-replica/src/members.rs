@@ -3,6 +3,7 @@
 pub(crate) mod admin_service;
 pub(crate) mod cluster_id;
 pub(crate) mod formation;
+pub(crate) mod invitation;
 pub(crate) mod isolation;
 pub(crate) mod join;
 pub(crate) mod majority_check;

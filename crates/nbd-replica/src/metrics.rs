@@ -7,6 +7,8 @@
 //! | `store_corrupt_reads_total` | | reads that found a block with a wrong checksum |
 //! | `store_damaged` | | 1 while a node with a damaged store waits for other replicas |
 //! | `store_discarded_timestamp_seconds` | | when this process discarded its damaged store |
+//! | `replicas_added_total` | | replicas added while the node ran |
+//! | `replicas_deleted_total` | `reason` | replicas deleted: `removed` or `never_joined` |
 //! | `log_append_seconds` | | from submitting a log write until it is durable |
 //! | `log_write_seconds` | | one durable write of the log, for all groups |
 //! | `log_write_pending_seconds` | | how long the current write of the log has been running |
@@ -92,6 +94,8 @@ pub(crate) fn describe() {
         ("resync_chunks_total", "Chunks received to catch up."),
         ("integrity_repaired_blocks_total", "Blocks repaired from another replica's copy."),
         ("integrity_unrepairable_total", "Blocks without an intact copy on any replica."),
+        ("replicas_added_total", "Replicas added while the node ran."),
+        ("replicas_deleted_total", "Replicas deleted because their shard does not need them."),
         ("scrub_bytes_total", "Bytes verified by the scrub."),
         ("scrub_passes_total", "Completed scrub passes."),
         ("scrub_mismatches_total", "Chunks found damaged or different from another replica."),

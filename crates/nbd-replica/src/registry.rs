@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use crate::group::handle::GroupHandle;
 use crate::http::ShardProbe;
 use crate::members::formation::Founders;
+use crate::members::invitation::Invitation;
 use crate::members::restart_turns::RestartTurns;
 use crate::members::waker::ControllerWaker;
 use crate::repair::resync::ResyncProgress;
@@ -33,6 +34,7 @@ pub(crate) struct HostedReplica {
     pub(crate) resync: watch::Receiver<Option<ResyncProgress>>,
     /// From the configuration at the start. A reload cannot change those of an unformed shard.
     pub(crate) founders: Founders,
+    pub(crate) invitation: Invitation,
     /// Wakes the membership controller after a change.
     pub(crate) controller: ControllerWaker,
     /// Decides which isolated node may exit.
@@ -73,6 +75,10 @@ impl Replicas {
 
     pub(crate) fn len(&self) -> usize {
         self.0.read().len()
+    }
+
+    pub(crate) fn remove(&self, shard: ShardId) {
+        self.0.write().remove(&shard);
     }
 
     pub(crate) fn insert(&self, replica: Arc<HostedReplica>) {

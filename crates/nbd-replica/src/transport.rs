@@ -345,6 +345,11 @@ impl TransportHandle {
         }
     }
 
+    /// Forgets a shard, and disconnects from the nodes that no other shard needs.
+    pub(crate) fn remove_shard(&self, shard: ShardId) {
+        self.shared.book.write().remove(shard);
+    }
+
     /// The peers to which a lane is down, in no particular order.
     #[must_use]
     pub fn broken_links(&self) -> Vec<BrokenLink> {

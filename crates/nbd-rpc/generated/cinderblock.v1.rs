@@ -14,6 +14,23 @@ pub struct ShardAddress {
     #[prost(bool, tag = "3")]
     pub forwarded: bool,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    /// The gRPC addresses of members, the leader first. At most 16.
+    #[prost(string, repeated, tag = "2")]
+    pub contacts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The space that the replica will need, or 0 if that is unknown.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostReply {
+    /// The id is 0 until the replica has joined.
+    #[prost(message, optional, tag = "1")]
+    pub me: ::core::option::Option<ReplicaInfo>,
+}
 /// Addresses of a node, each as host:port.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeAddresses {
@@ -471,6 +488,22 @@ pub mod admin_client {
         ) -> BoxFuture<'_, Result<Response<super::FormationReply>, Status>> {
             self.0.unary("/cinderblock.v1.Admin/Formation", request)
         }
+        /// A shard's leader asks this node to start an empty replica, which then calls `Join`. Changes
+        /// nothing if the node has a replica. Never forwarded. Fails with UNAVAILABLE while the node deletes
+        /// an earlier replica. Fails with FAILED_PRECONDITION if the node does not follow the map, has too
+        /// many replicas, or keeps a removed replica.
+        pub fn host(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HostRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::HostReply>, Status>> {
+            self.call_host(request.into_request())
+        }
+        fn call_host(
+            &mut self,
+            request: Request<super::HostRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::HostReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/Host", request)
+        }
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
         /// a live replica in another directory, or lacks the shard's format level. Also fails after an
@@ -516,7 +549,7 @@ pub mod admin_client {
         }
         /// Adds a replica on a running node that has an empty directory and lists the shard in its
         /// configuration. The replica becomes a voter automatically once it has caught up. Such a node
-        /// also joins at start-up without this call.
+        /// also joins at start-up without this call. A cluster that follows its map accepts any node.
         pub fn add_replica(
             &mut self,
             request: impl tonic::IntoRequest<super::AddReplicaRequest>,
@@ -644,6 +677,14 @@ pub mod admin_server {
             &self,
             request: Request<super::FormationRequest>,
         ) -> Result<Response<super::FormationReply>, Status>;
+        /// A shard's leader asks this node to start an empty replica, which then calls `Join`. Changes
+        /// nothing if the node has a replica. Never forwarded. Fails with UNAVAILABLE while the node deletes
+        /// an earlier replica. Fails with FAILED_PRECONDITION if the node does not follow the map, has too
+        /// many replicas, or keeps a removed replica.
+        async fn host(
+            &self,
+            request: Request<super::HostRequest>,
+        ) -> Result<Response<super::HostReply>, Status>;
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
         /// a live replica in another directory, or lacks the shard's format level. Also fails after an
@@ -665,7 +706,7 @@ pub mod admin_server {
         ) -> Result<Response<super::MembersReply>, Status>;
         /// Adds a replica on a running node that has an empty directory and lists the shard in its
         /// configuration. The replica becomes a voter automatically once it has caught up. Such a node
-        /// also joins at start-up without this call.
+        /// also joins at start-up without this call. A cluster that follows its map accepts any node.
         async fn add_replica(
             &self,
             request: Request<super::AddReplicaRequest>,
@@ -743,6 +784,9 @@ pub mod admin_server {
             match request.uri().path() {
                 "/cinderblock.v1.Admin/Formation" => {
                     self.0.unary(request, |service, request| service.formation(request))
+                }
+                "/cinderblock.v1.Admin/Host" => {
+                    self.0.unary(request, |service, request| service.host(request))
                 }
                 "/cinderblock.v1.Admin/Join" => {
                     self.0.unary(request, |service, request| service.join(request))

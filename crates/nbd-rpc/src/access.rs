@@ -25,7 +25,7 @@ use crate::{CallRefusal, RecentWarnings};
 
 /// The roles that may call a method, or all methods of a service. The first match counts. Only
 /// nodes may call what is not listed.
-pub const RULES: [(&str, &[Role]); 17] = [
+pub const RULES: [(&str, &[Role]); 18] = [
     ("RaftTransport", &[Node]),
     ("Chunks", &[Node]),
     ("Session", FRONT_ENDS),
@@ -35,6 +35,7 @@ pub const RULES: [(&str, &[Role]); 17] = [
     ("Control", MANAGERS),
     // A node makes these calls about itself, or as the leader.
     ("Admin/Formation", &[Node]),
+    ("Admin/Host", &[Node]),
     ("Admin/Join", &[Node]),
     ("Admin/Promote", &[Node]),
     ("Admin/MayRestart", &[Node]),

@@ -44,6 +44,7 @@ mod allocate;
 mod batch;
 mod error;
 mod histories;
+mod hosting;
 mod inherit;
 mod log_slots;
 mod pace;
@@ -74,6 +75,7 @@ use self::allocate::PlacementResult;
 use self::batch::Batch;
 use self::error::data_error;
 pub use self::error::{CheckpointError, FormError, ReceiveError};
+pub use self::hosting::SpaceWaits;
 use self::pace::Steps;
 pub use self::pace::{Pace, PacePlan, Progress, Speed};
 pub use self::prune::PruneScan;
@@ -157,7 +159,14 @@ impl CheckpointGauge {
 pub struct Checkpointer {
     disk: Arc<dyn Disk>,
     base: Arc<Base>,
+    /// The id of the data directory.
+    directory: u128,
+    /// Includes the deleted shards.
     shards: Vec<Arc<Shard>>,
+    /// The shards that the node no longer hosts; see `hosting.rs`.
+    deleted: BTreeSet<ShardId>,
+    /// The deleted shards that may have data or markers left.
+    deleting: BTreeSet<ShardId>,
     /// Each shard's record as of the last durable transaction.
     records: BTreeMap<ShardId, ShardRecord>,
     /// Each shard's replicas as of the last durable transaction.
@@ -195,7 +204,9 @@ pub struct Checkpointer {
 pub(crate) struct CheckpointerParts {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) base: Arc<Base>,
+    pub(crate) directory: u128,
     pub(crate) shards: Vec<Arc<Shard>>,
+    pub(crate) deleted: BTreeSet<ShardId>,
     pub(crate) records: BTreeMap<ShardId, ShardRecord>,
     pub(crate) members: BTreeMap<ShardId, Arc<Members>>,
     pub(crate) references: BTreeMap<ShardId, KnownReferences>,
@@ -294,6 +305,9 @@ impl Checkpointer {
             batch,
             counts,
             preserved_counts: VersionCounts::default(),
+            directory: parts.directory,
+            deleting: parts.deleted.clone(),
+            deleted: parts.deleted,
             references: parts.references,
             reclaims: parts.reclaims,
             receiving,

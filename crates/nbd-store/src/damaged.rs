@@ -25,7 +25,9 @@ use crate::chunk::database::{self, DATABASE_FILE, Database, DatabaseContents, Me
 use crate::given_up::RejoinMarkers;
 use crate::identity::{DISCARD_ALL_FILE, DISCARD_LOG_FILE, IDENTITY_FILE, Identity, IdentityError};
 use crate::limits::TERMS_SKIPPED;
-use crate::node::{DATA_FILE, NodeStore, OpenError, StoreOptions, io_error, take_lock};
+use crate::node::{
+    DATA_FILE, NodeStore, OpenError, ShardChoice, StoreOptions, io_error, take_lock,
+};
 use crate::shard_list::{self, SHARDS_FILE};
 
 /// The damaged part of a data directory.
@@ -42,6 +44,7 @@ pub enum Damage {
 pub struct DamagedStore {
     disk: Arc<dyn Disk>,
     identity: Identity,
+    shards: BTreeSet<ShardId>,
     unformed: BTreeSet<ShardId>,
     checkpoints: Vec<ShardRollback>,
     _lock: Box<dyn DiskLock>,
@@ -115,10 +118,12 @@ impl DamagedStore {
     /// Locks a directory in which [`NodeStore::open`] has found `damage`. Changes no stored data.
     ///
     /// # Errors
-    /// The directory is in use, may hold other shards than `shards`, or cannot be read.
+    /// The directory is in use, or cannot be read. Its shards are unknown, or are not the
+    /// configured `shards` although `choice` demands that.
     pub fn lock(
         disk: Arc<dyn Disk>,
         shards: &[ShardId],
+        choice: ShardChoice,
         damage: Damage,
         level_max: FormatLevel,
     ) -> Result<Self, OpenError> {
@@ -126,22 +131,32 @@ impl DamagedStore {
         let identity = Identity::read(&*disk, IDENTITY_FILE)?;
         // Damage can end the opening before it compares the shards.
         let wanted = shards.iter().copied().collect();
-        match Database::shards(&*disk) {
-            Ok(Some(found)) if found == wanted => {}
+        let is_accepted = |found: &BTreeSet<_>| choice == ShardChoice::Stored || *found == wanted;
+        let shards = match Database::shards(&*disk) {
+            Ok(Some(found)) if is_accepted(&found) => found,
             Ok(Some(found)) => {
                 let (expected, found) = (shards.to_vec(), found.into_iter().collect());
                 return Err(OpenError::Shards { expected, found });
             }
-            _ if shard_list::is_recorded(&*disk, &identity, &wanted) => {}
-            _ => return Err(OpenError::ShardsUnknown),
-        }
+            _ => shard_list::read(&*disk, identity.directory, &wanted)
+                .filter(is_accepted)
+                .ok_or(OpenError::ShardsUnknown)?,
+        };
         let contents = match damage {
             Damage::Log => open_database(&*disk, level_max)?.contents(None)?,
             Damage::Metadata => DatabaseContents::default(),
         };
         let unformed = contents.shards.iter().filter(|(_, record)| record.replica.is_none());
         let unformed = unformed.map(|(shard, _)| *shard).collect();
-        Ok(Self { disk, identity, unformed, checkpoints: checkpoints(&contents), _lock: lock })
+        let mut checkpoints = checkpoints(&contents);
+        checkpoints.retain(|it| shards.contains(&it.shard));
+        Ok(Self { disk, identity, shards, unformed, checkpoints, _lock: lock })
+    }
+
+    /// The shards of which the directory may have data.
+    #[must_use]
+    pub const fn shards(&self) -> &BTreeSet<ShardId> {
+        &self.shards
     }
 
     /// The last checkpoint of each shard. Empty if the metadata is damaged.
@@ -233,7 +248,7 @@ pub(crate) fn finish_discarding(
         // An identity beside this file is the new one, so the old contents are already gone.
         if !exists(IDENTITY_FILE)? {
             let old = old_identity(DISCARD_ALL_FILE)?;
-            delete_contents(disk, &options.shards).map_err(io_error("delete the damaged data"))?;
+            delete_contents(disk).map_err(io_error("delete the damaged data"))?;
             // Peers recognise the old replicas by the directory id, so it must change.
             let directory = old.directory ^ rng.random::<u128>().max(1);
             Identity { directory, ..old }.create(disk).map_err(IdentityError::Io)?;
@@ -279,7 +294,9 @@ fn finish_discarding_log(
 ) -> Result<Vec<ShardRollback>, OpenError> {
     let database = open_database(disk, level_max)?;
     let contents = database.contents(None)?;
-    let (txn, rollbacks) = (database.write()?, checkpoints(&contents));
+    let (txn, mut rollbacks) = (database.write()?, checkpoints(&contents));
+    let deleted = database.deleted_shards()?;
+    rollbacks.retain(|it| !deleted.contains(&it.shard));
     rewind::rewind_chunks(disk, &database, &txn, &contents.shards)?;
     for (shard, mut record) in contents.shards {
         // The lost log had the newest votes. The replica must not act in their terms again.
@@ -306,13 +323,12 @@ fn open_database(disk: &dyn Disk, level_max: FormatLevel) -> Result<Database, Op
 }
 
 /// Deletes the files of the store. Other files are not the store's to delete.
-fn delete_contents(disk: &dyn Disk, shards: &[ShardId]) -> io::Result<()> {
+fn delete_contents(disk: &dyn Disk) -> io::Result<()> {
     delete_log(disk)?;
-    crate::origin::approve_all(disk)?;
-    let markers = shards.iter().map(|shard| crate::given_up::file_name(*shard));
-    for name in markers.chain([DATA_FILE, DATABASE_FILE, SHARDS_FILE].map(String::from)) {
-        if disk.exists(&name)? {
-            disk.remove(&name)?;
+    crate::markers::remove(disk, |_| true)?;
+    for name in [DATA_FILE, DATABASE_FILE, SHARDS_FILE] {
+        if disk.exists(name)? {
+            disk.remove(name)?;
         }
     }
     disk.sync_dir("")

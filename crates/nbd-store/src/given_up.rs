@@ -24,6 +24,8 @@ use nbd_model::{ReplicaId, ShardId};
 
 use crate::{OriginFiles, SupersededMarkers};
 
+pub(crate) const PREFIX: &str = "given-up-";
+
 const FILE_BYTES: usize = 16;
 
 /// The rejoin markers of a data directory. All methods may block. Clones use the same files.
@@ -33,7 +35,7 @@ pub struct RejoinMarkers {
 }
 
 pub(crate) fn file_name(shard: ShardId) -> String {
-    format!("given-up-{}", shard.0)
+    format!("{PREFIX}{}", shard.0)
 }
 
 fn encode(shard: ShardId, replica: ReplicaId) -> [u8; FILE_BYTES] {

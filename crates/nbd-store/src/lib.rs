@@ -49,6 +49,7 @@ mod golden;
 pub mod identity;
 pub mod limits;
 mod map_file;
+mod markers;
 mod members;
 pub mod node;
 pub mod offline;
@@ -65,7 +66,7 @@ pub mod transfer;
 pub use assigned_id::AssignedIdFile;
 pub use checkpoint::{
     CheckpointError, CheckpointGauge, CheckpointReport, Checkpointer, FormError, Pace, PacePlan,
-    PartialDamagePolicy, Progress, PruneScan, ReceiveError, Speed,
+    PartialDamagePolicy, Progress, PruneScan, ReceiveError, SpaceWaits, Speed,
 };
 pub use chunk::database::MetadataError;
 pub use chunk::meta::ChunkKey;
@@ -73,7 +74,7 @@ pub use damaged::{Damage, DamagedStore, DiscardLogError, ShardRollback, discard_
 pub use given_up::RejoinMarkers;
 pub use identity::{Identity, IdentityError};
 pub use map_file::MapFile;
-pub use node::{NodeStore, OpenError, StoreOptions, stored_shards};
+pub use node::{NodeStore, OpenError, ShardChoice, StoreOptions, stored_shards};
 pub use origin::OriginFiles;
 pub use recovery::{EntryLocation, MissingEntries, RaftRecovered, RecoveredShard, TailEntry};
 pub use shard::list::{ListPosition, ListQuery, VolumeOrder};

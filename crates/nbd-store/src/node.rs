@@ -64,7 +64,7 @@ pub struct StoreOptions {
     pub cluster: ClusterName,
     /// The node. Fixed for the life of a data directory.
     pub node: NodeName,
-    /// The shards that the node hosts. Fixed for the life of a data directory.
+    /// The shards that the node hosts, or with which a new directory begins.
     pub shards: Vec<ShardId>,
     /// Size of a log segment. Fixed for the life of a data directory.
     pub segment_bytes: u64,
@@ -115,6 +115,15 @@ impl StoreOptions {
     }
 }
 
+/// Who decides which shards an existing data directory has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShardChoice {
+    /// The directory must have exactly the shards that the caller names.
+    Configured,
+    /// The directory's own list counts.
+    Stored,
+}
+
 /// An open data directory. The caller moves the fields to different threads.
 #[derive(Debug)]
 pub struct NodeStore {
@@ -126,7 +135,7 @@ pub struct NodeStore {
     pub segments: Arc<SegmentPool>,
     /// Flushes changes to the data file and frees log segments.
     pub checkpointer: Checkpointer,
-    /// The shards, in the order of [`StoreOptions::shards`].
+    /// The shards, in ascending order.
     pub shards: Vec<RecoveredShard>,
     /// Tracks free and reserved disk space.
     pub space: Arc<SpaceGauge>,
@@ -169,8 +178,8 @@ pub enum OpenError {
          restore the copy into an empty directory"
     )]
     TwoIdentities,
-    /// The list of shards is empty or has a duplicate.
-    #[error("the list of shards is empty or has a duplicate")]
+    /// The list of shards has a duplicate.
+    #[error("the list of shards has a duplicate")]
     ShardList,
     /// The metadata database failed or is damaged.
     #[error(transparent)]
@@ -242,7 +251,19 @@ impl NodeStore {
     /// # Errors
     /// See [`OpenError`]. Only [`OpenError::Locked`] is worth a retry.
     pub fn open(disk: Arc<dyn Disk>, options: StoreOptions) -> Result<Self, OpenError> {
-        let mut store = Self::open_as_is(Arc::clone(&disk), options.clone())?;
+        Self::open_with(disk, options, ShardChoice::Configured)
+    }
+
+    /// Like [`Self::open`], but `choice` says whether the shards must be those of `options`.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_with(
+        disk: Arc<dyn Disk>,
+        options: StoreOptions,
+        choice: ShardChoice,
+    ) -> Result<Self, OpenError> {
+        let mut store = Self::open_as_is(Arc::clone(&disk), options.clone(), choice)?;
         let restored = store.assigned_id.restored().map_err(io_error("read the file restored"))?;
         if !store.checkpointer.unfinished_recoveries().is_empty() {
             store.checkpointer.finish_recoveries().map_err(OpenError::Recovery)?;
@@ -254,16 +275,17 @@ impl NodeStore {
             store.assigned_id.note_start().map_err(io_error("delete the file restored"))?;
         }
         drop(store);
-        Self::open_as_is(disk, options)
+        Self::open_as_is(disk, options, choice)
     }
 
     /// Like [`Self::open`], but leaves a forced recovery unfinished. Raft must not use the result.
     pub(crate) fn open_as_is(
         disk: Arc<dyn Disk>,
         options: StoreOptions,
+        choice: ShardChoice,
     ) -> Result<Self, OpenError> {
         let wanted: BTreeSet<ShardId> = options.shards.iter().copied().collect();
-        if wanted.is_empty() || wanted.len() != options.shards.len() {
+        if wanted.len() != options.shards.len() {
             return Err(OpenError::ShardList);
         }
         // Check before locking, so that no lock file is left in an unrelated directory.
@@ -273,7 +295,7 @@ impl NodeStore {
         crate::damaged::finish_discarding(&*disk, &options, &mut rng)?;
         let StoreOptions { cluster, node, segment_bytes, .. } = &options;
         let identity = Identity::open(&*disk, cluster, node, *segment_bytes, &mut rng)?;
-        let mut checkpoint = LastCheckpoint::open(&disk, &wanted, &options)?;
+        let mut checkpoint = LastCheckpoint::open(&disk, &wanted, choice, &options)?;
         let (log, mut scans) = open_log(&disk, &options, &identity, rng, &checkpoint.records)?;
         checkpoint.restore_loans(&log.segments)?;
         checkpoint.reconcile_with_log(&scans, &log.segments)?;
@@ -286,13 +308,13 @@ impl NodeStore {
         let replayed = scans.values().filter_map(ShardScan::first_position).min();
         dirty.start(replayed.unwrap_or_else(|| segments.next_position()));
 
-        let LastCheckpoint { base, records, mut metadata, slots, reclaims } = checkpoint;
+        let LastCheckpoint { base, records, mut metadata, slots, reclaims, deleted } = checkpoint;
         let members = metadata.iter().map(|(id, of)| (*id, Arc::clone(&of.members))).collect();
         let references = metadata.iter().map(|(id, of)| (*id, of.known_references())).collect();
         let gate = Arc::new(PinGate::default());
         let (mut shards, mut shared) = (Vec::new(), Vec::new());
-        for &id in &options.shards {
-            let metadata = metadata.remove(&id).expect("checked against the list");
+        for &id in records.keys() {
+            let metadata = metadata.remove(&id).expect("one for each shard");
             let state = ShardState {
                 shard: id,
                 replica: records[&id].replica,
@@ -321,12 +343,15 @@ impl NodeStore {
             shards.push(RecoveredShard { shard: id, formation, writer, reader, raft });
             shared.push(shard);
         }
+        shards.retain(|it| !deleted.contains(&it.shard));
         let rejoin_markers = RejoinMarkers::new(Arc::clone(&disk));
         let assigned_id = AssignedIdFile::new(Arc::clone(&disk));
         let checkpointer = Checkpointer::new(CheckpointerParts {
             disk,
             base,
+            directory: identity.directory,
             shards: shared,
+            deleted,
             records,
             members,
             references,
@@ -389,6 +414,7 @@ struct LastCheckpoint {
     records: BTreeMap<ShardId, ShardRecord>,
     metadata: BTreeMap<ShardId, Metadata>,
     slots: SlotMap,
+    deleted: BTreeSet<ShardId>,
     reclaims: BTreeMap<VolumeId, ReclaimProgress>,
 }
 
@@ -396,6 +422,7 @@ impl LastCheckpoint {
     fn open(
         disk: &Arc<dyn Disk>,
         wanted: &BTreeSet<ShardId>,
+        choice: ShardChoice,
         options: &StoreOptions,
     ) -> Result<Self, OpenError> {
         // The database is created before the data file and the log.
@@ -418,7 +445,9 @@ impl LastCheckpoint {
         let slots = database.slot_map(slots)?;
         let contents = database.contents(None)?;
         let found: BTreeSet<ShardId> = contents.shards.iter().map(|(id, _)| *id).collect();
-        if found != *wanted {
+        let deleted = database.deleted_shards()?;
+        let found = &found - &deleted;
+        if choice == ShardChoice::Configured && found != *wanted {
             let (expected, found) = (wanted.iter(), found.iter());
             let (expected, found) = (expected.copied().collect(), found.copied().collect());
             return Err(OpenError::Shards { expected, found });
@@ -431,7 +460,14 @@ impl LastCheckpoint {
         let base = Arc::new(Base::new(database, data, options.meta_cache_bytes)?);
         base.database().started();
         let records = contents.shards.iter().copied().collect();
-        Ok(Self { base, records, metadata: Metadata::by_shard(contents)?, slots, reclaims })
+        Ok(Self {
+            base,
+            records,
+            metadata: Metadata::by_shard(contents)?,
+            slots,
+            reclaims,
+            deleted,
+        })
     }
 
     /// Keeps the allocator away from the slots to which the log refers.
@@ -502,7 +538,10 @@ fn open_log(
         match (scan, record) {
             (None, _) => foreign = Some(shard),
             (Some(scan), ScannedRecord::HardState(_, hard_state)) => {
-                scan.record_hard_state(hard_state);
+                // Up to the floor, the stored record has the term and vote that still count.
+                if position > records[&shard].log_floor {
+                    scan.record_hard_state(hard_state);
+                }
             }
             (Some(scan), ScannedRecord::Entry(entry)) => {
                 let floor = records[&shard].log_floor;

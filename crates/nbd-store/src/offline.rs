@@ -165,7 +165,7 @@ impl OfflineStore {
         }
         let shards = shards.into_iter().collect();
         let options = StoreOptions::for_inspection(identity, shards, level_max, decode_change);
-        let store = NodeStore::open_as_is(disk.clone(), options)?;
+        let store = NodeStore::open_as_is(disk.clone(), options, crate::ShardChoice::Stored)?;
         let unfinished = store.checkpointer.unfinished_recoveries();
         let shards = store.shards.into_iter().map(|recovered| {
             let mut shard = replay_tail(&*disk, recovered, limit, decode_change)?;

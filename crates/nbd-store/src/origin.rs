@@ -15,7 +15,7 @@ use nbd_model::ShardId;
 
 use crate::chunk::database::DATABASE_FILE;
 
-const PREFIX: &str = "origin-";
+pub(crate) const PREFIX: &str = "origin-";
 
 /// Longer than any valid line.
 const FILE_BYTES_MAX: usize = 64;

@@ -13,7 +13,7 @@
 //! - An entry with the same index and term as an earlier one is a relocated copy, and supersedes
 //!   nothing.
 //! - Segments before such copies may have been freed, so gaps are checked only after the scan.
-//! - Entries at or before the shard's log floor are ignored, because a snapshot replaced them.
+//! - Records at or before the shard's log floor are ignored, after a snapshot or a deletion.
 //! - An append that fails on a full disk may store some of its records. They are all written again,
 //!   so older records can follow newer ones. A crash may interrupt this repetition.
 

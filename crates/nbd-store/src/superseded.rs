@@ -10,6 +10,8 @@ use std::sync::Arc;
 use nbd_log::io::{Disk, OpenMode};
 use nbd_model::{ReplicaId, ShardId};
 
+pub(crate) const PREFIX: &str = "superseded-";
+
 /// Why a replica must not serve again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Supersession {
@@ -26,7 +28,7 @@ pub struct SupersededMarkers {
 }
 
 pub(crate) fn file_name(shard: ShardId, replica: ReplicaId) -> String {
-    format!("superseded-{shard}-{replica}")
+    format!("{PREFIX}{shard}-{replica}")
 }
 
 impl SupersededMarkers {

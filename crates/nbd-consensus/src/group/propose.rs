@@ -7,6 +7,11 @@ use crate::effect::{Effects, RejectReason};
 use crate::input::Proposal;
 
 impl Group {
+    /// Changes the limit on uncommitted entries. It must not exceed that of the configuration.
+    pub const fn limit_uncommitted(&mut self, bytes_max: usize) {
+        self.config.uncommitted_bytes_max = bytes_max;
+    }
+
     pub(super) fn propose(&mut self, proposals: Vec<Proposal>, effects: &mut Effects) {
         if let Some(reason) = self.proposal_rejection() {
             effects.rejected.extend(proposals.iter().map(|proposal| (proposal.ticket, reason)));

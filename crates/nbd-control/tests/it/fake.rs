@@ -763,6 +763,13 @@ impl Admin for Node {
         unimplemented()
     }
 
+    async fn host(
+        &self,
+        _: Request<v1::HostRequest>,
+    ) -> Result<GrpcResponse<v1::HostReply>, Status> {
+        unimplemented()
+    }
+
     async fn may_restart(
         &self,
         _: Request<v1::MayRestartRequest>,

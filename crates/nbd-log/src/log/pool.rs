@@ -283,6 +283,12 @@ impl SegmentPool {
         }
     }
 
+    /// Like [`Self::discard_shard`], and also forgets the shard's term and vote.
+    pub fn forget_shard(&self, shard: ShardId) {
+        self.discard_shard(shard);
+        self.hard_states.lock().remove(&shard);
+    }
+
     /// Whether the log is at least half full and this shard's uncovered entries prevent freeing the
     /// oldest segment. Copying these entries to the end of the log would release the segment.
     #[must_use]

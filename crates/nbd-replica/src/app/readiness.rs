@@ -5,6 +5,7 @@
 //! a majority, so stopping a second replica would stop the shard.
 //!
 //! A ready node stays ready, even without a majority, so that supervisors do not consider it dead.
+//! Replicas that the node adds later do not count.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,12 +64,14 @@ impl CatchUp {
             let elsewhere = route.leader.as_ref().is_some_and(|leader| !leader.local);
             route.serving || elsewhere
         };
-        if route.wait_for(is_led).await.is_err() {
+        // The node does not wait for a replica that has ended.
+        let ended = self.group.ended();
+        if ended.run_until_cancelled(route.wait_for(is_led)).await.is_some_and(|led| led.is_err()) {
             return;
         }
         led.release();
         let (mut wanted, mut pause) = (None, CHECK_DELAY_MIN);
-        while !self.has_caught_up(&mut wanted).await {
+        while !ended.is_cancelled() && !self.has_caught_up(&mut wanted).await {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(CHECK_DELAY_MAX);
         }

@@ -14,7 +14,7 @@ use nbd_service::workers::run_blocking;
 use nbd_store::{Damage, DamagedStore, NodeStore, OpenError};
 use tracing::{error, info, warn};
 
-use super::stages::open_store;
+use super::stages::{open_store, shard_choice};
 use super::starting::StartupServer;
 use super::{StartError, last_resort};
 use crate::config::Config;
@@ -123,19 +123,26 @@ async fn ask_peers(
         }
         locked => locked?,
     };
-    let check = MajorityCheck {
-        cluster: &config.cluster,
-        node: &config.node,
-        directory: store.directory(),
-        shards: config.shards.iter().map(|shard| (*shard, store.is_unformed(*shard))).collect(),
-        checkpoints: store.checkpoints(),
-        security: config.security(),
-    };
     let (since, mut wait, mut logged) = (Instant::now(), RETRY_MIN, None::<Instant>);
     loop {
+        let cluster = config.live.current();
+        let check = MajorityCheck {
+            cluster: &cluster,
+            node: &config.node,
+            directory: store.directory(),
+            shards: store
+                .shards()
+                .iter()
+                .map(|shard| (*shard, store.is_unformed(*shard)))
+                .collect(),
+            checkpoints: store.checkpoints(),
+            security: config.security(),
+        };
         let round = check.run().await;
         let last_resort = last_resort::advice(&config.node, path, part, check.checkpoints, &round);
-        let reason = match decide(&round.verdicts, is_joining) {
+        // An empty node that follows the map gets only the replicas that leaders admit.
+        let is_wanted = is_joining || config.live.follows_map();
+        let reason = match decide(&round.verdicts, is_wanted) {
             Decision::Discard if may_discard => break,
             Decision::Discard => return Ok(Reopen::BeforeDiscarding),
             Decision::Wait(reason) => reason,
@@ -192,7 +199,7 @@ async fn lock(
     part: Damage,
 ) -> Result<(DamagedStore, bool), StartError> {
     let (path, shards) = (config.data_dir.clone(), config.shards.clone());
-    let level_max = config.level_max;
+    let (choice, level_max) = (shard_choice(config), config.level_max);
     run_blocking(move || {
         let disk: Arc<dyn Disk> = match disk {
             Some(disk) => disk,
@@ -201,9 +208,10 @@ async fn lock(
                 Err(source) => return Err(StartError::DataDir { path, source }),
             },
         };
-        let store = DamagedStore::lock(disk, &shards, part, level_max)
+        let store = DamagedStore::lock(disk, &shards, choice, part, level_max)
             .map_err(|source| StartError::Open { path, source })?;
-        let is_joining = shards.iter().any(|it| store.is_unformed(*it) || store.has_given_up(*it));
+        let is_joining =
+            store.shards().iter().any(|it| store.is_unformed(*it) || store.has_given_up(*it));
         Ok((store, is_joining))
     })
     .await

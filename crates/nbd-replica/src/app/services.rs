@@ -39,6 +39,7 @@ use crate::members::cluster_id::IdKeeper;
 use crate::members::formation::{
     AdminPeers, FormationError, Founders, NodeIdentity, ShardFormer, addresses_to_wire,
 };
+use crate::members::invitation::HostOrder;
 use crate::members::isolation::IsolationWatch;
 use crate::members::join::{GivenUpRecord, MemberWatch, RemovedShards};
 use crate::members::membership_controller::MembershipController;
@@ -65,6 +66,7 @@ pub(super) struct GrpcParts {
     pub(super) sessions: SessionServer,
     pub(super) diagnostics: Diagnostics,
     pub(super) hosting: Arc<HostingContext>,
+    pub(super) host: mpsc::Sender<HostOrder>,
     /// Identifies this run of the process: its start time in nanoseconds since 1970.
     pub(super) incarnation: u64,
 }
@@ -379,6 +381,7 @@ impl Services {
         let scrub = ScrubState::default();
         self.spawn_until_stop(self.addresses().follow_reloads(self.replicas.clone()));
         let admin = AdminService::new(AdminParts {
+            host: parts.host,
             identity: Arc::clone(&self.identity),
             shards: self.replicas.clone(),
             peers: Arc::clone(&self.admin_peers),

@@ -1,8 +1,9 @@
-//! Turns recovered shards into running groups.
+//! Turns recovered shards into running groups, and deletes the replicas that end.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use metrics::counter;
 use nbd_consensus::{GroupConfig, limits};
 use nbd_front::{ClusterAccess, ServedShards, ShardBudgets, end_earlier_sessions};
 use nbd_log::log::LogReader;
@@ -24,11 +25,13 @@ use crate::disk::failure::Failure;
 use crate::disk::log_thread::LogHandle;
 use crate::disk::space::NodeSpace;
 use crate::group::fetch::LogFetcher;
+use crate::group::gauges;
 use crate::group::handle::{self, GroupMailbox};
 use crate::group::task::{GroupParts, GroupTask, Renewal};
 use crate::http::ShardProbe;
 use crate::jobs;
 use crate::members::formation::FormationError;
+use crate::members::invitation::Invitation;
 use crate::members::restart_turns::RestartTurns;
 use crate::members::waker::ControllerWaker;
 use crate::registry::HostedReplica;
@@ -36,7 +39,7 @@ use crate::repair::resync::{self, ResyncDriver, ResyncHandle};
 use crate::sessions::hosted::{HostedShard, HostingContext, end_attachments};
 use crate::sessions::leader_search;
 
-/// Delay between attempts to empty a shard on a full disk.
+/// Delay between attempts to empty or delete a shard on a full disk.
 const RESET_PAUSE: Duration = Duration::from_secs(1);
 
 /// Starts the node's shards.
@@ -67,7 +70,12 @@ impl ShardStarter {
         for shard in shards {
             let own = Self { services: self.services.for_replica(), ..self.clone() };
             let (replica, mailbox, resync) = own.register(&shard);
-            groups.push(async move { own.run(shard, &replica, mailbox, resync).await });
+            groups.push(async move {
+                own.run(shard, &replica, mailbox, resync).await;
+                if replica.group.ended().is_cancelled() {
+                    own.shutdown.token().run_until_cancelled(own.delete(&replica)).await;
+                }
+            });
         }
         // The limits of a group depend on the number of all replicas.
         for group in groups {
@@ -89,8 +97,13 @@ impl ShardStarter {
             stopped.await;
             drop(keeper);
         });
-        let group =
-            leader_search::start(group, &access.cluster, &services.addresses(), &config.node);
+        let group = leader_search::start(
+            group,
+            &access.cluster,
+            &services.addresses(),
+            &config.node,
+            self.stop_groups.clone(),
+        );
         let (resync, inbox) = resync::inbox();
         let driver = ResyncDriver::new(services.resync_parts(group.clone()), inbox);
         let hosted = HostedShard::new(group.clone(), Arc::clone(&self.hosting), config);
@@ -102,6 +115,7 @@ impl ShardStarter {
             hosted,
             resync: driver.progress(),
             founders: services.founders(config, shard),
+            invitation: Invitation::default(),
             controller: ControllerWaker::default(),
             turns: RestartTurns::default(),
             relay_budget: self.relay_budgets.of(shard),
@@ -128,9 +142,11 @@ impl ShardStarter {
     ) {
         let (shard, handle) = (recovered.shard, &replica.group);
         let was_formed = recovered.formation.is_some();
+        let Config { live, node, .. } = &self.config;
         let formed = tokio::select! {
             formed = self.services.form(replica) => formed,
             // An unformed replica has acknowledged nothing, so it can stop at once.
+            () = replica.invitation.expire(handle, live, node) => return,
             () = self.shutdown.started() => return,
         };
         let formation = match formed {
@@ -164,6 +180,37 @@ impl ShardStarter {
                 was_formed = false;
             }
         }
+    }
+
+    /// Ends the tasks of a replica whose group has stopped, and deletes its data. If the node stops
+    /// first, its next start decides again.
+    async fn delete(&self, replica: &HostedReplica) {
+        if self.failure.is_set() || self.stop_groups.is_cancelled() {
+            // The group has not waited for its log writes.
+            return;
+        }
+        let (services, shard) = (&self.services, replica.group.shard());
+        let id = replica.group.reader().formation().map(|me| me.replica.get());
+        self.served.remove(shard);
+        replica.hosted.stopping.cancel();
+        services.stop_tasks().await;
+        services.replicas().remove(shard);
+        services.transport().remove_shard(shard);
+        services.removed().remove(shard);
+        services.obstacles().clear(shard);
+        self.log.set_lagging(shard, false);
+        gauges::reset(shard);
+        // The store accepts a new replica of the shard only after this last step.
+        while let Err(error) = self.space.checkpoints.delete(shard).await {
+            warn!(%shard, %error, "cannot delete the replica");
+            if !matches!(error, JobError::Refused(FormError::Store(CheckpointError::NoSpace))) {
+                return;
+            }
+            tokio::time::sleep(RESET_PAUSE).await;
+        }
+        let reason = if id.is_some() { "removed" } else { "never_joined" };
+        info!(%shard, replica = id, reason, "replica deleted");
+        counter!("replicas_deleted_total", "reason" => reason).increment(1);
     }
 
     /// Empties the shard for the new replica that the group has admitted. Returns `None` if the
@@ -227,15 +274,17 @@ impl ShardStarter {
         settings.restarted = was_formed;
         settings.is_copy = is_copy;
         let log_bytes_max = self.config.tuning.log_bytes_max.bytes();
-        settings.uncommitted_bytes_max =
-            uncommitted_bytes_max(log_bytes_max, self.services.replicas().len());
+        let replicas = self.services.replicas().clone();
+        let uncommitted_bytes_max =
+            Box::new(move || uncommitted_bytes_max(log_bytes_max, replicas.len()));
         let retention = self.config.tuning.log_retention_bytes.bytes().min(log_bytes_max / 4);
         if raft.applied == LogIndex::ZERO && was_formed && raft.kept.is_empty() {
             debug!(%shard, "formed shard has an empty log");
         }
-        let replica = ShardReplica::new(settings, writer, raft, retention)
+        let mut replica = ShardReplica::new(settings, writer, raft, retention)
             .map_err(|source| StartError::Group { shard, source })?
             .with_nonce(SessionId(rand::random()));
+        replica.limit_uncommitted(uncommitted_bytes_max());
         Ok(GroupParts {
             replica_id,
             replica,
@@ -251,6 +300,7 @@ impl ShardStarter {
             abandon: self.abandon.clone(),
             tracer: self.tracer.clone(),
             space: self.space.clone(),
+            uncommitted_bytes_max,
         })
     }
 }

@@ -16,7 +16,7 @@ use nbd_service::tls::Tls;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::workers::{Worker, run_blocking};
 use nbd_service::{Readiness, Shutdown, health, trace};
-use nbd_store::{ChunkKey, NodeStore, StoreOptions};
+use nbd_store::{ChunkKey, NodeStore, ShardChoice, StoreOptions};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -92,7 +92,7 @@ pub(super) async fn start(
     config.live.set_id_source(Box::new(move || in_use.id()));
     let node = NodeContext::new(&config, known);
     let (damaged_tx, damaged) = mpsc::channel(REPAIR_QUEUE_MAX);
-    let front = node.front();
+    let (front, space_waits) = (node.front(), store.checkpointer.space_waits());
     let running = node.start_groups(store, &front, damaged_tx)?;
     let services = running.starter.services.clone();
     node.serve_peers(grpc.socket, &running.starter, damaged, metrics.clone());
@@ -126,6 +126,7 @@ pub(super) async fn start(
         keepers: running.starter.stop_groups.drop_guard(),
         groups: running.starter.groups,
         services,
+        space_waits,
         log_thread: running.log_thread,
         checkpoints,
         checkpoint_thread: running.checkpoint_thread,
@@ -230,7 +231,8 @@ impl<'a> NodeContext<'a> {
                 given_up: rejoin_markers,
                 cluster: known.clone(),
                 assigned_id,
-                is_new: shards.iter().all(|shard| shard.formation.is_none()),
+                is_new: !config.live.follows_map()
+                    && shards.iter().all(|shard| shard.formation.is_none()),
             },
             replicas.clone(),
             checkpoints.clone(),
@@ -305,11 +307,14 @@ impl<'a> NodeContext<'a> {
             transport: services.transport(),
             metrics,
         };
+        let (host, orders) = mpsc::channel(1);
+        shutdown.spawn(starter.clone().host(orders));
         let parts = GrpcParts {
             connections,
             sessions,
             diagnostics,
             hosting: Arc::clone(hosting),
+            host,
             incarnation,
         };
         services.serve(port, parts, config, damaged);
@@ -370,8 +375,13 @@ pub(super) async fn open_store(
         decode_change: nbd_consensus::decode_change,
         rng_seed: rand::random(),
     };
-    let path = config.data_dir.clone();
-    run_blocking(move || open_blocking(&path, disk, options)).await
+    let (path, choice) = (config.data_dir.clone(), shard_choice(config));
+    run_blocking(move || open_blocking(&path, disk, options, choice)).await
+}
+
+/// The map lags behind the replicas, so it cannot say which shards the directory must have.
+pub(super) fn shard_choice(config: &Config) -> ShardChoice {
+    if config.live.follows_map() { ShardChoice::Stored } else { ShardChoice::Configured }
 }
 
 /// Size of the chunk metadata cache. Holds about 300,000 chunks, which cover 18 GiB of data.
@@ -381,12 +391,14 @@ fn open_blocking(
     path: &Path,
     disk: Option<Arc<dyn Disk>>,
     options: StoreOptions,
+    choice: ShardChoice,
 ) -> Result<NodeStore, StartError> {
     let unusable = |source| StartError::DataDir { path: path.to_owned(), source };
     let open = |disk: Arc<dyn Disk>| {
-        let store = NodeStore::open(Arc::clone(&disk), options)
+        let store = NodeStore::open_with(disk, options, choice)
             .map_err(|source| StartError::Open { path: path.to_owned(), source })?;
-        if let Err(error) = store.record_shards(&*disk) {
+        if let Err(error) = store.record_shards() {
+            let error = nbd_rpc::reason(&error);
             warn!(%error, "cannot write the file shards: damaged metadata will need an operator");
         }
         Ok(store)

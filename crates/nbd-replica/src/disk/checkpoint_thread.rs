@@ -80,6 +80,8 @@ type JobReply<T, E> = oneshot::Sender<Result<T, E>>;
 enum StoreOperation {
     Form(ShardId, Box<Formation>, JobReply<(), FormError>),
     Reset(ShardId, Box<Formation>, JobReply<Box<RecoveredShard>, FormError>),
+    Add(ShardId, JobReply<RecoveredShard, FormError>),
+    Delete(ShardId, JobReply<(), FormError>),
     Prepare(FormatLevel, JobReply<(), FormError>),
     WriteChunks(ShardId, SourceIndexes, Vec<ChunkHistory>, JobReply<(), ReceiveError>),
     RemoveAbsent(ShardId, SourceChunks, LogIndex, JobReply<u64, ReceiveError>),
@@ -227,6 +229,16 @@ impl CheckpointHandle {
         self.run(|reply| StoreOperation::Reset(shard, Box::new(formation), reply))
             .await
             .map(|shard| *shard)
+    }
+
+    /// Durably adds an unformed shard.
+    pub(crate) async fn add(&self, shard: ShardId) -> Result<RecoveredShard, JobError<FormError>> {
+        self.run(|reply| StoreOperation::Add(shard, reply)).await
+    }
+
+    /// Durably gives up a shard whose replica has stopped. The thread frees its space later.
+    pub(crate) async fn delete(&self, shard: ShardId) -> Result<(), JobError<FormError>> {
+        self.run(|reply| StoreOperation::Delete(shard, reply)).await
     }
 
     /// Durably makes programs that lack `level` refuse the data directory.
@@ -403,6 +415,7 @@ impl CheckpointThread {
         let mut blocked: Option<BlockedCheckpoint> = None;
         let mut returns = SpaceReturns::new(Instant::now());
         let mut reclaim = ReclaimPace::new(Instant::now());
+        let mut deletions = ReclaimPace::new(Instant::now());
         let mut recall = SlotRecall::new(Instant::now());
         let mut prefiller = Prefiller::new(Arc::clone(&self.segments));
         loop {
@@ -420,6 +433,7 @@ impl CheckpointThread {
                     blocked.note_restored(restored);
                 }
             }
+            self.continue_deletion(&mut deletions);
             if let Err(error) = self.checkpointer.keep_spare_file() {
                 self.fail_if_fatal(&error, "allocating the spare file");
             }
@@ -523,6 +537,19 @@ impl CheckpointThread {
         pace.step_ended(started, Instant::now());
     }
 
+    /// Frees some slots of deleted shards. A due checkpoint may need them, so this comes first.
+    fn continue_deletion(&mut self, pace: &mut ReclaimPace) {
+        let started = Instant::now();
+        let is_stopping = || self.handle.shared.is_stopping.load(Ordering::Acquire);
+        if !self.checkpointer.is_deleting() || !pace.allows_step(started) || is_stopping() {
+            return;
+        }
+        if let Err(error) = self.checkpointer.continue_deletion() {
+            self.fail_if_fatal(&error, "freeing the space of a deleted shard");
+        }
+        pace.step_ended(started, Instant::now());
+    }
+
     /// Returns the space of at most `max` free slots to the file system, and counts those slots.
     fn return_space(&mut self, max: u64) -> u64 {
         match self.checkpointer.return_space(max) {
@@ -556,24 +583,23 @@ impl CheckpointThread {
         match job.work {
             StoreOperation::Form(shard, formation, reply) => {
                 let done = store.form(shard, &formation);
-                if let Err(FormError::Store(error)) = &done {
-                    self.fail_if_fatal(error, "forming a shard");
-                }
-                let _ = reply.send(done);
+                self.send_shard_result(done, reply, "forming a shard");
             }
             StoreOperation::Reset(shard, formation, reply) => {
-                let done = store.reset(shard, &formation);
-                if let Err(FormError::Store(error)) = &done {
-                    self.fail_if_fatal(error, "emptying a shard");
-                }
-                let _ = reply.send(done.map(Box::new));
+                let done = store.reset(shard, &formation).map(Box::new);
+                self.send_shard_result(done, reply, "emptying a shard");
+            }
+            StoreOperation::Add(shard, reply) => {
+                let done = store.add_shard(shard);
+                self.send_shard_result(done, reply, "adding a shard");
+            }
+            StoreOperation::Delete(shard, reply) => {
+                let done = store.delete_shard(shard);
+                self.send_shard_result(done, reply, "deleting a shard");
             }
             StoreOperation::Prepare(level, reply) => {
                 let done = store.prepare(level);
-                if let Err(FormError::Store(error)) = &done {
-                    self.fail_if_fatal(error, "preparing a format level");
-                }
-                let _ = reply.send(done);
+                self.send_shard_result(done, reply, "preparing a format level");
             }
             StoreOperation::WriteChunks(shard, source, histories, reply) => {
                 let done = store.write_fetched(shard, source, histories);
@@ -615,6 +641,18 @@ impl CheckpointThread {
         None
     }
 
+    fn send_shard_result<T>(
+        &self,
+        done: Result<T, FormError>,
+        reply: JobReply<T, FormError>,
+        action: &'static str,
+    ) {
+        if let Err(FormError::Store(error)) = &done {
+            self.fail_if_fatal(error, action);
+        }
+        let _ = reply.send(done);
+    }
+
     fn send_result<T>(
         &self,
         done: Result<T, ReceiveError>,
@@ -643,6 +681,7 @@ impl CheckpointThread {
     fn should_free_space(&self) -> bool {
         self.checkpointer.is_short_of_space()
             || self.checkpointer.has_reclaimable()
+            || self.checkpointer.is_deleting()
             || self.replicas.all().iter().any(|it| it.group.reader().has_deleted_snapshots())
     }
 

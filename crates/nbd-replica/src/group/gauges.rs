@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use metrics::{Gauge, gauge};
 use nbd_consensus::{PeerStatus, Role};
+use nbd_model::ShardId;
 use nbd_service::workers::spawn_blocking;
 use tokio::time::MissedTickBehavior;
 use tracing::debug;
@@ -50,6 +51,27 @@ pub(crate) async fn watch_disk(data_dir: PathBuf) {
     loop {
         update_disk_size(&disk, data_dir.clone()).await;
         tokio::time::sleep(MEMBERS_INTERVAL * USAGE_EVERY).await;
+    }
+}
+
+/// Resets the gauges of a replica whose tasks have ended.
+pub(crate) fn reset(shard: ShardId) {
+    // Queries add these up over nodes, which NaN would spoil.
+    let zero = [
+        "raft_role",
+        "shard_sessions",
+        "snapshots_automatic_overdue",
+        "resync_done_bytes",
+        "resync_size_bytes",
+        "resync_eta_seconds",
+        "shard_provisioned_bytes",
+        "shard_allocated_bytes",
+        "shard_preserved_bytes",
+        "shard_snapshots",
+    ];
+    let unset = ["raft_term", "raft_committed", "raft_applied"].map(|name| (name, UNSET));
+    for (name, value) in zero.map(|name| (name, 0.0)).into_iter().chain(unset) {
+        gauge!(name, "shard" => shard.to_string()).set(value);
     }
 }
 

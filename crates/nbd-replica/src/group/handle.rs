@@ -18,6 +18,7 @@ use nbd_rpc::v1::{SpaceReport, TraceNote};
 use nbd_shard::{Checkpointed, ReplicaReply};
 use nbd_store::{ShardReader, ShardSnapshot, Supersession};
 use tokio::sync::{Mutex, MutexGuard, Notify, mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
 
 use crate::disk::space::shard::{Recount, ShardSpace};
 use crate::group::clock;
@@ -158,6 +159,12 @@ impl GroupHandle {
 
     pub(crate) fn standing(&self) -> &Standing {
         &self.standing
+    }
+
+    /// Cancelling this token stops the replica for good, and **deletes its data**. A shutdown does
+    /// not cancel it.
+    pub(crate) fn ended(&self) -> &CancellationToken {
+        &self.standing.ended
     }
 
     /// Why the node's present replica does not serve, if it is superseded.

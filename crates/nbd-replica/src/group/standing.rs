@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use nbd_model::{NodeName, ReplicaId};
 use nbd_store::Supersession;
 use parking_lot::RwLock;
+use tokio_util::sync::CancellationToken;
 
 #[derive(Debug, Default)]
 pub(crate) struct Standing {
@@ -17,6 +18,8 @@ pub(crate) struct Standing {
     is_diverged: AtomicBool,
     is_unchecked_copy: AtomicBool,
     conflicts: RwLock<BTreeMap<NodeName, Conflict>>,
+    /// See [`GroupHandle::ended`](super::handle::GroupHandle::ended).
+    pub(super) ended: CancellationToken,
 }
 
 /// A replica that has committed other entries than this one.

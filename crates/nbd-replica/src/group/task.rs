@@ -86,6 +86,8 @@ pub(crate) struct GroupParts {
     pub(crate) abandon: CancellationToken,
     pub(crate) tracer: Tracer,
     pub(crate) space: NodeSpace,
+    /// The group's present part of the log for uncommitted entries.
+    pub(crate) uncommitted_bytes_max: Box<dyn Fn() -> usize + Send + Sync>,
 }
 
 /// The state that a stopped replica passes to its replacement.
@@ -150,7 +152,7 @@ impl GroupTask {
     }
 
     /// Runs the replica. Returns a [`Renewal`] if a new replica must replace this one. Returns
-    /// `None` when the last keeper is dropped or the node fails.
+    /// `None` when the replica ends, the last keeper is dropped, or the node fails.
     pub(crate) async fn run(mut self) -> Option<Renewal> {
         let mut clock = tokio::time::interval(self.parts.tick);
         // A pause of the process must not turn into a burst of ticks.
@@ -164,7 +166,7 @@ impl GroupTask {
         if self.parts.sole_voter {
             self.step(ReplicaEvent::Campaign);
         }
-        let renews = loop {
+        let ends_replica = loop {
             // A snapshot installation must report back to the replica that requested it.
             if self.renewal.is_some() && !self.parts.replica.is_installing() {
                 break true;
@@ -178,6 +180,11 @@ impl GroupTask {
                 () = &mut abandoned => break false,
                 // Ticks come before the queues, so that a busy queue cannot delay heartbeats.
                 due = clock.tick() => {
+                    if self.handle.ended().is_cancelled() {
+                        self.renewal = None;
+                        break true;
+                    }
+                    self.parts.replica.limit_uncommitted((self.parts.uncommitted_bytes_max)());
                     self.log_late_tick(due.elapsed());
                     self.take_persisted();
                     if self.disk_reads.is_stalled(self.handle.disk_reads()) {
@@ -215,7 +222,7 @@ impl GroupTask {
         };
         self.mailbox.lease.0.store(0, Ordering::Release);
         self.handle.write_throttle().clear();
-        if renews { self.end_replica().await } else { None }
+        if ends_replica { self.end_replica().await } else { None }
     }
 
     /// Steps the results of log writes that did not wake the task.

@@ -5,6 +5,7 @@
 
 mod barring;
 mod format_level;
+mod host;
 mod leader;
 mod replacement;
 mod rules;
@@ -22,8 +23,9 @@ use nbd_rpc::v1::admin_server::Admin;
 use nbd_rpc::v1::status_reply::Role as WireRole;
 use nbd_rpc::{Credentials, not_begun, v1, with_timeout};
 use nbd_store::Supersession;
+use tokio::sync::mpsc;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 use tracing::{info, warn};
 
 use self::format_level::parse_level;
@@ -34,6 +36,7 @@ use crate::members::formation::{
     AdminPeers, NO_NEW_CLUSTER, NodeIdentity, check_founders, formation_reply, only_joins,
     record_to_wire, registration_from_wire,
 };
+use crate::members::invitation::HostOrder;
 use crate::members::join::RemovedShards;
 use crate::registry::{HostedReplica, Replicas};
 use crate::repair::scrub::ScrubState;
@@ -62,6 +65,8 @@ const REMOVAL_POLL: Duration = Duration::from_millis(200);
 pub(crate) struct AdminParts {
     pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) shards: Replicas,
+    /// Reaches the task that adds replicas.
+    pub(crate) host: mpsc::Sender<HostOrder>,
     pub(crate) peers: Arc<AdminPeers>,
     pub(crate) removed: RemovedShards,
     pub(crate) scrub: ScrubState,
@@ -188,7 +193,20 @@ impl AdminService {
     async fn add(&self, leader: &AdminLeader, node: &str, grpc: &str) -> Result<ReplicaId, Status> {
         let started = Instant::now();
         loop {
-            let reply = self.identify(leader.group.shard(), node, grpc).await?;
+            let mut refusal = None;
+            if self.parts.addresses.cluster().follows_map() {
+                refusal = self.request_host(leader, &node_name(node)?, grpc, 0).await.err();
+            }
+            if let Some(busy) = refusal.take_if(|refusal| refusal.code() == Code::Unavailable) {
+                if started.elapsed() >= REMOVAL_NOTICED_MAX {
+                    return Err(busy);
+                }
+                tokio::time::sleep(REMOVAL_POLL).await;
+                continue;
+            }
+            // A node that keeps a removed replica refuses, but an operator may overrule that.
+            let reply = self.identify(leader.group.shard(), node, grpc).await;
+            let reply = reply.map_err(|error| refusal.unwrap_or(error))?;
             let me = reply.me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;
             if reply.formed.is_none() || reply.rejoins {
                 leader.unbar(&node_name(node)?).await?;
@@ -325,6 +343,14 @@ impl Admin for AdminService {
         }
         let removed = self.parts.removed.contains(shard.group.shard());
         Ok(Response::new(formation_reply(&self.parts.identity, formation.as_ref(), removed)))
+    }
+
+    async fn host(
+        &self,
+        request: Request<v1::HostRequest>,
+    ) -> Result<Response<v1::HostReply>, Status> {
+        let me = self.host_replica(request.into_inner()).await?;
+        Ok(Response::new(v1::HostReply { me: Some(me) }))
     }
 
     async fn join(

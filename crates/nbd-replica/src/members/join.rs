@@ -24,6 +24,7 @@ use crate::group::peers::Addresses;
 use crate::members::admin_service::BARRED_MARK;
 use crate::members::cluster_id;
 use crate::members::formation::{AdminPeers, NodeIdentity, ShardFormer, record_from_wire};
+use crate::members::majority_check::check_deletion;
 use crate::repair::resync::ResyncProgress;
 use crate::repair::scrub::Comparer;
 
@@ -207,7 +208,7 @@ impl RemovedShards {
         self.shards.lock().insert(shard, removal) != Some(removal)
     }
 
-    fn remove(&self, shard: ShardId) {
+    pub(crate) fn remove(&self, shard: ShardId) {
         self.shards.lock().remove(&shard);
     }
 }
@@ -216,6 +217,7 @@ impl RemovedShards {
 ///
 /// - A learner requests promotion once it has caught up.
 /// - A removed replica is replaced by a new one when the group readmits the node.
+/// - On a node that follows the map, a removed replica ends once the group can do without it.
 /// - A replica that has lost acknowledged entries rejoins under a new id at once.
 /// - So does a voter whose old data leaves no space for its resync.
 #[derive(Debug)]
@@ -352,6 +354,9 @@ impl MemberWatch {
                                     info!(%shard, ?reasons, "cannot join under a new id yet");
                                 }
                             }
+                            Listing::Absent if self.may_delete(id, &reply) => {
+                                return self.group.ended().cancel();
+                            }
                             Listing::Absent => self.note_removal(id, &reply),
                         }
                     }
@@ -379,6 +384,30 @@ impl MemberWatch {
         {
             info!(shard = %self.group.shard(), ?reasons, "cannot rejoin the group yet");
         }
+    }
+
+    /// Whether the removed replica `id` should end, according to the leader's list of `members`.
+    fn may_delete(&self, id: ReplicaId, members: &v1::MembersReply) -> bool {
+        let (group, shard) = (&self.group, self.group.shard());
+        if !self.addresses.cluster().follows_map() {
+            return false;
+        }
+        let verdict = if group.supersession().is_some() || group.standing().has_conflicts() {
+            Err("it has another history than the group")
+        } else {
+            check_deletion(
+                members,
+                &self.identity.node,
+                group.status().term,
+                group.reader().applied(),
+            )
+        };
+        if let Err(reason) = verdict
+            && !self.removed.contains(shard)
+        {
+            warn!(%shard, replica = %id, reason, "removed replica keeps its data");
+        }
+        verdict.is_ok()
     }
 
     /// Records that the group has removed the replica `id`, and logs this once.

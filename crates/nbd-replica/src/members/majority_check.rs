@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use nbd_model::{NodeName, ShardId, Term};
+use nbd_model::{LogIndex, NodeName, ShardId, Term};
 use nbd_rpc::identity::directory_to_bytes;
 use nbd_rpc::{Security, v1, with_timeout};
 use nbd_service::ClusterConfig;
@@ -175,6 +175,29 @@ fn judge(
     } else {
         Verdict::Needed
     }
+}
+
+/// Checks that the leader's `reply` lets this node delete its replica, which has reached `term` and
+/// `applied`.
+pub(crate) fn check_deletion(
+    reply: &v1::MembersReply,
+    me: &NodeName,
+    term: Term,
+    applied: LogIndex,
+) -> Result<(), &'static str> {
+    if reply.members.iter().any(|it| it.replica.as_ref().is_none_or(|it| it.node == me.as_str())) {
+        return Err("the group has a replica on this node");
+    }
+    // A recovery and a discarded log both make the term jump. A replica without a term is empty.
+    if term != Term::ZERO && term.0 / TERMS_SKIPPED != reply.term / TERMS_SKIPPED {
+        return Err(
+            "an operator has recovered the shard or discarded a log, so writes may be lost",
+        );
+    }
+    if applied.0 > reply.committed {
+        return Err("this replica is ahead of the leader's commit index");
+    }
+    check_leader_view(reply, me)
 }
 
 /// Checks that live voters on other nodes are a majority, and have all acknowledged entries.

@@ -57,6 +57,7 @@ impl HostedReplica {
             hosted,
             resync,
             founders: Founders { nodes: Vec::new() },
+            invitation: Invitation::default(),
             controller: ControllerWaker::default(),
             turns: RestartTurns::default(),
             relay_budget: ByteBudget::new(64 << 20),

@@ -14,7 +14,8 @@
 //! (`session_service::watch`). Otherwise two nodes could keep reporting a dead leader to each
 //! other.
 //!
-//! The task exits when the shard's group stops permanently.
+//! The task exits when the group stops. If the replica has ended, the search continues until its
+//! last client has left, or the node stops.
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use nbd_planted::{Fault, is_planted};
 use nbd_rpc::{IdSearch, KnownCluster};
 use nbd_service::{LiveCluster, tasks};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::info;
 
 use crate::group::handle::GroupHandle;
@@ -46,12 +47,13 @@ struct LeaderSearch {
 struct RouteClosed;
 
 /// Starts the search task. Returns a handle whose [`GroupHandle::client_route`] includes the search
-/// results.
+/// results. `stop` is cancelled when the node stops its groups.
 pub(crate) fn start(
     group: GroupHandle,
     known: &KnownCluster,
     addresses: &Addresses,
     node: &NodeName,
+    stop: CancellationToken,
 ) -> GroupHandle {
     let (sender, client_route) = watch::channel(group.route().borrow().clone());
     let search = LeaderSearch {
@@ -60,15 +62,63 @@ pub(crate) fn start(
         addresses: addresses.clone(),
         node: node.clone(),
     };
-    tasks::spawn(search.run(sender));
+    tasks::spawn(search.run(sender, stop));
     group.with_client_route(client_route)
 }
 
 impl LeaderSearch {
-    async fn run(self, client_route: watch::Sender<Route>) {
+    async fn run(self, client_route: watch::Sender<Route>, stop: CancellationToken) {
         let mut own = self.group.route();
         let mut live = self.addresses.cluster().clone();
         while self.follow(&mut own, &mut live, &client_route).await.is_ok() {}
+        if self.group.ended().is_cancelled() {
+            tokio::select! {
+                () = self.follow_others(&mut live, &client_route) => {}
+                () = client_route.closed() => {}
+                () = stop.cancelled() => {}
+            }
+        }
+    }
+
+    /// Publishes the leader for the clients of an ended replica, as a load balancer would. They
+    /// reach even a later replica on this node through a relay. Never returns.
+    async fn follow_others(&self, live: &mut LiveCluster, client_route: &watch::Sender<Route>) {
+        client_route
+            .send_if_modified(|route| route.leader.take_if(|leader| leader.local).is_some());
+        loop {
+            let mut nodes = self.nodes();
+            // The map is stale while shard 0 is down.
+            let last = client_route.borrow().leader.clone();
+            let last = last.filter(|last| nodes.iter().all(|known| known.node != last.node));
+            nodes.extend(last.map(|it| ConfiguredNode {
+                node: it.node,
+                grpc: it.grpc,
+                nbd: String::new(),
+            }));
+            let (mut found, _searching) = self.search(nodes);
+            loop {
+                tokio::select! {
+                    Ok(()) = found.changed() => {}
+                    _ = live.changed() => break,
+                }
+                let route = found.borrow_and_update().clone();
+                if route.leader.is_some()
+                    && route.term.recovery() >= client_route.borrow().term.recovery()
+                {
+                    send_changed(client_route, route);
+                }
+            }
+        }
+    }
+
+    /// Watches the leader through `nodes`, until the guard is dropped.
+    fn search(&self, nodes: Vec<ConfiguredNode>) -> (watch::Receiver<Route>, DropGuard) {
+        let (shard, stop) = (self.group.shard(), CancellationToken::new());
+        // A node takes its ID only from its own shards, so this search asks nobody.
+        let id = IdSearch::new(self.known.clone(), Vec::new());
+        let links = NodeChannels::new(self.known.security());
+        let finder = ShardFinder::start(&id, shard, nodes, links, Box::new(|_, _| ()), &stop);
+        (finder.route(), stop.drop_guard())
     }
 
     /// Publishes the replica's own route. While that route has no leader, publishes the leader that
@@ -89,7 +139,8 @@ impl LeaderSearch {
         if let Ok(known) = tokio::time::timeout(LEADERLESS_MAX, own.wait_for(led)).await {
             return known.map(|_| ()).map_err(|_| RouteClosed);
         }
-        let nodes = self.other_nodes();
+        let mut nodes = self.nodes();
+        nodes.retain(|node| node.node != self.node);
         if nodes.is_empty() || is_planted(Fault::RemovedReplicaStrandsClients) {
             return tokio::select! {
                 known = own.wait_for(led) => known.map(|_| ()).map_err(|_| RouteClosed),
@@ -98,13 +149,7 @@ impl LeaderSearch {
         }
         let shard = self.group.shard();
         info!(%shard, nodes = nodes.len(), "no leader is known here: asking the other nodes");
-        let stop = CancellationToken::new();
-        let _stopped = stop.clone().drop_guard();
-        // A node takes its ID only from its own shards, so this search asks nobody.
-        let id = IdSearch::new(self.known.clone(), Vec::new());
-        let links = NodeChannels::new(self.known.security());
-        let finder = ShardFinder::start(&id, shard, nodes, links, Box::new(|_, _| ()), &stop);
-        let mut found = finder.route();
+        let (mut found, _searching) = self.search(nodes);
         loop {
             let leader = found.borrow_and_update().clone();
             // Only the local replica can confirm that this node leads.
@@ -122,7 +167,7 @@ impl LeaderSearch {
     }
 
     /// Returns the nodes that may know the leader: the configured nodes and the known members.
-    fn other_nodes(&self) -> Vec<ConfiguredNode> {
+    fn nodes(&self) -> Vec<ConfiguredNode> {
         let cluster = self.addresses.cluster().current();
         let configured = cluster.replicas(self.group.shard()).iter();
         let mut nodes: Vec<_> = configured
@@ -137,7 +182,6 @@ impl LeaderSearch {
                 nodes.push(ConfiguredNode { node: member.node, grpc, nbd });
             }
         }
-        nodes.retain(|node| node.node != self.node);
         nodes
     }
 }

@@ -117,6 +117,16 @@ impl AddressBook {
             }
         }
         self.shards.insert(shard, ShardPeers { local, others });
+        self.stop_unneeded();
+        started
+    }
+
+    pub(super) fn remove(&mut self, shard: ShardId) {
+        self.shards.remove(&shard);
+        self.stop_unneeded();
+    }
+
+    fn stop_unneeded(&mut self) {
         let Self { shards, peers, .. } = self;
         peers.retain(|name, peer| {
             let needed = shards
@@ -127,6 +137,5 @@ impl AddressBook {
             }
             needed
         });
-        started
     }
 }

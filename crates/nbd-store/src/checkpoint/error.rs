@@ -85,12 +85,15 @@ pub enum ReceiveError {
     Store(#[from] CheckpointError),
 }
 
-/// Why a shard was not formed, or not prepared for a format level.
+/// Why a shard was not added, formed, deleted, or prepared for a format level.
 #[derive(Debug, thiserror::Error)]
 pub enum FormError {
     /// No such shard on this node.
     #[error("this node has no such shard")]
     UnknownShard,
+    /// The shard exists, or its deletion is not finished.
+    #[error("this node still has data of the shard")]
+    Occupied,
     /// The formation is inconsistent or too large.
     #[error("the formation is inconsistent or names too many replicas")]
     Invalid,

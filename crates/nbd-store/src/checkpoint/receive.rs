@@ -422,7 +422,10 @@ impl Checkpointer {
     }
 
     pub(super) fn find(&self, shard: ShardId) -> Option<Arc<Shard>> {
-        self.shards.iter().find(|found| found.id == shard).map(Arc::clone)
+        self.shards
+            .iter()
+            .find(|found| found.id == shard && !self.deleted.contains(&shard))
+            .map(Arc::clone)
     }
 
     /// Tracks a newly allocated chunk if its shard is receiving a resync.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use nbd_log::log::HardState;
 use nbd_model::{Formation, LogIndex, ReplicaId, ShardId, Term};
 
-use super::{Checkpointer, FormError};
+use super::{CheckpointError, Checkpointer, FormError};
 use crate::chunk::database::DatabaseContents;
 use crate::chunk::record::ShardRecord;
 use crate::members::Members;
@@ -49,22 +49,28 @@ impl Checkpointer {
             return Err(FormError::AlreadyFormed);
         }
         while self.attempt(|this| this.remove_some(shard, (None, None), |_| true))?.1 {}
+        Ok(self.without_entries(target))
+    }
+
+    /// Describes a shard whose log is empty.
+    pub(super) fn without_entries(&self, target: Arc<Shard>) -> RecoveredShard {
+        let (shard, reader) = (target.id, ShardReader::new(Arc::clone(&target)));
         let raft = RaftRecovered {
             hard_state: self.records[&shard].hard_state,
-            membership: formation.membership.clone(),
+            membership: reader.membership(),
             applied: LogIndex::ZERO,
             compacted: (LogIndex::ZERO, Term::ZERO),
             terms: Vec::new(),
             kept: Vec::new(),
             tail: Vec::new(),
         };
-        Ok(RecoveredShard {
+        RecoveredShard {
             shard,
-            formation: Some(formation.clone()),
-            writer: ShardWriter::new(Arc::clone(&target)),
-            reader: ShardReader::new(target),
+            formation: reader.formation(),
+            writer: ShardWriter::new(target),
+            reader,
             raft,
-        })
+        }
     }
 
     /// Replaces the shard's state with that of a replica that has applied nothing.
@@ -75,16 +81,9 @@ impl Checkpointer {
         members: Members,
     ) -> Result<(), FormError> {
         let shard = target.id;
-        let empty = ShardRecord { replica: Some(replica), ..ShardRecord::empty() };
-        let contents = DatabaseContents {
-            shards: vec![(shard, empty)],
-            members: vec![(shard, members)],
-            ..DatabaseContents::default()
-        };
         let log_floor = self.segments.next_position();
         self.attempt(|this| {
-            let metadata =
-                Metadata::by_shard(contents)?.remove(&shard).expect("the shard was added above");
+            let metadata = empty_metadata(shard, members)?;
             let record = this.record_of(shard, &metadata, HardState::default(), log_floor);
             let record = ShardRecord { replica: Some(replica), ..record };
             this.try_install(target, record, metadata, &[])
@@ -94,4 +93,17 @@ impl Checkpointer {
         self.segments.discard_shard(shard);
         Ok(())
     }
+}
+
+/// The state of a replica that has applied nothing.
+pub(super) fn empty_metadata(
+    shard: ShardId,
+    members: Members,
+) -> Result<Metadata, CheckpointError> {
+    let contents = DatabaseContents {
+        shards: vec![(shard, ShardRecord::empty())],
+        members: vec![(shard, members)],
+        ..DatabaseContents::default()
+    };
+    Ok(Metadata::by_shard(contents)?.remove(&shard).expect("the shard was added above"))
 }

@@ -67,6 +67,7 @@ impl Checkpointer {
     /// Whether the next checkpoint covers a trim or a deletion, or a reclaim is unfinished.
     fn may_free_slots(&self) -> bool {
         self.has_reclaimable()
+            || self.is_deleting()
             || self.shards.iter().any(|shard| {
                 let state = shard.state.read();
                 state.active.has_cleared()

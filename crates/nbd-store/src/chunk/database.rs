@@ -13,11 +13,12 @@
 //! | `unbacked` | region u32 | see [`super::unbacked`]; created when space is first returned |
 //!
 //! [`snapshots`] has the tables that only a store with snapshots contains. [`redirects`],
-//! [`sources`] and [`timelines`] have one more each.
+//! [`deleted`], [`sources`] and [`timelines`] have one more each.
 //!
 //! Commits have two phases and include redb's allocator state ("quick repair"). This costs one more
 //! sync per commit, but avoids a scan of the whole file after a crash.
 
+pub(crate) mod deleted;
 pub(crate) mod format;
 pub(crate) mod redirects;
 pub(crate) mod snapshots;
@@ -221,7 +222,8 @@ impl Database {
         let this = Self::open_file(disk.open(DATABASE_FILE, OpenMode::Existing)?)?;
         let table = this.0.begin_read()?.open_table(SHARDS)?;
         let shards = table.iter()?.map(|row| Ok(ShardId(row?.0.value())));
-        shards.collect::<Result<_, MetadataError>>().map(Some)
+        let shards = shards.collect::<Result<BTreeSet<_>, MetadataError>>()?;
+        Ok(Some(&shards - &this.deleted_shards()?))
     }
 
     fn open_file(file: Arc<dyn DiskFile>) -> Result<Self, MetadataError> {
@@ -244,6 +246,8 @@ impl Database {
     fn initialise(&self, shards: impl Iterator<Item = ShardId>) -> Result<(), MetadataError> {
         let txn = self.write()?;
         format::put_level(&txn, FormatLevel::FIRST)?;
+        txn.open_table(SHARDS)?;
+        txn.open_table(MEMBERS)?;
         txn.open_table(VOLUMES)?;
         txn.open_table(SESSIONS)?;
         txn.open_table(CHUNKS)?;

@@ -98,7 +98,7 @@ pub(crate) struct ShardRecord {
     pub(crate) volumes_created: u32,
     /// This replica's id; `None` before the shard is formed.
     pub(crate) replica: Option<ReplicaId>,
-    /// The shard's entries up to this log position are obsolete, because a snapshot replaced them.
+    /// The shard's records up to this log position are obsolete, after a snapshot or a deletion.
     pub(crate) log_floor: LogPosition,
 }
 

@@ -48,11 +48,6 @@ impl ShardReader {
         self.shard.id
     }
 
-    /// Makes metadata writes fail on a full disk instead of waiting, so that the node can stop.
-    pub fn stop_waiting_for_space(&self) {
-        self.shard.base.database().stop_waiting_for_space();
-    }
-
     /// The last entry applied.
     #[must_use]
     pub fn applied(&self) -> LogIndex {

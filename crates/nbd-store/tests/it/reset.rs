@@ -2,6 +2,7 @@
 
 mod damaged;
 mod forced;
+mod hosting;
 mod snapshots;
 
 use std::sync::Arc;

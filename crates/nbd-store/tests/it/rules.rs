@@ -508,14 +508,12 @@ fn a_foreign_directory_is_refused() {
     assert_eq!(error.to_string(), "the data directory belongs to node node-1, not node-2");
     let error = open(StoreOptions { segment_bytes: 2 * MIB, ..options() });
     assert!(error.to_string().contains("segments of 1048576 bytes, not 2097152"), "{error}");
-    for shards in [vec![ShardId(4)], vec![SHARD, ShardId(4)]] {
+    for shards in [vec![], vec![ShardId(4)], vec![SHARD, ShardId(4)]] {
         let error = open(StoreOptions { shards, ..options() });
         assert!(matches!(error, OpenError::Shards { .. }), "{error}");
     }
-    for shards in [vec![], vec![SHARD, SHARD]] {
-        let error = open(StoreOptions { shards, ..options() });
-        assert!(matches!(error, OpenError::ShardList), "{error}");
-    }
+    let error = open(StoreOptions { shards: vec![SHARD, SHARD], ..options() });
+    assert!(matches!(error, OpenError::ShardList), "{error}");
     let node = Node::open(&disk).unwrap();
     let error = open(options());
     assert!(matches!(error, OpenError::Locked { .. }), "{error}");

@@ -223,6 +223,7 @@ mod loopback {
             let service = AdminService::new(AdminParts {
                 identity: Arc::clone(&identity),
                 shards: Replicas::only(shard),
+                host: tokio::sync::mpsc::channel(1).0,
                 peers: Arc::clone(&peers),
                 removed: RemovedShards::default(),
                 scrub: ScrubState::default(),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use nbd_log::io::{CrashStyle, Disk, MemoryDisk, OpenMode};
 use nbd_log::log::{LogOpenError, RecoveryFinding};
 use nbd_model::{Formation, LogIndex, ShardId, Term, VolumeId};
+use nbd_store::ShardChoice::Configured;
 use nbd_store::limits::TERMS_SKIPPED;
 use nbd_store::{
     Damage, DamagedStore, DiscardLogError, Identity, MetadataError, NodeStore, OpenError,
@@ -44,7 +45,7 @@ fn stopped() -> Stopped {
     let checkpointed = (model, node.index);
     (2..10).for_each(|seq| _ = node.propose(write(seq).encode(seq, volume)).unwrap());
     drop(node);
-    NodeStore::open(disk.dyn_disk(), options()).unwrap().record_shards(&disk).unwrap();
+    NodeStore::open(disk.dyn_disk(), options()).unwrap().record_shards().unwrap();
     Stopped { disk, volume, checkpointed }
 }
 
@@ -102,7 +103,8 @@ fn lost_wrong_and_unreadable_bytes_are_damage() {
             assert_eq!(error.damage(), Some(part), "case {case}: {error:?}");
         }
         let damaged =
-            DamagedStore::lock(disk.dyn_disk(), &[SHARD], part, options().level_max).unwrap();
+            DamagedStore::lock(disk.dyn_disk(), &[SHARD], Configured, part, options().level_max)
+                .unwrap();
         assert!(!damaged.is_unformed(SHARD), "case {case}");
         damaged.discard().unwrap();
         assert_eq!(Node::open(&disk).unwrap().reader.formation(), None, "case {case}");
@@ -141,7 +143,8 @@ fn other_errors_are_not_damage() {
         errors.push(OpenError::Metadata(io::Error::from_raw_os_error(code).into()));
     }
     let locked =
-        DamagedStore::lock(disk.dyn_disk(), &[SHARD], Damage::Log, options().level_max).unwrap();
+        DamagedStore::lock(disk.dyn_disk(), &[SHARD], Configured, Damage::Log, options().level_max)
+            .unwrap();
     errors.push(open_error(&disk, options()));
     drop(locked);
     // Both commit slots of redb begin with the version of its file format.
@@ -157,9 +160,14 @@ fn other_errors_are_not_damage() {
 fn a_directory_with_other_shards_is_not_discarded() {
     let disk = stopped().disk;
     disk.remove("data").unwrap();
-    let error =
-        DamagedStore::lock(Arc::new(disk), &[ShardId(9)], Damage::Metadata, options().level_max)
-            .unwrap_err();
+    let error = DamagedStore::lock(
+        Arc::new(disk),
+        &[ShardId(9)],
+        Configured,
+        Damage::Metadata,
+        options().level_max,
+    )
+    .unwrap_err();
     assert!(matches!(error, OpenError::Shards { .. }), "{error}");
 }
 
@@ -168,7 +176,13 @@ fn a_lost_database_does_not_hide_a_shard() {
     let disk = stopped().disk;
     disk.remove("meta.redb").unwrap();
     let lock = |shard| {
-        DamagedStore::lock(disk.dyn_disk(), &[shard], Damage::Metadata, options().level_max)
+        DamagedStore::lock(
+            disk.dyn_disk(),
+            &[shard],
+            Configured,
+            Damage::Metadata,
+            options().level_max,
+        )
     };
     assert!(matches!(lock(ShardId(9)), Err(OpenError::ShardsUnknown)));
     lock(SHARD).unwrap();
@@ -198,7 +212,8 @@ fn only_segments_are_deleted_with_the_log() {
         disk.open(name, OpenMode::CreateNew).unwrap();
     }
     let damaged =
-        DamagedStore::lock(disk.dyn_disk(), &[SHARD], Damage::Log, options().level_max).unwrap();
+        DamagedStore::lock(disk.dyn_disk(), &[SHARD], Configured, Damage::Log, options().level_max)
+            .unwrap();
     let announced = damaged.checkpoints().to_vec();
     drop(damaged);
     assert_eq!((announced[0].applied, announced[0].voters.len()), (applied, 3));
@@ -243,7 +258,7 @@ fn discarding_everything_survives_a_crash_at_any_point() {
     damage_log(&disk);
     let old = directory(&disk);
     let discard = |disk: &MemoryDisk| {
-        DamagedStore::lock(disk.dyn_disk(), &[SHARD], Damage::Log, options().level_max)
+        DamagedStore::lock(disk.dyn_disk(), &[SHARD], Configured, Damage::Log, options().level_max)
             .and_then(DamagedStore::discard)
             .and_then(|()| Node::open(disk))
             .is_ok()

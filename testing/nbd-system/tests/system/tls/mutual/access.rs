@@ -26,7 +26,7 @@ const STRANGER: &str = "stranger";
 const HOLDERS: [&str; 5] = [STRANGER, BALANCER, CONTROL, "root", "alice"];
 
 /// An `x` allows the call for a node, a load balancer, the control API, an administrator, a client.
-const CALLS: [(&str, &str); 17] = [
+const CALLS: [(&str, &str); 18] = [
     ("RaftTransport/Deliver", "x----"),
     ("Chunks/Blocks", "x----"),
     ("Chunks/Fetch", "x----"),
@@ -39,6 +39,7 @@ const CALLS: [(&str, &str); 17] = [
     ("Admin/Status", "x-xx-"),
     ("Admin/RemoveReplica", "x-xx-"),
     ("Admin/Formation", "x----"),
+    ("Admin/Host", "x----"),
     ("Admin/Join", "x----"),
     ("Admin/Promote", "x----"),
     ("Admin/MayRestart", "x----"),

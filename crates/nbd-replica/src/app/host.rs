@@ -1,0 +1,114 @@
+//! The task that adds replicas while the node runs: those that a leader asks for, and those that
+//! the map lists. It handles one at a time, so no two additions race.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use metrics::counter;
+use nbd_model::ShardId;
+use nbd_model::cluster_map::NODE_REPLICAS_MAX;
+use nbd_planted::{Fault, is_planted};
+use nbd_store::FormError;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior};
+use tonic::Status;
+use tracing::{info, warn};
+
+use super::shards::ShardStarter;
+use crate::disk::checkpoint_thread::JobError;
+use crate::members::invitation::HostOrder;
+
+/// Interval between comparisons of the replicas with the map.
+const MAP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The map lists a deleted replica for a few seconds more, which must not bring the replica back.
+/// Also the pause after a failed addition.
+const MAP_LAG_MAX: Duration = Duration::from_secs(30);
+
+impl ShardStarter {
+    /// Runs until the shutdown begins.
+    pub(super) async fn host(self, mut orders: mpsc::Receiver<HostOrder>) {
+        let mut ticks = tokio::time::interval(MAP_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut seen = BTreeMap::new();
+        let work = async {
+            loop {
+                tokio::select! {
+                    Some(HostOrder { shard, contacts, reply }) = orders.recv() => {
+                        let _ = reply.send(self.invite(shard, contacts).await);
+                    }
+                    _ = ticks.tick() => self.follow_map(&mut seen).await,
+                }
+            }
+        };
+        tokio::select! {
+            () = work => {}
+            () = self.shutdown.started() => {}
+            () = self.stop_groups.cancelled() => {}
+        }
+    }
+
+    async fn invite(&self, shard: ShardId, contacts: Vec<String>) -> Result<(), Status> {
+        let replicas = self.services.replicas();
+        if replicas.get(shard).is_none() {
+            self.add(shard, "its leader has asked for one").await?;
+        }
+        let is_invited =
+            replicas.get(shard).is_some_and(|it| it.invitation.renew(&it.group, contacts));
+        if is_invited { Ok(()) } else { Err(self.still_deleting(shard)) }
+    }
+
+    /// Adds what the map lists. `seen` has the time at which each shard was last hosted or tried.
+    async fn follow_map(&self, seen: &mut BTreeMap<ShardId, Instant>) {
+        if !self.config.live.follows_map() {
+            return;
+        }
+        let listed: Vec<_> = self.config.live.current().shards_of(&self.config.node).collect();
+        seen.retain(|_, at| at.elapsed() < MAP_LAG_MAX);
+        for replica in self.services.replicas().all() {
+            let group = &replica.group;
+            seen.insert(group.shard(), Instant::now());
+            if is_planted(Fault::DeleteByMap)
+                && group.status().voter
+                && !listed.contains(&group.shard())
+            {
+                group.ended().cancel();
+            }
+        }
+        for shard in listed {
+            if !seen.contains_key(&shard)
+                && let Err(refusal) = self.add(shard, "the map lists one").await
+            {
+                warn!(%shard, reason = refusal.message(), "cannot add a replica that the map lists");
+            }
+            seen.entry(shard).or_insert_with(Instant::now);
+        }
+    }
+
+    async fn add(&self, shard: ShardId, reason: &str) -> Result<(), Status> {
+        let node = &self.config.node;
+        if self.services.replicas().len() >= NODE_REPLICAS_MAX {
+            return Err(Status::failed_precondition(format!(
+                "node {node} has reached the limit of {NODE_REPLICAS_MAX} replicas: choose another node"
+            )));
+        }
+        let added = self.space.checkpoints.add(shard).await.map_err(|error| match error {
+            JobError::Refused(FormError::Occupied) => self.still_deleting(shard),
+            JobError::Stopped => Status::unavailable(format!("node {node} is stopping")),
+            JobError::Refused(error) => Status::failed_precondition(format!(
+                "node {node} cannot add shard {shard}: {error}"
+            )),
+        })?;
+        info!(%shard, reason, "replica added");
+        counter!("replicas_added_total").increment(1);
+        self.start(vec![added]);
+        Ok(())
+    }
+
+    fn still_deleting(&self, shard: ShardId) -> Status {
+        let node = &self.config.node;
+        Status::unavailable(format!(
+            "node {node} is deleting its earlier replica of shard {shard}: try again later"
+        ))
+    }
+}

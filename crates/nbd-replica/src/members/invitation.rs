@@ -1,0 +1,67 @@
+//! Decides how long an unformed replica waits to be admitted, on a node that follows the map.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nbd_model::{NodeName, ShardId};
+use nbd_service::LiveCluster;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use crate::group::handle::GroupHandle;
+
+/// How long a leader's request keeps a replica. The leader admits it within a few seconds.
+const VALID_FOR: Duration = Duration::from_secs(20);
+
+/// Interval between checks. It gives a restarted replica time to join before the first one.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A leader's request to the task that starts replicas.
+#[derive(Debug)]
+pub(crate) struct HostOrder {
+    pub(crate) shard: ShardId,
+    pub(crate) contacts: Vec<String>,
+    pub(crate) reply: oneshot::Sender<Result<(), Status>>,
+}
+
+/// The last request of a leader for one replica. Clones share state.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Invitation(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    contacts: Vec<String>,
+    received: Option<Instant>,
+}
+
+impl Invitation {
+    /// Records a request. Returns `false` if the replica of `group` has ended already.
+    pub(crate) fn renew(&self, group: &GroupHandle, contacts: Vec<String>) -> bool {
+        *self.0.lock() = State { contacts, received: Some(Instant::now()) };
+        !group.ended().is_cancelled()
+    }
+
+    /// The gRPC addresses of members, which may be newer than those in the map.
+    pub(crate) fn contacts(&self) -> Vec<String> {
+        self.0.lock().contacts.clone()
+    }
+
+    /// Ends the replica once neither a leader nor the map wants it. Its group must not have started.
+    pub(crate) async fn expire(&self, group: &GroupHandle, live: &LiveCluster, node: &NodeName) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if !live.follows_map() || live.current().replicas(group.shard()).contains(node) {
+                continue;
+            }
+            // The lock makes a new request either count, or see the end.
+            let state = self.0.lock();
+            if state.received.is_none_or(|at| at.elapsed() >= VALID_FOR)
+                && group.reader().formation().is_none()
+            {
+                return group.ended().cancel();
+            }
+        }
+    }
+}
