@@ -28,6 +28,8 @@ pub(crate) struct Transferred {
     pub(crate) bytes_per_second: f64,
     /// The median latency.
     pub(crate) p50_ms: f64,
+    /// The 99th percentile of the latency.
+    pub(crate) p99_ms: f64,
     /// The 99.9th percentile of the latency.
     pub(crate) p999_ms: f64,
 }
@@ -161,7 +163,7 @@ impl Target {
         };
         fio.args(["--output-format=json", "--randrepeat=0", &format!("--size={bytes}")]);
         // Without this flag, fio drops the cache of an RBD image or a file before each job.
-        fio.args(["--invalidate=0", "--lat_percentiles=1", "--percentile_list=50:99.9"]);
+        fio.args(["--invalidate=0", "--lat_percentiles=1", "--percentile_list=50:99:99.9"]);
         let output = fio.args(args).output().context("run fio (package fio)")?;
         let text = String::from_utf8_lossy(&output.stdout);
         let (notices, report) = text.split_at(text.find('{').unwrap_or(text.len()));
@@ -180,6 +182,7 @@ fn transferred(section: &Value) -> Option<Transferred> {
         bytes: section["io_bytes"].as_f64().filter(|bytes| *bytes > 0.0)?,
         bytes_per_second: section["bw_bytes"].as_f64()?,
         p50_ms: percentile_ms("50.000000")?,
+        p99_ms: percentile_ms("99.000000")?,
         p999_ms: percentile_ms("99.900000")?,
     })
 }

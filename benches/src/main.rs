@@ -11,9 +11,11 @@
 //! [`versus`] compares the I/O of two programs, and [`first_build`] the build time of two commits.
 //! [`tls`] compares encrypted connections with plain ones. [`snapshots`] checks the bounds of
 //! snapshots, clones and rollback. [`restart`] compares the replay of a log with the raw disk.
+//! [`shares`] checks the bounds of limits and fair shares.
 
 mod apart;
 mod away;
+mod bounds;
 mod carrying;
 mod compare;
 mod control;
@@ -28,6 +30,7 @@ mod restart;
 mod rounds;
 mod secured;
 mod server;
+mod shares;
 mod snapshots;
 mod spread;
 mod system;
@@ -99,6 +102,8 @@ enum Measurement {
     Tls(tls::Args),
     /// The cost of snapshots, clones and rollback, against their bounds.
     Snapshots(snapshots::Args),
+    /// Limits of volumes and fair shares, against their bounds.
+    Shares(shares::Args),
     /// I/O rates and CPU use of two `nbdctl` programs, side by side.
     Versus(versus::Args),
     /// Wall time and CPU time of the first build of two commits.
@@ -129,6 +134,7 @@ fn main() -> Result<()> {
         Some(Measurement::Tracing(args)) => tracing::run(&args, &paths),
         Some(Measurement::Tls(args)) => tls::run(&args, &paths),
         Some(Measurement::Snapshots(args)) => snapshots::run(&args, &paths),
+        Some(Measurement::Shares(args)) => shares::run(&args, &paths),
         Some(Measurement::Versus(args)) => versus::run(&args, &paths),
         Some(Measurement::FirstBuild(args)) => first_build::run(&args, &paths),
     }

@@ -306,7 +306,13 @@ pub(crate) mod tests {
             let (server_cpu_seconds, machine_cpu_seconds) = (rate / 1e4, rate / 5e3);
             Run {
                 job: workload.job,
-                client: Transferred { bytes, bytes_per_second: bytes, p50_ms: 2.0, p999_ms: 40.0 },
+                client: Transferred {
+                    bytes,
+                    bytes_per_second: bytes,
+                    p50_ms: 2.0,
+                    p99_ms: 9.0,
+                    p999_ms: 40.0,
+                },
                 used: Counters { disk: Some(disk), server_cpu_seconds, machine_cpu_seconds },
                 checkpoints: None,
                 had_election: false,

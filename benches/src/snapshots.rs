@@ -1,11 +1,10 @@
 //! Measures snapshots, rollback and clones, and compares each figure with its bound.
 //!
 //! The parts [`calls`], [`writes`] and [`history`] each start a cluster of their own. A part that
-//! fails therefore does not spoil the next one. [`report`] prints each row as soon as it is known.
+//! fails therefore does not spoil the next one. [`Report`] prints each row as soon as it is known.
 
 mod calls;
 mod history;
-mod report;
 mod writes;
 
 use std::thread::sleep;
@@ -16,8 +15,8 @@ use clap::{ValueEnum, value_parser};
 use nbd_service::ByteSize;
 use nbd_testkit::{Cluster, ServerProcess, Snapshots};
 
-use self::report::Report;
 use crate::Paths;
+use crate::bounds::Report;
 use crate::counters::bytes_written_by;
 use crate::fio::{Job, Target};
 use crate::server::CLUSTER;
@@ -154,7 +153,7 @@ impl Servers {
 }
 
 /// Measures each of `N` subjects once in each round. Returns the figures of each subject.
-fn interleaved<const N: usize>(
+pub(crate) fn interleaved<const N: usize>(
     rounds: u32,
     mut measure: impl FnMut(usize) -> Result<f64>,
 ) -> Result<[Vec<f64>; N]> {

@@ -3,9 +3,9 @@
 use anyhow::{Result, ensure};
 use nbd_service::ByteSize;
 
-use super::report::{Bound, Report, print_ratios, print_values};
 use super::{Args, MIB, Servers, float, interleaved, timed};
 use crate::Paths;
+use crate::bounds::{Bound, Report, print_ratios, print_values};
 use crate::counters::Disk;
 use crate::median;
 

@@ -8,9 +8,9 @@ use anyhow::{Context as _, Result, anyhow};
 use nbd_proto::Command;
 use nbd_testkit::NbdClient;
 
-use super::report::{Bound, Report, print_ratios, print_values};
 use super::{Args, PASS_SECONDS_MAX, POLL_INTERVAL, SETTLE_MAX, Servers, float, interleaved};
 use crate::Paths;
+use crate::bounds::{Bound, Report, print_ratios, print_values};
 use crate::fio::{Job, REPEAT};
 
 const BLOCK_BYTES: u64 = 4096;

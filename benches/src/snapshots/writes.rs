@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 
-use super::report::{Bound, print_ratios};
 use super::{Args, PASS_SECONDS_MAX, Servers};
 use crate::Paths;
+use crate::bounds::{Bound, print_ratios};
 use crate::fio::Job;
 
 /// Writes each block once.

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use nbd_model::{Extent, Outcome, Rejection};
-use nbd_relay::{RequestFailure, Run};
+use nbd_relay::{Grant, RequestFailure, Run};
 use nbd_service::trace::Span;
 use nbd_session::QueryId;
 
@@ -22,7 +22,7 @@ pub type SpaceGuard = Box<dyn Any + Send + Sync>;
 
 /// A mutation that has its space reservation and is ready to be proposed.
 ///
-/// If the reservation had to wait, the replica returns the mutation to the session instead of
+/// If the mutation had to wait, the replica returns the mutation to the session instead of
 /// proposing it. This is a safety rule: the client may have left in the meantime and written newer
 /// data over another connection.
 #[derive(Debug)]
@@ -33,6 +33,8 @@ pub struct ReservedMutation {
     pub command: Bytes,
     pub share: BudgetShare,
     pub reservation: SpaceGuard,
+    /// Its place among the shard's in-flight writes, if the mutation has waited for other volumes.
+    pub turn: Option<Box<dyn Any + Send + Sync>>,
     /// Arrival time on the replica's clock, which this crate does not read.
     pub arrived_ns: u64,
     /// The leader's span, if the mutation is traced.
@@ -98,6 +100,10 @@ pub enum AttachmentEvent {
     Piece { id: QueryId, piece: ReadData },
     /// Asks to trace this many upcoming requests. The receiver resets the counter to zero.
     Sample(Arc<AtomicU32>),
+    /// The answer to a question for credit.
+    Granted(Grant),
+    /// The volume's limits have changed, so the session's credit is void.
+    Revoked,
     /// Final event: an operator ended the session, or its volume was deleted. The session cannot be
     /// resumed. Unanswered mutations may have taken effect, but cannot do so later.
     Ended,
@@ -113,8 +119,9 @@ impl AttachmentEvent {
             Self::Mutation { .. }
             | Self::Refused { .. }
             | Self::Query { .. }
+            | Self::Granted(_)
             | Self::Piece { .. } => true,
-            Self::Reserved(_) | Self::Sample(_) | Self::Ended | Self::Lost => false,
+            Self::Reserved(_) | Self::Sample(_) | Self::Revoked | Self::Ended | Self::Lost => false,
         }
     }
 }

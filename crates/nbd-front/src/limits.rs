@@ -11,6 +11,10 @@ pub const REQUESTS_IN_FLIGHT_MAX: usize = 128;
 /// Equals the session's result window, beyond which the state machine cannot detect duplicates.
 pub const MUTATIONS_IN_FLIGHT_MAX: usize = 256;
 
+/// Maximum queued events of an attachment that answer no request: its end, a trace request, and a
+/// grant of credit between two revocations.
+pub const NOTIFICATIONS_MAX: usize = 5;
+
 /// Bytes of unsent replies and in-flight reads at which a connection stops decoding requests. One
 /// read of the maximum size (32 MiB) is always allowed.
 pub const OUTPUT_BYTES_MAX: usize = 2 << 20;

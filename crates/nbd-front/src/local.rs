@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nbd_model::{Epoch, FormatLevel, Outcome, SessionId, VolumeId, VolumeInfo};
-use nbd_relay::Caller;
+use nbd_relay::{Caller, Credit};
 use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
 use tokio::sync::mpsc;
@@ -141,6 +141,9 @@ pub trait LocalAttachment: fmt::Debug + Send + Sync {
 
     /// Proposes a mutation that came back in [`AttachmentEvent::Reserved`].
     fn propose(&self, reserved: ReservedMutation) -> BoxFuture<'_, Result<(), GroupStopped>>;
+
+    /// Asks for the credit that the next request lacks. [`AttachmentEvent::Granted`] follows.
+    fn ask_credit(&self, wanted: Credit);
 
     /// Starts a query in the background. `trace` is the parent span.
     fn query(&self, id: QueryId, query: Query, trace: Option<Context>);

@@ -27,6 +27,8 @@ pub enum Kind {
     Status = 4,
     /// The next request is traced.
     Trace = 5,
+    /// Asks for credit under the volume's limits.
+    AskCredit = 6,
     /// The reply to `Hello`.
     AttachReply = 16,
     /// The log has applied or rejected a mutation.
@@ -47,6 +49,10 @@ pub enum Kind {
     Ended = 24,
     /// Asks the front end to trace its next requests.
     Sample = 25,
+    /// The reply to `AskCredit`.
+    Granted = 26,
+    /// The front end's credit is void.
+    Revoked = 27,
 }
 
 impl Kind {
@@ -57,6 +63,7 @@ impl Kind {
             3 => Self::Read,
             4 => Self::Status,
             5 => Self::Trace,
+            6 => Self::AskCredit,
             16 => Self::AttachReply,
             17 => Self::Applied,
             18 => Self::Refused,
@@ -67,6 +74,8 @@ impl Kind {
             23 => Self::Alive,
             24 => Self::Ended,
             25 => Self::Sample,
+            26 => Self::Granted,
+            27 => Self::Revoked,
             _ => return None,
         })
     }

@@ -30,6 +30,7 @@
 //! | 3 Read | 1: holes allowed | query | offset u64, length u64 |
 //! | 4 Status | | query | offset u64, length u64, maximum extents u32 |
 //! | 5 Trace | | seq or query | id of the trace u128, id of the parent span u64 |
+//! | 6 `AskCredit` | | | requests u64, bytes u64 |
 //! | 16 `AttachReply` | see [`AttachReply`] | | |
 //! | 17 Applied | 0, or the [rejection](nbd_model::Rejection) | seq | |
 //! | 18 Refused | [`RequestFailure`] | seq | |
@@ -40,6 +41,8 @@
 //! | 23 Alive | | | |
 //! | 24 Ended | | | |
 //! | 25 Sample | | requests | |
+//! | 26 Granted | | wait in microseconds, below 2^32 | requests u64, bytes u64 |
+//! | 27 Revoked | | | |
 //!
 //! All checksums are CRC32C. A mutation's body CRC excludes the payload, but covers the payload's
 //! block checksums. The front end computes these, and they stay with the data down to the disk.
@@ -51,6 +54,10 @@
 //! `Trace` directly precedes a traced request and names the parent of the leader's spans. Trace and
 //! span ids are never 0. `Sample` passes on an operator's request to trace the caller's next
 //! requests. Neither has a reply, and only traces depend on them.
+//!
+//! A session begins with unlimited [`Credit`]. The leader sends `Revoked` if the volume has limits,
+//! and whenever they change. The caller then asks for the credit that its next request lacks, one
+//! question at a time. Only callers that support format level 6 get `Revoked`.
 //!
 //! A caller that cannot reach the leader asks another replica to forward the relay. That replica
 //! sends the same `Hello` without the flag, and then copies bytes. Earlier releases ignore the
@@ -73,7 +80,7 @@ pub mod message;
 
 pub use frame::{BODY_BYTES_MAX, Decoder, Frame, FrameError, HEADER_BYTES, Kind, PREAMBLE};
 pub use message::{
-    ALIVE_INTERVAL, AttachReply, Caller, FromCaller, FromLeader, HELLO_TEXT_BYTES_MAX, Hello,
-    MalformedMessage, PIECE_BYTES_MAX, REASON_BYTES_MAX, RequestFailure, Run, put_bytes,
-    put_bytes_prefix, put_mutation,
+    ALIVE_INTERVAL, AttachReply, Caller, Credit, FromCaller, FromLeader, Grant,
+    HELLO_TEXT_BYTES_MAX, Hello, MalformedMessage, PIECE_BYTES_MAX, REASON_BYTES_MAX,
+    RequestFailure, Run, put_bytes, put_bytes_prefix, put_mutation,
 };

@@ -146,11 +146,47 @@ impl Run {
     }
 }
 
+/// Requests and bytes that a front end may start under the limits of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Credit {
+    /// Requests of the client, of any size.
+    pub requests: u64,
+    /// Bytes that these requests read or write.
+    pub bytes: u64,
+}
+
+impl Credit {
+    /// No credit.
+    pub const NONE: Self = Self { requests: 0, bytes: 0 };
+
+    /// More than a session can ever use.
+    pub const UNLIMITED: Self = Self { requests: u64::MAX, bytes: u64::MAX };
+
+    fn put(self, out: &mut BytesMut, kind: Kind, id: u64) {
+        put(out, kind, 0, id, [self.requests, self.bytes].map(u64::to_le_bytes).as_flattened());
+    }
+
+    fn decode(mut body: Bytes) -> Self {
+        Self { requests: body.get_u64_le(), bytes: body.get_u64_le() }
+    }
+}
+
+/// Credit that becomes valid after a wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Grant {
+    /// May be more or less than the front end has asked for.
+    pub credit: Credit,
+    /// Counts from the arrival of the grant.
+    pub wait: Duration,
+}
+
 /// A message from a front end to a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FromCaller {
     /// The first message of a relay.
     Hello(Hello),
+    /// The next request lacks this much credit.
+    AskCredit(Credit),
     /// A write, trim or write-zeroes. At most [`SESSION_WINDOW`](nbd_model::limits::SESSION_WINDOW)
     /// may be unanswered.
     Mutation {
@@ -182,6 +218,10 @@ pub enum FromCaller {
 pub enum FromLeader {
     /// The first message, which answers the hello.
     AttachReply(AttachReply),
+    /// The reply to [`FromCaller::AskCredit`].
+    Granted(Grant),
+    /// The volume's limits have changed, so all earlier credit is void.
+    Revoked,
     /// The log has applied a mutation, now or on an earlier attempt, or has rejected it.
     Applied {
         /// The mutation's sequence number.
@@ -334,6 +374,7 @@ impl FromCaller {
                 }
                 Query::BlockStatus { offset, len, extents_max }
             }
+            (Kind::AskCredit, 16) => return Ok(Self::AskCredit(Credit::decode(body))),
             (Kind::Trace, 24) => {
                 let (trace_id, span_id) = (body.get_u128_le(), body.get_u64_le());
                 if trace_id == 0 || span_id == 0 {
@@ -354,6 +395,10 @@ impl FromCaller {
             Self::Hello(hello) => {
                 let code = if hello.forward { FORWARD } else { 0 };
                 put(out, Kind::Hello, code, hello.caller.level_max.get().into(), &hello.body());
+                None
+            }
+            Self::AskCredit(wanted) => {
+                wanted.put(out, Kind::AskCredit, 0);
                 None
             }
             Self::Mutation { command, .. } => put_mutation(out, command),
@@ -518,6 +563,11 @@ impl FromLeader {
         Ok(match (kind, body.len()) {
             (Kind::Alive, 0) => Self::Alive,
             (Kind::Ended, 0) => Self::Ended,
+            (Kind::Revoked, 0) => Self::Revoked,
+            (Kind::Granted, 16) if u32::try_from(seq).is_ok() => Self::Granted(Grant {
+                credit: Credit::decode(body),
+                wait: Duration::from_micros(seq),
+            }),
             (Kind::Sample, 0) => match u32::try_from(seq) {
                 Ok(requests) => Self::Sample { requests },
                 Err(_) => return broken("the sample count is out of range"),
@@ -551,6 +601,11 @@ impl FromLeader {
         match self {
             Self::Alive => put(out, Kind::Alive, 0, 0, &[]),
             Self::Ended => put(out, Kind::Ended, 0, 0, &[]),
+            Self::Revoked => put(out, Kind::Revoked, 0, 0, &[]),
+            Self::Granted(Grant { credit, wait }) => {
+                let micros = u32::try_from(wait.as_micros()).unwrap_or(u32::MAX);
+                credit.put(out, Kind::Granted, micros.into());
+            }
             Self::Sample { requests } => put(out, Kind::Sample, 0, u64::from(requests), &[]),
             Self::AttachReply(reply) => put(out, Kind::AttachReply, reply.code(), 0, &[]),
             Self::Applied { seq, result } => {

@@ -19,6 +19,7 @@
 //! | `registry` | the replicas that run on this node now |
 //! | `sessions` | serves front ends: in this process (`hosted`) and in others (`relay_service`) |
 //! | `group` | the task that owns one replica of a shard, and its handle |
+//! | `fairness` | fair shares among volumes and shards, and the token buckets of limits |
 //! | `disk` | the log thread, the checkpoint thread, disk space |
 //! | [`transport`] | Raft messages between nodes |
 //! | `members` | formation, membership changes, leadership transfers, exit of isolated nodes |
@@ -37,6 +38,7 @@ pub mod config;
 mod control_service;
 mod diagnostics;
 mod disk;
+mod fairness;
 mod group;
 mod http;
 mod jobs;

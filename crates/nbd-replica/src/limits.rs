@@ -23,6 +23,30 @@ const _: () =
 /// Entry bytes that the log thread combines into one durable write.
 pub(crate) const LOG_BATCH_BYTES_MAX: usize = 4 << 20;
 
+/// The bytes that a volume or shard may send in one round of a queue that takes turns.
+pub(crate) const TURN_BYTES: u64 = 64 << 10;
+
+/// A volume counts as active for this long after its last write. A writer with longer pauses can
+/// find a long queue, but does not slow other volumes all the time.
+pub(crate) const SHARE_ACTIVE: Duration = Duration::from_secs(1);
+
+/// In-flight bytes of a shard while small writes compete with other volumes. A small write then
+/// waits for one large write.
+pub(crate) const SHARE_NARROW_BYTES: u64 = 1 << 20;
+
+/// In-flight bytes of a shard while only large writes compete. They fill one write of the log.
+pub(crate) const SHARE_WIDE_BYTES: u64 = 4 << 20;
+
+/// Writes from this size on are large: eight of them fill [`SHARE_WIDE_BYTES`].
+pub(crate) const SHARE_LARGE_BYTES: u64 = 512 << 10;
+
+/// In-flight bytes for which a volume never waits. They add little to one write of the log.
+pub(crate) const SHARE_EXEMPT_BYTES: u64 = 64 << 10;
+
+/// A grant of credit has at least this part of a second's limit. Smaller grants need more round
+/// trips, and larger ones make the other connections of the volume wait longer.
+pub(crate) const GRANTS_PER_SECOND: u64 = 100;
+
 /// How many checkpoints a write waits for if the local disk seems full.
 pub(crate) const SPACE_ATTEMPTS_MAX: usize = 3;
 

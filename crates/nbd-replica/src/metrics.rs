@@ -33,6 +33,7 @@
 //! | `snapshots_automatic_overdue` | `shard` | volumes that lack their scheduled snapshot |
 //! | `raft_member_alive` | `shard`, `member` | 1 if it responded within an election timeout |
 //! | `raft_member_lag_entries` | `shard`, `member` | committed entries that it may lack |
+//! | `volume_limit_wait_seconds` | `shard` | waits of connections for the limits of volumes |
 //! | `request_stage_seconds` | `stage` | write latency by stage, see below |
 //!
 //! Only leaders set the `raft_member` gauges. Former leaders report NaN.
@@ -81,6 +82,7 @@ pub(crate) fn describe() {
         ("log_write_seconds", "Time of one durable write of the log."),
         ("raft_commit_seconds", "Time from packing an entry until it is committed."),
         ("checkpoint_seconds", "Duration of a checkpoint."),
+        ("volume_limit_wait_seconds", "Waits of connections for the limits of volumes."),
         ("request_stage_seconds", "Write latency at the leader, by stage."),
     ] {
         describe_histogram!(name, Unit::Seconds, help);

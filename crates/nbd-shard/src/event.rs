@@ -167,6 +167,8 @@ pub struct Actions<R> {
     pub membership_changed: bool,
     /// Applied entries closed sessions, or removed them with their owner or volume.
     pub sessions_ended: bool,
+    /// Applied entries changed the record of a volume, and so perhaps its limits.
+    pub volumes_changed: bool,
     /// The time from packing to commit, for each locally proposed entry that was applied.
     pub commit_times: Vec<Duration>,
     /// The node's log should retain entries above this index.
@@ -193,6 +195,7 @@ impl<R> Default for Actions<R> {
             resync_dropped: false,
             membership_changed: false,
             sessions_ended: false,
+            volumes_changed: false,
             commit_times: Vec::new(),
             keep_above: None,
             has_lagging_follower: None,

@@ -89,6 +89,8 @@ pub(crate) enum Fault {
     LostSuccessor,
     /// Hundreds of clients connect at once.
     Crowd,
+    /// The clients of a volume ask for far more than its limit allows.
+    LimitedVolume,
     /// A second instance of a machine attaches the volume of a device that is still alive.
     SecondInstance,
     /// A node gets eight empty disks in a row.
@@ -174,6 +176,7 @@ impl Fault {
                 Self::NewBalancer,
                 Self::LostSuccessor,
                 Self::Crowd,
+                Self::LimitedVolume,
                 Self::SecondInstance,
                 Self::ManyNewDisks,
                 Self::LostChunk,
@@ -290,6 +293,7 @@ impl World {
             Fault::NewBalancer => self.start_balancer_in_outage(machine)?,
             Fault::LostSuccessor => self.lose_successor(machine)?,
             Fault::Crowd => self.connect_crowd(machine)?,
+            Fault::LimitedVolume => self.exceed_limit(machine)?,
             Fault::SecondInstance => self.start_second_instance(machine)?,
             Fault::ManyNewDisks => self.replace_disk_repeatedly(machine)?,
             Fault::LostChunk => self.lose_chunk(machine)?,
@@ -328,6 +332,7 @@ impl World {
             | Fault::NewBalancer
             | Fault::LostSuccessor
             | Fault::SecondInstance
+            | Fault::LimitedVolume
             | Fault::Crowd => self.scenario.balancer_machines(),
             Fault::HungDisk | Fault::SlowDisk | Fault::FullDisk => nodes,
             _ if self.scenario.has_single_fault() => nodes,

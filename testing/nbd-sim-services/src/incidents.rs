@@ -7,6 +7,7 @@
 //! - `balancers`: starts and takeovers of load balancers.
 //! - `disks`: replaced and full disks, lost chunks and smaller logs.
 //! - `exits`: nodes that must end by themselves.
+//! - `limits`: requests that wait for the limit of their volume.
 //! - `lost_writes`: old copies and discarded logs in a shard without a spare voter.
 //! - `space`: small disks that clients fill.
 //! - `writers`: two instances of the machine of a single writer.
@@ -15,6 +16,7 @@ mod addresses;
 mod balancers;
 mod disks;
 mod exits;
+mod limits;
 mod lost_writes;
 mod space;
 mod writers;

@@ -17,7 +17,12 @@ impl Plant {
         #[cfg(feature = "planted-faults")]
         let all = {
             use nbd_planted::Fault;
-            let lists = [Fault::OF_SERVICES, Fault::OF_SNAPSHOTS, Fault::OF_DIRECT_WRITES];
+            let lists = [
+                Fault::OF_SERVICES,
+                Fault::OF_SNAPSHOTS,
+                Fault::OF_DIRECT_WRITES,
+                Fault::OF_GROWTH,
+            ];
             all.chain(lists.into_iter().flatten().map(|&(name, of)| (name, Self::Earlier(of))))
         };
         all

@@ -45,6 +45,13 @@ impl Snapshots {
         self.call("POST", "/volumes", &json!({"name": name, "size": size}));
     }
 
+    /// Sets both limits of a volume. 0 means no limit.
+    #[track_caller]
+    pub fn limit(&self, volume: &str, iops: u64, bandwidth: u64) {
+        let limits = json!({"iops_limit": iops, "bandwidth_limit": bandwidth});
+        self.call("PATCH", &format!("/volumes/{volume}"), &limits);
+    }
+
     /// Takes a snapshot, and returns its id.
     #[track_caller]
     pub fn create(&self, volume: &str, name: &str) -> String {

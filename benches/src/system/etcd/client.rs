@@ -54,7 +54,13 @@ async fn measure(port: u16, job: &Job) -> Result<Transferred> {
     latencies.sort_unstable();
     let ms = |permille: usize| latencies[latencies.len() * permille / 1000].as_secs_f64() * 1e3;
     let bytes = (latencies.len() * VALUE_BYTES) as f64;
-    Ok(Transferred { bytes, bytes_per_second: bytes / seconds, p50_ms: ms(500), p999_ms: ms(999) })
+    Ok(Transferred {
+        bytes,
+        bytes_per_second: bytes / seconds,
+        p50_ms: ms(500),
+        p99_ms: ms(990),
+        p999_ms: ms(999),
+    })
 }
 
 /// Sends one put after the other, and returns their latencies.

@@ -15,6 +15,8 @@ fn an_earlier_release_has_no_snapshots_and_asks_for_an_upgrade() {
     for (method, path, body) in [
         ("POST", OF_VOLUME, ""),
         ("PATCH", "/api/v1/volumes/v", r#"{"snapshot_schedule":"daily:7","description":"new"}"#),
+        ("PATCH", "/api/v1/volumes/v", r#"{"iops_limit":100,"description":"new"}"#),
+        ("POST", "/api/v1/volumes", r#"{"name":"limited","iops_limit":100}"#),
         ("PATCH", BY_ID, "{}"),
         ("DELETE", BY_ID, ""),
     ] {
@@ -24,6 +26,7 @@ fn an_earlier_release_has_no_snapshots_and_asks_for_an_upgrade() {
     }
     let volume = fixture.get("/api/v1/volumes/v").json();
     assert_eq!(volume["description"], "", "a refused patch changes nothing");
+    assert_problem(&fixture.get("/api/v1/volumes/limited"), 404, "not-found");
     assert_eq!(volume["snapshots"], json!({"count": 0, "allocated": 0}));
     for list in [OF_VOLUME, "/api/v1/snapshots"] {
         assert_eq!(fixture.get(list).json(), json!({"items": [], "next": null}), "{list}");

@@ -19,7 +19,8 @@
 //! connection with TLS is never handed off.
 //!
 //! The task stops reading at [`REQUESTS_IN_FLIGHT_MAX`] in-flight requests, when its shard's byte
-//! budget is exhausted, or when the client leaves replies unread. All its other work continues.
+//! budget is exhausted, at a limit of its volume, or when the client leaves replies unread. All its
+//! other work continues.
 //!
 //! The connection ends when:
 //!
@@ -51,12 +52,13 @@ use bytes::BytesMut;
 use nbd_model::CommandKind as LogKind;
 use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
 use nbd_net::{PeerWatch, SILENCE_MAX};
+use nbd_planted::{Fault, is_planted};
 use nbd_proto::limits::BLOCK_STATUS_EXTENTS_MAX;
 use nbd_proto::{
     Command, CommandKind, Decoded, NbdError, Negotiated, RefusedRequest, ReplyEncoder, ReplyTo,
     Request, RequestDecoder, TransmissionError,
 };
-use nbd_relay::RequestFailure;
+use nbd_relay::{Credit, RequestFailure};
 use nbd_service::trace::Span;
 use nbd_tls::Stream;
 use socket2::SockRef;
@@ -174,6 +176,8 @@ enum Stage {
     Budget { request: Request, permit: Pin<Box<dyn Future<Output = BytePermit> + Send>> },
     /// A request that waits because too many others are in flight.
     Capacity { request: Request },
+    /// A request that waits for a limit of its volume. It holds no memory yet.
+    Limit { request: Request, due: Option<tokio::time::Instant> },
     /// Receiving the payload of a write.
     Payload(PayloadStage),
     /// Nothing more is read: the client has left or the process shuts down.
@@ -199,6 +203,8 @@ struct Connection {
     front: Arc<Front>,
     hand_off: HandOff,
     stage: Stage,
+    /// Memory of a request that waits for a limit. Only a planted fault takes any.
+    hoarded: Option<BytePermit>,
     in_flight: InFlight,
     output: Output,
     presence: Presence,
@@ -242,6 +248,7 @@ impl Connection {
             budget,
             front,
             stage: Stage::Header,
+            hoarded: None,
             in_flight: InFlight::default(),
             output: Output::default(),
             reading_bytes: 0,
@@ -351,7 +358,7 @@ impl Connection {
                     self.begin(request, Some(permit)).await?;
                 }
             }
-            None => {}
+            Some(StageReady::Credit) | None => {}
         }
         self.traces.record_leader_change(&self.client, &mut self.in_flight);
         Ok(())
@@ -426,9 +433,11 @@ impl Connection {
         match &self.stage {
             Stage::Header => self.output_has_capacity() && !self.is_held_back(),
             Stage::Payload(_) => true,
-            Stage::Size(_) | Stage::Budget { .. } | Stage::Capacity { .. } | Stage::Closing => {
-                false
-            }
+            Stage::Size(_)
+            | Stage::Budget { .. }
+            | Stage::Capacity { .. }
+            | Stage::Limit { .. }
+            | Stage::Closing => false,
         }
     }
 
@@ -487,8 +496,8 @@ impl Connection {
                         return Ok(false);
                     }
                 }
-                Stage::Capacity { .. } => {
-                    let Stage::Capacity { request } =
+                Stage::Capacity { .. } | Stage::Limit { .. } => {
+                    let (Stage::Capacity { request } | Stage::Limit { request, .. }) =
                         std::mem::replace(&mut self.stage, Stage::Header)
                     else {
                         unreachable!("matched above")
@@ -548,6 +557,15 @@ impl Connection {
             self.stage = Stage::Capacity { request };
             return Ok(false);
         }
+        // A hand-off waits only briefly for this one request, so the request may exceed the limit.
+        if !self.client.try_pay(credit_for(&request.command)) && !self.hand_off.is_due() {
+            if is_planted(Fault::LimitStarves) && self.hoarded.is_none() {
+                self.hoarded = self.try_acquire(bytes);
+            }
+            self.stage = Stage::Limit { request, due: self.client.credit_due() };
+            return Ok(false);
+        }
+        self.hoarded = None;
         let permit = match bytes {
             0 => None,
             bytes => match self.try_acquire(bytes) {
@@ -730,8 +748,22 @@ fn cost(command: &Command) -> (usize, u64) {
     }
 }
 
+/// What a request counts towards the limits of its volume.
+const fn credit_for(command: &Command) -> Credit {
+    match *command {
+        Command::Read { len, .. } | Command::Write { len, .. } => {
+            Credit { requests: 1, bytes: len }
+        }
+        Command::Trim { .. } | Command::WriteZeroes { .. } | Command::BlockStatus { .. } => {
+            Credit { requests: 1, bytes: 0 }
+        }
+        _ => Credit::NONE,
+    }
+}
+
 /// The result that a blocked stage waited for.
 enum StageReady {
+    Credit,
     Memory(BytePermit),
     Size(Option<u64>),
 }
@@ -740,6 +772,10 @@ async fn stage_ready(stage: &mut Stage) -> Result<StageReady, GroupStopped> {
     match stage {
         Stage::Budget { permit, .. } => Ok(StageReady::Memory(permit.await)),
         Stage::Size(size) => size.await.map(StageReady::Size),
+        Stage::Limit { due: Some(due), .. } => {
+            tokio::time::sleep_until(*due).await;
+            Ok(StageReady::Credit)
+        }
         _ => std::future::pending().await,
     }
 }

@@ -7,8 +7,8 @@ use std::sync::atomic::AtomicU32;
 use nbd_model::Outcome;
 use nbd_net::{Connector, pauses};
 use nbd_relay::{
-    ALIVE_INTERVAL, AttachReply, FrameError, FromCaller, FromLeader, Hello, MalformedMessage,
-    put_mutation,
+    ALIVE_INTERVAL, AttachReply, Credit, FrameError, FromCaller, FromLeader, Hello,
+    MalformedMessage, put_mutation,
 };
 use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
@@ -164,6 +164,11 @@ impl RemoteAttachment {
         send(&mut self.relay, FromCaller::Query { id, query });
     }
 
+    /// Queues a question for credit, which the next [`Self::wait`] sends.
+    pub(super) fn ask_credit(&mut self, wanted: Credit) {
+        send(&mut self.relay, FromCaller::AskCredit(wanted));
+    }
+
     /// Queues the trace context of the next request, if there is one.
     fn trace(&mut self, id: u64, trace: Option<Context>) {
         if let Some(trace) = trace {
@@ -262,6 +267,8 @@ fn event_from(message: FromLeader) -> Result<Option<AttachmentEvent>, RelayError
         FromLeader::Sample { requests } => {
             AttachmentEvent::Sample(Arc::new(AtomicU32::new(requests)))
         }
+        FromLeader::Granted(grant) => AttachmentEvent::Granted(grant),
+        FromLeader::Revoked => AttachmentEvent::Revoked,
         FromLeader::Alive => return Ok(None),
         FromLeader::Ended => AttachmentEvent::Ended,
         FromLeader::End { reason } => return Err(RelayError::Ended(reason)),

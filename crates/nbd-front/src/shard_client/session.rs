@@ -6,6 +6,7 @@
 //! to the group task.
 
 mod access;
+mod credit;
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -25,6 +26,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
+use self::credit::Account;
 use super::remote::{self, RemoteAttachment};
 use super::spare_relays::Demand;
 use super::status::AttachmentStatus;
@@ -34,15 +36,16 @@ use super::{
 use crate::attachment::{
     AttachError, AttachmentEvent, BudgetShare, QueryData, ReadBuffer, ReadData,
 };
-use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
+use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, NOTIFICATIONS_MAX, REQUESTS_IN_FLIGHT_MAX};
 use crate::local::{AttachRequest, LocalAttachment, LocalReplica};
 use crate::metrics::StalledSession;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
 use crate::time::Backoff;
 
-/// Channel capacity of a local attachment: one event per in-flight mutation or query, plus `Ended`
-/// and `Sample`.
-const LOCAL_ANSWERS_MAX: usize = MUTATIONS_IN_FLIGHT_MAX + REQUESTS_IN_FLIGHT_MAX + 2;
+/// Channel capacity of a local attachment: one event per in-flight mutation or query, plus the
+/// notifications.
+const LOCAL_ANSWERS_MAX: usize =
+    MUTATIONS_IN_FLIGHT_MAX + REQUESTS_IN_FLIGHT_MAX + NOTIFICATIONS_MAX;
 
 /// An event for the session's owner. `token` is the value that was submitted with the request.
 #[derive(Debug)]
@@ -167,6 +170,7 @@ pub struct SessionClient {
     route: watch::Receiver<Route>,
     state: State,
     backoff: Backoff,
+    account: Account,
     /// Partial data of reads that must be delivered whole. Survives a change of attachment.
     partial_reads: HashMap<QueryId, ReadBuffer>,
     /// The session has been attached before, so requests may have taken effect.
@@ -202,6 +206,7 @@ impl SessionClient {
             route,
             state: State::Waiting { until: None },
             backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
+            account: Account::new(),
             partial_reads: HashMap::new(),
             was_attached: false,
             may_create: true,
@@ -361,6 +366,7 @@ impl SessionClient {
 
     /// Abandons the current attachment, if there is one.
     fn detach(&mut self) {
+        self.account.detached();
         self.session.detached(self.session.epoch());
         self.status.detached(Instant::now(), !self.session.is_idle());
         self.count_stall();
@@ -409,7 +415,7 @@ impl SessionClient {
                 changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
             State::Remote(remote) => tokio::select! {
-                event = remote.wait(!self.session.is_idle()) => {
+                event = remote.wait(!self.session.is_idle() || self.account.has_asked()) => {
                     event.map_or(SignalKind::Paused, SignalKind::Event)
                 }
                 changed = route.changed() => SignalKind::Route(changed.is_ok()),
@@ -637,6 +643,8 @@ impl SessionClient {
                 return self.mutation_answered(epoch, seq, outcome);
             }
             AttachmentEvent::Lost => self.lost(),
+            AttachmentEvent::Granted(grant) => self.account.granted(grant),
+            AttachmentEvent::Revoked => self.account.revoked(),
             AttachmentEvent::Sample(wanted) => {
                 return Ok(Some(SessionEvent::Sample {
                     requests: wanted.swap(0, Ordering::Relaxed),

@@ -44,6 +44,7 @@ fn front_end_messages_round_trip() {
         FromCaller::Query { id: QueryId(8), query: read },
         FromCaller::Query { id: QueryId(u64::MAX), query: status },
         FromCaller::Trace { id: 7, trace_id: u128::MAX - 1, span_id: 1 << 63 },
+        FromCaller::AskCredit(Credit { requests: 1, bytes: 4096 }),
     ] {
         let wire = wire(|out| message.clone().put(out));
         assert_eq!(FromCaller::decode(frame(&wire)), Ok(message));
@@ -192,6 +193,11 @@ fn leader_messages_round_trip() {
         FromLeader::Alive,
         FromLeader::Ended,
         FromLeader::Sample { requests: u32::MAX },
+        FromLeader::Granted(Grant {
+            credit: Credit { requests: 7, bytes: u64::MAX },
+            wait: Duration::from_micros(1500),
+        }),
+        FromLeader::Revoked,
     ] {
         let wire = wire(|out| message.clone().put(out));
         assert!(FromLeader::decode(frame(&wire)) == Ok(message));

@@ -241,8 +241,9 @@ impl<'a> NodeContext<'a> {
         );
         let reservations =
             SpaceReservations { space: Arc::clone(&space), checkpoints: checkpoints.clone() };
+        let (admission, repair) = (log_handle.admission(), services.repair());
         let hosting =
-            HostingContext::new(config, reservations, services.repair(), shutdown, tracer);
+            HostingContext::new(config, reservations, admission, repair, shutdown, tracer);
         let starter = ShardStarter {
             config: Config::clone(config),
             log: log_handle,

@@ -1,7 +1,8 @@
 //! The log thread, which is the only writer of the node's log.
 //!
 //! The thread combines the queued writes of all groups into one durable write (group commit), then
-//! notifies each group and sends the acknowledgements of followers.
+//! notifies each group and sends the acknowledgements of followers. If the writes do not fit into
+//! one batch, the groups take turns.
 //!
 //! If the log fills faster than checkpoints free it, the thread pauses between writes. The pause
 //! grows with the log, so that writers slow down gradually instead of stalling.
@@ -23,6 +24,7 @@ use tracing::debug;
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::failure::Failure;
 use crate::disk::write_times::WriteTimes;
+use crate::fairness::{Admission, Turns};
 use crate::group::trace;
 use crate::limits::{LOG_BATCH_BYTES_MAX, LOG_QUEUE_MAX};
 use crate::metrics::LogMetrics;
@@ -66,12 +68,18 @@ impl QueuedWrite for LogJob {
 #[derive(Debug, Clone)]
 pub(crate) struct LogHandle {
     jobs: Sender<LogJob>,
+    admission: Admission,
     segments: Arc<SegmentPool>,
     checkpoints: CheckpointHandle,
     times: Arc<WriteTimes>,
 }
 
 impl LogHandle {
+    /// Divides this log among volumes.
+    pub(crate) fn admission(&self) -> Admission {
+        self.admission.clone()
+    }
+
     pub(crate) fn write_times(&self) -> Arc<WriteTimes> {
         Arc::clone(&self.times)
     }
@@ -81,6 +89,9 @@ impl LogHandle {
     /// # Panics
     /// Panics if the queue is full, which is a bug: every group limits its in-flight writes.
     pub(crate) fn submit(&self, job: LogJob) {
+        if !job.write.acks.is_empty() {
+            self.admission.note_follower(job.shard, job.write.data_bytes() as u64);
+        }
         if let Err(TrySendError::Full(job)) = self.jobs.try_send(job) {
             panic!("the group of shard {} exceeded its limit on in-flight log writes", job.shard);
         }
@@ -119,17 +130,22 @@ pub(crate) fn spawn(
     let (metrics, times) = (LogMetrics::new(), Arc::new(WriteTimes::new()));
     let handle = LogHandle {
         jobs,
+        admission: Admission::default(),
         segments: Arc::clone(&segments),
         checkpoints: checkpoints.clone(),
         times: Arc::clone(&times),
     };
-    let worker = LogThread { writer, segments, checkpoints, failure, abandon, metrics, times };
+    let waiting = Turns::default();
+    let worker =
+        LogThread { writer, waiting, segments, checkpoints, failure, abandon, metrics, times };
     let thread = Worker::spawn(format!("{node}:log"), worker.run(queue))?;
     Ok((handle, thread))
 }
 
 struct LogThread {
     writer: LogWriter,
+    /// The jobs that have left the queue, and are in no batch yet.
+    waiting: Turns<ShardId, LogJob>,
     segments: Arc<SegmentPool>,
     checkpoints: CheckpointHandle,
     failure: Failure,
@@ -148,10 +164,10 @@ impl LogThread {
     async fn serve(&mut self, queue: &mut Receiver<LogJob>) -> Option<()> {
         let mut batch = Vec::new();
         loop {
-            batch.push(self.next_job(queue).await?);
-            let mut bytes = batch[0].write.data_bytes();
+            self.receive(queue).await?;
+            let mut bytes = 0;
             while bytes < LOG_BATCH_BYTES_MAX {
-                let Ok(job) = queue.try_recv() else { break };
+                let Some(job) = self.waiting.pop() else { break };
                 bytes += job.write.data_bytes();
                 batch.push(job);
             }
@@ -178,19 +194,25 @@ impl LogThread {
         }
     }
 
-    /// Waits for a job, and serves recalls of slots meanwhile. Returns `None` as [`Self::serve`].
-    async fn next_job(&mut self, queue: &mut Receiver<LogJob>) -> Option<LogJob> {
-        loop {
+    /// Empties the queue, waits until there is a job, and serves recalls of slots meanwhile.
+    /// Returns `None` as [`Self::serve`].
+    async fn receive(&mut self, queue: &mut Receiver<LogJob>) -> Option<()> {
+        let first = loop {
             tokio::select! {
                 biased;
                 () = self.checkpoints.recall_signals().release.notified() => {}
-                job = queue.recv() => return job,
+                () = std::future::ready(()), if !self.waiting.is_empty() => break None,
+                job = queue.recv() => break Some(job?),
             }
             if let Err(error) = self.writer.release_slots() {
                 self.failure.set(format!("cannot write the log: {error}"));
                 return None;
             }
+        };
+        for job in first.into_iter().chain(std::iter::from_fn(|| queue.try_recv().ok())) {
+            self.waiting.push(job.shard, job.write.data_bytes() as u64, job);
         }
+        Some(())
     }
 
     /// Waits briefly for a checkpoint to free a segment. Urgent jobs are written meanwhile, and
@@ -205,6 +227,7 @@ impl LogThread {
         if self.failure.is_set() || self.abandon.is_cancelled() {
             return None;
         }
+        batch.extend(self.waiting.drain());
         batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(LOG_QUEUE_MAX));
         let mut urgent = take_urgent(batch, &self.segments);
         let wrote = self.write(&mut urgent, LogWriter::append, Instant::now()).await?;

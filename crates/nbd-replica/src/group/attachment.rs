@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use nbd_consensus::Timestamp;
 use nbd_front::{AttachRequest, AttachmentEvent, unix_time_ms};
-use nbd_model::{Epoch, SessionId, VolumeId};
+use nbd_model::{Epoch, SessionId, VolumeId, VolumeLimits};
 use nbd_relay::Caller;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::recent::RecentCounters;
@@ -93,6 +94,9 @@ pub(crate) struct Attachment {
     pub(crate) attached_ms: u64,
     counts: IoCounters,
     pub(crate) recent: RecentCounters,
+    /// The limits under which the front end got its credit. `None` after a revocation. The lock
+    /// orders grants and revocations.
+    pub(crate) credited_under: Mutex<Option<VolumeLimits>>,
     /// Number of in-flight requests.
     pending: AtomicU32,
     /// Whether the front end was notified that the session has ended.
@@ -115,6 +119,7 @@ impl Attachment {
             attached_ms,
             counts: IoCounters::default(),
             recent: RecentCounters::default(),
+            credited_under: Mutex::new(Some(VolumeLimits::NONE)),
             pending: AtomicU32::new(0),
             is_ended: AtomicBool::new(false),
             wanted: Arc::default(),
@@ -138,11 +143,16 @@ impl Attachment {
         self.recent.reads.record(bytes, elapsed_ns, now);
     }
 
+    /// Sends an event that [`nbd_front::limits::NOTIFICATIONS_MAX`] counts, so the channel has room.
+    pub(crate) fn notify(&self, event: AttachmentEvent) {
+        let _ = self.answers.try_send(event);
+    }
+
     /// Asks the front end to trace its next `requests` requests.
     pub(crate) fn sample(&self, requests: u32) {
         if self.wanted.fetch_max(requests, Ordering::Relaxed) == 0 {
             // The channel has capacity for one such message, and at most one is ever queued.
-            let _ = self.answers.try_send(AttachmentEvent::Sample(Arc::clone(&self.wanted)));
+            self.notify(AttachmentEvent::Sample(Arc::clone(&self.wanted)));
         }
     }
 
@@ -151,8 +161,7 @@ impl Attachment {
     pub(crate) fn end(&self) -> bool {
         let is_first = !self.is_ended.swap(true, Ordering::Relaxed);
         if is_first {
-            // The channel has capacity for this message.
-            let _ = self.answers.try_send(AttachmentEvent::Ended);
+            self.notify(AttachmentEvent::Ended);
         }
         is_first
     }

@@ -198,8 +198,8 @@ impl GroupHandle {
         Self { client_route, ..self }
     }
 
-    /// Notified when an applied entry ends sessions. Supports only one waiter.
-    pub(crate) fn sessions_ended(&self) -> Arc<Notify> {
+    /// Notified when an applied entry ends sessions or changes a volume. Supports only one waiter.
+    pub(crate) fn sessions_affected(&self) -> Arc<Notify> {
         Arc::clone(&self.ended)
     }
 

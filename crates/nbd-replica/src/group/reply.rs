@@ -9,6 +9,7 @@ use nbd_service::trace::Span;
 use nbd_shard::ReplicaReply;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::fairness::Turn;
 use crate::group::attachment::InFlightRequest;
 
 /// The resources of a mutation: its share of the byte budget, its disk space and its in-flight
@@ -17,6 +18,7 @@ use crate::group::attachment::InFlightRequest;
 pub(crate) struct MutationReservation {
     pub(crate) _share: BudgetShare,
     pub(crate) _space: SpaceGuard,
+    pub(crate) _turn: Turn,
     pub(crate) in_flight: InFlightRequest,
     /// Payload size of the mutation.
     pub(crate) bytes: u64,

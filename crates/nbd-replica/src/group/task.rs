@@ -473,7 +473,7 @@ impl GroupTask {
         if actions.resync_dropped {
             self.parts.resync.dropped();
         }
-        if actions.sessions_ended {
+        if actions.sessions_ended || actions.volumes_changed {
             self.handle.ended.notify_one();
         }
         self.publish();

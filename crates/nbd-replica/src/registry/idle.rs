@@ -36,6 +36,7 @@ impl HostedReplica {
         let hosting = HostingContext::new(
             &config,
             space,
+            crate::fairness::Admission::default(),
             Arc::new(NoPeers),
             &Shutdown::new(),
             &Tracer::off(),

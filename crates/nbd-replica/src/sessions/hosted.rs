@@ -4,6 +4,7 @@
 //! - [`HostedShard`]: commands and look-ups that need no session.
 //! - [`local_attachment`]: executes the requests of one attachment.
 //! - [`attachments`]: the registry of all attachments and their I/O totals.
+//! - [`credit`]: enforces the limits of volumes.
 //! - [`read`]: reads under the leader's lease or after a barrier.
 //! - [`space`]: reserves disk space for mutations.
 //! - [`trim`]: zeroes the partly covered blocks of a trim.
@@ -15,6 +16,7 @@
 //! - [`writers`]: decides when a silent single writer must yield.
 
 mod attachments;
+mod credit;
 mod due_snapshots;
 mod expiry;
 mod flattens;
@@ -51,6 +53,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::config::{Config, ReadModeArg};
+use crate::fairness::Admission;
 use crate::group::handle::{GroupHandle, ReadPermit};
 use crate::metrics::ReplyMetrics;
 
@@ -73,6 +76,7 @@ pub(crate) struct HostingContext {
     /// All reads may use the lease, and not only those of exclusive sessions.
     pub(crate) shares_lease: bool,
     pub(crate) reservations: SpaceReservations,
+    pub(crate) admission: Admission,
     pub(crate) flattens: Flattens,
     pub(crate) repair: Arc<dyn BlockRepair>,
     pub(crate) shutdown: Shutdown,
@@ -85,6 +89,7 @@ impl HostingContext {
     pub(crate) fn new(
         config: &Config,
         reservations: SpaceReservations,
+        admission: Admission,
         repair: Arc<dyn BlockRepair>,
         shutdown: &Shutdown,
         tracer: &Tracer,
@@ -94,6 +99,7 @@ impl HostingContext {
             started: Instant::now(),
             shares_lease: config.tuning.read_mode != ReadModeArg::Exclusive,
             reservations,
+            admission,
             flattens: Flattens::new(config.tuning.flatten_bytes_per_second.bytes()),
             repair,
             shutdown: shutdown.clone(),

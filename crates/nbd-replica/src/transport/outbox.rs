@@ -1,6 +1,6 @@
-//! The send queue for one peer on one lane.
+//! The send queue for one peer on one lane. Shards take turns in it.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::task::{Context, Poll, Waker};
 
 use nbd_consensus::MessageBytes;
@@ -14,6 +14,7 @@ use super::limits::{
 };
 use super::metrics::LaneMetrics;
 use super::{Lane, ShardMember};
+use crate::fairness::Turns;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct QueuedMessage {
@@ -63,7 +64,7 @@ struct Inner {
     established: bool,
     /// Number of the current connection attempt. Earlier attempts get no more batches.
     epoch: u64,
-    messages: VecDeque<QueuedMessage>,
+    messages: Turns<ShardId, QueuedMessage>,
     /// Sum of the costs of `messages`. `bytes <= bytes_max`.
     bytes: usize,
     /// Replicas already reported as unreachable. Cleared when sending leaves the queue at most half
@@ -95,7 +96,7 @@ impl Outbox {
             state: State::Connecting,
             established: false,
             epoch: 0,
-            messages: VecDeque::new(),
+            messages: Turns::default(),
             bytes: 0,
             reported: HashSet::new(),
             waker: None,
@@ -112,7 +113,7 @@ impl Outbox {
             && message.bytes.len() <= MESSAGE_MAX;
         if accepting && fits {
             inner.bytes += message.cost();
-            inner.messages.push_back(message);
+            inner.messages.push(message.shard, message.cost() as u64, message);
             return PushResult::Queued(inner.waker.take());
         }
         self.metrics.dropped.increment(1);
@@ -162,7 +163,7 @@ impl Outbox {
             inner.state = State::Closed;
             inner.epoch += 1;
             inner.bytes = 0;
-            let dropped = std::mem::take(&mut inner.messages);
+            let dropped = Vec::from_iter(inner.messages.drain());
             let affected = lost.iter().copied().chain(dropped.iter().map(QueuedMessage::member));
             let notify = affected.filter(|member| inner.reported.insert(*member)).collect();
             (dropped, inner.waker.take(), notify)
@@ -216,17 +217,17 @@ impl Outbox {
 impl Inner {
     /// Dequeues a batch of at least one message. Also returns the batch's size in bytes.
     fn take_batch(&mut self) -> (Vec<QueuedMessage>, usize) {
-        let mut count = 0;
-        let mut bytes = 0;
-        for message in self.messages.iter().take(BATCH_MESSAGES_MAX) {
-            if count > 0 && bytes + message.bytes.len() > BATCH_BYTES_MAX {
-                break;
-            }
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while batch.len() < BATCH_MESSAGES_MAX {
+            let fits = |next: &QueuedMessage| {
+                batch.is_empty() || bytes + next.bytes.len() <= BATCH_BYTES_MAX
+            };
+            let Some(message) = self.messages.pop_if(fits) else { break };
             bytes += message.bytes.len();
-            count += 1;
+            batch.push(message);
         }
-        self.bytes -= bytes + count * MESSAGE_OVERHEAD_BYTES;
-        (self.messages.drain(..count).collect(), bytes)
+        self.bytes -= bytes + batch.len() * MESSAGE_OVERHEAD_BYTES;
+        (batch, bytes)
     }
 }
 
@@ -285,6 +286,16 @@ mod tests {
         assert_eq!((full.len(), full[0]), (BATCH_MESSAGES_MAX, 2));
         assert_eq!(batch(&outbox, epoch), Some(vec![0, 0]));
         assert_eq!(outbox.queued(), (0, 0));
+    }
+
+    #[test]
+    fn a_shard_does_not_wait_for_the_backlog_of_another() {
+        let outbox = outbox(Lane::Bulk);
+        let epoch = outbox.open();
+        outbox.establish();
+        (0..8).for_each(|_| _ = outbox.push(message(2, BATCH_BYTES_MAX)));
+        outbox.push(QueuedMessage { shard: ShardId(1), ..message(2, 4096) });
+        assert_eq!(batch(&outbox, epoch), Some(vec![4096]));
     }
 
     #[test]

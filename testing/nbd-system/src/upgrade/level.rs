@@ -7,13 +7,10 @@ use serde_json::{Value, json};
 use super::Version::{New, Old};
 use super::cluster::{End, MixedCluster};
 
-/// The format level of the only release whose data is below [`TARGET_LEVEL`].
-const LEVEL: u64 = 1;
-
-const TARGET_LEVEL: u64 = 5;
+const TARGET_LEVEL: u64 = 6;
 
 /// The version of the metadata database at [`TARGET_LEVEL`], which the release does not know.
-const LOCKED_FORMAT: &str = "format version 7";
+const LOCKED_FORMAT: &str = "format version 8";
 
 /// The exit code of `nbdctl` for a conflict.
 const CONFLICT: i32 = 3;
@@ -22,13 +19,13 @@ const CHECK: [&str; 3] = ["cluster", "upgrade", "--check"];
 
 const RAISE: [&str; 2] = ["cluster", "upgrade"];
 
-/// Whether the new version has a higher format level than the cluster.
-pub(super) fn can_rise(cluster: &MixedCluster) -> bool {
+/// The format level of the cluster, if the new version has a higher one.
+pub(super) fn below_target(cluster: &MixedCluster) -> Option<u64> {
     let report = cluster.try_nbdctl(New, &CHECK);
     let report: Value = serde_json::from_slice(&report.stdout).expect("a report of the levels");
-    let can_rise = report["level"] != TARGET_LEVEL;
-    check_level(cluster, &report, if can_rise { LEVEL } else { TARGET_LEVEL });
-    can_rise
+    let level = report["level"].as_u64().expect("the report has a level");
+    check_level(cluster, &report, level);
+    (level < TARGET_LEVEL).then_some(level)
 }
 
 /// Checks that the raise succeeds without effect in a cluster that has the level already.
@@ -37,12 +34,12 @@ pub(super) fn check_kept(cluster: &MixedCluster) {
 }
 
 /// Checks that `process` alone prevents the raise, and that the attempt changes nothing.
-pub(super) fn check_refused(cluster: &MixedCluster, process: &str) {
+pub(super) fn check_refused(cluster: &MixedCluster, process: &str, level: u64) {
     for arguments in [&RAISE[..], &CHECK] {
         let output = cluster.try_nbdctl(New, arguments);
         assert_eq!(output.status.code(), Some(CONFLICT), "{arguments:?}: {output:?}");
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        check_level(cluster, &report, LEVEL);
+        check_level(cluster, &report, level);
         let blockers = report["blockers"].as_array().into_iter().flatten();
         let named: Vec<&Value> = blockers.map(|blocker| &blocker["process"]).collect();
         assert_eq!(named, [process], "{report}");
@@ -53,15 +50,22 @@ pub(super) fn check_refused(cluster: &MixedCluster, process: &str) {
 }
 
 /// Raises the level of a cluster in which all processes run the new version.
-pub(super) fn raise(cluster: &MixedCluster) {
-    let output = cluster.try_nbdctl(New, &["cluster", "id"]);
-    assert_eq!(output.status.code(), Some(CONFLICT), "level 1 has no ID: {output:?}");
-    match cluster.balancer(0).connect("new@single") {
-        Err(ClientError::Refused { error: ERR_UNSUP, message, .. })
-            if message.contains("nbdctl cluster upgrade") => {}
-        other => panic!("level 1 has no single writers: {other:?}"),
+pub(super) fn raise(cluster: &MixedCluster, from: u64) {
+    if from == 1 {
+        let output = cluster.try_nbdctl(New, &["cluster", "id"]);
+        assert_eq!(output.status.code(), Some(CONFLICT), "level 1 has no ID: {output:?}");
+        match cluster.balancer(0).connect("new@single") {
+            Err(ClientError::Refused { error: ERR_UNSUP, message, .. })
+                if message.contains("nbdctl cluster upgrade") => {}
+            other => panic!("level 1 has no single writers: {other:?}"),
+        }
     }
-    for (arguments, level) in [(&CHECK[..], LEVEL), (&CHECK, LEVEL), (&RAISE, TARGET_LEVEL)] {
+    let output = cluster.try_nbdctl(New, &["volume", "create", "limited", "--iops=100"]);
+    let names_remedy = [&output.stdout, &output.stderr]
+        .iter()
+        .any(|text| String::from_utf8_lossy(text).contains("nbdctl cluster upgrade"));
+    assert!(output.status.code() == Some(CONFLICT) && names_remedy, "{output:?}");
+    for (arguments, level) in [(&CHECK[..], from), (&CHECK, from), (&RAISE, TARGET_LEVEL)] {
         let report = cluster.nbdctl(New, arguments);
         check_level(cluster, &report, level);
         assert_eq!(report["blockers"], json!([]));

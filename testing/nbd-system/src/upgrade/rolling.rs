@@ -61,9 +61,9 @@ pub fn roll(release: &Release, program: &Path, options: &RollOptions) -> Report 
     run.go_back();
     run.take_random_steps();
     run.go_forward();
-    if level::can_rise(&run.cluster) {
-        run.try_early_raise();
-        run.raise_level();
+    if let Some(from) = level::below_target(&run.cluster) {
+        run.try_early_raise(from);
+        run.raise_level(from);
     } else {
         run.keep_level();
     }
@@ -173,27 +173,27 @@ impl Run<'_> {
     }
 
     /// Finishes the upgrade. The last old process must prevent a raise.
-    fn try_early_raise(&mut self) {
+    fn try_early_raise(&mut self, from: u64) {
         for leader in [2, 0] {
             self.make_leader(leader);
-            self.check_refused(self.cluster.replica(2).name().to_owned());
+            self.check_refused(self.cluster.replica(2).name().to_owned(), from);
         }
         self.replace_replica(2, End::Stop, New);
         self.replace_balancer(1, Old);
-        self.check_refused(self.cluster.balancer(1).name().to_owned());
+        self.check_refused(self.cluster.balancer(1).name().to_owned(), from);
         // The refused attempts must not have locked the old version out.
         self.replace_replica(0, End::Kill, Old);
         self.replace_replica(0, End::Stop, New);
         self.replace_balancer(1, New);
     }
 
-    fn check_refused(&mut self, process: String) {
+    fn check_refused(&mut self, process: String, from: u64) {
         let name = format!("old {process} prevents a higher format level");
-        self.step(&name, move |cluster| level::check_refused(cluster, &process));
+        self.step(&name, move |cluster| level::check_refused(cluster, &process, from));
     }
 
-    fn raise_level(&mut self) {
-        self.step("raise the format level", |cluster| level::raise(cluster));
+    fn raise_level(&mut self, from: u64) {
+        self.step("raise the format level", move |cluster| level::raise(cluster, from));
         for (index, end) in [(0, End::Kill), (1, End::Stop), (2, End::Kill)] {
             let replica = self.cluster.replica(index).name();
             let name = format!("the old version refuses the data of {replica}");

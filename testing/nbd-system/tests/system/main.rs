@@ -11,6 +11,7 @@ mod hostile;
 mod interop;
 mod kernel;
 mod lifecycle;
+mod limits;
 mod replication;
 mod scenarios;
 mod snapshots;

@@ -149,7 +149,10 @@ impl Connection {
     /// Whether the client is owed a reply, whatever it sends next.
     fn owes_reply(&self) -> bool {
         !self.in_flight.is_empty()
-            || matches!(self.stage, Stage::Budget { .. } | Stage::Capacity { .. })
+            || matches!(
+                self.stage,
+                Stage::Budget { .. } | Stage::Capacity { .. } | Stage::Limit { .. }
+            )
     }
 
     /// Whether the client has ended its sending side, and may have left.

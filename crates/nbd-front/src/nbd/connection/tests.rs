@@ -1,5 +1,6 @@
 //! Tests of clients that leave or stay while their requests wait.
 
+mod limits;
 mod read_window;
 mod stale_writes;
 
@@ -65,6 +66,8 @@ struct Leader {
     lookups: Arc<AtomicUsize>,
     /// The number of queries, none of which gets an answer.
     queries: Arc<AtomicUsize>,
+    /// The questions for credit, none of which gets an answer by itself.
+    asked: Arc<Mutex<Vec<Credit>>>,
     /// While a test holds this lock, proposals wait as for a full mailbox.
     mailbox: Arc<tokio::sync::Mutex<()>>,
 }
@@ -158,6 +161,10 @@ impl LocalAttachment for Leader {
 
     fn propose(&self, reserved: ReservedMutation) -> BoxFuture<'_, Result<(), GroupStopped>> {
         self.mutate(reserved.command, None, None)
+    }
+
+    fn ask_credit(&self, wanted: Credit) {
+        self.asked.lock().push(wanted);
     }
 
     fn query(&self, _: QueryId, _: Query, _: Option<Context>) {

@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tracing::info;
 
 use super::HostedShard;
+use super::credit::VolumeBuckets;
 use crate::group::attachment::{Attachment, IoTotals};
 use crate::group::recent::{self, RecentCounters, RecentTotals};
 
@@ -29,6 +30,7 @@ const SCAN_PAUSE: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Attachments {
     registry: Arc<Mutex<Registry>>,
+    pub(super) buckets: VolumeBuckets,
 }
 
 #[derive(Debug, Default)]
@@ -254,11 +256,11 @@ impl Drop for AttachmentGuard {
     }
 }
 
-/// Ends an attachment as soon as this replica applies the end of its session. Runs until the node
-/// stops.
+/// Ends an attachment as soon as this replica applies the end of its session, and revokes its
+/// credit when its limits change. Runs until the node stops.
 pub(crate) async fn end_attachments(shard: HostedShard) {
     let stopping = shard.stopping.child_token();
-    let ended = shard.group.sessions_ended();
+    let ended = shard.group.sessions_affected();
     loop {
         tokio::select! {
             () = stopping.cancelled() => return,
@@ -272,6 +274,8 @@ pub(crate) async fn end_attachments(shard: HostedShard) {
                 info!(shard = %shard.group.shard(), %session, client, "attachment ended");
             }
         }
+        all.iter().for_each(|attachment| shard.review_credit(attachment));
+        shard.attached.buckets.forget_full();
         tokio::time::sleep(SCAN_PAUSE).await;
     }
 }

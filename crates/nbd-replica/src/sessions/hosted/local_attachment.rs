@@ -10,7 +10,7 @@ use nbd_front::{
     ReadBuffer, ReservedMutation, SpaceGuard,
 };
 use nbd_model::{CommandHeader, CommandKind, decode_all, is_intact};
-use nbd_relay::RequestFailure;
+use nbd_relay::{Credit, RequestFailure};
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::spawn_blocking;
 use nbd_session::{Query, QueryId};
@@ -21,6 +21,7 @@ use super::attachments::AttachmentGuard;
 use super::read::{CachedRead, FinishedRead, LocalQuery, QueryError, ReadTarget};
 use super::space::ExactReservation;
 use super::{HostedShard, trim};
+use crate::fairness::{Entrance, Turn};
 use crate::group::attachment::{Attachment, InFlightRequest};
 use crate::group::clock;
 use crate::group::handle::ReadPermit;
@@ -35,6 +36,7 @@ pub(crate) struct HostedAttachment {
     pub(crate) answers: mpsc::Sender<AttachmentEvent>,
     /// Keeps the session from expiring, and counts its I/O.
     guard: AttachmentGuard,
+    entrance: Entrance,
 }
 
 impl HostedAttachment {
@@ -50,7 +52,10 @@ impl HostedAttachment {
         let (branch, is_exclusive) = (reader.session_branch(session), reader.is_exclusive(session));
         let target = ReadTarget { id: volume, branch, is_exclusive };
         guard.end_if_closed(target.branch.is_some());
-        Self { shard, target, answers, guard }
+        shard.review_credit(&guard.attachment);
+        let entrance =
+            shard.hosting.admission.entrance(shard.group.shard(), volume, answers.clone());
+        Self { shard, target, answers, guard, entrance }
     }
 
     const fn attachment(&self) -> &Arc<Attachment> {
@@ -96,7 +101,7 @@ impl HostedAttachment {
 
     /// Reserves disk space for a mutation and proposes it. `trace` is the leader's span.
     ///
-    /// If space is short or writes are throttled, a task waits and then sends
+    /// If the mutation waits for space, a throttle or other volumes, it comes back in
     /// [`AttachmentEvent::Reserved`]. The caller must pass that mutation to [`Self::propose`].
     pub(crate) async fn mutate(
         &self,
@@ -117,11 +122,12 @@ impl HostedAttachment {
             command,
             share,
             reservation,
+            turn: None,
             arrived_ns,
             trace,
         };
         if let Some(reservation) = reservation {
-            return self.propose_reserved(header, mutation(Box::new(reservation))).await;
+            return self.propose_reserved(header, mutation(Box::new(reservation)), None).await;
         }
         self.reserve_later(*header, mutation(Box::new(())), is_throttled);
         Ok(())
@@ -169,7 +175,8 @@ impl HostedAttachment {
 
     /// Proposes a mutation whose space is reserved. If a snapshot has made the reservation too
     /// small, the space is reserved again, and another [`AttachmentEvent::Reserved`] follows.
-    pub(crate) async fn propose(&self, reserved: ReservedMutation) -> Result<(), GroupStopped> {
+    pub(crate) async fn propose(&self, mut reserved: ReservedMutation) -> Result<(), GroupStopped> {
+        let turn = self.entrance.take_turn(&mut reserved);
         if self.refuse_if_damaged(reserved.seq, &reserved.command) {
             return Ok(());
         }
@@ -181,7 +188,7 @@ impl HostedAttachment {
             self.reserve_later(header, unreserved, false);
             return Ok(());
         }
-        self.propose_reserved(&header, reserved).await
+        self.propose_reserved(&header, reserved, turn).await
     }
 
     /// Verifies a mutation that may have waited in memory for a long time. No follower would store
@@ -201,16 +208,28 @@ impl HostedAttachment {
         &self,
         header: &CommandHeader,
         reserved: ReservedMutation,
+        turn: Option<Turn>,
     ) -> Result<(), GroupStopped> {
-        let ReservedMutation { seq, command, share, reservation, arrived_ns, trace } = reserved;
+        let bytes = written_bytes(header);
+        let admitted = match turn {
+            Some(turn) => Some((reserved, turn)),
+            None => self.entrance.enter(reserved, bytes),
+        };
+        let Some((reserved, _turn)) = admitted else { return Ok(()) };
+        let ReservedMutation { seq, command, share, reservation, arrived_ns, trace, .. } = reserved;
         let keeps_edges =
             || reservation.downcast_ref::<ExactReservation>().is_some_and(|it| it.keeps_edges);
         let zeroes_edges = trim::has_edges(header) && !keeps_edges();
         let command = if zeroes_edges { trim::with_zeroed_edges(header) } else { command };
-        let bytes = written_bytes(header);
         let in_flight = InFlightRequest::begin(self.attachment(), Timestamp(arrived_ns));
-        let reservation =
-            MutationReservation { _share: share, _space: reservation, in_flight, bytes, trace };
+        let reservation = MutationReservation {
+            _share: share,
+            _space: reservation,
+            _turn,
+            in_flight,
+            bytes,
+            trace,
+        };
         let reply = Reply::Session { answers: self.answers.clone(), seq, reservation };
         self.shard.group.propose(command, reply).await
     }
@@ -234,6 +253,10 @@ impl LocalAttachment for HostedAttachment {
 
     fn propose(&self, reserved: ReservedMutation) -> BoxFuture<'_, Result<(), GroupStopped>> {
         Box::pin(self.propose(reserved))
+    }
+
+    fn ask_credit(&self, wanted: Credit) {
+        self.shard.grant_credit(self.attachment(), wanted);
     }
 
     fn query(&self, id: QueryId, query: Query, trace: Option<Context>) {

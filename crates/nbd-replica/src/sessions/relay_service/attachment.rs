@@ -11,7 +11,8 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use nbd_front::limits::{
-    INLINE_READ_BYTES_MAX, MUTATIONS_IN_FLIGHT_MAX, OUTPUT_BYTES_MAX, SLOW_CLIENT_TIMEOUT, is_slow,
+    INLINE_READ_BYTES_MAX, MUTATIONS_IN_FLIGHT_MAX, NOTIFICATIONS_MAX, OUTPUT_BYTES_MAX,
+    SLOW_CLIENT_TIMEOUT, is_slow,
 };
 use nbd_front::{
     AttachRequest, AttachmentEvent, BufferPool, ByteBudget, BytePermit, GroupStopped,
@@ -44,8 +45,8 @@ const QUERIES_MAX: usize = 256;
 /// Maximum number of running queries of a session. Each works on a piece of at most 1 MiB.
 const QUERIES_AT_ONCE: usize = 8;
 
-/// Capacity of the reply queue: all in-flight requests, the end of the session and a trace request.
-const ANSWERS_MAX: usize = MUTATIONS_IN_FLIGHT_MAX + QUERIES_MAX + 2;
+/// Capacity of the reply queue: all in-flight requests, and the notifications.
+const ANSWERS_MAX: usize = MUTATIONS_IN_FLIGHT_MAX + QUERIES_MAX + NOTIFICATIONS_MAX;
 
 /// Capacity of the queue of reply pieces, which have at most 1 MiB each.
 const PIECES_MAX: usize = 8;
@@ -105,10 +106,11 @@ pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<()
         () = shared.shutdown.started() => return Err(stopping()),
     };
     send(relay, FromLeader::AttachReply(reply));
-    relay.try_send()?;
     if reply != AttachReply::Attached {
+        relay.try_send()?;
         return Err(RelayEnd::closed("not attached"));
     }
+    // The reply leaves together with a revocation of credit, so that no request escapes the limits.
     RelayAttachment::new(shared, &replica, &hello, relay).run().await
 }
 
@@ -332,6 +334,11 @@ impl<'a> RelayAttachment<'a> {
                 FromCaller::Hello(_) => return Err(RelayEnd::closed("a second hello")),
                 FromCaller::Mutation { header, command } => self.mutate(header, command).await?,
                 FromCaller::Query { id, query } => self.query(id, query)?,
+                FromCaller::AskCredit(wanted) => {
+                    self.local.ask_credit(wanted);
+                    // The queue of replies has room for one grant.
+                    break;
+                }
                 FromCaller::Trace { id, trace_id, span_id } => {
                     self.traced = Context::new(trace_id, span_id)
                         .and_then(|parent| self.local.mutation_span(parent, Kind::Server))
@@ -505,6 +512,14 @@ impl<'a> RelayAttachment<'a> {
             AttachmentEvent::Reserved(reserved) => {
                 self.check_caller()?;
                 return Ok(self.local.propose(reserved).await?);
+            }
+            AttachmentEvent::Granted(grant) => {
+                send(self.relay, FromLeader::Granted(grant));
+                return Ok(());
+            }
+            AttachmentEvent::Revoked => {
+                send(self.relay, FromLeader::Revoked);
+                return Ok(());
             }
             AttachmentEvent::Lost => return Err(lost()),
             AttachmentEvent::Ended => return Err(RelayEnd::Ended),

@@ -24,7 +24,7 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
     Case { plant, world, first_seed, symptom }
 }
 
-const CASES: [Case; 32] = [
+const CASES: [Case; 33] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
     case("bad-sector-is-fatal", ("damage", "bad-sector"), 16, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
@@ -38,6 +38,7 @@ const CASES: [Case; 32] = [
     case("install-ignores-stop", ("incident", "full-disk-in-resync"), 19, "after SIGTERM"),
     case("late-address-is-fatal", ("incident", "late-network"), 1, "cannot listen"),
     case("left-client-unnoticed", ("outage", "cut-off-balancer"), 40, "not linearizable"),
+    case("limit-starves", ("incident", "limited-volume"), 1, "must not delay another volume"),
     case("lost-successor-ignored", ("incident", "lost-successor"), 1, "disconnected client"),
     case("missing-chunk-unrepaired", ("incident", "lost-chunk"), 1, "replicas differ"),
     case("new-address-ignored", ("incident", "moved-node"), 1, "must pass /readyz"),
@@ -87,6 +88,7 @@ impl Case {
 #[test]
 fn every_planted_fault_has_a_case() {
     let mut all: Vec<_> = Fault::OF_SERVICES.iter().map(|(name, _)| *name).collect();
+    all.push("limit-starves");
     all.sort_unstable();
     assert_eq!(CASES.map(|case| case.plant).to_vec(), all);
 }

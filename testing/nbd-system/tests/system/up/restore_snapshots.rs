@@ -102,3 +102,14 @@ fn a_backup_keeps_the_schedule() {
     fs::write(site.path("b/manifest.json"), manifest.to_string()).unwrap();
     assert!(schedule_after(delete).is_null());
 }
+
+#[test]
+fn a_volume_keeps_its_limits_or_else_gets_those_of_the_backup() {
+    let site = start(&[1; 512]);
+    run(&site, "volume set v --iops=5000 --bandwidth=1GiB");
+    site.copy("backup b", 0, &[]);
+    run(&site, "volume set v --iops=0 --bandwidth=2GiB --description=other");
+    site.copy("restore b --overwrite", 0, &["restored 1 volume"]);
+    let volume = &site.list()[0];
+    assert!(volume["iops_limit"] == 5000 && volume["bandwidth_limit"] == 2_u64 << 30, "{volume}");
+}

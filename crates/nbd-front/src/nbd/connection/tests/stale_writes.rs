@@ -95,6 +95,7 @@ async fn a_write_that_waited_for_space_is_not_proposed_after_a_pause() {
         command: nbd_model::encode_write(session, epoch, seq, VOLUME, 0, &[1; 4096]),
         share: None,
         reservation: Box::new(()),
+        turn: None,
         arrived_ns: 0,
         trace: None,
     };

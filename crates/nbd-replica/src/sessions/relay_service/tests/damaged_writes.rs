@@ -52,8 +52,15 @@ async fn a_write_that_was_damaged_while_it_waited_for_space_is_never_proposed() 
     let (answers, mut received) = tokio::sync::mpsc::channel(1);
     let attached = leader.hosted.attach(attaching, answers);
     let reservation = Box::new(());
-    let reserved =
-        ReservedMutation { seq, command, share: None, reservation, arrived_ns: 0, trace: None };
+    let reserved = ReservedMutation {
+        seq,
+        command,
+        share: None,
+        reservation,
+        turn: None,
+        arrived_ns: 0,
+        trace: None,
+    };
     attached.propose(reserved).await.unwrap();
     let event = received.try_recv();
     let failed_with_io =

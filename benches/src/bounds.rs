@@ -9,20 +9,20 @@ use crate::spread::{Spread, rounded};
 
 /// What the median of a figure must reach.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Bound {
+pub(crate) enum Bound {
     AtLeast(f64),
     AtMost(f64),
     /// A ratio may differ from 1 by this much.
     NearOne(f64),
 }
 
-pub(super) struct Report {
+pub(crate) struct Report {
     failures: Cell<u32>,
 }
 
 impl Report {
     /// Prints the headings.
-    pub(super) fn begin() -> Self {
+    pub(crate) fn begin() -> Self {
         println!(
             "| what | median (range) | bound | met | details |\n| --- | --- | --- | --- | --- |"
         );
@@ -30,7 +30,7 @@ impl Report {
     }
 
     /// Runs a measurement that prints its own rows. If it fails, prints a row with the reason.
-    pub(super) fn attempt(&self, what: &str, measure: impl FnOnce() -> Result<()>) {
+    pub(crate) fn attempt(&self, what: &str, measure: impl FnOnce() -> Result<()>) {
         // The test kit reports a refused call with a panic, whose message is already printed.
         let reason = match catch_unwind(AssertUnwindSafe(measure)) {
             Ok(Ok(())) => return,
@@ -42,7 +42,7 @@ impl Report {
     }
 
     /// Fails if a measurement has failed.
-    pub(super) fn finish(self) -> Result<()> {
+    pub(crate) fn finish(self) -> Result<()> {
         let failures = self.failures.get();
         ensure!(failures == 0, "{failures} of the measurements failed");
         Ok(())
@@ -50,12 +50,12 @@ impl Report {
 }
 
 /// Prints a row with one value for each round.
-pub(super) fn print_values(what: &str, values: Vec<f64>, bound: Bound, details: &str) {
+pub(crate) fn print_values(what: &str, values: Vec<f64>, bound: Bound, details: &str) {
     println!("{}", row(what, values, bound, details));
 }
 
 /// Prints a row with the ratio of `values` to `references` in each round. Both have `unit`.
-pub(super) fn print_ratios(
+pub(crate) fn print_ratios(
     what: &str,
     values: &[f64],
     references: &[f64],
