@@ -13,6 +13,8 @@ use nbd_service::tls::{self, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
 
+pub use crate::repair::scrub::pace::ScrubRate;
+
 /// Command line of `nbd-replica`. Environment variables can replace the flags.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "nbd-replica", version, about = "Serves the replicas of one node over NBD")]
@@ -165,9 +167,10 @@ pub struct Tuning {
     )]
     pub flatten_bytes_per_second: ByteSize,
 
-    /// Rate at which the background scrub verifies stored data; 0 disables the scrub.
-    #[arg(long, env = "NBD_SCRUB_BYTES_PER_SECOND", default_value = "8MiB", value_name = "SIZE")]
-    pub scrub_bytes_per_second: ByteSize,
+    /// Rate at which the background scrub verifies stored data; 0 disables the scrub. `auto` is
+    /// 8MiB, or as much more as one pass in 14 days needs.
+    #[arg(long, env = "NBD_SCRUB_BYTES_PER_SECOND", default_value = "auto", value_name = "SIZE")]
+    pub scrub_bytes_per_second: ScrubRate,
 
     /// Pause between two scrub passes.
     #[arg(long, env = "NBD_SCRUB_INTERVAL", default_value = "24h", value_name = "TIME")]

@@ -5058,7 +5058,7 @@ pub struct SpaceReport {
     /// Slots that are already claimed, and so unavailable for new data.
     #[prost(uint64, tag = "5")]
     pub claimed_slots: u64,
-    /// Number of shards that share the node's space.
+    /// A leader that does not know `share` divides the free space by this number.
     #[prost(uint32, tag = "6")]
     pub shards: u32,
     /// The replica cannot write checkpoints, and reserves the rest of its log for commands that free
@@ -5081,6 +5081,15 @@ pub struct SpaceReport {
     /// Slots by which the node's log may still grow into the free space. `disk_slots` excludes them.
     #[prost(uint64, tag = "12")]
     pub log_slots: u64,
+    /// The part of the node's free space that the leader may reserve, out of 720,720.
+    #[prost(uint32, optional, tag = "13")]
+    pub share: ::core::option::Option<u32>,
+    /// Changes whenever `share` shrinks.
+    #[prost(fixed64, tag = "14")]
+    pub share_version: u64,
+    /// Only from a leader: the receiver's last `share_version` whose share covers all reservations.
+    #[prost(fixed64, optional, tag = "15")]
+    pub confirmed_share: ::core::option::Option<u64>,
 }
 /// The content of `RaftMessage.traces`.
 #[derive(Clone, PartialEq, ::prost::Message)]

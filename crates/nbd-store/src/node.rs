@@ -7,6 +7,7 @@
 //!   meta.redb   chunk locations, volumes, sessions (see `chunk::database`)
 //!   data        chunks, in slots of 64 KiB
 //!   spare       4 MiB that let a deletion finish on a full disk (see `checkpoint::spare`)
+//!   scrub       how far the running pass of the scrub has come (see `scrub_file`)
 //!   given-up-N  a replica of shard N that joins under a new id (see `given_up`)
 //!   superseded-N-R  shard N continues without replica R (see `superseded`)
 //!   map         the newest cluster map that the node has seen (see `map_file`)
@@ -48,6 +49,7 @@ use crate::given_up::RejoinMarkers;
 use crate::identity::{Identity, IdentityError, LOCK_FILE};
 use crate::overlay::Overlay;
 use crate::recovery::{MissingEntries, RecoveredShard, ReplayError, ShardScan};
+use crate::scrub_file::ScrubFile;
 use crate::shard::pins::{Pin, PinGate};
 use crate::shard::reader::ShardReader;
 use crate::shard::state::{Metadata, ShardState};
@@ -139,6 +141,8 @@ pub struct NodeStore {
     pub shards: Vec<RecoveredShard>,
     /// Tracks free and reserved disk space.
     pub space: Arc<SpaceGauge>,
+    /// The position of the scrub.
+    pub scrub_file: ScrubFile,
     /// The owner of the directory.
     pub identity: Identity,
     /// Markers for replicas that must rejoin under a new id.
@@ -344,6 +348,7 @@ impl NodeStore {
             shared.push(shard);
         }
         shards.retain(|it| !deleted.contains(&it.shard));
+        let scrub_file = ScrubFile { disk: Arc::clone(&disk), space: Arc::clone(&space) };
         let rejoin_markers = RejoinMarkers::new(Arc::clone(&disk));
         let assigned_id = AssignedIdFile::new(Arc::clone(&disk));
         let checkpointer = Checkpointer::new(CheckpointerParts {
@@ -373,6 +378,7 @@ impl NodeStore {
             shards,
             space,
             identity,
+            scrub_file,
             rejoin_markers,
             assigned_id,
             lock,

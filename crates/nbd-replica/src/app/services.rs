@@ -13,7 +13,9 @@ use nbd_rpc::v1::session_server::SessionServer;
 use nbd_rpc::v1::tls_reports_server::TlsReportsServer;
 use nbd_rpc::{IdSearch, KnownCluster, MESSAGE_BYTES_MAX};
 use nbd_service::tasks;
-use nbd_store::{AssignedIdFile, ChunkKey, FormError, MapFile, RecoveredShard, RejoinMarkers};
+use nbd_store::{
+    AssignedIdFile, ChunkKey, FormError, MapFile, RecoveredShard, RejoinMarkers, ScrubFile,
+};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -63,6 +65,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct GrpcParts {
     /// Incoming connections.
     pub(super) connections: GrpcConnections,
+    pub(super) scrub_file: ScrubFile,
     pub(super) sessions: SessionServer,
     pub(super) diagnostics: Diagnostics,
     pub(super) hosting: Arc<HostingContext>,
@@ -453,7 +456,8 @@ impl Services {
             comparer: self.comparer.clone(),
             repairer: self.repairer.clone(),
             state: scrub,
-            bytes_per_second: config.tuning.scrub_bytes_per_second.bytes(),
+            rate: config.tuning.scrub_bytes_per_second,
+            file: parts.scrub_file,
             starts_at_once: config.scrubs_at_start,
             interval: config.tuning.scrub_interval.get(),
             stop: self.stop.clone(),

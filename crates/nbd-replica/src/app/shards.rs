@@ -12,7 +12,7 @@ use nbd_service::Shutdown;
 use nbd_service::tasks;
 use nbd_service::trace::Tracer;
 use nbd_shard::ShardReplica;
-use nbd_store::{CheckpointError, FormError, RecoveredShard};
+use nbd_store::{CheckpointError, FormError, RecoveredShard, ScrubFile};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, error, info, warn};
@@ -27,6 +27,7 @@ use crate::disk::space::NodeSpace;
 use crate::group::fetch::LogFetcher;
 use crate::group::gauges;
 use crate::group::handle::{self, GroupMailbox};
+use crate::group::stalls::Stalls;
 use crate::group::task::{GroupParts, GroupTask, Renewal};
 use crate::http::ShardProbe;
 use crate::jobs;
@@ -54,6 +55,8 @@ pub(super) struct ShardStarter {
     pub(super) shutdown: Shutdown,
     pub(super) tracer: Tracer,
     pub(super) space: NodeSpace,
+    pub(super) stalls: Stalls,
+    pub(super) scrub_file: ScrubFile,
     pub(super) hosting: Arc<HostingContext>,
     pub(super) access: Arc<ClusterAccess>,
     /// The shards of the node's own front end.
@@ -301,6 +304,7 @@ impl ShardStarter {
             tracer: self.tracer.clone(),
             space: self.space.clone(),
             uncommitted_bytes_max,
+            stalls: self.stalls.clone(),
         })
     }
 }

@@ -32,8 +32,10 @@ use crate::diagnostics::Diagnostics;
 use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX};
 use crate::disk::failure::Failure;
 use crate::disk::log_thread;
+use crate::disk::space::shares::SpaceShares;
 use crate::disk::space::{NodeSpace, disk_id};
 use crate::group::peers::Addresses;
+use crate::group::stalls::Stalls;
 use crate::http::Health;
 use crate::map::start::{Stored, ask_others};
 use crate::members::cluster_id;
@@ -190,6 +192,7 @@ impl<'a> NodeContext<'a> {
             checkpointer,
             shards,
             space,
+            scrub_file,
             identity,
             rejoin_markers,
             assigned_id,
@@ -257,8 +260,10 @@ impl<'a> NodeContext<'a> {
                 gauge: Arc::clone(&space),
                 checkpoints: checkpoints.clone(),
                 disk: config.disk_id.unwrap_or_else(|| disk_id(&config.data_dir)),
-                replicas,
+                shares: SpaceShares::new(shards.iter().map(|shard| shard.shard)),
             },
+            stalls: Stalls::default(),
+            scrub_file,
             hosting: Arc::new(hosting),
             access: Arc::new(self.access()),
             served: front.shards(),
@@ -312,6 +317,7 @@ impl<'a> NodeContext<'a> {
         shutdown.spawn(starter.clone().host(orders));
         let parts = GrpcParts {
             connections,
+            scrub_file: starter.scrub_file.clone(),
             sessions,
             diagnostics,
             hosting: Arc::clone(hosting),

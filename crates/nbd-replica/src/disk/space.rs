@@ -16,6 +16,7 @@
 //!
 //! - [`shard`]: the limit, as the leader's attachments use it.
 //! - [`ledger`]: calculates the limit.
+//! - [`shares`]: divides the space of a node among its replicas.
 //! - [`keeper`]: exchanges reports and runs recounts, as part of the group task.
 //! - [`fence`]: keeps reservations valid when a snapshot is taken.
 //! - [`shortage`]: decides whether a voter's disk is almost full.
@@ -29,6 +30,7 @@ pub(crate) mod recall;
 pub(crate) mod reclaim;
 pub(crate) mod returns;
 pub(crate) mod shard;
+pub(crate) mod shares;
 pub(crate) mod shortage;
 
 use std::fs;
@@ -40,8 +42,8 @@ use std::sync::Arc;
 use nbd_store::SpaceGauge;
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::shares::SpaceShares;
 use crate::disk::checkpoint_thread::CheckpointHandle;
-use crate::registry::Replicas;
 
 /// The disk space of this node, from which its replicas build their reports.
 #[derive(Debug, Clone)]
@@ -50,8 +52,7 @@ pub(crate) struct NodeSpace {
     pub(crate) checkpoints: CheckpointHandle,
     /// See [`disk_id`].
     pub(crate) disk: u64,
-    /// The replicas that share the space.
-    pub(crate) replicas: Replicas,
+    pub(crate) shares: SpaceShares,
 }
 
 /// Identifies the file system of `data_dir`, to detect replicas that share one. 0 means unknown.

@@ -49,6 +49,7 @@ use crate::group::fetch::LogFetcher;
 use crate::group::newcomers::Newcomers;
 use crate::group::peers::{Addresses, peer_addresses};
 use crate::group::reply::Reply;
+use crate::group::stalls::Stalls;
 use crate::group::trace::{Follower, GroupTrace};
 use crate::metrics::{GroupMetrics, ReplicationTimer};
 use crate::repair::resync::ResyncHandle;
@@ -88,6 +89,7 @@ pub(crate) struct GroupParts {
     pub(crate) space: NodeSpace,
     /// The group's present part of the log for uncommitted entries.
     pub(crate) uncommitted_bytes_max: Box<dyn Fn() -> usize + Send + Sync>,
+    pub(crate) stalls: Stalls,
 }
 
 /// The state that a stopped replica passes to its replacement.
@@ -185,7 +187,7 @@ impl GroupTask {
                         break true;
                     }
                     self.parts.replica.limit_uncommitted((self.parts.uncommitted_bytes_max)());
-                    self.log_late_tick(due.elapsed());
+                    self.log_late_tick(due.into_std(), due.elapsed());
                     self.take_persisted();
                     if self.disk_reads.is_stalled(self.handle.disk_reads()) {
                         self.step(ReplicaEvent::ReadsStalled);
@@ -255,8 +257,8 @@ impl GroupTask {
 
     /// Logs a tick so late that peers may consider this replica dead. The line helps operators find
     /// the cause of an election.
-    fn log_late_tick(&self, late: Duration) {
-        if late > self.parts.tick * LATE_TICKS {
+    fn log_late_tick(&self, due: Instant, late: Duration) {
+        if late > self.parts.tick * LATE_TICKS && self.parts.stalls.is_new(due, due + late) {
             warn!(
                 shard = %self.shard, late_ms = late.as_millis(),
                 "group task stalled: the CPUs are overloaded, or the process was paused"

@@ -27,6 +27,10 @@ impl Throttle {
         Self { bucket: Mutex::new(bucket) }
     }
 
+    pub(crate) fn set_rate(&self, bytes_per_second: u64) {
+        self.bucket.lock().bytes_per_second = bytes_per_second;
+    }
+
     /// Waits until the bytes of earlier calls fit the rate, then takes `bytes`. A large amount thus
     /// delays the next caller, not this one.
     pub(crate) async fn take(&self, bytes: u64) {

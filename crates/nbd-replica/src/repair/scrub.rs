@@ -9,6 +9,7 @@
 //! clones have their own comparison; see [`holes`].
 
 pub(crate) mod holes;
+pub(crate) mod pace;
 pub(crate) mod snapshots;
 
 use std::collections::BTreeSet;
@@ -22,15 +23,15 @@ use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1;
 use nbd_service::workers::run_blocking;
 use nbd_shard::resync::{digest_range_from, unequal_ranges};
-use nbd_store::{ChunkImage, ChunkKey, ReadError, ReceiveError, ShardReader};
+use nbd_store::{ChunkImage, ChunkKey, ReadError, ReceiveError, ScrubFile, ShardReader};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tracing::{debug, error, info, warn};
 
+use self::pace::{Pace, ScrubRate};
 use self::snapshots::Verdict;
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::group::handle::GroupHandle;
-use crate::group::throttle::Throttle;
 use crate::registry::Replicas;
 use crate::repair::blocks::{Repairer, wait_until_applied};
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
@@ -231,8 +232,8 @@ pub(crate) struct ScrubParts {
     pub(crate) comparer: Comparer,
     pub(crate) repairer: Repairer,
     pub(crate) state: ScrubState,
-    /// Read rate limit. 0 disables the scrub.
-    pub(crate) bytes_per_second: u64,
+    pub(crate) rate: ScrubRate,
+    pub(crate) file: ScrubFile,
     /// Whether the first pass begins without the delay [`FIRST_PASS`].
     pub(crate) starts_at_once: bool,
     /// Pause between two passes.
@@ -245,7 +246,6 @@ pub(crate) struct ScrubParts {
 #[derive(Debug)]
 pub(crate) struct Scrubber {
     parts: ScrubParts,
-    throttle: Throttle,
     metrics: ScrubMetrics,
 }
 
@@ -332,18 +332,17 @@ fn compare_copies(mine: &ChunkCopy, theirs: &ChunkCopy, others: &[ChunkCopy]) ->
 
 impl Scrubber {
     pub(crate) fn new(parts: ScrubParts) -> Self {
-        let throttle = Throttle::new(parts.bytes_per_second);
         let metrics = ScrubMetrics {
             bytes: counter!("scrub_bytes_total"),
             passes: counter!("scrub_passes_total"),
             mismatches: counter!("scrub_mismatches_total"),
         };
-        Self { parts, throttle, metrics }
+        Self { parts, metrics }
     }
 
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
-        if self.parts.bytes_per_second == 0 {
+        if self.parts.rate.bytes_per_second(0) == 0 {
             return;
         }
         let stop = self.parts.stop.clone();
@@ -357,15 +356,12 @@ impl Scrubber {
         if !self.parts.starts_at_once {
             tokio::time::sleep(Duration::from_secs(rand::random_range(FIRST_PASS))).await;
         }
+        let file = self.parts.file.clone();
+        let mut stored = run_blocking(move || file.read()).await;
         loop {
             let counts = &self.parts.state.counts;
             counts.running.store(true, Ordering::Relaxed);
-            for group in &self.parts.replicas.groups() {
-                if let Err(error) = self.scrub_shard(group).await {
-                    let error = nbd_rpc::reason(&error);
-                    info!(shard = %group.shard(), %error, "scrub skipped a shard");
-                }
-            }
+            self.pass(stored.take()).await;
             counts.running.store(false, Ordering::Relaxed);
             counts.passes.fetch_add(1, Ordering::Relaxed);
             self.metrics.passes.increment(1);
@@ -374,9 +370,27 @@ impl Scrubber {
         }
     }
 
-    async fn scrub_shard(&self, group: &GroupHandle) -> Result<(), CompareError> {
+    /// Scrubs all that comes after `start`, in the order of the shards.
+    async fn pass(&self, start: Option<(ShardId, ChunkKey)>) {
+        let mut pace = Pace::new(self.parts.rate, self.parts.file.clone());
+        let (first, key) = start.unzip();
+        for group in self.parts.replicas.groups().iter().filter(|it| Some(it.shard()) >= first) {
+            let after = key.filter(|_| Some(group.shard()) == first);
+            if let Err(error) = self.scrub_shard(group, after, &mut pace).await {
+                let error = nbd_rpc::reason(&error);
+                info!(shard = %group.shard(), %error, "scrub skipped a shard");
+            }
+        }
+        pace.finish().await;
+    }
+
+    async fn scrub_shard(
+        &self,
+        group: &GroupHandle,
+        mut after: Option<ChunkKey>,
+        pace: &mut Pace,
+    ) -> Result<(), CompareError> {
         let reader = group.reader();
-        let mut after = None;
         loop {
             // A repair would replace the only copy of lost writes.
             if self.is_resyncing(group.shard()) || group.supersession().is_some() {
@@ -391,7 +405,8 @@ impl Scrubber {
                 let repaired = self.parts.repairer.repair(chunk).await;
                 self.parts.state.counts.repaired.fetch_add(repaired.into(), Ordering::Relaxed);
             }
-            self.throttle.take(page.bytes).await;
+            let position = page.next.map(|key| (group.shard(), key));
+            pace.advance(page.bytes, position, &self.parts.replicas).await;
             match page.next {
                 Some(next) => after = Some(next),
                 None => break,

@@ -1,19 +1,14 @@
 //! Three in-process replicas on memory disks whose reads can hang.
 
-use std::fmt::Write as _;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clap::Parser as _;
-use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_log::io::{Disk, DiskFile, DiskLock, MemoryDisk, OpenMode};
-use nbd_replica::{Config, Replica, Tuning};
-use nbd_service::ClusterConfig;
-use nbd_testkit::{NbdClient, free_port};
 use parking_lot::{Condvar, Mutex};
-use tokio::runtime::Runtime;
+
+use crate::nodes::{Nodes, cluster};
 
 /// A disk whose reads hang on demand. Writes always succeed.
 #[derive(Debug, Clone)]
@@ -140,44 +135,6 @@ impl DiskFile for HangingFile {
     }
 }
 
-/// A cluster of three nodes on free ports.
-fn three_nodes() -> ClusterConfig {
-    let mut text = String::from("name = 'test'\n");
-    for node in 1..=3 {
-        writeln!(text, "[[nodes]]\nname = 'n{node}'").unwrap();
-        for port in ["nbd", "grpc", "http"] {
-            writeln!(text, "{port} = '127.0.0.1:{}'", free_port()).unwrap();
-        }
-    }
-    text.push_str("[[shards]]\nreplicas = ['n1', 'n2', 'n3']\n[volumes]\ndefault_size = '16MiB'");
-    ClusterConfig::from_toml(&text, Path::new("cluster.toml")).unwrap()
-}
-
-/// Starts all nodes, and waits until they serve.
-async fn start(disks: &[HangingDisk]) -> Vec<Replica> {
-    let cluster = three_nodes();
-    let mut nodes = Vec::new();
-    for (node, disk) in (1..).zip(disks) {
-        let tuning = Tuning::try_parse_from([
-            "nbd-replica",
-            "--log-segment-bytes=4MiB",
-            "--log-bytes-max=64MiB",
-            "--log-cache-bytes=1MiB",
-            "--checkpoint-log-bytes=32MiB",
-        ])
-        .unwrap();
-        let name = format!("n{node}").parse().unwrap();
-        let config = Config::new(cluster.clone(), name, "/".into(), tuning).unwrap();
-        let metrics = PrometheusBuilder::new().build_recorder().handle();
-        let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-        nodes.push(Replica::start_on(Some(disk), config, metrics).await.unwrap());
-    }
-    while !nodes.iter().all(Replica::is_ready) {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    nodes
-}
-
 /// Time limit for replacing the leader: twice the threshold for a stalled disk.
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
 
@@ -185,9 +142,8 @@ const REPLACED_WITHIN: Duration = Duration::from_secs(5);
 #[test]
 fn reads_that_hang_at_the_leader_are_answered_by_another_replica() {
     let disks: Vec<_> = (1..=3).map(HangingDisk::new).collect();
-    let runtime = Runtime::new().unwrap();
-    let nodes = runtime.block_on(start(&disks));
-    let mut client = NbdClient::connect(nodes[0].nbd_address(), "volume").unwrap();
+    let nodes = Nodes::start(&cluster(3, 1), &disks, &[]);
+    let mut client = nodes.connect(0);
     let content = |at: u8| vec![at + 1; 1 << 20];
     for at in 0..4 {
         client.write(u64::from(at) << 20, &content(at)).unwrap();
@@ -203,12 +159,5 @@ fn reads_that_hang_at_the_leader_are_answered_by_another_replica() {
         assert!(waited < REPLACED_WITHIN, "a read took {waited:?}");
     }
     drop(client);
-    runtime.block_on(async {
-        for node in &nodes {
-            node.drain().await;
-        }
-        for node in nodes {
-            node.finish().await.unwrap();
-        }
-    });
+    nodes.stop();
 }

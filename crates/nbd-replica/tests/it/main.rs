@@ -3,3 +3,6 @@
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
 mod hung_reads;
+mod nodes;
+mod scrub;
+mod space_shares;

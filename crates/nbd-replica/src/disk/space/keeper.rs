@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use nbd_consensus::{OutMessage, RaftStatus, Role};
-use nbd_model::{LogIndex, ReplicaId};
+use nbd_model::{LogIndex, ReplicaId, ShardId};
 use nbd_rpc::v1::SpaceReport;
 use nbd_service::tasks;
 use nbd_service::workers::spawn_blocking;
@@ -16,6 +17,7 @@ use tracing::{info, warn};
 use super::NodeSpace;
 use super::ledger::{FullLogs, Ledger, MemberProgress, ReservationLimit};
 use super::shard::{Recount, ShardSpace};
+use super::shares::{Offer, WHOLE, offered_slots};
 use crate::group::handle::GroupHandle;
 
 /// Ticks between two reports to a replica, and between two updates of the limit: 250 ms.
@@ -26,6 +28,17 @@ const SAMPLE_TICKS: u64 = 4;
 
 /// Ticks that the leader waits for answers: 5 s. A checkpoint rarely takes longer.
 const ANSWER_TICKS: u64 = 200;
+
+/// Without a leader's report for this many ticks (2 s), a smaller share needs no confirmation. A
+/// leader stops counting on a silent replica much sooner.
+const UNLED_TICKS: u64 = 80;
+
+/// How long a recount waits for a larger share: longer than [`UNLED_TICKS`], and half of
+/// [`ANSWER_TICKS`].
+const SHARE_WAIT: Duration = Duration::from_millis(2500);
+
+/// Shares change at the ticks of other groups, so a recount need not look more often.
+const SHARE_POLL: Duration = Duration::from_millis(25);
 
 /// With this many free slots (64 MiB), a recount skips the checkpoint.
 const PLENTY_SLOTS: u64 = 1024;
@@ -54,6 +67,14 @@ pub(crate) struct SpaceKeeper {
     answer: Option<SpaceReport>,
     /// Whether the warning about a full disk was logged.
     logged_full: bool,
+    /// The version of this replica's share at the last tick.
+    share_version: u64,
+    /// Ticks since that version has changed, or a leader that confirms shares has reported.
+    unled_ticks: u64,
+    /// On the leader: the confirmed version of each replica's share.
+    confirmed: BTreeMap<ReplicaId, u64>,
+    /// On the leader: a share has shrunk, and a recount of another shard may be waiting.
+    owes_confirmation: bool,
 }
 
 /// The last report sent to a replica.
@@ -61,6 +82,8 @@ struct SentReport {
     tick: u64,
     trims_only: bool,
     question: u64,
+    /// The own version of a share, and the confirmed one of the receiver.
+    shares: (u64, Option<u64>),
 }
 
 struct PendingRecount {
@@ -78,7 +101,8 @@ impl SpaceKeeper {
         node: NodeSpace,
         space: Arc<ShardSpace>,
     ) -> Self {
-        space.allow(ReservationLimit::ALL);
+        space.allow(ReservationLimit::ALL, u64::MAX);
+        node.shares.add(reader.shard());
         Self {
             reader,
             replica,
@@ -93,6 +117,10 @@ impl SpaceKeeper {
             asked: None,
             answer: None,
             logged_full: false,
+            share_version: 0,
+            unled_ticks: 0,
+            confirmed: BTreeMap::new(),
+            owes_confirmation: false,
         }
     }
 
@@ -113,24 +141,68 @@ impl SpaceKeeper {
         let trims_only = self.node.gauge.keeps_log_for_trims();
         let question = self.question.as_ref().map_or(0, |question| question.number);
         let answers = self.answer.is_some() && self.asked.is_some_and(|(who, _)| who == to);
+        let confirmed_share = self.leads.then(|| self.confirmed.get(&to).copied().unwrap_or(0));
+        let shares = (self.share_version, confirmed_share);
         let is_due = self.sent.get(&to).is_none_or(|sent| {
             self.ticks - sent.tick >= REPORT_TICKS
                 || sent.trims_only != trims_only
                 || sent.question != question
+                || sent.shares != shares
         });
         if !is_due && !answers {
             return None;
         }
-        self.sent.insert(to, SentReport { tick: self.ticks, trims_only, question });
+        self.sent.insert(to, SentReport { tick: self.ticks, trims_only, question, shares });
         let answer = if answers { self.answer.take() } else { None };
         let report = answer.unwrap_or_else(|| self.node.report(&self.reader, applied, 0));
-        Some(SpaceReport { question, ..report })
+        Some(SpaceReport { question, confirmed_share, ..self.within_share(report) })
+    }
+
+    /// The result of a recount may be older than the last change of the share.
+    fn within_share(&self, report: SpaceReport) -> SpaceReport {
+        let offer = self.node.shares.offer(self.reader.shard());
+        with_offer(report, Offer { parts: offer.parts.min(report.share()), ..offer })
+    }
+
+    fn on_share(&mut self, from: ReplicaId, report: &SpaceReport) {
+        if self.leads {
+            self.owes_confirmation |= self.confirmed.get(&from) != Some(&report.share_version);
+        } else if let Some(version) = report.confirmed_share {
+            self.unled_ticks = 0;
+            self.node.shares.confirm(self.reader.shard(), version);
+        } else if report.share.is_none() {
+            // A leader of an earlier release confirms nothing, so it keeps at least an equal share.
+            self.node.shares.demand(self.reader.shard(), Instant::now());
+        }
+    }
+
+    fn tick_share(&mut self) {
+        let Offer { version, .. } = self.node.shares.offer(self.reader.shard());
+        self.unled_ticks += 1;
+        if version != self.share_version {
+            (self.share_version, self.unled_ticks, self.owes_confirmation) = (version, 0, true);
+        } else if self.leads {
+            self.unled_ticks = 0;
+        } else if self.unled_ticks == UNLED_TICKS {
+            self.node.shares.confirm(self.reader.shard(), version);
+        }
+    }
+
+    /// Call this once the new limit is in force, so that no reservation can pass the old one.
+    fn confirm_shares(&mut self, members: &[MemberProgress]) {
+        self.owes_confirmation = false;
+        self.confirmed.extend(self.ledger.sufficient_shares(members, self.space.tally.reserved()));
+        self.confirmed.retain(|replica, _| self.ledger.knows(*replica));
+        if let Some(version) = self.confirmed.get(&self.replica) {
+            self.node.shares.confirm(self.reader.shard(), *version);
+        }
     }
 
     /// Handles a report from another replica.
     pub(crate) fn on_report(&mut self, from: ReplicaId, report: SpaceReport, group: &GroupHandle) {
         let SpaceReport { question, answered, .. } = report;
         self.ledger.on_report(from, report);
+        self.on_share(from, &report);
         if report.file_slots.saturating_add(report.disk_slots) < SPARE_SLOTS {
             // Slower writes and paused flattens cannot help a resync that waits for space.
             group.write_throttle().forget(from);
@@ -156,13 +228,14 @@ impl SpaceKeeper {
         }
         if let Some(question) = self.question.as_mut().filter(|q| q.number == report.answered) {
             question.answered.push(from);
-            self.ledger.on_own_report(from, report, reserved);
+            self.ledger.on_own_report(from, self.within_share(report), reserved);
         }
     }
 
     /// Advances by one Raft tick. Calls `status` only if necessary.
     pub(crate) fn tick(&mut self, status: impl FnOnce() -> RaftStatus, group: &GroupHandle) {
         self.ticks += 1;
+        self.tick_share();
         let requested = self.space.requested.load(Ordering::Relaxed);
         let is_requested = requested > *self.space.completed.borrow();
         if !self.leads {
@@ -183,7 +256,10 @@ impl SpaceKeeper {
             let released = self.space.tally.released();
             self.ledger.sample(group.reader().applied(), released);
         }
-        if self.question.is_some() || self.ticks.is_multiple_of(REPORT_TICKS) {
+        if self.question.is_some()
+            || self.owes_confirmation
+            || self.ticks.is_multiple_of(REPORT_TICKS)
+        {
             self.update_limit(&status());
         }
     }
@@ -202,7 +278,7 @@ impl SpaceKeeper {
             self.update_limit(&status);
         } else {
             // Release waiting mutations. Their proposals will report the leader change.
-            self.space.allow(ReservationLimit::ALL);
+            self.space.allow(ReservationLimit::ALL, u64::MAX);
             *self.space.full_logs.lock() = FullLogs::default();
             *self.space.shortage.lock() = None;
             self.space.completed.send_replace(self.space.requested.load(Ordering::Relaxed));
@@ -238,7 +314,8 @@ impl SpaceKeeper {
         self.ledger.retain_members(&members);
         self.sent.retain(|replica, _| members.iter().any(|member| member.replica == *replica));
         let allowance = self.ledger.allowance(&members);
-        self.space.allow(allowance);
+        self.space.allow(allowance, self.ledger.whole_limit(&members));
+        self.confirm_shares(&members);
         *self.space.full_logs.lock() = self.ledger.full_logs(&members);
         *self.space.shortage.lock() = self.ledger.shortage(&members);
         let Some(question) = &self.question else { return };
@@ -279,6 +356,7 @@ impl SpaceKeeper {
     fn start_recount(&self, from: ReplicaId, question: u64, group: &GroupHandle) {
         let (node, space, group) = (self.node.clone(), Arc::clone(&self.space), group.clone());
         tasks::spawn(async move {
+            node.enlarge_share(group.shard()).await;
             let mut recount = node.recount(&space, group.reader()).await;
             let members = group.reader().membership();
             let replicas = (members.voters().len() + members.learners().len()) as u64;
@@ -293,39 +371,60 @@ impl SpaceKeeper {
     }
 }
 
+impl Drop for SpaceKeeper {
+    fn drop(&mut self) {
+        self.node.shares.remove(self.reader.shard());
+    }
+}
+
+fn with_offer(report: SpaceReport, Offer { parts, version }: Offer) -> SpaceReport {
+    let shards = WHOLE.div_ceil(parts.max(1));
+    SpaceReport { share: Some(parts), share_version: version, shards, ..report }
+}
+
 /// Whether the space suffices even if all `replicas` share the file system. Only the leader knows
 /// which of them do, and it adds up their claims.
 fn has_plenty(report: &SpaceReport, replicas: u64) -> bool {
     let other_logs = report.log_slots.saturating_mul(replicas.saturating_sub(1));
     let shared = report.disk_slots.saturating_sub(other_logs) / replicas.max(1);
     let free = report.file_slots.saturating_add(shared);
-    let free = free.saturating_sub(report.claimed_slots) / u64::from(report.shards.max(1));
+    let free = offered_slots(report, free.saturating_sub(report.claimed_slots));
     // Only a successful checkpoint clears `trims_only`.
     !report.trims_only && free >= PLENTY_SLOTS
 }
 
 impl NodeSpace {
+    /// Demands a larger share, and gives the leaders of the other shards time to let go.
+    async fn enlarge_share(&self, shard: ShardId) {
+        let start = Instant::now();
+        self.shares.demand(shard, start);
+        while self.shares.is_growing(shard) && start.elapsed() < SHARE_WAIT {
+            tokio::time::sleep(SHARE_POLL).await;
+        }
+    }
+
     /// Builds a report that covers the entries up to `applied`. `allocated` is the number of
     /// changed chunks that need no new slot.
     fn report(&self, reader: &ShardReader, applied: LogIndex, allocated: u64) -> SpaceReport {
         // Read this first, so that the numbers include the slots of a finished reclaim.
         let reclaims = reader.is_reclaiming();
+        // The numbers must also include what the previous holder of the share has used.
+        let offer = self.shares.offer(reader.shard());
         let SpaceStatus { file, disk, log, total, claimed, trims_only } =
             self.gauge.status(allocated);
-        SpaceReport {
+        let report = SpaceReport {
             applied: applied.0,
             disk: self.disk,
             file_slots: file,
             disk_slots: disk,
             claimed_slots: claimed,
-            shards: u32::try_from(self.replicas.len()).unwrap_or(u32::MAX),
             trims_only,
-            question: 0,
-            answered: 0,
             total_slots: total,
             reclaims,
             log_slots: log,
-        }
+            ..SpaceReport::default()
+        };
+        with_offer(report, offer)
     }
 
     /// Builds an exact report by checking each changed chunk. Also returns the reservation tally

@@ -8,8 +8,8 @@
 //!         + slots that were free in its report
 //! ```
 //!
-//! Reservations made after the report thus count without a look-up. The shards of a node get equal
-//! shares of its space, and so do replicas on one file system.
+//! Reservations made after the report thus count without a look-up. Replicas on one file system get
+//! equal parts of its space. Of such a part, the shard gets the share that the report offers.
 //!
 //! New data needs space on every voter. However, one broken replica must not block all new data. A
 //! voter that is silent, is far behind or has a full log is ignored while the others form a
@@ -21,6 +21,7 @@ use nbd_model::{LogIndex, ReplicaId};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1::SpaceReport;
 
+use super::shares::offered_slots;
 use super::shortage::Shortage;
 
 /// Number of samples to keep. At one sample every 100 ms, they cover a follower that is 25 s
@@ -33,6 +34,9 @@ const ANSWER_REPORTS: u8 = 24;
 
 /// Margin (1 GiB) for the entries of the previous leader, whose reservations are unknown.
 const PREVIOUS_LEADER_SLOTS: u64 = 16_384;
+
+/// Turns the free slots of a report's node into the slots of this shard.
+type ShareRule = fn(&SpaceReport, u64) -> u64;
 
 /// The leader's view of the disk space of all replicas.
 #[derive(Debug, Default)]
@@ -148,7 +152,10 @@ impl Ledger {
     fn record(&mut self, from: ReplicaId, newest: BasedReport) {
         let before = self.reports.remove(&from).and_then(|reports| reports.answer);
         let answer = if newest.report.answered == 0 {
-            before.and_then(|(based, left)| Some((based, left.checked_sub(1)?)))
+            before.and_then(|(mut based, left)| {
+                based.report.share = based.report.share.min(newest.report.share);
+                Some((based, left.checked_sub(1)?))
+            })
         } else {
             Some((newest, ANSWER_REPORTS))
         };
@@ -167,6 +174,30 @@ impl Ledger {
 
     /// Calculates how much the leader may reserve. `members` includes this replica.
     pub(super) fn allowance(&self, members: &[MemberProgress]) -> ReservationLimit {
+        self.allowance_of(members, offered_slots)
+    }
+
+    /// The limit if each replica offered all free space of its node.
+    pub(super) fn whole_limit(&self, members: &[MemberProgress]) -> u64 {
+        self.allowance_of(members, |_, free| free).limit
+    }
+
+    /// The version of each replica's share, if this share covers all `reserved` slots that the
+    /// replica has not counted yet. Reservations do not rely on a replica that is silent or copies.
+    pub(super) fn sufficient_shares(
+        &self,
+        members: &[MemberProgress],
+        reserved: u64,
+    ) -> Vec<(ReplicaId, u64)> {
+        let limits = self.best_limits(members, offered_slots);
+        let sufficient = members.iter().filter(|it| {
+            !it.voter || it.needs_resync || limits.get(&it.replica).is_none_or(|l| reserved <= *l)
+        });
+        let version = |id| Some((id, self.reports.get(&id)?.newest.report.share_version));
+        sufficient.filter_map(|member| version(member.replica)).collect()
+    }
+
+    fn allowance_of(&self, members: &[MemberProgress], share: ShareRule) -> ReservationLimit {
         let voters = members.iter().filter(|member| member.voter);
         let majority = voters.clone().count() / 2 + 1;
         if majority == 1 || is_planted(Fault::OwnDiskOnly) {
@@ -174,7 +205,7 @@ impl Ledger {
             return ReservationLimit::ALL;
         }
         let first = self.samples.front().map_or(LogIndex::ZERO, |(index, _)| *index);
-        let (newest, answers) = (self.limits(members, false), self.limits(members, true));
+        let limits = self.best_limits(members, share);
         let mut states: Vec<(VoterState, u64, Option<ReplicaId>)> = Vec::new();
         for voter in voters.filter(|voter| voter.active) {
             let id = voter.replica;
@@ -182,7 +213,7 @@ impl Ledger {
                 states.push((VoterState::Current, u64::MAX, None));
                 continue;
             };
-            let limit = newest.get(&id).max(answers.get(&id)).copied().unwrap_or_default();
+            let limit = limits.get(&id).copied().unwrap_or_default();
             let state = match &reports.newest {
                 BasedReport { report, .. } if report.trims_only => VoterState::LogFull,
                 BasedReport { .. } if voter.needs_resync => VoterState::Behind,
@@ -232,9 +263,24 @@ impl Ledger {
         FullLogs { replicas, majority_has_space: with_space >= majority }
     }
 
+    /// The higher of each active replica's limits from its latest report and from its recount.
+    fn best_limits(
+        &self,
+        members: &[MemberProgress],
+        share: ShareRule,
+    ) -> BTreeMap<ReplicaId, u64> {
+        let [newest, answers] = [false, true].map(|answers| self.limits(members, answers, share));
+        newest.into_iter().zip(answers).map(|(newest, answer)| newest.max(answer)).collect()
+    }
+
     /// Calculates each active replica's limit from its latest report. With `answers`, prefers its
     /// recount result.
-    fn limits(&self, members: &[MemberProgress], answers: bool) -> BTreeMap<ReplicaId, u64> {
+    fn limits(
+        &self,
+        members: &[MemberProgress],
+        answers: bool,
+        share: ShareRule,
+    ) -> BTreeMap<ReplicaId, u64> {
         let choose = |reports: &ReplicaReports| match &reports.answer {
             Some((answer, _)) if answers => *answer,
             _ => reports.newest,
@@ -245,8 +291,7 @@ impl Ledger {
             .filter_map(|member| Some((member.replica, choose(self.reports.get(&member.replica)?))))
             .collect();
         let limit = |based: &BasedReport| {
-            let SpaceReport { disk, file_slots, disk_slots, claimed_slots, shards, .. } =
-                based.report;
+            let SpaceReport { disk, file_slots, disk_slots, claimed_slots, .. } = based.report;
             let same = |other: &&BasedReport| disk != 0 && other.report.disk == disk;
             let others = || chosen.values().filter(same).map(|other| &other.report);
             // Slots that do not fit in the data files come out of the shared file system.
@@ -269,7 +314,7 @@ impl Ledger {
             };
             let shared = left.saturating_sub(needed) / sharing.max(1);
             let free = file_slots.saturating_sub(claimed_slots).saturating_add(shared);
-            let free = free / u64::from(shards.max(1));
+            let free = share(&based.report, free);
             match based.base {
                 Some(base) => base.saturating_add(free),
                 None => {
@@ -403,6 +448,24 @@ mod tests {
         let mut ledger = leader([1 << 20, 0]);
         ledger.on_report(id(3), SpaceReport { shards: 4, ..report(10, 400) });
         assert_eq!(ledger.allowance(&members()).limit, 100);
+    }
+
+    #[test]
+    fn a_smaller_share_limits_a_recount_too_and_must_cover_the_reservations() {
+        let offer = |quarters, share_version| {
+            let share = Some(crate::disk::space::shares::WHOLE / 4 * quarters);
+            SpaceReport { share, share_version, ..report(10, 400) }
+        };
+        let mut ledger = leader([1 << 20, 0]);
+        ledger.on_report(id(3), SpaceReport { answered: 9, ..offer(3, 7) });
+        assert_eq!(ledger.allowance(&members()).limit, 300);
+        ledger.on_report(id(3), offer(1, 8));
+        assert_eq!(
+            (ledger.allowance(&members()).limit, ledger.whole_limit(&members())),
+            (100, 400)
+        );
+        let confirms = |slots| ledger.sufficient_shares(&members(), slots).contains(&(id(3), 8));
+        assert!(confirms(100) && !confirms(101));
     }
 
     #[test]

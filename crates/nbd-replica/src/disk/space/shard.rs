@@ -25,6 +25,8 @@ pub(crate) struct ShardSpace {
     pub(super) tally: Arc<ReservationTally>,
     /// Limit for `tally`, in slots.
     limit: AtomicU64,
+    /// The limit if the shard had all free space of its nodes.
+    whole_limit: AtomicU64,
     trims_only: AtomicBool,
     /// Known only to a leader.
     pub(super) full_logs: Mutex<FullLogs>,
@@ -43,7 +45,18 @@ impl Default for ShardSpace {
         let (limit, trims_only) = (AtomicU64::new(u64::MAX), AtomicBool::new(false));
         let (full_logs, requested) = (Mutex::default(), AtomicU64::new(0));
         let (shortage, snapshots) = (Mutex::default(), SnapshotFence::default());
-        Self { tally, limit, trims_only, full_logs, shortage, requested, completed, snapshots }
+        let whole_limit = AtomicU64::new(u64::MAX);
+        Self {
+            tally,
+            limit,
+            whole_limit,
+            trims_only,
+            full_logs,
+            shortage,
+            requested,
+            completed,
+            snapshots,
+        }
     }
 }
 
@@ -62,9 +75,9 @@ impl ShardSpace {
             || reservation.count_in(&self.tally, self.limit.load(Ordering::Relaxed))
     }
 
-    /// The bytes that the leader may still reserve. Unlimited for a sole voter.
+    /// The bytes that still fit if no other shard grows. Unlimited for a sole voter.
     pub(crate) fn available_bytes(&self) -> u64 {
-        let slots = self.limit.load(Ordering::Relaxed).saturating_sub(self.tally.reserved());
+        let slots = self.whole_limit.load(Ordering::Relaxed).saturating_sub(self.tally.reserved());
         slots.saturating_mul(CHUNK_BYTES)
     }
 
@@ -91,7 +104,8 @@ impl ShardSpace {
         *self.shortage.lock()
     }
 
-    pub(super) fn allow(&self, allowance: ReservationLimit) {
+    pub(super) fn allow(&self, allowance: ReservationLimit, whole_limit: u64) {
+        self.whole_limit.store(whole_limit, Ordering::Relaxed);
         self.limit.store(allowance.limit, Ordering::Relaxed);
         self.trims_only.store(allowance.trims_only, Ordering::Relaxed);
     }

@@ -1,0 +1,40 @@
+//! The shards of a node compete for its free space.
+
+use std::thread;
+
+use nbd_log::io::MemoryDisk;
+use nbd_proto::NbdError;
+use nbd_testkit::{NbdClient, wait_until};
+
+use crate::nodes::{Nodes, cluster};
+
+const MIB: u64 = 1 << 20;
+
+/// Whether the cluster has space for one request of `len` bytes.
+fn allocates(client: &mut NbdClient, offset: u64, len: u64) -> bool {
+    let refusal = client.write_zeroes(offset, len, true).err();
+    refusal.inspect(|error| assert_eq!(error.nbd_error(), Some(NbdError::NoSpc))).is_none()
+}
+
+#[test]
+fn a_shard_gets_the_space_that_others_do_not_need() {
+    let disks = [1, 2, 3].map(MemoryDisk::new);
+    // About 100 MiB remain beside the log and the reserve.
+    disks[2].set_capacity(180 * MIB);
+    let nodes = Nodes::start(&cluster(3, 4), &disks, &["--space-reserve=4MiB"]);
+    let mut clients = [0, 1, 2, 3].map(|shard| nodes.connect(shard));
+    wait_until("a shard gets more than half", || allocates(&mut clients[0], 0, 60 * MIB));
+
+    // An idle shard's share is now far too small for this request.
+    wait_until("the share passes on", || allocates(&mut clients[1], 0, 12 * MIB));
+
+    // The rest fits one such request, but not two.
+    let granted = thread::scope(|scope| {
+        let requests =
+            clients.each_mut().map(|it| scope.spawn(|| allocates(it, 99 * MIB, 20 * MIB)));
+        requests.map(|request| u8::from(request.join().unwrap()))
+    });
+    assert!(granted.iter().sum::<u8>() <= 1, "{granted:?}");
+    drop(clients);
+    nodes.stop();
+}
