@@ -1,0 +1,3 @@
+//! Clusters that grow, shrink and heal while they run.
+
+mod join;
