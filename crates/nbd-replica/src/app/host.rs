@@ -16,6 +16,7 @@ use tracing::{info, warn};
 
 use super::shards::ShardStarter;
 use crate::disk::checkpoint_thread::JobError;
+use crate::members::formation::only_joins;
 use crate::members::invitation::HostOrder;
 
 /// Interval between comparisons of the replicas with the map.
@@ -63,7 +64,10 @@ impl ShardStarter {
         if !self.config.live.follows_map() {
             return;
         }
-        let listed: Vec<_> = self.config.live.current().shards_of(&self.config.node).collect();
+        let (live, node) = (&self.config.live, &self.config.node);
+        let forms_again = is_planted(Fault::FoundersFormAgain) && !only_joins(live, node);
+        let cluster = if forms_again { live.file() } else { live.current() };
+        let listed: Vec<_> = cluster.shards_of(node).collect();
         seen.retain(|_, at| at.elapsed() < MAP_LAG_MAX);
         for replica in self.services.replicas().all() {
             let group = &replica.group;

@@ -201,10 +201,9 @@ impl Services {
         &self.replicas
     }
 
-    pub(super) fn founders(&self, config: &Config, shard: ShardId) -> Founders {
-        let nodes = config.cluster.replicas(shard).iter();
-        let nodes =
-            nodes.map(|node| (node.clone(), self.addresses.configured(node).unwrap_or_default()));
+    pub(super) fn founders(&self, shard: ShardId) -> Founders {
+        let file = self.addresses.cluster().file();
+        let nodes = file.replicas(shard).iter().cloned().zip(file.grpc_addresses_of(shard));
         Founders { nodes: nodes.collect() }
     }
 

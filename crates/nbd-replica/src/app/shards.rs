@@ -117,7 +117,7 @@ impl ShardStarter {
             group,
             hosted,
             resync: driver.progress(),
-            founders: services.founders(config, shard),
+            founders: services.founders(shard),
             invitation: Invitation::default(),
             controller: ControllerWaker::default(),
             turns: RestartTurns::default(),

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use nbd_log::io::{Disk, FileDisk};
 use nbd_map::MapFollower;
 use nbd_model::{ClusterId, ClusterMap};
-use nbd_planted::{Fault, is_planted};
 use nbd_rpc::KnownCluster;
 use nbd_service::workers::run_blocking;
 use nbd_store::{AssignedIdFile, Identity, MapFile};
@@ -63,7 +62,7 @@ impl Stored {
 
     /// Whether only other nodes can tell if the file still says where the replicas are.
     pub(crate) fn must_ask(&self, config: &Config) -> bool {
-        let is_empty = self.identity.is_none() && !is_planted(Fault::FoundersFormAgain);
+        let is_empty = self.identity.is_none();
         !config.live.follows_map() && (is_empty || self.is_damaged || config.shards.is_empty())
     }
 

@@ -332,7 +332,7 @@ impl Admin for AdminService {
         }?;
         let formation = shard.group.reader().formation();
         if formation.is_none() && !nodes.is_empty() {
-            if only_joins(self.parts.addresses.cluster()) {
+            if only_joins(self.parts.addresses.cluster(), &self.parts.identity.node) {
                 return Err(Status::failed_precondition("the shard exists: the map has its nodes"));
             }
             if cluster.pinned().is_some() {

@@ -319,7 +319,7 @@ impl ShardFormer {
         shard: ShardId,
         founders: &Founders,
     ) -> Result<Formation, FormationError> {
-        if only_joins(&self.live) {
+        if only_joins(&self.live, &self.identity.node) {
             return Ok(self.join(shard, &[]).await);
         }
         let mut others: Vec<(ReplicaId, NodeName, String)> = Vec::new();
@@ -343,7 +343,7 @@ impl ShardFormer {
                 // The founders are about to form. Other nodes of the file may have a map by now.
                 MapFollower::new(self.live.clone(), self.identity.cluster.clone()).ask_all().await;
             }
-            if only_joins(&self.live) {
+            if only_joins(&self.live, &self.identity.node) {
                 self.obstacles.clear(shard);
                 return Ok(self.join(shard, &[]).await);
             }
@@ -432,8 +432,9 @@ impl ShardFormer {
 }
 
 /// Whether this node must neither form a shard, nor help other founders to do so.
-pub(crate) fn only_joins(live: &LiveCluster) -> bool {
-    live.follows_map() && (live.file().has_joined() || !is_planted(Fault::FoundersFormAgain))
+pub(crate) fn only_joins(live: &LiveCluster, node: &NodeName) -> bool {
+    let is_removed = || live.map().is_some_and(|map| map.is_removed(node));
+    live.follows_map() && !(is_planted(Fault::FoundersFormAgain) && is_removed())
 }
 
 /// Parses a founder's reply, and checks that it comes from `node`.
