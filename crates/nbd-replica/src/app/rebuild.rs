@@ -18,6 +18,7 @@ use super::stages::{open_store, shard_choice};
 use super::starting::StartupServer;
 use super::{StartError, last_resort};
 use crate::config::Config;
+use crate::map::start::ask_others;
 use crate::members::majority_check::{MajorityCheck, Verdict};
 
 /// Initial delay between two rounds of questions. Doubles after each round.
@@ -125,6 +126,10 @@ async fn ask_peers(
     };
     let (since, mut wait, mut logged) = (Instant::now(), RETRY_MIN, None::<Instant>);
     loop {
+        if config.live.follows_map() {
+            // The shards may have moved since the node stored its map.
+            ask_others(config).await;
+        }
         let cluster = config.live.current();
         let check = MajorityCheck {
             cluster: &cluster,

@@ -269,6 +269,7 @@ impl Services {
     /// Waits until the shard is formed, and returns the initial state of its group.
     pub(super) async fn form(&self, replica: &HostedReplica) -> Result<Formation, FormationError> {
         let former = ShardFormer {
+            invitation: replica.invitation.clone(),
             live: self.addresses.cluster().clone(),
             identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),

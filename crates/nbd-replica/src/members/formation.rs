@@ -42,6 +42,7 @@ use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
+use crate::members::invitation::Invitation;
 use crate::members::obstacles::Obstacles;
 
 /// Timeout of a formation call, which is only a look-up.
@@ -279,6 +280,7 @@ pub(crate) struct ShardFormer {
     pub(crate) identity: std::sync::Arc<NodeIdentity>,
     pub(crate) peers: std::sync::Arc<AdminPeers>,
     pub(crate) live: LiveCluster,
+    pub(crate) invitation: Invitation,
     pub(crate) checkpoints: CheckpointHandle,
     pub(crate) obstacles: Obstacles,
     pub(crate) assigned_id: AssignedIdFile,

@@ -62,17 +62,18 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 
 impl ShardFormer {
     /// Obtains a replica id for this data directory through any of the `contacts`, or the nodes
-    /// that the map lists. Retries forever.
+    /// that a leader or the map names. Retries forever.
     pub(crate) async fn join(&self, shard: ShardId, contacts: &[String]) -> Formation {
         let (began, mut wait, mut logged) = (Instant::now(), RETRY_MIN, None);
         loop {
             let (mut refusals, mut answers) = (Vec::new(), Vec::new());
+            let contacts = [&self.invitation.contacts()[..], contacts].concat();
             let mut mapped = self.live.current().grpc_addresses_of(shard);
             let is_further =
                 |at: &String| *at != self.identity.addresses.grpc && !contacts.contains(at);
             mapped.retain(|at| self.live.follows_map() && is_further(at));
             for contact in contacts.iter().chain(&mapped) {
-                match join_through(&self.peers, &self.identity, shard, None, contact).await {
+                match self.join_empty(shard, contact).await {
                     Ok(formation) => {
                         self.obstacles.clear(shard);
                         return formation;
@@ -101,6 +102,16 @@ impl ShardFormer {
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(RETRY_MAX);
         }
+    }
+
+    async fn join_empty(&self, shard: ShardId, contact: &str) -> Result<Formation, tonic::Status> {
+        let join = |outdated| join_through(&self.peers, &self.identity, shard, outdated, contact);
+        let me = join(None).await?;
+        // A copy of the directory from before the shard came here has lost the voter's log.
+        if self.live.follows_map() && me.membership.is_voter(me.replica) {
+            return join(Some(me.replica)).await;
+        }
+        Ok(me)
     }
 }
 

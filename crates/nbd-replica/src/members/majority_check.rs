@@ -296,6 +296,31 @@ mod tests {
     }
 
     #[test]
+    fn a_replica_is_deleted_only_if_the_group_has_all_it_had() {
+        let may_delete = |voters: &[_], theirs: Term, own, applied| {
+            let Answer::Formed(_, Ok(reply)) = led(voters) else { unreachable!() };
+            let reply = v1::MembersReply { term: theirs.0, ..reply };
+            check_deletion(&reply, &"n1".parse().unwrap(), own, LogIndex(applied)).is_ok()
+        };
+        let (held, term) = ([(2, true, 100), (3, true, 100), (4, false, 0)], Term(5));
+        let recovered = term.after_recovery(1);
+        assert!(may_delete(&held, Term(9), term, 100));
+        assert!(may_delete(&held, recovered, recovered, 100));
+        assert!(may_delete(&held, recovered, Term::ZERO, 0));
+        assert!(!may_delete(&held, term, term, 101));
+        for (theirs, own) in [(recovered, term), (term, recovered), (Term(TERMS_SKIPPED + 3), term)]
+        {
+            assert!(!may_delete(&held, theirs, own, 100), "{theirs} {own}");
+        }
+        for voters in [
+            [(2, true, 100), (3, true, 99), (4, false, 100)],
+            [(1, false, 100), (2, true, 100), (3, true, 100)],
+        ] {
+            assert!(!may_delete(&voters, term, term, 100), "{voters:?}");
+        }
+    }
+
+    #[test]
     fn a_majority_on_other_nodes_must_be_alive_and_have_all_entries() {
         let silent = Answer::Silent("refused".to_owned());
         let three = led(&[(1, false, 90), (2, true, 100), (3, true, 100)]);

@@ -238,6 +238,7 @@ mod loopback {
                 identity,
                 peers,
                 checkpoints: checkpoints.clone(),
+                invitation: Invitation::default(),
                 obstacles: Obstacles::default(),
                 assigned_id: AssignedIdFile::new(Arc::new(disk.clone())),
                 stop,
