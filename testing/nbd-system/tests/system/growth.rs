@@ -1,3 +1,4 @@
 //! Clusters that grow, shrink and heal while they run.
 
+mod hosting;
 mod join;

@@ -27,7 +27,7 @@ mod identity;
 mod isolation;
 mod leader_metrics;
 mod majority;
-mod members;
+pub(crate) mod members;
 mod relocation;
 pub(crate) mod repair;
 mod reused_space;

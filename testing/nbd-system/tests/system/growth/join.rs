@@ -17,11 +17,11 @@ use tonic::{Code, Response, Status};
 
 use crate::up::support::exits;
 
-fn builder(shards: &[&[&str]]) -> ClusterBuilder {
+pub(super) fn builder(shards: &[&[&str]]) -> ClusterBuilder {
     Cluster::builder().shards(shards).argument("--log-segment-bytes=4MiB")
 }
 
-fn grpc(node: &NodeProcess) -> String {
+pub(super) fn grpc(node: &NodeProcess) -> String {
     format!("127.0.0.1:{}", node.grpc_address().1)
 }
 
@@ -54,7 +54,7 @@ fn set_zone(through: &NodeProcess, node: &str, zone: &str) -> Code {
 }
 
 /// Ends manual placement, but lets the planner move nothing.
-fn pause(cluster: &mut Cluster) {
+pub(super) fn pause(cluster: &mut Cluster) {
     cluster.wait_for_map();
     wait_until("a pause", || set_cluster(cluster.at(0), v1::Placement::Paused, 0) == Code::Ok);
 }
@@ -69,7 +69,7 @@ fn map_of(label: &str, node: &NodeProcess, holds: impl Fn(&ClusterMap) -> bool) 
     })
 }
 
-fn map_with(node: &NodeProcess, holds: impl Fn(&ClusterMap) -> bool) -> ClusterMap {
+pub(super) fn map_with(node: &NodeProcess, holds: impl Fn(&ClusterMap) -> bool) -> ClusterMap {
     map_of("test", node, holds)
 }
 

@@ -109,7 +109,7 @@ impl MembershipClient {
 impl MembershipClient {
     /// Adds a replica on a running node, and returns its id.
     #[track_caller]
-    fn add(&self, node: &NodeProcess) -> u64 {
+    pub(crate) fn add(&self, node: &NodeProcess) -> u64 {
         let (host, port) = node.grpc_address();
         let (node, grpc) = (node.name().to_owned(), format!("{host}:{port}"));
         let request = v1::AddReplicaRequest { to: self.to(), node, grpc };
@@ -120,7 +120,7 @@ impl MembershipClient {
         added.replica
     }
 
-    fn votes(&self, id: u64) -> bool {
+    pub(crate) fn votes(&self, id: u64) -> bool {
         let has_id = |member: &v1::Member| member.replica.as_ref().is_some_and(|it| it.id == id);
         self.list().iter().any(|member| has_id(member) && member.voter)
     }

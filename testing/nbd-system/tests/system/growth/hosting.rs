@@ -1,0 +1,145 @@
+//! Replicas that start and end while their node runs.
+
+use std::fs;
+
+use nbd_model::{ShardId, shard_of};
+use nbd_rpc::v1;
+use nbd_testkit::load::{Load, LoadOptions};
+use nbd_testkit::{Cluster, NodeProcess, wait_for, wait_until};
+use tonic::Code;
+
+use super::join::{builder, grpc, map_with, pause};
+use crate::replication::members::MembershipClient;
+
+/// A name that belongs to shard 1 of 2.
+fn volume(prefix: &str) -> String {
+    let mut names = (0..100).map(|n| format!("{prefix}{n}"));
+    names.find(|name| shard_of(name.as_bytes(), 2.try_into().unwrap()) == ShardId(1)).unwrap()
+}
+
+fn deletions(node: &NodeProcess, reason: &str) -> Option<f64> {
+    node.metric(&format!("replicas_deleted_total{{reason=\"{reason}\"}}"))
+}
+
+#[track_caller]
+fn wait_deleted(node: &NodeProcess, reason: &str) {
+    wait_for("a deletion", || deletions(node, reason).ok_or_else(|| node.tail()));
+}
+
+#[test]
+fn a_node_hosts_on_request_and_drops_what_no_leader_admits() {
+    let mut cluster = builder(&[&["a"], &["b"]]).start();
+    let host = |cluster: &Cluster, name: &str, shard, contacts: &[String]| {
+        let to = Some(v1::ShardAddress { cluster: name.into(), shard, forwarded: false });
+        let request = v1::HostRequest { to, contacts: contacts.into(), bytes: 0 };
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let channel = nbd_rpc::channel(&grpc(cluster.at(0))).unwrap().connect_lazy();
+            let reply = v1::admin_client::AdminClient::new(channel).host(request).await;
+            reply.map(|reply| reply.into_inner().me.unwrap().id).map_err(|status| status.code())
+        })
+    };
+    assert_eq!(host(&cluster, "test", 1, &[]), Err(Code::FailedPrecondition), "manual placement");
+    pause(&mut cluster);
+    cluster.at_mut(1).kill_9();
+    assert!(host(&cluster, "other", 1, &[]).is_err());
+    for (shard, contacts) in
+        [(2, vec![]), (1, vec![String::new()]), (1, vec![grpc(cluster.at(1)); 17])]
+    {
+        assert_eq!(host(&cluster, "test", shard, &contacts), Err(Code::InvalidArgument));
+    }
+    assert_eq!(cluster.at(0).digests().unwrap().len(), 1);
+
+    assert_eq!([0, 1, 1].map(|shard| host(&cluster, "test", shard, &[])), [Ok(1), Ok(0), Ok(0)]);
+    assert_eq!(cluster.at(0).metric("replicas_added_total"), Some(1.0));
+    assert!(cluster.at(0).is_ready());
+    // A restart forgets the request.
+    cluster.at_mut(0).restart();
+    wait_deleted(cluster.at(0), "never_joined");
+    assert_eq!(cluster.at(0).digests().unwrap().len(), 1);
+}
+
+mod long {
+    use super::*;
+
+    /// Gives shard 1 a voter on node `to`, through node `from`.
+    fn add_voter(cluster: &Cluster, from: usize, to: usize) -> u64 {
+        let members = MembershipClient::at(cluster.at(from), 1);
+        let id = members.add(cluster.at(to));
+        wait_for("a promotion", || {
+            members.votes(id).then_some(id).ok_or_else(|| cluster.at(to).tail())
+        })
+    }
+
+    #[test]
+    fn clients_stay_attached_while_their_nodes_replica_leaves_and_returns() {
+        let mut cluster = builder(&[&["a"], &["b"]]).start();
+        pause(&mut cluster);
+        let (b, c) = (1, cluster.add_node("c", &[]));
+        let splicer = cluster.balancer_with(&["--mode=splice"]);
+        let mut idle = cluster.at(b).connect(&volume("idle")).unwrap();
+        idle.write(0, &[1; 4096]).unwrap();
+        let options =
+            LoadOptions { volume: volume("load"), threads: 2, pace: 20, ..LoadOptions::default() };
+        let load = Load::start(&[cluster.at(b).target(), splicer.target()], options);
+
+        for (from, to) in [(b, c), (c, b)] {
+            add_voter(&cluster, from, to);
+            let (old, new) = (cluster.at(from), cluster.at(to));
+            MembershipClient::at(new, 1).remove(old.name());
+            wait_deleted(old, "removed");
+            load.expect_answers(20);
+            assert_eq!(idle.read(0, 4096).unwrap(), [1; 4096]);
+            assert_eq!(new.connect(&volume("idle")).unwrap().read(0, 4096).unwrap(), [1; 4096]);
+            assert!(old.connect(&volume("idle")).is_err());
+            assert!(old.is_ready() && old.health().unwrap().is_ok());
+            assert!(old.metric("raft_applied{shard=\"1\"}").unwrap().is_nan());
+        }
+        let mut finished = load.stop().unwrap();
+        // A node without replicas restarts, and so does one whose log has two replicas of a shard.
+        cluster.at_mut(c).restart();
+        cluster.at_mut(b).kill_9();
+        cluster.at_mut(b).start();
+        finished.verify(&cluster.at(b).target()).unwrap();
+        assert!(cluster.at_mut(b).terminate().success());
+    }
+
+    #[test]
+    fn a_returning_node_keeps_its_replica_until_a_leader_confirms_the_removal() {
+        let mut cluster = builder(&[&["a"], &["b", "c", "d"]]).start();
+        let [a, b, c, d] = [0, 1, 2, 3];
+        pause(&mut cluster);
+        let e = cluster.add_node("e", &[]);
+        cluster.at(d).connect(&volume("v")).unwrap().write(0, &[7; 4096]).unwrap();
+        cluster.at_mut(d).kill_9();
+        MembershipClient::at(cluster.at(b), 1).remove("d");
+        add_voter(&cluster, b, e);
+        // No member that the node knew remains.
+        for gone in [b, c] {
+            MembershipClient::at(cluster.at(e), 1).remove(cluster.at(gone).name());
+            cluster.at_mut(gone).kill_9();
+        }
+        let has_moved = |map: &nbd_model::ClusterMap| map.shards[&ShardId(1)].len() == 1;
+        map_with(cluster.at(a), has_moved);
+        cluster.at_mut(e).kill_9();
+        cluster.at_mut(d).spawn();
+        map_with(cluster.at(d), has_moved);
+        // Longer than a replica waits before it doubts its membership.
+        std::thread::sleep(std::time::Duration::from_secs(7));
+        assert_eq!(cluster.at(d).digests().unwrap().len(), 1);
+        cluster.at_mut(e).start();
+        wait_deleted(cluster.at(d), "removed");
+        cluster.at_mut(d).wait_ready();
+
+        // The map and the file `shards` lead a damaged node back into a shard that no file gave it.
+        add_voter(&cluster, e, a);
+        add_voter(&cluster, e, d);
+        map_with(cluster.at(a), |map| map.shards[&ShardId(1)].len() == 3);
+        let members = MembershipClient::at(cluster.at(a), 1);
+        let old = members.id_of("e");
+        cluster.at_mut(e).kill_9();
+        fs::remove_file(cluster.at(e).data_directory().join("meta.redb")).unwrap();
+        cluster.at_mut(e).start();
+        wait_until("a new replica", || members.id_of("e") > old);
+        assert_eq!(cluster.at(e).connect(&volume("v")).unwrap().read(0, 4096).unwrap(), [7; 4096]);
+    }
+}
