@@ -19,6 +19,9 @@ pub(crate) struct NodeMemory {
     /// Counts the failed moves to this node.
     pub backoff: Backoff,
     pub forgetting_until: Duration,
+    /// The space of deleted replicas that the node has not freed yet, which can take minutes.
+    pub freeing_bytes: f64,
+    pub freed_at: Duration,
 }
 
 #[derive(Debug)]
@@ -67,6 +70,24 @@ pub(crate) struct Progress {
 pub(crate) struct Backoff {
     failures: u32,
     failed_at: Duration,
+}
+
+impl NodeMemory {
+    pub(crate) fn update(&mut self, now: Duration, report: NodeReport) {
+        if let Some(last) = &self.report {
+            let is_kept = |shard| report.replicas.iter().any(|replica| replica.shard == shard);
+            let deleted = last.replicas.iter().filter(|replica| !is_kept(replica.shard));
+            let deleted: f64 = deleted.map(|replica| replica.bytes as f64).sum();
+            let change = (report.other_bytes() - last.other_bytes()).min(deleted);
+            self.freeing_bytes = (self.freeing_bytes + change).max(0.0);
+            if change != 0.0 {
+                self.freed_at = now;
+            } else if now.saturating_sub(self.freed_at) > SILENT_AFTER {
+                self.freeing_bytes = 0.0;
+            }
+        }
+        (self.report, self.heard_at) = (Some(report), now);
+    }
 }
 
 impl ShardMemory {

@@ -58,8 +58,7 @@ impl Planner {
                 }
             }
         }
-        let node = self.nodes.entry(report.node.clone()).or_default();
-        (node.report, node.heard_at) = (Some(report), now);
+        self.nodes.entry(report.node.clone()).or_default().update(now, report);
     }
 
     /// What should happen next. An action counts only after [`Self::started`], so a caller may

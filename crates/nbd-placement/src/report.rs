@@ -66,6 +66,14 @@ pub struct MoveReport {
     pub is_outpaced: bool,
 }
 
+impl NodeReport {
+    /// The used space that belongs to no replica.
+    pub(crate) fn other_bytes(&self) -> f64 {
+        let replicas: f64 = self.replicas.iter().map(|replica| replica.bytes as f64).sum();
+        self.capacity_bytes.saturating_sub(self.free_bytes) as f64 - replicas
+    }
+}
+
 impl ShardReport {
     pub(crate) fn member_ids(&self) -> Vec<ReplicaId> {
         let mut ids: Vec<_> = self.members.iter().map(|member| member.replica).collect();

@@ -216,6 +216,7 @@ impl<'a> View<'a> {
             let report = entry.and(memory).and_then(|memory| memory.report.as_ref());
             let (capacity, free) = report.map_or((0, 0), |r| (r.capacity_bytes, r.free_bytes));
             let usage = Usage { bytes: capacity.saturating_sub(free) as f64, replicas: 0 };
+            let freeing = memory.map_or(0.0, |memory| memory.freeing_bytes);
             let (zone, index) = (entry.map(|entry| &entry.zone), self.nodes.len());
             self.nodes.push(Node {
                 name,
@@ -229,7 +230,7 @@ impl<'a> View<'a> {
                 backoff: memory.map(|memory| memory.backoff).unwrap_or_default(),
                 capacity: capacity as f64,
                 peak: usage,
-                settled: usage,
+                settled: Usage { bytes: usage.bytes - freeing, ..usage },
                 receives: 0,
                 sends: 0,
             });

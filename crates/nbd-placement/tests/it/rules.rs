@@ -125,6 +125,19 @@ fn shared_zones_and_full_nodes_are_evacuated_unless_the_shard_is_degraded() {
 }
 
 #[test]
+fn a_full_node_gives_no_more_away_while_it_frees_a_deleted_replica() {
+    let mut world = cluster(&[0, 1, 2, 2], &[[0, 1, 2]; 2]);
+    world.shards.iter_mut().for_each(|shard| shard.preferred = vec![name(2)]);
+    world.nodes[2].other_bytes = 835 * GIB;
+    assert_eq!(run(&mut world, 10), ["full 0 n2>n3"]);
+    for unfreed in [10, 9, 8, 7, 6] {
+        world.nodes[2].other_bytes = (835 + unfreed) * GIB;
+        assert_eq!(run(&mut world, 5), NOTHING);
+    }
+    assert_eq!(run(&mut world, 20), ["full 1 n2>n3"], "the rest is never freed");
+}
+
+#[test]
 fn balancing_spares_preferred_leaders() {
     let mut world = cluster(&[0, 1, 2, 0], &[[0, 1, 2]; 4]);
     world.shards.iter_mut().for_each(|shard| shard.preferred = vec![name(0)]);
