@@ -142,7 +142,7 @@ pub const DIAGNOSTICS_DEADLINE: Duration = Duration::from_secs(3);
 /// The range of `replace_after_seconds`. The nodes have the same limits.
 pub(crate) const REPLACE_AFTER_SECONDS: std::ops::RangeInclusive<u32> = 1..=365 * 86_400;
 
-/// A family cannot be divided. Above this percentage of a node, the planner hardly finds it a place.
+/// A family cannot be divided. Above this percentage of a node, it is hard to place.
 pub(crate) const FAMILY_PERCENT_MAX: u64 = 25;
 
 /// A shard with fewer voters stops when it loses one.

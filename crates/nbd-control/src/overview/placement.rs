@@ -41,7 +41,7 @@ impl Overview {
         }
     }
 
-    /// The shard's smallest node, if a family of `bytes` is too large for automatic placement there.
+    /// The shard's smallest node, if a family of `bytes` is too large for the planner there.
     pub(super) fn outgrown(&self, reply: &v1::GetShardReply, bytes: u64) -> Option<&str> {
         self.followed_map()?;
         let hosts =
@@ -108,4 +108,35 @@ fn action(action: v1::PlannedAction) -> PlannedAction {
     };
     let v1::PlannedAction { shard, from, to, reason, bytes, is_running: running, .. } = action;
     PlannedAction { kind: kind.to_owned(), shard, from, to, reason, bytes, running }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The overview of a repair that replaces replica 3 by the learner 4.
+    fn repair(voters: u64) -> Overview {
+        let member = |id: u64| {
+            let replica = Some(v1::ReplicaInfo { id, node: format!("n{id}"), ..<_>::default() });
+            v1::Member { replica, voter: id != 4, active: true, ..<_>::default() }
+        };
+        let members = (1..=voters).chain([4]).map(member).collect();
+        let reason = v1::MoveReason::Repair.into();
+        let reply = v1::GetShardReply {
+            members: Some(v1::MembersReply { members, leader: 1, ..<_>::default() }),
+            replacements: vec![v1::Replacement { old: 3, new: 4, reason }],
+            ..<_>::default()
+        };
+        let configured = [(MAP_SHARD, intended_voters(&reply))].into();
+        Overview { configured, shards: [(MAP_SHARD, Ok(reply))].into(), ..Overview::default() }
+    }
+
+    #[test]
+    fn a_move_shows_its_reason_and_degrades_its_shard_only_without_the_old_voter() {
+        let operation = repair(3).running().remove(0);
+        assert_eq!(operation.message, "the planner moves shard 0 from n3 to n4 (reason: repair)");
+        let reason = |voters| repair(voters).health().shards.remove(0).reason;
+        assert_eq!(reason(3), None);
+        assert!(reason(2).unwrap().ends_with("the replica on n4 does not vote yet"));
+    }
 }

@@ -1,4 +1,5 @@
 //! Clusters that grow, shrink and heal while they run.
 
+mod commands;
 mod hosting;
 mod join;

@@ -9,10 +9,10 @@ use nbd_testkit::{Cluster, ServerProcess, nbdctl};
 use crate::control::api::{control, wait_for};
 
 /// Looks at a cluster through its own control API.
-struct Operator(ServerProcess);
+pub(crate) struct Operator(pub(crate) ServerProcess);
 
 impl Operator {
-    fn of(cluster: &Cluster) -> Self {
+    pub(crate) fn of(cluster: &Cluster) -> Self {
         let control = control(cluster);
         wait_for(&control, "cluster/upgrade", |it| it["level"] == it["target_level"]);
         wait_for(&control, "cluster/health", |it| it["status"] == "ok");
@@ -21,7 +21,7 @@ impl Operator {
 
     /// Runs `nbdctl`, checks its exit code, and returns its output and then its standard error.
     #[track_caller]
-    fn run(&self, words: &str, code: i32) -> String {
+    pub(crate) fn run(&self, words: &str, code: i32) -> String {
         let (host, port) = self.0.http_address();
         let server = format!("--server=http://{host}:{port}");
         let output = nbdctl().args(words.split(' ')).arg(server).output().unwrap();
@@ -31,13 +31,13 @@ impl Operator {
     }
 
     /// The HTML of a page below `/console`.
-    fn page(&self, path: &str) -> String {
+    pub(crate) fn page(&self, path: &str) -> String {
         self.0.get(&format!("/console{path}")).body
     }
 
     /// Waits until exactly these kinds of warnings contain `subject`.
     #[track_caller]
-    fn wait_for_warnings(&self, subject: &str, kinds: &[&str]) {
+    pub(crate) fn wait_for_warnings(&self, subject: &str, kinds: &[&str]) {
         wait_for(&self.0, "cluster/health", |health| {
             let all = health["warnings"].as_array().unwrap().iter();
             let all = all.map(|warning| warning["kind"].as_str().unwrap());
@@ -48,7 +48,7 @@ impl Operator {
 
 /// Asserts that `text` contains all `parts`, whatever the white space between its words.
 #[track_caller]
-fn assert_shows(text: &str, parts: &[&str]) {
+pub(crate) fn assert_shows(text: &str, parts: &[&str]) {
     let words = Vec::from_iter(text.split_whitespace()).join(" ");
     for part in parts {
         assert!(words.contains(part), "{part:?} is not in {text}");
