@@ -26,7 +26,7 @@ pub(crate) use self::editor::MapEditor;
 pub(crate) fn no_map() -> Status {
     Status::failed_precondition(format!(
         "the cluster has no map yet, because all shards need format level {}: run `nbdctl cluster \
-         upgrade`",
+         upgrade`, or give a new cluster a few seconds",
         FormatLevel::GROWTH
     ))
 }

@@ -36,7 +36,7 @@ pub(super) async fn plan(
     params: Params,
 ) -> Result<Json<Plan>, ErrorResponse> {
     params.none()?;
-    Ok(Json(fetch_plan(&api.cluster, api.cluster.deadline()).await?))
+    Ok(Json(fetch_plan(&api.cluster, api.list_deadline()).await?))
 }
 
 /// Change the settings of placement
