@@ -216,7 +216,7 @@ async fn serve(
     stream: TcpStream,
 ) -> JoinHandle<Option<SessionClient>> {
     let peer = stream.peer_addr().unwrap();
-    let shard = front.shards[&shard].clone();
+    let shard = front.shards.get(shard).unwrap();
     let mut session = SessionClient::new(shard, VOLUME, ClientInfo::now(&peer));
     session.open().await.unwrap();
     let meter = session_meter(&session, ConnectionOrigin { number: 1, peer }, "v", front);
