@@ -122,6 +122,11 @@ pub struct Tuning {
     #[arg(long, env = "NBD_SPACE_RESERVE", default_value = "256MiB", value_name = "SIZE")]
     pub space_reserve: ByteSize,
 
+    /// This node's part of a disk that it shares. Placement and health take it as the size of the
+    /// disk. It refuses no write. 0 is the whole disk.
+    #[arg(long, env = "NBD_CAPACITY", default_value = "0B", value_name = "SIZE")]
+    pub capacity: ByteSize,
+
     /// What happens to automatic snapshots while a disk is almost full. `delete` removes the oldest
     /// ones if that ends the shortage. `keep` prefers ENOSPC. The leader's setting applies.
     #[arg(
@@ -222,7 +227,7 @@ impl Tuning {
     }
 
     /// Returns the name and the command-line value of each flag.
-    fn settings(&self) -> [(&'static str, String); 19] {
+    fn settings(&self) -> [(&'static str, String); 20] {
         [
             ("connections-max", self.connections_max.to_string()),
             ("request-bytes-max", self.request_bytes_max.to_string()),
@@ -232,6 +237,7 @@ impl Tuning {
             ("checkpoint-log-bytes", self.checkpoint_log_bytes.to_string()),
             ("direct-write-bytes", self.direct_write_bytes.to_string()),
             ("space-reserve", self.space_reserve.to_string()),
+            ("capacity", self.capacity.to_string()),
             ("snapshots-when-full", self.snapshots_when_full.to_string()),
             ("log-retention-bytes", self.log_retention_bytes.to_string()),
             ("read-mode", self.read_mode.to_string()),
@@ -537,6 +543,9 @@ fn check_sizes(tuning: &Tuning) -> Result<(), InvalidConfig> {
     let half = log.bytes() / 2;
     in_range("--checkpoint-log-bytes", checkpoint, MIB, half, "1MiB to half of --log-bytes-max")?;
     in_range("--direct-write-bytes", tuning.direct_write_bytes, 0, 4 * MIB, "0 to 4MiB")?;
+    if tuning.capacity.bytes() > 0 {
+        in_range("--capacity", tuning.capacity, MIB, u64::MAX, "0, or at least 1MiB")?;
+    }
     let flatten = tuning.flatten_bytes_per_second;
     in_range("--flatten-bytes-per-second", flatten, MIB, u64::MAX, "at least 1MiB")?;
     let resync = tuning.resync_bytes_per_second;

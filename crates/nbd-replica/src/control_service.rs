@@ -29,7 +29,6 @@ use nbd_rpc::{CallRefusal, Channels, MESSAGE_BYTES_MAX, not_begun, v1, with_time
 use nbd_service::LiveCluster;
 use nbd_service::trace::{Incoming, Span, TRACEPARENT, Tracer};
 use nbd_service::workers::spawn_blocking;
-use nbd_store::SpaceGauge;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -37,6 +36,7 @@ use tonic::{Request, Response, Status};
 use self::leader::ControlLeader;
 use crate::balancer_reports::BalancerReports;
 use crate::diagnostics::Diagnostics;
+use crate::disk::usage::UsageMeter;
 use crate::members::admin_service::{AdminService, find_leader};
 use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
@@ -54,7 +54,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct ControlParts {
     pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) shards: Replicas,
-    pub(crate) space: Arc<SpaceGauge>,
+    pub(crate) meter: UsageMeter,
     pub(crate) tracer: Tracer,
     /// Provides the status of the node's replicas.
     pub(crate) admin: AdminService,
@@ -477,16 +477,22 @@ impl Control for ControlService {
                     || hosting.shutdown.has_started(),
             }
         };
+        let (disk_bytes, free_max) = match parts.meter.capacity {
+            Some(capacity) => {
+                (capacity.bytes(), parts.meter.measure(&parts.shards.all()).await?.free)
+            }
+            None => (disk.f_blocks.saturating_mul(disk.f_frsize), u64::MAX),
+        };
         let first = parts.shards.reader(FIRST_SHARD);
         Ok(Response::new(v1::GetNodeReply {
             node: parts.identity.node.to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             started_ms: parts.started_ms,
             facts: Some(parts.diagnostics.facts()),
-            disk_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
-            disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
-            writable_bytes: parts.space.available_bytes(),
-            has_spare_file: parts.space.has_spare_file(),
+            disk_bytes,
+            disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize).min(free_max),
+            writable_bytes: parts.meter.space.available_bytes().min(free_max),
+            has_spare_file: parts.meter.space.has_spare_file(),
             shards: parts.shards.all().iter().map(shard).collect(),
             level_max: parts.identity.level_max.get(),
             shard_count: cluster.shard_count().get(),

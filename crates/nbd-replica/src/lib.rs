@@ -24,6 +24,7 @@
 //! | [`transport`] | Raft messages between nodes |
 //! | `members` | formation, membership changes, leadership transfers, exit of isolated nodes |
 //! | `map` | the cluster map: its changes, its file, and the registration of this node |
+//! | `placement` | the reports of this node, and the task that runs the planner |
 //! | `repair` | resync, scrub, repair of damaged blocks |
 //! | `jobs` | the leader's background work: schedules, flattens, redirects, timeouts |
 //! | `control_service` | the gRPC service behind the control API |
@@ -46,6 +47,7 @@ mod limits;
 mod map;
 mod members;
 mod metrics;
+mod placement;
 pub mod program;
 mod registry;
 mod repair;

@@ -224,6 +224,36 @@ pub struct ReplaceReplicaReply {
     pub replica: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveReplicaRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    /// The voters and learners for which the move was planned.
+    #[prost(uint64, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, tag = "3")]
+    pub old: u64,
+    /// The node that gets the new replica.
+    #[prost(string, tag = "4")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(enumeration = "MoveReason", tag = "5")]
+    pub reason: i32,
+    /// The leader checks the order with a map that is at least this new.
+    #[prost(uint64, tag = "6")]
+    pub map_version: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveReplicaReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelMoveRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    /// The new replica of the move.
+    #[prost(uint64, tag = "2")]
+    pub replica: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelMoveReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeadershipRequest {
     #[prost(message, optional, tag = "1")]
     pub to: ::core::option::Option<ShardAddress>,
@@ -590,6 +620,33 @@ pub mod admin_client {
         ) -> BoxFuture<'_, Result<Response<super::ReplaceReplicaReply>, Status>> {
             self.0.unary("/cinderblock.v1.Admin/ReplaceReplica", request)
         }
+        /// Begins a replacement that the planner has chosen. Fails with FAILED_PRECONDITION if the order
+        /// is stale, breaks the rule of zones, or repairs a replica that the leader has heard.
+        pub fn move_replica(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MoveReplicaRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MoveReplicaReply>, Status>> {
+            self.call_move_replica(request.into_request())
+        }
+        fn call_move_replica(
+            &mut self,
+            request: Request<super::MoveReplicaRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MoveReplicaReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/MoveReplica", request)
+        }
+        /// Removes the learner of a move. Fails with FAILED_PRECONDITION if the replica is none.
+        pub fn cancel_move(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CancelMoveRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CancelMoveReply>, Status>> {
+            self.call_cancel_move(request.into_request())
+        }
+        fn call_cancel_move(
+            &mut self,
+            request: Request<super::CancelMoveRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CancelMoveReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/CancelMove", request)
+        }
         /// Transfers leadership to the given replica, or to the most up-to-date other voter.
         pub fn transfer_leadership(
             &mut self,
@@ -723,6 +780,17 @@ pub mod admin_server {
             &self,
             request: Request<super::ReplaceReplicaRequest>,
         ) -> Result<Response<super::ReplaceReplicaReply>, Status>;
+        /// Begins a replacement that the planner has chosen. Fails with FAILED_PRECONDITION if the order
+        /// is stale, breaks the rule of zones, or repairs a replica that the leader has heard.
+        async fn move_replica(
+            &self,
+            request: Request<super::MoveReplicaRequest>,
+        ) -> Result<Response<super::MoveReplicaReply>, Status>;
+        /// Removes the learner of a move. Fails with FAILED_PRECONDITION if the replica is none.
+        async fn cancel_move(
+            &self,
+            request: Request<super::CancelMoveRequest>,
+        ) -> Result<Response<super::CancelMoveReply>, Status>;
         /// Transfers leadership to the given replica, or to the most up-to-date other voter.
         async fn transfer_leadership(
             &self,
@@ -814,6 +882,14 @@ pub mod admin_server {
                             request,
                             |service, request| service.replace_replica(request),
                         )
+                }
+                "/cinderblock.v1.Admin/MoveReplica" => {
+                    self.0
+                        .unary(request, |service, request| service.move_replica(request))
+                }
+                "/cinderblock.v1.Admin/CancelMove" => {
+                    self.0
+                        .unary(request, |service, request| service.cancel_move(request))
                 }
                 "/cinderblock.v1.Admin/TransferLeadership" => {
                     self.0

@@ -770,6 +770,20 @@ impl Admin for Node {
         unimplemented()
     }
 
+    async fn move_replica(
+        &self,
+        _: Request<v1::MoveReplicaRequest>,
+    ) -> Result<GrpcResponse<v1::MoveReplicaReply>, Status> {
+        unimplemented()
+    }
+
+    async fn cancel_move(
+        &self,
+        _: Request<v1::CancelMoveRequest>,
+    ) -> Result<GrpcResponse<v1::CancelMoveReply>, Status> {
+        unimplemented()
+    }
+
     async fn may_restart(
         &self,
         _: Request<v1::MayRestartRequest>,

@@ -9,6 +9,7 @@ use nbd_model::{Formation, ShardId};
 use nbd_rpc::limits::BALANCER_REPORT_BYTES_MAX;
 use nbd_rpc::v1::admin_server::AdminServer;
 use nbd_rpc::v1::chunks_server::ChunksServer;
+use nbd_rpc::v1::planner_server::PlannerServer;
 use nbd_rpc::v1::session_server::SessionServer;
 use nbd_rpc::v1::tls_reports_server::TlsReportsServer;
 use nbd_rpc::{IdSearch, KnownCluster, MESSAGE_BYTES_MAX};
@@ -29,6 +30,7 @@ use crate::control_service::{self, ControlParts};
 use crate::diagnostics::{self, Diagnostics};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::disk::failure::Failure;
+use crate::disk::usage::UsageMeter;
 use crate::group::gauges;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::{Addresses, GroupEvents};
@@ -48,6 +50,7 @@ use crate::members::membership_controller::MembershipController;
 use crate::members::obstacles::Obstacles;
 use crate::members::preferred_leader::PreferredLeader;
 use crate::members::supersession::SupersessionWatch;
+use crate::placement::{PlannerService, Reporter};
 use crate::registry::{HostedReplica, Replicas};
 use crate::repair::blocks::{RepairParts, Repairer};
 use crate::repair::chunk_service::{ChunkService, ChunkServiceParts};
@@ -383,7 +386,11 @@ impl Services {
     ) {
         let scrub = ScrubState::default();
         self.spawn_until_stop(self.addresses().follow_reloads(self.replicas.clone()));
+        let space = Arc::clone(&parts.hosting.reservations.space);
+        let capacity = Some(config.tuning.capacity).filter(|capacity| capacity.bytes() > 0);
+        let meter = UsageMeter { space, capacity };
         let admin = AdminService::new(AdminParts {
+            meter: meter.clone(),
             host: parts.host,
             identity: Arc::clone(&self.identity),
             shards: self.replicas.clone(),
@@ -402,7 +409,7 @@ impl Services {
             diagnostics: parts.diagnostics,
             identity: Arc::clone(&self.identity),
             shards: self.replicas.clone(),
-            space: Arc::clone(&parts.hosting.reservations.space),
+            meter: meter.clone(),
             tracer: parts.hosting.tracer.clone(),
             admin: admin.clone(),
             cluster: config.live.clone(),
@@ -419,6 +426,7 @@ impl Services {
         let services = Routes::new(self.transport.service())
             .add_service(parts.sessions)
             .add_service(control)
+            .add_service(PlannerServer::new(self.start_planner(meter)))
             .add_service(map::service::server(self.map(), self.stop.clone()))
             .add_service(
                 TlsReportsServer::new(balancers)
@@ -464,6 +472,18 @@ impl Services {
         });
         self.spawn(scrubber.run());
         self.spawn_until_stop(gauges::watch_disk(config.data_dir.clone()));
+    }
+
+    fn start_planner(&self, meter: UsageMeter) -> PlannerService {
+        let (identity, peers) = (Arc::clone(&self.identity), Arc::clone(&self.admin_peers));
+        let service =
+            PlannerService::new(identity, peers, self.addresses.cluster().clone(), self.map());
+        let (replicas, chunk_peers) = (self.replicas.clone(), Arc::clone(&self.chunk_peers));
+        self.spawn_until_stop(
+            Reporter { service: service.clone(), replicas, meter, chunk_peers }.run(),
+        );
+        self.spawn_until_stop(service.clone().drive());
+        service
     }
 
     pub(super) fn job_parts(&self, config: &Config) -> JobParts {

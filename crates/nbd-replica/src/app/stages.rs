@@ -52,6 +52,7 @@ pub(super) async fn start(
     metrics: PrometheusHandle,
 ) -> Result<Replica, StartError> {
     crate::metrics::describe();
+    crate::placement::describe_metrics();
     let hint = if config.cluster.has_joined() {
         "with --advertise and the port flags"
     } else {

@@ -544,7 +544,9 @@ impl ControlLeader<'_> {
         let reader = self.reader();
         let cordoned = reader.cordoned().iter().map(ToString::to_string).collect();
         let replacement = |(old, new): (nbd_model::ReplicaId, nbd_model::ReplicaId)| {
-            v1::Replacement { old: old.get(), new: new.get(), reason: 0 }
+            let planned = reader.running_move().filter(|step| step.new == new);
+            let reason = planned.map_or(0, |step| step.reason as i32);
+            v1::Replacement { old: old.get(), new: new.get(), reason }
         };
         let front_end =
             |(name, level_max): (_, FormatLevel)| v1::FrontEnd { name, level_max: level_max.get() };

@@ -24,6 +24,7 @@ use crate::disk::space::shard::{Recount, ShardSpace};
 use crate::group::clock;
 use crate::group::disk_reads::DiskReads;
 use crate::group::reply::Reply;
+use crate::group::silences::Silences;
 use crate::group::standing::Standing;
 use crate::group::write_throttle::WriteThrottle;
 use crate::limits::{GROUP_CONTROL_MAX, GROUP_MAILBOX_MAX};
@@ -117,6 +118,7 @@ pub(crate) struct GroupHandle {
     client_route: watch::Receiver<Route>,
     lease: Arc<LeaseCell>,
     standing: Arc<Standing>,
+    silences: Arc<Silences>,
     space: Arc<ShardSpace>,
     write_throttle: Arc<WriteThrottle>,
     disk_reads: Arc<DiskReads>,
@@ -165,6 +167,10 @@ impl GroupHandle {
     /// not cancel it.
     pub(crate) fn ended(&self) -> &CancellationToken {
         &self.standing.ended
+    }
+
+    pub(crate) fn silences(&self) -> &Silences {
+        &self.silences
     }
 
     /// Why the node's present replica does not serve, if it is superseded.
@@ -470,6 +476,7 @@ pub(crate) fn mailbox(
         client_route: route.subscribe(),
         lease: Arc::clone(&lease),
         standing: Arc::default(),
+        silences: Arc::default(),
         space: Arc::clone(&space),
         write_throttle: Arc::new(WriteThrottle::new(reader.shard(), pass_bytes_max)),
         disk_reads: Arc::default(),

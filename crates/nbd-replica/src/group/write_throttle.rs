@@ -8,6 +8,9 @@
 //! Scattered small writes would cause several full passes before this limit is low enough. Each
 //! large pass therefore also has a budget for them; see [`budget`].
 //!
+//! An optional resync, which only balances the nodes, slows no write. It is marked as outpaced
+//! instead, so that the planner cancels it.
+//!
 //! The limit is lifted when the replica has caught up, stops responding or has a full disk. Each
 //! throttled write waits in its own task, so that reads are not delayed.
 
@@ -85,6 +88,9 @@ struct PeerResync {
     /// A pass whose writes should fit the log has ended. If another pass follows, the log did not
     /// suffice. Relying on it again could repeat the resync without end.
     has_tried_log: bool,
+    is_optional: bool,
+    /// An optional resync had a pass that did not shrink.
+    is_outpaced: bool,
 }
 
 impl PeerResync {
@@ -103,11 +109,14 @@ impl PeerResync {
             was_over_budget: false,
             compacted: LogIndex::ZERO,
             has_tried_log: false,
+            is_optional: false,
+            is_outpaced: false,
         }
     }
 
     fn is_over_budget(&self) -> bool {
-        self.budget.as_ref().is_some_and(|budget| budget.is_exceeded(self.sent))
+        !self.is_optional
+            && self.budget.as_ref().is_some_and(|budget| budget.is_exceeded(self.sent))
     }
 
     /// Updates the copy rate from the finished pass, and starts to measure `pass`.
@@ -166,7 +175,7 @@ impl WriteThrottle {
     }
 
     /// Records the start of a pass. Lowers the write limit if the passes do not shrink.
-    pub(crate) fn begin_pass(&self, now: Instant, peer: ReplicaId, pass: Pass) {
+    pub(crate) fn begin_pass(&self, now: Instant, peer: ReplicaId, pass: Pass, is_optional: bool) {
         let mut resyncs = self.resyncs.lock();
         match resyncs.get_mut(&peer) {
             Some(resync) => {
@@ -176,7 +185,10 @@ impl WriteThrottle {
                 let is_stagnant = pass.stagnates_after(resync.pass, self.pass_bytes_max);
                 let before = resync.limit;
                 resync.begin(now, pass);
-                if is_stagnant {
+                resync.is_optional = is_optional;
+                if is_optional {
+                    resync.is_outpaced |= is_stagnant;
+                } else if is_stagnant {
                     resync.slow_down();
                 }
                 if let Some(bytes_per_second) = resync.limit.filter(|_| resync.limit != before) {
@@ -188,7 +200,8 @@ impl WriteThrottle {
             }
             None => {
                 let budget = self.budget_for(pass, false);
-                resyncs.insert(peer, PeerResync { budget, ..PeerResync::new(now, pass) });
+                resyncs
+                    .insert(peer, PeerResync { budget, is_optional, ..PeerResync::new(now, pass) });
             }
         }
         self.publish_limit(&resyncs);
@@ -292,6 +305,11 @@ impl WriteThrottle {
     /// Whether a replica is resyncing from this one, or did so a moment ago.
     pub(crate) fn has_resync(&self) -> bool {
         !self.resyncs.lock().is_empty()
+    }
+
+    /// Whether clients write faster than the optional resync of `peer` copies.
+    pub(crate) fn is_outpaced(&self, peer: ReplicaId) -> bool {
+        self.resyncs.lock().get(&peer).is_some_and(|resync| resync.is_outpaced)
     }
 
     fn limits_writes(&self) -> bool {

@@ -7,6 +7,7 @@ mod barring;
 mod format_level;
 mod host;
 mod leader;
+mod moves;
 mod replacement;
 mod rules;
 
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_consensus::Role;
-use nbd_model::{FormatLevel, Formation, ReplicaId, ShardId};
+use nbd_model::{FormatLevel, Formation, ReplicaId, ReplicaRegistration, ShardId};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{check_level, node_name, replica_id};
 use nbd_rpc::v1::NotBegun;
@@ -30,6 +31,7 @@ use tracing::{info, warn};
 
 use self::format_level::parse_level;
 use crate::disk::checkpoint_thread::CheckpointHandle;
+use crate::disk::usage::{UsageMeter, replica_bytes};
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
 use crate::members::formation::{
@@ -45,7 +47,7 @@ pub(crate) use self::barring::BARRED_MARK;
 pub(crate) use self::leader::{AdminLeader, find_leader, not_leader};
 #[cfg(test)]
 pub(crate) use self::rules::tests::status_at;
-pub(crate) use self::rules::{avoided, best_transfer_target, can_take_over};
+pub(crate) use self::rules::{avoided, best_transfer_target, can_take_over, has_caught_up};
 
 /// Timeout of a forwarded call.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
@@ -67,6 +69,7 @@ pub(crate) struct AdminParts {
     pub(crate) shards: Replicas,
     /// Reaches the task that adds replicas.
     pub(crate) host: mpsc::Sender<HostOrder>,
+    pub(crate) meter: UsageMeter,
     pub(crate) peers: Arc<AdminPeers>,
     pub(crate) removed: RemovedShards,
     pub(crate) scrub: ScrubState,
@@ -190,12 +193,21 @@ impl AdminService {
 
     /// Adds a replica on a running node. If the node still holds a removed replica, waits until the
     /// node notices the removal. The node then empties the shard.
-    async fn add(&self, leader: &AdminLeader, node: &str, grpc: &str) -> Result<ReplicaId, Status> {
+    async fn add(
+        &self,
+        leader: &AdminLeader,
+        node: &str,
+        grpc: &str,
+        replaces: Option<ReplicaId>,
+    ) -> Result<ReplicaId, Status> {
+        let check = || self.check_addition(leader, node, replaces);
+        check()?;
         let started = Instant::now();
         loop {
             let mut refusal = None;
             if self.parts.addresses.cluster().follows_map() {
-                refusal = self.request_host(leader, &node_name(node)?, grpc, 0).await.err();
+                let bytes = replica_bytes(leader.group.reader()).await?;
+                refusal = self.request_host(leader, &node_name(node)?, grpc, bytes).await.err();
             }
             if let Some(busy) = refusal.take_if(|refusal| refusal.code() == Code::Unavailable) {
                 if started.elapsed() >= REMOVAL_NOTICED_MAX {
@@ -210,7 +222,7 @@ impl AdminService {
             let me = reply.me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;
             if reply.formed.is_none() || reply.rejoins {
                 leader.unbar(&node_name(node)?).await?;
-                return Ok(admit(leader, me, None).await?.replica);
+                return Ok(admit(leader, me, None, |_| check()).await?.replica);
             }
             let id = replica_id(me.id)?;
             if leader.group.reader().membership().contains(id) {
@@ -276,16 +288,21 @@ impl AdminService {
 }
 
 /// Adds a node that supports the shard's format level. `outdated` is a replica that the node gives
-/// up.
+/// up. No move begins or ends between `check` and the change.
 async fn admit(
     leader: &AdminLeader,
     new: v1::ReplicaInfo,
     outdated: Option<ReplicaId>,
+    check: impl FnOnce(&ReplicaRegistration) -> Result<(), Status>,
 ) -> Result<Formation, Status> {
     let (shard, level_max) = (leader.group.shard(), FormatLevel::reported(new.level_max));
     let new = registration_from_wire(new)?;
     let node = new.node.clone();
     check_level(shard, leader.group.reader().format_level(), &node, level_max)?;
+    let _lock = leader.group.lock_membership().await;
+    // The change of an abandoned call may still be in flight.
+    leader.status().await?;
+    check(&new)?;
     let formation = match outdated {
         Some(outdated) => leader.rejoin(outdated, new).await?,
         None => leader.join(new).await?,
@@ -366,7 +383,10 @@ impl Admin for AdminService {
                 .replica
                 .ok_or(CallRefusal::Malformed("the join request names no replica"))?;
             let outdated = optional_id(new.id);
-            let formation = admit(&leader, new, outdated).await?;
+            let check = |new: &ReplicaRegistration| {
+                self.followed_map().map_or(Ok(()), |_| leader.check_own_join(new, outdated))
+            };
+            let formation = admit(&leader, new, outdated, check).await?;
             let replica = formation.replica.get();
             let is_copy = self.parts.identity.cluster.is_copy();
             v1::JoinReply { replica, formation: Some(record_to_wire(&formation)), is_copy }
@@ -378,7 +398,13 @@ impl Admin for AdminService {
         request: Request<v1::PromoteRequest>,
     ) -> Result<Response<v1::PromoteReply>, Status> {
         at_leader!(self, request, promote, |leader, message| {
-            leader.promote(replica_id(message.replica)?).await?;
+            let learner = replica_id(message.replica)?;
+            let _lock = leader.group.lock_membership().await;
+            if let Some(map) = self.followed_map() {
+                leader.prepare_promotion(&map, learner).await?;
+            }
+            leader.promote(learner).await?;
+            self.wake_controller(&leader);
             v1::PromoteReply {}
         })
     }
@@ -395,7 +421,7 @@ impl Admin for AdminService {
         request: Request<v1::AddReplicaRequest>,
     ) -> Result<Response<v1::AddReplicaReply>, Status> {
         at_leader!(self, request, add_replica, |leader, message| {
-            let replica = self.add(&leader, &message.node, &message.grpc).await?.get();
+            let replica = self.add(&leader, &message.node, &message.grpc, None).await?.get();
             v1::AddReplicaReply { replica }
         })
     }
@@ -418,6 +444,26 @@ impl Admin for AdminService {
             let old = replica_id(message.replica)?;
             let new = self.replace(&leader, old, &message.node, &message.grpc).await?;
             v1::ReplaceReplicaReply { replica: new.get() }
+        })
+    }
+
+    async fn move_replica(
+        &self,
+        request: Request<v1::MoveReplicaRequest>,
+    ) -> Result<Response<v1::MoveReplicaReply>, Status> {
+        at_leader!(self, request, move_replica, |leader, message| {
+            self.begin_move(&leader, &message).await?;
+            v1::MoveReplicaReply {}
+        })
+    }
+
+    async fn cancel_move(
+        &self,
+        request: Request<v1::CancelMoveRequest>,
+    ) -> Result<Response<v1::CancelMoveReply>, Status> {
+        at_leader!(self, request, cancel_move, |leader, message| {
+            leader.cancel_move(replica_id(message.replica)?).await?;
+            v1::CancelMoveReply {}
         })
     }
 

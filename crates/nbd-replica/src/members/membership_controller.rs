@@ -140,6 +140,9 @@ impl MembershipController {
             if last_term.replace(term) != Some(term) {
                 self.backoff.begin_term(Instant::now());
             }
+            if let Ok(status) = self.group.details().await {
+                self.group.silences().observe(&status);
+            }
             let replaced = self.finish_replacements().await;
             if replaced.is_empty() {
                 self.blocked_since = None;
@@ -160,6 +163,10 @@ impl MembershipController {
     async fn finish_replacements(&mut self) -> BTreeSet<ReplicaId> {
         let reader = self.group.reader().clone();
         let me = reader.formation().map(|formed| formed.replica);
+        if reader.running_move().is_some_and(|step| !reader.membership().contains(step.new)) {
+            // The next check tries again.
+            let _ = AdminLeader::new(&self.group).continue_move().await;
+        }
         let mut left = BTreeSet::new();
         for (old, new) in reader.replacements() {
             if !reader.membership().is_voter(new) {

@@ -236,7 +236,10 @@ impl Chunks for ChunkService {
             let delta = if since < snapshot.applied { measure(&reader, since)? } else { (0, 0) };
             if let Some(group) = copied_to {
                 let pass = Pass { since, upto: snapshot.applied, bytes: delta.1 };
-                group.write_throttle().begin_pass(Instant::now(), from, pass);
+                let running = reader.running_move().filter(|step| step.new == from);
+                let is_optional =
+                    running.is_some_and(|step| step.reason == nbd_model::MoveReason::Balance);
+                group.write_throttle().begin_pass(Instant::now(), from, pass, is_optional);
             }
             Ok(SnapshotMessages::new(snapshot, delta, Some(permit)))
         })

@@ -46,7 +46,7 @@ fn throttle_after(now: Instant, rate: u64, passes: &[u64]) -> WriteThrottle {
         let now = now - SECOND * u32::try_from(passes.len() - 1 - nth).unwrap();
         let since = LogIndex(100 * nth as u64);
         let pass = Pass { since, upto: LogIndex(since.0 + 100), bytes };
-        throttle.begin_pass(now, id(2), pass);
+        throttle.begin_pass(now, id(2), pass, false);
         throttle.record_sent(now, id(2), rate);
     }
     throttle
@@ -97,7 +97,7 @@ fn a_resync_counts_without_a_gap_until_the_replica_has_caught_up() {
     };
     assert!(counts(IDLE_TIMEOUT, 0, false), "the replica is busy");
     let restart = Pass { since: LogIndex::ZERO, upto: LogIndex(200), bytes: 0 };
-    throttle.begin_pass(now + IDLE_TIMEOUT, id(2), restart);
+    throttle.begin_pass(now + IDLE_TIMEOUT, id(2), restart, false);
     assert!(counts(FORGOTTEN_AFTER, 0, true), "the pass has started again");
     throttle.record_call(now + FORGOTTEN_AFTER, id(2));
     assert!(counts(FORGOTTEN_AFTER, 200, true), "the replica replays the log");
@@ -114,7 +114,7 @@ fn an_unresponsive_replica_does_not_throttle_writes() {
     assert!(!throttle.limits_writes(), "the replica misses heartbeats");
     // The replica was only busy, and resumes its resync.
     let pass = Pass { since: LogIndex(200), upto: LogIndex(300), bytes: 900 * MIB };
-    throttle.begin_pass(now, id(2), pass);
+    throttle.begin_pass(now, id(2), pass, false);
     assert!(throttle.limits_writes());
     throttle.tick(now + IDLE_TIMEOUT, || leader(0, true));
     assert!(!throttle.limits_writes(), "the replica requests no chunks");
@@ -146,7 +146,7 @@ fn resync_with_scattered_writes(data: u64) -> (u64, u64) {
     let (mut bytes, mut copied, mut written) = (data, 0, 0);
     for nth in 0..20 {
         let pass = Pass { since: LogIndex(nth), upto: LogIndex(nth + 1), bytes };
-        throttle.begin_pass(now, id(2), pass);
+        throttle.begin_pass(now, id(2), pass, false);
         throttle.record_sent(now, id(2), bytes);
         copied += bytes;
         if bytes <= MIB / 2 {
@@ -190,7 +190,7 @@ fn the_log_replaces_a_pass_once_and_only_if_it_has_the_entries() {
         assert!(!throttle.end_pass(id(2), LogIndex(150)), "this pass is unknown");
         assert_eq!(throttle.end_pass(id(2), LogIndex(100)), suffices);
         let pass = Pass { since: LogIndex(100), upto: LogIndex(200), bytes: 100 * MIB };
-        throttle.begin_pass(now, id(2), pass);
+        throttle.begin_pass(now, id(2), pass, false);
         assert!(!throttle.end_pass(id(2), pass.upto));
     }
 }
@@ -204,6 +204,19 @@ async fn a_replica_that_makes_no_progress_does_not_stop_writes() {
     silent.tick(now + HEARTBEAT_TIMEOUT, || leader(0, false));
     assert!(!silent.record_write(VOLUME, 0, 4096));
     let again = Pass { since: LogIndex::ZERO, upto: LogIndex(200), bytes: 900 * MIB };
-    restarting.begin_pass(now, id(2), again);
+    restarting.begin_pass(now, id(2), again, false);
     assert!(!restarting.record_write(VOLUME, 0, 4096));
+}
+
+#[test]
+fn an_optional_resync_slows_no_write_and_is_outpaced() {
+    let (now, throttle) = (Instant::now(), WriteThrottle::new(ShardId(0), MIB / 2));
+    for since in [0, 100] {
+        assert!(!throttle.is_outpaced(id(2)));
+        let pass = Pass { since: LogIndex(since), upto: LogIndex(since + 100), bytes: 900 * MIB };
+        throttle.begin_pass(now, id(2), pass, true);
+        throttle.record_sent(now, id(2), MIB);
+        assert!((0..2000).all(|chunk| !throttle.record_write(VolumeId(1), chunk * MIB, 4096)));
+    }
+    assert!(throttle.is_outpaced(id(2)));
 }

@@ -56,7 +56,7 @@ impl AdminService {
         &self,
         request: v1::HostRequest,
     ) -> Result<v1::ReplicaInfo, Status> {
-        let v1::HostRequest { to, contacts, .. } = request;
+        let v1::HostRequest { to, contacts, bytes } = request;
         let to = to.ok_or(CallRefusal::Malformed("no address"))?;
         let (identity, live) = (&self.parts.identity, self.parts.addresses.cluster());
         let (shard, node) = (ShardId(to.shard), &identity.node);
@@ -81,6 +81,9 @@ impl AdminService {
             let text =
                 format!("node {node} keeps a replica of shard {shard}: {}", removal.advice());
             return Err(Status::failed_precondition(text));
+        }
+        if self.parts.shards.reader(shard).is_none_or(|reader| reader.formation().is_none()) {
+            self.parts.meter.measure(&self.parts.shards.all()).await?.check_room(bytes)?;
         }
         let stopping = || Status::unavailable(format!("node {node} is stopping"));
         let (reply, answer) = oneshot::channel();

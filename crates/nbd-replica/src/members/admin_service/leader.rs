@@ -77,7 +77,7 @@ impl AdminLeader {
 
     /// Returns the Raft status once the last membership change has settled. A caller that sees a
     /// new voter may then safely shut down another replica.
-    async fn status(&self) -> Result<RaftStatus, RpcStatus> {
+    pub(super) async fn status(&self) -> Result<RaftStatus, RpcStatus> {
         for _ in 0..BUSY_ATTEMPTS {
             let status = self.group.details().await.map_err(|_| stopped())?;
             if status.role != Role::Leader || status.membership_settled {
@@ -91,7 +91,7 @@ impl AdminLeader {
     }
 
     /// Applies a membership change. Retries briefly while another change is in progress.
-    async fn change(&self, change: MembershipChange) -> Result<(), RpcStatus> {
+    pub(super) async fn change(&self, change: MembershipChange) -> Result<(), RpcStatus> {
         let shard = self.group.shard();
         for _ in 0..BUSY_ATTEMPTS {
             let answer = self.group.change_membership(change).await.map_err(|_| stopped())?;
@@ -189,7 +189,7 @@ impl AdminLeader {
     }
 
     /// Removes dead learners on the node of `new`. `new` inherits their pending replacements.
-    async fn remove_leftovers(&self, new: &ReplicaInfo) -> Result<(), RpcStatus> {
+    pub(super) async fn remove_leftovers(&self, new: &ReplicaInfo) -> Result<(), RpcStatus> {
         let (me, status) = (self.me()?.replica, self.status().await?);
         for dead in leftovers(&status, &self.group.reader().replicas(), me, new) {
             for (old, by) in self.group.reader().replacements() {

@@ -42,13 +42,18 @@ impl AdminService {
         let (shard, reader) = (leader.group.shard(), leader.group.reader());
         leader.may_replace(old).await?;
         let was_member = reader.replicas().iter().any(|info| info.node.as_str() == node);
-        let new = self.add(leader, node, grpc).await?;
+        let new = self.add(leader, node, grpc, Some(old)).await?;
         if new == old {
             return Err(Status::invalid_argument("a replica cannot replace itself"));
         }
         let _lock = leader.group.lock_membership().await;
         // A further node makes up for the old one, however many voters the shard has.
-        let configured = self.parts.addresses.cluster().current().replicas(shard).len();
+        let cluster = self.parts.addresses.cluster();
+        let configured = if cluster.follows_map() {
+            reader.membership().voters().len()
+        } else {
+            cluster.current().replicas(shard).len()
+        };
         let needed = if was_member { configured } else { 0 };
         check(&leader.me()?, reader.replacements(), (old, new), needed)
             .map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use nbd_consensus::limits::VOTER_LAG_MAX;
 use nbd_consensus::{PeerStatus, RaftStatus, RejectReason};
 use nbd_model::{NodeName, ReplicaId, ReplicaInfo, ReplicaRegistration};
 
@@ -47,9 +48,18 @@ pub(crate) enum MembershipError {
 }
 
 /// Whether `replica` is the leader, or has responded to the leader recently.
-fn is_alive(status: &RaftStatus, me: ReplicaId, replica: ReplicaId) -> bool {
+pub(super) fn is_alive(status: &RaftStatus, me: ReplicaId, replica: ReplicaId) -> bool {
     let is_active = |peer: &&PeerStatus| peer.replica == replica && peer.active;
     replica == me || status.peers.iter().any(|peer| is_active(&peer))
+}
+
+/// Whether the follower `replica` answers, and lags so little that it could vote.
+pub(crate) fn has_caught_up(status: &RaftStatus, replica: ReplicaId) -> bool {
+    let is_near = |peer: &PeerStatus| {
+        peer.matched >= status.compacted && peer.matched.0 + VOTER_LAG_MAX >= status.last.0
+    };
+    let peer = status.peers.iter().find(|peer| peer.replica == replica);
+    peer.is_some_and(|peer| peer.active && !peer.snapshot && !peer.stalled && is_near(peer))
 }
 
 /// Returns the members on `node` whose data directory is not `directory`.

@@ -1,6 +1,9 @@
 //! The client for a peer's chunk service.
 
+use std::collections::HashMap;
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +15,7 @@ use nbd_store::{
     ChunkHistory, ChunkImage, ChunkKey, ManifestPage, RangeDigest, ShardSnapshot, SnapshotDigests,
     WantedBlock,
 };
+use parking_lot::Mutex;
 use tokio_stream::adapters::Fuse;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Channel;
@@ -41,6 +45,7 @@ pub(crate) const FETCH_STALL: Duration = Duration::from_secs(15);
 pub(crate) struct ChunkPeers {
     cluster: KnownCluster,
     channels: Channels,
+    pages: Mutex<HashMap<ShardId, Arc<AtomicU64>>>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +62,13 @@ pub(crate) enum SourceError {
 
 impl ChunkPeers {
     pub(crate) fn new(cluster: KnownCluster) -> Self {
-        Self { channels: Channels::new(cluster.security()), cluster }
+        Self { channels: Channels::new(cluster.security()), cluster, pages: Mutex::default() }
+    }
+
+    /// The pages of manifests and digests that this node has read. They show the progress of a
+    /// replica that compares a large shard, and copies nothing for minutes.
+    pub(crate) fn pages_read(&self, shard: ShardId) -> u64 {
+        self.pages.lock().get(&shard).map_or(0, |pages| pages.load(Ordering::Relaxed))
     }
 
     /// Returns a client with which the replica `from` reads from the replica `to`, which is on
@@ -79,7 +90,11 @@ impl ChunkPeers {
             from: from.get(),
             to: to.get(),
         };
-        Ok(ChunkSource { client, to })
+        Ok(ChunkSource {
+            client,
+            to,
+            pages: Arc::clone(self.pages.lock().entry(shard).or_default()),
+        })
     }
 }
 
@@ -96,6 +111,7 @@ pub(crate) struct BlockCopy {
 pub(crate) struct ChunkSource {
     client: ChunksClient<Channel>,
     to: v1::ChunksAddress,
+    pages: Arc<AtomicU64>,
 }
 
 impl ChunkSource {
@@ -145,6 +161,7 @@ impl ChunkSource {
         };
         let request = with_timeout(CALL_DEADLINE, request);
         let reply = self.client.clone().manifest(request).await?.into_inner();
+        self.pages.fetch_add(1, Ordering::Relaxed);
         let next = reply.next.map(key_from_wire);
         if next.is_some() && next <= after {
             return Err(CallRefusal::Malformed("the manifest cursor does not advance").into());
@@ -246,6 +263,7 @@ impl ChunkSource {
         };
         let request = with_timeout(CALL_DEADLINE, request);
         let reply = self.client.clone().digests(request).await?.into_inner();
+        self.pages.fetch_add(1, Ordering::Relaxed);
         Ok(reply.ranges.into_iter().map(range_from_wire).collect())
     }
 

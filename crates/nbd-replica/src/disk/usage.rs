@@ -1,0 +1,72 @@
+//! How full a node is, for the placement of replicas.
+
+use std::sync::Arc;
+
+use nbd_model::ShardId;
+use nbd_model::cluster_map::FILL_PERCENT_MAX;
+use nbd_model::limits::CHUNK_BYTES;
+use nbd_planted::{Fault, is_planted};
+use nbd_service::units::ByteSize;
+use nbd_service::workers::run_blocking;
+use nbd_store::{ShardReader, SpaceGauge};
+use tonic::Status;
+
+use crate::registry::HostedReplica;
+
+#[derive(Debug, Clone)]
+pub(crate) struct UsageMeter {
+    pub(crate) space: Arc<SpaceGauge>,
+    /// The node's part of a disk that it shares.
+    pub(crate) capacity: Option<ByteSize>,
+}
+
+/// All numbers are bytes.
+#[derive(Debug)]
+pub(crate) struct Usage {
+    pub(crate) capacity: u64,
+    /// Excludes the reserve, and the space by which the log may grow.
+    pub(crate) free: u64,
+    pub(crate) replicas: Vec<(ShardId, u64)>,
+}
+
+impl UsageMeter {
+    pub(crate) async fn measure(&self, hosted: &[Arc<HostedReplica>]) -> Result<Usage, Status> {
+        let mut replicas = Vec::new();
+        for replica in hosted {
+            replicas.push((replica.group.shard(), replica_bytes(replica.group.reader()).await?));
+        }
+        let used: u64 = replicas.iter().map(|(_, bytes)| bytes).sum();
+        let slots = self.space.status(0);
+        // Pending changes do not count, because most of them overwrite chunks that have a slot.
+        let free = slots.file.saturating_add(slots.disk).saturating_mul(CHUNK_BYTES);
+        let disk = slots.total.saturating_mul(CHUNK_BYTES).max(free);
+        let capacity = self.capacity.map_or(disk, ByteSize::bytes);
+        Ok(Usage { capacity, free: free.min(capacity.saturating_sub(used)), replicas })
+    }
+}
+
+impl Usage {
+    /// Whether more than `percent` of the capacity would be in use with `added` further bytes.
+    pub(crate) fn exceeds(&self, percent: u64, added: u64) -> bool {
+        let used = u128::from(self.capacity - self.free) + u128::from(added);
+        used * 100 > u128::from(self.capacity) * u128::from(percent)
+            && !is_planted(Fault::TargetOverfilled)
+    }
+
+    /// Fails unless the node has room for a new replica of `bytes`.
+    pub(crate) fn check_room(&self, bytes: u64) -> Result<(), Status> {
+        if bytes > 0 && self.exceeds(FILL_PERCENT_MAX, bytes) {
+            return Err(Status::failed_precondition(format!(
+                "the replica would fill the node beyond {FILL_PERCENT_MAX} %: choose another node"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// The disk space that a replica takes.
+pub(crate) async fn replica_bytes(reader: &ShardReader) -> Result<u64, Status> {
+    let reader = reader.clone();
+    let counted = run_blocking(move || reader.stored().allocated_total()).await;
+    counted.map_err(|error| Status::internal(format!("cannot count allocated bytes: {error}")))
+}

@@ -1,0 +1,184 @@
+//! Runs the planner at the leader of shard 0, and carries its actions out.
+//!
+//! | metric | labels | meaning |
+//! | --- | --- | --- |
+//! | `placement_actions_total` | `action`, `reason` | actions that took effect |
+//! | `placement_failures_total` | | actions that were refused, or got no answer |
+//! | `placement_obstacles` | | obstacles that need an operator; 0 on other nodes |
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use metrics::{counter, describe_counter, describe_gauge, gauge};
+use nbd_model::{ClusterMap, MoveReason, NodeName, Placement, ReplicaId, ShardId};
+use nbd_placement::{Action, Obstacle};
+use nbd_rpc::v1::admin_client::AdminClient;
+use nbd_rpc::{v1, with_timeout};
+use nbd_service::tasks::TaskSet;
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::transport::Channel;
+use tracing::{debug, info, warn};
+
+use super::{ORDER_TIMEOUT, PlannerService, wire};
+use crate::members::admin_service::not_leader;
+use crate::metrics::float;
+
+/// Pause between two plans. Much shorter than a report's interval, so that a node gets its next
+/// replica soon after the last one.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// A pause is at least this many times as long as the last plan took.
+const PAUSE_FACTOR: u32 = 20;
+
+pub(crate) fn describe_metrics() {
+    describe_counter!("placement_actions_total", "Actions of the planner, by action and reason.");
+    describe_counter!("placement_failures_total", "Actions of the planner that failed.");
+    describe_gauge!("placement_obstacles", "Obstacles of the planner that need an operator.");
+    for reason in MoveReason::ALL.map(MoveReason::as_str) {
+        counter!("placement_actions_total", "action" => "move", "reason" => reason).increment(0);
+    }
+    counter!("placement_failures_total").increment(0);
+    gauge!("placement_obstacles").set(0);
+}
+
+impl PlannerService {
+    /// Runs until it is dropped.
+    pub(crate) async fn drive(self) {
+        let mut logged = BTreeSet::new();
+        loop {
+            let (obstacles, pause) = self.round().await.unwrap_or_else(|status| {
+                if self.editor.leading().is_some() {
+                    debug!(reason = status.message(), "cannot plan");
+                }
+                (Vec::new(), PAUSE)
+            });
+            gauge!("placement_obstacles").set(float(obstacles.len() as u64));
+            // One cause can block thousands of shards, so each kind gets one line.
+            logged.retain(|kind| obstacles.iter().any(|obstacle| obstacle.kind() == *kind));
+            for obstacle in obstacles.iter().filter(|obstacle| logged.insert(obstacle.kind())) {
+                warn!(reason = %obstacle, "the planner is blocked: see `nbdctl cluster plan`");
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Returns the obstacles that need an operator, and the pause until the next round.
+    async fn round(&self) -> Result<(Vec<Obstacle>, Duration), Status> {
+        self.follow_members().await?;
+        if !self.live.follows_map() {
+            return Ok((Vec::new(), PAUSE));
+        }
+        // A deposed leader gets no reports, and would take all nodes for dead.
+        self.editor.leading().ok_or_else(not_leader)?.barrier().await.map_err(|_| not_leader())?;
+        let (map, began) = (self.map()?, Instant::now());
+        let (mut planner, mut plan) = self.plan(&map).await?;
+        let pause = (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE, nbd_placement::REPORT_INTERVAL);
+        let mut orders = TaskSet::new();
+        for action in plan.actions {
+            if map.placement == Placement::Auto || matches!(action, Action::Cancel { .. }) {
+                planner.started(self.now(), &action);
+                orders.spawn(self.clone().carry_out(action, map.version));
+            }
+        }
+        drop(planner);
+        orders.join_all().await;
+        plan.obstacles.retain(Obstacle::needs_operator);
+        Ok((plan.obstacles, pause))
+    }
+
+    /// Enters the members of each shard into the map. This comes before any action, so that the map
+    /// is at most one move behind, and always names a member that knows the others.
+    async fn follow_members(&self) -> Result<(), Status> {
+        let (map, planner) = (self.map()?, self.lock().await?);
+        let changed = |(&shard, listed): (&ShardId, &Vec<NodeName>)| {
+            let members = &planner.shard(shard)?.1.members;
+            let nodes: BTreeSet<_> = members.iter().map(|member| &member.node).collect();
+            (nodes != listed.iter().collect())
+                .then(|| (shard, nodes.into_iter().cloned().collect()))
+        };
+        let changes: Vec<_> = map.shards.iter().filter_map(changed).collect();
+        drop(planner);
+        if !changes.is_empty() {
+            let change = |map: &mut ClusterMap| {
+                map.shards.extend(changes);
+                Ok(())
+            };
+            self.editor.update(change).await?;
+        }
+        Ok(())
+    }
+
+    async fn carry_out(self, action: Action, map_version: u64) {
+        let (name, shown) = (wire::action_name(&action), wire::action(&action));
+        let result = self.order(&action, map_version).await;
+        let error = result.as_ref().err().map(|status| nbd_rpc::reason(status));
+        let outcome =
+            if result.is_ok() { "the planner has acted" } else { "a planned action failed" };
+        let reason = shown.as_ref().map_or("removal", |shown| &shown.reason).to_owned();
+        if let Some(v1::PlannedAction { shard, from, to, bytes, .. }) = shown {
+            info!(action = name, reason, shard, from, to, bytes, error, "{outcome}");
+        } else if let Action::Forget { node } = &action {
+            info!(action = name, reason, %node, error, "{outcome}");
+        }
+        if result.is_ok() {
+            counter!("placement_actions_total", "action" => name, "reason" => reason).increment(1);
+        } else {
+            counter!("placement_failures_total").increment(1);
+            if let Ok(mut planner) = self.lock().await {
+                planner.failed(self.now(), &action);
+            }
+        }
+    }
+
+    async fn order(&self, action: &Action, map_version: u64) -> Result<(), Status> {
+        match action {
+            Action::Move { shard, members, old, to, reason, .. } => {
+                let request = v1::MoveReplicaRequest {
+                    to: self.identity.address(*shard),
+                    members: members.iter().map(|member| member.get()).collect(),
+                    old: old.get(),
+                    node: to.to_string(),
+                    reason: *reason as i32,
+                    map_version,
+                };
+                let request = with_timeout(ORDER_TIMEOUT, request);
+                self.leader_of(*shard).await?.move_replica(request).await.map(drop)
+            }
+            Action::Cancel { shard, new, .. } => {
+                self.cancel(self.leader_of(*shard).await?, *shard, *new).await
+            }
+            Action::Transfer { shard, replica, .. } => {
+                let (to, replica) = (self.identity.address(*shard), replica.get());
+                let request = v1::TransferLeadershipRequest { to, replica };
+                let request = with_timeout(ORDER_TIMEOUT, request);
+                self.leader_of(*shard).await?.transfer_leadership(request).await.map(drop)
+            }
+            Action::Forget { node } => self.editor.update(|map| forget(map, node)).await.map(drop),
+        }
+    }
+
+    pub(super) async fn cancel(
+        &self,
+        mut leader: AdminClient<Channel>,
+        shard: ShardId,
+        learner: ReplicaId,
+    ) -> Result<(), Status> {
+        let (to, replica) = (self.identity.address(shard), learner.get());
+        let request = with_timeout(ORDER_TIMEOUT, v1::CancelMoveRequest { to, replica });
+        leader.cancel_move(request).await.map(drop)
+    }
+
+    async fn leader_of(&self, shard: ShardId) -> Result<AdminClient<Channel>, Status> {
+        self.admin(self.lock().await?.shard(shard).ok_or_else(not_leader)?.0)
+    }
+}
+
+fn forget(map: &mut ClusterMap, node: &NodeName) -> Result<(), Status> {
+    let is_leaving = map.nodes.get(node).is_some_and(|node| node.is_leaving);
+    if !is_leaving || map.shards.values().any(|nodes| nodes.contains(node)) {
+        return Err(Status::failed_precondition("the node stays, or still has a replica"));
+    }
+    map.remove_node(node);
+    Ok(())
+}

@@ -1,0 +1,191 @@
+//! Tells the planner about this node's disk, its replicas and the shards that it leads.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics::counter;
+use nbd_model::{ReplicaId, ShardId};
+use nbd_placement::REPORT_INTERVAL;
+use nbd_rpc::identity::directory_to_bytes;
+use nbd_rpc::v1::planner_client::PlannerClient;
+use nbd_rpc::{v1, with_timeout};
+use tokio::time::Instant;
+use tonic::Status;
+use tracing::{debug, warn};
+
+use super::PlannerService;
+use super::wire::millis;
+use crate::disk::usage::UsageMeter;
+use crate::group::handle::GroupHandle;
+use crate::members::admin_service::{find_leader, has_caught_up};
+use crate::registry::Replicas;
+use crate::repair::resync::ChunkPeers;
+
+/// Interval between checks for a change that the planner should hear of at once.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A leader that takes longer to accept a report has probably been replaced.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A learner gives up on a node that is this full. The rest of the disk is for the node's voters.
+const GIVE_UP_PERCENT: u64 = 90;
+
+pub(crate) struct Reporter {
+    pub(crate) service: PlannerService,
+    pub(crate) replicas: Replicas,
+    pub(crate) meter: UsageMeter,
+    pub(crate) chunk_peers: Arc<ChunkPeers>,
+}
+
+/// The last report that the planner has accepted.
+struct Accepted {
+    at: Instant,
+    digest: u64,
+    /// The number of writes that each shard had taken on this node.
+    writes: BTreeMap<ShardId, u64>,
+}
+
+impl Reporter {
+    /// Runs until it is dropped.
+    pub(crate) async fn run(self) {
+        // The voters' space needs its guard also while shard 0 does not answer.
+        tokio::join!(self.keep_reporting(), self.guard_space());
+    }
+
+    async fn keep_reporting(&self) {
+        let mut last = Accepted { at: Instant::now(), digest: 0, writes: BTreeMap::new() };
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let map = self.service.live.map();
+            if !map.is_some_and(|map| map.nodes.contains_key(&self.service.identity.node)) {
+                continue;
+            }
+            let digest = self.digest();
+            if digest != last.digest || last.at.elapsed() + CHECK_INTERVAL > REPORT_INTERVAL {
+                match self.report(&last).await {
+                    Ok(writes) => last = Accepted { at: Instant::now(), digest, writes },
+                    Err(status) => debug!(reason = nbd_rpc::reason(&status), "cannot report"),
+                }
+            }
+        }
+    }
+
+    /// Changes with the replicas of this node, their leaders and their members.
+    fn digest(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        for replica in self.replicas.all() {
+            let (group, members) = (&replica.group, replica.group.reader().membership());
+            let route = group.route().borrow().clone();
+            (group.shard(), route.term, route.serving).hash(&mut hasher);
+            (members.voters(), members.learners(), group.reader().cordoned()).hash(&mut hasher);
+        }
+        hasher.finish()
+    }
+
+    async fn report(&self, last: &Accepted) -> Result<BTreeMap<ShardId, u64>, Status> {
+        let (identity, replicas) = (&self.service.identity, self.replicas.all());
+        let usage = self.meter.measure(&replicas).await?;
+        let mut report = v1::NodeReport {
+            node: identity.node.to_string(),
+            directory: directory_to_bytes(identity.directory),
+            capacity_bytes: usage.capacity,
+            free_bytes: usage.free,
+            ..v1::NodeReport::default()
+        };
+        let mut writes = BTreeMap::new();
+        for (replica, &(shard, bytes)) in replicas.iter().zip(&usage.replicas) {
+            let copied = replica.resync.borrow().map_or(0, |progress| progress.bytes_done);
+            let progress = copied + self.chunk_peers.pages_read(shard);
+            report.replicas.push(v1::ReplicaUsage { shard: shard.0, bytes, progress });
+            let total = replica.hosted.attached.totals(|_| true).total.writes;
+            writes.insert(shard, total);
+            if let Some(led) = self.describe(&replica.group).await {
+                let new = total.saturating_sub(last.writes.get(&shard).copied().unwrap_or(0));
+                let writes_per_second = new * 1000 / millis(last.at.elapsed()).max(1);
+                report.led.push(v1::LedShard { bytes, writes_per_second, ..led });
+            }
+        }
+        let send = |channel, to| {
+            let report = v1::NodeReport { to: Some(to), ..report.clone() };
+            async { PlannerClient::new(channel).report(with_timeout(REPORT_TIMEOUT, report)).await }
+        };
+        self.service.editor.call_leader(send).await.map(|_| writes)
+    }
+
+    /// Returns `None` unless this node leads the shard.
+    async fn describe(&self, group: &GroupHandle) -> Option<v1::LedShard> {
+        if !group.route().borrow().serving {
+            return None;
+        }
+        let status = group.details().await.ok().filter(|status| status.serving)?;
+        let (reader, silences) = (group.reader(), group.silences().observe(&status));
+        let (replacements, planned) = (reader.replacements(), reader.running_move());
+        // The members can change between these reads. The next report follows at once then.
+        let formation = reader.formation().filter(|it| it.membership == status.membership)?;
+        let node_of = |id| Some(formation.replicas.iter().find(|it| it.id == id)?.node.to_string());
+        let member = |id: ReplicaId| {
+            Some(v1::LedMember {
+                replica: id.get(),
+                node: node_of(id)?,
+                is_voter: status.membership.is_voter(id),
+                has_caught_up: id == formation.replica || has_caught_up(&status, id),
+                silent_ms: silences.get(&id).copied().map(millis),
+            })
+        };
+        let running = |(old, new): (ReplicaId, ReplicaId)| {
+            Some(v1::RunningMove {
+                old: old.get(),
+                new: new.get(),
+                from: node_of(old)?,
+                to: node_of(new)?,
+                reason: planned.filter(|step| step.new == new).map_or(0, |step| step.reason as i32),
+                is_outpaced: group.write_throttle().is_outpaced(new),
+            })
+        };
+        let cluster = self.service.live.current();
+        let preferred = cluster.preferred_leaders(group.shard()).iter();
+        Some(v1::LedShard {
+            shard: group.shard().0,
+            term: status.term.0,
+            applied: status.applied.0,
+            members: status.membership.all().filter_map(member).collect(),
+            moves: replacements.into_iter().filter_map(running).collect(),
+            cordoned: reader.cordoned().iter().map(ToString::to_string).collect(),
+            preferred_leaders: preferred.map(ToString::to_string).collect(),
+            ..v1::LedShard::default()
+        })
+    }
+
+    /// Cancels the moves to this node once it is nearly full. Thin volumes grow during a copy, so
+    /// the room at its start proves nothing.
+    async fn guard_space(&self) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let replicas = self.replicas.all();
+            for replica in &replicas {
+                let group = &replica.group;
+                if self.service.live.follows_map()
+                    && let Some(me) = group.reader().formation()
+                    && me.membership.learners().contains(&me.replica)
+                    && self
+                        .meter
+                        .measure(&replicas)
+                        .await
+                        .is_ok_and(|it| it.exceeds(GIVE_UP_PERCENT, 0))
+                    && self.give_up(group, me.replica).await.is_ok()
+                {
+                    warn!(shard = %group.shard(), "move cancelled: this node is nearly full");
+                    let labels = [("action", "cancel"), ("reason", "full")];
+                    counter!("placement_actions_total", &labels).increment(1);
+                }
+            }
+        }
+    }
+
+    async fn give_up(&self, group: &GroupHandle, learner: ReplicaId) -> Result<(), Status> {
+        let leader = self.service.admin(&find_leader(group).await?.node)?;
+        self.service.cancel(leader, group.shard(), learner).await
+    }
+}

@@ -1,0 +1,96 @@
+//! The gRPC service [`Planner`].
+
+use nbd_model::{ClusterMap, NodeName};
+use nbd_rpc::identity::{directory_to_bytes, node_name};
+use nbd_rpc::v1::planner_client::PlannerClient;
+use nbd_rpc::v1::planner_server::Planner;
+use nbd_rpc::{Credentials, v1, with_timeout};
+use tonic::{Request, Response, Status};
+use tracing::info;
+
+use super::{ORDER_TIMEOUT, PlannerService, unknown_node, wire};
+use crate::members::admin_service::not_leader;
+
+#[tonic::async_trait]
+impl Planner for PlannerService {
+    async fn report(
+        &self,
+        request: Request<v1::NodeReport>,
+    ) -> Result<Response<v1::ReportReply>, Status> {
+        Credentials::of(&request).check_node(&request.get_ref().node)?;
+        let message = request.into_inner();
+        // A forwarded report would lack the certificate of its node.
+        if !self.editor.is_local(message.to.as_ref())? {
+            return Err(not_leader());
+        }
+        let (map, mut report) = (self.map()?, wire::report(&message)?);
+        let node = map.nodes.get(&report.node);
+        if node.is_none_or(|node| directory_to_bytes(node.directory) != message.directory) {
+            return Err(unknown_node(&report.node));
+        }
+        report.led.retain(|led| map.shards.contains_key(&led.shard));
+        self.lock().await?.report(self.now(), report);
+        Ok(Response::new(v1::ReportReply {}))
+    }
+
+    async fn get_plan(
+        &self,
+        request: Request<v1::GetPlanRequest>,
+    ) -> Result<Response<v1::Plan>, Status> {
+        if !self.editor.is_local(request.get_ref().to.as_ref())? {
+            let forward = |channel, to| async move {
+                let request = with_timeout(ORDER_TIMEOUT, v1::GetPlanRequest { to: Some(to) });
+                PlannerClient::new(channel).get_plan(request).await
+            };
+            return self.editor.call_leader(forward).await;
+        }
+        let map = self.map()?;
+        let (planner, plan) = self.plan(&map).await?;
+        Ok(Response::new(wire::plan(&map, &planner, self.now(), &plan)))
+    }
+
+    async fn remove_node(
+        &self,
+        request: Request<v1::RemoveNodeRequest>,
+    ) -> Result<Response<v1::MapChanged>, Status> {
+        let message = request.get_ref();
+        if !self.editor.is_local(message.to.as_ref())? {
+            let forward = |channel, to| async move {
+                let request = v1::RemoveNodeRequest { to: Some(to), ..message.clone() };
+                PlannerClient::new(channel).remove_node(with_timeout(ORDER_TIMEOUT, request)).await
+            };
+            return self.editor.call_leader(forward).await;
+        }
+        let version = self.set_leaving(&node_name(&message.node)?, !message.cancel).await?;
+        Ok(Response::new(v1::MapChanged { version }))
+    }
+}
+
+impl PlannerService {
+    async fn set_leaving(&self, node: &NodeName, is_leaving: bool) -> Result<u64, Status> {
+        let planner = self.lock().await?;
+        let change = move |map: &mut ClusterMap| {
+            let was_leaving = map.nodes.get(node).ok_or_else(|| unknown_node(node))?.is_leaving;
+            if !map.placement.follows_map() {
+                return Err(Status::failed_precondition(
+                    "placement is manual: run `nbdctl cluster set --placement auto` first",
+                ));
+            }
+            if is_leaving && !was_leaving {
+                planner.check_removal(self.now(), map, node).map_err(|obstacle| {
+                    let text = format!("cannot remove node {node}: {obstacle}");
+                    if obstacle.needs_operator() {
+                        Status::failed_precondition(text)
+                    } else {
+                        Status::unavailable(text)
+                    }
+                })?;
+            }
+            map.nodes.entry(node.clone()).and_modify(|node| node.is_leaving = is_leaving);
+            Ok(())
+        };
+        let version = self.editor.update(change).await?;
+        info!(%node, "removal of a node {}", if is_leaving { "requested" } else { "cancelled" });
+        Ok(version)
+    }
+}

@@ -1,0 +1,139 @@
+//! Converts between the planner's types and their messages.
+
+use std::time::Duration;
+
+use nbd_model::{ClusterMap, LogIndex, MapNode, MoveReason, NodeName, Placement, ShardId, Term};
+use nbd_placement::{
+    Action, MemberReport, MoveReport, NodeReport, Obstacle, Plan, Planner, ReplicaReport,
+    RunningMove, ShardReport,
+};
+use nbd_rpc::identity::{node_name, replica_id};
+use nbd_rpc::v1::planned_action::Kind;
+use nbd_rpc::{CallRefusal, v1};
+
+pub(super) fn report(report: &v1::NodeReport) -> Result<NodeReport, CallRefusal> {
+    let replica = |&v1::ReplicaUsage { shard, bytes, progress }| ReplicaReport {
+        shard: ShardId(shard),
+        bytes,
+        progress,
+    };
+    Ok(NodeReport {
+        node: node_name(&report.node)?,
+        capacity_bytes: report.capacity_bytes,
+        free_bytes: report.free_bytes.min(report.capacity_bytes),
+        replicas: report.replicas.iter().map(replica).collect(),
+        led: report.led.iter().map(shard).collect::<Result<_, _>>()?,
+    })
+}
+
+fn shard(led: &v1::LedShard) -> Result<ShardReport, CallRefusal> {
+    let names = |names: &[String]| names.iter().map(|it| node_name(it)).collect::<Result<_, _>>();
+    Ok(ShardReport {
+        shard: ShardId(led.shard),
+        term: Term(led.term),
+        applied: LogIndex(led.applied),
+        bytes: led.bytes,
+        writes_per_second: led.writes_per_second,
+        members: led.members.iter().map(member).collect::<Result<_, _>>()?,
+        moves: led.moves.iter().map(running_move).collect::<Result<_, _>>()?,
+        cordoned: names(&led.cordoned)?,
+        preferred_leaders: names(&led.preferred_leaders)?,
+    })
+}
+
+fn member(member: &v1::LedMember) -> Result<MemberReport, CallRefusal> {
+    Ok(MemberReport {
+        replica: replica_id(member.replica)?,
+        node: node_name(&member.node)?,
+        is_voter: member.is_voter,
+        has_caught_up: member.has_caught_up,
+        silent_for: member.silent_ms.map(Duration::from_millis),
+    })
+}
+
+fn running_move(step: &v1::RunningMove) -> Result<MoveReport, CallRefusal> {
+    Ok(MoveReport {
+        old: replica_id(step.old)?,
+        new: replica_id(step.new)?,
+        from: node_name(&step.from)?,
+        to: node_name(&step.to)?,
+        reason: MoveReason::from_number(step.reason),
+        is_outpaced: step.is_outpaced,
+    })
+}
+
+pub(super) fn plan(map: &ClusterMap, planner: &Planner, now: Duration, plan: &Plan) -> v1::Plan {
+    let node = |(name, node): (&NodeName, &MapNode)| v1::PlannedNode {
+        node: name.to_string(),
+        zone: node.zone.to_string(),
+        is_leaving: node.is_leaving,
+        silent_ms: planner.silent_for(now, name).map(millis),
+        capacity_bytes: planner.node(name).map_or(0, |report| report.capacity_bytes),
+        free_bytes: planner.node(name).map_or(0, |report| report.free_bytes),
+    };
+    let running = |step: &RunningMove| v1::PlannedAction {
+        kind: Kind::Move.into(),
+        shard: step.shard.0,
+        from: step.from.to_string(),
+        to: step.to.to_string(),
+        reason: step.reason.map_or("operator", MoveReason::as_str).to_owned(),
+        bytes: step.bytes,
+        is_running: true,
+    };
+    let obstacle = |obstacle: &Obstacle| v1::PlanObstacle {
+        kind: obstacle.kind().to_owned(),
+        shard: obstacle.shard().map(|shard| shard.0),
+        message: obstacle.to_string(),
+        needs_operator: obstacle.needs_operator(),
+    };
+    let placement = match map.placement {
+        Placement::Manual => v1::Placement::Manual,
+        Placement::Auto => v1::Placement::Auto,
+        Placement::Paused => v1::Placement::Paused,
+    };
+    let next = plan.actions.iter().filter_map(action);
+    v1::Plan {
+        map_version: map.version,
+        placement: placement.into(),
+        replace_after_ms: millis(map.replace_after),
+        nodes: map.nodes.iter().map(node).collect(),
+        actions: plan.running.iter().map(running).chain(next).collect(),
+        obstacles: plan.obstacles.iter().map(obstacle).collect(),
+    }
+}
+
+/// Returns `None` for an action that concerns no shard.
+pub(super) fn action(action: &Action) -> Option<v1::PlannedAction> {
+    let (kind, shard, from, to, reason, bytes) = match action {
+        Action::Move { shard, from, to, reason, bytes, .. } => {
+            (Kind::Move, shard, from, to, reason.as_str(), *bytes)
+        }
+        Action::Cancel { shard, from, to, reason, .. } => {
+            (Kind::Cancel, shard, from, to, reason.as_str(), 0)
+        }
+        Action::Transfer { shard, from, to, .. } => (Kind::Transfer, shard, from, to, "balance", 0),
+        Action::Forget { .. } => return None,
+    };
+    Some(v1::PlannedAction {
+        kind: kind.into(),
+        shard: shard.0,
+        from: from.to_string(),
+        to: to.to_string(),
+        reason: reason.to_owned(),
+        bytes,
+        is_running: false,
+    })
+}
+
+pub(super) const fn action_name(action: &Action) -> &'static str {
+    match action {
+        Action::Move { .. } => "move",
+        Action::Cancel { .. } => "cancel",
+        Action::Transfer { .. } => "transfer",
+        Action::Forget { .. } => "forget",
+    }
+}
+
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
