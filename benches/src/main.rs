@@ -24,6 +24,7 @@ mod elections;
 mod failover;
 mod fio;
 mod first_build;
+mod growth;
 mod idle;
 mod memory;
 mod restart;
@@ -90,6 +91,8 @@ enum Measurement {
     Away(away::Args),
     /// Time and data that a wiped replica needs to become a voter under full load.
     Wiped(wiped::Args),
+    /// The cost of a join and of a repair, against their bounds.
+    Growth(growth::Args),
     /// CPU use and throughput of a load balancer in each mode.
     Carrying(carrying::Args),
     /// Latency of the control API, and its effect on I/O.
@@ -128,6 +131,7 @@ fn main() -> Result<()> {
         Some(Measurement::Elections(args)) => elections::run(&args, &paths),
         Some(Measurement::Away(args)) => away::run(&args, &paths),
         Some(Measurement::Wiped(args)) => wiped::run(&args, &paths),
+        Some(Measurement::Growth(args)) => growth::run(&args, &paths),
         Some(Measurement::Carrying(args)) => carrying::run(&args, &paths),
         Some(Measurement::Control(args)) => control::run(&args, &paths),
         Some(Measurement::Apart(args)) => apart::run(&args, &paths),

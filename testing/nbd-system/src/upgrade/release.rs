@@ -77,12 +77,12 @@ impl Release {
         self.volumes.keys().map(String::as_str).collect()
     }
 
-    pub(super) fn has_snapshots(&self) -> bool {
+    pub fn has_snapshots(&self) -> bool {
         !self.snapshots.is_empty()
     }
 
     /// Writes the release's `nbdctl` to `path`.
-    pub(super) fn unpack_program(&self, path: &Path) {
+    pub fn unpack_program(&self, path: &Path) {
         let packed = self.directory.join("nbdctl.zst");
         // Without `--force`, zstd ignores a symbolic link.
         let flags = ["--decompress", "--force", "--quiet", "-o"];

@@ -4,6 +4,7 @@ mod long {
     mod chaos;
     mod compose;
     mod deploy;
+    mod growth;
     mod operations;
     mod upgrade;
 }
