@@ -107,11 +107,14 @@ impl<'a> View<'a> {
         for memory in map.shards.keys().filter_map(|id| planner.shards.get(id)) {
             view.add_shard(memory, &stored.remove(&memory.report.shard).unwrap_or_default());
         }
+        let largest = view.shards.iter().map(|shard| shard.bytes).fold(0.0, f64::max);
         // A shard without a report may have a move, which continues when it has a leader again.
         for replicas in stored.values() {
             let complete = replicas.iter().map(|(_, bytes)| *bytes).fold(0.0, f64::max);
+            // A lone replica may be the unfinished copy, which does not tell the size.
+            let at_most = if replicas.len() == 1 { complete.max(largest) } else { complete };
             for &(node, bytes) in replicas {
-                view.nodes[node].peak.add(complete - bytes);
+                view.nodes[node].peak.add(at_most - bytes);
                 view.nodes[node].settled.add(complete - bytes);
             }
         }

@@ -138,6 +138,17 @@ fn a_full_node_gives_no_more_away_while_it_frees_a_deleted_replica() {
 }
 
 #[test]
+fn a_new_planner_keeps_space_for_the_copy_of_a_shard_whose_voters_are_all_down() {
+    let mut world = cluster(&[0, 1, 2, 2, 0, 1, 2, 0, 0], &[[0, 1, 2], [4, 5, 6]]);
+    world.add_member(0, 3, false);
+    (0..3).for_each(|node| world.stop(node));
+    (world.nodes[3].other_bytes, world.nodes[6].other_bytes) = (835 * GIB, 850 * GIB);
+    assert_eq!(run(&mut world, 60), NOTHING);
+    world.nodes[3].other_bytes = 825 * GIB;
+    assert_eq!(run(&mut world, 10), ["full 1 n6>n3"]);
+}
+
+#[test]
 fn balancing_spares_preferred_leaders() {
     let mut world = cluster(&[0, 1, 2, 0], &[[0, 1, 2]; 4]);
     world.shards.iter_mut().for_each(|shard| shard.preferred = vec![name(0)]);
