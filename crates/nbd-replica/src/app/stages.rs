@@ -37,7 +37,7 @@ use crate::disk::space::{NodeSpace, disk_id};
 use crate::group::peers::Addresses;
 use crate::group::stalls::Stalls;
 use crate::http::Health;
-use crate::map::start::{Stored, ask_others};
+use crate::map::start::{Stored, ask_others, map_file};
 use crate::members::cluster_id;
 use crate::registry::{RegistryGuard, Replicas};
 use crate::sessions::hosted::{HostingContext, SpaceReservations};
@@ -80,13 +80,14 @@ pub(super) async fn start(
         Err(StartError::Open { source, .. }) if source.damage().is_some() => {
             // The wait can be long. Clients and peers must be refused, and not left waiting.
             drop((nbd, grpc));
-            let store = rebuild::recover(&config, disk, source, &starting).await?;
+            let store = rebuild::recover(&config, disk.clone(), source, &starting).await?;
             nbd = bind("NBD", &listen.nbd).await?;
             grpc = bind("gRPC", &listen.grpc).await?;
             store
         }
         opened => opened?,
     };
+    let map_file = map_file(disk, &config.data_dir).await?;
 
     let known = cluster_id::at_start(&config.cluster, config.security(), &store)
         .and_then(|known| stored.confirm(&config, &known).map(|()| known))
@@ -99,7 +100,7 @@ pub(super) async fn start(
     let running = node.start_groups(store, &front, damaged_tx)?;
     let services = running.starter.services.clone();
     node.serve_peers(grpc.socket, &running.starter, damaged, metrics.clone());
-    let registered = services.register(&config, stored.file).await;
+    let registered = services.register(&config, map_file).await;
     let isolated = services.watch_isolation(&config);
     let readiness = readiness::serve(services.catch_ups(), &node.shutdown);
     if registered.is_err() {

@@ -1,6 +1,6 @@
 //! Finds the map with which a node starts. It decides which shards the store opens with.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nbd_log::io::{Disk, FileDisk};
@@ -14,9 +14,8 @@ use tracing::warn;
 use crate::{Config, StartError};
 
 /// What a data directory says before its store opens. The store reports unreadable files later.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Stored {
-    pub(crate) file: MapFile,
     pub(super) identity: Option<Identity>,
     /// The ID of a restored copy.
     pub(super) assigned_id: Option<ClusterId>,
@@ -25,18 +24,15 @@ pub(crate) struct Stored {
 }
 
 impl Stored {
-    /// Reads `disk`, or else the directory `path`.
+    /// Reads `disk`, or else the directory `path`. A start that is refused must not create it.
     pub(crate) async fn read(disk: Option<Arc<dyn Disk>>, path: &Path) -> Result<Self, StartError> {
         let path = path.to_owned();
         run_blocking(move || {
-            let disk = match disk {
-                Some(disk) => disk,
-                None => Arc::new(
-                    FileDisk::open(&path).map_err(|source| StartError::DataDir { path, source })?,
-                ),
-            };
-            let file = MapFile::new(Arc::clone(&disk));
-            let map = file.read().inspect_err(|error| {
+            if disk.is_none() && !path.exists() {
+                return Ok(Self::default());
+            }
+            let disk = open(disk, path)?;
+            let map = MapFile::new(Arc::clone(&disk)).read().inspect_err(|error| {
                 warn!(%error, "cannot read the file map: asking the other nodes");
             });
             Ok(Self {
@@ -44,7 +40,6 @@ impl Stored {
                 assigned_id: AssignedIdFile::new(disk).read().ok().flatten(),
                 is_damaged: map.is_err(),
                 map: map.ok().flatten(),
-                file,
             })
         })
         .await
@@ -83,7 +78,23 @@ impl Stored {
     }
 }
 
+/// The file `map` of a directory whose store is open.
+pub(crate) async fn map_file(
+    disk: Option<Arc<dyn Disk>>,
+    path: &Path,
+) -> Result<MapFile, StartError> {
+    let path = path.to_owned();
+    run_blocking(move || open(disk, path).map(MapFile::new)).await
+}
+
 /// Asks the nodes of the file for the map, once.
 pub(crate) async fn ask_others(config: &Config) {
     MapFollower::new(config.live.clone(), config.expected_cluster()).ask_all().await;
+}
+
+fn open(disk: Option<Arc<dyn Disk>>, path: PathBuf) -> Result<Arc<dyn Disk>, StartError> {
+    if let Some(disk) = disk {
+        return Ok(disk);
+    }
+    Ok(Arc::new(FileDisk::open(&path).map_err(|source| StartError::DataDir { path, source })?))
 }

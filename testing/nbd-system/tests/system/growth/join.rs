@@ -166,7 +166,9 @@ fn a_wrong_join_says_why_and_changes_nothing() {
     cluster.at_mut(early).spawn();
     wait_until("the remedy", || cluster.at(early).stderr().contains("`nbdctl cluster upgrade`"));
     cluster.at_mut(early).kill_9();
-    assert_eq!(set_cluster(cluster.at(0), v1::Placement::Auto, 0), Code::Unavailable);
+    wait_until("shard 1 to be the obstacle", || {
+        set_cluster(cluster.at(0), v1::Placement::Auto, 0) == Code::Unavailable
+    });
     cluster.at_mut(1).start();
     cluster.wait_for_map();
     let before = map_with(cluster.at(0), |_| true);
@@ -184,7 +186,7 @@ fn a_wrong_join_says_why_and_changes_nothing() {
     ]) {
         let index = cluster.prepare_node(&format!("wrong-{number}"), &[&join, flag]);
         assert_refused(cluster.at_mut(index), code, text);
-        assert!(!cluster.at(index).data_directory().join("identity").exists(), "{flag}");
+        assert!(!cluster.at(index).data_directory().exists(), "{flag}");
     }
     let [nbd, grpc, http] = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let (addresses, directory) = (Some(v1::NodeAddresses { nbd, grpc, http }), vec![1; 16].into());

@@ -56,7 +56,14 @@ fn an_invalid_configuration_is_a_usage_error() {
     let good = three_nodes();
     let wrong = |from: &str, to: &str, words: &[&str]| {
         assert!(good.contains(from));
-        let setup = NodeSetup::new(&good.replacen(from, to, 1));
+        let mut text = good.replacen(from, to, 1);
+        if words.contains(&"no shard") {
+            // This node listens, and asks the others whether a planner will give it replicas.
+            for port in (0..9).map(|at| 11_201 + at / 3 * 10 + at % 3) {
+                text = text.replace(&format!(":{port}"), &format!(":{}", nbd_testkit::free_port()));
+            }
+        }
+        let setup = NodeSetup::new(&text);
         setup.run(&[]).assert_fails(64, words);
         assert!(!setup.data().exists(), "a data directory was made for {to:?}");
     };
