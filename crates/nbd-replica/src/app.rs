@@ -48,7 +48,7 @@ use std::time::Duration;
 use nbd_consensus::{GroupError, Role};
 use nbd_front::Route;
 use nbd_log::io::{Disk, DiskLock};
-use nbd_model::{FormatLevel, LogIndex, NodeName, ShardId};
+use nbd_model::{NodeName, ShardId};
 use nbd_service::cluster::RunningNode;
 use nbd_service::listen::ListenError;
 use nbd_service::tasks::{self, BoxFuture};
@@ -56,7 +56,7 @@ use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::Tracer;
 use nbd_service::workers::Worker;
 use nbd_service::{Readiness, Shutdown};
-use nbd_store::{OpenError, SpaceWaits};
+use nbd_store::{OpenError, ShardReader, SpaceWaits};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
@@ -199,12 +199,10 @@ impl Replica {
         self.http
     }
 
-    /// The applied index and the format level of each replica on this node.
+    /// The state of each replica on this node. For simulations.
     #[must_use]
-    pub fn format_levels(&self) -> Vec<(ShardId, LogIndex, FormatLevel)> {
-        let groups = self.replicas.0.groups();
-        let readers = groups.iter().map(GroupHandle::reader);
-        readers.map(|reader| (reader.shard(), reader.applied(), reader.format_level())).collect()
+    pub fn readers(&self) -> Vec<ShardReader> {
+        self.replicas.0.all().iter().map(|replica| replica.group.reader().clone()).collect()
     }
 
     /// What a reload of the configuration must know about this node.

@@ -181,7 +181,9 @@ impl Client {
                 latency <= LATENCY_MAX || records.unavailable_shards.lock().contains(&self.shard),
                 "client {client} waited {latency:?} although its shard has a healthy majority"
             );
-            sleep(THINK_TIME_MAX.mul_f64(rng.random())).await;
+            // Worlds that grow are long, and get a lighter load.
+            let think_time = THINK_TIME_MAX * if records.scenario.grows() { 4 } else { 1 };
+            sleep(think_time.mul_f64(rng.random())).await;
         }
         Ok(())
     }

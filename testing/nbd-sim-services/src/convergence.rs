@@ -12,8 +12,8 @@ use serde_json::Value;
 use crate::faults::Fault;
 use crate::http::{Api, request};
 use crate::records::Records;
-use crate::scenario::{Profile, Scenario};
-use crate::{operator, releases};
+use crate::scenario::Profile;
+use crate::{growth, operator, releases};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -31,7 +31,7 @@ struct ShardDigest {
 }
 
 pub(crate) async fn wait(records: Arc<Records>) -> anyhow::Result<()> {
-    while let Err(reason) = check(&records.scenario).await {
+    while let Err(reason) = check(&records).await {
         *records.waiting_for.lock() = format!("{reason:#}");
         // A cordoned node gets no new replica. One round is not enough, because a cordon that was
         // answered with 503 can take effect late.
@@ -47,7 +47,12 @@ pub(crate) async fn wait(records: Arc<Records>) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn check(scenario: &Scenario) -> anyhow::Result<()> {
+async fn check(records: &Records) -> anyhow::Result<()> {
+    let scenario = &records.scenario;
+    if scenario.grows() {
+        growth::check_rest(records).await?;
+    }
+    let remains = |machine: &usize| growth::remains(records, *machine);
     for shard in 0..scenario.shards {
         let members = Api::new(scenario).members(shard).await?;
         let all_vote = members.iter().all(|one| one.alive && one.role != MemberRole::Learner);
@@ -56,12 +61,12 @@ async fn check(scenario: &Scenario) -> anyhow::Result<()> {
     if scenario.profile == Profile::Upgrade {
         releases::check_raised(scenario).await?;
     }
-    for machine in 1..=scenario.servers() {
+    for machine in (1..=scenario.servers()).filter(remains) {
         let ready = request(machine, "GET", "/readyz", &Value::Null).await?;
         ensure!(ready.status == 200, "machine {machine} is not ready");
     }
     let mut states = BTreeMap::<u32, BTreeSet<_>>::new();
-    for node in 1..=scenario.nodes {
+    for node in (1..=scenario.nodes).filter(remains) {
         let response = request(node, "GET", "/debug/digest", &Value::Null).await?;
         let digests = Digests::deserialize(&response.body)
             .with_context(|| format!("node {node} has no digest: {response:?}"))?;

@@ -113,6 +113,24 @@ pub(crate) enum Fault {
     DiscardedLog,
     /// A helper task of a node panics.
     Panic,
+    /// A node has no power for up to 30 s.
+    LongOutage,
+    /// All nodes of a zone have no power for up to 30 s.
+    ZoneOutage,
+    /// A node never returns.
+    DeadNode,
+    /// Any node gets an empty disk, while all shards have their copies.
+    WipedNode,
+    /// An operator removes a node from the cluster.
+    RetiredNode,
+    /// A shard gets stale and unsafe orders for moves, and a volume of another shard.
+    BadOrders,
+    /// All processes of a grown cluster restart while shard 0 has no majority.
+    LostFirstShard,
+    /// A replaced node returns while its former shard has no majority.
+    UnconfirmedRemoval,
+    /// The founders are removed, and start again with their old file.
+    RemovedFounders,
 }
 
 impl Fault {
@@ -188,6 +206,19 @@ impl Fault {
                 Self::ForkedHistory,
                 Self::DiscardedLog,
                 Self::Panic,
+                Self::BadOrders,
+                Self::LostFirstShard,
+                Self::UnconfirmedRemoval,
+                Self::RemovedFounders,
+            ],
+            Profile::Growth => &[
+                Self::LongOutage,
+                Self::ZoneOutage,
+                Self::DeadNode,
+                Self::WipedNode,
+                Self::WipedNode,
+                Self::RetiredNode,
+                Self::RetiredNode,
             ],
         }
     }
@@ -203,6 +234,8 @@ pub(crate) enum Recovery {
     DiskSpace(usize),
     EndWrites,
     Upgrade(usize),
+    /// A node joins, or returns from a long outage.
+    Arrival(usize),
 }
 
 impl World {
@@ -305,6 +338,15 @@ impl World {
             Fault::ForkedHistory => self.fork_history()?,
             Fault::DiscardedLog => self.discard_log_under_writer()?,
             Fault::Panic => self.panic_in_helper(self.damaged_node)?,
+            Fault::LongOutage => self.begin_long_outage(machine, false),
+            Fault::ZoneOutage => self.begin_long_outage(machine, true),
+            Fault::DeadNode => self.destroy_node(machine),
+            Fault::WipedNode => self.wipe_node(machine, until),
+            Fault::RetiredNode => self.retire_node(machine)?,
+            Fault::BadOrders => self.send_bad_orders()?,
+            Fault::LostFirstShard => self.lose_first_shard()?,
+            Fault::UnconfirmedRemoval => self.return_without_majority()?,
+            Fault::RemovedFounders => self.restart_removed_founders()?,
         }
         Ok(())
     }
@@ -335,6 +377,7 @@ impl World {
             | Fault::LimitedVolume
             | Fault::Crowd => self.scenario.balancer_machines(),
             Fault::HungDisk | Fault::SlowDisk | Fault::FullDisk => nodes,
+            _ if Fault::specific_to(Profile::Growth).contains(&fault) => nodes,
             _ if self.scenario.has_single_fault() => nodes,
             _ => 1..=self.scenario.servers(),
         })
@@ -441,6 +484,7 @@ impl World {
                 Recovery::DiskSpeed(machine) => self.machines[machine - 1].disk_period = 1,
                 Recovery::DiskSpace(machine) => self.disks[machine - 1].set_capacity(DISK_BYTES),
                 Recovery::Upgrade(machine) => self.upgrade(machine)?,
+                Recovery::Arrival(machine) => self.bring_in(machine)?,
                 Recovery::EndWrites => self.records.writes_ended.cancel(),
             }
         }

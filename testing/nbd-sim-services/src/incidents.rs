@@ -9,6 +9,7 @@
 //! - `exits`: nodes that must end by themselves.
 //! - `limits`: requests that wait for the limit of their volume.
 //! - `lost_writes`: old copies and discarded logs in a shard without a spare voter.
+//! - `moves`: wrong orders, outages and removed founders in a grown cluster.
 //! - `space`: small disks that clients fill.
 //! - `writers`: two instances of the machine of a single writer.
 
@@ -18,6 +19,7 @@ mod disks;
 mod exits;
 mod limits;
 mod lost_writes;
+mod moves;
 mod space;
 mod writers;
 
@@ -40,7 +42,7 @@ use crate::http::{Api, request};
 use crate::world::World;
 
 /// Longest time for a step that needs an election or two.
-const STEP_MAX: u64 = 10 * SECOND;
+pub(crate) const STEP_MAX: u64 = 10 * SECOND;
 
 /// Longest time for a node to stop: its shutdown deadline, and 2 s each for its log and its store.
 const STOP_MAX: u64 = 15 * SECOND;
@@ -69,7 +71,7 @@ impl World {
     }
 
     /// Runs until `is_done`. `promise` describes the condition, for the error after `limit`.
-    fn run_until(
+    pub(crate) fn run_until(
         &mut self,
         limit: u64,
         promise: &str,
@@ -84,7 +86,7 @@ impl World {
     }
 
     /// Runs `program` on the machine of the clients, and returns its result.
-    fn perform<T: Send + 'static>(
+    pub(crate) fn perform<T: Send + 'static>(
         &mut self,
         limit: u64,
         promise: &str,
@@ -144,7 +146,11 @@ impl World {
     }
 
     /// Creates a volume that no other client uses, fills it, and returns its name.
-    fn fill_new_volume(&mut self, shard: usize, mebibytes: u64) -> anyhow::Result<String> {
+    pub(crate) fn fill_new_volume(
+        &mut self,
+        shard: usize,
+        mebibytes: u64,
+    ) -> anyhow::Result<String> {
         let (api, servers) = (Api::new(&self.scenario), self.scenario.balancer_machines());
         let name = name_in_shard("filled", &self.scenario, shard);
         let mut rng = StdRng::from_rng(&mut self.fault_rng);

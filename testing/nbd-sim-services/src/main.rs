@@ -9,13 +9,14 @@
 //! `scenario` draws the shape of a world, and `faults` injects its faults. `client`, `bursts`,
 //! `volumes`, `snapshots` and `operator` use the cluster and check its answers. `convergence`
 //! checks the replicas at the end. `releases` mixes programs of two format levels. `incidents`
-//! plays fixed sequences of faults.
+//! plays fixed sequences of faults. `growth` lets nodes join and leave.
 
 mod bursts;
 mod client;
 mod convergence;
 mod damaged_log;
 mod faults;
+mod growth;
 mod host;
 mod http;
 mod incidents;

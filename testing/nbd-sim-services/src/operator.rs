@@ -18,8 +18,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(records: Arc<Records>, mut rng: StdRng) -> anyhow::Result<()> {
     let scenario = &records.scenario;
+    // Frequent cordons and new leaders would keep the planner from acting.
+    let pause_max = if scenario.grows() { 3_000 } else { 600 };
     while !records.work_ended.is_cancelled() {
-        sleep(Duration::from_millis(rng.random_range(0..600))).await;
+        sleep(Duration::from_millis(rng.random_range(0..pause_max))).await;
         if scenario.profile == Profile::Membership && rng.random() {
             change_members(scenario, &mut rng).await?;
         } else {

@@ -6,6 +6,10 @@ use crate::faults::Fault;
 use crate::plant::Plant;
 use crate::scenario::Profile;
 
+/// One seed in this many grows its cluster. Such worlds are long, so a draw would make the time for
+/// a range of seeds vary much.
+const GROWTH_PERIOD: u64 = 8;
+
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct WorldOptions {
     /// Use this profile instead of the one that each seed selects.
@@ -30,6 +34,12 @@ impl WorldOptions {
             return Ok(());
         }
         Err(format!("the profile {} has no fault {}", name(&profile), name(&fault)))
+    }
+
+    /// Selects [`Profile::Growth`] for its seeds. All other profiles are drawn.
+    pub(crate) fn for_seed(self, seed: u64) -> Self {
+        let grows = seed.is_multiple_of(GROWTH_PERIOD) && self.plant != Some(Plant::ForgetfulDisks);
+        Self { profile: self.profile.or_else(|| grows.then_some(Profile::Growth)), ..self }
     }
 
     /// The command line flags that select these options.

@@ -6,6 +6,7 @@ use nbd_sim::history::History;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::growth::{Absences, Census};
 use crate::releases::Releases;
 use crate::scenario::Scenario;
 
@@ -23,9 +24,13 @@ pub(crate) struct Records {
     pub(crate) unavailable_shards: Mutex<BTreeSet<usize>>,
     /// Isolated nodes that have exited and wait for their restart.
     pub(crate) exited_nodes: Mutex<Vec<usize>>,
+    /// Nodes that have given up joining, and wait for their restart.
+    pub(crate) unjoined_nodes: Mutex<Vec<usize>>,
     /// The condition that the world waits for. The error of a timeout includes this text.
     pub(crate) waiting_for: Mutex<String>,
     pub(crate) releases: Mutex<Releases>,
+    pub(crate) absences: Mutex<Absences>,
+    pub(crate) census: Mutex<Census>,
     violation: Mutex<Option<anyhow::Error>>,
 }
 
@@ -39,7 +44,10 @@ impl Records {
             unavailable_shards: Mutex::new((0..scenario.shards).collect()),
             waiting_for: Mutex::new("requests are in flight".into()),
             exited_nodes: Mutex::default(),
+            unjoined_nodes: Mutex::default(),
             releases: Mutex::default(),
+            absences: Mutex::default(),
+            census: Mutex::new(Census::new(scenario.sites.clone())),
             violation: Mutex::default(),
             scenario,
         }

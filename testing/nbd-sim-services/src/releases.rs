@@ -119,7 +119,8 @@ pub(crate) async fn watch_levels(
         return std::future::pending().await;
     }
     loop {
-        for (shard, applied, level) in replica.format_levels() {
+        for reader in replica.readers() {
+            let (shard, applied, level) = (reader.shard(), reader.applied(), reader.format_level());
             let mut releases = records.releases.lock();
             let raised_at = releases.raised_at.get(&shard).copied();
             if level == OLD && raised_at.is_some_and(|raised_at| raised_at <= applied) {

@@ -8,6 +8,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::faults::Fault;
+use crate::growth::{FOUNDERS, Room, Site};
 use crate::host::Resolver;
 use crate::options::WorldOptions;
 
@@ -35,6 +36,8 @@ pub(crate) enum Profile {
     Upgrade,
     /// One fixed sequence of faults, with checks of its own.
     Incident,
+    /// Overlapping faults, and the planner moves replicas while nodes join, die and are removed.
+    Growth,
 }
 
 /// The cluster, its load and its faults. Machines are numbered from 1: nodes, load balancers, the
@@ -73,6 +76,8 @@ pub(crate) struct Scenario {
     pub(crate) preferred_leaders: bool,
     /// The size of the one disk of all nodes, if they share one.
     pub(crate) shared_disk_bytes: Option<u64>,
+    /// The zone and the room of each node. Empty unless the cluster grows.
+    pub(crate) sites: Vec<Site>,
 }
 
 impl Scenario {
@@ -125,6 +130,7 @@ impl Scenario {
             snapshots: !options.no_snapshots,
             preferred_leaders: matches!(profile, Mixed | FullDisks) && rng.random_bool(0.3),
             shared_disk_bytes: None,
+            sites: Vec::new(),
         };
         if scenario.preferred_leaders {
             // A node gets leadership only after it has been healthy for 10 s.
@@ -133,7 +139,19 @@ impl Scenario {
         if profile == Incident {
             scenario.fit_to_incident(rng);
         }
+        if profile == Profile::Growth {
+            scenario.grow_to(Site::draw_all(rng), rng.random_range(2..=3));
+            // A repair needs 18 s in which shard 0 keeps its leader.
+            scenario.duration = rng.random_range(10..40) * SECOND;
+            scenario.fault_interval = [700, 1_500, 3_000][rng.random_range(0..3)] * MILLISECOND;
+        }
         scenario
+    }
+
+    fn grow_to(&mut self, sites: Vec<Site>, shards: usize) {
+        // The data of a burst would not fit on the nodes.
+        (self.nodes, self.shards, self.clients, self.bursts) = (sites.len(), shards, shards, false);
+        self.sites = sites;
     }
 
     /// Gives the cluster the shape that its incident needs.
@@ -165,6 +183,16 @@ impl Scenario {
         self.splice = fault == Fault::LostSuccessor && rng.random();
         self.host_names |= fault == Fault::Panic;
         self.bursts = false;
+        match fault {
+            Fault::BadOrders => {
+                self.grow_to(Site::in_zones("abcadd"), 2);
+                self.sites[4].room = Room::NoReplica;
+            }
+            Fault::LostFirstShard => self.grow_to(Site::in_zones("abcabc"), 2),
+            Fault::UnconfirmedRemoval => self.grow_to(Site::in_zones("abca"), 2),
+            Fault::RemovedFounders => self.grow_to(Site::in_zones("abcabc"), 1),
+            _ => {}
+        }
     }
 
     /// The flags that replace the random settings of all nodes when the world begins.
@@ -178,6 +206,15 @@ impl Scenario {
             [Fault::SharedDisk] => &["--log-bytes-max=48MiB", "--checkpoint-log-bytes=24MiB"],
             _ => &[],
         }
+    }
+
+    pub(crate) const fn grows(&self) -> bool {
+        !self.sites.is_empty()
+    }
+
+    /// The number of nodes in `cluster.toml`. The others start with `--join`.
+    pub(crate) const fn founders(&self) -> usize {
+        if self.grows() { FOUNDERS } else { self.nodes }
     }
 
     /// Whether all nodes have their data directories on one file system.
@@ -221,8 +258,8 @@ impl Scenario {
         self.servers() + 2
     }
 
-    /// The machines that host the replicas of a shard.
+    /// The machines that host the replicas of a shard at the start.
     pub(crate) fn nodes_of(&self, shard: usize) -> [usize; 3] {
-        [0, 1, 2].map(|rank| (shard + rank) % self.nodes + 1)
+        [0, 1, 2].map(|rank| (shard + rank) % self.founders() + 1)
     }
 }

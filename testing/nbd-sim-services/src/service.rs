@@ -9,8 +9,9 @@ use clap::Parser as _;
 use nbd_control::ControlApi;
 use nbd_lb::LoadBalancer;
 use nbd_log::io::MemoryDisk;
+use nbd_map::{Join, JoinError};
 use nbd_model::FormatLevel;
-use nbd_replica::{Replica, Tuning};
+use nbd_replica::{JoinSettings, Replica, StartError, Tuning};
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::{ClusterConfig, trace};
 use nbd_sim::history::SECTOR_BYTES;
@@ -19,14 +20,18 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
+use tracing::info;
 
 use crate::client::VOLUME_SECTORS;
 use crate::damaged_log;
 use crate::faults::Fault;
+use crate::growth::{Presence, Room};
 use crate::network::{GRPC, GRPC_MOVED, HTTP, NBD, endpoint};
 use crate::records::Records;
 use crate::releases::watch_levels;
 use crate::scenario::Scenario;
+
+pub(crate) const CLUSTER: &str = "simulated";
 
 /// The drain deadline in a world that checks what remains after it, in nanoseconds.
 pub(crate) const SHORT_DRAIN: u64 = 3 * SECOND;
@@ -108,13 +113,15 @@ impl Services {
         records: Arc<Records>,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        let node = format!("n{machine}").parse()?;
         // Damage to a slot of the log can cause a rebuild, which only `DamagedLog` may do here.
         let damage = [Fault::BitFlip, Fault::BadSector, Fault::DamagedRange];
         let damages_slots = damage.iter().any(|fault| records.scenario.faults.contains(fault));
         let direct_write_bytes = if damages_slots { "0" } else { "64KiB" }.parse()?;
         let tuning = Tuning { direct_write_bytes, ..tuning };
-        let config = nbd_replica::Config::new(self.cluster, node, "/".into(), tuning)?;
+        let config = match self.node_config(&records.scenario, machine, &disk, tuning).await {
+            Ok(config) => config,
+            Err(error) => return excuse_start(&records, machine, error),
+        };
         let config = config.with_traces(self.traces).with_isolation_exit("5s".parse()?)?;
         let config =
             config.with_level_max(records.releases.lock().level_max(&records.scenario, machine));
@@ -125,14 +132,16 @@ impl Services {
         let started = Replica::start_on(Some(Arc::new(disk.clone())), config, self.metrics).await;
         let replica = match started {
             Ok(replica) => replica,
-            Err(error) => return records.releases.lock().excuse(machine, error.into()),
+            Err(error) => return excuse_start(&records, machine, error.into()),
         };
         // A rebuild would otherwise hide a defect in recovery.
         let is_kept = before.is_none() || before == damaged_log::identity(&disk);
         let may_discard = records.scenario.faults.contains(&Fault::DamagedLog);
         ensure!(is_kept || may_discard, "the node discarded its data, but no log was damaged");
+        let presence = Presence { records: &records, node: machine };
         let reason = tokio::select! {
             diverged = watch_levels(&replica, machine, &records) => diverged.to_string(),
+            never = presence.show(&replica) => match never {},
             reason = replica.failed() => reason,
             reason = replica.isolated() => {
                 ensure!(records.scenario.isolates_nodes(), reason);
@@ -148,6 +157,35 @@ impl Services {
             return Ok(());
         }
         records.releases.lock().excuse(machine, anyhow::Error::msg(reason))
+    }
+
+    /// A founder reads `cluster.toml`. All other nodes join through the founders.
+    async fn node_config(
+        &self,
+        scenario: &Scenario,
+        machine: usize,
+        disk: &MemoryDisk,
+        tuning: Tuning,
+    ) -> anyhow::Result<nbd_replica::Config> {
+        let (name, site) = (format!("n{machine}"), scenario.sites.get(machine - 1));
+        let room = site.map(|site| site.room).filter(|room| *room != Room::SmallDisk);
+        let capacity = room.map(|room| format!("{}MiB", room.mebibytes()).parse()).transpose()?;
+        let (node, tuning) = (name.parse()?, Tuning { capacity, ..tuning });
+        let config = if machine <= scenario.founders() {
+            nbd_replica::Config::new(self.cluster.clone(), node, "/".into(), tuning)?
+        } else {
+            let addresses = self.cluster.nodes().iter().map(|node| node.addresses.grpc.clone());
+            let address = endpoint(machine, GRPC).ip().to_string();
+            let settings = JoinSettings {
+                join: Join { addresses: addresses.collect(), ..Join::default() },
+                node: Some(node),
+                advertise: Some(if scenario.host_names { name } else { address }),
+                ports: [NBD, GRPC, HTTP],
+            };
+            let disk = Arc::new(disk.clone());
+            nbd_replica::Config::joining(settings, Some(disk), "/".into(), tuning, None).await?
+        };
+        Ok(config.with_zone(site.map(|site| site.zone.to_string().parse()).transpose()?))
     }
 
     /// Runs a load balancer until `stop` is cancelled or a successor has taken over. Cancels
@@ -207,10 +245,27 @@ impl Services {
     }
 }
 
+/// Accepts a failed start if faults explain it. A supervisor restarts a node that could not join.
+fn excuse_start(records: &Records, machine: usize, error: anyhow::Error) -> anyhow::Result<()> {
+    let cannot_join = matches!(
+        error.downcast_ref(),
+        Some(
+            StartError::Refused(_)
+                | StartError::Join(JoinError::Unreachable(..) | JoinError::NoMap(_))
+        )
+    );
+    if !cannot_join || records.scenario.has_single_fault() {
+        return records.releases.lock().excuse(machine, error);
+    }
+    info!(%error, "node exits");
+    records.unjoined_nodes.lock().push(machine);
+    Ok(())
+}
+
 /// The content of `cluster.toml`, after the node `moved` has changed its address.
 fn cluster_config(scenario: &Scenario, moved: Option<usize>) -> anyhow::Result<ClusterConfig> {
-    let mut text = String::from("name = 'simulated'\n");
-    for machine in 1..=scenario.nodes {
+    let mut text = format!("name = '{CLUSTER}'\n");
+    for machine in 1..=scenario.founders() {
         writeln!(text, "[[nodes]]\nname = 'n{machine}'")?;
         let grpc = if moved == Some(machine) { GRPC_MOVED } else { GRPC };
         for (key, port) in [("nbd", NBD), ("grpc", grpc), ("http", HTTP)] {

@@ -33,7 +33,7 @@ use crate::service::{Services, draw_tuning};
 use crate::{bursts, convergence, host, operator, releases, snapshots, volumes, watchdog};
 
 /// Simulated time per step: the resolution of tokio's timers.
-const STEP: u64 = MILLISECOND;
+pub(crate) const STEP: u64 = MILLISECOND;
 
 /// Longest time for the cluster to recover after the last fault has ended.
 const RECOVERY_MAX: u64 = 120 * SECOND;
@@ -96,7 +96,7 @@ impl World {
             nbd_sim_os::begin(seed);
             host::install();
             nbd_planted::plant(options.plant.and_then(Plant::in_services));
-            let mut world = Self::new(&Streams::new(seed), options, metrics)?;
+            let mut world = Self::new(&Streams::new(seed), options.for_seed(seed), metrics)?;
             world.work()?;
             world.verify()
         };
@@ -159,12 +159,16 @@ impl World {
         if world.scenario.faults == [Fault::Panic] {
             world.machines[world.damaged_node - 1].panics = Some(PanicWatch::default());
         }
+        world.hold_back_joiners();
         (1..=world.scenario.control_machine()).try_for_each(|machine| world.restart(machine))?;
         Ok(world)
     }
 
     /// Starts the service of a machine, after killing a process that still runs there.
     pub(crate) fn restart(&mut self, machine: usize) -> anyhow::Result<()> {
+        if self.records.absences.lock().keep_down(machine) {
+            return Ok(());
+        }
         self.machines[machine - 1].kill();
         self.network.set_state(machine, true, true);
         self.stops[machine - 1] = CancellationToken::new();
@@ -250,6 +254,9 @@ impl World {
 
     /// Lets clients work under faults. Then all faults end, and every request must be answered.
     fn work(&mut self) -> anyhow::Result<()> {
+        if self.scenario.grows() {
+            self.begin_growth()?;
+        }
         let mut programs = Vec::new();
         if !self.scenario.loses_writes() {
             programs.push(self.program(volumes::run));
@@ -353,8 +360,13 @@ impl World {
             }
             machine.step(self.now);
         }
+        self.records.census.lock().take(self.now)?;
         let exited = std::mem::take(&mut *self.records.exited_nodes.lock());
         exited.into_iter().try_for_each(|node| self.restart_isolated(node))?;
+        let unjoined = std::mem::take(&mut *self.records.unjoined_nodes.lock());
+        for node in unjoined {
+            self.cut_power(node, self.now.plus(SECOND));
+        }
         self.recover(self.now)?;
         self.records.check()
     }

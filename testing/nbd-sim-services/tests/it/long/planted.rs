@@ -24,22 +24,25 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
     Case { plant, world, first_seed, symptom }
 }
 
-const CASES: [Case; 33] = [
+const CASES: [Case; 42] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
     case("bad-sector-is-fatal", ("damage", "bad-sector"), 16, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
+    case("delete-by-map", ("incident", "unconfirmed-removal"), 1, "without a confirmed removal"),
     case("divergence-unnoticed", ("incident", "forked-history"), 1, "must be named"),
     case("exit-without-turn", ("incident", "two-isolated-nodes"), 1, "exited together"),
     case("failover-waits-for-resolver", ("outage", "lost-resolver"), 6, "has a healthy majority"),
     case("few-blocks-repaired", ("damage", "damaged-range"), 10, "input/output error"),
     case("first-address-only", ("outage", "lost-resolver"), 6, "the work did not end"),
     case("format-early", ("upgrade", "downgrade"), 1, "locked out before"),
+    case("founders-form-again", ("incident", "removed-founders"), 1, "formed shard 0 again"),
     case("held-volume-deleted", ("incident", "second-instance"), 1, "was deleted"),
     case("install-ignores-stop", ("incident", "full-disk-in-resync"), 19, "after SIGTERM"),
     case("late-address-is-fatal", ("incident", "late-network"), 1, "cannot listen"),
     case("left-client-unnoticed", ("outage", "cut-off-balancer"), 40, "not linearizable"),
     case("limit-starves", ("incident", "limited-volume"), 1, "must not delay another volume"),
     case("lost-successor-ignored", ("incident", "lost-successor"), 1, "disconnected client"),
+    case("map-on-io-path", ("incident", "lost-first-shard"), 1, "must serve without shard 0"),
     case("missing-chunk-unrepaired", ("incident", "lost-chunk"), 1, "replicas differ"),
     case("new-address-ignored", ("incident", "moved-node"), 1, "must pass /readyz"),
     case("own-disk-only", ("outage", "small-disk"), 10, "has the members"),
@@ -48,16 +51,22 @@ const CASES: [Case; 33] = [
     case("partial-block-unrepaired", ("damage", "damaged-range"), 10, "input/output error"),
     case("raise-unprepared", ("upgrade", "downgrade"), 4, "not locked out"),
     case("readiness-needs-all-shards", ("incident", "new-balancer"), 1, "must pass /readyz"),
+    case("remove-before-copy", ("incident", "bad-orders"), 1, "had its copy"),
     case("removed-replica-stays-out", ("membership", "kill"), 1, "has the members"),
     case("removed-replica-strands-clients", ("outage", "removed-node"), 1, "the work did not end"),
+    case("repair-storm", ("incident", "bad-orders"), 1, "replaces the live node"),
     case("resync-frees-last", ("incident", "reused-space"), 1, "must catch up"),
     case("sessions-survive-loss", ("incident", "discarded-log"), 1, "on older data"),
     case("shards-share-memory", ("outage", "lost-majority"), 3, "has a healthy majority"),
     case("short-accept-queue", ("incident", "crowd"), 1, "must be attached"),
     case("spliced-clients-kept", ("incident", "lost-successor"), 1, "disconnected client"),
+    case("stale-map-creates", ("incident", "bad-orders"), 1, "a volume of shard 0"),
+    case("stale-order", ("incident", "bad-orders"), 1, "have changed"),
     case("surplus-segments-kept", ("incident", "smaller-log"), 1, "must shrink"),
+    case("target-overfilled", ("incident", "bad-orders"), 1, "overfills"),
     case("unknown-rejected", ("upgrade", "forced-downgrade"), 5, "has diverged"),
     case("writer-id-reused", ("incident", "second-instance"), 1, "both instances"),
+    case("zone-ignored", ("incident", "bad-orders"), 1, "share a zone"),
 ];
 
 /// At least one of this many seeds must fail. Most faults need fewer than ten.
@@ -88,7 +97,7 @@ impl Case {
 #[test]
 fn every_planted_fault_has_a_case() {
     let mut all: Vec<_> = Fault::OF_SERVICES.iter().map(|(name, _)| *name).collect();
-    all.push("limit-starves");
+    all.extend(Fault::OF_GROWTH.iter().map(|(name, _)| *name));
     all.sort_unstable();
     assert_eq!(CASES.map(|case| case.plant).to_vec(), all);
 }

@@ -1,0 +1,370 @@
+//! Reads the stores of all running nodes after each step, and checks how their replicas change.
+//!
+//! The replica with the highest applied index shows the committed members of its shard. Zones and
+//! capacities come from the scenario, so no check relies on a report.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use nbd_model::{
+    ClusterMap, Formation, LogIndex, MapNode, Move, MoveReason, NodeName, ReplicaId, ShardId,
+};
+use nbd_replica::Replica;
+use nbd_sim::time::{SECOND, SimTime};
+use nbd_store::ShardReader;
+use tracing::info;
+
+use super::{BALLAST_MIB, REPLACE_AFTER, Site};
+use crate::records::Records;
+use crate::world::STEP;
+
+/// Interval at which a node lists its replicas.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Faults can delay the commit of a leader's decision by this much.
+const DECISION_AGE_MAX: u64 = 8 * SECOND;
+
+/// The planner misses a node after this time.
+const SILENT_AFTER: u64 = 12 * SECOND;
+
+pub(crate) struct Census {
+    sites: Vec<Site>,
+    now: SimTime,
+    /// The replicas of each running node.
+    readers: BTreeMap<usize, Vec<ShardReader>>,
+    /// When each node last started or ended.
+    switched_at: BTreeMap<usize, SimTime>,
+    shards: BTreeMap<ShardId, Shard>,
+    /// Each replica that has ever existed.
+    copies: BTreeMap<(ShardId, ReplicaId), ReplicaCopy>,
+    /// The replica that each disk had when its node last ran.
+    stored: BTreeMap<(usize, ShardId), ReplicaId>,
+    map: Option<Arc<ClusterMap>>,
+    changed_at: SimTime,
+}
+
+/// The committed state of a shard.
+#[derive(Clone)]
+struct Shard {
+    applied: LogIndex,
+    members: Members,
+    /// An index from before the running move.
+    before_move: LogIndex,
+    /// When the nodes of most voters last ran, and when they last did not.
+    majority_at: SimTime,
+    minority_at: SimTime,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Members {
+    /// The machine of each voter and learner, and of the target of the move.
+    nodes: BTreeMap<ReplicaId, usize>,
+    voters: Vec<ReplicaId>,
+    running: Option<Move>,
+}
+
+struct ReplicaCopy {
+    node: usize,
+    /// The highest index that the replica has ever applied.
+    applied: LogIndex,
+    advanced_at: SimTime,
+    /// The end of the last pause that was long enough for a repair.
+    returned_at: Option<SimTime>,
+    is_lost: bool,
+}
+
+/// Shows a node to the census until it is dropped. A reader must not outlive its process, because
+/// it keeps the database open.
+pub(crate) struct Presence<'a> {
+    pub(crate) records: &'a Records,
+    pub(crate) node: usize,
+}
+
+impl Presence<'_> {
+    pub(crate) async fn show(&self, replica: &Replica) -> Infallible {
+        while self.records.scenario.grows() {
+            self.records.census.lock().set_readers(self.node, Some(replica.readers()));
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        std::future::pending().await
+    }
+}
+
+impl Drop for Presence<'_> {
+    fn drop(&mut self) {
+        self.records.census.lock().set_readers(self.node, None);
+    }
+}
+
+impl Census {
+    pub(crate) const fn new(sites: Vec<Site>) -> Self {
+        Self {
+            sites,
+            now: SimTime(0),
+            readers: BTreeMap::new(),
+            switched_at: BTreeMap::new(),
+            shards: BTreeMap::new(),
+            copies: BTreeMap::new(),
+            stored: BTreeMap::new(),
+            map: None,
+            changed_at: SimTime(0),
+        }
+    }
+
+    /// The entry of a node in the committed map.
+    pub(crate) fn entry(&self, node: usize) -> Option<&MapNode> {
+        self.map.as_ref()?.nodes.iter().find(|(name, _)| machine(name) == node).map(|it| it.1)
+    }
+
+    pub(crate) fn map_version(&self) -> u64 {
+        self.map.as_ref().map_or(0, |map| map.version)
+    }
+
+    /// The machine of each member of a shard.
+    pub(crate) fn members(&self, shard: ShardId) -> BTreeMap<ReplicaId, usize> {
+        self.shards.get(&shard).map(|it| it.members.nodes.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn has_replica(&self, node: usize, shard: ShardId) -> bool {
+        self.stored.contains_key(&(node, shard))
+    }
+
+    /// Whether a shard has three voters and no other member, and the map lists them.
+    pub(crate) fn is_steady(&self, id: ShardId) -> bool {
+        let (Some(shard), Some(map)) = (self.shards.get(&id), &self.map) else { return false };
+        let listed: BTreeSet<_> = map.shards.get(&id).into_iter().flatten().map(machine).collect();
+        let Members { nodes, voters, .. } = &shard.members;
+        voters.len() == 3 && nodes.len() == 3 && listed == nodes.values().copied().collect()
+    }
+
+    /// Whether each shard survives the loss of any disk.
+    pub(crate) fn has_all_copies(&self) -> bool {
+        self.shards.iter().all(|(&shard, Shard { members, .. })| {
+            let is_lost = |id| self.copies.get(&(shard, id)).is_some_and(|copy| copy.is_lost);
+            members.voters.len() >= 3 && !members.nodes.keys().copied().any(is_lost)
+        })
+    }
+
+    pub(crate) fn lose_disk(&mut self, node: usize) {
+        self.stored.retain(|(other, _), _| *other != node);
+        self.copies.values_mut().for_each(|copy| copy.is_lost |= copy.node == node);
+    }
+
+    /// Whether no members have changed for this long.
+    pub(crate) fn has_rested(&self, duration: u64) -> bool {
+        self.now >= self.changed_at.plus(duration)
+    }
+
+    /// Checks that each shard has three zones, and that all removals are complete.
+    pub(crate) fn check_settled(&self) -> anyhow::Result<()> {
+        for (&id, Shard { members, .. }) in &self.shards {
+            let zones: BTreeSet<_> = members.nodes.values().map(|node| self.zone(*node)).collect();
+            ensure!(self.is_steady(id) && zones.len() == 3, "shard {id} has {members:?}");
+        }
+        for (node, readers) in &self.readers {
+            for shard in readers.iter().map(ShardReader::shard) {
+                let is_member = self.members(shard).values().any(|other| other == node);
+                ensure!(is_member, "node {node} keeps a removed replica of shard {shard}");
+            }
+        }
+        for (name, node) in self.map.iter().flat_map(|map| &map.nodes) {
+            ensure!(!node.is_leaving, "the removal of node {name} has not ended");
+        }
+        Ok(())
+    }
+
+    /// Checks all changes since the last call.
+    pub(crate) fn take(&mut self, now: SimTime) -> anyhow::Result<()> {
+        self.now = now;
+        let mut ahead = Vec::new();
+        for (&node, readers) in &self.readers {
+            for reader in readers {
+                let (shard, applied) = (reader.shard(), reader.applied());
+                let known = self.stored.get(&(node, shard)).map(|id| &self.copies[&(shard, *id)]);
+                if known.is_none_or(|copy| copy.applied != applied) {
+                    ahead.extend(reader.formation().map(|it| (node, reader.clone(), it)));
+                }
+            }
+        }
+        for (node, reader, formation) in &ahead {
+            self.follow_copy(*node, reader, formation.replica)?;
+        }
+        for (_, reader, formation) in &ahead {
+            self.follow_shard(reader, formation)
+                .with_context(|| format!("shard {}", reader.shard()))?;
+        }
+        for Shard { members, majority_at, minority_at, .. } in self.shards.values_mut() {
+            let runs = |id: &&ReplicaId| self.readers.contains_key(&members.nodes[id]);
+            let has_majority =
+                2 * members.voters.iter().filter(runs).count() > members.voters.len();
+            *(if has_majority { majority_at } else { minority_at }) = now;
+        }
+        self.check_deletions()
+    }
+
+    fn set_readers(&mut self, node: usize, readers: Option<Vec<ShardReader>>) {
+        if self.readers.remove(&node).is_some() != readers.is_some() {
+            self.switched_at.insert(node, self.now);
+        }
+        self.readers.extend(readers.map(|readers| (node, readers)));
+    }
+
+    fn follow_copy(
+        &mut self,
+        node: usize,
+        reader: &ShardReader,
+        id: ReplicaId,
+    ) -> anyhow::Result<()> {
+        let (shard, applied, now) = (reader.shard(), reader.applied(), self.now);
+        self.stored.insert((node, shard), id);
+        let new =
+            ReplicaCopy { node, applied, advanced_at: now, returned_at: None, is_lost: false };
+        let copy = self.copies.entry((shard, id)).or_insert(new);
+        ensure!(copy.node == node && !copy.is_lost, "node {node} has formed shard {shard} again");
+        if applied > copy.applied {
+            if now >= copy.advanced_at.plus(REPLACE_AFTER) {
+                copy.returned_at = Some(now);
+            }
+            (copy.applied, copy.advanced_at) = (applied, now);
+        }
+        Ok(())
+    }
+
+    fn follow_shard(&mut self, reader: &ShardReader, formation: &Formation) -> anyhow::Result<()> {
+        let (id, applied, now) = (reader.shard(), reader.applied(), self.now);
+        if self.shards.get(&id).is_some_and(|shard| applied <= shard.applied) {
+            return Ok(());
+        }
+        if let Some(map) = reader.cluster_map() {
+            self.map = Some(map);
+        }
+        let replacements = reader.replacements();
+        ensure!(replacements.len() <= 1, "two moves run at once: {replacements:?}");
+        let members = Members::new(formation, reader.running_move());
+        let shard = self.shards.entry(id).or_insert_with(|| Shard {
+            applied,
+            members: members.clone(),
+            before_move: applied,
+            majority_at: now,
+            minority_at: now,
+        });
+        let applied_before = std::mem::replace(&mut shard.applied, applied);
+        if shard.members == members {
+            return Ok(());
+        }
+        info!(shard = %id, ?members, %now, "members changed");
+        let before = shard.clone();
+        let begun = members.running.filter(|step| before.members.running != Some(*step));
+        if begun.is_some() {
+            shard.before_move = applied_before;
+        }
+        (shard.members, self.changed_at) = (members.clone(), now);
+        if let Some(step) = begun {
+            self.check_target(&members, step)?;
+            self.check_cause(id, step)?;
+        }
+        before.members.running.map_or(Ok(()), |step| self.check_swap(id, &before, &members, step))
+    }
+
+    /// A move needs a free zone, and room beside the replicas that its target has or is getting.
+    fn check_target(&self, members: &Members, step: Move) -> anyhow::Result<()> {
+        let (from, to) = (members.nodes[&step.old], members.nodes[&step.new]);
+        for other in members.nodes.values().filter(|node| ![from, to].contains(node)) {
+            ensure!(self.zone(*other) != self.zone(to), "nodes {other} and {to} share a zone");
+        }
+        let shards = self.shards.values();
+        let replicas =
+            shards.filter(|it| it.members.nodes.values().any(|node| *node == to)).count();
+        let percent = replicas as u64 * BALLAST_MIB * 100 / self.sites[to - 1].room.mebibytes();
+        ensure!(percent < 85, "a move overfills node {to}, to at least {percent} %");
+        Ok(())
+    }
+
+    /// A repair needs a silent replica, and no move begins while many nodes are silent.
+    fn check_cause(&self, shard: ShardId, step: Move) -> anyhow::Result<()> {
+        let is_recent = |time: SimTime| self.now < time.plus(DECISION_AGE_MAX);
+        let minority_at = self.shards[&shard].minority_at;
+        if step.reason == MoveReason::Repair
+            && let Some(old) = self.copies.get(&(shard, step.old))
+        {
+            let is_silent = self.now >= old.advanced_at.plus(REPLACE_AFTER);
+            let was_silent = old.returned_at.is_some_and(|at| is_recent(at.max(minority_at)));
+            ensure!(is_silent || was_silent, "a repair replaces the live node {}", old.node);
+        }
+        let nodes = self.map.iter().flat_map(|map| map.nodes.keys()).map(machine);
+        let is_silent = |node: &usize| self.is_down_for(*node, SILENT_AFTER + DECISION_AGE_MAX);
+        let (silent, all) = (nodes.clone().filter(is_silent).count(), nodes.count());
+        ensure!(
+            3 * silent <= all || is_recent(minority_at),
+            "a move begins while {silent} of {all} nodes are down"
+        );
+        Ok(())
+    }
+
+    /// The old voter goes only after the copy. A dead one goes before the promotion.
+    fn check_swap(
+        &self,
+        shard: ShardId,
+        before: &Shard,
+        after: &Members,
+        Move { old, new, .. }: Move,
+    ) -> anyhow::Result<()> {
+        let (voted, votes) = (&before.members.voters, &after.voters);
+        let (is_promoted, from) =
+            (votes.contains(&new) && !voted.contains(&new), before.members.nodes[&old]);
+        if is_promoted || voted.contains(&old) && !votes.contains(&old) {
+            let copy = self.copies.get(&(shard, new));
+            let has_copy = copy.is_some_and(|copy| copy.applied >= before.before_move);
+            ensure!(has_copy, "the voters became {votes:?} before replica {new} had its copy");
+        }
+        if is_promoted && self.now >= before.minority_at.plus(DECISION_AGE_MAX) {
+            let is_dead = votes.contains(&old) && self.is_down_for(from, DECISION_AGE_MAX);
+            ensure!(!is_dead, "replica {new} was promoted beside the dead voter {old}");
+        }
+        Ok(())
+    }
+
+    /// A node deletes only a removed replica, and only if a majority could confirm the removal.
+    fn check_deletions(&mut self) -> anyhow::Result<()> {
+        let is_deleted = |(node, shard): &(usize, ShardId), _: &mut ReplicaId| {
+            self.readers.get(node).is_some_and(|all| all.iter().all(|it| it.shard() != *shard))
+        };
+        for ((node, id), replica) in self.stored.extract_if(.., is_deleted) {
+            info!(node, shard = %id, %replica, now = %self.now, "replica deleted");
+            let (shard, started_at) = (&self.shards[&id], self.switched_at[&node]);
+            // A replica that is missing at the start was deleted by the previous process.
+            let had_majority = shard.majority_at >= started_at || self.now == started_at.plus(STEP);
+            ensure!(
+                !shard.members.nodes.contains_key(&replica) && had_majority,
+                "node {node} deleted replica {replica} of shard {id} without a confirmed removal"
+            );
+        }
+        Ok(())
+    }
+
+    fn is_down_for(&self, node: usize, duration: u64) -> bool {
+        !self.readers.contains_key(&node)
+            && self.switched_at.get(&node).is_some_and(|at| self.now >= at.plus(duration))
+    }
+
+    fn zone(&self, node: usize) -> char {
+        self.sites[node - 1].zone
+    }
+}
+
+impl Members {
+    fn new(formation: &Formation, running: Option<Move>) -> Self {
+        let Formation { membership, replicas, .. } = formation;
+        let counts = |id| membership.contains(id) || running.is_some_and(|step| step.new == id);
+        let members = replicas.iter().filter(|info| counts(info.id));
+        let nodes = members.map(|info| (info.id, machine(&info.node))).collect();
+        Self { nodes, voters: membership.voters().to_vec(), running }
+    }
+}
+
+fn machine(node: &NodeName) -> usize {
+    node.as_str()[1..].parse().expect("a node is named after its machine")
+}
