@@ -22,7 +22,7 @@ pub(crate) struct Args {
     /// Number of rounds of each measurement.
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Seconds of each run, after one second of warm-up.
+    /// Seconds of each run, after two seconds of warm-up.
     #[arg(long, default_value_t = 30, value_parser = value_parser!(u32).range(1..))]
     seconds: u32,
     /// The size of the writes in the part `busy`.
@@ -66,7 +66,7 @@ fn limits(args: &Args, servers: &Servers) -> Result<()> {
     let (second, volume) = (servers.cluster.balancer(), &servers.volumes[0]);
     for (block_kib, iops, mebibytes) in [(4, 1000_u32, 0_u32), (128, 0, 20)] {
         servers.api.limit(volume, iops.into(), u64::from(mebibytes) << 20);
-        let write = args.writes(block_kib, 8);
+        let write = args.writes(block_kib, 4);
         let jobs = [write, Job { rw: "randread", ..write }];
         let clients = [&servers.balancer, &second]
             .map(|balancer| jobs.map(|job| (Target::Nbd(balancer.uri(volume)), job)));
@@ -111,7 +111,7 @@ fn busy(args: &Args, servers: &Servers) -> Result<()> {
 
 /// Runs all jobs at the same time.
 fn together(clients: &[(Target, Job)]) -> Result<Vec<Transferred>> {
-    let flags = &[&REPEAT[..], &["--ramp_time=1"]].concat();
+    let flags = &[&REPEAT[..], &["--ramp_time=2"]].concat();
     thread::scope(|scope| {
         let running = clients
             .iter()

@@ -124,7 +124,7 @@ impl Drop for Turn {
     fn drop(&mut self) {
         let (shard, now) = (self.admitted.demand.shard, now());
         let mut shares = self.admission.0.lock();
-        shares.finish(self.admitted);
+        shares.finish(self.admitted, now);
         // Sending under the lock keeps the order of each session's mutations.
         let _undelivered: Vec<_> = std::iter::from_fn(|| shares.next(shard, now))
             .filter_map(|(admitted, waiter)| self.admission.wake(admitted, waiter))

@@ -92,7 +92,9 @@ impl<T> Shares<T> {
     }
 
     /// Ends a mutation. The caller must then take all [next](Self::next) ones.
-    pub(super) fn finish(&mut self, Admitted { demand, window_bytes }: Admitted) {
+    pub(super) fn finish(&mut self, Admitted { demand, window_bytes }: Admitted, now: Duration) {
+        // After a slow write, a backlog would otherwise rush in before the client's next write.
+        self.note(demand, now);
         let Some(load) = self.shards.get_mut(&demand.shard) else { return };
         load.window_bytes -= window_bytes;
         match load.volumes.get_mut(&demand.volume) {
@@ -171,7 +173,7 @@ mod tests {
 
         fn finish(&mut self) -> Demand {
             let done = self.log.pop_front().unwrap();
-            self.shares.finish(done);
+            self.shares.finish(done, self.now);
             while let Some((next, ())) = self.shares.next(done.demand.shard, self.now) {
                 self.log.push_back(next);
             }
@@ -191,6 +193,9 @@ mod tests {
         while node.finish().bytes == MIB {
             assert!(node.log.len() < 16, "the small write is still in flight");
         }
+        assert!(node.log.len() < 16, "the client of the small write may send another one");
+        node.now += SHARE_ACTIVE;
+        node.finish();
         assert!(node.log.len() > 48);
     }
 

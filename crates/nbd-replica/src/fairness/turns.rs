@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::limits::TURN_BYTES;
 
-/// All senders with queued items get the same number of bytes. Each sender's items keep their order.
+/// All senders with queued items get equal bytes. Each sender's items keep their order.
 #[derive(Debug)]
 pub(crate) struct Turns<K, T> {
     /// No lane is empty.

@@ -143,7 +143,7 @@ impl Attachment {
         self.recent.reads.record(bytes, elapsed_ns, now);
     }
 
-    /// Sends an event that [`nbd_front::limits::NOTIFICATIONS_MAX`] counts, so the channel has room.
+    /// Sends an event that [`nbd_front::limits::NOTIFICATIONS_MAX`] counts, so there is room.
     pub(crate) fn notify(&self, event: AttachmentEvent) {
         let _ = self.answers.try_send(event);
     }

@@ -1,7 +1,7 @@
 //! A session's credit under the limits of its volume.
 //!
 //! The leader keeps the token buckets, and answers each question for credit at once. The wait
-//! happens here, before the request has started. So no timeout or latency of the leader includes it.
+//! happens here, before the request starts. So no timeout or latency of the leader includes it.
 
 use nbd_relay::{Credit, Grant};
 use tokio::time::Instant;
@@ -65,7 +65,7 @@ impl Account {
 }
 
 impl SessionClient {
-    /// Pays for a request, or asks the leader for credit. After `false`, try again after each signal
+    /// Pays for a request, or asks the leader for credit. After `false`, retry after each signal
     /// and at [`Self::credit_due`].
     pub(crate) fn try_pay(&mut self, cost: Credit) -> bool {
         let Err(missing) = self.account.pay(cost) else { return true };

@@ -1,34 +1,37 @@
 //! The command that sets the limits of a volume.
 
+use nbd_log::io::MemoryDisk;
 use nbd_model::command::encode_limit_volume;
 use nbd_model::{
     FormatLevel, LimitsChange, Outcome, Rejection, VolumeLimits, encode_set_format_level,
 };
 
-use crate::common::CHUNK;
-use crate::common::snapshots::{Step, Store};
+use crate::common::Node;
+use crate::common::snapshots::create;
 
 #[test]
 fn limits_need_their_level_and_survive_a_restart() {
-    let mut store = Store::new(1, CHUNK);
-    store.run(&[Step::Snapshot]);
-    let (volume, snapshot) = (store.expected.volume, store.snapshot(0));
+    let disk = MemoryDisk::new(1);
+    let mut node = Node::open(&disk).unwrap();
+    let volume = node.prepare("v", 4096).unwrap();
     let limit = |id, iops, bandwidth| encode_limit_volume(id, LimitsChange { iops, bandwidth }, 7);
     let first = limit(volume, Some(50), None);
     assert_eq!(first[4], 34);
     assert!(first.ends_with(&[[50, 0, 0, 0, 0, 0, 0, 0], [255; 8]].concat()));
-    let mut propose = |command| store.node.propose(command).unwrap().remove(0);
-    for level in [FormatLevel::DIRECT_WRITES, FormatLevel::GROWTH] {
+    let mut propose = |command| node.propose(command).unwrap().remove(0);
+    for level in (2..=FormatLevel::GROWTH.get()).map(FormatLevel::reported) {
         assert_eq!(propose(first.clone()), Outcome::Rejected(Rejection::LevelTooLow));
         assert_eq!(propose(encode_set_format_level(level, &[])), Outcome::Done);
     }
     propose(first);
+    propose(create(&[volume], "s", None));
+    let snapshot = volume.next();
     let refused = propose(limit(snapshot, Some(60), None));
     assert_eq!(refused, Outcome::Rejected(Rejection::UnknownVolume));
     propose(limit(volume, None, Some(1 << 20)));
-    store.node.checkpoint().unwrap();
+    node.checkpoint().unwrap();
 
-    let Store { mut node, .. } = store.restart(|disk| disk.after_crash(1));
+    let mut node = Node::open(&disk.after_crash(1)).unwrap();
     let both = VolumeLimits { iops: 50, bandwidth: 1 << 20 };
     assert_eq!(node.reader.limits_of(snapshot), (volume, both));
     node.propose(limit(volume, Some(0), None)).unwrap();
