@@ -47,7 +47,8 @@ impl World {
         })?;
         self.run_for(6 * SECOND)?;
         self.perform(4 * SECOND, "a limit must not delay another volume", async move {
-            Ok(other.read(0, REQUEST_BYTES as u64).await.map(drop)?)
+            // A read would prove nothing, because reads have memory of their own.
+            Ok(other.write(0, Bytes::from(vec![8; REQUEST_BYTES])).await?)
         })?;
         let leader = self.fault_rng.random_range(1..=self.scenario.nodes);
         self.make_leader(0, leader)?;
