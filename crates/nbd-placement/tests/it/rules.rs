@@ -125,6 +125,20 @@ fn shared_zones_and_full_nodes_are_evacuated_unless_the_shard_is_degraded() {
 }
 
 #[test]
+fn a_lagging_replica_leaves_its_full_node_but_holds_back_the_others() {
+    for (lagging, moves) in [(2, 1), (1, 0)] {
+        let mut world = cluster(&[0, 1, 2, 3], &[[0, 1, 2]]);
+        world.step();
+        world.nodes[2].other_bytes = 990 * GIB;
+        let mut reports = [0, 2].map(|node| world.report(node, &[]));
+        reports[0].led[0].members[lagging].has_caught_up = false;
+        reports.into_iter().for_each(|report| world.planner.report(world.now, report));
+        let plan = world.planner.plan(world.now, &world.map);
+        assert_eq!(plan.actions.len(), moves, "{:?}", plan.obstacles);
+    }
+}
+
+#[test]
 fn a_full_node_gives_no_more_away_while_it_frees_a_deleted_replica() {
     let mut world = cluster(&[0, 1, 2, 2], &[[0, 1, 2]; 2]);
     world.shards.iter_mut().for_each(|shard| shard.preferred = vec![name(2)]);
