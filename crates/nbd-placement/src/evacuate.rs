@@ -180,7 +180,10 @@ impl View<'_> {
         // A repair takes any free node. Others wait for the best one, which saves a later move.
         let delay = |to| if is_dead { self.repair_delay(to) } else { 0 };
         let to = self.choose_target(shard, old.node, Fit::Now, delay)?;
-        if !is_dead && let Some(weak) = shard.members.iter().find(|m| !self.is_healthy(**m)) {
+        // A replica on a full or failing disk may never catch up, and its move does not need it.
+        let may_lag = self.nodes[old.node].silent_for.is_none().then_some(old.report.replica);
+        let is_weak = |m: &&Member<'_>| Some(m.report.replica) != may_lag && !self.is_healthy(**m);
+        if !is_dead && let Some(weak) = shard.members.iter().find(is_weak) {
             return Err(Blocker::Degraded { node: self.name(weak.node) });
         }
         let sender = shard.leader;
