@@ -300,8 +300,7 @@ async fn admit(
     let node = new.node.clone();
     check_level(shard, leader.group.reader().format_level(), &node, level_max)?;
     let _lock = leader.group.lock_membership().await;
-    // The change of an abandoned call may still be in flight.
-    leader.status().await?;
+    leader.wait_for_proposals().await?;
     check(&new)?;
     let formation = match outdated {
         Some(outdated) => leader.rejoin(outdated, new).await?,

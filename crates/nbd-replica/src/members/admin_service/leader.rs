@@ -90,6 +90,24 @@ impl AdminLeader {
         ))
     }
 
+    /// Waits until all that was proposed so far is applied. A call whose caller has left releases
+    /// the membership lock, but its change still commits, and the next check must see it.
+    pub(super) async fn wait_for_proposals(&self) -> Result<(), RpcStatus> {
+        // The barrier queues behind the proposals that have not reached the log yet.
+        self.group.barrier().await.map_err(|_| not_leader())?;
+        let RaftStatus { term, last, .. } = self.group.details().await.map_err(|_| stopped())?;
+        loop {
+            let status = self.group.details().await.map_err(|_| stopped())?;
+            if status.role != Role::Leader || status.term != term {
+                return Err(not_leader());
+            }
+            if status.applied >= last {
+                return Ok(());
+            }
+            tokio::time::sleep(BUSY_WAIT).await;
+        }
+    }
+
     /// Applies a membership change. Retries briefly while another change is in progress.
     pub(super) async fn change(&self, change: MembershipChange) -> Result<(), RpcStatus> {
         let shard = self.group.shard();

@@ -78,6 +78,7 @@ impl AdminService {
         let (shard, reader) = (leader.group.shard(), leader.group.reader());
 
         let _lock = leader.group.lock_membership().await;
+        leader.wait_for_proposals().await?;
         let status = leader.status().await?;
         let from = leader.check_order(&status, &request.members, old)?;
         if reason == MoveReason::Repair {
@@ -252,6 +253,7 @@ impl AdminLeader {
         map: &ClusterMap,
         learner: ReplicaId,
     ) -> Result<(), Status> {
+        self.wait_for_proposals().await?;
         let status = self.status().await?;
         let step = self.move_to(learner).filter(|_| !status.membership.is_voter(learner));
         let Some(step) = step else { return Ok(()) };
@@ -275,6 +277,7 @@ impl AdminLeader {
 
     pub(super) async fn cancel_move(&self, learner: ReplicaId) -> Result<(), Status> {
         let _lock = self.group.lock_membership().await;
+        self.wait_for_proposals().await?;
         let (me, status) = (self.me()?.replica, self.status().await?);
         let is_done = status.membership.is_voter(learner) && is_alive(&status, me, learner);
         let step = self.move_to(learner).filter(|_| !is_done).ok_or(Refusal::NoLearner(learner))?;

@@ -88,6 +88,9 @@ impl AdminLeader {
     ) -> Result<(), Status> {
         let _lock = self.group.lock_membership().await;
         let reader = self.group.reader();
+        if reader.running_move().is_some() {
+            self.wait_for_proposals().await?;
+        }
         if let Some(old) = replaces
             && reader.replacements().get(&old) != Some(&replica)
             && reader.membership().contains(replica)
