@@ -88,6 +88,10 @@ impl AdminService {
         let host = self.request_host(leader, &node, grpc, replica_bytes(reader).await?).await?;
         check_level(shard, reader.format_level(), &node, FormatLevel::reported(host.level_max))?;
         leader.remove_leftovers(&from).await?;
+        // The promotion of the node's new disk would end the move, and both nodes would vote.
+        if leader.member_infos().iter().any(|info| info.node == from.node && info.id != old) {
+            return Err(Refusal::Stale.into());
+        }
 
         let step = Move { old, new: replica_id(leader.me()?.next_replica)?, reason };
         let left = reader.membership();
