@@ -342,6 +342,9 @@ impl MemberWatch {
                     && logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
                 {
                     logged = Some(Instant::now());
+                    if self.has_moved_away(id, &reasons).await {
+                        return self.group.ended().cancel();
+                    }
                     warn!(%shard, replica = %id, ?reasons, "cannot join under a new id yet");
                 }
                 (settled_at, verified) = (Instant::now(), false);
@@ -362,6 +365,9 @@ impl MemberWatch {
                             }
                             Listing::Absent if self.given_up.has(id) => {
                                 if let Err(reasons) = self.rejoin(Some(id)).await {
+                                    if self.has_moved_away(id, &reasons).await {
+                                        return self.group.ended().cancel();
+                                    }
                                     info!(%shard, ?reasons, "cannot join under a new id yet");
                                 }
                             }
@@ -395,6 +401,17 @@ impl MemberWatch {
         {
             info!(shard = %self.group.shard(), ?reasons, "cannot rejoin the group yet");
         }
+    }
+
+    /// Whether the replica `id` should end, although it waits for a new id. If another node has
+    /// taken its place meanwhile, the `refusals` of its join never stop.
+    async fn has_moved_away(&self, id: ReplicaId, refusals: &[String]) -> bool {
+        if !refusals.iter().any(|refusal| refusal.contains(BARRED_MARK)) {
+            return false;
+        }
+        let Ok(reply) = self.members().await else { return false };
+        listed(&reply, id, self.identity.directory) == Listing::Absent
+            && self.may_delete(id, &reply)
     }
 
     /// Whether the removed replica `id` should end, according to the leader's list of `members`.
