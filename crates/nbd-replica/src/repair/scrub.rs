@@ -374,9 +374,13 @@ impl Scrubber {
     async fn pass(&self, start: Option<(ShardId, ChunkKey)>) {
         let mut pace = Pace::new(self.parts.rate, self.parts.file.clone());
         let (first, key) = start.unzip();
-        for group in self.parts.replicas.groups().iter().filter(|it| Some(it.shard()) >= first) {
-            let after = key.filter(|_| Some(group.shard()) == first);
-            if let Err(error) = self.scrub_shard(group, after, &mut pace).await {
+        let shards = Vec::from_iter(self.parts.replicas.groups().iter().map(GroupHandle::shard));
+        for shard in shards.into_iter().filter(|shard| Some(*shard) >= first) {
+            // A pass takes days, in which a shard can leave and return as another replica.
+            let group = self.parts.replicas.get(shard).map(|replica| replica.group.clone());
+            let Some(group) = group else { continue };
+            let after = key.filter(|_| Some(shard) == first);
+            if let Err(error) = self.scrub_shard(&group, after, &mut pace).await {
                 let error = nbd_rpc::reason(&error);
                 info!(shard = %group.shard(), %error, "scrub skipped a shard");
             }
