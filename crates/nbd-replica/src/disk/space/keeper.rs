@@ -170,10 +170,8 @@ impl SpaceKeeper {
         } else if let Some(version) = report.confirmed_share {
             self.unled_ticks = 0;
             self.node.shares.confirm(self.reader.shard(), version);
-        } else if report.share.is_none() {
-            // A leader of an earlier release confirms nothing, so it keeps at least an equal share.
-            self.node.shares.demand(self.reader.shard(), Instant::now());
         }
+        self.node.shares.set_old_leader(self.reader.shard(), !self.leads && report.share.is_none());
     }
 
     fn tick_share(&mut self) {

@@ -44,6 +44,8 @@ struct Share {
     /// What the replica offers once the others have let go.
     due: u32,
     demanded_at: Option<Instant>,
+    /// A leader of an earlier release confirms nothing, so it keeps at least an equal share.
+    has_old_leader: bool,
     /// Only a running replica can have told a leader of its share.
     is_running: bool,
 }
@@ -86,6 +88,17 @@ impl SpaceShares {
         divide(&mut shares);
     }
 
+    /// Records whether the leader of `shard` runs a release that does not know shares.
+    pub(super) fn set_old_leader(&self, shard: ShardId, is_old: bool) {
+        let mut shares = self.0.lock();
+        if let Some(share) = shares.get_mut(&shard)
+            && share.has_old_leader != is_old
+        {
+            share.has_old_leader = is_old;
+            divide(&mut shares);
+        }
+    }
+
     /// Records that the leader of `shard` uses no more than the offer with this `version`.
     pub(super) fn confirm(&self, shard: ShardId, version: u64) {
         let mut shares = self.0.lock();
@@ -111,7 +124,9 @@ impl SpaceShares {
 /// Shrinks offers at once, and lets others grow into the space that no replica holds.
 fn divide(shares: &mut BTreeMap<ShardId, Share>) {
     let newest = shares.values().filter_map(|share| share.demanded_at).max();
-    let is_busy = |share: &Share| share.demanded_at.map(|at| at + DEMAND_TIME) >= newest;
+    let is_busy = |share: &Share| {
+        share.has_old_leader || share.demanded_at.map(|at| at + DEMAND_TIME) >= newest
+    };
     let (all, busy): (u32, u32) =
         shares.values().fold((0, 0), |(all, busy), it| (all + 1, busy + u32::from(is_busy(it))));
     let mut unheld = WHOLE - shares.values().map(|share| share.held).sum::<u32>();
