@@ -174,6 +174,20 @@ mod tests {
     }
 
     #[test]
+    fn an_old_leader_keeps_its_share_and_takes_no_other() {
+        let shards = [0, 1].map(ShardId);
+        let shares = SpaceShares::new(shards.into_iter());
+        let percent = || shards.map(|shard| shares.offer(shard).parts * 100 / WHOLE);
+        shards.into_iter().for_each(|shard| shares.add(shard));
+        shares.set_old_leader(shards[0], true);
+        assert_eq!(percent(), [50, 50]);
+        shares.demand(shards[1], Instant::now());
+        assert_eq!((percent(), shares.is_growing(shards[1])), ([50, 50], false));
+        shares.set_old_leader(shards[0], false);
+        assert_eq!(percent(), [6, 50]);
+    }
+
+    #[test]
     fn late_leaders_never_have_more_than_the_whole() {
         let (shares, mut now) = (SpaceShares::new([].into_iter()), Instant::now());
         let mut random = StdRng::seed_from_u64(1);
