@@ -104,6 +104,28 @@ mod long {
     }
 
     #[test]
+    fn a_learner_that_is_removed_during_its_copy_is_deleted() {
+        let mut cluster = builder(&[&["a"], &["b"]])
+            .default_size("32MiB")
+            .argument("--log-bytes-max=16MiB")
+            .argument("--checkpoint-log-bytes=4MiB")
+            .argument("--resync-bytes-per-second=1MiB")
+            .start();
+        pause(&mut cluster);
+        cluster.wait_for_map();
+        // More than the log holds, so the learner needs a resync.
+        let (mut client, data) = (cluster.at(1).connect(&volume("v")).unwrap(), vec![7; 1 << 20]);
+        for at in 0..32_u64 {
+            client.write(at << 20, &data).unwrap();
+        }
+        let members = MembershipClient::at(cluster.at(1), 1);
+        members.add(cluster.at(0));
+        wait_until("a resync", || members.list().iter().any(|member| member.resyncing));
+        members.remove("a");
+        wait_deleted(cluster.at(0), "removed");
+    }
+
+    #[test]
     fn a_returning_node_keeps_its_replica_until_a_leader_confirms_the_removal() {
         let mut cluster = builder(&[&["a"], &["b", "c", "d"]]).start();
         let [a, b, c, d] = [0, 1, 2, 3];
