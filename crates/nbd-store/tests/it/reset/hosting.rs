@@ -170,6 +170,24 @@ fn a_changed_directory_knows_its_shards_after_damage_and_locks_out_earlier_relea
 }
 
 #[test]
+fn a_damaged_database_hides_no_shard_from_a_rebuild() {
+    let directory = tempfile::tempdir().unwrap();
+    let disk = || Arc::new(FileDisk::open(directory.path()).unwrap());
+    drop(filled(disk()));
+    let database = redb::Database::open(directory.path().join("meta.redb")).unwrap();
+    let txn = database.begin_write().unwrap();
+    let mut table = txn.open_table(redb::TableDefinition::<u32, &[u8]>::new("shards")).unwrap();
+    let record = table.remove(MOVED.0).unwrap().unwrap().value().to_vec();
+    table.insert(MOVED.0 ^ 1, record.as_slice()).unwrap();
+    drop(table);
+    txn.commit().unwrap();
+    drop(database);
+    let store =
+        DamagedStore::lock(disk(), &[], ShardChoice::Stored, Damage::Metadata, FormatLevel::LATEST);
+    assert_eq!(*store.unwrap().shards(), BTreeSet::from(SHARDS));
+}
+
+#[test]
 fn offline_tools_see_no_deleted_shard() {
     let directory = tempfile::tempdir().unwrap();
     let disk = || Arc::new(FileDisk::open(directory.path()).unwrap());
