@@ -130,9 +130,17 @@ impl DamagedStore {
         let lock = take_lock(&*disk)?;
         let identity = Identity::read(&*disk, IDENTITY_FILE)?;
         // Damage can end the opening before it compares the shards.
-        let wanted = shards.iter().copied().collect();
+        let wanted: BTreeSet<ShardId> = shards.iter().copied().collect();
         let is_accepted = |found: &BTreeSet<_>| choice == ShardChoice::Stored || *found == wanted;
         let shards = match Database::shards(&*disk) {
+            // The damage may be in this very list, so it counts only if another list confirms it.
+            Ok(Some(found))
+                if choice == ShardChoice::Stored && matches!(damage, Damage::Metadata) =>
+            {
+                shard_list::read(&*disk, identity.directory, &found)
+                    .or_else(|| (found == wanted).then_some(found))
+                    .ok_or(OpenError::ShardsUnknown)?
+            }
             Ok(Some(found)) if is_accepted(&found) => found,
             Ok(Some(found)) => {
                 let (expected, found) = (shards.to_vec(), found.into_iter().collect());
