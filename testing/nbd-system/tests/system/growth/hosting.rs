@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use nbd_model::checksum::Crc32c;
 use nbd_model::{ShardId, shard_of};
 use nbd_rpc::v1;
 use nbd_testkit::load::{Load, LoadOptions};
@@ -123,6 +124,22 @@ mod long {
         wait_until("a resync", || members.list().iter().any(|member| member.resyncing));
         members.remove("a");
         wait_deleted(cluster.at(0), "removed");
+    }
+
+    #[test]
+    fn a_replica_that_is_removed_while_it_gives_up_its_id_is_deleted() {
+        let mut cluster = builder(&[&["a"], &["b", "c", "d"]]).start();
+        pause(&mut cluster);
+        cluster.wait_for_map();
+        cluster.at_mut(3).kill_9();
+        let id = MembershipClient::at(cluster.at(1), 1).remove("d").to_le_bytes();
+        let mut crc = Crc32c::new();
+        crc.update(&1_u32.to_le_bytes());
+        crc.update(&id);
+        let marker = [id, u64::from(crc.finish()).to_le_bytes()].concat();
+        fs::write(cluster.at(3).data_directory().join("given-up-1"), marker).unwrap();
+        cluster.at_mut(3).spawn();
+        wait_deleted(cluster.at(3), "removed");
     }
 
     #[test]
