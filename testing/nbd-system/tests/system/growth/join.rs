@@ -5,6 +5,7 @@ use std::process::Command;
 
 use nbd_model::{ClusterMap, MapNode, Placement, ShardId, shard_of};
 use nbd_rpc::v1;
+use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::map_client::MapClient;
 use nbd_testkit::nbd_ca::Policy;
 use nbd_testkit::nbd_tls::Mode;
@@ -276,6 +277,26 @@ fn the_map_of_a_recovered_shard_replaces_newer_stored_maps() {
     assert_eq!(set_zone(cluster.at(0), "d", "recovered"), Code::Ok);
     cluster.at_mut(d).start();
     map_with(cluster.at(d), has_zone("d", "recovered"));
+}
+
+#[test]
+fn a_shard_that_has_formed_again_gets_no_id_from_the_map() {
+    let mut cluster = builder(&[&["a"], &["b"]]).start();
+    pause(&mut cluster);
+    (0..2).for_each(|index| _ = cluster.at_mut(index).terminate());
+    cluster.at_mut(1).wipe();
+    cluster.at_mut(1).start();
+    cluster.at_mut(0).start();
+    let id = map_with(cluster.at(1), |map| map.placement.follows_map()).cluster.unwrap();
+    wait_until("the reason", || cluster.at(1).stderr().contains("formed again on empty disks"));
+
+    let to = Some(v1::ShardAddress { cluster: format!("test/{id}"), shard: 1, forwarded: false });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let refusal = runtime.block_on(async {
+        let channel = nbd_rpc::channel(&grpc(cluster.at(1))).unwrap().connect_lazy();
+        AdminClient::new(channel).members(v1::MembersRequest { to }).await.unwrap_err()
+    });
+    assert!(refusal.message().contains("the node's replica has none"), "{refusal}");
 }
 
 mod long {
