@@ -471,7 +471,7 @@ impl Control for ControlService {
             v1::NodeShard {
                 shard: id.0,
                 status: parts.admin.replica_status(id),
-                has_cluster_id: offers_id && known.id_of(id).is_some(),
+                has_cluster_id: offers_id && known.replica_has_id(id),
                 preferred_leaders: preferred.map(ToString::to_string).collect(),
                 declines_leadership: group.status().is_disk_suspect
                     || hosting.shutdown.has_started(),

@@ -51,6 +51,8 @@ struct State {
     /// The shards that are known to have the ID.
     shards: BTreeSet<ShardId>,
     in_all_shards: bool,
+    /// The shards whose replica on this node is formed, but has stored no ID.
+    lacking: BTreeSet<ShardId>,
     is_copy: bool,
     conflict: Option<(Instant, String)>,
     logged_at: Option<Instant>,
@@ -136,6 +138,24 @@ impl KnownCluster {
         self.0.state.lock().in_all_shards = true;
     }
 
+    /// Records whether this node's replica of `shard` is formed without an ID. It may have formed
+    /// again on an empty disk, so only a pinned ID approves it, and not that of the cluster map.
+    pub fn set_lacks_id(&self, shard: ShardId, lacks_id: bool) {
+        let mut state = self.0.state.lock();
+        if lacks_id && self.0.pinned.is_none() {
+            state.lacking.insert(shard);
+        } else {
+            state.lacking.remove(&shard);
+        }
+    }
+
+    /// Whether this node's replica of `shard` accepts calls that name the ID.
+    #[must_use]
+    pub fn replica_has_id(&self, shard: ShardId) -> bool {
+        let lacks_id = self.0.state.lock().lacking.contains(&shard);
+        !lacks_id && self.id_of(shard).is_some()
+    }
+
     /// The field `cluster` of a call to `shard`.
     #[must_use]
     pub fn label(&self, shard: ShardId) -> String {
@@ -179,7 +199,7 @@ impl KnownCluster {
         let found = self.parse(label)?;
         self.compare(found)?;
         match found {
-            Some(id) if self.id_of(shard).is_none() => Err(CallRefusal::NodeWithoutId(id)),
+            Some(id) if !self.replica_has_id(shard) => Err(CallRefusal::NodeWithoutId(id)),
             _ => Ok(()),
         }
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use nbd_model::{ClusterId, FormatLevel, Outcome, ShardId, encode_set_cluster_id};
 use nbd_rpc::{IdSearch, KnownCluster, Security};
 use nbd_service::ClusterConfig;
-use nbd_store::NodeStore;
+use nbd_store::{NodeStore, ShardReader};
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
@@ -56,8 +56,13 @@ pub(crate) fn at_start(
     }
     for shard in &store.shards {
         learn(&cluster, shard.shard, shard.reader.cluster_id())?;
+        cluster.set_lacks_id(shard.shard, lacks_id(&shard.reader));
     }
     Ok(cluster)
+}
+
+fn lacks_id(reader: &ShardReader) -> bool {
+    reader.formation().is_some_and(|formation| formation.cluster_id.is_none())
 }
 
 /// Records the ID that a shard has stored. Fails if this node has another ID.
@@ -95,6 +100,7 @@ impl IdKeeper {
         let (mut pause, mut due) = (POLL_INTERVAL, Instant::now());
         loop {
             let stored = reader.cluster_id();
+            self.search.cluster().set_lacks_id(shard, lacks_id(reader));
             if let Err(reason) = learn(self.search.cluster(), shard, stored) {
                 self.failure.set(reason);
                 return;

@@ -116,7 +116,8 @@ impl Reporter {
 
     /// Returns `None` unless this node leads the shard.
     async fn describe(&self, group: &GroupHandle) -> Option<v1::LedShard> {
-        if !group.route().borrow().serving {
+        // A group without the ID has formed again on empty disks. The map must not follow it.
+        if group.reader().cluster_id().is_none() || !group.route().borrow().serving {
             return None;
         }
         let status = group.details().await.ok().filter(|status| status.serving)?;
