@@ -589,6 +589,7 @@ pub(crate) const RAFT_TICK: Duration = Duration::from_millis(25);
 mod tests {
     use std::path::Path;
 
+    use nbd_model::{ClusterMap, Placement};
     use nbd_service::VolumePolicy;
 
     use super::*;
@@ -627,6 +628,19 @@ mod tests {
         assert_eq!(error.to_string(), "node c is not in the cluster: its nodes are a, b");
         let error = config(ONE, "b", Tuning::defaults()).unwrap().settle_shards().unwrap_err();
         assert!(error.to_string().starts_with("node b holds no shard: "), "{error}");
+    }
+
+    #[test]
+    fn the_file_must_have_as_many_shards_as_a_followed_map() {
+        let settle = |placement, count: u32| {
+            let mut config = config(ONE, "a", Tuning::defaults()).unwrap();
+            let shards = (0..count).map(|shard| (ShardId(shard), Vec::new())).collect();
+            config.live.offer(ClusterMap { placement, shards, ..ClusterMap::default() }.into());
+            config.settle_shards()
+        };
+        assert_eq!(settle(Placement::Auto, 1), Ok(()));
+        assert_eq!(settle(Placement::Manual, 2), Ok(()));
+        assert!(settle(Placement::Auto, 2).unwrap_err().to_string().contains("number of shards"));
     }
 
     #[test]
