@@ -344,6 +344,11 @@ pub enum InvalidConfig {
          cluster set --placement auto`"
     )]
     NoShards(NodeName),
+    #[error(
+        "the number of shards is {configured} in the configuration, but {mapped} in the cluster: \
+         restore the list of shards, because their number cannot change"
+    )]
+    ShardCount { configured: usize, mapped: usize },
     #[error("--node is missing: give the name of this node")]
     NoName,
     #[error("give --node, because the host name {0}")]
@@ -442,6 +447,12 @@ impl Config {
     /// Takes the node's shards from the configuration in effect. Only the planner can give a node
     /// its first shard later.
     pub(crate) fn settle_shards(&mut self) -> Result<(), InvalidConfig> {
+        let configured = self.cluster.shard_count().get() as usize;
+        let mapped = self.live.map().map_or(configured, |map| map.shards.len());
+        if self.live.follows_map() && configured != mapped {
+            // The node would create volumes in shards where no other process looks for them.
+            return Err(InvalidConfig::ShardCount { configured, mapped });
+        }
         self.shards = self.live.current().shards_of(&self.node).collect();
         if self.shards.is_empty() && !self.live.follows_map() {
             return Err(InvalidConfig::NoShards(self.node.clone()));
