@@ -299,6 +299,20 @@ fn a_shard_that_has_formed_again_gets_no_id_from_the_map() {
     assert!(refusal.message().contains("the node's replica has none"), "{refusal}");
 }
 
+#[test]
+fn a_node_without_its_map_asks_before_it_trusts_the_shards_of_its_file() {
+    let mut cluster = builder(&[&["a"], &["b"]]).start();
+    pause(&mut cluster);
+    write(cluster.at(1), &volume_in(1));
+    let map = cluster.at(1).data_directory().join("map");
+    wait_until("a stored map", || map.exists());
+    cluster.at_mut(1).terminate();
+    fs::remove_file(map).unwrap();
+    edit(&cluster, |text| text.replace("[\"a\"]", "[\"a\", \"b\"]"));
+    cluster.at_mut(1).start();
+    assert_written(cluster.at(1), &volume_in(1));
+}
+
 mod long {
     use super::*;
 
