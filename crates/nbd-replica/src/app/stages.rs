@@ -16,7 +16,7 @@ use nbd_service::tls::Tls;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::workers::{Worker, run_blocking};
 use nbd_service::{Readiness, Shutdown, health, trace};
-use nbd_store::{ChunkKey, NodeStore, ShardChoice, StoreOptions};
+use nbd_store::{ChunkKey, NodeStore, OpenError, ShardChoice, StoreOptions};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -76,7 +76,18 @@ pub(super) async fn start(
         grpc = bind("gRPC", &listen.grpc).await?;
     }
     config.settle_shards()?;
-    let store = match open_store(&config, disk.clone()).await {
+    let mut opened = open_store(&config, disk.clone()).await;
+    if matches!(opened, Err(StartError::Open { source: OpenError::Shards { .. }, .. })) {
+        // The node may have missed the end of manual placement, or have failed to store that map.
+        drop(grpc);
+        ask_others(&config).await;
+        grpc = bind("gRPC", &listen.grpc).await?;
+        if config.live.follows_map() {
+            config.settle_shards()?;
+            opened = open_store(&config, disk.clone()).await;
+        }
+    }
+    let store = match opened {
         Err(StartError::Open { source, .. }) if source.damage().is_some() => {
             // The wait can be long. Clients and peers must be refused, and not left waiting.
             drop((nbd, grpc));
