@@ -12,7 +12,7 @@ use nbd_planted::{Fault, is_planted};
 use crate::cancel::Preemptible;
 use crate::limits::{DELAY_MAX, FAILURES_REPORTED, SHARD_BACKOFF_MAX, SILENT_AFTER};
 use crate::memory::{Backoff, ShardMemory};
-use crate::obstacle::Obstacle;
+use crate::obstacle::{Blocker, Obstacle};
 use crate::plan::{Action, Plan, RunningMove};
 use crate::planner::Planner;
 use crate::report::MemberReport;
@@ -156,8 +156,13 @@ impl<'a> View<'a> {
 
     /// Whether balancing may touch the shard.
     pub(crate) fn is_steady(&self, shard: &Shard<'_>) -> bool {
+        // A new leader of shard 0 would begin the wait for each silent node again.
+        let is_awaited = |obstacle: &Obstacle| {
+            matches!(obstacle, Obstacle::Blocked { by: Blocker::MayReturn { .. }, .. })
+        };
         shard.has_majority
             && !shard.is_busy
+            && !(shard.id == ShardId(0) && self.plan.obstacles.iter().any(is_awaited))
             && shard.members.iter().all(|member| self.is_healthy(*member))
     }
 

@@ -65,6 +65,7 @@ impl ShardFormer {
     /// that a leader or the map names. Retries forever.
     pub(crate) async fn join(&self, shard: ShardId, contacts: &[String]) -> Formation {
         let (began, mut wait, mut logged) = (Instant::now(), RETRY_MIN, None);
+        let mut outdated = None;
         loop {
             let (mut refusals, mut answers) = (Vec::new(), Vec::new());
             let contacts = [&self.invitation.contacts()[..], contacts].concat();
@@ -73,7 +74,7 @@ impl ShardFormer {
                 |at: &String| *at != self.identity.addresses.grpc && !contacts.contains(at);
             mapped.retain(|at| self.live.follows_map() && is_further(at));
             for contact in contacts.iter().chain(&mapped) {
-                match self.join_empty(shard, contact).await {
+                match self.join_empty(shard, contact, &mut outdated).await {
                     Ok(formation) => {
                         self.obstacles.clear(shard);
                         return formation;
@@ -104,12 +105,19 @@ impl ShardFormer {
         }
     }
 
-    async fn join_empty(&self, shard: ShardId, contact: &str) -> Result<Formation, tonic::Status> {
+    /// `outdated` outlasts a failed attempt, which may have removed that replica already.
+    async fn join_empty(
+        &self,
+        shard: ShardId,
+        contact: &str,
+        outdated: &mut Option<ReplicaId>,
+    ) -> Result<Formation, tonic::Status> {
         let join = |outdated| join_through(&self.peers, &self.identity, shard, outdated, contact);
-        let me = join(None).await?;
+        let me = join(*outdated).await?;
         // A copy of the directory from before the shard came here has lost the voter's log.
         if self.live.follows_map() && me.membership.is_voter(me.replica) {
-            return join(Some(me.replica)).await;
+            *outdated = Some(me.replica);
+            return join(*outdated).await;
         }
         Ok(me)
     }

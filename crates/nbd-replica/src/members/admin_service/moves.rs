@@ -26,6 +26,9 @@ use super::{AdminLeader, AdminService, BARRED_MARK, CALL_TIMEOUT};
 use crate::disk::usage::replica_bytes;
 use crate::members::formation::registration_from_wire;
 
+/// A voter that is silent for a shorter time during its move may only be busy.
+const DEAD_AFTER: Duration = Duration::from_secs(2);
+
 /// Why the leader refuses a change of its members. The messages are for operators.
 #[derive(Debug, thiserror::Error)]
 enum Refusal {
@@ -213,15 +216,18 @@ impl AdminLeader {
         outdated: Option<ReplicaId>,
     ) -> Result<(), Status> {
         let (shard, reader, node) = (self.group.shard(), self.group.reader(), &new.node);
-        let is_known = |it: &ReplicaInfo| it.directory == new.directory && Some(it.id) != outdated;
-        if reader.replicas().iter().any(is_known) {
+        let (members, plans) = (reader.membership(), reader.replacements());
+        let mut own = reader.replicas();
+        own.retain(|info| {
+            let is_planned = plans.values().any(|new| *new == info.id);
+            info.node == *node && (members.contains(info.id) || is_planned)
+        });
+        if own.iter().any(|info| info.directory == new.directory && Some(info.id) != outdated) {
             return Ok(());
         }
-        let mut own = self.member_infos();
-        own.retain(|info| info.node == *node);
         // The removal of the node's earlier replica would end the move, and both nodes would stay.
-        let has_part = |step: Move| own.iter().any(|info| [step.old, step.new].contains(&info.id));
-        if reader.running_move().is_some_and(has_part) {
+        let target = reader.running_move().map(|step| step.new);
+        if own.iter().any(|info| plans.contains_key(&info.id) || Some(info.id) == target) {
             return Err(Refusal::Busy.into());
         }
         if own.is_empty() && outdated.is_none() {
@@ -269,7 +275,8 @@ impl AdminLeader {
             self.remove_replica(learner, true).await?;
             return Err(refusal.into());
         }
-        if is_alive(&status, self.me()?.replica, step.old) {
+        let silence = self.group.silences().observe(&status).remove(&step.old);
+        if !silence.is_some_and(|time| time >= DEAD_AFTER || step.reason == MoveReason::Repair) {
             return Ok(());
         }
         if !has_caught_up(&status, learner) {
