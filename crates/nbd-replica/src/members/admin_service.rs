@@ -31,7 +31,7 @@ use tracing::{info, warn};
 
 use self::format_level::parse_level;
 use crate::disk::checkpoint_thread::CheckpointHandle;
-use crate::disk::usage::{UsageMeter, replica_bytes};
+use crate::disk::usage::UsageMeter;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
 use crate::members::formation::{
@@ -206,8 +206,8 @@ impl AdminService {
         loop {
             let mut refusal = None;
             if self.parts.addresses.cluster().follows_map() {
-                let bytes = replica_bytes(leader.group.reader()).await?;
-                refusal = self.request_host(leader, &node_name(node)?, grpc, bytes).await.err();
+                // An operator may fill a node further than the planner, such as after a recovery.
+                refusal = self.request_host(leader, &node_name(node)?, grpc, 0).await.err();
             }
             if let Some(busy) = refusal.take_if(|refusal| refusal.code() == Code::Unavailable) {
                 if started.elapsed() >= REMOVAL_NOTICED_MAX {

@@ -4,15 +4,20 @@
 
 mod stop;
 
+use std::time::{Duration, Instant};
+
 use clap::Subcommand;
 use nbd_api::{MemberRole, Node, NodeState, UpdateNode};
 
 use crate::api::{ApiFlags, ListScope, Url};
 use crate::commands::operation;
 use crate::commands::shard::{optional, role};
-use crate::failure::Failure;
+use crate::failure::{Failure, UNAVAILABLE};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, Style};
+
+/// A new planner needs up to 12 s for the reports with which it checks a removal.
+const PLANNER_WAIT: Duration = Duration::from_secs(15);
 
 /// Flags of `nbdctl node`.
 #[derive(Debug, clap::Args)]
@@ -134,9 +139,22 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Remove { node, cancel: true, .. } => {
             operation::cancel(context, &format!("remove-{node}"))
         }
-        Command::Remove { node, wait, .. } => {
-            let response = context.client.delete(&url(&node))?;
-            operation::report_started(&mut context, &response, wait)
+        Command::Remove { node, wait, .. } => remove(context, &node, wait),
+    }
+}
+
+/// Waits for a new planner, because the previous removal may have moved the leader of shard 0.
+fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Failure> {
+    let started = Instant::now();
+    let may_wait = || {
+        started.elapsed() < PLANNER_WAIT && context.client.get(&Url::new("cluster/plan")).is_ok()
+    };
+    loop {
+        match context.client.delete(&url(node)) {
+            Err(failure) if failure.code() == UNAVAILABLE && may_wait() => {
+                std::thread::sleep(Duration::from_secs(1));
+            }
+            response => return operation::report_started(&mut context, &response?, wait),
         }
     }
 }

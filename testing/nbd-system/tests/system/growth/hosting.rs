@@ -2,8 +2,8 @@
 
 use std::fs;
 
+use nbd_model::ShardId;
 use nbd_model::checksum::Crc32c;
-use nbd_model::{ShardId, shard_of};
 use nbd_rpc::v1;
 use nbd_testkit::load::{Load, LoadOptions};
 use nbd_testkit::{Cluster, NodeProcess, wait_for, wait_until};
@@ -14,8 +14,7 @@ use crate::replication::members::MembershipClient;
 
 /// A name that belongs to shard 1 of 2.
 fn volume(prefix: &str) -> String {
-    let mut names = (0..100).map(|n| format!("{prefix}{n}"));
-    names.find(|name| shard_of(name.as_bytes(), 2.try_into().unwrap()) == ShardId(1)).unwrap()
+    nbd_testkit::name_in_shard(prefix, 1, 2)
 }
 
 fn deletions(node: &NodeProcess, reason: &str) -> Option<f64> {
@@ -176,6 +175,7 @@ mod long {
         let members = MembershipClient::at(cluster.at(a), 1);
         let old = members.id_of("e");
         cluster.at_mut(e).kill_9();
+        cluster.expect_damage();
         fs::remove_file(cluster.at(e).data_directory().join("meta.redb")).unwrap();
         cluster.at_mut(e).start();
         wait_until("a new replica", || members.id_of("e") > old);

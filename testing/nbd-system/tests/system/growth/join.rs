@@ -19,7 +19,10 @@ use tonic::{Code, Response, Status};
 use crate::up::support::exits;
 
 pub(super) fn builder(shards: &[&[&str]]) -> ClusterBuilder {
-    Cluster::builder().shards(shards).argument("--log-segment-bytes=4MiB")
+    Cluster::builder()
+        .shards(shards)
+        .argument("--log-segment-bytes=4MiB")
+        .argument("--capacity=1GiB")
 }
 
 pub(super) fn grpc(node: &NodeProcess) -> String {
