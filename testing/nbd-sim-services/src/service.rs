@@ -170,6 +170,7 @@ impl Services {
         let (name, site) = (format!("n{machine}"), scenario.sites.get(machine - 1));
         let room = site.map(|site| site.room).filter(|room| *room != Room::SmallDisk);
         let capacity = room.map(|room| format!("{}MiB", room.mebibytes()).parse()).transpose()?;
+        let capacity = capacity.unwrap_or(tuning.capacity);
         let (node, tuning) = (name.parse()?, Tuning { capacity, ..tuning });
         let config = if machine <= scenario.founders() {
             nbd_replica::Config::new(self.cluster.clone(), node, "/".into(), tuning)?

@@ -147,7 +147,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Failure> {
     let started = Instant::now();
     let may_wait = || {
-        started.elapsed() < PLANNER_WAIT && context.client.get(&Url::new("cluster/plan")).is_ok()
+        started.elapsed() < PLANNER_WAIT && context.client.get(&Url::new("/cluster/plan")).is_ok()
     };
     loop {
         match context.client.delete(&url(node)) {

@@ -361,7 +361,7 @@ impl Members {
         let counts = |id| membership.contains(id) || running.is_some_and(|step| step.new == id);
         let members = replicas.iter().filter(|info| counts(info.id));
         let nodes = members.map(|info| (info.id, machine(&info.node))).collect();
-        Self { nodes, voters: membership.voters().to_vec(), running }
+        Self { nodes, voters: membership.voters().iter().copied().collect(), running }
     }
 }
 
