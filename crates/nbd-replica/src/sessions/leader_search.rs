@@ -35,6 +35,10 @@ use crate::group::peers::Addresses;
 /// Time without a leader before the other nodes are asked. Longer than an election.
 const LEADERLESS_MAX: Duration = Duration::from_secs(1);
 
+/// Replaces [`LEADERLESS_MAX`] where replicas move. A replica that has moved away notices only that
+/// its leader is silent, and the node's clients wait meanwhile.
+const LEADERLESS_MAX_WITH_MOVES: Duration = Duration::from_millis(200);
+
 #[derive(Debug)]
 struct LeaderSearch {
     group: GroupHandle,
@@ -122,7 +126,7 @@ impl LeaderSearch {
     }
 
     /// Publishes the replica's own route. While that route has no leader, publishes the leader that
-    /// other nodes report. A reload ends the search, so that the next one asks the new nodes.
+    /// other nodes report.
     async fn follow(
         &self,
         own: &mut watch::Receiver<Route>,
@@ -136,16 +140,27 @@ impl LeaderSearch {
             return own.changed().await.map_err(|_| RouteClosed);
         }
         let led = |route: &Route| route.leader.is_some();
-        if let Ok(known) = tokio::time::timeout(LEADERLESS_MAX, own.wait_for(led)).await {
+        let wait = if live.follows_map() { LEADERLESS_MAX_WITH_MOVES } else { LEADERLESS_MAX };
+        if let Ok(known) = tokio::time::timeout(wait, own.wait_for(led)).await {
             return known.map(|_| ()).map_err(|_| RouteClosed);
         }
+        // A new map or file can name other nodes. The clients keep the route that was found.
+        loop {
+            tokio::select! {
+                biased;
+                known = own.wait_for(led) => return known.map(|_| ()).map_err(|_| RouteClosed),
+                _ = live.changed() => {}
+                () = self.ask_others(client_route) => {}
+            }
+        }
+    }
+
+    /// Publishes the leader that the other nodes report. Never returns.
+    async fn ask_others(&self, client_route: &watch::Sender<Route>) {
         let mut nodes = self.nodes();
         nodes.retain(|node| node.node != self.node);
         if nodes.is_empty() || is_planted(Fault::RemovedReplicaStrandsClients) {
-            return tokio::select! {
-                known = own.wait_for(led) => known.map(|_| ()).map_err(|_| RouteClosed),
-                _ = live.changed() => Ok(()),
-            };
+            return std::future::pending().await;
         }
         let shard = self.group.shard();
         info!(%shard, nodes = nodes.len(), "no leader is known here: asking the other nodes");
@@ -158,10 +173,8 @@ impl LeaderSearch {
             if is_other && leader.term.recovery() >= self.group.status().term.recovery() {
                 send_changed(client_route, leader);
             }
-            tokio::select! {
-                known = own.wait_for(led) => return known.map(|_| ()).map_err(|_| RouteClosed),
-                _ = found.changed() => {}
-                _ = live.changed() => return Ok(()),
+            if found.changed().await.is_err() {
+                return std::future::pending().await;
             }
         }
     }
