@@ -106,7 +106,7 @@ impl World {
         ensure!(have_left(self), "the founders have formed shard 0 again");
         for node in founders.clone() {
             self.wipe_node(node, self.now);
-            self.run_for(SECOND)?;
+            self.run_for(SECOND / 4)?;
         }
         self.run_for(SECOND)?;
         ensure!(have_left(self), "a removed founder has returned by itself");
