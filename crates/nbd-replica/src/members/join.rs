@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nbd_model::{Formation, LogIndex, NodeName, ReplicaId, ShardId};
+use nbd_model::{Formation, LogIndex, NodeName, ReplicaId, ShardId, Term};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_to_bytes, replica_id};
@@ -388,6 +388,11 @@ impl MemberWatch {
                                     info!(%shard, ?reasons, "cannot join under a new id yet");
                                 }
                             }
+                            Listing::Absent if !is_voter && self.is_needed_again(id, &reply) => {
+                                if let Err(reasons) = self.rejoin(None).await {
+                                    info!(%shard, ?reasons, "cannot rejoin the group yet");
+                                }
+                            }
                             Listing::Absent if self.may_delete(id, &reply) => {
                                 return self.group.ended().cancel();
                             }
@@ -439,6 +444,18 @@ impl MemberWatch {
         let Ok(reply) = self.members().await else { return false };
         listed(&reply, id, self.identity.directory) == Listing::Absent
             && self.may_delete(id, &reply)
+    }
+
+    /// Whether the removed learner `id` must still replace the voter of this node's earlier disk. A
+    /// move of that voter removes a silent learner first, and may then fail.
+    fn is_needed_again(&self, id: ReplicaId, reply: &v1::MembersReply) -> bool {
+        let replicas = reply.members.iter().filter_map(|member| member.replica.as_ref());
+        let own = replicas.filter(|replica| replica.node == self.identity.node.as_str());
+        let term = self.group.status().term;
+        self.addresses.cluster().follows_map()
+            && own.map(|replica| replica.id).max().is_some_and(|newest| newest < id.get())
+            // A replica that a recovery has left out keeps its data.
+            && (term == Term::ZERO || term.recovery() == Term(reply.term).recovery())
     }
 
     /// Whether the removed replica `id` should end, according to the leader's list of `members`.

@@ -87,6 +87,9 @@ impl AdminService {
         if reason == MoveReason::Repair {
             leader.check_dead(&status, &map, &from)?;
         }
+        if leader.member_infos().iter().any(|info| info.node == node) {
+            return Err(Refusal::Stale.into());
+        }
         let grpc = leader.check_target(&map, Some(&from.node), &node)?;
         let host = self.request_host(leader, &node, grpc, replica_bytes(reader).await?).await?;
         check_level(shard, reader.format_level(), &node, FormatLevel::reported(host.level_max))?;
@@ -276,8 +279,10 @@ impl AdminLeader {
             return Err(refusal.into());
         }
         let silence = self.group.silences().observe(&status).remove(&step.old);
-        if !silence.is_some_and(|time| time >= DEAD_AFTER || step.reason == MoveReason::Repair) {
-            return Ok(());
+        let Some(silence) = silence else { return Ok(()) };
+        // A new leader has missed even a dead voter only briefly.
+        if silence < DEAD_AFTER && step.reason != MoveReason::Repair {
+            return Err(Status::unavailable("the old replica may be dead: ask again"));
         }
         if !has_caught_up(&status, learner) {
             return Err(Status::unavailable("the learner lags behind: ask again"));
