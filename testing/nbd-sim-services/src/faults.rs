@@ -119,7 +119,7 @@ pub(crate) enum Fault {
     ZoneOutage,
     /// A node never returns.
     DeadNode,
-    /// Any node gets an empty disk, while all shards have their copies.
+    /// Any node gets an empty disk, unless a shard needs its data.
     WipedNode,
     /// An operator removes a node from the cluster.
     RetiredNode,
@@ -131,6 +131,8 @@ pub(crate) enum Fault {
     UnconfirmedRemoval,
     /// The founders are removed, and start again with their old file.
     RemovedFounders,
+    /// A node fails while its new disk fills, and returns after a move away from it has failed.
+    FailedMove,
 }
 
 impl Fault {
@@ -210,6 +212,7 @@ impl Fault {
                 Self::LostFirstShard,
                 Self::UnconfirmedRemoval,
                 Self::RemovedFounders,
+                Self::FailedMove,
             ],
             Profile::Growth => &[
                 Self::LongOutage,
@@ -243,6 +246,10 @@ impl World {
     pub(crate) fn inject_fault(&mut self) -> anyhow::Result<()> {
         let Some(&fault) = self.scenario.faults.choose(&mut self.fault_rng) else { return Ok(()) };
         let machine = self.draw_target(fault);
+        self.inject(fault, machine)
+    }
+
+    pub(crate) fn inject(&mut self, fault: Fault, machine: usize) -> anyhow::Result<()> {
         let until = self.now.plus(match self.scenario.profile {
             Profile::Outage => self.scenario.outage,
             _ => self.fault_rng.span(50 * MILLISECOND, 4 * SECOND),
@@ -346,6 +353,7 @@ impl World {
             Fault::BadOrders => self.send_bad_orders()?,
             Fault::LostFirstShard => self.lose_first_shard()?,
             Fault::UnconfirmedRemoval => self.return_without_majority()?,
+            Fault::FailedMove => self.fail_move_from_new_disk()?,
             Fault::RemovedFounders => self.restart_removed_founders()?,
         }
         Ok(())

@@ -4,8 +4,10 @@
 //! `cluster.toml` to the end.
 //!
 //! - `census`: checks each change of the replicas against the safety rules.
+//! - `moves`: orders further moves, and aims faults at them.
 
 mod census;
+mod moves;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,6 +21,7 @@ use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
 pub(crate) use self::census::{Census, Presence};
+pub(crate) use self::moves::channel_to;
 use crate::faults::Recovery;
 use crate::http::Api;
 use crate::incidents::STEP_MAX;
@@ -137,7 +140,7 @@ impl World {
         }
         self.demand("PATCH", "/cluster".into(), settings)?;
         for node in FOUNDERS + 1..=self.scenario.nodes {
-            let latest = if is_incident { 0 } else { self.scenario.duration / 2 };
+            let latest = if is_incident { 0 } else { self.scenario.duration / 4 };
             let time = self.now.plus(self.fault_rng.span(0, latest));
             self.recoveries.push((time, Recovery::Arrival(node)));
         }
@@ -199,17 +202,17 @@ impl World {
 
     /// Ends a node for good, unless the cluster could not heal.
     pub(crate) fn destroy_node(&mut self, node: usize) {
-        let has_all_copies = self.records.census.lock().has_all_copies();
-        if has_all_copies && self.try_absence(|absences| absences.dead.insert(node)) {
+        let is_spare = self.records.census.lock().can_spare(node);
+        if is_spare && self.try_absence(|absences| absences.dead.insert(node)) {
             self.take_away(node);
             self.recoveries.push((self.now, Recovery::Arrival(node)));
             self.records.census.lock().lose_disk(node);
         }
     }
 
-    /// Gives a node an empty disk, unless a shard already lacks a copy.
+    /// Gives a node an empty disk, unless a shard needs its data.
     pub(crate) fn wipe_node(&mut self, node: usize, until: SimTime) {
-        if self.records.census.lock().has_all_copies() {
+        if self.records.census.lock().can_spare(node) {
             self.cut_power(node, until);
             self.disks[node - 1] = MemoryDisk::new(self.fault_rng.random());
             self.size_disk(node);

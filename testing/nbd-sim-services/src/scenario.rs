@@ -142,8 +142,8 @@ impl Scenario {
         if profile == Profile::Growth {
             scenario.grow_to(Site::draw_all(rng), rng.random_range(2..=3));
             // A repair needs 18 s in which shard 0 keeps its leader.
-            scenario.duration = rng.random_range(10..40) * SECOND;
-            scenario.fault_interval = [700, 1_500, 3_000][rng.random_range(0..3)] * MILLISECOND;
+            scenario.duration = rng.random_range(10..30) * SECOND;
+            scenario.fault_interval = [1_000, 3_000, 6_000][rng.random_range(0..3)] * MILLISECOND;
         }
         scenario
     }
@@ -190,6 +190,7 @@ impl Scenario {
             }
             Fault::LostFirstShard => self.grow_to(Site::in_zones("abcabc"), 2),
             Fault::UnconfirmedRemoval => self.grow_to(Site::in_zones("abca"), 2),
+            Fault::FailedMove => self.grow_to(Site::in_zones("abca"), 1),
             Fault::RemovedFounders => self.grow_to(Site::in_zones("abcabc"), 1),
             _ => {}
         }

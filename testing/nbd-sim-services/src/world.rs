@@ -310,6 +310,9 @@ impl World {
                 self.inject_fault()?;
             }
             self.step()?;
+            if self.scenario.grows() {
+                self.disturb_moves()?;
+            }
             let needs_copies = self.disks_forget
                 || self.scenario.faults == [Fault::OldDisk] && self.fault_count == 0;
             if needs_copies && self.now.0.is_multiple_of(SECOND) {

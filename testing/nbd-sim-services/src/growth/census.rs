@@ -43,7 +43,6 @@ pub(crate) struct Census {
     /// The replica that each disk had when its node last ran.
     stored: BTreeMap<(usize, ShardId), ReplicaId>,
     map: Option<Arc<ClusterMap>>,
-    changed_at: SimTime,
 }
 
 /// The committed state of a shard.
@@ -51,6 +50,7 @@ pub(crate) struct Census {
 struct Shard {
     applied: LogIndex,
     members: Members,
+    changed_at: SimTime,
     /// An index from before the running move.
     before_move: LogIndex,
     /// When the nodes of most voters last ran, and when they last did not.
@@ -110,7 +110,6 @@ impl Census {
             copies: BTreeMap::new(),
             stored: BTreeMap::new(),
             map: None,
-            changed_at: SimTime(0),
         }
     }
 
@@ -140,11 +139,18 @@ impl Census {
         voters.len() == 3 && nodes.len() == 3 && listed == nodes.values().copied().collect()
     }
 
-    /// Whether each shard survives the loss of any disk.
-    pub(crate) fn has_all_copies(&self) -> bool {
+    /// Whether each shard keeps a majority without the disk of `node`, also after its next change.
+    pub(crate) fn can_spare(&self, node: usize) -> bool {
         self.shards.iter().all(|(&shard, Shard { members, .. })| {
-            let is_lost = |id| self.copies.get(&(shard, id)).is_some_and(|copy| copy.is_lost);
-            members.voters.len() >= 3 && !members.nodes.keys().copied().any(is_lost)
+            let copies = members.nodes.keys().filter_map(|id| self.copies.get(&(shard, *id)));
+            let mut lost = copies.filter(|copy| copy.is_lost);
+            if members.voters.iter().any(|id| members.nodes[id] == node) {
+                return members.voters.len() >= 3 && lost.next().is_none();
+            }
+            // A learner may become a voter, so it must take the place of each lost replica.
+            let replaced = members.running.map_or(node, |step| members.nodes[&step.old]);
+            members.nodes.values().all(|other| *other != node)
+                || lost.all(|it| it.node == replaced && self.now >= it.advanced_at.plus(2 * SECOND))
         })
     }
 
@@ -153,9 +159,23 @@ impl Census {
         self.copies.values_mut().for_each(|copy| copy.is_lost |= copy.node == node);
     }
 
+    /// Whether more than a third of the map's nodes have been down for this long.
+    pub(crate) fn are_many_down_for(&self, duration: u64) -> bool {
+        let nodes = self.map.iter().flat_map(|map| map.nodes.keys()).map(machine);
+        3 * nodes.clone().filter(|node| self.is_down_for(*node, duration)).count() > nodes.count()
+    }
+
+    /// The nodes of the shards whose members have changed in the last step. The newest member
+    /// appears twice, because most steps of a move depend on it.
+    pub(crate) fn just_changed(&self) -> Vec<usize> {
+        let changed = self.shards.values().filter(|shard| shard.changed_at == self.now);
+        let nodes = changed.map(|shard| shard.members.nodes.values().copied());
+        nodes.flat_map(|nodes| nodes.clone().chain(nodes.rev().take(1))).collect()
+    }
+
     /// Whether no members have changed for this long.
     pub(crate) fn has_rested(&self, duration: u64) -> bool {
-        self.now >= self.changed_at.plus(duration)
+        self.shards.values().all(|shard| self.now >= shard.changed_at.plus(duration))
     }
 
     /// Checks that each shard has three zones, and that all removals are complete.
@@ -247,6 +267,7 @@ impl Census {
         let shard = self.shards.entry(id).or_insert_with(|| Shard {
             applied,
             members: members.clone(),
+            changed_at: now,
             before_move: applied,
             majority_at: now,
             minority_at: now,
@@ -261,7 +282,7 @@ impl Census {
         if begun.is_some() {
             shard.before_move = applied_before;
         }
-        (shard.members, self.changed_at) = (members.clone(), now);
+        (shard.members, shard.changed_at) = (members.clone(), now);
         if let Some(step) = begun {
             self.check_target(&members, step)?;
             self.check_cause(id, step)?;
@@ -294,13 +315,8 @@ impl Census {
             let was_silent = old.returned_at.is_some_and(|at| is_recent(at.max(minority_at)));
             ensure!(is_silent || was_silent, "a repair replaces the live node {}", old.node);
         }
-        let nodes = self.map.iter().flat_map(|map| map.nodes.keys()).map(machine);
-        let is_silent = |node: &usize| self.is_down_for(*node, SILENT_AFTER + DECISION_AGE_MAX);
-        let (silent, all) = (nodes.clone().filter(is_silent).count(), nodes.count());
-        ensure!(
-            3 * silent <= all || is_recent(minority_at),
-            "a move begins while {silent} of {all} nodes are down"
-        );
+        let is_halted = self.are_many_down_for(SILENT_AFTER + DECISION_AGE_MAX);
+        ensure!(!is_halted || is_recent(minority_at), "a move begins while many nodes are down");
         Ok(())
     }
 
@@ -345,7 +361,7 @@ impl Census {
         Ok(())
     }
 
-    fn is_down_for(&self, node: usize, duration: u64) -> bool {
+    pub(crate) fn is_down_for(&self, node: usize, duration: u64) -> bool {
         !self.readers.contains_key(&node)
             && self.switched_at.get(&node).is_some_and(|at| self.now >= at.plus(duration))
     }

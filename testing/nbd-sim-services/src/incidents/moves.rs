@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use nbd_model::ShardId;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::control_client::ControlClient;
 use nbd_rpc::v1::{self, MoveReason};
-use nbd_rpc::{Channels, Security};
 use nbd_sim::time::SECOND;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -19,8 +18,7 @@ use tonic::{Code, Status};
 
 use super::{POLL_INTERVAL, STEP_MAX};
 use crate::client::{attach, name_in_shard, volume_name};
-use crate::growth::{Census, FOUNDERS};
-use crate::network::{GRPC, endpoint};
+use crate::growth::{Census, FOUNDERS, channel_to};
 use crate::service::CLUSTER;
 use crate::world::World;
 
@@ -113,6 +111,23 @@ impl World {
         Ok(())
     }
 
+    /// A node fails while its new disk fills, and the target of its move fails too. Both return, and
+    /// the new disk must get its replica after all.
+    pub(crate) fn fail_move_from_new_disk(&mut self) -> anyhow::Result<()> {
+        self.make_leader(0, 3)?;
+        self.wipe_node(1, self.now);
+        self.await_census("the new disk must join", |census| census.has_replica(1, MAP_SHARD))?;
+        self.take_away(1);
+        self.run_for(SECOND)?;
+        self.send_order(3, self.order(MAP_SHARD, 1, 4)?)??;
+        self.take_away(4);
+        self.run_until(2 * STEP_MAX, "the move must be cancelled", |world| {
+            world.records.census.lock().is_steady(MAP_SHARD)
+        })?;
+        self.bring_in(1)?;
+        self.bring_in(4)
+    }
+
     fn create_in_wrong_shard(&mut self) -> anyhow::Result<()> {
         self.make_leader(1, 3)?;
         let request = v1::CreateVolumeRequest {
@@ -127,30 +142,6 @@ impl World {
         })?;
         ensure!(reply.is_err(), "shard 1 has created a volume of shard 0");
         Ok(())
-    }
-
-    /// An order that fits the present members of the shard.
-    fn order(
-        &self,
-        shard: ShardId,
-        from: usize,
-        to: usize,
-    ) -> anyhow::Result<v1::MoveReplicaRequest> {
-        let census = self.records.census.lock();
-        let members = census.members(shard);
-        let old = members.iter().find(|(_, node)| **node == from);
-        Ok(v1::MoveReplicaRequest {
-            to: Some(v1::ShardAddress {
-                cluster: CLUSTER.into(),
-                shard: shard.0,
-                forwarded: false,
-            }),
-            members: members.keys().map(|id| id.get()).collect(),
-            old: old.with_context(|| format!("node {from} has left shard {shard}"))?.0.get(),
-            node: format!("n{to}"),
-            reason: MoveReason::Removal.into(),
-            map_version: census.map_version(),
-        })
     }
 
     fn move_replica(&mut self, shard: ShardId, from: usize, to: usize) -> anyhow::Result<()> {
@@ -183,8 +174,7 @@ impl World {
         send: impl Fn(Channel) -> F + Send + 'static,
     ) -> anyhow::Result<Result<(), Status>> {
         self.perform(STEP_MAX, &format!("node {node} must answer a call"), async move {
-            let channels = Channels::new(&Security::default());
-            let channel = channels.to(None, &endpoint(node, GRPC).to_string())?;
+            let channel = channel_to(node)?;
             loop {
                 let call = send(channel.clone());
                 match call.await {

@@ -19,6 +19,13 @@ fn no_new_volume_hides_a_snapshot_of_another_shard() {
 mod long {
     use super::*;
 
+    // Bug: a move had removed the disk's learner, which then waited for an operator.
+    #[test]
+    fn a_new_disk_joins_again_after_a_failed_move() {
+        let flags = ["--seed=1", "--profile=incident", "--fault=failed-move", "--no-snapshots"];
+        assert!(simulate(&flags).status.success());
+    }
+
     #[test]
     fn the_loss_of_durable_data_is_detected() {
         let output = simulate(&["--seeds=6", "--plant=forgetful-disks"]);
