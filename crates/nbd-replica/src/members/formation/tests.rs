@@ -151,6 +151,7 @@ mod loopback {
     use super::*;
     use crate::disk::checkpoint_thread::{CheckpointThread, REPAIR_QUEUE_MAX};
     use crate::disk::failure::Failure;
+    use crate::disk::usage::UsageMeter;
     use crate::group::handle::{self, GroupKeeper, GroupMailbox};
     use crate::members::admin_service::{AdminParts, AdminService};
     use crate::members::join::RemovedShards;
@@ -193,6 +194,7 @@ mod loopback {
             let (group, keeper, mailbox) = handle::mailbox(reader.clone(), u64::MAX);
             let shard =
                 HostedReplica { founders: founders.clone(), ..HostedReplica::idle(group, &space) };
+            let meter = UsageMeter { space: Arc::clone(&space), capacity: None };
             let checkpoints = CheckpointHandle::new();
             let checkpointing = CheckpointThread {
                 checkpointer,
@@ -221,6 +223,7 @@ mod loopback {
             let cluster = nbd_service::ClusterConfig::from_toml(&text, "cluster.toml".as_ref());
             let live = LiveCluster::fixed(cluster.unwrap());
             let service = AdminService::new(AdminParts {
+                meter,
                 identity: Arc::clone(&identity),
                 shards: Replicas::only(shard),
                 host: tokio::sync::mpsc::channel(1).0,
