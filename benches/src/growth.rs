@@ -1,6 +1,6 @@
 //! Measures what a join and a repair cost, against their bounds.
 //!
-//! Each round starts three nodes in three zones, and adds two nodes to the first zone, one after the
+//! Each round starts three nodes in three zones, and adds two nodes to one zone, one after the
 //! other. Then it kills the founder of that zone. One client for each shard writes all the time.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};

@@ -124,7 +124,7 @@ pub struct Tuning {
 
     /// This node's part of a disk that it shares. Placement and health take it as the size of the
     /// disk. It refuses no write. 0 is the whole disk.
-    #[arg(long, env = "NBD_CAPACITY", default_value = "0B", value_name = "SIZE")]
+    #[arg(long, env = "NBD_CAPACITY", default_value = "0", value_name = "SIZE")]
     pub capacity: ByteSize,
 
     /// What happens to automatic snapshots while a disk is almost full. `delete` removes the oldest

@@ -7,6 +7,7 @@
 
 mod access;
 mod credit;
+mod event;
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -15,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nbd_model::{Epoch, Extent, Outcome, Rejection, SessionId, VolumeId, encode_close_session};
+use nbd_model::{Epoch, Outcome, Rejection, SessionId, VolumeId, encode_close_session};
 use nbd_planted::{Fault, is_planted};
 use nbd_relay::{RequestFailure, Run};
 use nbd_service::trace::Context;
@@ -27,6 +28,7 @@ use tokio::time::Instant;
 use tracing::{debug, info};
 
 use self::credit::Account;
+pub use self::event::{SessionError, SessionEvent};
 use super::remote::{self, RemoteAttachment};
 use super::spare_relays::Demand;
 use super::status::AttachmentStatus;
@@ -46,47 +48,6 @@ use crate::time::Backoff;
 /// notifications.
 const LOCAL_ANSWERS_MAX: usize =
     MUTATIONS_IN_FLIGHT_MAX + REQUESTS_IN_FLIGHT_MAX + NOTIFICATIONS_MAX;
-
-/// An event for the session's owner. `token` is the value that was submitted with the request.
-#[derive(Debug)]
-pub enum SessionEvent {
-    /// The log has applied or rejected a mutation.
-    Mutation { token: usize, outcome: Outcome },
-    /// The current leader did not propose a mutation. An earlier leader may have applied it.
-    Refused { token: usize, failed: RequestFailure },
-    /// A non-final piece of a read from [`SessionClient::read_in_pieces`].
-    Piece {
-        token: usize,
-        /// Offset of the piece within the read.
-        at: u64,
-        data: ReadData,
-    },
-    /// The bytes of a read: all of them, or the last piece.
-    Read {
-        token: usize,
-        /// Bytes already delivered in earlier pieces.
-        at: u64,
-        result: Result<ReadData, RequestFailure>,
-    },
-    /// An operator wants the next requests to be traced.
-    Sample { requests: u32 },
-    /// A block status.
-    Status { token: usize, result: Result<Vec<Extent>, RequestFailure> },
-}
-
-/// Why a session cannot continue. Its in-flight requests have an unknown outcome.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum SessionError {
-    /// The log has ended the session or refuses to open it.
-    #[error("the session was ended in the log: {0}")]
-    Ended(Rejection),
-    /// No leader would accept a pending write. An intact copy may have taken effect before.
-    #[error("a pending write was damaged in memory: test this machine's memory")]
-    Damaged,
-    /// This process is stopping or has failed.
-    #[error(transparent)]
-    Stopped(#[from] GroupStopped),
-}
 
 /// An opaque wake-up reason, to be passed to [`SessionClient::handle`].
 #[derive(Debug)]

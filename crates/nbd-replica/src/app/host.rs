@@ -83,7 +83,7 @@ impl ShardStarter {
             if !seen.contains_key(&shard)
                 && let Err(refusal) = self.add(shard, "the map lists one").await
             {
-                warn!(%shard, reason = refusal.message(), "cannot add a replica that the map lists");
+                warn!(%shard, reason = refusal.message(), "cannot add a replica of the map");
             }
             seen.entry(shard).or_insert_with(Instant::now);
         }
@@ -93,7 +93,7 @@ impl ShardStarter {
         let node = &self.config.node;
         if self.services.replicas().len() >= NODE_REPLICAS_MAX {
             return Err(Status::failed_precondition(format!(
-                "node {node} has reached the limit of {NODE_REPLICAS_MAX} replicas: choose another node"
+                "node {node} has its limit of {NODE_REPLICAS_MAX} replicas: choose another node"
             )));
         }
         let added = self.space.checkpoints.add(shard).await.map_err(|error| match error {

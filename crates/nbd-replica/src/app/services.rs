@@ -189,7 +189,7 @@ impl Services {
         }
     }
 
-    /// The same services, for the tasks of one replica. These tasks stop with the node at the latest.
+    /// The same services, for the tasks of one replica. They stop with the node at the latest.
     pub(super) fn for_replica(&self) -> Self {
         let own = Self { stop: self.stop.child_token(), tasks: TaskTracker::new(), ..self.clone() };
         let scope = own.clone();

@@ -20,7 +20,7 @@ pub(super) enum Refusal {
     )]
     NameInUse(NodeName, String),
     #[error(
-        "node {0} has the address {1}: choose other ports, or take that node's place with --node {0}"
+        "node {0} has the address {1}: choose other ports, or replace that node with --node {0}"
     )]
     AddressInUse(NodeName, String),
     #[error(

@@ -143,7 +143,7 @@ impl MapEditor {
         Ok(map)
     }
 
-    /// With manual placement, an operator retires a node by taking it out of its shards and the file.
+    /// With manual placement, a node has left once neither a shard nor the file lists it.
     fn forget_retired_nodes(&self, map: &mut ClusterMap) {
         if !map.placement.follows_map() {
             let (file, mut nodes) = (self.live.file(), std::mem::take(&mut map.nodes));

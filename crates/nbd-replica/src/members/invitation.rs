@@ -48,7 +48,7 @@ impl Invitation {
         self.0.lock().contacts.clone()
     }
 
-    /// Ends the replica once neither a leader nor the map wants it. Its group must not have started.
+    /// Ends the replica once neither a leader nor the map wants it. Its group must not run yet.
     pub(crate) async fn expire(&self, group: &GroupHandle, live: &LiveCluster, node: &NodeName) {
         loop {
             sleep(CHECK_INTERVAL).await;

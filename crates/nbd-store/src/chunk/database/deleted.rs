@@ -1,7 +1,7 @@
 //! The table `deleted`: the shards that this node no longer hosts. Only format level 6 has it.
 //!
-//! The key is the shard u32. The value is empty, and sealed. Such a shard keeps its rows in `shards`
-//! and `members`, because its log floor must hide the old records in the log.
+//! The key is the shard u32. The value is empty, and sealed. Such a shard keeps its rows in
+//! `shards` and `members`, because its log floor must hide the old records in the log.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! A cluster of an earlier release grows to nine nodes, heals, and loses its founders. Clients write
-//! through a load balancer with the original file, and check every reply.
+//! A cluster of an earlier release grows to nine nodes, heals, and loses its founders. Clients
+//! write through a load balancer with the original file, and check every reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::symlink;
