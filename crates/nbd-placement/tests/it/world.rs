@@ -268,7 +268,7 @@ impl World {
             }
             Action::Transfer { shard, replica, .. } => {
                 let shard = &mut self.shards[shard.0 as usize];
-                let node = shard.leader.and(shard.node_of(replica))?;
+                let node = shard.leader.and_then(|_| shard.node_of(replica))?;
                 shard.elect(Some(node), self.now);
             }
             Action::Forget { node } => drop(self.map.nodes.remove(&node)),
