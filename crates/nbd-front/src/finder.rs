@@ -434,6 +434,7 @@ impl Watcher {
     async fn run(self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut outage = Outage::default();
+        let mut has_served = false;
         loop {
             let mut views = 0_u64;
             let Err(error) = self.follow(&mut views).await;
@@ -441,6 +442,7 @@ impl Watcher {
                 return;
             }
             if views > 0 {
+                has_served = true;
                 backoff.reset();
                 outage = Outage::default();
             }
@@ -452,7 +454,11 @@ impl Watcher {
             }
             if outage.is_news(&why, error.is_refusal()) {
                 let (shard, address) = (self.shard, &self.source.address);
-                if self.source.forwarded {
+                let is_absent = matches!(&error, WatchError::Status(status)
+                    if why_not_begun(status) == Some(v1::NotBegun::ShardNotHosted));
+                if has_served && is_absent {
+                    debug!(%shard, address, "the node's replica has moved away");
+                } else if self.source.forwarded {
                     debug!(%shard, address, why, "node does not forward to the leader");
                 } else if error.is_refusal() {
                     warn!(%shard, address, why, "node refused the leader watch");

@@ -111,8 +111,8 @@ impl World {
         Ok(())
     }
 
-    /// A node fails while its new disk fills, and the target of its move fails too. Both return, and
-    /// the new disk must get its replica after all.
+    /// A node fails while its new disk fills, and the target of its move fails too. Both return,
+    /// and the new disk must get its replica after all.
     pub(crate) fn fail_move_from_new_disk(&mut self) -> anyhow::Result<()> {
         self.make_leader(0, 3)?;
         self.wipe_node(1, self.now);
