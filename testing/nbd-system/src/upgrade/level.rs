@@ -41,7 +41,9 @@ pub(super) fn check_refused(cluster: &MixedCluster, process: &str, level: u64) {
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         check_level(cluster, &report, level);
         let blockers = report["blockers"].as_array().into_iter().flatten();
-        let named: Vec<&Value> = blockers.map(|blocker| &blocker["process"]).collect();
+        let mut named: Vec<&Value> = blockers.map(|blocker| &blocker["process"]).collect();
+        // A process is listed once for each shard that it blocks.
+        named.dedup();
         assert_eq!(named, [process], "{report}");
     }
     // `nbdctl` asks first, so only a direct request shows that the control API refuses too.
