@@ -7,12 +7,12 @@ mod stop;
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use nbd_api::{MemberRole, Node, NodeState, UpdateNode};
+use nbd_api::{MemberRole, Node, NodeState, Plan, UpdateNode};
 
 use crate::api::{ApiFlags, ListScope, Url};
 use crate::commands::operation;
 use crate::commands::shard::{optional, role};
-use crate::failure::{Failure, UNAVAILABLE};
+use crate::failure::Failure;
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, Style};
 
@@ -146,17 +146,14 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 /// Waits for a new planner, because the previous removal may have moved the leader of shard 0.
 fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Failure> {
     let started = Instant::now();
-    let may_wait = || {
-        started.elapsed() < PLANNER_WAIT && context.client.get(&Url::new("/cluster/plan")).is_ok()
-    };
-    loop {
-        match context.client.delete(&url(node)) {
-            Err(failure) if failure.code() == UNAVAILABLE && may_wait() => {
-                std::thread::sleep(Duration::from_secs(1));
-            }
-            response => return operation::report_started(&mut context, &response?, wait),
-        }
+    let is_starting = |plan: Plan| plan.obstacles.iter().any(|it| it.kind == "starting");
+    while started.elapsed() < PLANNER_WAIT
+        && context.client.fetch(&Url::new("/cluster/plan")).is_ok_and(is_starting)
+    {
+        std::thread::sleep(Duration::from_millis(250));
     }
+    let response = context.client.delete(&url(node))?;
+    operation::report_started(&mut context, &response, wait)
 }
 
 fn cordon(mut context: CommandContext, node: &str, action: &str) -> Result<(), Failure> {

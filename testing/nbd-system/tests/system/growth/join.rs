@@ -321,7 +321,7 @@ mod long {
 
     #[test]
     fn removed_founders_form_nothing_and_lead_the_original_file_to_the_cluster() {
-        let mut cluster = builder(&[&["a"], &["b"]]).argument("--capacity=4GiB").start();
+        let mut cluster = builder(&[&["a"], &["b"]]).start();
         let takeover = format!("--takeover={}", cluster.directory().join("lb.sock").display());
         let (mut balancer, control) = (cluster.balancer_with(&[&takeover]), cluster.control());
         (0..2).for_each(|shard| write(&balancer, &volume_in(shard)));
