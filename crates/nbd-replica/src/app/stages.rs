@@ -149,6 +149,8 @@ pub(super) async fn start(
         lock: running.lock,
     };
     if let Err(refusal) = registered {
+        // The log thread ends only with its last handle.
+        drop(running.starter.log);
         // The refusal matters more than a failure of the stop.
         let _ = replica.stop().await;
         return Err(StartError::Refused(refusal));

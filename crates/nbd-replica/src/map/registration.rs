@@ -36,12 +36,28 @@ impl Registration {
 
     /// Registers a node that has `--join`, and is new to the cluster. The node must serve gRPC.
     pub(crate) async fn join(&self) -> Result<(), String> {
-        let version = insist(|| self.send(String::new())).await?;
+        let version = tokio::select! {
+            version = insist(|| self.send(String::new())) => version?,
+            // The leader can fail between the registration and its answer.
+            version = self.listed() => version,
+        };
         let joined = self.editor.live.map_after(version.saturating_sub(1));
         // The node is a member now, even if the new map is late.
         let _ = timeout(JOIN_TIMEOUT, joined).await;
         info!(cluster = %self.editor.identity.cluster.name(), "joined the cluster");
         Ok(())
+    }
+
+    /// Waits for a map that has this data directory, and returns its version.
+    async fn listed(&self) -> u64 {
+        let (me, mut version) = (&self.editor.identity, 0);
+        loop {
+            let map = self.editor.live.map_after(version).await;
+            version = map.version;
+            if map.nodes.get(&me.node).is_some_and(|node| node.directory == me.directory) {
+                return version;
+            }
+        }
     }
 
     /// Registers whenever the map differs from this process. Never returns.

@@ -77,6 +77,12 @@ impl AdminService {
                 "node {node} does not follow the map: run `nbdctl cluster set --placement auto`"
             )));
         }
+        // A node whose registration is still open may give up, and exit.
+        if live.map().is_some_and(|map| !map.nodes.contains_key(node)) {
+            return Err(Status::unavailable(format!(
+                "node {node} has not joined: try again later"
+            )));
+        }
         if let Some(removal) = self.parts.removed.get(shard) {
             let text =
                 format!("node {node} keeps a replica of shard {shard}: {}", removal.advice());

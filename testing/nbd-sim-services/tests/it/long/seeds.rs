@@ -11,3 +11,11 @@ fn new_seeds_pass() {
     let output = simulate(&[&format!("--seeds={SEEDS}"), &format!("--from={from}")]);
     assert!(output.status.success());
 }
+
+/// In one seed, the registration gets no answer. In the other, it fails, and the node must exit.
+#[test]
+fn nodes_join_although_their_first_registration_is_disturbed() {
+    for seed in ["--seed=66120016", "--seed=66120023"] {
+        assert!(simulate(&[seed, "--profile=growth"]).status.success(), "{seed}");
+    }
+}
