@@ -20,6 +20,8 @@ enum Goal {
 
 /// The extremes of the cluster.
 struct Scale {
+    /// False while a node with replicas has not reported, because it may be an extreme.
+    is_complete: bool,
     lowest_fill: f64,
     highest_fill: f64,
     tiny_bytes: f64,
@@ -133,6 +135,7 @@ impl Goal {
         let (gap, reversed) = (from.fill() - to.fill(), target - source);
         let narrows = reversed <= 0.0 || gap - reversed >= FILL_GAIN_MIN;
         let stays_even = matches!(self, Self::Count)
+            && scale.is_complete
             && target <= scale.lowest_fill + FILL_GAP_EVEN
             && source >= scale.highest_fill - FILL_GAP_EVEN;
         target <= BALANCE_FILL_MAX && (narrows || stays_even)
@@ -142,10 +145,13 @@ impl Goal {
 impl Scale {
     /// Silent nodes count while they have replicas, so that a short outage causes no move.
     fn of(nodes: &[Node<'_>]) -> Self {
+        let is_complete =
+            nodes.iter().all(|node| node.capacity > 0.0 || node.settled.replicas == 0);
         let known = nodes.iter().filter(|node| node.capacity > 0.0);
         let nodes = known.filter(|node| node.is_open() || node.settled.replicas > 0);
         let point = nodes.clone().map(|node| node.capacity / 100.0).fold(f64::INFINITY, f64::min);
         Self {
+            is_complete,
             lowest_fill: nodes.clone().map(Node::fill).fold(f64::INFINITY, f64::min),
             highest_fill: nodes.map(Node::fill).fold(0.0, f64::max),
             tiny_bytes: TINY_BYTES.clamp(TINY_POINTS.0 * point, TINY_POINTS.1 * point),

@@ -304,6 +304,11 @@ fn the_simulation_finds_the_planted_faults() {
 
 mod long {
     #[test]
+    fn a_short_outage_allows_no_balancing_move() {
+        super::simulate(7058, 0);
+    }
+
+    #[test]
     fn fresh_seeds_pass() {
         let first = u64::from(rand::random::<u32>());
         super::seeds(first..first + 4).for_each(|seed| drop(super::simulate(seed, 1000)));
