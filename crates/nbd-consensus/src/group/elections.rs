@@ -35,10 +35,16 @@ impl Group {
         }
         let raft = &self.raw.raft;
         let due = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
+        let is_barred = due && !self.may_campaign();
         // Withhold only a tick that would start a forbidden campaign. raft-rs needs the other ticks
         // to decide when it may vote.
-        if !due || !raft.promotable() || self.may_campaign() {
+        if !is_barred || !raft.promotable() {
             self.raw.tick();
+        }
+        // raft-rs forgets a silent leader only by campaigning. A replica without a vote, or with a
+        // frozen log, would send its node's clients to that leader forever.
+        if is_barred && !self.election_timer.in_lease() {
+            self.raw.raft.leader_id = raft::INVALID_ID;
         }
         self.campaign_early_if_due();
     }

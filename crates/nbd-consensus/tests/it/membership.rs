@@ -80,6 +80,25 @@ fn a_learner_neither_campaigns_nor_counts_for_the_majority() {
     cluster.check_end();
 }
 
+// Goal: the node asks others for the leader only while its own replica knows none.
+#[test]
+fn a_replica_without_a_vote_forgets_a_silent_leader() {
+    let mut cluster = group(3);
+    let newcomer = cluster.newcomer();
+    let leader_after_a_while = |cluster: &mut Cluster| {
+        cluster.run(40);
+        cluster.group(3).leadership().leader
+    };
+    cluster.change(0, AddLearner(newcomer));
+    assert_eq!(leader_after_a_while(&mut cluster), Some(id(1)));
+    cluster.isolate(3);
+    assert_eq!(leader_after_a_while(&mut cluster), None);
+    cluster.cut.clear();
+    assert_eq!(leader_after_a_while(&mut cluster), Some(id(1)));
+    assert_eq!(cluster.change_refused(0, Remove(newcomer)), None);
+    assert_eq!(leader_after_a_while(&mut cluster), None);
+}
+
 #[test]
 fn invalid_changes_are_rejected() {
     let mut cluster = group(3);

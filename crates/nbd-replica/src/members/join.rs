@@ -310,7 +310,6 @@ impl MemberWatch {
         let shard = self.group.shard();
         let (mut settled_at, mut verified) = (Instant::now(), false);
         let (mut logged, mut has_started_over) = (None::<Instant>, false);
-        let mut asked_at = Instant::now();
         self.given_up.load().await;
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
@@ -359,15 +358,7 @@ impl MemberWatch {
                 (settled_at, verified) = (Instant::now(), false);
                 continue;
             }
-            let mut state =
-                membership_state(is_voter, is_learner, has_leader, settled_at.elapsed());
-            if state == MembershipState::Learning && asked_at.elapsed() >= DOUBT_AFTER {
-                if self.has_missed_removal(id).await {
-                    state = MembershipState::InDoubt;
-                }
-                asked_at = Instant::now();
-            }
-            match state {
+            match membership_state(is_voter, is_learner, has_leader, settled_at.elapsed()) {
                 MembershipState::Settled => {}
                 MembershipState::InDoubt => {
                     // If no node answers, the replica asks again after `DOUBT_AFTER`.
@@ -413,16 +404,6 @@ impl MemberWatch {
                 }
             }
         }
-    }
-
-    /// Whether the group has removed the learner `id`. A learner gets no entries during its copy,
-    /// and never forgets its leader, because it does not campaign. So it must ask.
-    async fn has_missed_removal(&self, id: ReplicaId) -> bool {
-        if !self.addresses.cluster().follows_map() {
-            return false;
-        }
-        let reply = self.members().await;
-        reply.is_ok_and(|reply| listed(&reply, id, self.identity.directory) != Listing::Member)
     }
 
     /// Replaces the superseded replica `id`, but only after an operator has added this node.

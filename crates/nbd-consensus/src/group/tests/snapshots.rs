@@ -106,7 +106,10 @@ fn a_frozen_log_neither_appends_nor_commits() {
     assert_eq!(answers(&effects.send_now), [(MessageType::MsgHeartbeatResponse, 0, 3)]);
     deliver(&mut group, &offer(1, 4, 1));
     assert_eq!((group.status().last, group.status().committed), (LogIndex(5), LogIndex(3)));
-    (0..50).for_each(|_| assert_eq!(group.step(NOW, Input::Tick).role_changed, None));
+    // It does not campaign, but forgets the silent leader: a full disk can keep the log frozen.
+    let changes = (0..50).filter_map(|_| group.step(NOW, Input::Tick).role_changed);
+    let changes: Vec<_> = changes.map(|now| (now.role, now.term, now.leader)).collect();
+    assert_eq!(changes, [(Role::Follower, Term(1), None)]);
     assert!(
         deliver(&mut group, &{
             let mut now = Message { from: 2, to: 1, term: 1, ..Message::default() };
