@@ -4,8 +4,7 @@ use std::thread;
 
 use anyhow::{Result, anyhow};
 use clap::{ValueEnum, value_parser};
-use nbd_model::{ShardId, shard_of};
-use nbd_testkit::{Cluster, ServerProcess, Snapshots};
+use nbd_testkit::{Cluster, ServerProcess, Snapshots, name_in_shard};
 
 use crate::Paths;
 use crate::bounds::{Bound, Report, print_ratios, print_values};
@@ -142,13 +141,9 @@ impl Servers {
         let builder = Cluster::builder().name(CLUSTER).shards(&shards).program(&paths.replica);
         let mut cluster = builder.under(&paths.dir).start();
         cluster.wait_until_serving();
-        let (api, count) =
-            (Snapshots::of(&cluster), std::num::NonZeroU32::MIN.saturating_add(last));
-        let mut names = (0..u32::MAX).map(|number| format!("volume-{number}"));
-        let volumes = [0, last].map(|shard| {
-            let name = names.find(|name| shard_of(name.as_bytes(), count) == ShardId(shard));
-            name.expect("each shard has names")
-        });
+        let api = Snapshots::of(&cluster);
+        let volumes = [("first", 0), ("second", last)];
+        let volumes = volumes.map(|(prefix, shard)| name_in_shard(prefix, shard, last + 1));
         volumes.iter().for_each(|name| api.create_volume(name, VOLUME_BYTES));
         Self { api, balancer: cluster.balancer(), cluster, volumes }
     }

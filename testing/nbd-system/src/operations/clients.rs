@@ -3,11 +3,8 @@
 //! A client attaches to only one load balancer. An error, a wrong byte or a disconnect fails the
 //! scenario, unless the scenario has announced the disconnect.
 
-use std::num::NonZeroU32;
-
-use nbd_model::shard_of;
-use nbd_testkit::Target;
 use nbd_testkit::load::{FinishedLoad, Load, LoadOptions};
+use nbd_testkit::{Target, name_in_shard};
 
 use super::machine::Machine;
 
@@ -26,13 +23,6 @@ pub(super) struct Clients {
     finished: Vec<FinishedLoad>,
 }
 
-/// A volume name that starts with `prefix` and belongs to `shard`.
-pub(super) fn name_in_shard(prefix: &str, shard: u32) -> String {
-    let shards = NonZeroU32::new(SHARDS).expect("there are shards");
-    let mut names = (0..).map(|number| format!("{prefix}-{number}"));
-    names.find(|name| shard_of(name.as_bytes(), shards).0 == shard).expect("names never end")
-}
-
 impl Clients {
     /// Creates new volumes through `machine`, and starts the clients.
     pub(super) fn start(&mut self, machine: &Machine) {
@@ -48,7 +38,7 @@ impl Clients {
     pub(super) fn add(&mut self, machine: &Machine, target: Target, shard: u32) {
         let number = self.running.len() + self.finished.len();
         let options = LoadOptions {
-            volume: name_in_shard(&format!("load{number}"), shard),
+            volume: name_in_shard(&format!("load{number}"), shard, SHARDS),
             threads: THREADS,
             depth: 4,
             region_bytes: 256 << 10,

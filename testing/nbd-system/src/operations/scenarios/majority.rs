@@ -1,6 +1,8 @@
 //! Two of three machines and their disks are destroyed under load.
 
-use super::super::clients::{SHARDS, name_in_shard};
+use nbd_testkit::name_in_shard;
+
+use super::super::clients::SHARDS;
 use super::super::ledger::Ledger;
 use super::super::site::{QUIET_VOLUME, Site, THREE, attach};
 use super::super::wait_until;
@@ -28,7 +30,8 @@ pub(super) fn recover_leader(site: &mut Site) {
 /// The survivor was cut off before the loss. It lacks only writes after the entry of the report.
 pub(super) fn recover_stale_follower(site: &mut Site) {
     site.clients.stop();
-    let start = |shard| Ledger::start(site.first(), "10.0.0.2", name_in_shard("ledger", shard));
+    let start =
+        |shard| Ledger::start(site.first(), "10.0.0.2", name_in_shard("ledger", shard, SHARDS));
     let mut ledgers: Vec<Ledger> = (0..SHARDS).map(start).collect();
     ledgers.iter().for_each(|ledger| ledger.wait_for_writes(20));
     // A transfer ensures that the survivor has all writes so far.

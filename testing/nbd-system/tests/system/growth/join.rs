@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use nbd_model::{ClusterMap, MapNode, Placement, ShardId, shard_of};
+use nbd_model::{ClusterMap, MapNode, Placement};
 use nbd_rpc::v1;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::map_client::MapClient;
@@ -87,8 +87,7 @@ fn has_zone(node: &'static str, zone: &'static str) -> impl Fn(&ClusterMap) -> b
 
 /// The name of a volume in one of two shards.
 fn volume_in(shard: u32) -> String {
-    let is_home = |it: &String| shard_of(it.as_bytes(), 2.try_into().unwrap()) == ShardId(shard);
-    (0..100).map(|number| format!("v{number}")).find(is_home).unwrap()
+    nbd_testkit::name_in_shard("v", shard, 2)
 }
 
 fn write(server: &ServerProcess, volume: &str) {
