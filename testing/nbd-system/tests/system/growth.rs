@@ -3,3 +3,4 @@
 mod commands;
 mod hosting;
 mod join;
+mod moves;

@@ -19,7 +19,7 @@ fn start() -> (Cluster, Operator) {
 }
 
 /// Submits a form of the console's page of nodes, and returns the status.
-fn submit(operator: &Operator, form: &str, fields: &str) -> u16 {
+pub(super) fn submit(operator: &Operator, form: &str, fields: &str) -> u16 {
     let headers = [("content-type", "application/x-www-form-urlencoded")];
     operator.0.send("POST", &format!("/console/nodes/{form}"), &headers, fields).status
 }

@@ -6,7 +6,7 @@ use nbd_model::ShardId;
 use nbd_model::checksum::Crc32c;
 use nbd_rpc::v1;
 use nbd_testkit::load::{Load, LoadOptions};
-use nbd_testkit::{Cluster, NodeProcess, wait_for, wait_until};
+use nbd_testkit::{Cluster, ClusterBuilder, NodeProcess, wait_for, wait_until};
 use tonic::Code;
 
 use super::join::{builder, grpc, map_with, pause};
@@ -17,12 +17,21 @@ fn volume(prefix: &str) -> String {
     nbd_testkit::name_in_shard(prefix, 1, 2)
 }
 
+/// A full volume has more than the log holds, so a learner needs a resync of half a minute.
+pub(super) fn slow_copies(shards: &[&[&str]]) -> ClusterBuilder {
+    builder(shards)
+        .default_size("32MiB")
+        .argument("--log-bytes-max=16MiB")
+        .argument("--checkpoint-log-bytes=4MiB")
+        .argument("--resync-bytes-per-second=1MiB")
+}
+
 fn deletions(node: &NodeProcess, reason: &str) -> Option<f64> {
     node.metric(&format!("replicas_deleted_total{{reason=\"{reason}\"}}"))
 }
 
 #[track_caller]
-fn wait_deleted(node: &NodeProcess, reason: &str) {
+pub(super) fn wait_deleted(node: &NodeProcess, reason: &str) {
     wait_for("a deletion", || deletions(node, reason).ok_or_else(|| node.tail()));
 }
 
@@ -60,6 +69,7 @@ fn a_node_hosts_on_request_and_drops_what_no_leader_admits() {
 
 mod long {
     use super::*;
+    use crate::views::{Operator, assert_shows};
 
     /// Gives shard 1 a voter on node `to`, through node `from`.
     fn add_voter(cluster: &Cluster, from: usize, to: usize) -> u64 {
@@ -104,16 +114,22 @@ mod long {
     }
 
     #[test]
-    fn a_learner_that_is_removed_during_its_copy_is_deleted() {
-        let mut cluster = builder(&[&["a"], &["b"]])
-            .default_size("32MiB")
-            .argument("--log-bytes-max=16MiB")
-            .argument("--checkpoint-log-bytes=4MiB")
-            .argument("--resync-bytes-per-second=1MiB")
-            .start();
+    fn a_node_with_64_replicas_refuses_another() {
+        let mut shards = [&["a"][..]; 65];
+        shards[64] = &["b"];
+        let mut cluster = builder(&shards).start();
         pause(&mut cluster);
         cluster.wait_for_map();
-        // More than the log holds, so the learner needs a resync.
+        let refusal = Operator::of(&cluster).run("shard add 64 a", 3);
+        assert_shows(&refusal, &["node a has its limit of 64 replicas"]);
+        assert_eq!(MembershipClient::at(cluster.at(1), 64).list().len(), 1);
+    }
+
+    #[test]
+    fn a_learner_that_is_removed_during_its_copy_is_deleted() {
+        let mut cluster = slow_copies(&[&["a"], &["b"]]).start();
+        pause(&mut cluster);
+        cluster.wait_for_map();
         let (mut client, data) = (cluster.at(1).connect(&volume("v")).unwrap(), vec![7; 1 << 20]);
         for at in 0..32_u64 {
             client.write(at << 20, &data).unwrap();
