@@ -205,6 +205,10 @@ impl World {
         let is_spare = self.records.census.lock().can_spare(node);
         if is_spare && self.try_absence(|absences| absences.dead.insert(node)) {
             self.take_away(node);
+            // Only TCP's probes end a spliced connection, and the simulated network answers them.
+            if self.scenario.splice {
+                self.scenario.balancer_machines().for_each(|it| self.network.reset(node, it));
+            }
             self.recoveries.push((self.now, Recovery::Arrival(node)));
             self.records.census.lock().lose_disk(node);
         }
