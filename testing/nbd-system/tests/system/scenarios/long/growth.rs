@@ -117,7 +117,8 @@ impl Scenario {
         let load = |shard| {
             let (volume, seed) = (name_in_shard("load", shard, SHARDS), seed());
             let options = LoadOptions { volume, seed, threads: 2, pace: 10, ..Default::default() };
-            Load::start(&[cluster.front().target()], options)
+            // The load begins on a release whose trims keep partly covered blocks.
+            Load::start(&[cluster.front().target()], LoadOptions { aligns_trims: true, ..options })
         };
         Self { loads: (0..SHARDS).map(load).collect(), control: cluster.control(), cluster }
     }
