@@ -191,8 +191,8 @@ impl AdminService {
         }
     }
 
-    /// Adds a replica on a running node. If the node still holds a removed replica, waits until the
-    /// node notices the removal. The node then empties the shard.
+    /// Adds a replica on a running node. With manual placement, waits until a node that still holds
+    /// a removed replica notices the removal. The node then empties the shard.
     async fn add(
         &self,
         leader: &AdminLeader,
@@ -218,7 +218,7 @@ impl AdminService {
             }
             // A node that keeps a removed replica refuses, but an operator may overrule that.
             let reply = self.identify(leader.group.shard(), node, grpc).await;
-            let reply = reply.map_err(|error| refusal.unwrap_or(error))?;
+            let reply = reply.map_err(|error| refusal.take().unwrap_or(error))?;
             let me = reply.me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;
             if reply.formed.is_none() || reply.rejoins {
                 leader.unbar(&node_name(node)?).await?;
@@ -227,6 +227,9 @@ impl AdminService {
             let id = replica_id(me.id)?;
             if leader.group.reader().membership().contains(id) {
                 return Ok(id);
+            }
+            if let Some(refusal) = refusal {
+                return Err(refusal);
             }
             if started.elapsed() >= REMOVAL_NOTICED_MAX {
                 let text = format!(

@@ -44,7 +44,8 @@ impl AdminService {
             return Err(Status::failed_precondition(text));
         }
         if ReplicaId::new(me.id).is_some_and(|id| !reader.membership().contains(id)) {
-            return Err(Status::unavailable(format!(
+            // The node needs seconds to notice. Retries would time out, and hide the cause.
+            return Err(Status::failed_precondition(format!(
                 "node {node} still holds a removed replica of shard {shard}: try again later"
             )));
         }

@@ -114,6 +114,19 @@ mod long {
     }
 
     #[test]
+    fn a_node_that_still_holds_its_removed_replica_refuses_a_new_one() {
+        let mut cluster = builder(&[&["a", "b", "c"]]).start();
+        pause(&mut cluster);
+        cluster.wait_for_map();
+        let (operator, node) = (Operator::of(&cluster), cluster.at(cluster.followers()[0]));
+        MembershipClient::at(cluster.at(cluster.wait_leader()), 0).remove(node.name());
+        let add = format!("shard add 0 {} --wait", node.name());
+        assert_shows(&operator.run(&add, 3), &["still holds a removed replica"]);
+        wait_deleted(node, "removed");
+        operator.run(&add, 0);
+    }
+
+    #[test]
     fn a_node_with_64_replicas_refuses_another() {
         let mut shards = [&["a"][..]; 65];
         shards[64] = &["b"];
