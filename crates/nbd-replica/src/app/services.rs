@@ -328,6 +328,7 @@ impl Services {
             comparer: self.comparer.clone(),
             resync: resync.clone(),
             removed: self.removed.clone(),
+            invitation: replica.invitation.clone(),
             given_up: GivenUpRecord::new(
                 group.shard(),
                 self.given_up.clone(),

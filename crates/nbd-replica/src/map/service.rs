@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use nbd_map::{WAIT_MAX, get_map};
+use nbd_map::WAIT_MAX;
 use nbd_model::cluster_map::MAP_BYTES_MAX;
 use nbd_model::{
     ClusterMap, FormatLevel, MapNode, NodeFlags, Placement, ReplicaRegistration, Zone,
@@ -12,7 +12,7 @@ use nbd_rpc::identity::{check_level, node_name};
 use nbd_rpc::known_cluster::id_to_wire;
 use nbd_rpc::v1::map_client::MapClient;
 use nbd_rpc::v1::map_server::{Map, MapServer};
-use nbd_rpc::{CallRefusal, Channels, Credentials, reason, v1};
+use nbd_rpc::{CallRefusal, Credentials, reason, v1};
 use nbd_service::{ClusterConfig, HumanDuration, NodeAddresses};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -64,14 +64,6 @@ impl MapService {
         Ok(Response::new(v1::MapChanged { version: updated.await? }))
     }
 
-    /// Asks which process listens at `grpc`.
-    async fn probe(&self, grpc: &str) -> Result<v1::GetMapReply, Status> {
-        let cluster = &self.editor.identity.cluster;
-        let request =
-            v1::GetMapRequest { cluster: cluster.node_label(), version: u64::MAX, wait: false };
-        get_map(&Channels::new(cluster.security()), grpc, request, PROBE_TIMEOUT).await
-    }
-
     /// Fails if another process than `instance` runs under the name of `new`.
     async fn check_name(
         &self,
@@ -80,7 +72,7 @@ impl MapService {
         instance: u64,
     ) -> Result<(), Refusal> {
         let grpc = &old.addresses.grpc;
-        match self.probe(grpc).await {
+        match self.editor.identity.probe(grpc, PROBE_TIMEOUT).await {
             Ok(other) if other.node == new.node.as_str() && other.instance != instance => {
                 Err(Refusal::NameInUse(new.node.clone(), grpc.clone()))
             }
@@ -90,7 +82,7 @@ impl MapService {
 
     /// Fails unless the process `instance` answers at `grpc`.
     async fn call_back(&self, grpc: &str, instance: u64) -> Result<(), Refusal> {
-        let why = match self.probe(grpc).await {
+        let why = match self.editor.identity.probe(grpc, PROBE_TIMEOUT).await {
             Ok(reply) if reply.instance == instance => return Ok(()),
             Ok(reply) => format!("node {:.64} answers there", reply.node),
             Err(status) => reason(&status),

@@ -3,6 +3,7 @@
 //! A replica that does not lead forwards a call to the leader, at most once. If the recipient does
 //! not lead either, its error names the leader.
 
+mod addition;
 mod barring;
 mod format_level;
 mod host;
@@ -12,7 +13,7 @@ mod replacement;
 mod rules;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nbd_consensus::Role;
 use nbd_model::{FormatLevel, Formation, ReplicaId, ReplicaRegistration, ShardId};
@@ -26,7 +27,7 @@ use nbd_rpc::{Credentials, not_begun, v1, with_timeout};
 use nbd_store::Supersession;
 use tokio::sync::mpsc;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 use self::format_level::parse_level;
@@ -54,14 +55,6 @@ const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Timeout for asking a node for its identity.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long to wait for a node to notice that its replica was removed. Must exceed `DOUBT_AFTER`,
-/// after which the replica checks its membership. Must stay below [`FORWARD_DEADLINE`], so that the
-/// error reaches the caller.
-const REMOVAL_NOTICED_MAX: Duration = Duration::from_secs(8);
-
-/// Interval between checks whether a node has noticed its removal.
-const REMOVAL_POLL: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub(crate) struct AdminParts {
@@ -188,57 +181,6 @@ impl AdminService {
                 )))
             }
             None => Err(CallRefusal::Malformed("a node's reply lacks its identity").into()),
-        }
-    }
-
-    /// Adds a replica on a running node. With manual placement, waits until a node that still holds
-    /// a removed replica notices the removal. The node then empties the shard.
-    async fn add(
-        &self,
-        leader: &AdminLeader,
-        node: &str,
-        grpc: &str,
-        replaces: Option<ReplicaId>,
-    ) -> Result<ReplicaId, Status> {
-        let check = || self.check_addition(leader, node, replaces);
-        check()?;
-        let started = Instant::now();
-        loop {
-            let mut refusal = None;
-            if self.parts.addresses.cluster().follows_map() {
-                // An operator may fill a node further than the planner, such as after a recovery.
-                refusal = self.request_host(leader, &node_name(node)?, grpc, 0).await.err();
-            }
-            if let Some(busy) = refusal.take_if(|refusal| refusal.code() == Code::Unavailable) {
-                if started.elapsed() >= REMOVAL_NOTICED_MAX {
-                    return Err(busy);
-                }
-                tokio::time::sleep(REMOVAL_POLL).await;
-                continue;
-            }
-            // A node that keeps a removed replica refuses, but an operator may overrule that.
-            let reply = self.identify(leader.group.shard(), node, grpc).await;
-            let reply = reply.map_err(|error| refusal.take().unwrap_or(error))?;
-            let me = reply.me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;
-            if reply.formed.is_none() || reply.rejoins {
-                leader.unbar(&node_name(node)?).await?;
-                return Ok(admit(leader, me, None, |_| check()).await?.replica);
-            }
-            let id = replica_id(me.id)?;
-            if leader.group.reader().membership().contains(id) {
-                return Ok(id);
-            }
-            if let Some(refusal) = refusal {
-                return Err(refusal);
-            }
-            if started.elapsed() >= REMOVAL_NOTICED_MAX {
-                let text = format!(
-                    "node {node} still holds replica {id} of this shard, which is not a \
-                     member: empty the node's data directory first"
-                );
-                return Err(Status::failed_precondition(text));
-            }
-            tokio::time::sleep(REMOVAL_POLL).await;
         }
     }
 

@@ -112,6 +112,17 @@ impl NodeIdentity {
         Some(v1::ShardAddress { cluster, shard: shard.0, forwarded: false })
     }
 
+    /// Asks who listens at `grpc`, over a new connection.
+    pub(crate) async fn probe(
+        &self,
+        grpc: &str,
+        time: Duration,
+    ) -> Result<v1::GetMapReply, Status> {
+        let cluster = self.cluster.node_label();
+        let request = v1::GetMapRequest { cluster, version: u64::MAX, wait: false };
+        nbd_map::get_map(&Channels::new(self.cluster.security()), grpc, request, time).await
+    }
+
     pub(crate) fn registration(&self) -> ReplicaRegistration {
         ReplicaRegistration {
             node: self.node.clone(),

@@ -1,4 +1,5 @@
-//! Decides how long an unformed replica waits to be admitted, on a node that follows the map.
+//! A leader's request for a replica on this node. It keeps an unformed replica waiting to be
+//! admitted, and makes a removed one check its membership.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,13 +35,25 @@ pub(crate) struct Invitation(Arc<Mutex<State>>);
 struct State {
     contacts: Vec<String>,
     received: Option<Instant>,
+    /// The gRPC address of a leader whose request the replica has not looked at yet.
+    caller: Option<String>,
 }
 
 impl Invitation {
     /// Records a request. Returns `false` if the replica of `group` has ended already.
     pub(crate) fn renew(&self, group: &GroupHandle, contacts: Vec<String>) -> bool {
-        *self.0.lock() = State { contacts, received: Some(Instant::now()) };
+        let mut state = self.0.lock();
+        (state.contacts, state.received) = (contacts, Some(Instant::now()));
         !group.ended().is_cancelled()
+    }
+
+    /// Records who has asked, also if the node refuses the request.
+    pub(crate) fn note_caller(&self, grpc: String) {
+        self.0.lock().caller = Some(grpc);
+    }
+
+    pub(crate) fn take_caller(&self) -> Option<String> {
+        self.0.lock().caller.take()
     }
 
     /// The gRPC addresses of members, which may be newer than those in the map.

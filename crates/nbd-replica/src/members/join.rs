@@ -24,6 +24,7 @@ use crate::group::peers::Addresses;
 use crate::members::admin_service::BARRED_MARK;
 use crate::members::cluster_id;
 use crate::members::formation::{AdminPeers, NodeIdentity, ShardFormer, record_from_wire};
+use crate::members::invitation::Invitation;
 use crate::members::majority_check::check_deletion;
 use crate::repair::resync::ResyncProgress;
 use crate::repair::scrub::Comparer;
@@ -248,6 +249,7 @@ pub(crate) struct MemberWatch {
     pub(crate) comparer: Comparer,
     pub(crate) resync: watch::Receiver<Option<ResyncProgress>>,
     pub(crate) removed: RemovedShards,
+    pub(crate) invitation: Invitation,
     /// Records across restarts whether the replica has given up its id.
     pub(crate) given_up: GivenUpRecord,
     /// Cancelled when the node stops.
@@ -313,6 +315,7 @@ impl MemberWatch {
         self.given_up.load().await;
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
+            let caller = self.invitation.take_caller();
             let Some(me) = self.group.reader().formation() else { continue };
             let id = me.replica;
             if let Some(why) = self.group.standing().supersession(id) {
@@ -358,11 +361,14 @@ impl MemberWatch {
                 (settled_at, verified) = (Instant::now(), false);
                 continue;
             }
-            match membership_state(is_voter, is_learner, has_leader, settled_at.elapsed()) {
+            // A leader that asks for a replica here probably has none, and an operator is waiting.
+            let is_asked = caller.is_some() && !is_outdated;
+            let unsettled_for = if is_asked { DOUBT_AFTER } else { settled_at.elapsed() };
+            match membership_state(is_voter, is_learner, has_leader, unsettled_for) {
                 MembershipState::Settled => {}
                 MembershipState::InDoubt => {
                     // If no node answers, the replica asks again after `DOUBT_AFTER`.
-                    if let Ok(reply) = self.members().await {
+                    if let Ok(reply) = self.members_through(caller).await {
                         match listed(&reply, id, self.identity.directory) {
                             Listing::Member => self.removed.remove(shard),
                             Listing::Readmitted if is_planted(Fault::RemovedReplicaStaysOut) => {}
@@ -549,8 +555,19 @@ impl MemberWatch {
 
     /// Fetches the committed member list from the leader, directly or through another node.
     async fn members(&self) -> Result<v1::MembersReply, tonic::Status> {
+        self.members_through(None).await
+    }
+
+    /// Asks `first` before the others, which may be dead or removed. An address that this node
+    /// does not know is ignored, because it may belong to a copy of the cluster.
+    async fn members_through(
+        &self,
+        first: Option<String>,
+    ) -> Result<v1::MembersReply, tonic::Status> {
         let mut failure = tonic::Status::unavailable("no other node of the shard is known");
-        for grpc in self.others() {
+        let mut others = self.others();
+        others.sort_by_key(|grpc| Some(grpc) != first.as_ref());
+        for grpc in others {
             let request = v1::MembersRequest { to: self.identity.address(self.group.shard()) };
             match client_of(&self.peers, None, &grpc)?
                 .members(with_timeout(COMMIT_DEADLINE, request))

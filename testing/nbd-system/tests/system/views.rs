@@ -22,12 +22,18 @@ impl Operator {
     /// Runs `nbdctl`, checks its exit code, and returns its output and then its standard error.
     #[track_caller]
     pub(crate) fn run(&self, words: &str, code: i32) -> String {
+        let (found, text) = self.try_run(words);
+        assert_eq!(found, Some(code), "{words}: {text}");
+        text
+    }
+
+    /// Like [`Self::run`], but returns the exit code.
+    pub(crate) fn try_run(&self, words: &str) -> (Option<i32>, String) {
         let (host, port) = self.0.http_address();
         let server = format!("--server=http://{host}:{port}");
         let output = nbdctl().args(words.split(' ')).arg(server).output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert_eq!(output.status.code(), Some(code), "{words}: {text}");
-        text
+        (output.status.code(), text)
     }
 
     /// The HTML of a page below `/console`.

@@ -7,6 +7,7 @@ use nbd_service::HostPort;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
+use super::addition::still_holds;
 use super::{AdminLeader, AdminService, CALL_TIMEOUT};
 use crate::members::invitation::HostOrder;
 
@@ -44,10 +45,7 @@ impl AdminService {
             return Err(Status::failed_precondition(text));
         }
         if ReplicaId::new(me.id).is_some_and(|id| !reader.membership().contains(id)) {
-            // The node needs seconds to notice. Retries would time out, and hide the cause.
-            return Err(Status::failed_precondition(format!(
-                "node {node} still holds a removed replica of shard {shard}: try again later"
-            )));
+            return Err(still_holds(node.as_str(), shard));
         }
         Ok(me)
     }
@@ -73,6 +71,9 @@ impl AdminService {
         if shard.0 >= live.current().shard_count().get() {
             return Err(Status::invalid_argument(format!("the cluster has no shard {shard}")));
         }
+        if let (Some(replica), Some(leader)) = (self.parts.shards.get(shard), contacts.first()) {
+            replica.invitation.note_caller(leader.clone());
+        }
         if !live.follows_map() {
             return Err(Status::failed_precondition(format!(
                 "node {node} does not follow the map: run `nbdctl cluster set --placement auto`"
@@ -96,7 +97,9 @@ impl AdminService {
         let (reply, answer) = oneshot::channel();
         self.parts.host.send(HostOrder { shard, contacts, reply }).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())??;
-        let formation = self.hosted(shard)?.group.reader().formation();
+        // A removed replica may have ended just now.
+        let reader = self.parts.shards.reader(shard);
+        let formation = reader.ok_or_else(|| still_holds(node.as_str(), shard))?.formation();
         Ok(identity.to_wire(formation.map(|me| me.replica)))
     }
 }

@@ -113,17 +113,48 @@ mod long {
         assert!(cluster.at_mut(b).terminate().success());
     }
 
+    /// Without the leader's question, a node notices its removal after the API's deadline.
     #[test]
-    fn a_node_that_still_holds_its_removed_replica_refuses_a_new_one() {
-        let mut cluster = builder(&[&["a", "b", "c"]]).start();
+    fn a_node_is_added_right_after_its_removal() {
+        for follows_map in [false, true] {
+            let mut cluster = builder(&[&["a", "b", "c"]]).start();
+            if follows_map {
+                pause(&mut cluster);
+                cluster.wait_for_map();
+            }
+            let operator = Operator::of(&cluster);
+            let members = MembershipClient::at(cluster.at(cluster.wait_leader()), 0);
+            let nodes = cluster.followers().into_iter().map(|index| cluster.at(index).name());
+            let removed: Vec<_> = nodes.map(|node| (node, members.remove(node))).collect();
+            for (node, old) in removed.into_iter().rev() {
+                operator.run(&format!("shard add 0 {node}"), 0);
+                assert!(members.id_of(node) > Some(old));
+            }
+            wait_until("three voters", || members.list().iter().all(|member| member.voter));
+        }
+    }
+
+    #[test]
+    fn an_addition_names_the_node_that_does_not_answer() {
+        let mut cluster = builder(&[&["a"], &["b"]]).start();
+        let operator = Operator::of(&cluster);
+        cluster.at_mut(1).pause();
+        let (_, text) = operator.try_run("shard add 0 b");
+        assert_shows(&text, &[&format!("node b at {}", grpc(cluster.at(1)))]);
+    }
+
+    #[test]
+    fn an_addition_with_a_wrong_address_starts_no_replica() {
+        let mut cluster = builder(&[&["a"], &["b"], &["c"]]).start();
         pause(&mut cluster);
         cluster.wait_for_map();
-        let (operator, node) = (Operator::of(&cluster), cluster.at(cluster.followers()[0]));
-        MembershipClient::at(cluster.at(cluster.wait_leader()), 0).remove(node.name());
-        let add = format!("shard add 0 {} --wait", node.name());
-        assert_shows(&operator.run(&add, 3), &["still holds a removed replica"]);
-        wait_deleted(node, "removed");
-        operator.run(&add, 0);
+        let (operator, other) = (Operator::of(&cluster), cluster.at(2));
+        let add = |at: String, code| operator.run(&format!("shard add 0 b --grpc={at}"), code);
+        assert_shows(&add(grpc(other), 3), &["is c, not b"]);
+        assert_eq!(other.digests().unwrap().len(), 1);
+        let http = format!("127.0.0.1:{}", other.http_address().1);
+        assert_shows(&add(http, 3), &["cannot reach node b"]);
+        add(grpc(cluster.at(1)).replace("127.0.0.1", "localhost"), 0);
     }
 
     #[test]
