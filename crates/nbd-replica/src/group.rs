@@ -15,5 +15,6 @@ pub(crate) mod stalls;
 pub(crate) mod standing;
 pub(crate) mod task;
 pub(crate) mod throttle;
+mod ticks;
 pub(crate) mod trace;
 pub(crate) mod write_throttle;

@@ -278,6 +278,7 @@ impl<'a> NodeContext<'a> {
                 shares: SpaceShares::new(shards.iter().map(|shard| shard.shard)),
             },
             stalls: Stalls::default(),
+            tick_epoch: tokio::time::Instant::now(),
             scrub_file,
             hosting: Arc::new(hosting),
             access: Arc::new(self.access()),

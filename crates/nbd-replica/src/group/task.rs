@@ -34,7 +34,6 @@ use nbd_shard::limits::DEFERRED_RESULTS_MAX;
 use nbd_shard::{Actions, LogWrite, Persisted, ReplicaEvent, ReplicaReply, ShardReplica};
 use nbd_store::ShardReader;
 use tokio::sync::mpsc;
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -50,6 +49,7 @@ use crate::group::newcomers::Newcomers;
 use crate::group::peers::{Addresses, peer_addresses};
 use crate::group::reply::Reply;
 use crate::group::stalls::Stalls;
+use crate::group::ticks::Ticks;
 use crate::group::trace::{Follower, GroupTrace};
 use crate::metrics::{GroupMetrics, ReplicationTimer};
 use crate::repair::resync::ResyncHandle;
@@ -81,6 +81,8 @@ pub(crate) struct GroupParts {
     pub(crate) failure: Failure,
     /// Time of one Raft tick.
     pub(crate) tick: Duration,
+    /// The instant from which all groups of the node count their ticks.
+    pub(crate) tick_epoch: tokio::time::Instant,
     /// Whether this group has no other voter, and so may elect itself at once.
     pub(crate) sole_voter: bool,
     /// Cancelled when shutdown stops waiting for in-flight requests.
@@ -156,9 +158,7 @@ impl GroupTask {
     /// Runs the replica. Returns a [`Renewal`] if a new replica must replace this one. Returns
     /// `None` when the replica ends, the last keeper is dropped, or the node fails.
     pub(crate) async fn run(mut self) -> Option<Renewal> {
-        let mut clock = tokio::time::interval(self.parts.tick);
-        // A pause of the process must not turn into a burst of ticks.
-        clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = Ticks::new(self.parts.tick, self.parts.tick_epoch);
         let failure = self.parts.failure.clone();
         let failed = failure.wait();
         let abandoned = self.parts.abandon.clone().cancelled_owned();
@@ -181,7 +181,7 @@ impl GroupTask {
                 _ = &mut failed => break false,
                 () = &mut abandoned => break false,
                 // Ticks come before the queues, so that a busy queue cannot delay heartbeats.
-                due = clock.tick() => {
+                due = ticks.next() => {
                     if self.handle.ended().is_cancelled() {
                         self.renewal = None;
                         break true;
