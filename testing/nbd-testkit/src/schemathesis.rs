@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::process::Command;
+use std::{env, thread};
 
 use crate::tools;
 
@@ -11,12 +12,42 @@ const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_co
                       response_headers_conformance,response_schema_conformance,\
                       negative_data_rejection,unsupported_method";
 
+/// Set in the process that [`isolated`] starts.
+const ISOLATED: &str = "CINDERBLOCK_ISOLATED";
+
+/// Starts the calling test again in a network namespace with only loopback, and runs `test` there.
+/// Generated requests name hosts, and the services would connect to them.
+///
+/// # Panics
+/// If `test` fails.
+pub fn isolated(test: impl FnOnce()) {
+    if env::var_os(ISOLATED).is_some() {
+        return test();
+    }
+    let Some(ip) = tools::tool("ip") else { return tools::skip(file!(), "needs ip") };
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--net", "sh", "-c"]);
+        command.arg(r#""$0" link set lo up && exec "$@""#).arg(&ip).env(ISOLATED, "1");
+        command
+    };
+    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
+        return tools::skip(file!(), "needs unshare and user namespaces");
+    }
+    let (program, thread) = (env::current_exe().expect("locate this test"), thread::current());
+    let name = thread.name().expect("the thread has the name of its test");
+    let output = unshare().arg(program).args(["--exact", name]).output().expect("run unshare");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success() && printed.contains("ok. 1 passed"), "{printed}");
+}
+
 /// Runs Schemathesis against a server, with additional arguments. Skips the test if Schemathesis is
 /// not installed.
 ///
 /// # Panics
-/// If a check fails. The message contains the output of Schemathesis.
+/// Outside [`isolated`], or if a check fails. The message contains the output of Schemathesis.
 pub fn run(server: SocketAddr, arguments: &[&str]) {
+    assert!(env::var_os(ISOLATED).is_some(), "call this within `isolated`");
     let Some(program) = tools::python_tool("schemathesis") else {
         tools::skip(file!(), "needs schemathesis: cargo xtask test installs it");
         return;

@@ -10,6 +10,10 @@ mod long {
 
     #[test]
     fn schemathesis_finds_nothing() {
+        schemathesis::isolated(check);
+    }
+
+    fn check() {
         let fixture = Fixture::new(2, &[]);
         // Other operations add fake nodes that never answer, for which this one rightly reports
         // 503.

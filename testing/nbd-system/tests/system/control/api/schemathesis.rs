@@ -10,6 +10,10 @@ mod long {
 
     #[test]
     fn schemathesis_finds_nothing_with_real_replicas() {
+        nbd_testkit::schemathesis::isolated(check);
+    }
+
+    fn check() {
         let cluster = cluster();
         let control = control(&cluster);
         let address = control.http_address().to_socket_addrs().unwrap().next().unwrap();
