@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::{ClusterMap, ShardId};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{CallError, Cluster};
+use crate::limits::HEDGE_DELAY;
 
 /// Its leader changes the map, and runs the planner.
 pub(crate) const MAP_SHARD: ShardId = ShardId(0);
@@ -27,7 +28,17 @@ impl Cluster {
         version: u64,
         time: Duration,
     ) -> Result<Arc<ClusterMap>, CallError> {
-        let arrived = timeout(time, self.inner.live.map_after(version.saturating_sub(1))).await;
+        // This process may be waiting for maps at a node that has just left shard 0.
+        let ask_others = async {
+            loop {
+                sleep(HEDGE_DELAY).await;
+                self.maps().ask_all().await;
+            }
+        };
+        let arrived = tokio::select! {
+            map = timeout(time, self.inner.live.map_after(version.saturating_sub(1))) => map,
+            never = ask_others => never,
+        };
         arrived.map_err(|_| CallError::Unavailable {
             shard: MAP_SHARD,
             reason: "the change is made, but the new map has not arrived".to_owned(),

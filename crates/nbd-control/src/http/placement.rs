@@ -1,6 +1,7 @@
 //! Handlers for the plan, and for the changes of the cluster map.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
@@ -11,6 +12,7 @@ use nbd_api::{
 };
 use nbd_model::{ClusterMap, NodeName, Zone};
 use nbd_rpc::v1;
+use tokio::time::{sleep, timeout};
 
 use super::input::{Body, Fields, Params, Segments};
 use super::nodes::{self, unknown};
@@ -22,6 +24,11 @@ use crate::cluster::map::MAP_SHARD;
 use crate::limits::REPLACE_AFTER_SECONDS;
 use crate::operations::OperationId;
 use crate::overview::placement::fetch_plan;
+
+/// A new planner needs up to 12 s for the reports with which it checks a removal.
+const PLANNER_WAIT: Duration = Duration::from_secs(15);
+
+const PLANNER_POLL: Duration = Duration::from_millis(250);
 
 /// Show the plan
 ///
@@ -130,10 +137,22 @@ pub(super) async fn remove_node(
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
     let node = node_name(&node)?;
+    if api.cluster.followed_map().is_some_and(|map| map.nodes.contains_key(&node)) {
+        // If the wait ends early, the removal reports the cause.
+        let _ = timeout(PLANNER_WAIT, wait_for_planner(&api)).await;
+    }
     set_leaving(&api, &node, true).await?;
     let id = OperationId::Remove { node }.to_string();
     let (_, operation) = fetch_operation(&api, &id).await?;
     Ok(with_location(StatusCode::ACCEPTED, format!("{PREFIX}/operations/{id}"), operation))
+}
+
+/// Each change of the leader of shard 0 starts a new planner, as after the previous removal.
+async fn wait_for_planner(api: &Api) {
+    let is_starting = |plan: Plan| plan.obstacles.iter().any(|it| it.kind == "starting");
+    while fetch_plan(&api.cluster, api.list_deadline()).await.is_ok_and(is_starting) {
+        sleep(PLANNER_POLL).await;
+    }
 }
 
 /// Starts or cancels the removal of a node.

@@ -12,6 +12,7 @@ use nbd_model::{ClusterMap, NodeName, ShardId};
 use nbd_rpc::v1;
 use nbd_service::HostPort;
 use nbd_service::cluster::GRPC_PORT;
+use tokio::time::Instant;
 
 use super::input::{self, Body, Fields, OptionalBody, Params, Segments};
 use super::problem::ErrorResponse;
@@ -22,6 +23,10 @@ use crate::overview::{Overview, leader, members, node_of};
 
 /// Poll interval while waiting for a leadership transfer.
 const TRANSFER_POLL: Duration = Duration::from_millis(50);
+
+/// Raft drops a transfer that takes too long, or that another one overtakes. Each attempt can pause
+/// writes for an election timeout, so attempts are far apart.
+const TRANSFER_REPEAT: Duration = Duration::from_secs(2);
 
 /// Maximum length of a node name, in bytes. Its characters are validated separately.
 const NODE_NAME_MAX: usize = 64;
@@ -120,18 +125,21 @@ pub(super) async fn transfer(
             replica
         }
     };
-    let request = v1::TransferLeadershipRequest { to: None, replica };
-    let reply = api.cluster.transfer_leadership(shard, deadline.left(), request).await?;
-    let to = reply.replica;
+    let mut sent = None::<Instant>;
     // The call only starts the transfer. Wait until the target leads.
     while !deadline.left().is_zero() {
+        if sent.is_none_or(|at| at.elapsed() >= TRANSFER_REPEAT) {
+            let request = v1::TransferLeadershipRequest { to: None, replica };
+            api.cluster.transfer_leadership(shard, deadline.left(), request).await?;
+            sent = Some(Instant::now());
+        }
         let status = api.cluster.shard(shard, deadline.left()).await?;
-        if status.members.is_some_and(|members| members.leader == to) {
+        if status.members.is_some_and(|members| members.leader == replica) {
             return view(&api, shard, deadline).await;
         }
         tokio::time::sleep(TRANSFER_POLL).await;
     }
-    let detail = format!("replica {to} was asked to lead, and has not taken over yet");
+    let detail = format!("replica {replica} was asked to lead, and has not taken over yet");
     Err(ErrorResponse::unavailable(detail))
 }
 

@@ -50,6 +50,8 @@ pub(crate) struct Shard {
     pub(crate) cordoned: BTreeSet<String>,
     pub(crate) members: Vec<v1::Member>,
     pub(crate) leader: u64,
+    /// The next transfer is accepted, but has no effect.
+    pub(crate) drops_transfer: bool,
     pub(crate) sessions: BTreeMap<u128, v1::SessionView>,
     pub(crate) replacements: Vec<v1::Replacement>,
     next_replica: u64,
@@ -719,6 +721,9 @@ impl Admin for Node {
     ) -> Result<GrpcResponse<v1::TransferLeadershipReply>, Status> {
         let request = request.into_inner();
         self.at(address(request.to)?, |shard| {
+            if std::mem::take(&mut shard.drops_transfer) {
+                return Ok(v1::TransferLeadershipReply { replica: request.replica });
+            }
             let id = |member: &v1::Member| member.replica.as_ref().unwrap().id;
             let others = shard.members.iter().map(id).filter(|id| *id != shard.leader);
             let best = others.min().unwrap_or(shard.leader);

@@ -5,6 +5,13 @@ use serde_json::json;
 use crate::fake::{Fixture, Mode, wait_for};
 
 #[test]
+fn a_dropped_transfer_is_sent_again() {
+    let fixture = Fixture::new(1, &["--deadline=5s"]);
+    fixture.world.lock().shards.get_mut(&0).unwrap().drops_transfer = true;
+    assert_eq!(fixture.post("/api/v1/shards/0/transfer", r#"{"node":"c"}"#).json()["leader"], "c");
+}
+
+#[test]
 fn leadership_moves_to_the_requested_node() {
     let fixture = Fixture::new(1, &[]);
     let led = |body: &str| fixture.post("/api/v1/shards/0/transfer", body);

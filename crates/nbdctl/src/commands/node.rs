@@ -4,10 +4,8 @@
 
 mod stop;
 
-use std::time::{Duration, Instant};
-
 use clap::Subcommand;
-use nbd_api::{MemberRole, Node, NodeState, Plan, UpdateNode};
+use nbd_api::{MemberRole, Node, NodeState, UpdateNode};
 
 use crate::api::{ApiFlags, ListScope, Url};
 use crate::commands::operation;
@@ -15,9 +13,6 @@ use crate::commands::shard::{optional, role};
 use crate::failure::Failure;
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, Style};
-
-/// A new planner needs up to 12 s for the reports with which it checks a removal.
-const PLANNER_WAIT: Duration = Duration::from_secs(15);
 
 /// Flags of `nbdctl node`.
 #[derive(Debug, clap::Args)]
@@ -143,15 +138,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     }
 }
 
-/// Waits for a new planner, because the previous removal may have moved the leader of shard 0.
 fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Failure> {
-    let started = Instant::now();
-    let is_starting = |plan: Plan| plan.obstacles.iter().any(|it| it.kind == "starting");
-    while started.elapsed() < PLANNER_WAIT
-        && context.client.fetch(&Url::new("/cluster/plan")).is_ok_and(is_starting)
-    {
-        std::thread::sleep(Duration::from_millis(250));
-    }
     let response = context.client.delete(&url(node))?;
     operation::report_started(&mut context, &response, wait)
 }
