@@ -5,6 +5,7 @@
 mod expiry;
 mod handshakes;
 mod pem;
+mod policy;
 mod reloads;
 mod streams;
 mod support;
