@@ -22,6 +22,9 @@ const FOUNDERS: [&str; 3] = ["a", "b", "c"];
 
 const REPLACE_AFTER_SECONDS: u32 = 20;
 
+/// A new node is not idle yet: it fills a spare log segment, and hands over leaderships.
+const SETTLE: Duration = Duration::from_secs(5);
+
 const IDLE: Duration = Duration::from_secs(5);
 
 const FIGURES: [(&str, &str); 9] = [
@@ -111,6 +114,7 @@ fn round(shard_mib: u64, paths: &Paths) -> Result<[f64; FIGURES.len()]> {
 /// The CPU use of the busiest founder.
 fn idle_percent(cluster: &Cluster) -> f64 {
     let cpu = || [0, 1, 2].map(|index| process::cpu_time(cluster.at(index).pid()));
+    thread::sleep(SETTLE);
     let before = cpu();
     thread::sleep(IDLE);
     let used = cpu().into_iter().zip(before).map(|(after, before)| after - before).max();
