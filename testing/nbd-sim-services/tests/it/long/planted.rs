@@ -26,7 +26,7 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
 
 const CASES: [Case; 42] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
-    case("bad-sector-is-fatal", ("damage", "bad-sector"), 17, "input/output error"),
+    case("bad-sector-is-fatal", ("damage", "bad-sector"), 22, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
     case("delete-by-map", ("incident", "unconfirmed-removal"), 1, "without a confirmed removal"),
     case("divergence-unnoticed", ("incident", "forked-history"), 1, "must be named"),
