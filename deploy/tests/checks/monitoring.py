@@ -110,10 +110,11 @@ def check_monitoring(arguments: argparse.Namespace) -> None:
 
     assert targets("prometheus-tls.yml") == targets("prometheus.yml"), "the targets differ with TLS"
     run(promtool, "check", "rules", "alerts.yml", cwd=prometheus)
-    run(promtool, "test", "rules", "alerts_test.yml", cwd=prometheus)
+    test_files = ["alerts_test.yml", "alerts_minutes_test.yml"]
+    run(promtool, "test", "rules", *test_files, cwd=prometheus)
     rules = (prometheus / "alerts.yml").read_text()
     alerts = re.findall(r"- alert: (\w+)", rules)
-    tests = (prometheus / "alerts_test.yml").read_text()
+    tests = "".join((prometheus / name).read_text() for name in test_files)
     # Some tests name a family of alerts by a pattern.
     patterns = re.findall(r'alertname(?:: |=~?")([\w.*]+)', tests)
     patterns += re.findall(r'alertname="(\w+)"', tests)
