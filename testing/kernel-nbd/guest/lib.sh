@@ -22,6 +22,18 @@ mark() {
     die "the host did not answer mark $1"
 }
 
+# Container runtimes need control groups, overlays, shared mounts, and a writable /etc and /var.
+allow_containers() {
+    mount -t cgroup2 cgroup2 /sys/fs/cgroup
+    modprobe overlay
+    cp -a /etc /run/etc
+    mount --bind /run/etc /etc
+    mount -t tmpfs -o mode=755 tmpfs /var
+    mkdir /var/{lib,log,tmp}
+    ln -s /run /var/run
+    mount --make-rshared /
+}
+
 size_of() { blockdev --getsize64 "$DEV"; }
 connected() { [ -e "/sys/block/$NAME/pid" ]; }
 

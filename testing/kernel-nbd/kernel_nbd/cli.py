@@ -41,6 +41,7 @@ def parse_arguments() -> argparse.Namespace:
     run = commands.add_parser("run", help="boot the guest and run one scenario")
     for command in (prepare, run):
         command.add_argument("--engine", choices=ENGINES, default=os.getenv("KNBD_ENGINE", "auto"))
+        command.add_argument("--packages", default="", metavar="A,B", help="more Debian packages")
     run.add_argument("scenario", type=scenario_file, help="a name from `list`, or a bash script")
     run.add_argument("--port", type=int, default=10809, help="the server's port on 127.0.0.1")
     run.add_argument("--export", default="", help="the export name")
@@ -89,7 +90,7 @@ def main() -> int:
     os.umask(0o022)
     try:
         check_support()
-        directory = image.prepare()
+        directory = image.prepare(arguments.packages.replace(",", " ").split())
         engine = engines.choose(arguments.engine, directory)
         engines.host_program(engine)
         if arguments.command == "prepare":

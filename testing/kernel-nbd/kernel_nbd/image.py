@@ -24,6 +24,7 @@ MODULE_PATTERNS = """
     drivers/block drivers/virtio drivers/char drivers/acpi drivers/ptp lib crypto arch/x86/crypto
     drivers/net/virtio_net.ko* drivers/net/net_failover.ko* net/core/failover.ko*
     net/ipv4/tcp_diag.ko* net/ipv4/inet_diag.ko* fs/xfs fs/ext4 fs/jbd2 fs/mbcache.ko*
+    fs/overlayfs
 """
 
 MOUNT_POINTS = ["proc", "sys", "dev", "tmp", "run", "root", "mnt", "var/tmp", "var/lib/postgresql"]
@@ -44,20 +45,21 @@ ETC_FILES = {
 LINKS = {"etc/mtab": "/proc/self/mounts", "usr/bin/awk": "mawk", "usr/bin/sh": "bash"}
 
 
-def prepare() -> Path:
-    """Returns the directory of the image. Its name changes with the code that builds it."""
+def prepare(extra: list[str]) -> Path:
+    """Returns the directory of the image, whose name depends on its code and extra packages."""
     inputs = [Path(__file__).with_stem(name) for name in ("image", "initrd", "packages")]
     inputs += sorted((SOURCE / "boot").iterdir())
     digest = hashlib.sha256(b"".join(file.read_bytes() for file in inputs))
-    return cached(f"image-{digest.hexdigest()[:12]}", build)
+    digest.update(" ".join(sorted(extra)).encode())
+    return cached(f"image-{digest.hexdigest()[:12]}", lambda image: build(image, extra))
 
 
-def build(image: Path) -> None:
+def build(image: Path, extra: list[str]) -> None:
     scratch = image / "scratch"
     root, stock, uml = scratch / "root", scratch / "stock", scratch / "uml"
     apt = Apt(scratch / "apt")
     postgresql = apt.dependency("postgresql", r"postgresql-\d+")
-    apt.unpack(apt.with_dependencies([*PACKAGES.split(), postgresql], EXCLUDED), root)
+    apt.unpack(apt.with_dependencies([*PACKAGES.split(), postgresql, *extra], EXCLUDED), root)
     configure(root)
 
     apt.unpack([apt.dependency("linux-image-cloud-amd64", r"linux-image-\S+")], stock)
