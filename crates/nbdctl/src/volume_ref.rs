@@ -100,7 +100,10 @@ impl VolumeRef {
         require_server(nbd, retry_for).await?;
         let asked = Arc::clone(&client);
         let created = tokio::task::spawn_blocking(move || {
-            asked.create(&Url::new("/volumes"), &volume, key.as_deref())?.parse::<Volume>()
+            asked
+                .create(&Url::new("/volumes"), &volume, key.as_deref())?
+                .parse::<Volume>()
+                .map_err(Failure::from)
         });
         let volume = created.await.context("call the control API")??;
         Ok(Self::new(client, volume))

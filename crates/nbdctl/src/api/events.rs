@@ -5,11 +5,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nbd_api::{Operation, OperationState};
+use nbd_api_client::{Unreadable, Url};
 use serde::de::DeserializeOwned;
 
 use super::client::Client;
 use super::explain;
-use super::url::Url;
 use crate::failure::{Failure, UNAVAILABLE};
 
 /// Maximum size of a line or an event. Far exceeds the JSON of an operation.
@@ -87,7 +87,7 @@ impl Client {
 }
 
 fn read<T: DeserializeOwned>(data: &str) -> Result<T, Failure> {
-    serde_json::from_str(data).map_err(|_| explain::unreadable())
+    serde_json::from_str(data).map_err(|_| Unreadable.into())
 }
 
 /// A server-sent event.

@@ -4,41 +4,51 @@ use std::io;
 
 use nbd_api::command::Command;
 use nbd_api::{FieldProblem, IDEMPOTENCY_KEY, Problem, ProblemType};
+use nbd_api_client::{
+    Error, ErrorResponse, TokenError, TransportError, Unreadable, invalid_fields,
+};
 use nbd_model::SnapshotName;
 use nbd_service::exit::USAGE;
-use nbd_service::http::client;
-use nbd_tls::{LoadError, Reason};
-use ureq::http::StatusCode;
+use nbd_tls::Reason;
 
 use super::settings::Settings;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::{human, shell};
 
-/// Maximum number of characters shown from an unexpected response.
-const EXCERPT_CHARS_MAX: usize = 100;
-
 /// The default ports of `nbdctl` and `nbd-control` differ, and both are promised to stay.
 const HTTP_HINT: &str = "a separate nbd-control listens at its --http address, by default on port \
                          8080; without --server, nbdctl needs `nbd-control --http 127.0.0.1:8090`";
 
-/// A response whose status is not 2xx.
-#[derive(Debug)]
-pub(super) struct ErrorResponse<'a> {
-    pub(super) status: StatusCode,
-    pub(super) text: &'a str,
-    pub(super) retry_after: Option<String>,
-    pub(super) location: Option<String>,
-    /// The name of the object that the request was about.
-    pub(super) subject: Option<&'a str>,
+const VERSION_HINT: &str = "check that --server names a control API of the same version as nbdctl";
+
+impl From<Unreadable> for Failure {
+    fn from(error: Unreadable) -> Self {
+        Self::new(FAILED, error.to_string()).hint(VERSION_HINT)
+    }
 }
 
-/// Explains an error response.
-pub(super) fn error_response(settings: &Settings, refusal: &ErrorResponse<'_>) -> Failure {
-    let ErrorResponse { status, text, retry_after, location, subject } = refusal;
-    let Ok(problem) = serde_json::from_str::<Problem>(text) else {
-        return unexpected_response(settings, *status, text, location.as_deref());
-    };
-    explain_problem(settings, &problem, status.as_u16(), retry_after.as_deref(), *subject)
+impl From<TokenError> for Failure {
+    fn from(error: TokenError) -> Self {
+        Self::usage(error.to_string())
+    }
+}
+
+/// Explains a failed request. `subject` is the name of the object that it was about.
+pub(super) fn error(settings: &Settings, error: &Error, subject: Option<&str>) -> Failure {
+    let failure = |code| Failure::new(code, error.to_string());
+    match error {
+        Error::Transport(error) => transport_error(settings, error),
+        Error::Response(response) => match &**response {
+            ErrorResponse { problem: Some(problem), status, retry_after, .. } => {
+                explain_problem(settings, problem, status.as_u16(), retry_after.as_deref(), subject)
+            }
+            response => unexpected_response(response),
+        },
+        Error::MissingShard(_) => failure(UNAVAILABLE),
+        Error::NoEvents | Error::Unreadable(_) => failure(FAILED).hint(VERSION_HINT),
+        Error::RepeatedPage | Error::Encode(_) => failure(FAILED),
+        Error::Token(_) | Error::Tls(_) => failure(USAGE),
+    }
 }
 
 /// Explains a problem that arrived in an event stream.
@@ -53,11 +63,7 @@ fn explain_problem(
     retry_after: Option<&str>,
     subject: Option<&str>,
 ) -> Failure {
-    // Other problem types list fields as suggestions, not as invalid values.
-    let wrong_values = match problem.kind {
-        ProblemType::Invalid | ProblemType::Malformed => problem.errors.as_slice(),
-        _ => &[],
-    };
+    let wrong_values = invalid_fields(problem);
     let code = match (problem.kind, status) {
         (ProblemType::KeyReused, _) | (_, 409) => CONFLICT,
         (ProblemType::Invalid, _) => USAGE,
@@ -157,53 +163,30 @@ fn token_hint(settings: &Settings) -> String {
 }
 
 /// Explains an error response that is not in the control API's format.
-fn unexpected_response(
-    settings: &Settings,
-    status: StatusCode,
-    text: &str,
-    location: Option<&str>,
-) -> Failure {
-    let server = &settings.server;
-    let code = match status.as_u16() {
+fn unexpected_response(response: &ErrorResponse) -> Failure {
+    let code = match response.status.as_u16() {
         401 | 403 => NOT_ALLOWED,
         502..=504 => UNAVAILABLE,
         _ => FAILED,
     };
-    if let (true, Some(location)) = (status.is_redirection(), location) {
-        let message = format!("{server} redirects to {location}");
-        return Failure::new(code, message).hint(
+    let failure = Failure::new(code, response.to_string());
+    if response.redirect.is_some() {
+        return failure.hint(
             "redirects are not followed, to protect the token; set the address with --server",
         );
     }
-    let line = text.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
-    let line: String = line.chars().take(EXCERPT_CHARS_MAX).collect();
-    let colon = if line.is_empty() { "" } else { ": " };
-    Failure::new(code, format!("{server} returned {status}{colon}{line}"))
+    failure
         .hint("check that --server names the control API, not a load balancer or replica")
         .hint(HTTP_HINT)
 }
 
 /// Explains a request that got no response.
-pub(super) fn transport_error(settings: &Settings, changes: bool, error: &ureq::Error) -> Failure {
-    if let Some(failure) = tls_error(settings, error) {
-        return failure;
+fn transport_error(settings: &Settings, error: &TransportError) -> Failure {
+    if let Some(refusal) = error.tls_refusal() {
+        return tls_error(settings, refusal.reason, error.to_string());
     }
-    let server = &settings.server;
-    let reason = reason(error);
-    let never_sent = match error {
-        ureq::Error::Io(error) => error.kind() == io::ErrorKind::ConnectionRefused,
-        ureq::Error::Timeout(at) => {
-            matches!(at, ureq::Timeout::Connect | ureq::Timeout::Resolve)
-        }
-        ureq::Error::HostNotFound | ureq::Error::ConnectionFailed => true,
-        _ => false,
-    };
-    let message = match changes && !never_sent {
-        true => format!("no answer from {server}: {reason}. The change may still happen"),
-        false => format!("no control API at {server}: {reason}"),
-    };
-    let failure = Failure::new(UNAVAILABLE, message);
-    match error {
+    let failure = Failure::new(UNAVAILABLE, error.to_string());
+    match &error.cause {
         ureq::Error::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             failure.hint(server_hint(settings, "is `nbdctl up` running?")).hint(HTTP_HINT)
         }
@@ -214,25 +197,16 @@ pub(super) fn transport_error(settings: &Settings, changes: bool, error: &ureq::
     }
 }
 
-/// Explains an unusable TLS directory, or a handshake that failed.
-fn tls_error(settings: &Settings, error: &ureq::Error) -> Option<Failure> {
-    if let ureq::Error::Io(error) = error
-        && let Some(unusable) = error.get_ref().and_then(|it| it.downcast_ref::<LoadError>())
-    {
-        return Some(Failure::usage(unusable.to_string()));
-    }
-    let refusal = client::refusal(error)?;
-    let message = format!("no TLS connection to {}: {refusal}", settings.server);
-    Some(match refusal.reason {
-        // Such an error can also occur after the request was sent.
-        Reason::Closed | Reason::Protocol => return None,
+/// Explains a handshake that failed.
+fn tls_error(settings: &Settings, reason: Reason, message: String) -> Failure {
+    match reason {
         Reason::NotTls => Failure::new(FAILED, message).hint(
             "start the control API with --tls DIR, or choose plain HTTP with --server http://",
         ),
         Reason::ForeignCa if settings.tls.is_none() => Failure::new(NOT_ALLOWED, message)
             .hint("name a directory that has the cluster's ca-cert.pem with --tls DIR"),
         _ => Failure::new(NOT_ALLOWED, message),
-    })
+    }
 }
 
 fn server_hint(settings: &Settings, question: &str) -> String {
@@ -240,35 +214,4 @@ fn server_hint(settings: &Settings, question: &str) -> String {
         "{question} To use another server, set --server URL, NBDCTL_SERVER, or `server` in {}",
         settings.config.display()
     )
-}
-
-fn reason(error: &ureq::Error) -> String {
-    match error {
-        ureq::Error::Io(error) => match error.kind() {
-            io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
-            io::ErrorKind::ConnectionReset => "the connection was lost".to_owned(),
-            io::ErrorKind::UnexpectedEof => "the connection closed unexpectedly".to_owned(),
-            _ => nbd_rpc::reason(error),
-        },
-        ureq::Error::HostNotFound => "host not found".to_owned(),
-        ureq::Error::ConnectionFailed => "connection failed".to_owned(),
-        ureq::Error::Protocol(_) | ureq::Error::Http(_) => "invalid HTTP response".to_owned(),
-        ureq::Error::Timeout(ureq::Timeout::Connect | ureq::Timeout::Resolve) => {
-            "connection timed out".to_owned()
-        }
-        ureq::Error::Timeout(_) => "request timed out".to_owned(),
-        error => error.to_string(),
-    }
-}
-
-/// Explains a successful response that cannot be parsed.
-pub(super) fn unreadable() -> Failure {
-    Failure::new(FAILED, "cannot parse the server's response")
-        .hint("check that --server names a control API of the same version as nbdctl")
-}
-
-/// Explains a response that should have been an event stream.
-pub(super) fn no_events() -> Failure {
-    Failure::new(FAILED, "the server returned no event stream for the operation")
-        .hint("check that --server names a control API of the same version as nbdctl")
 }

@@ -3,24 +3,14 @@
 
 use std::env;
 use std::ffi::OsString;
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
+use nbd_api_client::{SERVER_ENV, Server, TLS_ENV, TOKEN_ENV, Token, read_small_file};
 use serde::Deserialize;
 
-use super::server::Server;
 use crate::failure::Failure;
-
-const SERVER_ENV: &str = "NBDCTL_SERVER";
-
-const TOKEN_ENV: &str = "NBDCTL_TOKEN";
-
-const TLS_ENV: &str = "NBDCTL_TLS";
-
-/// Maximum size of a token file or configuration file.
-const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The output format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Deserialize)]
@@ -150,37 +140,6 @@ pub(crate) struct Settings {
     pub(crate) token_withheld: bool,
 }
 
-/// A bearer token for the control API. Never printed.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Token(String);
-
-impl std::fmt::Debug for Token {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Token(..)")
-    }
-}
-
-impl Token {
-    /// The value of an `Authorization` header.
-    pub(crate) fn header(&self) -> String {
-        format!("Bearer {}", self.0)
-    }
-
-    fn new(text: &str, from: &str) -> Result<Self, Failure> {
-        // Editors on Windows start a file with a byte order mark.
-        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-        let token = text.lines().next().unwrap_or_default().trim();
-        if token.is_empty() {
-            return Err(Failure::usage(format!("{from} has no token")));
-        }
-        if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let message = "a token may contain only visible ASCII characters";
-            return Err(Failure::usage(format!("{from}: {message}")));
-        }
-        Ok(Self(token.to_owned()))
-    }
-}
-
 impl Settings {
     /// # Errors
     /// A file is missing or invalid, or an environment variable is invalid.
@@ -216,7 +175,7 @@ impl Settings {
         let is_other_server = server.is_some() && file_server.is_some() && server != file_server;
         let mut token_withheld = false;
         let token = if let Some(path) = &flags.token_file {
-            Some(read_token(&expand_home(path, env))?)
+            Some(Token::read(&expand_home(path, env))?)
         } else if let Some(token) = env(TOKEN_ENV) {
             Some(Token::new(&token, TOKEN_ENV)?)
         } else if !is_other_server {
@@ -263,12 +222,14 @@ fn default_file(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
 
 /// Reads the configuration file. A missing file is an error only if `required` is set.
 fn read_config(path: &Path, required: bool) -> Result<ConfigFile, Failure> {
-    let text = match read(path) {
+    let text = match read_small_file(path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound && !required => {
             return Ok(ConfigFile::default());
         }
-        Err(error) => return Err(cannot_read(path, &error)),
+        Err(error) => {
+            return Err(Failure::usage(format!("cannot read {}: {error}", path.display())));
+        }
     };
     toml::from_str(&text).map_err(|error| {
         // Displaying `error` would quote the line, which may contain the token.
@@ -282,31 +243,12 @@ fn read_config(path: &Path, required: bool) -> Result<ConfigFile, Failure> {
 fn file_token(file: &ConfigFile, path: &Path) -> Result<Option<Token>, Failure> {
     match (&file.token, &file.token_file) {
         (None, None) => Ok(None),
-        (Some(Secret(token)), None) => Token::new(token, &path.display().to_string()).map(Some),
-        (None, Some(token_file)) => read_token(token_file).map(Some),
+        (Some(Secret(token)), None) => Ok(Some(Token::new(token, &path.display().to_string())?)),
+        (None, Some(token_file)) => Ok(Some(Token::read(token_file)?)),
         (Some(_), Some(_)) => {
             let path = path.display();
             Err(Failure::usage(format!("{path} has both token and token_file; remove one")))
         }
-    }
-}
-
-fn read_token(path: &Path) -> Result<Token, Failure> {
-    let text = read(path).map_err(|error| cannot_read(path, &error))?;
-    Token::new(&text, &path.display().to_string())
-}
-
-fn cannot_read(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::usage(format!("cannot read {}: {error}", path.display()))
-}
-
-fn read(path: &Path) -> std::io::Result<String> {
-    use std::io::Read as _;
-    let mut text = String::new();
-    fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
-    match text.len() as u64 > FILE_BYTES_MAX {
-        true => Err(std::io::Error::other(format!("the file exceeds {FILE_BYTES_MAX} bytes"))),
-        false => Ok(text),
     }
 }
 

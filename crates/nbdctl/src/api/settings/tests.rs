@@ -1,4 +1,5 @@
 use std::collections::HashMap;
+use std::fs;
 
 use tempfile::TempDir;
 

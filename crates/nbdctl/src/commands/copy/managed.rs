@@ -48,7 +48,7 @@ impl<'a> ManagedCluster<'a> {
     pub(super) async fn details(&self, name: &str) -> Result<Option<VolumeDetails>, Failure> {
         let url = volume_url(name);
         match self.call(Box::new(move |client| client.get(&url))).await {
-            Ok(response) => response.parse().map(Some),
+            Ok(response) => Ok(Some(response.parse()?)),
             Err(failure) if failure.code() == NOT_FOUND => Ok(None),
             Err(failure) => Err(failure),
         }

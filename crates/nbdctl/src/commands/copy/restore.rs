@@ -439,7 +439,7 @@ impl Restore<'_> {
 
     async fn update(&self, volume: &Volume, update: UpdateVolume) -> Result<Volume, Failure> {
         let url = volume_url(&volume.name);
-        self.cluster.call(Box::new(move |client| client.patch(&url, &update))).await?.parse()
+        Ok(self.cluster.call(Box::new(move |client| client.patch(&url, &update))).await?.parse()?)
     }
 
     async fn content(&self, saved: &SavedVolume, volume: &Volume) -> Result<Content, Failure> {

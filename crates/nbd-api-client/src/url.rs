@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 /// An API path with query parameters. Segments and values are percent-encoded, so a volume name may
 /// contain any character.
 #[derive(Debug, Clone)]
-pub(crate) struct Url {
+pub struct Url {
     path: String,
     parameters: String,
     /// The object of the request, for hints. By default, it is the first appended segment.
@@ -14,7 +14,7 @@ pub(crate) struct Url {
 
 impl Url {
     /// A path below [`nbd_api::PREFIX`] that needs no encoding: `/volumes`.
-    pub(crate) fn new(path: &str) -> Self {
+    pub fn new(path: &str) -> Self {
         Self {
             path: format!("{}{path}", nbd_api::PREFIX),
             parameters: String::new(),
@@ -23,12 +23,12 @@ impl Url {
     }
 
     /// The metrics of the control API itself.
-    pub(crate) fn metrics() -> Self {
+    pub fn metrics() -> Self {
         Self { path: "/metrics".to_owned(), parameters: String::new(), subject: None }
     }
 
     /// Appends a path segment.
-    pub(crate) fn then(mut self, segment: impl ToString) -> Self {
+    pub fn then(mut self, segment: impl ToString) -> Self {
         let segment = segment.to_string();
         self.path.push('/');
         match segment.as_str() {
@@ -41,16 +41,16 @@ impl Url {
     }
 
     /// Gives the name of an object that the path has only as an id.
-    pub(crate) fn about(self, name: &str) -> Self {
+    pub fn about(self, name: &str) -> Self {
         Self { subject: Some(name.to_owned()), ..self }
     }
 
-    pub(super) fn subject(&self) -> Option<&str> {
+    pub fn subject(&self) -> Option<&str> {
         self.subject.as_deref()
     }
 
     /// Appends a query parameter.
-    pub(crate) fn with(mut self, name: &str, value: impl ToString) -> Self {
+    pub fn with(mut self, name: &str, value: impl ToString) -> Self {
         self.parameters.push(if self.parameters.is_empty() { '?' } else { '&' });
         self.parameters += name;
         self.parameters.push('=');
@@ -59,7 +59,7 @@ impl Url {
     }
 
     /// Appends a query parameter if `value` is set.
-    pub(crate) fn with_some(self, name: &str, value: Option<impl ToString>) -> Self {
+    pub fn with_some(self, name: &str, value: Option<impl ToString>) -> Self {
         match value {
             Some(value) => self.with(name, value),
             None => self,
@@ -67,12 +67,12 @@ impl Url {
     }
 
     /// Appends `NAME=true` for each flag that is set. Older servers refuse unknown names.
-    pub(crate) fn with_flags(self, flags: &[(&str, bool)]) -> Self {
+    pub fn with_flags(self, flags: &[(&str, bool)]) -> Self {
         flags.iter().fold(self, |url, (name, is_set)| url.with_some(name, is_set.then_some(true)))
     }
 
     /// The encoded path and query.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         format!("{}{}", self.path, self.parameters)
     }
 }
@@ -85,20 +85,5 @@ fn encode(text: &str, into: &mut String) {
             let written = write!(into, "%{byte:02X}");
             debug_assert!(written.is_ok(), "writing to a String cannot fail");
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_are_encoded() {
-        let url = Url::new("/volumes").then("a/b c%").with("label", "k=v&w").with("limit", 5);
-        assert_eq!(url.text(), "/api/v1/volumes/a%2Fb%20c%25?label=k%3Dv%26w&limit=5");
-        assert_eq!(Url::new("/volumes").then("..").text(), "/api/v1/volumes/%2E%2E");
-        let none = Url::new("/x").with_some("a", None::<u32>);
-        assert_eq!(none.text(), "/api/v1/x");
-        assert_eq!(Url::new("/v").then("ä").text(), "/api/v1/v/%C3%A4");
     }
 }

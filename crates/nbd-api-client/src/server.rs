@@ -7,7 +7,7 @@ const EXPECTED: &str = "expected http://HOST:PORT or https://HOST:PORT";
 
 /// The base URL of a control API, with a path prefix if a proxy needs one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Server {
+pub struct Server {
     /// `None` if the user has omitted the scheme.
     is_https: Option<bool>,
     /// Host, port and prefix.
@@ -16,16 +16,16 @@ pub(crate) struct Server {
 
 impl Server {
     /// The address that `nbdctl up` uses by default. Its control API has no TLS.
-    pub(crate) fn default_address() -> Self {
+    pub fn default_address() -> Self {
         Self { is_https: Some(false), rest: "127.0.0.1:8090".to_owned() }
     }
 
     /// Supplies an omitted scheme. With a TLS directory, only an explicit `http://` is plain.
-    pub(crate) fn with_default_scheme(self, has_tls: bool) -> Self {
+    pub fn with_default_scheme(self, has_tls: bool) -> Self {
         Self { is_https: self.is_https.or(Some(has_tls)), ..self }
     }
 
-    pub(crate) fn is_https(&self) -> bool {
+    pub fn is_https(&self) -> bool {
         self.is_https == Some(true)
     }
 }
@@ -76,47 +76,5 @@ impl FromStr for Server {
 impl<'de> serde::Deserialize<'de> for Server {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn addresses_are_normalized() {
-        for text in ["http://[::1]:8090/", "http://[::1]:8090", "[::1]:8090"] {
-            assert_eq!(text.parse::<Server>().unwrap().to_string(), "http://[::1]:8090");
-        }
-        let below = "http://console.example/nbd".parse::<Server>().unwrap();
-        assert_eq!(below.to_string(), "http://console.example/nbd");
-    }
-
-    #[test]
-    fn a_tls_directory_makes_https_the_default() {
-        let with = |has_tls| {
-            let url = |text: &str| text.parse::<Server>().unwrap().with_default_scheme(has_tls);
-            ["a:1", "http://a:1", "https://a:1"].map(|text| url(text).to_string())
-        };
-        assert_eq!(with(false), ["http://a:1", "http://a:1", "https://a:1"]);
-        assert_eq!(with(true), ["https://a:1", "http://a:1", "https://a:1"]);
-    }
-
-    #[test]
-    fn invalid_addresses_are_rejected_with_a_reason() {
-        for (text, reason) in [
-            ("https://", "https://HOST:PORT"),
-            ("ftp://x", "http://HOST:PORT"),
-            ("", "http://HOST:PORT"),
-            ("http://", "http://HOST:PORT"),
-            ("http://:80", "http://HOST:PORT"),
-            ("http://a b", "http://HOST:PORT"),
-            ("http://a/?x=1", "http://HOST:PORT"),
-            ("http://me:secret@a", "use a token"),
-            ("http://a:99999999", "not a valid server address"),
-        ] {
-            let error = text.parse::<Server>().unwrap_err();
-            assert!(error.contains(reason), "{text}: {error}");
-        }
     }
 }

@@ -1,0 +1,255 @@
+//! Sends requests to the control API.
+
+use std::io::Read;
+use std::path::Path;
+use std::time::Duration;
+
+use nbd_service::http::client;
+use nbd_tls::{LoadError, Tls};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use ureq::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
+use ureq::http::{self, Method, Request, Response, StatusCode};
+use ureq::{Agent, AsSendBody, Body};
+
+use crate::token::TokenSource;
+use crate::{Error, ErrorResponse, Server, Token, TransportError, Unreadable, Url};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Default timeout for a complete response: several times the control API's own timeout for shards.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An event stream that is idle for this long ends. The control API sends a keep-alive every few
+/// seconds.
+const EVENTS_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum size of a response. Exceeds the largest page.
+const RESPONSE_BYTES_MAX: u64 = 256 << 20;
+
+const JSON: &str = "application/json";
+
+const EVENT_STREAM: &str = "text/event-stream";
+
+/// A blocking client of the control API. A status other than 2xx is an [`Error`].
+#[derive(Debug, Clone)]
+pub struct Client {
+    server: Server,
+    token: Option<TokenSource>,
+    agent: Agent,
+    /// The TLS directory, if the server needs it.
+    tls: Option<Tls>,
+    follows_tls: bool,
+    response_timeout: Duration,
+}
+
+/// A successful response.
+#[derive(Debug)]
+pub struct ApiResponse {
+    pub status: u16,
+    /// The body: JSON, or empty.
+    pub text: String,
+}
+
+impl ApiResponse {
+    /// Parses the body.
+    ///
+    /// # Errors
+    /// The body is not a `T`, so the server is probably not a control API.
+    pub fn parse<T: DeserializeOwned>(&self) -> Result<T, Unreadable> {
+        serde_json::from_str(&self.text).map_err(|_| Unreadable)
+    }
+}
+
+impl Client {
+    /// Creates the client of a command. Services use [`Flags::client`](crate::Flags::client).
+    ///
+    /// # Errors
+    /// The server uses HTTPS, and the TLS directory is unusable.
+    pub fn new(
+        server: Server,
+        token: Option<Token>,
+        tls: Option<&Path>,
+    ) -> Result<Self, LoadError> {
+        Self::open(server, token.map(TokenSource::Fixed), tls)
+    }
+
+    pub(crate) fn open(
+        server: Server,
+        token: Option<TokenSource>,
+        tls: Option<&Path>,
+    ) -> Result<Self, LoadError> {
+        let tls = tls.filter(|_| server.is_https()).map(Tls::open_client).transpose()?;
+        let agent = new_agent(tls.clone().unwrap_or_else(Tls::system));
+        Ok(Self {
+            server,
+            token,
+            agent,
+            tls,
+            follows_tls: false,
+            response_timeout: RESPONSE_TIMEOUT,
+        })
+    }
+
+    pub(crate) fn following_tls(self) -> Self {
+        Self { follows_tls: true, ..self }
+    }
+
+    /// Sets the timeout for a complete response.
+    pub fn with_timeout(self, response_timeout: Duration) -> Self {
+        Self { response_timeout, ..self }
+    }
+
+    pub fn get(&self, url: &Url) -> Result<ApiResponse, Error> {
+        self.call(Method::GET, url, None, None)
+    }
+
+    /// Sends a GET request and parses the response.
+    pub fn fetch<T: DeserializeOwned>(&self, url: &Url) -> Result<T, Error> {
+        Ok(self.get(url)?.parse()?)
+    }
+
+    /// Like [`fetch`](Self::fetch). Returns `None` only if the control API says "not found".
+    pub fn find<T: DeserializeOwned>(&self, url: &Url) -> Result<Option<T>, Error> {
+        match self.fetch(url) {
+            Err(error) if error.is_not_found() => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    pub fn post(&self, url: &Url, body: &impl Serialize) -> Result<ApiResponse, Error> {
+        self.create(url, body, None)
+    }
+
+    /// Sends a POST request with an optional idempotency key.
+    pub fn create(
+        &self,
+        url: &Url,
+        body: &impl Serialize,
+        key: Option<&str>,
+    ) -> Result<ApiResponse, Error> {
+        self.call(Method::POST, url, Some(json(body)?), key)
+    }
+
+    /// Sends a POST request without a body.
+    pub fn post_empty(&self, url: &Url) -> Result<ApiResponse, Error> {
+        self.call(Method::POST, url, Some(Vec::new()), None)
+    }
+
+    pub fn patch(&self, url: &Url, body: &impl Serialize) -> Result<ApiResponse, Error> {
+        self.call(Method::PATCH, url, Some(json(body)?), None)
+    }
+
+    pub fn delete(&self, url: &Url) -> Result<ApiResponse, Error> {
+        self.call(Method::DELETE, url, None, None)
+    }
+
+    /// Opens a stream of server-sent events.
+    pub fn events(&self, url: &Url) -> Result<impl Read + use<>, Error> {
+        let request = self.request(Method::GET, url, EVENT_STREAM)?.body(());
+        let agent = self.agent();
+        let request = agent
+            .configure_request(request.map_err(|error| self.lost(false, error.into()))?)
+            .timeout_recv_response(Some(RESPONSE_TIMEOUT))
+            .timeout_per_read(Some(EVENTS_IDLE_TIMEOUT))
+            .build();
+        let response = agent.run(request).map_err(|error| self.lost(false, error))?;
+        if response.status() != StatusCode::OK {
+            return Err(self.read_response(false, response).err().unwrap_or(Error::NoEvents));
+        }
+        let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+        if !kind.is_some_and(|kind| kind.starts_with(EVENT_STREAM)) {
+            return Err(Error::NoEvents);
+        }
+        Ok(response.into_body().into_with_config().limit(u64::MAX).reader())
+    }
+
+    fn call(
+        &self,
+        method: Method,
+        url: &Url,
+        body: Option<Vec<u8>>,
+        key: Option<&str>,
+    ) -> Result<ApiResponse, Error> {
+        let changes = method != Method::GET;
+        let mut request = self.request(method, url, JSON)?;
+        if let Some(key) = key {
+            request = request.header(nbd_api::IDEMPOTENCY_KEY, key);
+        }
+        let response = match body {
+            Some(body) if body.is_empty() => self.run(request.body(body)),
+            Some(body) => self.run(request.header(CONTENT_TYPE, JSON).body(body)),
+            None => self.run(request.body(())),
+        };
+        self.read_response(changes, response.map_err(|error| self.lost(changes, error))?)
+    }
+
+    fn request(
+        &self,
+        method: Method,
+        url: &Url,
+        accept: &str,
+    ) -> Result<http::request::Builder, Error> {
+        let uri = format!("{}{}", self.server, url.text());
+        let request = Request::builder().method(method).uri(uri).header(ACCEPT, accept);
+        Ok(match &self.token {
+            Some(token) => request.header(AUTHORIZATION, token.current()?.header()),
+            None => request,
+        })
+    }
+
+    fn run(
+        &self,
+        request: http::Result<Request<impl AsSendBody>>,
+    ) -> Result<Response<Body>, ureq::Error> {
+        let agent = self.agent();
+        let request = agent.configure_request(request?);
+        agent.run(request.timeout_global(Some(self.response_timeout)).build())
+    }
+
+    fn agent(&self) -> Agent {
+        match &self.tls {
+            Some(tls) if self.follows_tls => {
+                // This logs an unusable file, and keeps the valid ones in effect.
+                tls.reload();
+                // An open connection would keep the old certificate.
+                new_agent(tls.clone())
+            }
+            _ => self.agent.clone(),
+        }
+    }
+
+    /// `changes` marks a request that modifies the cluster.
+    fn read_response(&self, changes: bool, response: Response<Body>) -> Result<ApiResponse, Error> {
+        let (head, body) = response.into_parts();
+        let body = body.into_with_config().limit(RESPONSE_BYTES_MAX).lossy_utf8(true);
+        let text = body.read_to_string().map_err(|error| self.lost(changes, error))?;
+        if head.status.is_success() {
+            return Ok(ApiResponse { status: head.status.as_u16(), text });
+        }
+        Err(Error::Response(Box::new(ErrorResponse::new(self.server.clone(), &head, &text))))
+    }
+
+    fn lost(&self, changes: bool, cause: ureq::Error) -> Error {
+        Error::Transport(Box::new(TransportError { server: self.server.clone(), changes, cause }))
+    }
+}
+
+fn new_agent(tls: Tls) -> Agent {
+    let config = Agent::config_builder()
+        .http_status_as_error(false)
+        // A redirect could leak the token to another server.
+        .max_redirects(0)
+        .max_redirects_will_error(false)
+        // A web proxy must not see the token either.
+        .proxy(None)
+        .user_agent(concat!("nbdctl/", env!("CARGO_PKG_VERSION")))
+        .timeout_connect(Some(CONNECT_TIMEOUT))
+        .timeout_resolve(Some(CONNECT_TIMEOUT))
+        .build();
+    client::agent(config, tls)
+}
+
+fn json(body: &impl Serialize) -> Result<Vec<u8>, Error> {
+    serde_json::to_vec(body).map_err(Error::Encode)
+}

@@ -1,0 +1,65 @@
+//! The flags and values that the volume drivers share with `nbdctl`.
+
+use std::env;
+use std::path::PathBuf;
+
+use nbd_service::ByteSize;
+
+use crate::token::TokenSource;
+use crate::{Client, Error, Server, Token};
+
+pub const SERVER_ENV: &str = "NBDCTL_SERVER";
+
+pub const TOKEN_ENV: &str = "NBDCTL_TOKEN";
+
+pub const TLS_ENV: &str = "NBDCTL_TLS";
+
+/// How a driver reaches the control API.
+#[derive(Debug, Clone, clap::Args)]
+#[group(skip)] // The group would have the name of the type, as do those of other crates.
+pub struct Flags {
+    /// The address of the control API, as `http://HOST:PORT` or `https://HOST:PORT`.
+    #[arg(long, env = SERVER_ENV, default_value_t = Server::default_address(), value_name = "URL")]
+    server: Server,
+
+    /// A file whose first line is the token. Changes need no restart. Default: the token in
+    /// NBDCTL_TOKEN.
+    #[arg(long, env = "NBDCTL_TOKEN_FILE", value_name = "FILE")]
+    token_file: Option<PathBuf>,
+
+    /// A TLS directory from `nbdctl ca issue`. NBD connections then always use TLS, and a server
+    /// without a scheme means HTTPS. Changes need no restart.
+    #[arg(long, env = TLS_ENV, value_name = "DIR")]
+    pub tls: Option<PathBuf>,
+}
+
+impl Flags {
+    /// Creates a client that reads the token file and the TLS directory for each request. The
+    /// server need not run yet.
+    ///
+    /// # Errors
+    /// The token or the TLS directory is unusable now.
+    pub fn client(&self) -> Result<Client, Error> {
+        let token = match (&self.token_file, env::var_os(TOKEN_ENV)) {
+            (Some(path), _) => {
+                Token::read(path)?;
+                Some(TokenSource::File(path.clone()))
+            }
+            (None, Some(text)) if !text.is_empty() => {
+                Some(TokenSource::Fixed(Token::new(&text.to_string_lossy(), TOKEN_ENV)?))
+            }
+            (None, _) => None,
+        };
+        let server = self.server.clone().with_default_scheme(self.tls.is_some());
+        Ok(Client::open(server, token, self.tls.as_deref())?.following_tls())
+    }
+}
+
+/// Parses bytes a second, such as `200MiB` or `200MiB/s`.
+///
+/// # Errors
+/// Says why the text is no size.
+pub fn parse_bandwidth(text: &str) -> Result<u64, String> {
+    let size = text.strip_suffix("/s").unwrap_or(text).parse::<ByteSize>();
+    size.map(ByteSize::bytes).map_err(|error| error.to_string())
+}

@@ -1,0 +1,71 @@
+//! Fetches lists that have several pages.
+
+use nbd_api::Page;
+use serde::de::DeserializeOwned;
+
+use crate::{Client, Error, Url};
+
+/// The largest page size that the control API allows.
+const PAGE_ITEMS_MAX: u64 = 1000;
+
+/// How much of a list to fetch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ListScope {
+    /// A short list without paging, such as shards or nodes.
+    Unpaged,
+    /// All items, in large pages.
+    All,
+    /// At most this many items, in large pages.
+    First(u64),
+}
+
+impl From<Option<u64>> for ListScope {
+    fn from(limit: Option<u64>) -> Self {
+        limit.map_or(Self::All, Self::First)
+    }
+}
+
+impl Client {
+    /// Fetches all items of a list.
+    ///
+    /// # Errors
+    /// A request fails, or the list lacks the items of a shard.
+    pub fn list<T: DeserializeOwned>(&self, url: &Url) -> Result<Vec<T>, Error> {
+        let mut items = Vec::new();
+        for page in self.pages(url, ListScope::All) {
+            let page = page?;
+            if let Some(&shard) = page.missing_shards.first() {
+                return Err(Error::MissingShard(shard));
+            }
+            items.extend(page.items);
+        }
+        Ok(items)
+    }
+
+    /// Fetches one page in each step. An error is the last step.
+    pub fn pages<T: DeserializeOwned>(
+        &self,
+        url: &Url,
+        scope: ListScope,
+    ) -> impl Iterator<Item = Result<Page<T>, Error>> {
+        let mut left = match scope {
+            ListScope::Unpaged | ListScope::All => u64::MAX,
+            ListScope::First(limit) => limit,
+        };
+        let mut next = Some(Ok(None::<String>));
+        std::iter::from_fn(move || {
+            Some(next.take()?.and_then(|cursor| {
+                let size = (scope != ListScope::Unpaged).then_some(left.min(PAGE_ITEMS_MAX));
+                let url = url.clone().with_some("limit", size).with_some("cursor", cursor.as_ref());
+                let mut page = self.fetch::<Page<T>>(&url)?;
+                page.items.truncate(usize::try_from(left).unwrap_or(usize::MAX));
+                left -= page.items.len() as u64;
+                if page.next.is_some() && left > 0 {
+                    let is_new = page.next != cursor;
+                    next = Some(is_new.then(|| page.next.clone()).ok_or(Error::RepeatedPage));
+                }
+                Ok(page)
+            }))
+        })
+    }
+}
