@@ -12,6 +12,12 @@ pub const SYS_BLOCK: &str = "/sys/block";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Device(pub(crate) u32);
 
+impl From<u32> for Device {
+    fn from(number: u32) -> Self {
+        Self(number)
+    }
+}
+
 impl FromStr for Device {
     type Err = String;
 

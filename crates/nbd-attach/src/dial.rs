@@ -127,7 +127,10 @@ impl Target {
     }
 
     /// Asks for the volume's size, without a session.
-    pub(crate) async fn size(&self) -> Result<u64, DialError> {
+    ///
+    /// # Errors
+    /// No server describes the volume.
+    pub async fn size(&self) -> Result<u64, DialError> {
         let offer = self.race(Claim::Resume, None, STALL_TIMEOUT).await?;
         offer.negotiation.abort().await;
         Ok(offer.size)

@@ -1,6 +1,6 @@
 //! The devices of this machine: attach, detach, grow and list them.
 //!
-//! These calls block their thread while the kernel works. They are meant for a command line.
+//! These calls block their thread while the kernel works.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -99,6 +99,7 @@ impl Machine {
         if !self.driver.has_ids().map_err(Error::driver("be used"))? {
             return Err(Error::OldKernel);
         }
+        self.recover()?;
         let writer_id = file.as_ref().and_then(WriterFile::newest).unwrap_or(target.writer_id);
         if let Some((device, record)) = self.attachment_of(writer_id).await? {
             let record = record.filter(|record| record.failure.is_none());
@@ -135,6 +136,23 @@ impl Machine {
         // The first error explains more than a second one.
         ready.await.inspect_err(|_| drop(self.undo_attach(device, id)))?;
         Ok(device)
+    }
+
+    /// Records the device of an attach that was killed just after the kernel had started it. That
+    /// device would otherwise hold its volume unnoticed.
+    ///
+    /// # Errors
+    /// The state directory is not usable.
+    pub fn recover(&self) -> Result<(), Error> {
+        self.directory.pending()?.map_or(Ok(()), |_| self.adopt_pending(&self.directory.lock()?))
+    }
+
+    fn adopt_pending(&self, locked: &Locked<'_>) -> Result<(), Error> {
+        if let Some(record) = self.directory.pending()? {
+            locked.settle_pending(self.device_with(record.target.writer_id))?;
+            self.directory.notify_manager();
+        }
+        Ok(())
     }
 
     /// The device with this ID, and its record. Waits briefly while the device has no record,
@@ -215,12 +233,15 @@ impl Machine {
         if let Some(device) = self.device_with(setup.id) {
             return Err(Error::WriterInUse(device));
         }
+        self.adopt_pending(&locked)?;
+        locked.write_pending(record)?;
         let connected = self.driver.connect(wanted, setup, socket.as_fd());
+        let recorded = locked.settle_pending(connected.as_ref().ok().copied());
         let device = connected.map_err(|cause| match wanted {
             Some(device) if cause.kind() == io::ErrorKind::ResourceBusy => Error::Busy(device),
             _ => Error::Driver { action: "start the device", cause },
         })?;
-        locked.write(device, record).inspect_err(|_| drop(self.driver.disconnect(device)))?;
+        recorded.inspect_err(|_| drop(self.driver.disconnect(device)))?;
         Ok(device)
     }
 
@@ -252,8 +273,9 @@ impl Machine {
         self.end(&self.directory.lock()?, device)
     }
 
-    /// Needs no valid record, because `attach` may have been killed before it wrote one.
+    /// Needs no valid record, so that a damaged one keeps no device attached.
     fn end(&self, locked: &Locked<'_>, device: Device) -> Result<(), Error> {
+        self.adopt_pending(locked)?;
         match self.driver.status(device) {
             Some(status) if status.id.is_none() => {
                 locked.remove(device)?;

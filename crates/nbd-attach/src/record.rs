@@ -3,6 +3,7 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `nbdN.toml` | the [`Record`] of a device; replaced by renaming, so readers need no lock |
+//! | `pending.toml` | the record of the device that is being started, whose number is not known yet |
 //! | `lock` | held while a device and its record change together |
 //! | `manager.lock` | held by the device manager |
 //! | `manager.sock` | any datagram makes the device manager read the directory |
@@ -89,6 +90,11 @@ impl StateDirectory {
         read_toml(&path).map_err(Error::file(&path))
     }
 
+    pub(crate) fn pending(&self) -> Result<Option<Record>, Error> {
+        let path = self.pending_path();
+        read_toml(&path).map_err(Error::file(&path))
+    }
+
     /// Waits for the lock.
     pub(crate) fn lock(&self) -> Result<Locked<'_>, Error> {
         let path = self.0.join("lock");
@@ -141,6 +147,10 @@ impl StateDirectory {
         self.0.join(format!("{}.toml", device.name()))
     }
 
+    fn pending_path(&self) -> PathBuf {
+        self.0.join("pending.toml")
+    }
+
     fn socket_path(&self) -> PathBuf {
         self.0.join("manager.sock")
     }
@@ -148,11 +158,21 @@ impl StateDirectory {
 
 impl Locked<'_> {
     pub(crate) fn write(&self, device: Device, record: &Record) -> Result<(), Error> {
-        let path = self.directory.path_of(device);
-        let new = path.with_extension("new");
-        let text = toml::to_string(record).map_err(io::Error::other);
-        let written = text.and_then(|text| fs::write(&new, text));
-        written.and_then(|()| fs::rename(&new, &path)).map_err(Error::file(&path))
+        write_record(&self.directory.path_of(device), record)
+    }
+
+    pub(crate) fn write_pending(&self, record: &Record) -> Result<(), Error> {
+        write_record(&self.directory.pending_path(), record)
+    }
+
+    /// Makes the pending record that of the started device, or removes it if there is none.
+    pub(crate) fn settle_pending(&self, started: Option<Device>) -> Result<(), Error> {
+        let path = self.directory.pending_path();
+        let settled = match started {
+            Some(device) => fs::rename(&path, self.directory.path_of(device)),
+            None => fs::remove_file(&path),
+        };
+        settled.map_err(Error::file(&path))
     }
 
     /// A missing record is no error.
@@ -163,6 +183,13 @@ impl Locked<'_> {
             removed => removed.map_err(Error::file(&path)),
         }
     }
+}
+
+fn write_record(path: &Path, record: &Record) -> Result<(), Error> {
+    let new = path.with_extension("new");
+    let text = toml::to_string(record).map_err(io::Error::other);
+    let written = text.and_then(|text| fs::write(&new, text));
+    written.and_then(|()| fs::rename(&new, path)).map_err(Error::file(path))
 }
 
 /// Reads a small TOML file. `None` if it does not exist.

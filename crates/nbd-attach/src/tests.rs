@@ -244,6 +244,16 @@ async fn a_device_without_a_valid_record_is_detached() {
 }
 
 #[tokio::test]
+async fn the_device_of_a_killed_attach_gets_its_record() {
+    let fixture = Fixture::attached().await;
+    let directory = fixture.directory.path().join("devices");
+    fs::rename(directory.join("nbd0.toml"), directory.join("pending.toml")).unwrap();
+    assert_eq!(fixture.state(), Some(State::Unmanaged));
+    assert_eq!(fixture.attach().await.unwrap(), DEVICE);
+    assert!(matches!(fixture.state(), Some(State::Connected { .. })));
+}
+
+#[tokio::test]
 async fn a_failed_attach_ends_only_its_own_device() {
     let fixture = Fixture::attached().await;
     fixture.machine.undo_attach(DEVICE, WriterId::random()).unwrap();
