@@ -151,7 +151,7 @@ pub fn server() -> Server {
         .http2_keepalive_timeout(Some(SERVER_KEEPALIVE_TIMEOUT))
 }
 
-/// Serves `services` on `connections` with the settings of [`server`], to the callers that
+/// Serves `services` on `connections` with the settings of [`server()`], to the callers that
 /// [`access`](crate::access) allows. When `stop` completes, it waits for the open connections to
 /// close.
 #[must_use]

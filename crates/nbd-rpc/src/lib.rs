@@ -42,7 +42,7 @@ pub mod outage;
 pub mod redirect;
 mod repeats;
 pub mod security;
-mod server;
+pub mod server;
 pub mod shard_count;
 
 use std::pin::Pin;

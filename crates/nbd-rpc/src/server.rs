@@ -17,8 +17,8 @@ use tonic_prost::ProstCodec;
 use crate::codec::{AnyCodec, AnyMessage, decode};
 use crate::{BoxFuture, Replies};
 
-pub(crate) type HttpRequest = http::Request<Body>;
-pub(crate) type HttpReply = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+pub type HttpRequest = http::Request<Body>;
+pub type HttpReply = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
 
 type Reply<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
 
@@ -26,27 +26,27 @@ type Reply<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
 type Method<S, Q, R> = for<'a> fn(&'a S, Request<Q>) -> Reply<'a, R>;
 
 /// Serves the calls of `S`, which is the trait object of a service.
-pub(crate) struct Server<S: ?Sized> {
+pub struct Server<S: ?Sized> {
     service: Arc<S>,
     limits: SizeLimits,
 }
 
 impl<S: ?Sized + Send + Sync + 'static> Server<S> {
-    pub(crate) fn new(service: Arc<S>) -> Self {
+    pub fn new(service: Arc<S>) -> Self {
         Self { service, limits: SizeLimits::default() }
     }
 
-    pub(crate) const fn max_decoding_message_size(mut self, limit: usize) -> Self {
+    pub const fn max_decoding_message_size(mut self, limit: usize) -> Self {
         self.limits.decoding = Some(limit);
         self
     }
 
-    pub(crate) const fn max_encoding_message_size(mut self, limit: usize) -> Self {
+    pub const fn max_encoding_message_size(mut self, limit: usize) -> Self {
         self.limits.encoding = Some(limit);
         self
     }
 
-    pub(crate) fn unary<Q, R>(&self, request: HttpRequest, method: Method<S, Q, R>) -> HttpReply
+    pub fn unary<Q, R>(&self, request: HttpRequest, method: Method<S, Q, R>) -> HttpReply
     where
         Q: Message + Default + 'static,
         R: Message + 'static,
@@ -107,7 +107,7 @@ impl<S: ?Sized> fmt::Debug for Server<S> {
 }
 
 /// The reply to a call that this version does not know.
-pub(crate) fn unimplemented() -> HttpReply {
+pub fn unimplemented() -> HttpReply {
     Box::pin(std::future::ready(Ok(Status::unimplemented("").into_http())))
 }
 

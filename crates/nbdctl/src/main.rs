@@ -64,7 +64,7 @@ struct Args {
 enum Command {
     /// Start a whole cluster on this machine.
     Up(Box<up::Args>),
-    /// Run one service: nbd-replica, nbd-lb, nbd-control or nbd-attach.
+    /// Run one service, such as nbd-replica, nbd-lb or nbd-control.
     #[command(after_help = program::HELP)]
     Service(program::Args),
     /// Create, show, grow and delete volumes.

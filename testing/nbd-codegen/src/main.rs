@@ -1,4 +1,4 @@
-//! Generates the code of `nbd-rpc` from `/proto`. `cargo xtask proto` runs this program.
+//! Generates the gRPC code from `/proto`. `cargo xtask proto` runs this program.
 //!
 //! The result is committed, so that users compile no generator. A test checks that it is current.
 //! prost generates the messages, and [`services`] generates the clients and servers.
@@ -11,14 +11,23 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use prost_build::{Config, Module};
 
-const PACKAGE: &str = "cinderblock.v1";
+use crate::services::Generator;
 
-/// The generated file, relative to the root of the repository.
-const GENERATED: &str = "crates/nbd-rpc/generated/cinderblock.v1.rs";
+/// Each package, and its generated file relative to the root of the repository.
+const PACKAGES: [(&str, &str, Generator); 2] = [
+    ("cinderblock.v1", "crates/nbd-rpc/generated/cinderblock.v1.rs", Generator::ClientsAndServers),
+    ("csi.v1", "crates/nbd-csi/generated/csi.v1.rs", Generator::Servers),
+];
 
 fn main() -> Result<()> {
-    fs::write(root().join(GENERATED), generate()?).with_context(|| format!("write {GENERATED}"))?;
-    println!("wrote {GENERATED}");
+    for (package, file, generator) in PACKAGES {
+        let code = generate(package, generator)?;
+        // A new modification time would make cargo compile most of the workspace again.
+        if fs::read_to_string(root().join(file)).ok().as_ref() != Some(&code) {
+            fs::write(root().join(file), code).with_context(|| format!("write {file}"))?;
+            println!("wrote {file}");
+        }
+    }
     Ok(())
 }
 
@@ -26,9 +35,9 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-fn generate() -> Result<String> {
+fn generate(package: &str, generator: Generator) -> Result<String> {
     let proto = root().join("proto");
-    let directory = proto.join(PACKAGE.replace('.', "/"));
+    let directory = proto.join(package.replace('.', "/"));
     let list = || format!("list {}", directory.display());
     let mut files = Vec::new();
     for entry in fs::read_dir(&directory).with_context(list)? {
@@ -39,12 +48,12 @@ fn generate() -> Result<String> {
     }
     files.sort();
     let descriptors = protox::compile(&files, [proto]).context("compile the files in proto/")?;
-    let module = Module::from_protobuf_package_name(PACKAGE);
+    let module = Module::from_protobuf_package_name(package);
     let requests = descriptors.file.into_iter().map(|file| (module.clone(), file)).collect();
     let mut config = Config::new();
-    config.bytes(["."]).service_generator(Box::new(services::Generator));
+    config.bytes(["."]).service_generator(Box::new(generator));
     let mut code = config.generate(requests).context("generate the code")?;
-    code.remove(&module).with_context(|| format!("proto/ has no package {PACKAGE}"))
+    code.remove(&module).with_context(|| format!("proto/ has no package {package}"))
 }
 
 #[cfg(test)]
@@ -53,8 +62,10 @@ mod tests {
 
     #[test]
     fn the_committed_code_matches_the_proto_files() {
-        let committed = fs::read_to_string(root().join(GENERATED)).unwrap();
-        let is_current = committed == generate().unwrap();
-        assert!(is_current, "{GENERATED} does not match proto/: run `cargo xtask proto`");
+        for (package, file, generator) in PACKAGES {
+            let committed = fs::read_to_string(root().join(file)).unwrap();
+            let is_current = committed == generate(package, generator).unwrap();
+            assert!(is_current, "{file} does not match proto/: run `cargo xtask proto`");
+        }
     }
 }

@@ -5,12 +5,20 @@
 
 use prost_build::{Comments, Method, Service, ServiceGenerator};
 
-pub(crate) struct Generator;
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Generator {
+    /// For `nbd-rpc` itself.
+    ClientsAndServers,
+    /// For a crate that depends on `nbd-rpc`.
+    Servers,
+}
 
 impl ServiceGenerator for Generator {
     fn generate(&mut self, service: Service, code: &mut String) {
-        code.push_str(&client(&service));
-        code.push_str(&server(&service));
+        match self {
+            Self::ClientsAndServers => code.extend([client(&service), server(&service, "crate")]),
+            Self::Servers => code.push_str(&server(&service, "nbd_rpc")),
+        }
     }
 }
 
@@ -74,7 +82,7 @@ fn client_method(service: &Service, call: &Method) -> String {
     )
 }
 
-fn server(service: &Service) -> String {
+fn server(service: &Service, rpc_crate: &str) -> String {
     let (name, module, doc) = (&service.name, snake_case(&service.name), doc(&service.comments));
     let full_name = format!("{}.{}", service.package, service.proto_name);
     let methods: String = service.methods.iter().map(trait_method).collect();
@@ -85,7 +93,7 @@ fn server(service: &Service) -> String {
             use std::sync::Arc;
             use std::task::{{Context, Poll}};
             use tonic::{{Request, Response, Status}};
-            use crate::server::{{HttpReply, HttpRequest, Server, unimplemented}};
+            use {rpc_crate}::server::{{HttpReply, HttpRequest, Server, unimplemented}};
 
             {doc}
             #[tonic::async_trait]

@@ -26,15 +26,20 @@ pub fn tool(name: &str) -> Option<PathBuf> {
 /// Finds a Python tool that `cargo xtask test` installed in the target directory. Searches upwards
 /// from the running test binary.
 pub fn python_tool(name: &str) -> Option<PathBuf> {
-    in_python_environment(name, name)
+    in_environment(name, name)
 }
 
 /// Finds the Python interpreter for which `cargo xtask test` installed the library `name`.
 pub fn python_with(name: &str) -> Option<PathBuf> {
-    in_python_environment(name, "python")
+    in_environment(name, "python")
 }
 
-fn in_python_environment(name: &str, program: &str) -> Option<PathBuf> {
+/// Finds a program that `cargo xtask test` installed from conda-forge.
+pub fn conda_tool(name: &str) -> Option<PathBuf> {
+    in_environment("conda", name)
+}
+
+fn in_environment(name: &str, program: &str) -> Option<PathBuf> {
     let test = env::current_exe().ok()?;
     let candidate = |directory: &Path| directory.join("tools").join(name).join("bin").join(program);
     test.ancestors().map(candidate).find(|path| is_executable(path))

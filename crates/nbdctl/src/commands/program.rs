@@ -51,6 +51,9 @@ pub(crate) enum Service {
     /// The device manager, which reconnects the block devices of this machine.
     #[value(name = Self::Attach.name())]
     Attach,
+    /// The CSI driver for Kubernetes.
+    #[value(name = Self::Csi.name())]
+    Csi,
 }
 
 impl Service {
@@ -69,6 +72,7 @@ impl Service {
             Self::LoadBalancer => "nbd-lb",
             Self::Control => "nbd-control",
             Self::Attach => "nbd-attach",
+            Self::Csi => "nbd-csi",
         }
     }
 
@@ -79,6 +83,7 @@ impl Service {
             Self::LoadBalancer => nbd_lb::Args::command(),
             Self::Control => nbd_control::Args::command(),
             Self::Attach => nbd_attach::Args::command(),
+            Self::Csi => nbd_csi::Args::command(),
         };
         command.long_version(crate::LONG_VERSION)
     }
@@ -90,6 +95,7 @@ impl Service {
             Self::LoadBalancer => self.parse_and_run(words, nbd_lb::program::run),
             Self::Control => self.parse_and_run(words, nbd_control::program::run),
             Self::Attach => self.parse_and_run(words, nbd_attach::program::run),
+            Self::Csi => self.parse_and_run(words, nbd_csi::program::run),
         }
     }
 

@@ -1,0 +1,160 @@
+//! The service `Controller`: lookups, and the calls that change an existing volume.
+//!
+//! All that a later call must know is in these labels, so any controller can repeat any call.
+
+mod create;
+mod delete;
+mod snapshots;
+
+use nbd_api::{ResizeVolume, Snapshot, VolumeDetails};
+use nbd_api_client::{Client, Url};
+use nbd_model::is_snapshot_name;
+use nbd_mount::Busy;
+use tonic::{Code, Result, Status};
+use tracing::info;
+
+use crate::calls::lock;
+use crate::request::{Access, Sizes, missing, required};
+use crate::status::of_api;
+use crate::v1::controller_service_capability::{Rpc, rpc};
+use crate::v1::validate_volume_capabilities_response::Confirmed;
+use crate::{parameters, v1};
+
+/// Marks the driver's volumes and snapshots, with the value [`DRIVER`].
+const CREATED_BY: &str = "cinderblock/created-by";
+const DRIVER: &str = "csi";
+
+/// A hash of the request that created the volume. It tells a retry from another request.
+const REQUEST: &str = "cinderblock/request";
+
+/// The number of ancestors with which a clone or snapshot began.
+const ANCESTORS: &str = "cinderblock/ancestors";
+
+/// Marks a deleted volume that stays until its last snapshot is deleted.
+const DELETED: &str = "cinderblock/deleted";
+
+#[derive(Debug)]
+pub(crate) struct Controller {
+    api: Client,
+    busy: Busy,
+}
+
+impl Controller {
+    pub(crate) fn new(api: Client) -> Self {
+        Self { api, busy: Busy::default() }
+    }
+
+    pub(crate) fn capabilities(
+        &self,
+        _: &v1::ControllerGetCapabilitiesRequest,
+    ) -> Result<v1::ControllerGetCapabilitiesResponse> {
+        let kinds = [
+            rpc::Type::CreateDeleteVolume,
+            rpc::Type::CreateDeleteSnapshot,
+            rpc::Type::ListSnapshots,
+            rpc::Type::CloneVolume,
+            rpc::Type::ExpandVolume,
+            rpc::Type::SingleNodeMultiWriter,
+            rpc::Type::ModifyVolume,
+        ];
+        let wrap = |r#type| v1::ControllerServiceCapability { rpc: Some(Rpc { r#type }) };
+        let capabilities = kinds.map(i32::from).map(wrap).into();
+        Ok(v1::ControllerGetCapabilitiesResponse { capabilities })
+    }
+
+    pub(crate) fn validate(
+        &self,
+        request: &v1::ValidateVolumeCapabilitiesRequest,
+    ) -> Result<v1::ValidateVolumeCapabilitiesResponse> {
+        let name = required("volume_id", &request.volume_id)?;
+        let volume_capabilities = request.volume_capabilities.clone();
+        volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
+        let size = self.live_volume(name)?.volume.size;
+        let message = match Access::size_min(&volume_capabilities, Code::FailedPrecondition) {
+            Ok(needed) if needed <= size => String::new(),
+            Ok(needed) => format!("the volume has {size} bytes, but needs {needed}"),
+            Err(status) if status.code() == Code::FailedPrecondition => status.message().to_owned(),
+            Err(status) => return Err(status),
+        };
+        let confirmed = message.is_empty().then_some(Confirmed { volume_capabilities });
+        Ok(v1::ValidateVolumeCapabilitiesResponse { confirmed, message })
+    }
+
+    pub(crate) fn expand(
+        &self,
+        request: &v1::ControllerExpandVolumeRequest,
+    ) -> Result<v1::ControllerExpandVolumeResponse> {
+        let name = required("volume_id", &request.volume_id)?;
+        let range = request.capacity_range.ok_or_else(|| missing("capacity_range"))?;
+        let sizes = Sizes::parse(Some(range))?;
+        if let given @ Some(_) = request.volume_capability.as_ref() {
+            Access::parse(given, Code::InvalidArgument)?;
+        }
+        let _lock = lock(&self.busy, name)?;
+        let present = self.live_volume(name)?.volume.size;
+        let size = sizes.at_least(present, "a volume never shrinks, and its size")?;
+        self.resize(name, ResizeVolume { size, force: false })?;
+        info!(volume = name, size, "volume grown");
+        // Even a raw device learns its new size only from the node.
+        let capacity_bytes = size.cast_signed();
+        Ok(v1::ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: true })
+    }
+
+    pub(crate) fn modify(
+        &self,
+        request: &v1::ControllerModifyVolumeRequest,
+    ) -> Result<v1::ControllerModifyVolumeResponse> {
+        let name = required("volume_id", &request.volume_id)?;
+        parameters::only(&request.mutable_parameters, &parameters::SETTINGS)?;
+        let settings = parameters::settings(&request.mutable_parameters)?;
+        let _lock = lock(&self.busy, name)?;
+        self.live_volume(name)?;
+        self.api.patch(&volume_url(name), &settings).map_err(of_api)?;
+        info!(volume = name, "settings changed");
+        Ok(v1::ControllerModifyVolumeResponse {})
+    }
+
+    fn resize(&self, name: &str, change: ResizeVolume) -> Result<()> {
+        self.api.post(&volume_url(name).then("resize"), &change).map(drop).map_err(of_api)
+    }
+
+    /// Also finds a deleted volume that stays for its snapshots.
+    fn volume(&self, name: &str) -> Result<Option<VolumeDetails>> {
+        self.api.find(&volume_url(name)).map_err(of_api)
+    }
+
+    fn live_volume(&self, name: &str) -> Result<VolumeDetails> {
+        let found = self.volume(name)?.filter(|found| !is_deleted(found));
+        found.ok_or_else(|| Status::not_found(format!("there is no volume {name:?}")))
+    }
+
+    fn snapshot(&self, id: &str) -> Result<Option<Snapshot>> {
+        let Some((volume, name)) = split_id(id) else { return Ok(None) };
+        Ok(self.snapshots(&snapshots_url(volume).with("snapshot", name))?.pop())
+    }
+
+    /// A missing volume has no snapshots.
+    fn snapshots(&self, url: &Url) -> Result<Vec<Snapshot>> {
+        match self.api.list(url) {
+            Err(error) if error.is_not_found() => Ok(Vec::new()),
+            listed => listed.map_err(of_api),
+        }
+    }
+}
+
+fn is_deleted(found: &VolumeDetails) -> bool {
+    found.volume.labels.contains_key(DELETED)
+}
+
+/// The volume and the name of a snapshot. `None` if no snapshot can have this id.
+fn split_id(id: &str) -> Option<(&str, &str)> {
+    id.rsplit_once('@').filter(|(volume, name)| !volume.is_empty() && is_snapshot_name(name))
+}
+
+fn volume_url(name: &str) -> Url {
+    Url::new("/volumes").then(name)
+}
+
+fn snapshots_url(volume: &str) -> Url {
+    volume_url(volume).then("snapshots")
+}

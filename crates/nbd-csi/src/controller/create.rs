@@ -1,0 +1,191 @@
+//! Creates volumes and clones. A retry completes the steps that are missing.
+
+use nbd_api::{CreateVolume, Labels, ResizeVolume, UpdateVolume, VolumeDetails};
+use nbd_api_client::Url;
+use tonic::{Code, Result, Status};
+use tracing::{info, warn};
+
+use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, REQUEST, is_deleted, volume_url};
+use crate::calls::lock;
+use crate::limits::{
+    ANCESTORS_TO_FLATTEN, ANCESTORS_TO_WAIT, DEFAULT_SIZE, DELETED_SIZE, SIZE_STEP,
+};
+use crate::parameters::{self, PROJECT, SETTINGS};
+use crate::request::{Access, Sizes, digest, missing, required, stored_name};
+use crate::status::of_api;
+use crate::v1::{self, volume_content_source::Type};
+
+/// A checked request.
+struct Wanted<'a> {
+    name: String,
+    sizes: Sizes,
+    /// The size, unless the source is larger.
+    size: u64,
+    source: Option<Source<'a>>,
+    settings: UpdateVolume,
+    labels: Labels,
+}
+
+#[derive(Clone, Copy)]
+struct Source<'a> {
+    id: &'a str,
+    is_snapshot: bool,
+}
+
+impl Controller {
+    pub(crate) fn create(
+        &self,
+        request: &v1::CreateVolumeRequest,
+    ) -> Result<v1::CreateVolumeResponse> {
+        let wanted = Wanted::parse(request)?;
+        let name = wanted.name.as_str();
+        let _lock = lock(&self.busy, name)?;
+        let found = match self.volume(name)? {
+            Some(found) => {
+                wanted.check_retry(&found)?;
+                if wanted.settings != UpdateVolume::default() {
+                    self.api.patch(&volume_url(name), &wanted.settings).map_err(of_api)?;
+                }
+                found
+            }
+            None => self.begin(&wanted)?,
+        };
+        let size = match wanted.source {
+            Some(source) => self.complete_clone(&found, source, wanted.size)?,
+            None => found.volume.size,
+        };
+        info!(volume = name, size, "volume created");
+        let volume = v1::Volume {
+            volume_id: name.to_owned(),
+            capacity_bytes: size.cast_signed(),
+            content_source: request.volume_content_source.clone(),
+        };
+        Ok(v1::CreateVolumeResponse { volume: Some(volume) })
+    }
+
+    fn begin(&self, wanted: &Wanted<'_>) -> Result<VolumeDetails> {
+        let mut labels = wanted.labels.clone();
+        if let Some(source) = wanted.source {
+            let (size, ancestors) = self.size_and_ancestors(source)?;
+            wanted.sizes.at_least(size, "the size of the source")?;
+            labels.insert(ANCESTORS.to_owned(), ancestors.saturating_add(1).to_string());
+        }
+        let body = CreateVolume {
+            name: wanted.name.clone(),
+            size: wanted.source.is_none().then_some(wanted.size),
+            description: String::new(),
+            labels,
+            source: wanted.source.map(|source| source.id.to_owned()),
+            snapshot_schedule: wanted.settings.snapshot_schedule.clone(),
+            iops_limit: wanted.settings.iops_limit,
+            bandwidth_limit: wanted.settings.bandwidth_limit,
+        };
+        // A half-made clone is invisible, and only its key lets a retry complete it.
+        let key = digest(&wanted.name);
+        self.api.create(&Url::new("/volumes"), &body, Some(&key)).map_err(of_api)?;
+        self.live_volume(&wanted.name)
+    }
+
+    fn size_and_ancestors(&self, Source { id, is_snapshot }: Source<'_>) -> Result<(u64, usize)> {
+        if !is_snapshot {
+            return self.live_volume(id).map(|found| (found.volume.size, ancestors(&found)));
+        }
+        let unknown = || Status::not_found(format!("there is no snapshot {id:?}"));
+        let snapshot = self.snapshot(id)?.ok_or_else(unknown)?;
+        let count = match labelled_ancestors(&snapshot.labels) {
+            Some(count) => count,
+            None => self.volume(&snapshot.volume)?.as_ref().map_or(0, ancestors),
+        };
+        Ok((snapshot.size, count))
+    }
+
+    /// Grows the clone, keeps its chain of ancestors short, and returns its size.
+    fn complete_clone(&self, clone: &VolumeDetails, source: Source<'_>, size: u64) -> Result<u64> {
+        let name = clone.volume.name.as_str();
+        // The source was deleted after its lookup, so the clone has none of its data.
+        if clone.volume.size == DELETED_SIZE {
+            self.api.delete(&volume_url(name)).map_err(of_api)?;
+            return Err(Status::not_found(format!("the source {:?} was deleted", source.id)));
+        }
+        if clone.volume.size < size {
+            self.resize(name, ResizeVolume { size, force: false })?;
+        }
+        let count = ancestors(clone);
+        if count >= ANCESTORS_TO_FLATTEN {
+            let error = self.api.post_empty(&volume_url(name).then("flatten")).err();
+            if count >= ANCESTORS_TO_WAIT {
+                let state = error.map_or_else(|| "the copy is running".into(), |it| it.to_string());
+                return Err(Status::aborted(format!(
+                    "volume {name:?} has {count} ancestors, and is ready once it is flat: {state}"
+                )));
+            } else if let Some(error) = error {
+                warn!(volume = name, ancestors = count, %error, "the clone is not flattened");
+            }
+        }
+        Ok(size.max(clone.volume.size))
+    }
+}
+
+impl<'a> Wanted<'a> {
+    fn parse(request: &'a v1::CreateVolumeRequest) -> Result<Self> {
+        let name = stored_name(&request.name)?;
+        request.volume_capabilities.first().ok_or_else(|| missing("volume_capabilities"))?;
+        let mut floor = Access::size_min(&request.volume_capabilities, Code::InvalidArgument)?;
+        let source = request.volume_content_source.as_ref().map(Source::parse).transpose()?;
+        let sizes = Sizes::parse(request.capacity_range)?;
+        if sizes.required == 0 && source.is_none() {
+            floor = floor.max(DEFAULT_SIZE.min(sizes.limit / SIZE_STEP * SIZE_STEP));
+        }
+        let size = sizes.at_least(floor, "the smallest size for this file system or device")?;
+
+        parameters::only(&request.parameters, &[&[PROJECT][..], &SETTINGS].concat())?;
+        parameters::only(&request.mutable_parameters, &SETTINGS)?;
+        let mut given = request.parameters.clone();
+        given.extend(request.mutable_parameters.clone());
+        // A clone grows in a later step, so its size alone does not show what was requested.
+        let origin = source.map(|source| format!("{} {size}", source.id)).unwrap_or_default();
+        let values = SETTINGS.map(|name| given.get(name).map_or("", String::as_str)).join("\n");
+        let mut labels = parameters::labels(&given);
+        labels.insert(CREATED_BY.to_owned(), DRIVER.to_owned());
+        labels.insert(REQUEST.to_owned(), digest(&format!("{origin}\n{values}")));
+        let name = format!("{}/{name}", parameters::project(&given)?);
+        Ok(Self { name, sizes, size, source, settings: parameters::settings(&given)?, labels })
+    }
+
+    /// Refuses a volume that an earlier attempt of this request cannot have made.
+    fn check_retry(&self, found: &VolumeDetails) -> Result<()> {
+        let size = found.volume.size;
+        let difference = if is_deleted(found) {
+            "it was deleted, and stays for its snapshots".to_owned()
+        } else if found.volume.labels.get(REQUEST) != self.labels.get(REQUEST) {
+            "it was created with another source, size or parameters".to_owned()
+        } else if size > self.sizes.limit || (self.source.is_none() && size < self.size) {
+            format!("it has {size} bytes")
+        } else {
+            return Ok(());
+        };
+        Err(Status::already_exists(format!("volume {:?} exists, but {difference}", self.name)))
+    }
+}
+
+impl<'a> Source<'a> {
+    fn parse(given: &'a v1::VolumeContentSource) -> Result<Self> {
+        let (id, is_snapshot) = match &given.r#type {
+            Some(Type::Snapshot(source)) => (source.snapshot_id.as_str(), true),
+            Some(Type::Volume(source)) => (source.volume_id.as_str(), false),
+            None => ("", false),
+        };
+        Ok(Self { id: required("the id in volume_content_source", id)?, is_snapshot })
+    }
+}
+
+/// The control API names only the parent, so the driver counts for itself. It assumes a long chain
+/// for a volume that somebody else has cloned or rolled back.
+pub(super) fn ancestors(found: &VolumeDetails) -> usize {
+    let counted = labelled_ancestors(&found.volume.labels);
+    found.parent.as_ref().map_or(0, |_| counted.unwrap_or(ANCESTORS_TO_FLATTEN))
+}
+
+fn labelled_ancestors(labels: &Labels) -> Option<usize> {
+    labels.get(ANCESTORS)?.parse().ok()
+}

@@ -1,0 +1,110 @@
+//! Deletes volumes and snapshots.
+//!
+//! In Kubernetes, a snapshot outlives its volume. In the cluster it cannot. Such a volume is
+//! therefore labelled and emptied, and goes with its last snapshot. No call forces a client out.
+
+use nbd_api::{ProblemType, ResizeVolume, Snapshot, UpdateVolume};
+use nbd_api_client::Url;
+use nbd_model::snapshot::KEEP_LABEL;
+use tonic::{Result, Status};
+use tracing::info;
+
+use super::{
+    CREATED_BY, Controller, DELETED, DRIVER, is_deleted, snapshots_url, split_id, volume_url,
+};
+use crate::calls::lock;
+use crate::limits::DELETED_SIZE;
+use crate::request::required;
+use crate::status::of_api;
+use crate::v1;
+
+impl Controller {
+    pub(crate) fn delete(
+        &self,
+        request: &v1::DeleteVolumeRequest,
+    ) -> Result<v1::DeleteVolumeResponse> {
+        let name = required("volume_id", &request.volume_id)?;
+        let _lock = lock(&self.busy, name)?;
+        if !self.try_delete(name)? {
+            self.label_as_deleted(name)?;
+            if !self.delete_labelled(name)? {
+                self.resize(name, ResizeVolume { size: DELETED_SIZE, force: true })?;
+                info!(volume = name, "volume emptied; it stays for its snapshots");
+            }
+        }
+        Ok(v1::DeleteVolumeResponse {})
+    }
+
+    pub(crate) fn delete_snapshot(
+        &self,
+        request: &v1::DeleteSnapshotRequest,
+    ) -> Result<v1::DeleteSnapshotResponse> {
+        let id = required("snapshot_id", &request.snapshot_id)?;
+        if let Some((volume, _)) = split_id(id) {
+            let _lock = lock(&self.busy, volume)?;
+            if let Some(snapshot) = self.snapshot(id)? {
+                self.remove_snapshot(&snapshot)?;
+            }
+            if self.volume(volume)?.as_ref().is_some_and(is_deleted) {
+                self.delete_labelled(volume)?;
+            }
+        }
+        Ok(v1::DeleteSnapshotResponse {})
+    }
+
+    /// Returns false if snapshots keep the volume.
+    fn try_delete(&self, name: &str) -> Result<bool> {
+        match self.api.delete(&volume_url(name)) {
+            Ok(_) => info!(volume = name, "volume deleted"),
+            Err(error) => match error.problem_type() {
+                Some(ProblemType::NotFound) => {}
+                Some(ProblemType::VolumeHasSnapshots) => return Ok(false),
+                Some(ProblemType::VolumeAttached) => return Err(in_use(name)),
+                _ => return Err(of_api(error)),
+            },
+        }
+        Ok(true)
+    }
+
+    fn label_as_deleted(&self, name: &str) -> Result<()> {
+        let Some(found) = self.volume(name)? else { return Ok(()) };
+        // A shrink ignores clients. The refused deletion has only ruled out a single writer.
+        if found.attached.unwrap_or(found.sessions) > 0 {
+            return Err(in_use(name));
+        }
+        let change = UpdateVolume {
+            labels: [(DELETED.to_owned(), Some("true".to_owned()))].into(),
+            snapshot_schedule: found.volume.snapshot_schedule.map(|_| "none".to_owned()),
+            ..UpdateVolume::default()
+        };
+        self.api.patch(&volume_url(name), &change).map(drop).map_err(of_api)
+    }
+
+    /// Deletes the snapshots that Kubernetes would never delete, and then tries the volume.
+    fn delete_labelled(&self, name: &str) -> Result<bool> {
+        for snapshot in self.snapshots(&snapshots_url(name))? {
+            let is_own = snapshot.labels.get(CREATED_BY).is_some_and(|by| by == DRIVER);
+            if !is_own && !snapshot.labels.contains_key(KEEP_LABEL) {
+                self.remove_snapshot(&snapshot)?;
+            }
+        }
+        self.try_delete(name)
+    }
+
+    fn remove_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
+        match self.api.delete(&Url::new("/snapshots").then(&snapshot.id).with("when_unused", true))
+        {
+            Ok(_) => info!(snapshot = snapshot.export, "snapshot deleted"),
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(of_api(error)),
+        }
+        Ok(())
+    }
+}
+
+fn in_use(name: &str) -> Status {
+    Status::failed_precondition(format!(
+        "volume {name:?} is in use: `nbdctl session list` shows its clients, and `nbdctl volume \
+         fence` ends a writer whose machine is gone"
+    ))
+}

@@ -1,0 +1,111 @@
+//! Takes and lists snapshots.
+
+use nbd_api::{CreateSnapshot, Page, ProblemType, Snapshot};
+use nbd_api_client::{Error, Url};
+use tonic::{Result, Status};
+use tracing::info;
+
+use super::create::ancestors;
+use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, snapshots_url};
+use crate::calls::lock;
+use crate::limits::PAGE_ITEMS_MAX;
+use crate::request::{digest, optional, required, stored_name};
+use crate::status::of_api;
+use crate::v1::list_snapshots_response::Entry;
+use crate::{parameters, v1};
+
+impl Controller {
+    pub(crate) fn create_snapshot(
+        &self,
+        request: &v1::CreateSnapshotRequest,
+    ) -> Result<v1::CreateSnapshotResponse> {
+        let volume = required("source_volume_id", &request.source_volume_id)?;
+        let name = stored_name(&request.name)?;
+        parameters::only(&request.parameters, &[])?;
+        let _locks = (lock(&self.busy, volume)?, lock(&self.busy, &format!("@{name}"))?);
+        // CSI wants a name to be unique among all volumes, which the cluster does not check.
+        let mut found = self.snapshots(&own(Url::new("/snapshots")).with("snapshot", &name))?;
+        found.sort_by_key(|snapshot| snapshot.volume == volume);
+        let snapshot = match found.pop() {
+            Some(snapshot) if snapshot.volume == volume => snapshot,
+            Some(Snapshot { volume: other, .. }) => {
+                let message = format!("the snapshot {name:?} exists, but of the volume {other:?}");
+                return Err(Status::already_exists(message));
+            }
+            None => {
+                let count = ancestors(&self.live_volume(volume)?);
+                let mut labels = parameters::labels(&request.parameters);
+                labels.insert(CREATED_BY.to_owned(), DRIVER.to_owned());
+                labels.insert(ANCESTORS.to_owned(), count.to_string());
+                let (key, body) = (digest(&name), CreateSnapshot { name: Some(name), labels });
+                let response = self.api.create(&snapshots_url(volume), &body, Some(&key));
+                response.and_then(|response| Ok(response.parse()?)).map_err(of_api)?
+            }
+        };
+        info!(snapshot = snapshot.export, "snapshot taken");
+        Ok(v1::CreateSnapshotResponse { snapshot: Some(view(snapshot)) })
+    }
+
+    /// Lists the driver's snapshots. A search by id finds any, so that users can import them.
+    pub(crate) fn list_snapshots(
+        &self,
+        request: &v1::ListSnapshotsRequest,
+    ) -> Result<v1::ListSnapshotsResponse> {
+        if request.max_entries < 0 {
+            return Err(Status::invalid_argument("max_entries is negative"));
+        }
+        let volume = optional(&request.source_volume_id);
+        let (mut snapshots, mut next_token) = (Vec::new(), request.starting_token.clone());
+        if let Some(id) = optional(&request.snapshot_id) {
+            let is_of_volume = |found: &Snapshot| volume.is_none_or(|name| name == found.volume);
+            snapshots.extend(self.snapshot(id)?.filter(is_of_volume));
+            next_token.clear();
+        } else {
+            let is_all = request.max_entries == 0;
+            let limit =
+                if is_all { PAGE_ITEMS_MAX } else { request.max_entries.min(PAGE_ITEMS_MAX) };
+            let url = own(volume.map_or_else(|| Url::new("/snapshots"), snapshots_url));
+            let url = url.with("limit", limit);
+            loop {
+                let page = self.page(&url.clone().with_some("cursor", optional(&next_token)))?;
+                snapshots.extend(page.items);
+                next_token = page.next.unwrap_or_default();
+                if !is_all || next_token.is_empty() {
+                    break;
+                }
+            }
+        }
+        let entries = snapshots.into_iter().map(|it| Entry { snapshot: Some(view(it)) }).collect();
+        Ok(v1::ListSnapshotsResponse { entries, next_token })
+    }
+
+    fn page(&self, url: &Url) -> Result<Page<Snapshot>> {
+        match self.api.find::<Page<Snapshot>>(url) {
+            Ok(None) => Ok(Page { items: Vec::new(), next: None, missing_shards: Vec::new() }),
+            Ok(Some(page)) => match page.missing_shards.first() {
+                Some(shard) => Err(of_api(Error::MissingShard(*shard))),
+                None => Ok(page),
+            },
+            Err(error) if error.problem_type() == Some(ProblemType::Malformed) => {
+                Err(Status::aborted("starting_token is not valid: start again without one"))
+            }
+            Err(error) => Err(of_api(error)),
+        }
+    }
+}
+
+fn own(list: Url) -> Url {
+    list.with("label", format!("{CREATED_BY}={DRIVER}"))
+}
+
+fn view(snapshot: Snapshot) -> v1::Snapshot {
+    let time = snapshot.created.unwrap_or_default();
+    let time = v1::Timestamp { seconds: time.as_second(), nanos: time.subsec_nanosecond() };
+    v1::Snapshot {
+        size_bytes: snapshot.size.cast_signed(),
+        snapshot_id: snapshot.export,
+        source_volume_id: snapshot.volume,
+        creation_time: Some(time),
+        ready_to_use: true,
+    }
+}

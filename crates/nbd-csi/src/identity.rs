@@ -1,0 +1,41 @@
+//! The service `Identity`.
+
+use tonic::{Request, Response, Result};
+
+use crate::v1::plugin_capability::{Service, VolumeExpansion, service, volume_expansion};
+use crate::v1::{self, PluginCapability};
+
+#[derive(Debug)]
+pub(crate) struct Identity {
+    pub(crate) name: String,
+}
+
+#[tonic::async_trait]
+impl v1::identity_server::Identity for Identity {
+    async fn get_plugin_info(
+        &self,
+        _: Request<v1::GetPluginInfoRequest>,
+    ) -> Result<Response<v1::GetPluginInfoResponse>> {
+        let vendor_version = env!("CARGO_PKG_VERSION").to_owned();
+        Ok(Response::new(v1::GetPluginInfoResponse { name: self.name.clone(), vendor_version }))
+    }
+
+    /// Describes the whole driver, whichever services this process has.
+    async fn get_plugin_capabilities(
+        &self,
+        _: Request<v1::GetPluginCapabilitiesRequest>,
+    ) -> Result<Response<v1::GetPluginCapabilitiesResponse>> {
+        let controller = Service { r#type: service::Type::ControllerService.into() };
+        let online = VolumeExpansion { r#type: volume_expansion::Type::Online.into() };
+        let capabilities = vec![
+            PluginCapability { service: Some(controller), volume_expansion: None },
+            PluginCapability { service: None, volume_expansion: Some(online) },
+        ];
+        Ok(Response::new(v1::GetPluginCapabilitiesResponse { capabilities }))
+    }
+
+    /// Asks no cluster, because a restart of the driver would end no outage.
+    async fn probe(&self, _: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeResponse>> {
+        Ok(Response::new(v1::ProbeResponse {}))
+    }
+}

@@ -1,0 +1,212 @@
+//! The service `Node`. Staging attaches and mounts a volume, and publishing gives it to a workload.
+//!
+//! The driver needs no attacher in Kubernetes, because the cluster admits only one writer.
+
+use std::path::Path;
+use std::time::Duration;
+
+use nbd_attach::State;
+use nbd_mount::mounts::{self, Mount};
+use nbd_mount::{Attached, Busy, Error, MountOptions, Mounter};
+use tonic::{Code, Result, Status};
+
+use crate::calls::lock;
+use crate::request::{Access, Sizes, required};
+use crate::status::of_mount;
+use crate::v1::node_service_capability::{Rpc, rpc};
+use crate::v1::volume_usage::Unit;
+use crate::v1::{self, VolumeCondition, VolumeUsage};
+
+#[derive(Debug)]
+pub(crate) struct Node {
+    id: String,
+    mounter: Mounter,
+    retry_for: Duration,
+    busy: Busy,
+}
+
+impl Node {
+    pub(crate) fn new(id: String, mounter: Mounter, retry_for: Duration) -> Self {
+        Self { id, mounter, retry_for, busy: Busy::default() }
+    }
+
+    pub(crate) fn capabilities(
+        &self,
+        _: &v1::NodeGetCapabilitiesRequest,
+    ) -> Result<v1::NodeGetCapabilitiesResponse> {
+        let kinds = [
+            rpc::Type::StageUnstageVolume,
+            rpc::Type::GetVolumeStats,
+            rpc::Type::ExpandVolume,
+            rpc::Type::VolumeCondition,
+            rpc::Type::SingleNodeMultiWriter,
+        ];
+        let wrap = |r#type| v1::NodeServiceCapability { rpc: Some(Rpc { r#type }) };
+        Ok(v1::NodeGetCapabilitiesResponse { capabilities: kinds.map(i32::from).map(wrap).into() })
+    }
+
+    pub(crate) fn info(&self, _: &v1::NodeGetInfoRequest) -> Result<v1::NodeGetInfoResponse> {
+        Ok(v1::NodeGetInfoResponse { node_id: self.id.clone() })
+    }
+
+    pub(crate) fn stage(
+        &self,
+        request: &v1::NodeStageVolumeRequest,
+    ) -> Result<v1::NodeStageVolumeResponse> {
+        let volume = required("volume_id", &request.volume_id)?;
+        let path = absolute("staging_target_path", &request.staging_target_path)?;
+        let Access { file_system, mount_flags, read_only, .. } =
+            Access::parse(request.volume_capability.as_ref(), Code::FailedPrecondition)?;
+        let (_lock, retry_for) = (lock(&self.busy, volume)?, self.retry_for);
+        let staged = match file_system {
+            Some(file_system) => {
+                let flags = mount_flags.to_vec();
+                let options = MountOptions { file_system, read_only, flags, retry_for };
+                self.mounter.mount(volume, path, &options)
+            }
+            None => mounts::at(path).and_then(|found| match found {
+                Some(mount) => Err(Error::Occupied(mount.point)),
+                None => self.mounter.attach(volume, read_only, retry_for).map(drop),
+            }),
+        };
+        staged.map_err(of_mount(volume))?;
+        Ok(v1::NodeStageVolumeResponse {})
+    }
+
+    pub(crate) fn unstage(
+        &self,
+        request: &v1::NodeUnstageVolumeRequest,
+    ) -> Result<v1::NodeUnstageVolumeResponse> {
+        let volume = required("volume_id", &request.volume_id)?;
+        let path = absolute("staging_target_path", &request.staging_target_path)?;
+        let _lock = lock(&self.busy, volume)?;
+        self.mounter.unmount(volume, path).map_err(of_mount(volume))?;
+        Ok(v1::NodeUnstageVolumeResponse {})
+    }
+
+    pub(crate) fn publish(
+        &self,
+        request: &v1::NodePublishVolumeRequest,
+    ) -> Result<v1::NodePublishVolumeResponse> {
+        let volume = required("volume_id", &request.volume_id)?;
+        let target = absolute("target_path", &request.target_path)?;
+        let access = Access::parse(request.volume_capability.as_ref(), Code::FailedPrecondition)?;
+        let staging = absolute("staging_target_path", &request.staging_target_path)
+            .map_err(|status| Status::failed_precondition(status.message()))?;
+        let _lock = lock(&self.busy, volume)?;
+        if !access.is_shared {
+            self.check_alone(volume, staging, target).map_err(of_mount(volume))?;
+        }
+        let read_only = request.readonly || access.read_only;
+        let published = match access.file_system {
+            Some(_) => self.mounter.bind(volume, staging, target, read_only),
+            None => self.mounter.bind_device(volume, target, read_only),
+        };
+        published.map_err(of_mount(volume))?;
+        Ok(v1::NodePublishVolumeResponse {})
+    }
+
+    /// Refuses a new target if the volume is published at another one.
+    fn check_alone(&self, volume: &str, staging: &Path, target: &Path) -> Result<(), Error> {
+        if mounts::at(target)?.is_some() {
+            return Ok(());
+        }
+        // What an interrupted call has left is no other target.
+        self.mounter.unbind(volume, target)?;
+        let devices = self.mounter.devices(volume)?;
+        // Propagation can show the staged mount below several directories.
+        let is_target = |mount: &Mount| {
+            (mount.is_raw() || mount.point.file_name() != staging.file_name())
+                && devices.iter().any(|attached| Some(attached.device) == mount.device())
+        };
+        let other = mounts::all()?.into_iter().find(is_target);
+        other.map_or(Ok(()), |mount| Err(Error::StillMounted(mount.point)))
+    }
+
+    pub(crate) fn unpublish(
+        &self,
+        request: &v1::NodeUnpublishVolumeRequest,
+    ) -> Result<v1::NodeUnpublishVolumeResponse> {
+        let volume = required("volume_id", &request.volume_id)?;
+        let target = absolute("target_path", &request.target_path)?;
+        let _lock = lock(&self.busy, volume)?;
+        self.mounter.unbind(volume, target).map_err(of_mount(volume))?;
+        Ok(v1::NodeUnpublishVolumeResponse {})
+    }
+
+    /// Takes no lock, so that the condition is known while another call waits for the cluster.
+    pub(crate) fn stats(
+        &self,
+        request: &v1::NodeGetVolumeStatsRequest,
+    ) -> Result<v1::NodeGetVolumeStatsResponse> {
+        let volume = required("volume_id", &request.volume_id)?;
+        let path = required("volume_path", &request.volume_path)?;
+        let (mount, Attached { state, size, .. }) =
+            match self.mounter.mounted_at(volume, path.as_ref()) {
+                Ok(None) | Err(Error::Occupied(_)) => return Err(not_at(volume, path)),
+                Ok(Some(found)) => found,
+                Err(error) => return Err(of_mount(volume)(error)),
+            };
+        let condition = condition(state);
+        let usage = if mount.is_raw() || condition.abnormal {
+            vec![usage(Unit::Bytes, [size, 0, size])]
+        } else {
+            let failed = |error| Status::internal(format!("cannot measure {path}: {error}"));
+            let found = rustix::fs::statvfs(path).map_err(failed)?;
+            let blocks = [found.f_blocks, found.f_bavail, found.f_bfree];
+            vec![
+                usage(Unit::Bytes, blocks.map(|count| count.saturating_mul(found.f_frsize))),
+                usage(Unit::Inodes, [found.f_files, found.f_ffree, found.f_ffree]),
+            ]
+        };
+        Ok(v1::NodeGetVolumeStatsResponse { usage, volume_condition: Some(condition) })
+    }
+
+    pub(crate) fn expand(
+        &self,
+        request: &v1::NodeExpandVolumeRequest,
+    ) -> Result<v1::NodeExpandVolumeResponse> {
+        let volume = required("volume_id", &request.volume_id)?;
+        let path = required("volume_path", &request.volume_path)?;
+        let Sizes { required, .. } = Sizes::parse(request.capacity_range)?;
+        if let given @ Some(_) = request.volume_capability.as_ref() {
+            Access::parse(given, Code::InvalidArgument)?;
+        }
+        let _lock = lock(&self.busy, volume)?;
+        match self.mounter.grow(volume) {
+            Err(Error::NotAttached) => Err(not_at(volume, path)),
+            Err(error) => Err(of_mount(volume)(error)),
+            Ok(size) if size < required => Err(Status::out_of_range(format!(
+                "volume {volume:?} has {size} bytes, not {required}: the controller must grow it"
+            ))),
+            Ok(size) => Ok(v1::NodeExpandVolumeResponse { capacity_bytes: size.cast_signed() }),
+        }
+    }
+}
+
+fn absolute<'a>(field: &str, text: &'a str) -> Result<&'a Path> {
+    let path = Some(Path::new(required(field, text)?)).filter(|path| path.is_absolute());
+    path.ok_or_else(|| Status::invalid_argument(format!("{field} {text:?} is not absolute")))
+}
+
+fn not_at(volume: &str, path: &str) -> Status {
+    Status::not_found(format!("volume {volume:?} is not mounted at {path}"))
+}
+
+fn usage(unit: Unit, [total, available, free]: [u64; 3]) -> VolumeUsage {
+    let counts = [total, available, total.saturating_sub(free)];
+    let [total, available, used] = counts.map(u64::cast_signed);
+    VolumeUsage { available, total, used, unit: unit.into() }
+}
+
+fn condition(state: State) -> VolumeCondition {
+    let abnormal = !matches!(state, State::Connected { .. });
+    let message = match state {
+        State::Connected { server } => format!("connected to {server}"),
+        State::Reconnecting { last_error: Some(error) } => format!("requests wait: {error}"),
+        State::Reconnecting { last_error: None } => "requests wait for a connection".to_owned(),
+        State::Failed { reason } => format!("requests fail until the pods are replaced: {reason}"),
+        State::Unmanaged => "nothing reconnects the device".to_owned(),
+    };
+    VolumeCondition { abnormal, message }
+}

@@ -1,0 +1,127 @@
+//! Checks the fields that several calls have: ids, names, sizes and capabilities.
+
+use nbd_model::is_snapshot_name;
+use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
+use nbd_mount::FileSystem;
+use tonic::{Code, Result, Status};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::limits::{NAME_BYTES_MAX, PLAIN_NAME_BYTES_MAX, SIZE_STEP};
+use crate::v1::volume_capability::AccessType;
+use crate::v1::volume_capability::access_mode::Mode;
+use crate::v1::{CapacityRange, VolumeCapability};
+
+/// A supported way to use a volume.
+pub(crate) struct Access<'a> {
+    /// `None` for a raw device.
+    pub(crate) file_system: Option<FileSystem>,
+    pub(crate) mount_flags: &'a [String],
+    pub(crate) read_only: bool,
+    /// Whether several workloads of one machine may use the volume.
+    pub(crate) is_shared: bool,
+}
+
+/// The sizes that a request allows.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sizes {
+    /// 0 if the request names none.
+    pub(crate) required: u64,
+    pub(crate) limit: u64,
+}
+
+impl<'a> Access<'a> {
+    /// The code for a valid but unsupported capability depends on the call.
+    pub(crate) fn parse(given: Option<&'a VolumeCapability>, unsupported: Code) -> Result<Self> {
+        let given = given.ok_or_else(|| missing("volume_capability"))?;
+        let refuse = |reason: String| Status::new(unsupported, reason);
+        let (read_only, is_shared) = match given.access_mode.unwrap_or_default().mode() {
+            Mode::Unknown => return Err(missing("a known access_mode")),
+            Mode::SingleNodeWriter | Mode::SingleNodeSingleWriter => (false, false),
+            Mode::SingleNodeMultiWriter => (false, true),
+            Mode::SingleNodeReaderOnly => (true, false),
+            Mode::MultiNodeReaderOnly => (true, true),
+            mode @ (Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) => {
+                return Err(refuse(format!(
+                    "{} (ReadWriteMany) is not supported, because machines cannot share a \
+                     writable disk: use ReadWriteOnce, ReadWriteOncePod or ReadOnlyMany",
+                    mode.as_str_name()
+                )));
+            }
+        };
+        let (file_system, mount_flags) = match &given.access_type {
+            None => return Err(missing("the access type, block or mount,")),
+            Some(AccessType::Block(_)) => (None, &[][..]),
+            Some(AccessType::Mount(mount)) => {
+                let named = optional(&mount.fs_type).map(str::parse).transpose().map_err(refuse)?;
+                (Some(named.unwrap_or_default()), &mount.mount_flags[..])
+            }
+        };
+        Ok(Self { file_system, mount_flags, read_only, is_shared })
+    }
+
+    /// The size of the smallest volume that has all these capabilities.
+    pub(crate) fn size_min(all: &'a [VolumeCapability], unsupported: Code) -> Result<u64> {
+        all.iter().try_fold(SIZE_STEP, |size, given| {
+            let file_system = Self::parse(Some(given), unsupported)?.file_system;
+            Ok(size.max(file_system.map_or(0, FileSystem::size_min)))
+        })
+    }
+}
+
+impl Sizes {
+    pub(crate) fn parse(range: Option<CapacityRange>) -> Result<Self> {
+        let CapacityRange { required_bytes, limit_bytes } = range.unwrap_or_default();
+        match (u64::try_from(required_bytes), u64::try_from(limit_bytes)) {
+            (Ok(required), Ok(0)) => Ok(Self { required, limit: VOLUME_BYTES_MAX }),
+            (Ok(required), Ok(limit)) if required <= limit => {
+                Ok(Self { required, limit: limit.min(VOLUME_BYTES_MAX) })
+            }
+            _ => Err(Status::invalid_argument(format!(
+                "capacity_range from {required_bytes} to {limit_bytes} is negative or empty"
+            ))),
+        }
+    }
+
+    /// The smallest allowed size from `floor` on. `why` names what needs that much.
+    pub(crate) fn at_least(self, floor: u64, why: &str) -> Result<u64> {
+        let (size, why) = if self.required > floor {
+            (self.required.next_multiple_of(SIZE_STEP), "the requested size in whole MiB")
+        } else {
+            (floor, why)
+        };
+        let Self { limit, .. } = self;
+        let too_large = || format!("{why} is {size} bytes, but the limit is {limit} bytes");
+        (size <= limit).then_some(size).ok_or_else(|| Status::out_of_range(too_large()))
+    }
+}
+
+pub(crate) fn missing(field: &str) -> Status {
+    Status::invalid_argument(format!("{field} is missing"))
+}
+
+pub(crate) fn optional(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+/// An id or a path. Both have the same limit.
+pub(crate) fn required<'a>(field: &str, text: &'a str) -> Result<&'a str> {
+    within(VOLUME_NAME_BYTES_MAX, field, text)
+}
+
+/// The name in the cluster for the `name` of a request. Retries depend on it, so it never changes.
+pub(crate) fn stored_name(name: &str) -> Result<String> {
+    let name = within(NAME_BYTES_MAX, "name", name)?;
+    let is_plain = name.len() <= PLAIN_NAME_BYTES_MAX && is_snapshot_name(name);
+    Ok(if is_plain { name.to_owned() } else { digest(name) })
+}
+
+pub(crate) fn digest(text: &str) -> String {
+    format!("csi-{:032x}", xxh3_128(text.as_bytes()))
+}
+
+fn within<'a>(bytes_max: usize, field: &str, text: &'a str) -> Result<&'a str> {
+    if text.len() > bytes_max {
+        return Err(Status::invalid_argument(format!("{field} has more than {bytes_max} bytes")));
+    }
+    optional(text).ok_or_else(|| missing(field))
+}

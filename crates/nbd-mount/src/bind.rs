@@ -1,0 +1,89 @@
+//! Shows the file system or the device of a volume at further paths.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use crate::disk::run;
+use crate::{Error, Mounter};
+
+impl Mounter {
+    /// Shows the file system that is mounted at `from` in the directory `to`.
+    ///
+    /// # Errors
+    /// The volume has no working mount at `from`, or `to` has another mount.
+    pub fn bind(&self, volume: &str, from: &Path, to: &Path, read_only: bool) -> Result<(), Error> {
+        // Without this check, a container would write to the machine's own disk.
+        let (source, attached) = match self.mounted_at(volume, from) {
+            Ok(Some(found)) => found,
+            Ok(None) | Err(Error::Occupied(_)) => return Err(Error::NotMounted(from.to_owned())),
+            Err(error) => return Err(error),
+        };
+        attached.unless_failed()?;
+        let (read_only, scratch) = (read_only || source.is_read_only(), scratch_path(to));
+        self.remove(volume, &scratch)?;
+        match self.mounted_at(volume, to)? {
+            Some((mount, _)) if !mount.is_raw() && mount.is_read_only() == read_only => Ok(()),
+            Some((mount, _)) => Err(Error::Occupied(mount.point)),
+            None if read_only == source.is_read_only() => bind_directory(from, to, "bind"),
+            // A mount becomes read-only in a second step, which other mount namespaces do not see.
+            // A copy of such a mount is read-only from the start, and everywhere.
+            None => {
+                let options = source.options.replacen("rw", "bind,ro", 1);
+                bind_directory(from, &scratch, &options)?;
+                bind_directory(&scratch, to, "bind")?;
+                self.remove(volume, &scratch)
+            }
+        }
+    }
+
+    /// Shows the attached volume as the device file `to`.
+    ///
+    /// # Errors
+    /// The volume has no working device with these rights, or `to` has another mount.
+    pub fn bind_device(&self, volume: &str, to: &Path, read_only: bool) -> Result<(), Error> {
+        if let Some((mount, attached)) = self.mounted_at(volume, to)? {
+            let is_same = mount.is_raw() && attached.target.read_only == read_only;
+            return if is_same { Ok(()) } else { Err(Error::Occupied(mount.point)) };
+        }
+        let mut devices = self.devices(volume)?.into_iter();
+        let found = devices.find(|attached| read_only || !attached.target.read_only);
+        let mut attached = found.ok_or(Error::NotAttached)?.unless_failed()?;
+        // A read-only mount does not protect a device file, so readers get their own device.
+        if read_only {
+            attached = self.attach(volume, true, Duration::ZERO)?;
+        }
+        File::options().append(true).create(true).open(to).map_err(Error::file(to))?;
+        run(Command::new("mount").arg("--bind").arg(attached.device.to_string()).arg(to))
+    }
+
+    /// Undoes [`Self::bind`] or [`Self::bind_device`], and deletes the mount point.
+    ///
+    /// # Errors
+    /// The mount is in use or belongs to another volume, or the bare mount point has data.
+    pub fn unbind(&self, volume: &str, path: &Path) -> Result<(), Error> {
+        self.remove(volume, &scratch_path(path))?;
+        self.remove(volume, path)
+    }
+
+    fn remove(&self, volume: &str, path: &Path) -> Result<(), Error> {
+        self.unmount_only(volume, path)?;
+        let removed = match fs::symlink_metadata(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            Ok(file) if file.is_file() && file.len() == 0 => fs::remove_file(path),
+            _ => fs::remove_dir(path),
+        };
+        removed.map_err(Error::file(path))
+    }
+}
+
+fn scratch_path(path: &Path) -> PathBuf {
+    path.with_added_extension("cinderblock")
+}
+
+fn bind_directory(from: &Path, to: &Path, options: &str) -> Result<(), Error> {
+    fs::create_dir_all(to).map_err(Error::file(to))?;
+    run(Command::new("mount").args(["-o", options]).arg(from).arg(to))
+}

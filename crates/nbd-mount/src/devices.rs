@@ -1,0 +1,228 @@
+//! Finds, attaches, grows and detaches the devices of volumes.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use nbd_attach::{
+    AttachOptions, Device, DialError, Listed, Machine, STATE_DIRECTORY, State, Target, WriterId,
+};
+use nbd_service::HostPort;
+use parking_lot::Mutex;
+use tracing::info;
+
+use crate::limits::{FIRST_DEVICE, RETRY_DELAY, SECTOR_BYTES};
+use crate::mounts::{self, Mount};
+use crate::{Busy, Error, Guard, blank};
+
+/// The flags of a driver that attaches volumes.
+#[derive(Debug, Clone, clap::Args)]
+#[group(id = "devices")]
+pub struct Flags {
+    /// The NBD addresses of the load balancers, separated by commas.
+    #[arg(long, env = "NBD_SERVERS", value_name = "HOST:PORT", value_delimiter = ',')]
+    #[arg(default_value = "127.0.0.1:10809")]
+    nbd: Vec<HostPort>,
+
+    /// The state directory of the device manager.
+    #[arg(long, env = "NBD_ATTACH_STATE_DIR", default_value = STATE_DIRECTORY, value_name = "DIR")]
+    state_dir: PathBuf,
+}
+
+/// The volumes of one cluster on this machine.
+#[derive(Debug)]
+pub struct Mounter {
+    machine: Machine,
+    servers: Vec<String>,
+    tls: Option<PathBuf>,
+    /// The devices that running calls are about to attach.
+    reserved: Busy,
+    /// While a device grows, the kernel reconnects none. One at a time keeps these pauses short.
+    growing: Mutex<()>,
+}
+
+/// A device of a volume. A volume can have a writable and a read-only one.
+#[derive(Debug, Clone)]
+pub struct Attached {
+    pub device: Device,
+    pub state: State,
+    /// In bytes. 0 once a failed device is closed.
+    pub size: u64,
+    pub(crate) target: Target,
+}
+
+impl Attached {
+    pub(crate) const fn has_failed(&self) -> bool {
+        matches!(self.state, State::Failed { .. })
+    }
+
+    pub(crate) fn unless_failed(self) -> Result<Self, Error> {
+        match self.state {
+            State::Failed { reason } => Err(Error::Failed(reason)),
+            _ => Ok(self),
+        }
+    }
+}
+
+impl Mounter {
+    pub fn new(flags: Flags, tls: Option<PathBuf>) -> Self {
+        Self {
+            machine: Machine::new(flags.state_dir),
+            servers: flags.nbd.iter().map(ToString::to_string).collect(),
+            // The device manager has another working directory.
+            tls: tls.map(|path| std::path::absolute(&path).unwrap_or(path)),
+            reserved: Busy::default(),
+            growing: Mutex::default(),
+        }
+    }
+
+    /// The devices of `volume`, including failed ones.
+    ///
+    /// # Errors
+    /// The state directory is not usable.
+    pub fn devices(&self, volume: &str) -> Result<Vec<Attached>, Error> {
+        self.machine.recover()?;
+        let of_volume = |Listed { device, state, size, target }| {
+            let target = target.filter(|target| target.volume == volume)?;
+            Some(Attached { device, state, size: size.unwrap_or(0), target })
+        };
+        Ok(self.machine.list()?.into_iter().filter_map(of_volume).collect())
+    }
+
+    pub(crate) fn volume_of(&self, device: Device) -> Result<Option<String>, Error> {
+        let listed = self.machine.list()?.into_iter().find(|listed| listed.device == device);
+        Ok(listed.and_then(|listed| listed.target).map(|target| target.volume))
+    }
+
+    /// Attaches an existing volume as a raw device, unless it has one.
+    ///
+    /// # Errors
+    /// The volume is missing, or no server grants it within `retry_for`.
+    pub fn attach(
+        &self,
+        volume: &str,
+        read_only: bool,
+        retry_for: Duration,
+    ) -> Result<Attached, Error> {
+        self.attach_with(volume, read_only, SECTOR_BYTES, retry_for)
+    }
+
+    pub(crate) fn attach_with(
+        &self,
+        volume: &str,
+        read_only: bool,
+        block_size: u64,
+        retry_for: Duration,
+    ) -> Result<Attached, Error> {
+        if volume.contains('@') {
+            return Err(DialError::Invalid("a volume's name must not contain @".to_owned()).into());
+        }
+        let target = Target {
+            volume: volume.to_owned(),
+            writer_id: WriterId::random(),
+            read_only,
+            snapshot: None,
+            servers: self.servers.clone(),
+            tls: self.tls.clone(),
+        };
+        let find = || {
+            let mut devices = self.devices(volume)?.into_iter();
+            Ok::<_, Error>(devices.find(|attached| attached.target.read_only == read_only))
+        };
+        match find()? {
+            Some(failed) if failed.has_failed() => self.detach_device(&failed)?,
+            Some(working) => return Ok(working),
+            None => {}
+        }
+        let started_at = Instant::now();
+        loop {
+            match self.try_attach(&target, block_size) {
+                Err(error) if is_temporary(&error) && started_at.elapsed() < retry_for => {
+                    thread::sleep(RETRY_DELAY);
+                }
+                Err(error) => return Err(error),
+                Ok(device) => {
+                    info!(volume, %device, read_only, "attached");
+                    return find()?.ok_or(Error::NotAttached);
+                }
+            }
+        }
+    }
+
+    fn try_attach(&self, target: &Target, block_size: u64) -> Result<Device, Error> {
+        // A writer would create a missing volume, but a reader does not.
+        block_on(Target { read_only: true, ..target.clone() }.size())??;
+        if self.machine.has_manager() != Some(true) {
+            return Err(Error::NoManager);
+        }
+        let (device, _reserved) = self.reserve_device()?;
+        let options = AttachOptions { device: Some(device), block_size, retry_for: Duration::ZERO };
+        Ok(block_on(self.machine.attach(target.clone(), None, options))??)
+    }
+
+    /// The kernel would reuse the number of a failed device. A container that still has its device
+    /// file would then reach another volume.
+    fn reserve_device(&self) -> Result<(Device, Guard<'_>), Error> {
+        let mut used = BTreeSet::new();
+        for device in (FIRST_DEVICE..).map(Device::from) {
+            if !used.contains(&device)
+                && let Some(guard) = self.reserved.try_lock(&device.name())
+            {
+                // Only a list from after the reservation shows what its last holder has done.
+                used.extend(self.machine.list()?.iter().map(|listed| listed.device));
+                used.extend(mounts::all()?.iter().filter_map(Mount::device));
+                if !used.contains(&device) {
+                    return Ok((device, guard));
+                }
+            }
+        }
+        unreachable!("the range has no end")
+    }
+
+    /// Refuses a device that is in use, because its users would lose data.
+    pub(crate) fn detach_device(&self, attached: &Attached) -> Result<(), Error> {
+        let Attached { device, target, .. } = attached;
+        if let Some(mount) = mounts::all()?.into_iter().find(|it| it.device() == Some(*device)) {
+            return Err(Error::StillMounted(mount.point));
+        }
+        self.machine.detach(*device, attached.has_failed())?;
+        info!(volume = target.volume, %device, "detached");
+        Ok(())
+    }
+
+    /// Gives the device the size of its volume, and returns that size.
+    pub(crate) fn grow_device(&self, device: Device) -> Result<u64, Error> {
+        let _alone = self.growing.lock();
+        Ok(block_on(self.machine.grow(device))??.to)
+    }
+
+    pub(crate) fn is_blank(
+        &self,
+        Attached { device, target, .. }: &Attached,
+    ) -> Result<bool, Error> {
+        let current = self.devices(&target.volume)?.into_iter().find(|it| it.device == *device);
+        let Some(State::Connected { server }) = current.map(|it| it.state) else {
+            return Err(nbd_attach::Error::Disconnected(*device).into());
+        };
+        Ok(block_on(blank::is_blank(target, &server))??)
+    }
+}
+
+const fn is_temporary(error: &Error) -> bool {
+    use nbd_attach::Error::{Busy, Dial};
+    matches!(
+        error,
+        Error::NoManager
+            | Error::Attach(Busy(_) | Dial(DialError::Refused(_) | DialError::Unavailable(_)))
+    )
+}
+
+/// Each call has its own runtime, because [`Machine`] blocks the thread that polls it.
+fn block_on<T>(work: impl Future<Output = T>) -> Result<T, DialError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let output = runtime.block_on(work);
+    // A name lookup that has lost its race may still hang.
+    runtime.shutdown_background();
+    Ok(output)
+}

@@ -1,0 +1,51 @@
+//! Why a call failed.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use nbd_attach::DialError;
+
+use crate::FileSystem;
+
+/// Why a call failed. The caller adds the name of the volume.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Attach(#[from] nbd_attach::Error),
+    #[error("no device manager runs: start nbd-attach with the same --state-dir")]
+    NoManager,
+    #[error("the volume has data, but no ext4 or XFS file system, so it was not formatted")]
+    UnknownData,
+    #[error("the volume has no file system, and a read-only mount cannot make one")]
+    ReadOnly,
+    #[error("the volume has the file system {found}: ask for that instead of {wanted}")]
+    OtherFileSystem { found: FileSystem, wanted: FileSystem },
+    #[error("{0} needs a volume of {mib} MiB: grow the volume", mib = .0.size_min() >> 20)]
+    TooSmall(FileSystem),
+    #[error("{} has a mount of another volume, or with other settings", .0.display())]
+    Occupied(PathBuf),
+    #[error("the volume is not mounted at {}", .0.display())]
+    NotMounted(PathBuf),
+    #[error("the volume is not attached to this machine")]
+    NotAttached,
+    #[error("the volume is still mounted at {}", .0.display())]
+    StillMounted(PathBuf),
+    #[error("the device has failed, so stop all its users and mount the volume again: {0}")]
+    Failed(String),
+    #[error("{program} failed: {reason}")]
+    Program { program: String, code: Option<i32>, reason: String },
+    #[error("cannot use {}: {cause}", .path.display())]
+    File { path: PathBuf, cause: io::Error },
+}
+
+impl Error {
+    pub(crate) fn file(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Self {
+        move |cause| Self::File { path: path.as_ref().to_owned(), cause }
+    }
+}
+
+impl From<DialError> for Error {
+    fn from(error: DialError) -> Self {
+        Self::Attach(error.into())
+    }
+}

@@ -1,0 +1,32 @@
+//! Attaches, formats, mounts and grows volumes, for the CSI driver and the Docker plugin.
+//!
+//! The crate stores nothing. The kernel's devices, the mount table and the volume's content say how
+//! far a call has come, so each call can be repeated after a kill. All calls block their thread.
+//! The caller runs one call for each volume at a time, see [`Busy`].
+//!
+//! - `mounter`: the calls for mounts. `devices`: those for devices. `bind`: further mount points.
+//! - `format`: decides whether a volume may be formatted. `blank`: asks the cluster for that.
+//! - `file_system`: what differs between ext4 and XFS.
+//! - `disk`: an open device, and the programs that work on it.
+//! - [`mounts`]: the mount table.
+//! - `busy`, `socket`: what both drivers need to serve calls.
+
+mod bind;
+mod blank;
+mod busy;
+mod devices;
+mod disk;
+mod error;
+mod file_system;
+mod format;
+mod limits;
+mod mounter;
+pub mod mounts;
+mod socket;
+
+pub use busy::{Busy, Guard};
+pub use devices::{Attached, Flags, Mounter};
+pub use error::Error;
+pub use file_system::FileSystem;
+pub use mounter::MountOptions;
+pub use socket::listen;

@@ -1,0 +1,20 @@
+//! Sizes and times, with the reason for each number.
+
+use std::time::Duration;
+
+/// The block size below a file system. It equals that of the store, so no write needs a read.
+pub(crate) const BLOCK_BYTES: usize = 4096;
+
+/// The block size of a raw device. Images with a partition table usually need it.
+pub(crate) const SECTOR_BYTES: u64 = 512;
+
+/// The end of a volume that no new file system uses. It begins with the marker, because `mkfs.xfs`
+/// erases the last 128 KiB of a device, whatever size it is given.
+pub(crate) const TAIL_BYTES: u64 = 1 << 20;
+
+/// The first device number. Other programs take the lowest free number, and should not get one that
+/// a container still names.
+pub(crate) const FIRST_DEVICE: u32 = 128;
+
+/// The delay between attempts to attach. It is small beside the writer timeout of 30 s.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(500);

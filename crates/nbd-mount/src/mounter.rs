@@ -1,0 +1,146 @@
+//! Mounts, grows and unmounts the file system of a volume.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use tracing::warn;
+
+use crate::disk::{Disk, run};
+use crate::file_system::Superblock;
+use crate::limits::BLOCK_BYTES;
+use crate::mounts::{self, Mount};
+use crate::{Attached, Error, FileSystem, Mounter, format};
+
+/// How to mount a volume. The type has no `Debug`, because `flags` can contain secrets.
+#[derive(Clone, Default)]
+pub struct MountOptions {
+    pub file_system: FileSystem,
+    /// Attaches as a reader, which any number of machines may do.
+    pub read_only: bool,
+    /// Options for `mount -o`.
+    pub flags: Vec<String>,
+    /// How long to wait for a server, or for another writer to lose the volume.
+    pub retry_for: Duration,
+}
+
+impl Mounter {
+    /// Mounts an existing volume at `path`. Formats it if it has no data, and grows its file system
+    /// if that is smaller. Replaces a failed device that nothing uses.
+    ///
+    /// # Errors
+    /// The volume is missing, has another writer or has other content, or `path` is occupied.
+    pub fn mount(&self, volume: &str, path: &Path, options: &MountOptions) -> Result<(), Error> {
+        let MountOptions { file_system, read_only, retry_for, .. } = *options;
+        if let Some((mount, attached)) = self.mounted_at(volume, path)? {
+            if attached.has_failed() {
+                self.unmount_only(volume, path)?;
+            } else if mount.kind != file_system.to_string()
+                || attached.target.read_only != read_only
+            {
+                return Err(Error::Occupied(mount.point));
+            }
+        }
+        let attached = self.attach_with(volume, read_only, BLOCK_BYTES as u64, retry_for)?;
+        // Callers do not undo a failed call, so the device would keep other machines out.
+        self.mount_device(&attached, path, options).inspect_err(|_| {
+            if let Err(error) = self.detach_device(&attached) {
+                warn!(volume, %error, "the device stays attached after a failed mount");
+            }
+        })
+    }
+
+    fn mount_device(
+        &self,
+        attached: &Attached,
+        path: &Path,
+        options: &MountOptions,
+    ) -> Result<(), Error> {
+        let MountOptions { file_system, read_only, .. } = *options;
+        let disk = Disk::lock(attached.device.to_string())?;
+        if mounts::at(path)?.is_none() {
+            if !disk.is_claimed() {
+                format::ensure(&disk, file_system, read_only, || self.is_blank(attached))?;
+                if !read_only {
+                    file_system.check(&disk)?;
+                }
+            }
+            fs::create_dir_all(path).map_err(Error::file(path))?;
+            let mut flags = vec![file_system.mount_options(read_only)];
+            flags.extend(options.flags.iter().map(String::as_str));
+            let arguments = ["-t", &file_system.to_string(), "-o", &flags.join(",")];
+            disk.run(Command::new("mount").args(arguments).arg(&disk.path).arg(path))?;
+        }
+        // Growth needs space. On a full cluster, users must still reach their files to delete some.
+        if let Err(error) = grow_file_system(attached, &disk) {
+            warn!(volume = attached.target.volume, %error, "the file system keeps its old size");
+        }
+        Ok(())
+    }
+
+    /// Gives the devices and the file system of a volume its present size, and returns that size.
+    ///
+    /// # Errors
+    /// The volume has no connected device, or the file system cannot grow.
+    pub fn grow(&self, volume: &str) -> Result<u64, Error> {
+        let mut size = Err(Error::NotAttached);
+        for attached in self.devices(volume)? {
+            let attached = attached.unless_failed()?;
+            size = Ok(self.grow_device(attached.device)?);
+            if writable_mount(&attached)?.is_some() {
+                grow_file_system(&attached, &Disk::lock(attached.device.to_string())?)?;
+            }
+        }
+        size
+    }
+
+    /// Unmounts the volume if it is mounted at `path`, and detaches its devices.
+    ///
+    /// # Errors
+    /// The volume is in use, or `path` has another mount.
+    pub fn unmount(&self, volume: &str, path: &Path) -> Result<(), Error> {
+        self.unmount_only(volume, path)?;
+        self.devices(volume)?.iter().try_for_each(|attached| self.detach_device(attached))
+    }
+
+    /// The mount at `path` with its device, if `path` is a mount point.
+    ///
+    /// # Errors
+    /// The mount is not one of `volume`.
+    pub fn mounted_at(
+        &self,
+        volume: &str,
+        path: &Path,
+    ) -> Result<Option<(Mount, Attached)>, Error> {
+        let Some(mount) = mounts::at(path)? else { return Ok(None) };
+        match self.devices(volume)?.into_iter().find(|it| Some(it.device) == mount.device()) {
+            Some(attached) => Ok(Some((mount, attached))),
+            None => Err(Error::Occupied(mount.point)),
+        }
+    }
+
+    /// A lazy unmount would hide a file system that still writes, so this fails while it is busy.
+    pub(crate) fn unmount_only(&self, volume: &str, path: &Path) -> Result<(), Error> {
+        // The `mount` of a killed driver can end after that of the retry, so mounts can be stacked.
+        while let Some(mount) = mounts::at(path)? {
+            // After a forced detach, a device belongs to no volume, and its mount must still go.
+            let Some(device) = mount.device() else { return Err(Error::Occupied(mount.point)) };
+            if self.volume_of(device)?.is_some_and(|owner| owner != volume) {
+                return Err(Error::Occupied(mount.point));
+            }
+            run(Command::new("umount").arg("--no-canonicalize").arg(mount.point))?;
+        }
+        Ok(())
+    }
+}
+
+fn grow_file_system(attached: &Attached, disk: &Disk) -> Result<(), Error> {
+    let Some(mount) = writable_mount(attached)? else { return Ok(()) };
+    Superblock::parse(&disk.read(0)?).ok_or(Error::UnknownData)?.grow(disk, &mount.point)
+}
+
+fn writable_mount(attached: &Attached) -> Result<Option<Mount>, Error> {
+    let mut own = mounts::all()?.into_iter().filter(|it| it.device() == Some(attached.device));
+    Ok(own.find(|mount| !mount.is_raw() && !mount.is_read_only()))
+}

@@ -1,0 +1,120 @@
+//! The kernel's mount table, in the format of `proc_pid_mountinfo(5)`.
+
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+
+use nbd_attach::Device;
+
+use crate::Error;
+
+const OWN_TABLE: &str = "/proc/self/mountinfo";
+
+/// One line of a mount table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mount {
+    /// The path within the file system that the mount shows.
+    pub root: PathBuf,
+    pub point: PathBuf,
+    /// The options of this mount point, such as `rw,noatime`.
+    pub options: String,
+    /// The type of the file system, such as `ext4`.
+    pub kind: String,
+    pub source: String,
+}
+
+impl Mount {
+    /// The NBD device that has the file system, or whose device file is mounted.
+    pub fn device(&self) -> Option<Device> {
+        let name = if self.is_raw() { self.root.file_name()?.to_str()? } else { &self.source };
+        name.parse().ok()
+    }
+
+    /// Whether the mount shows a device file.
+    pub fn is_raw(&self) -> bool {
+        self.kind == "devtmpfs"
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.options.split(',').any(|option| option == "ro")
+    }
+
+    fn parse(line: &[u8]) -> Option<Self> {
+        let path = |field| PathBuf::from(OsString::from_vec(unescape(field)));
+        let text = |field| String::from_utf8_lossy(&unescape(field)).into_owned();
+        let mut fields = line.split(|byte| *byte == b' ').skip(3);
+        let (root, point) = (path(fields.next()?), path(fields.next()?));
+        let options = text(fields.next()?);
+        fields.find(|field| *field == b"-")?;
+        let (kind, source) = (text(fields.next()?), text(fields.next()?));
+        Some(Self { root, point, options, kind, source })
+    }
+}
+
+/// Reads a `mountinfo` file.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn read(table: &Path) -> Result<Vec<Mount>, Error> {
+    let lines = fs::read(table).map_err(Error::file(table))?;
+    Ok(lines.split(|byte| *byte == b'\n').filter_map(Mount::parse).collect())
+}
+
+/// The mounts that this process sees.
+///
+/// # Errors
+/// The table cannot be read.
+pub fn all() -> Result<Vec<Mount>, Error> {
+    read(Path::new(OWN_TABLE))
+}
+
+/// The topmost mount whose mount point is `path`.
+///
+/// # Errors
+/// The table cannot be read.
+pub fn at(path: &Path) -> Result<Option<Mount>, Error> {
+    // The mount point itself can be unreadable after its device has failed.
+    let by_parent = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+    let Some(point) = path.canonicalize().ok().or_else(by_parent) else { return Ok(None) };
+    Ok(all()?.into_iter().rfind(|mount| mount.point == point))
+}
+
+/// The kernel writes white space and backslashes as a backslash and three octal digits.
+fn unescape(mut field: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while let [first, rest @ ..] = field {
+        let digits = rest.get(..3).filter(|_| *first == b'\\');
+        let code =
+            digits.and_then(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok());
+        bytes.push(code.unwrap_or(*first));
+        field = if code.is_some() { &rest[3..] } else { rest };
+    }
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_names_its_device_and_mount_point() {
+        let line = br"36 35 43:0 / /a\040b\134040 ro,noatime shared:1 master:2 - xfs /dev/nbd7 rw";
+        let mount = Mount::parse(line).unwrap();
+        assert_eq!(mount.point, Path::new(r"/a b\040"));
+        assert_eq!(mount.device(), "nbd7".parse().ok());
+        assert!(mount.is_read_only() && !mount.is_raw());
+        let raw = Mount::parse(b"37 35 0:5 /nbd8 /\xff rw - devtmpfs udev rw").unwrap();
+        assert_eq!(raw.device(), "nbd8".parse().ok());
+        let other = Mount::parse(b"38 35 8:1 /nbd8 /c rw - ext4 /dev/sda1 rw").unwrap();
+        assert_eq!(other.device(), None);
+    }
+
+    #[test]
+    fn a_mount_is_found_through_links() {
+        let directory = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/", directory.path().join("root")).unwrap();
+        assert_eq!(at(&directory.path().join("root/proc/")).unwrap().unwrap().kind, "proc");
+        assert_eq!(at(&directory.path().join("no/such")).unwrap(), None);
+    }
+}
