@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use crate::dial::{Claim, DialError, Session, Target};
 use crate::error::Error;
-use crate::limits::{LONG_RETRY_DELAY, REPLACE_TIMEOUT};
+use crate::limits::{LONG_RETRY_DELAY, REPLACE_TIMEOUT, STALL_TIMEOUT};
 use crate::writer_file::WriterFile;
 use crate::writer_id::WriterId;
 
@@ -65,6 +65,17 @@ impl Target {
                 dialled => return dialled,
             }
         }
+    }
+
+    /// Makes the new writer ID the volume's last writer, so that another program can resume it.
+    ///
+    /// # Errors
+    /// No server knows the volume, or none grants it within `retry_for`.
+    pub async fn register_writer(&self, retry_for: Duration) -> Result<(), Error> {
+        // Ask as a reader first, because a writer would create a missing volume.
+        Self { read_only: true, ..self.clone() }.size().await?;
+        self.first_session(None, STALL_TIMEOUT, retry_for).await?.close().await;
+        Ok(())
     }
 
     /// Opens a session with the ID in `file` that is the volume's last writer, if there is one.

@@ -5,6 +5,7 @@
 //! - `volume`, `snapshot`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top`
 //!   use the control API.
 //! - `copy` (import, export, backup and restore) and `attach` access volumes over NBD.
+//! - `qemu_disk` prints the settings of a disk for a virtual machine.
 //! - `balancer` lists the load balancers.
 //! - `tls` shows which processes and clients use TLS.
 //! - `support_bundle` collects what the control API knows in an archive.
@@ -35,6 +36,7 @@ pub(crate) mod node;
 pub(crate) mod operation;
 pub(crate) mod probe;
 pub(crate) mod program;
+pub(crate) mod qemu_disk;
 pub(crate) mod recover;
 pub(crate) mod replica;
 pub(crate) mod session;

@@ -40,8 +40,8 @@ use self::api::ApiFlags;
 use self::commands::program::Service;
 use self::commands::{
     aliases, attach, balancer, ca, cluster, completions, copy, health, internal, node, operation,
-    probe, program, recover, replica, session, shard, snapshot, support_bundle, tls, token, top,
-    up, volume,
+    probe, program, qemu_disk, recover, replica, session, shard, snapshot, support_bundle, tls,
+    token, top, up, volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 
@@ -112,6 +112,9 @@ enum Command {
     /// Show the NBD block devices of this machine.
     #[command(aliases = ["device", "showmapped"])]
     Devices(attach::ListArgs),
+    /// Print the options with which qemu or libvirt uses a volume as a disk.
+    #[command(after_help = qemu_disk::HELP)]
+    QemuDisk(qemu_disk::Args),
     /// Copy an image into a volume.
     Import(Box<copy::ImportArgs>),
     /// Copy a volume into an image.
@@ -208,6 +211,7 @@ fn main() -> ExitCode {
             return without_api(&api_flags, || exit_code(attach::detach(&args)));
         }
         Command::Devices(args) => attach::list(&args, &api_flags),
+        Command::QemuDisk(args) => qemu_disk::run(args, &api_flags),
         Command::Import(args) => return exit_code(copy::import(*args, &api_flags)),
         Command::Export(args) => return exit_code(copy::export(*args, &api_flags)),
         Command::Backup(args) => copy::backup(*args, &api_flags),

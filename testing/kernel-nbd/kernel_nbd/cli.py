@@ -3,6 +3,7 @@
 import argparse
 import functools
 import os
+import shlex
 import signal
 import sys
 import time
@@ -37,6 +38,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.set_defaults(engine="auto")
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("list", help="list the scenarios")
+    commands.add_parser("qemu", help="print the command for QEMU, and unpack it if it is missing")
     prepare = commands.add_parser("prepare", help="fill the cache with all that a run needs")
     run = commands.add_parser("run", help="boot the guest and run one scenario")
     for command in (prepare, run):
@@ -90,6 +92,9 @@ def main() -> int:
     os.umask(0o022)
     try:
         check_support()
+        if arguments.command == "qemu":
+            print(shlex.join(engines.host_program("tcg")))
+            return 0
         directory = image.prepare(arguments.packages.replace(",", " ").split())
         engine = engines.choose(arguments.engine, directory)
         engines.host_program(engine)

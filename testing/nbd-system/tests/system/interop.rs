@@ -11,6 +11,7 @@ mod old_clients;
 mod qemu;
 mod restart;
 mod telemetry;
+mod virtual_machine;
 
 use std::path::Path;
 

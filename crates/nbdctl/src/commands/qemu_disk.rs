@@ -1,0 +1,210 @@
+//! `nbdctl qemu-disk`: prints the settings with which a virtual machine uses a volume safely.
+//!
+//! qemu sends the same export name at each reconnect. With `,resume` in this name, a machine that
+//! has lost its volume cannot overwrite the data of the next writer.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use nbd_attach::{Target, WriterId};
+use nbd_proto::ExportName;
+use nbd_service::{HostPort, HumanDuration, stderr};
+
+use crate::api::{ApiFlags, Settings};
+use crate::failure::Failure;
+use crate::nbd_address::NbdServer;
+use crate::output::CommandContext;
+use crate::{shell, volume_ref};
+
+pub(crate) const HELP: &str = "\
+Each call makes a new writer ID, and the output of earlier calls stops working. Give the output to
+only one virtual machine. The exit code is 2 if the volume is missing, and 3 if it has a writer.
+
+Examples:
+  disk=$(nbdctl qemu-disk vm1 --nbd lb.example) && eval \"qemu-system-x86_64 -m 2G $disk\"
+  nbdctl qemu-disk vm1-data --libvirt --target vdb > disk.xml";
+
+/// Flags of `nbdctl qemu-disk`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The name of an existing volume.
+    volume: ExportName,
+
+    /// Print a disk element for libvirt, in place of options for qemu.
+    #[arg(long)]
+    libvirt: bool,
+
+    /// The NBD address of a load balancer. qemu uses only the first of a list. Default: `nbd` of
+    /// the configuration file, else 127.0.0.1:10809.
+    #[arg(long, env = "NBDCTL_NBD", value_name = "ADDR")]
+    #[arg(value_parser = NbdServer::parse, value_delimiter = ',')]
+    nbd: Vec<NbdServer>,
+
+    /// The name of the disk in qemu or libvirt. Each disk of a machine needs its own.
+    #[arg(long, default_value = "vda", value_name = "vdX", value_parser = disk_name)]
+    target: String,
+
+    /// How long requests wait for a new connection. Then the virtual machine pauses.
+    #[arg(long, default_value = "10m", value_name = "TIME", value_parser = seconds)]
+    reconnect_delay: u32,
+
+    /// How long to wait for another writer to lose the volume.
+    #[arg(long, default_value = "2s", value_name = "TIME")]
+    retry_for: HumanDuration,
+}
+
+#[derive(Debug)]
+struct Disk<'a> {
+    name: &'a str,
+    server: &'a HostPort,
+    export: &'a str,
+    tls: Option<&'a Path>,
+    reconnect_seconds: u32,
+}
+
+pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let servers = if args.nbd.is_empty() { NbdServer::configured(api_flags)? } else { args.nbd };
+    let server = &servers[0];
+    let tls = Settings::load(&server.complete(api_flags)?)?.tls.map(std::path::absolute);
+    let mut out = CommandContext::new(api_flags)?.out;
+    let target = Target {
+        volume: volume_ref::volume_name(&args.volume).to_owned(),
+        writer_id: WriterId::random(),
+        read_only: false,
+        snapshot: None,
+        servers: vec![server.to_string()],
+        tls: tls.transpose().context("find the TLS directory")?,
+    };
+    let disk = Disk {
+        name: &args.target,
+        server,
+        export: &format!("{}@single:{},resume", target.volume, target.writer_id),
+        tls: target.tls.as_deref(),
+        reconnect_seconds: args.reconnect_delay,
+    };
+    // An error in the text must come first, because the new writer ID ends the old one.
+    let text = if args.libvirt { disk.xml()? } else { disk.options()? };
+    register(&target, args.retry_for.get())?;
+    if servers.len() > 1 {
+        stderr::print_line(&format!("warning: qemu takes one address, so it uses only {server}"));
+    }
+    if let Some(tls) = disk.tls.filter(|_| args.libvirt) {
+        let tls = tls.display();
+        stderr::print_line(&format!("set nbd_tls_x509_cert_dir in libvirt's qemu.conf to {tls}"));
+    }
+    out.print(&text)
+}
+
+fn register(target: &Target, retry_for: Duration) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.context("start the async runtime")?;
+    let done = runtime.block_on(target.register_writer(retry_for));
+    // The lookup of a host name may still hang.
+    runtime.shutdown_background();
+    Ok(done?)
+}
+
+impl Disk<'_> {
+    /// One line for a shell.
+    fn options(&self) -> Result<String, Failure> {
+        let Self { name, reconnect_seconds, .. } = self;
+        let (host, port, export) = (self.host(), self.server.port(), option_value(self.export));
+        let mut blockdev = format!(
+            "driver=nbd,node-name={name},server.type=inet,server.host={host},server.port={port},\
+             export={export},reconnect-delay={reconnect_seconds},discard=unmap"
+        );
+        let mut words = Vec::new();
+        if let Some(tls) = self.tls {
+            let invalid = || Failure::usage(format!("{} is not UTF-8; rename it", tls.display()));
+            let tls = option_value(tls.to_str().ok_or_else(invalid)?);
+            let object = format!("tls-creds-x509,id={name}-tls,endpoint=client,dir={tls}");
+            words.extend(["-object".to_owned(), object]);
+            blockdev = format!("{blockdev},tls-creds={name}-tls");
+        }
+        let device = format!("virtio-blk-pci,drive={name},werror=stop,rerror=stop");
+        words.extend(["-blockdev".to_owned(), blockdev, "-device".to_owned(), device]);
+        Ok(shell::line(&words) + "\n")
+    }
+
+    fn xml(&self) -> Result<String, Failure> {
+        let Self { name, reconnect_seconds, .. } = self;
+        let (host, port, export) = (self.host(), self.server.port(), xml_value(self.export)?);
+        let tls = if self.tls.is_some() { " tls='yes'" } else { "" };
+        Ok(format!(
+            "\
+<disk type='network' device='disk'>
+  <target dev='{name}' bus='virtio'/>
+  <driver name='qemu' type='raw' discard='unmap' error_policy='stop' rerror_policy='stop'/>
+  <source protocol='nbd' name='{export}'{tls}>
+    <host name='{host}' port='{port}'/>
+    <reconnect delay='{reconnect_seconds}'/>
+  </source>
+</disk>
+"
+        ))
+    }
+
+    /// qemu and libvirt take an IPv6 address without brackets.
+    fn host(&self) -> &str {
+        self.server.host().trim_matches(['[', ']'])
+    }
+}
+
+/// In an option of qemu, a single comma ends the value.
+fn option_value(text: &str) -> String {
+    text.replace(',', ",,")
+}
+
+/// The value of an attribute, in printable ASCII.
+fn xml_value(text: &str) -> Result<String, Failure> {
+    let escape = |c: char| match c {
+        ' '..='~' if !"&<>'\"".contains(c) => Ok(c.to_string()),
+        '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(format!("&#{};", u32::from(c))),
+        _ => Err(Failure::usage(format!(
+            "XML cannot contain the character {} of this name; use a clone with another name",
+            c.escape_unicode()
+        ))),
+    };
+    text.chars().map(escape).collect()
+}
+
+fn disk_name(text: &str) -> Result<String, &'static str> {
+    match text.strip_prefix("vd").map(str::as_bytes) {
+        Some([b'a'..=b'z'] | [b'a'..=b'z', b'a'..=b'z']) => Ok(text.to_owned()),
+        _ => Err("use a name from vda to vdzz"),
+    }
+}
+
+fn seconds(text: &str) -> Result<u32, String> {
+    let time = text.parse::<HumanDuration>().map_err(|error| error.to_string())?;
+    let seconds = u32::try_from(time.get().as_secs()).unwrap_or(u32::MAX);
+    (seconds > 0).then_some(seconds).ok_or_else(|| "use at least 1s".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_stay_text_in_xml() {
+        let (server, tls) = (&"[::1]:7".parse().unwrap(), Some(Path::new("/tls")));
+        let disk = Disk { name: "vdb", server, export: "a'<&\né,b", tls, reconnect_seconds: 9 };
+        let source = "
+  <source protocol='nbd' name='a&#39;&#60;&#38;&#10;&#233;,b' tls='yes'>
+    <host name='::1' port='7'/>
+    <reconnect delay='9'/>";
+        let xml = disk.xml().unwrap();
+        assert!(xml.contains(source), "{xml}");
+        for export in ["\x1b", "\u{ffff}"] {
+            assert!(Disk { export, ..disk }.xml().is_err(), "{export:?}");
+        }
+    }
+
+    #[test]
+    fn flags_have_the_forms_that_qemu_takes() {
+        assert!(["vda", "vdzz"].iter().all(|name| disk_name(name).is_ok()));
+        assert!(["", "vd", "sda", "vd1", "vda,x"].iter().all(|name| disk_name(name).is_err()));
+        assert_eq!((seconds("10m"), seconds("500ms").ok()), (Ok(600), None));
+    }
+}
