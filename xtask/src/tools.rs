@@ -8,6 +8,7 @@ use std::process::Command;
 use crate::process;
 use crate::test::{self, Tier};
 
+mod conda;
 pub(crate) mod nextest;
 mod python;
 
@@ -53,13 +54,15 @@ const TOOLS: [Tool; 20] = [
 const PYTHON: Tool = tool("python3", "python3-venv");
 
 /// The further programs of the long tier.
-const LONG: [Tool; 5] = [
+const LONG: [Tool; 6] = [
     PYTHON,
     // For the web console.
     tool("chromium", "chromium"),
     tool("chromedriver", "chromium-driver"),
     tool("promtool", "prometheus"),
     tool("systemd-analyze", "systemd"),
+    // Runs the containers of the Helm chart.
+    tool("bwrap", "bubblewrap"),
 ];
 
 /// The programs of the machines in the operations test, beyond those of a minimal Debian system.
@@ -86,6 +89,7 @@ pub(crate) fn ensure(root: &Path, target: &Path, tiers: &[Tier], may_install: bo
     }
     ensure_programs(&[&TOOLS[..], &LONG, &MACHINES].concat(), may_install);
     python::ensure(target, &python::TOOLS, may_install);
+    conda::ensure(target, may_install);
     let mut prepare = Command::new(root.join("testing/kernel-nbd/kernel-nbd"));
     if may_install && let Err(error) = process::output(prepare.arg("prepare")) {
         println!("could not prepare the kernel guest: {error:#}");
