@@ -4,6 +4,8 @@
 #       compiles the programs in a build image from a registry
 #   docker build -f deploy/Dockerfile --target prebuilt -t cinderblock:dev .
 #       copies statically linked programs from deploy/dist/; needs no registry
+#   docker build -f deploy/Dockerfile --target node -t cinderblock-node:dev .
+#       adds the programs of deploy/dist/ to Debian, with the tools that the CSI driver runs
 #
 # Works with BuildKit and the classic builder. The classic builder builds every stage above its
 # target, so the stages that need no registry come first.
@@ -31,6 +33,19 @@ ARG REVISION=unknown
 LABEL org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
 COPY deploy/dist/ /bin/
+
+# A newer mkfs would enable features that the kernels of some machines cannot mount.
+FROM debian:bookworm-slim AS node
+RUN apt-get update \
+ && apt-get install --yes --no-install-recommends ca-certificates e2fsprogs kmod mount xfsprogs \
+ && rm -rf /var/lib/apt/lists/*
+ARG VERSION=dev
+ARG REVISION=unknown
+LABEL org.opencontainers.image.title="Cinderblock CSI driver" \
+      org.opencontainers.image.version="${VERSION}" \
+      org.opencontainers.image.revision="${REVISION}"
+COPY deploy/dist/ /usr/local/bin/
+CMD ["nbdctl", "service", "nbd-csi", "--help"]
 
 FROM rust:1.95-bookworm AS build
 WORKDIR /src

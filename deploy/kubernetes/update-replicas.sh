@@ -46,34 +46,36 @@ evict() {
     esac
 }
 
-# update STATEFULSET
+# update STATEFULSET. Tries each outdated pod once, and clears is_done if there is one.
 update() {
     object=statefulset/$1
     # The status names the new revision only after the controller has seen the new template.
     generation=$(get '{.metadata.generation}' "$object")
     wait_for "$generation" '{.status.observedGeneration}' "$object"
     revision=$(get '{.status.updateRevision}' "$object")
-    shard=$(get '{.metadata.labels.cinderblock/shard}' "$object")
+    # A StatefulSet is one node in the Helm chart, and one shard in the plain manifests.
+    node=$(get '{.metadata.labels.cinderblock/node}' "$object")
+    if [ -n "$node" ]; then
+        pods=cinderblock/node=$node
+    else
+        pods=cinderblock/shard=$(get '{.metadata.labels.cinderblock/shard}' "$object")
+    fi
     service=$(get '{.spec.serviceName}' "$object")
     replicas=$(get '{.spec.replicas}' "$object")
     ready='{.metadata.labels.controller-revision-hash} {.status.conditions[?(@.type=="Ready")].status}'
-    while :; do
-        outdated=$(get '{.items[*].metadata.name}' pods \
-            --selector "cinderblock/shard=$shard,controller-revision-hash!=$revision")
-        [ -n "$outdated" ] || break
-        # Try each pod. If one is down, only that one may stop, and the update may repair it.
-        for pod in $outdated; do
-            if evict "$pod" "$pod.$service"; then
-                echo "waiting until the new $pod is ready"
-                wait_for "$revision True" "$ready" "pod/$pod"
-                # A pod is available after minReadySeconds, so an early crash stops the update.
-                wait_for "$replicas" '{.status.availableReplicas}' "$object"
-            else
-                sleep 5
-            fi
-        done
+    outdated=$(get '{.items[*].metadata.name}' pods \
+        --selector "$pods,controller-revision-hash!=$revision")
+    for pod in $outdated; do
+        is_done=false
+        if evict "$pod" "${node:-$pod.$service}"; then
+            echo "waiting until the new $pod is ready"
+            wait_for "$revision True" "$ready" "pod/$pod"
+            # A pod is available after minReadySeconds, so an early crash stops the update.
+            wait_for "$replicas" '{.status.availableReplicas}' "$object"
+        else
+            sleep 5
+        fi
     done
-    echo "all pods of $1 have the current template"
 }
 
 sets=$(get '{.items[*].metadata.name}' statefulsets --selector app.kubernetes.io/name=nbd-replica)
@@ -81,6 +83,12 @@ if [ -z "$sets" ]; then
     echo "the namespace $namespace has no replicas; check its name and the context of kubectl" >&2
     exit 1
 fi
-for name in $sets; do
-    update "$name"
+# Try each pod in turn. If one is down, only that one may stop, and the update may repair it.
+is_done=false
+until "$is_done"; do
+    is_done=true
+    for name in $sets; do
+        update "$name"
+    done
 done
+echo "all replicas have the current template"

@@ -3,9 +3,10 @@
 //! - `program` builds the static program, or inspects a given one.
 //! - `manual` and `licences` generate man pages, completions and the list of licences.
 //! - `tree` lays out the files that the archive and the deb share.
-//! - `archive`, `deb` and `image` each make one package.
+//! - `archive`, `deb`, `image` and `chart` each make one kind of package.
 
 mod archive;
+mod chart;
 mod deb;
 mod image;
 mod licences;
@@ -22,7 +23,7 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, ensure};
 
-use self::image::has_docker;
+use self::image::{Image, NODE_BASE, has_docker, has_node_base};
 use self::manual::Manual;
 use self::program::Program;
 pub(crate) use self::program::build_static;
@@ -89,16 +90,22 @@ pub(crate) fn run(root: &Path, args: &Args) -> anyhow::Result<()> {
         skip("the deb", "dpkg-deb is not installed")
     };
     let image = match (program.is_static, has_docker()) {
-        (false, _) => skip("the image", "the program is not statically linked"),
-        (true, false) => skip("the image", "Docker does not answer"),
-        (true, true) => Some(image::make(&release, output)?),
+        (false, _) => skip("the images", "the program is not statically linked"),
+        (true, false) => skip("the images", "Docker does not answer"),
+        (true, true) => Some(image::make(&release, Image::Plain, output)?),
     };
+    let node_image = match image {
+        Some(_) if has_node_base() => Some(image::make(&release, Image::Node, output)?),
+        Some(_) => skip("the node image", &format!("run `docker pull {NODE_BASE}` first")),
+        None => None,
+    };
+    let chart = chart::make(&release, output)?;
     let arm = match args.program {
         Some(_) => None,
         None => arm_archive(&release, output)?,
     };
-    let files = [Some(&archive), deb.as_ref(), image.as_ref(), arm.as_ref()];
-    write_checksums(output, &files.into_iter().flatten().collect::<Vec<_>>())
+    let files = [Some(archive), deb, image, node_image, Some(chart), arm];
+    write_checksums(output, &files.iter().flatten().collect::<Vec<_>>())
 }
 
 impl<'a> Release<'a> {

@@ -12,7 +12,16 @@ pub(super) fn make(release: &Release<'_>, output: &Path) -> anyhow::Result<PathB
     let tree = Tree::new()?;
     tree.install(release, &top, Prefix::Local)?;
     tree.copy(&release.root.join("LICENSE"), &format!("{top}/share/doc/cinderblock/LICENSE"))?;
-    let archive = output.join(format!("{top}.tar.gz"));
+    pack(release, &tree, &top, output.join(format!("{top}.tar.gz")))
+}
+
+/// Writes the directory `top` of `tree` to `archive`, and returns that path.
+pub(super) fn pack(
+    release: &Release<'_>,
+    tree: &Tree,
+    top: &str,
+    archive: PathBuf,
+) -> anyhow::Result<PathBuf> {
     let mut tar = Command::new("tar");
     tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--numeric-owner"]);
     tar.arg(format!("--mtime=@{}", release.time)).arg("--file").arg(&archive);

@@ -1,4 +1,4 @@
-//! The container image, as an archive for `docker load`. The build needs no registry.
+//! The container images, as archives for `docker load`. The builds need no registry.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,27 +7,45 @@ use super::tree::Tree;
 use super::{Release, VERSION};
 use crate::process;
 
-const TAG: &str = concat!("cinderblock:", env!("CARGO_PKG_VERSION"));
+/// The image from which the target `node` of the Dockerfile starts.
+pub(super) const NODE_BASE: &str = "debian:bookworm-slim";
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Image {
+    /// Only the program.
+    Plain,
+    /// The program and the tools for file systems, for the CSI driver.
+    Node,
+}
+
+pub(super) fn has_node_base() -> bool {
+    process::output(Command::new("docker").args(["image", "inspect", NODE_BASE])).is_ok()
+}
 
 pub(super) fn has_docker() -> bool {
     process::output(Command::new("docker").arg("version")).is_ok()
 }
 
-pub(super) fn make(release: &Release<'_>, output: &Path) -> anyhow::Result<PathBuf> {
+pub(super) fn make(release: &Release<'_>, image: Image, output: &Path) -> anyhow::Result<PathBuf> {
+    let (repository, target) = match image {
+        Image::Plain => ("cinderblock", "prebuilt"),
+        Image::Node => ("cinderblock-node", "node"),
+    };
+    let tag = format!("{repository}:{VERSION}");
     // Use a separate build context, because the checkout's may contain the user's own program.
     let context = Tree::new()?;
     context.copy(&release.root.join("deploy/Dockerfile"), "Dockerfile")?;
     context.add_directory(Path::new("deploy/empty"))?;
     context.add_program(&release.program.path, "deploy/dist")?;
     let mut build = Command::new("docker");
-    build.args(["build", "--quiet", "--target=prebuilt", "--tag", TAG]);
+    build.args(["build", "--quiet", "--target", target, "--tag", &tag]);
     build.arg(format!("--build-arg=VERSION={VERSION}"));
     build.args(revision(release)?.map(|revision| format!("--build-arg=REVISION={revision}")));
     process::run(build.arg(context.path()))?;
 
-    let name = format!("cinderblock-{VERSION}-{}-image.tar", release.program.processor);
+    let name = format!("{repository}-{VERSION}-{}-image.tar", release.program.processor);
     let saved = output.join(&name);
-    process::run(Command::new("docker").args(["save", "--output"]).arg(&saved).arg(TAG))?;
+    process::run(Command::new("docker").args(["save", "--output"]).arg(&saved).arg(tag))?;
     let compressed = process::output(Command::new("gzip").args(["-nc"]).arg(&saved));
     std::fs::remove_file(&saved)?;
     // A new file, because only the owner may read the file of `docker save`.

@@ -7,7 +7,7 @@ use super::*;
 // Method: the manual comes from the real program. A small program takes its place in the packages,
 // because compressing a debug build takes minutes.
 #[test]
-fn the_archive_and_the_deb_have_all_files() {
+fn the_archive_the_deb_and_the_chart_have_all_files() {
     nbd_testkit::require_tools!["dpkg-deb", "tar", "gzip"];
     let (root, nbdctl) = (process::workspace_root(), nbd_testkit::binary("nbdctl"));
     let manual = Manual::generate(&nbdctl).unwrap();
@@ -22,6 +22,13 @@ fn the_archive_and_the_deb_have_all_files() {
     run(Command::new("tar").args(["-C", "local", "--strip-components=1", "-xpf"]).arg(archive));
     run(Command::new("dpkg-deb").arg("--raw-extract").arg(deb).arg("deb"));
     run(Command::new("gzip").args(["--decompress", "--recursive", "deb/usr/share/man"]));
+
+    run(Command::new("tar").arg("-xf").arg(chart::make(&release, at).unwrap()));
+    let chart = fs::read_to_string(at.join("cinderblock/Chart.yaml")).unwrap();
+    assert!(chart.contains(&format!("\nversion: {VERSION}\nappVersion: {VERSION}\n")), "{chart}");
+    for file in ["templates/driver/node.yaml", "update-replicas.sh"] {
+        assert!(at.join("cinderblock").join(file).is_file(), "the chart lacks {file}");
+    }
 
     for (top, prefix, zsh) in
         [("local", "/usr/local", "site-functions"), ("deb/usr", "/usr", "vendor-completions")]

@@ -1,0 +1,100 @@
+{{- if .Values.cluster.enabled }}
+{{- $cluster := .Values.cluster }}
+{{- $nodes := include "cinderblock.nodes" . | fromJson }}
+{{- $labels := include "cinderblock.labels" "nbd-replica" }}
+# Any two nodes can share a shard. maxUnavailable would overlook a StatefulSet that has no pod.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: nbd-replica
+  labels: &labels { {{- $labels -}} }
+spec:
+  minAvailable: {{ sub (len $nodes) 1 }}
+  selector: {matchLabels: *labels}
+{{- range $name, $node := $nodes }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: &labels { {{- $labels }}, cinderblock/node: {{ $name }}}
+spec:
+  # An unready pod needs its address too, because it must reach its peers to become ready.
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: *labels
+  ports:
+    - {name: grpc, port: 7400}
+---
+# Each node has its own StatefulSet. Any node can thus leave, and none sees the key of another.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: &labels { {{- $labels }}, cinderblock/node: {{ $name }}}
+  annotations:
+    cinderblock/disk: {{ include "cinderblock.disk" (list $cluster $node) | quote }}
+spec:
+  serviceName: {{ $name }}
+  replicas: 1
+  # update-replicas.sh restarts the pods. Rolling updates would stop all nodes at once.
+  updateStrategy: {type: OnDelete}
+  minReadySeconds: 10
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
+  selector: {matchLabels: *labels}
+  template:
+    metadata: {labels: *labels}
+    spec:
+      {{- include "cinderblock.pod" $ | nindent 6 }}
+      {{- if $node.machine }}
+      nodeSelector: {kubernetes.io/hostname: {{ quote $node.machine }}}
+      {{- else }}
+      nodeSelector: { {{- quote $cluster.zoneLabel }}: {{ quote $node.zone }}}
+      {{- include "cinderblock.spread" "nbd-replica" | nindent 6 }}
+      {{- end }}
+      terminationGracePeriodSeconds: 60
+      # SYS_RESOURCE prevents a deadlock on machines that mount volumes. Only root can get it.
+      securityContext: {runAsUser: 0, runAsGroup: 0}
+      containers:
+        - name: nbd-replica
+          command:
+            - nbd-replica
+            - --node={{ $name }}
+            - --zone={{ $node.zone }}
+            - --data-dir=/data/replica
+            {{- if include "cinderblock.founders" $ | fromJsonArray | has $name }}
+            # Overrides NBD_JOIN, because this node forms the cluster.
+            - --join=
+            {{- else }}
+            - --advertise={{ $name }}
+            - --nbd-port=10809
+            - --grpc-port=7400
+            - --http-port=8080
+            {{- end }}
+          {{- include "cinderblock.container" $ | nindent 10 }}
+          {{- include "cinderblock.confined" (list "SYS_RESOURCE") | nindent 10 }}
+          resources: {{ toJson $cluster.replica.resources }}
+          ports:
+            - {name: nbd, containerPort: 10809}
+            - {name: grpc, containerPort: 7400}
+            - {name: http, containerPort: 8080}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+      {{- if $.Values.tls }}
+            - {name: tls, mountPath: /tls, readOnly: true}
+      volumes:
+        - {{ include "cinderblock.tlsVolume" $name }}
+      {{- end }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        # An empty name excludes the default class, which could be Cinderblock's own.
+        storageClassName: {{ quote $cluster.storageClass }}
+        {{- if not $cluster.storageClass }}
+        volumeName: {{ $.Release.Namespace }}-{{ $name }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ $node.size }}}
+{{- end }}
+{{- end }}

@@ -1,0 +1,46 @@
+{{- if .Values.driver.enabled }}
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: cinderblock.csi
+  labels: {app.kubernetes.io/part-of: cinderblock}
+spec:
+  # The cluster admits only one writer, so Kubernetes need not track attachments.
+  attachRequired: false
+  fsGroupPolicy: File
+{{- range $name, $class := .Values.driver.storageClasses }}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: {{ quote $name }}
+  labels: {app.kubernetes.io/part-of: cinderblock}
+  {{- if $class.default }}
+  annotations: {storageclass.kubernetes.io/is-default-class: "true"}
+  {{- end }}
+provisioner: cinderblock.csi
+allowVolumeExpansion: true
+reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" }}
+{{- with $class.mountOptions }}
+mountOptions: {{ toJson . }}
+{{- end }}
+{{- with $class.parameters }}
+parameters:
+  {{- range $key, $value := . }}
+  {{ $key }}: {{ include "cinderblock.text" $value }}
+  {{- end }}
+{{- end }}
+{{- end }}
+{{- if .Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1" }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: cinderblock
+  labels: {app.kubernetes.io/part-of: cinderblock}
+  # Each driver has its own default.
+  annotations: {snapshot.storage.kubernetes.io/is-default-class: "true"}
+driver: cinderblock.csi
+deletionPolicy: Delete
+{{- end }}
+{{- end }}

@@ -1,0 +1,75 @@
+# docs/KUBERNETES.md explains how to install, grow, update and remove a release.
+
+image:
+  # Required, such as registry.example/cinderblock. The driver's image has the suffix "-node".
+  repository: ""
+  # Default: the version of the chart.
+  tag: ""
+  # The names of Secrets for the registry.
+  pullSecrets: []
+
+# A Secret that you create. Its key `tokens` is the token file of the control API. Its key `token`
+# is the token of one admin, for the driver.
+tokenSecret: cinderblock-tokens
+
+# Gives each process the Secret cinderblock-tls-NAME, which you create with `nbdctl ca`.
+tls: false
+
+cluster:
+  enabled: true
+  # nbd-1, nbd-2 and nbd-3 form the cluster. Nodes with other numbers join it. Keys of a node:
+  #   machine  the label kubernetes.io/hostname of its machine; optional with storageClass and zone
+  #   zone     default: the machine's zoneLabel, or else the machine
+  #   path     the directory on the machine; default: /var/lib/cinderblock/NAMESPACE/NODE
+  #   size     default: cluster.size
+  #   removed  set it to true after `nbdctl node remove`
+  nodes: {}
+  zoneLabel: topology.kubernetes.io/zone
+  # Fixed at the first start. Create about two for each node that you expect.
+  shards: 12
+  # The output of `nbdctl cluster id`. Set it only after the first start.
+  id: ""
+  # The class of the nodes' disks. If it is empty, each node uses a directory on its machine.
+  storageClass: ""
+  # The size of a node's claim; fixed for each node. It does not limit a directory.
+  size: 100Gi
+  # A fixed cluster IP for the Service `nbd`. With TLS, the certificates must name it.
+  serviceIP: ""
+  # If set, only these CIDR ranges reach the load balancers. They must cover all machines.
+  clientNetworks: []
+  # Variables of docs/CONFIGURATION.md for all pods of the cluster, such as NBD_READ_MODE.
+  env: {}
+  tolerations: []
+  replica:
+    resources:
+      requests: {cpu: 500m, memory: 512Mi}
+      limits: {memory: 1Gi}
+  balancer:
+    count: 3
+    resources:
+      requests: {cpu: 500m, memory: 128Mi}
+      limits: {memory: 512Mi}
+  control:
+    count: 2
+    resources:
+      requests: {cpu: 50m, memory: 64Mi}
+      limits: {memory: 512Mi}
+
+driver:
+  enabled: true
+  # Only without cluster.enabled: the URL of the control API, and HOST:PORT of the load balancers.
+  server: ""
+  nbd: []
+  # The --root-dir of the kubelets.
+  kubeletDir: /var/lib/kubelet
+  # The machines that can mount volumes.
+  nodeSelector: {kubernetes.io/os: linux}
+  # Keys of a class: default, reclaimPolicy, mountOptions, and the driver's parameters, as in
+  #   slow: {parameters: {iops: 500, bandwidth: 20MiB, csi.storage.k8s.io/fstype: xfs}}
+  storageClasses:
+    cinderblock: {default: false}
+  sidecars:
+    provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
+    resizer: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
+    snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0
+    registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0
