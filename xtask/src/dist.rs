@@ -32,7 +32,8 @@ use crate::{process, test};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The links to `nbdctl`.
-const SERVICES: [&str; 4] = ["nbd-replica", "nbd-lb", "nbd-control", "nbd-attach"];
+const SERVICES: [&str; 6] =
+    ["nbd-replica", "nbd-lb", "nbd-control", "nbd-attach", "nbd-csi", "nbd-docker"];
 
 /// The limit for the installed size of a release's deb.
 const INSTALLED_BYTES_MAX: u64 = 45_000_000;

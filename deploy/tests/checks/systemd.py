@@ -8,6 +8,8 @@ import tempfile
 
 from . import DEPLOY, ROOT, tool
 
+PROGRAMS = ("nbd-replica", "nbd-lb", "nbd-control", "nbd-attach", "nbd-docker", "nbdctl")
+
 
 def check_systemd(_arguments: argparse.Namespace) -> None:
     analyze = tool("systemd-analyze", "systemd")
@@ -26,7 +28,7 @@ def check_systemd(_arguments: argparse.Namespace) -> None:
                 assert not hidden, f"{unit.name}: ProcSubset hides {sorted(hidden)}"
             name = unit.name.replace("@.", "@nbd-1-1.")
             (pathlib.Path(temporary) / name).write_text(text)
-        for program in ("nbd-replica", "nbd-lb", "nbd-control", "nbd-attach", "nbdctl"):
+        for program in PROGRAMS:
             path = pathlib.Path(temporary) / program
             path.write_text("#!/bin/sh\n")
             path.chmod(0o755)

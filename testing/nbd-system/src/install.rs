@@ -154,7 +154,15 @@ impl Test<'_> {
         let shell = Shell::Directory(directory.path());
         shell.run(&format!("sha256sum --check --ignore-missing {CHECKSUMS}"))?;
         shell.run(&format!("tar -xf {} --strip-components=1", name.display()))?;
-        for program in ["nbdctl", "nbd-replica", "nbd-lb", "nbd-control", "nbd-attach"] {
+        for program in [
+            "nbdctl",
+            "nbd-replica",
+            "nbd-lb",
+            "nbd-control",
+            "nbd-attach",
+            "nbd-csi",
+            "nbd-docker",
+        ] {
             let printed = shell.run(&format!("bin/{program} --version"))?;
             check_version(&printed, self.commit.as_deref())?;
         }

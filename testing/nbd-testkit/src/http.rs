@@ -1,7 +1,7 @@
 //! A minimal HTTP client for probes, metrics and the control API.
 
 use std::fmt::Write as _;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
@@ -74,9 +74,23 @@ fn request_within(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> io::Result<Response> {
-    let mut stream = TcpStream::connect(address)?;
+    let stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
+    exchange(stream, method, path, headers, body)
+}
+
+/// Like [`request`], over an open connection.
+///
+/// # Errors
+/// As [`get`].
+pub fn exchange(
+    mut stream: impl Read + Write,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> io::Result<Response> {
     // HTTP/1.0 has no chunked encoding, so the body ends when the connection closes.
     let mut head = format!("{method} {path} HTTP/1.0\r\nHost: localhost\r\n");
     for (name, value) in headers {

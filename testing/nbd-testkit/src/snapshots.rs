@@ -33,6 +33,10 @@ impl Snapshots {
         Self { control }
     }
 
+    pub const fn control(&self) -> &ServerProcess {
+        &self.control
+    }
+
     /// Gets a path below `/api/v1`.
     #[track_caller]
     pub fn get(&self, path: &str) -> Value {

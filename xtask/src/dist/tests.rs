@@ -56,6 +56,9 @@ fn the_archive_the_deb_and_the_chart_have_all_files() {
         assert_eq!(fs::read_link(top.join("bin/nbd-attach")).unwrap(), Path::new("nbdctl"));
         has("lib/systemd/system/nbd-attach.service", &[&format!("={prefix}/bin/nbd-attach\n")]);
         has("lib/systemd/system/nbd-volume@.service", &[&format!("={prefix}/bin/nbdctl attach")]);
+        has("lib/systemd/system/nbd-docker.service", &[&format!("={prefix}/bin/nbd-docker\n")]);
+        has("share/man/man8/nbd-docker.8", &["NBD_DOCKER_PROJECT"]);
+        has("share/man/man8/nbd-csi.8", &["CSI_ENDPOINT"]);
         has("share/man/man8/nbd-attach.8", &["NBD_ATTACH_STATE_DIR"]);
         has("share/cinderblock/keepalived.conf", &[&format!("\"{prefix}/bin/nbdctl probe")]);
         has("share/man/man1/nbdctl-balance.1", &["NBD_BALANCE_BACKENDS"]);

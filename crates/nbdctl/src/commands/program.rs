@@ -54,6 +54,9 @@ pub(crate) enum Service {
     /// The CSI driver for Kubernetes.
     #[value(name = Self::Csi.name())]
     Csi,
+    /// The volume plugin for Docker.
+    #[value(name = Self::Docker.name())]
+    Docker,
 }
 
 impl Service {
@@ -73,6 +76,7 @@ impl Service {
             Self::Control => "nbd-control",
             Self::Attach => "nbd-attach",
             Self::Csi => "nbd-csi",
+            Self::Docker => "nbd-docker",
         }
     }
 
@@ -84,6 +88,7 @@ impl Service {
             Self::Control => nbd_control::Args::command(),
             Self::Attach => nbd_attach::Args::command(),
             Self::Csi => nbd_csi::Args::command(),
+            Self::Docker => nbd_docker::Args::command(),
         };
         command.long_version(crate::LONG_VERSION)
     }
@@ -96,6 +101,7 @@ impl Service {
             Self::Control => self.parse_and_run(words, nbd_control::program::run),
             Self::Attach => self.parse_and_run(words, nbd_attach::program::run),
             Self::Csi => self.parse_and_run(words, nbd_csi::program::run),
+            Self::Docker => self.parse_and_run(words, nbd_docker::program::run),
         }
     }
 

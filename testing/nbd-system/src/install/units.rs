@@ -32,7 +32,7 @@ pub(super) fn check_none_is_enabled(shell: &Shell<'_>) -> anyhow::Result<()> {
 
 /// Starts a cluster as docs/DEPLOYMENT.md says, stores an image, and tries the other units.
 pub(super) fn start(shell: &Shell<'_>, prefix: &str) -> anyhow::Result<()> {
-    let others = "nbd-{lb,lb-takeover,control,balance,attach,volume@vol1}";
+    let others = "nbd-{lb,lb-takeover,control,balance,attach,docker,volume@vol1}";
     let findings =
         shell.run(&format!("systemd-analyze verify {{{REPLICAS},{others}}}.service 2>&1"))?;
     ensure!(findings.is_empty(), "the units have mistakes:\n{findings}");
@@ -46,7 +46,20 @@ pub(super) fn start(shell: &Shell<'_>, prefix: &str) -> anyhow::Result<()> {
     shell.run("nbdctl volume create vol1 --size 32MiB")?;
     shell.run(&format!("head -c 32M /dev/urandom > disk.img; nbdcopy disk.img {VOLUME}"))?;
     reload(shell)?;
+    docker_plugin(shell)?;
     balance(shell)
+}
+
+/// The plugin reaches the control API from its sandbox, and Docker would see its mounts.
+fn docker_plugin(shell: &Shell<'_>) -> anyhow::Result<()> {
+    // The device manager cannot run in a container.
+    shell.run(
+        "nbdctl volume create docker/db --size 32MiB; \
+         systemctl start --job-mode=ignore-dependencies nbd-docker",
+    )?;
+    shell.wait_for("grep -q docker/db /var/lib/cinderblock-docker/volumes.json")?;
+    let pid = pids(shell, "nbd-docker")?.concat();
+    shell.run(&format!("test /proc/{pid}/ns/mnt -ef /proc/1/ns/mnt")).map(drop)
 }
 
 /// `systemctl reload` reaches each service, and fails for an invalid file. It restarts nothing.

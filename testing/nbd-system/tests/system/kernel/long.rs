@@ -3,6 +3,7 @@
 //! The rig in `testing/kernel-nbd` boots a small guest and runs one scenario in it.
 
 mod devices;
+mod docker;
 
 use std::path::Path;
 use std::process::Command;

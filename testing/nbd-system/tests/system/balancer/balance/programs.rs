@@ -32,7 +32,7 @@ fn probe_reports_the_status_by_exit_code() {
 #[test]
 fn links_run_the_named_service() {
     let directory = tempfile::tempdir().unwrap();
-    for name in ["nbd-replica", "nbd-lb", "nbd-control", "nbd-attach"] {
+    for name in ["nbd-replica", "nbd-lb", "nbd-control", "nbd-attach", "nbd-csi", "nbd-docker"] {
         let link = directory.path().join(name);
         symlink(nbd_testkit::binary("nbdctl"), &link).unwrap();
         let output = Command::new(&link).arg("--version").output().unwrap();

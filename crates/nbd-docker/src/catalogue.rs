@@ -1,0 +1,153 @@
+//! Creates, finds and deletes the volumes of one project, through the control API.
+
+use std::collections::BTreeMap;
+use std::thread;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use nbd_api::{CreateVolume, Labels, ProblemType, Volume};
+use nbd_api_client::{Client, Error, ListScope, Url};
+use nbd_mount::FileSystem;
+use tracing::{info, warn};
+
+use crate::last_list::LastList;
+use crate::limits::{DETACH_TIMEOUT, RETRY_DELAY};
+use crate::name::Name;
+use crate::options::Options;
+
+/// The label of the volumes that Docker may delete.
+const MANAGED: (&str, &str) = ("docker/managed", "true");
+
+/// The label that names the file system, because any machine may be the first to mount.
+const FILE_SYSTEM: &str = "docker/fs";
+
+#[derive(Debug)]
+pub(crate) struct Catalogue {
+    pub(crate) api: Client,
+    /// The project and a slash.
+    pub(crate) prefix: String,
+    pub(crate) last_list: LastList,
+}
+
+impl Catalogue {
+    /// An existing volume stays as it is, as with Docker's own driver.
+    pub(crate) fn create(&self, name: &Name, options: Options) -> Result<()> {
+        let file_system = match &options.from {
+            Some(from) => {
+                let source = from.split_once('@').map_or(from.as_str(), |(volume, _)| volume);
+                file_system(&self.get(&source.parse()?)?)
+            }
+            None => options.file_system.unwrap_or_default(),
+        };
+        let labels = [MANAGED, (FILE_SYSTEM, &file_system.to_string())];
+        let request = CreateVolume {
+            name: name.with_prefix(&self.prefix),
+            size: options.size,
+            description: String::new(),
+            labels: Labels::from(labels.map(|(name, value)| (name.to_owned(), value.to_owned()))),
+            source: options.from.map(|from| format!("{}{from}", self.prefix)),
+            snapshot_schedule: options.snapshots.map(|schedule| schedule.to_string()),
+            iops_limit: options.iops,
+            bandwidth_limit: options.bandwidth,
+        };
+        let volume = match self.api.post(&Url::new("/volumes"), &request) {
+            Err(error) if error.problem_type() == Some(ProblemType::VolumeExists) => {
+                return self.get(name).map(drop);
+            }
+            response => response?.parse()?,
+        };
+        info!(volume = request.name, "created");
+        self.last_list.update([(request.name, Some(volume))]);
+        Ok(())
+    }
+
+    /// Answers from the last list if the request fails.
+    pub(crate) fn get(&self, name: &Name) -> Result<Volume> {
+        let volume = name.with_prefix(&self.prefix);
+        match self.find(&volume) {
+            Ok(found) => found.with_context(|| format!("there is no volume {volume}")),
+            Err(error) => {
+                warn!(volume, %error, "answering from the last list");
+                Ok(self.last_list.get(&volume).ok_or(error)?)
+            }
+        }
+    }
+
+    /// The last list supplies the volumes that the cluster cannot report.
+    pub(crate) fn list(&self) -> Vec<(Name, Volume)> {
+        self.refresh();
+        let named =
+            |volume: Volume| Some((volume.name.strip_prefix(&self.prefix)?.parse().ok()?, volume));
+        self.last_list.all().into_values().filter_map(named).collect()
+    }
+
+    /// Brings the last list up to date.
+    pub(crate) fn refresh(&self) {
+        // A volume that is created meanwhile may be missing from the pages, and must stay.
+        let mut reports: BTreeMap<_, _> =
+            self.last_list.all().into_keys().map(|name| (name, None)).collect();
+        let url = Url::new("/volumes").with("prefix", &self.prefix);
+        let mut gap = None;
+        for page in self.api.pages::<Volume>(&url, ListScope::All) {
+            match page {
+                Ok(page) => {
+                    gap = page.missing_shards.first().copied().map(Error::MissingShard).or(gap);
+                    reports.extend(page.items.into_iter().map(|it| (it.name.clone(), Some(it))));
+                }
+                Err(error) => gap = Some(error),
+            }
+        }
+        if let Some(error) = gap {
+            warn!(%error, "the list of volumes may be out of date");
+            reports.retain(|_, volume| volume.is_some());
+        }
+        self.last_list.update(reports);
+    }
+
+    /// Deletes only a volume that a plugin has created, and that has no snapshots and no clients.
+    pub(crate) fn remove(&self, name: &Name) -> Result<()> {
+        let volume = name.with_prefix(&self.prefix);
+        let started_at = Instant::now();
+        while let Some(found) = self.find(&volume)? {
+            ensure!(
+                found.labels.get(MANAGED.0).is_some_and(|value| value == MANAGED.1),
+                "Docker did not create this volume: delete it with `nbdctl volume rm {volume}`"
+            );
+            let Err(error) = self.api.delete(&url(&volume)) else {
+                info!(volume, "deleted");
+                break;
+            };
+            match error.problem_type() {
+                Some(ProblemType::NotFound) => break,
+                Some(ProblemType::VolumeAttached) if started_at.elapsed() < DETACH_TIMEOUT => {
+                    thread::sleep(RETRY_DELAY);
+                }
+                Some(ProblemType::VolumeAttached) => {
+                    bail!("the volume has a client: see `nbdctl volume show {volume}`")
+                }
+                Some(ProblemType::VolumeHasSnapshots) => bail!(
+                    "the volume has snapshots: \
+                     `nbdctl volume rm {volume} --with-snapshots` deletes them too"
+                ),
+                _ => return Err(error.into()),
+            }
+        }
+        self.last_list.update([(volume, None)]);
+        Ok(())
+    }
+
+    fn find(&self, volume: &str) -> Result<Option<Volume>, Error> {
+        let found = self.api.find::<Volume>(&url(volume))?;
+        self.last_list.update([(volume.to_owned(), found.clone())]);
+        Ok(found)
+    }
+}
+
+/// The file system that the volume gets if it has no data.
+pub(crate) fn file_system(volume: &Volume) -> FileSystem {
+    volume.labels.get(FILE_SYSTEM).and_then(|name| name.parse().ok()).unwrap_or_default()
+}
+
+fn url(volume: &str) -> Url {
+    Url::new("/volumes").then(volume)
+}

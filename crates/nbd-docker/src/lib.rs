@@ -1,0 +1,24 @@
+//! The volume plugin for Docker. The Docker volume `db` is the volume `docker/db` of the cluster.
+//!
+//! - [`program`]: the flags, the socket and the periodic work.
+//! - `protocol`: Docker's calls and their JSON.
+//! - `catalogue`: creates, finds and deletes volumes. `last_list`: its answers during an outage.
+//! - `mounted`: mounts a volume for its first container, and releases it after the last one.
+//! - `containers`: asks the kernel which volumes are in use.
+//! - `name`, `options`: the user's input.
+//! - `json_file`: the files that outlast a restart.
+//!
+//! Docker shows errors only as text, so they have no types here.
+
+mod catalogue;
+mod containers;
+mod json_file;
+mod last_list;
+mod limits;
+mod mounted;
+mod name;
+mod options;
+pub mod program;
+mod protocol;
+
+pub use program::Args;

@@ -1,0 +1,43 @@
+//! The name of a Docker volume.
+
+use std::fmt;
+use std::str::FromStr;
+
+use anyhow::ensure;
+
+use crate::limits::NAME_BYTES_MAX;
+
+/// A name that is safe in paths and export names. Docker checks names only for its own driver.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Name(String);
+
+impl Name {
+    pub(crate) fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// The name of the volume in the cluster.
+    pub(crate) fn with_prefix(&self, prefix: &str) -> String {
+        format!("{prefix}{self}")
+    }
+}
+
+impl FromStr for Name {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        ensure!(text.len() <= NAME_BYTES_MAX, "the name exceeds {NAME_BYTES_MAX} bytes");
+        ensure!(
+            text.starts_with(|first: char| first.is_ascii_alphanumeric())
+                && text.chars().all(|it| it.is_ascii_alphanumeric() || "_.-".contains(it)),
+            "invalid name {text:?}: use letters and digits, and after the first one also _ . -"
+        );
+        Ok(Self(text.to_owned()))
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}

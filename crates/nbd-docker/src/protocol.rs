@@ -1,0 +1,131 @@
+//! Docker's protocol for volume plugins: each call is a POST with JSON.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use axum::body::Bytes;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::StatusCode;
+use axum::routing::{MethodRouter, post};
+use axum::{Json, Router};
+use nbd_api::Volume;
+use nbd_service::workers::run_blocking;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::catalogue::{self, Catalogue};
+use crate::limits::REQUEST_BYTES_MAX;
+use crate::mounted::Mounted;
+use crate::name::Name;
+use crate::options::Options;
+
+#[derive(Debug)]
+pub(crate) struct Plugin {
+    pub(crate) catalogue: Catalogue,
+    pub(crate) mounted: Mounted,
+}
+
+/// The fields of all calls.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Request {
+    #[serde(rename = "Name")]
+    name: String,
+    #[serde(rename = "ID")]
+    id: String,
+    #[serde(rename = "Opts")]
+    options: Option<BTreeMap<String, String>>,
+}
+
+pub(crate) fn router(plugin: Arc<Plugin>) -> Router {
+    Router::new()
+        .route("/Plugin.Activate", call(|_, _| Ok(json!({"Implements": ["VolumeDriver"]}))))
+        .route(
+            "/VolumeDriver.Capabilities",
+            call(|_, _| Ok(json!({"Capabilities": {"Scope": "global"}}))),
+        )
+        .route("/VolumeDriver.Create", call(Plugin::create))
+        .route("/VolumeDriver.Remove", call(Plugin::remove))
+        .route("/VolumeDriver.Get", call(Plugin::get))
+        .route("/VolumeDriver.List", call(|plugin, _| Ok(plugin.list())))
+        .route("/VolumeDriver.Path", call(Plugin::path))
+        .route("/VolumeDriver.Mount", call(Plugin::mount))
+        .route("/VolumeDriver.Unmount", call(Plugin::unmount))
+        .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
+        .with_state(plugin)
+}
+
+impl Plugin {
+    fn create(&self, request: Request) -> Result<Value> {
+        let options = Options::parse(&request.options.unwrap_or_default())?;
+        self.catalogue.create(&request.name.parse()?, options)?;
+        Ok(json!({}))
+    }
+
+    fn remove(&self, request: Request) -> Result<Value> {
+        let name = request.name.parse()?;
+        self.mounted.release_now(&name)?;
+        self.catalogue.remove(&name)?;
+        Ok(json!({}))
+    }
+
+    fn get(&self, request: Request) -> Result<Value> {
+        let name = request.name.parse()?;
+        Ok(json!({"Volume": self.describe(&name, &self.catalogue.get(&name)?)}))
+    }
+
+    fn list(&self) -> Value {
+        let volumes = self.catalogue.list();
+        let volumes = volumes.iter().map(|(name, volume)| self.describe(name, volume));
+        json!({"Volumes": Value::from_iter(volumes)})
+    }
+
+    fn path(&self, request: Request) -> Result<Value> {
+        let path = self.mounted.path(&request.name.parse()?).unwrap_or_default();
+        Ok(json!({"Mountpoint": path.to_string_lossy()}))
+    }
+
+    fn mount(&self, request: Request) -> Result<Value> {
+        let name = request.name.parse()?;
+        let volume = self.catalogue.get(&name)?;
+        let path = self.mounted.mount(&name, &request.id, catalogue::file_system(&volume));
+        let path = path.with_context(|| format!("cannot mount {}", volume.name))?;
+        Ok(json!({"Mountpoint": path.to_string_lossy()}))
+    }
+
+    fn unmount(&self, request: Request) -> Result<Value> {
+        self.mounted.unmount(&request.name.parse()?, &request.id)?;
+        Ok(json!({}))
+    }
+
+    fn describe(&self, name: &Name, volume: &Volume) -> Value {
+        json!({
+            "Name": name.as_str(),
+            "Mountpoint": self.mounted.path(name).unwrap_or_default().to_string_lossy(),
+            "CreatedAt": volume.created,
+            "Status": {"volume": volume.name, "size": volume.size},
+        })
+    }
+}
+
+/// Runs `answer` on a thread, where it finishes even if Docker stops waiting.
+fn call(answer: fn(&Plugin, Request) -> Result<Value>) -> MethodRouter<Arc<Plugin>> {
+    post(move |State(plugin): State<Arc<Plugin>>, body: Bytes| async move {
+        match run_blocking(move || answer(&plugin, parse(&body)?)).await {
+            Ok(reply) => (StatusCode::OK, Json(reply)),
+            Err(error) => {
+                (StatusCode::INTERNAL_SERVER_ERROR, Json(json!({"Err": format!("{error:#}")})))
+            }
+        }
+    })
+}
+
+/// Docker sends no content type, which axum's extractor needs. Some calls have no body.
+fn parse(body: &[u8]) -> Result<Request> {
+    if body.trim_ascii().is_empty() {
+        return Ok(Request::default());
+    }
+    let request: Option<Request> = serde_json::from_slice(body).context("invalid request")?;
+    Ok(request.unwrap_or_default())
+}

@@ -1,0 +1,35 @@
+//! A Docker daemon and the volume plugin, both in the guest. `scenarios/docker.sh` has the checks.
+
+use std::fs;
+
+use nbd_testkit::{Cluster, binary};
+
+use crate::kernel::long::{rig, run_guest};
+
+#[test]
+fn data_outlasts_its_container_the_plugin_and_a_replica() {
+    let Some(rig) = rig() else { return };
+    let mut cluster = Cluster::builder().replicas(3).start();
+    let (balancers, mut control) = ([cluster.balancer(), cluster.balancer()], cluster.control());
+    let script = cluster.directory().join("scenario");
+    let parts = [include_str!("../scenarios/common.sh"), include_str!("../scenarios/docker.sh")];
+    fs::write(&script, parts.concat()).unwrap();
+    let flags = [
+        "--packages=docker.io".to_owned(),
+        "--mem=1536".to_owned(),
+        format!("--file={}:nbdctl", binary("nbdctl").display()),
+        format!("--set=PORT0={}", balancers[0].nbd_address().1),
+        format!("--set=PORT1={}", balancers[1].nbd_address().1),
+        format!("--set=API_PORT={}", control.http_address().1),
+    ];
+    let output = run_guest(rig, script.to_str().unwrap(), &flags, |mark| match mark {
+        "kill-leader" => {
+            let leader = cluster.wait_leader();
+            cluster.at_mut(leader).kill_9();
+        }
+        "kill-api" => control.kill_9(),
+        "start-api" => control.start(),
+        _ => panic!("unknown mark {mark}"),
+    });
+    println!("{output}");
+}

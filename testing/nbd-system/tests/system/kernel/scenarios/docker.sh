@@ -1,0 +1,112 @@
+# shellcheck shell=bash
+export NBD_SERVERS=$NBDCTL_NBD NBDCTL_SERVER=$NBD_HOST:$API_PORT
+POINTS=/run/cinderblock/docker/volumes
+ln -s nbdctl /run/job/files/nbd-docker
+
+start_plugin() {
+    : > /tmp/plugin.log
+    nbd-docker "$@" >> /tmp/plugin.log 2>&1 &
+    PLUGIN=$!
+    wait_for grep -q started /tmp/plugin.log
+}
+kill_plugin() { kill -9 "$PLUGIN"; wait "$PLUGIN" 2> /dev/null || true; }
+
+# call NAME VOLUME ID: calls the plugin as Docker does. A container would take seconds to start.
+call() {
+    python3 -S -c 'import socket, sys
+name, body = sys.argv[1:]
+plugin = socket.socket(socket.AF_UNIX)
+plugin.connect("/run/docker/plugins/cinderblock.sock")
+head = f"POST /VolumeDriver.{name} HTTP/1.0\r\nContent-Length: {len(body)}\r\n\r\n"
+plugin.sendall((head + body).encode())
+reply = plugin.makefile().read()
+sys.exit(0 if reply.split()[1] == "200" else reply)' "$1" "{\"Name\": \"$2\", \"ID\": \"${3:-}\"}"
+}
+
+is_released() { [ ! -e "$POINTS/$1" ]; }
+has_no_device() { ! compgen -G '/sys/block/nbd*/pid' > /dev/null; }
+has_failed() { nbdctl devices 2> /dev/null | grep failed > /dev/null; }
+lines() { wc -l < $POINTS/db/data/log; }
+has_lines() { [ "$(lines)" -ge "$1" ]; }
+wait_for_writes() { wait_for has_lines $(($(lines) + 2)); }
+
+allow_containers
+start_manager
+start_plugin
+dockerd --iptables=false --bridge=none > /tmp/dockerd.log 2>&1 &
+wait_for grep -qs 'API listen' /tmp/dockerd.log
+tar -C /usr -c bin/busybox | docker import - busybox
+
+step "a container writes to a new volume"
+refuses 1 "ext4 needs 16MiB" docker volume create -d cinderblock -o size=1MiB db
+docker volume create -d cinderblock -o size=32MiB db
+# shellcheck disable=SC2016 # The container's shell expands these.
+docker run -d --name writer --network none --mount src=db,dst=/db,volume-driver=cinderblock \
+    busybox busybox sh -ec 'until [ -e /db/stop ]; do
+        echo $((n += 1)) >> /db/log; sync /db/log; sleep 0.5
+    done; echo $n > /db/count'
+wait_for test -s $POINTS/db/data/log
+[ "$(ls $POINTS/db/data)" = log ]
+
+step "it outlasts the plugin and the leader"
+kill_plugin
+mark kill-leader
+wait_for_writes
+start_plugin
+head -c 1M /dev/urandom > /tmp/data
+docker cp /tmp/data writer:/db/copy
+refuses 1 "a container still uses" call Remove db
+
+step "a volume of nbdctl keeps its file system, and each mount counts"
+nbdctl volume create docker/other 301MiB --label docker/fs=xfs
+call Mount other a
+call Mount other a
+call Unmount other a
+call Unmount other unknown
+cp /tmp/data $POINTS/other/data/copy
+call Unmount other a
+is_released other
+nbdctl volume clone docker/other docker/clone
+call Mount clone a
+[ "$(findmnt -no FSTYPE $POINTS/clone)" = xfs ]
+cmp /tmp/data $POINTS/clone/data/copy
+mv $POINTS/clone/data $POINTS/clone/moved
+ln -s moved $POINTS/clone/data
+refuses 1 "not a directory" call Mount clone b
+
+step "only a volume without a container is released"
+kill_plugin
+start_plugin --release-after 2s
+wait_for is_released clone
+wait_for_writes
+if grep 'releasing.*docker/db' /tmp/plugin.log; then die "the container went unnoticed"; fi
+kill_plugin
+
+step "the next container finds the data, even without the control API"
+mark kill-api
+start_plugin --release-after 1h
+touch $POINTS/db/data/stop
+[ "$(docker wait writer)" = 0 ]
+docker rm writer
+wait_for is_released db
+wait_for has_no_device
+# shellcheck disable=SC2016 # The container's shell expands this.
+docker run --rm --network none -v db:/db busybox \
+    busybox sh -ec 'seq "$(cat /db/count)" | cmp - /db/log; md5sum < /db/copy' > /tmp/sum
+md5sum < /tmp/data | cmp - /tmp/sum
+mark start-api
+
+step "a fenced volume works again after its last user has left"
+call Mount db a
+mount --bind $POINTS/db/data /mnt
+nbdctl volume fence docker/db
+wait_for has_failed
+refuses 1 "stop all its users" call Mount db b
+umount /mnt
+call Mount db b
+cmp /tmp/data $POINTS/db/data/copy
+
+step "leaked counts do not prevent a deletion"
+docker volume rm db
+[ "$(docker volume ls -q | xargs)" = "clone other" ]
+wait_for has_no_device
