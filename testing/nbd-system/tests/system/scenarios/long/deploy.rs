@@ -1,11 +1,11 @@
-//! Validates the files under `deploy/` with `deploy/tests/check.py`. A check is skipped if its tool
-//! is missing.
+//! Validates the files under `deploy/` with `deploy/tests/check.py` and `deploy/tests/chart`. A
+//! check is skipped if its tool is missing.
 
 use std::path::PathBuf;
 use std::process::Command;
 
 use nbd_testkit::require_tools;
-use nbd_testkit::tools::{python_tool, skip};
+use nbd_testkit::tools::{conda_tool, python_tool, skip};
 
 /// The Python interpreter that has the packages for the checks, or else the system's.
 fn python() -> PathBuf {
@@ -71,4 +71,31 @@ fn the_tls_overlay_builds_and_gives_each_pod_its_secret() {
 fn a_mount_at_boot_waits_for_the_attach() {
     require_tools!["python3"];
     check("fstab");
+}
+
+#[test]
+fn the_chart_runs_a_cluster_and_keeps_its_data() {
+    require_tools!["python3", "unshare", "ip", "bwrap", "openssl"];
+    let Some(helm) = conda_tool("helm") else { return skip(file!(), "needs micromamba") };
+    // The namespaces have no route to the outside, and all their processes end with the script.
+    let isolated = |program| {
+        let mut unshare = nbd_testkit::without_settings("unshare");
+        unshare.args([
+            "--map-root-user",
+            "--net",
+            "--pid",
+            "--kill-child",
+            "--mount-proc",
+            program,
+        ]);
+        unshare
+    };
+    if !isolated("true").status().unwrap().success() {
+        return skip(file!(), "needs user namespaces");
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let mut script = isolated("python3");
+    script.args(["-B", "-m", "chart"]).current_dir(nbd_testkit::checkout().join("deploy/tests"));
+    script.arg(nbd_testkit::binary("nbdctl")).arg(helm.parent().unwrap()).arg(directory.path());
+    assert!(script.status().unwrap().success());
 }

@@ -1,0 +1,93 @@
+"""A control plane of Kubernetes on loopback, without a scheduler."""
+
+import json
+import os
+import pathlib
+import ssl
+import urllib.request
+
+from checks import Document, run
+
+from . import NAMESPACE, start, wait_until
+
+SERVER = "https://127.0.0.1:6443"
+TOKEN = "token-of-the-test"
+CONTROLLERS = [
+    "daemonset",
+    "deployment",
+    "disruption",
+    "garbagecollector",
+    "persistentvolume-binder",
+    "pv-protection",
+    "pvc-protection",
+    "replicaset",
+    "serviceaccount",
+    "statefulset",
+]
+
+
+class ControlPlane:
+    def __init__(self, directory: pathlib.Path) -> None:
+        """Starts the processes, and sets KUBECONFIG."""
+        key, certificate = directory / "key.pem", directory / "certificate.pem"
+        request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+        names = ["-subj", "/CN=test", "-addext", "subjectAltName=IP:127.0.0.1"]
+        run(*request.split(), *names, "-keyout", key, "-out", certificate)
+        run("openssl", "pkey", "-in", key, "-pubout", "-out", directory / "public.pem")
+        self.tls = ssl.create_default_context(cafile=certificate)
+        (directory / "tokens").write_text(f"{TOKEN},admin,admin,system:masters\n")
+        config: Document = {"current-context": "test"}
+        for kind, settings in {
+            "cluster": {"server": SERVER, "certificate-authority": str(certificate)},
+            "user": {"token": TOKEN},
+            "context": {"cluster": "test", "user": "test", "namespace": NAMESPACE},
+        }.items():
+            config[f"{kind}s"] = [{"name": "test", kind: settings}]
+        (directory / "kubeconfig").write_text(json.dumps(config))
+        os.environ["KUBECONFIG"] = str(directory / "kubeconfig")
+
+        start(directory / "etcd.log", "etcd", f"--data-dir={directory}/etcd", "--unsafe-no-fsync")
+        start(
+            directory / "api-server.log",
+            "kube-apiserver",
+            "--etcd-servers=http://127.0.0.1:2379",
+            "--advertise-address=127.0.0.1",
+            "--endpoint-reconciler-type=none",
+            "--service-cluster-ip-range=10.1.1.0/24",
+            "--allow-privileged",
+            f"--tls-cert-file={certificate}",
+            f"--tls-private-key-file={key}",
+            f"--token-auth-file={directory}/tokens",
+            f"--service-account-issuer={SERVER}",
+            f"--service-account-key-file={directory}/public.pem",
+            f"--service-account-signing-key-file={key}",
+        )
+        wait_until("the API server is ready", self.is_ready)
+        start(
+            directory / "controllers.log",
+            "kube-controller-manager",
+            f"--kubeconfig={directory}/kubeconfig",
+            f"--controllers={','.join(CONTROLLERS)}",
+            "--pvclaimbinder-sync-period=2s",
+            "--leader-elect=false",
+            "--secure-port=0",
+        )
+
+    def is_ready(self) -> bool:
+        try:
+            return self.send("GET", "/readyz") == b"ok"
+        except OSError:
+            return False
+
+    def send(self, method: str, path: str, body: Document | None = None) -> bytes:
+        kind = "merge-patch+json" if method == "PATCH" else "json"
+        headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": f"application/{kind}"}
+        data = json.dumps(body).encode() if body else None
+        request = urllib.request.Request(SERVER + path, data, headers, method=method)
+        with urllib.request.urlopen(request, context=self.tls) as response:
+            return bytes(response.read())
+
+    def objects(self, resource: str, group: str = "/api/v1") -> dict[str, Document]:
+        """The objects of all namespaces, by name."""
+        items = json.loads(self.send("GET", f"{group}/{resource}"))["items"]
+        return {item["metadata"]["name"]: item for item in items}

@@ -1,0 +1,19 @@
+"""Changes of a running release that Helm must refuse, each with a part of its message."""
+
+REFUSALS = {
+    "cluster.shard=2": "'shard' not allowed",
+    "cluster.nodes.big.machine=machine-4": "does not match pattern",
+    "driver.storageClasses.slow.parameters.iop=5": "'iop' not allowed",
+    "image.repository=": "image.repository is empty",
+    "driver.server=http://other": "name another cluster",
+    "cluster.enabled=false": "the driver has no cluster",
+    "cluster.shards=3": "set cluster.shards=2",
+    "cluster.storageClass=slow": "cannot store its data in itself",
+    "cluster.zoneLabel=region": "need three zones, and have only [west]",
+    "cluster.nodes.nbd-1.removed=true": "set cluster.id",
+    "cluster.nodes.nbd-1.path=/mnt": "the disk of node nbd-1 cannot change",
+    "cluster.nodes.nbd-5.zone=rack-5": "node nbd-5 has no disk",
+    "cluster.nodes.nbd-5.machine=typo": "no machine has the label kubernetes.io/hostname=typo",
+    "cluster.nodes.nbd-5.machine=machine-1,"
+    "cluster.nodes.nbd-5.path=/var/lib/cinderblock/storage/nbd-1/": "nbd-1 and nbd-5 share",
+}
