@@ -55,22 +55,23 @@ impl Node {
     ) -> Result<v1::NodeStageVolumeResponse> {
         let volume = required("volume_id", &request.volume_id)?;
         let path = absolute("staging_target_path", &request.staging_target_path)?;
-        let Access { file_system, mount_flags, read_only, .. } =
-            Access::parse(request.volume_capability.as_ref(), Code::FailedPrecondition)?;
-        let (_lock, retry_for) = (lock(&self.busy, volume)?, self.retry_for);
-        let staged = match file_system {
-            Some(file_system) => {
-                let flags = mount_flags.to_vec();
-                let options = MountOptions { file_system, read_only, flags, retry_for };
-                self.mounter.mount(volume, path, &options)
-            }
-            None => mounts::at(path).and_then(|found| match found {
-                Some(mount) => Err(Error::Occupied(mount.point)),
-                None => self.mounter.attach(volume, read_only, retry_for).map(drop),
-            }),
-        };
-        staged.map_err(of_mount(volume))?;
+        let access = Access::parse(request.volume_capability.as_ref(), Code::FailedPrecondition)?;
+        let _lock = lock(&self.busy, volume)?;
+        self.prepare(volume, path, &access).map_err(of_mount(volume))?;
         Ok(v1::NodeStageVolumeResponse {})
+    }
+
+    fn prepare(&self, volume: &str, path: &Path, access: &Access<'_>) -> Result<(), Error> {
+        let (read_only, retry_for) = (access.read_only, self.retry_for);
+        if let Some(file_system) = access.file_system {
+            let flags = access.mount_flags.to_vec();
+            let options = MountOptions { file_system, read_only, flags, retry_for };
+            return self.mounter.mount(volume, path, &options);
+        }
+        match mounts::at(path)? {
+            Some(mount) => Err(Error::Occupied(mount.point)),
+            None => self.mounter.attach(volume, read_only, retry_for).map(drop),
+        }
     }
 
     pub(crate) fn unstage(
@@ -98,9 +99,16 @@ impl Node {
             self.check_alone(volume, staging, target).map_err(of_mount(volume))?;
         }
         let read_only = request.readonly || access.read_only;
-        let published = match access.file_system {
+        let bind = || match access.file_system {
             Some(_) => self.mounter.bind(volume, staging, target, read_only),
             None => self.mounter.bind_device(volume, target, read_only),
+        };
+        let published = match bind() {
+            // The kubelet does not stage again if a pod's successor arrives before the pod is gone.
+            Err(Error::Failed(_) | Error::NotMounted(_) | Error::NotAttached) => {
+                self.prepare(volume, staging, &access).and_then(|()| bind())
+            }
+            bound => bound,
         };
         published.map_err(of_mount(volume))?;
         Ok(v1::NodePublishVolumeResponse {})
@@ -113,13 +121,9 @@ impl Node {
         }
         // What an interrupted call has left is no other target.
         self.mounter.unbind(volume, target)?;
-        let devices = self.mounter.devices(volume)?;
         // Propagation can show the staged mount below several directories.
-        let is_target = |mount: &Mount| {
-            (mount.is_raw() || mount.point.file_name() != staging.file_name())
-                && devices.iter().any(|attached| Some(attached.device) == mount.device())
-        };
-        let other = mounts::all()?.into_iter().find(is_target);
+        let is_target = |it: &Mount| it.is_raw() || it.point.file_name() != staging.file_name();
+        let other = self.mounter.mounts_of(volume)?.into_iter().find(is_target);
         other.map_or(Ok(()), |mount| Err(Error::StillMounted(mount.point)))
     }
 
@@ -147,7 +151,7 @@ impl Node {
                 Ok(Some(found)) => found,
                 Err(error) => return Err(of_mount(volume)(error)),
             };
-        let condition = condition(state);
+        let condition = condition(state, &mount);
         let usage = if mount.is_raw() || condition.abnormal {
             vec![usage(Unit::Bytes, [size, 0, size])]
         } else {
@@ -199,7 +203,10 @@ fn usage(unit: Unit, [total, available, free]: [u64; 3]) -> VolumeUsage {
     VolumeUsage { available, total, used, unit: unit.into() }
 }
 
-fn condition(state: State) -> VolumeCondition {
+fn condition(mut state: State, mount: &Mount) -> VolumeCondition {
+    if matches!(state, State::Connected { .. }) && mount.has_stopped() {
+        state = State::Failed { reason: "an I/O error has stopped the file system".to_owned() };
+    }
     let abnormal = !matches!(state, State::Connected { .. });
     let message = match state {
         State::Connected { server } => format!("connected to {server}"),

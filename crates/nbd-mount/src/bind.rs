@@ -22,6 +22,9 @@ impl Mounter {
             Err(error) => return Err(error),
         };
         attached.unless_failed()?;
+        if source.has_stopped() {
+            return Err(Error::Failed("an I/O error has stopped the file system".to_owned()));
+        }
         let (read_only, scratch) = (read_only || source.is_read_only(), scratch_path(to));
         self.remove(volume, &scratch)?;
         match self.mounted_at(volume, to)? {

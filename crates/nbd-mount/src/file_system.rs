@@ -70,13 +70,11 @@ impl FileSystem {
         }
     }
 
-    /// A read-only device cannot replay a journal. A clone has the UUID of its source.
-    pub(crate) const fn mount_options(self, read_only: bool) -> &'static str {
-        match (self, read_only) {
-            (Self::Ext4, false) => "errors=remount-ro",
-            (Self::Ext4, true) => "ro,noload",
-            (Self::Xfs, false) => "nouuid",
-            (Self::Xfs, true) => "ro,norecovery,nouuid",
+    pub(crate) const fn mount_option(self) -> &'static str {
+        match self {
+            Self::Ext4 => "errors=remount-ro",
+            // A clone has the UUID of its source.
+            Self::Xfs => "nouuid",
         }
     }
 }

@@ -27,22 +27,50 @@ pub struct MountOptions {
 
 impl Mounter {
     /// Mounts an existing volume at `path`. Formats it if it has no data, and grows its file system
-    /// if that is smaller. Replaces a failed device that nothing uses.
+    /// if that is smaller. Replaces a failed device or file system that nothing uses.
     ///
     /// # Errors
     /// The volume is missing, has another writer or has other content, or `path` is occupied.
     pub fn mount(&self, volume: &str, path: &Path, options: &MountOptions) -> Result<(), Error> {
-        let MountOptions { file_system, read_only, retry_for, .. } = *options;
-        if let Some((mount, attached)) = self.mounted_at(volume, path)? {
-            if attached.has_failed() {
-                self.unmount_only(volume, path)?;
-            } else if mount.kind != file_system.to_string()
-                || attached.target.read_only != read_only
-            {
-                return Err(Error::Occupied(mount.point));
+        let MountOptions { file_system, read_only, .. } = *options;
+        let must_start_anew = match self.mounted_at(volume, path)? {
+            // An interrupted replay can have left a writable device, with or without its mount.
+            None if read_only => true,
+            // A new mount would share the stopped file system of the remaining ones.
+            None => self.mounts_of(volume)?.iter().any(Mount::has_stopped),
+            Some((mount, attached)) => {
+                let is_replay = read_only && !attached.target.read_only && mount.is_read_only();
+                let has_other_rights = attached.target.read_only != read_only && !is_replay;
+                if has_other_rights || mount.kind != file_system.to_string() {
+                    return Err(Error::Occupied(mount.point));
+                }
+                is_replay || attached.has_failed() || mount.has_stopped()
             }
+        };
+        if must_start_anew {
+            self.unmount(volume, path)?;
         }
-        let attached = self.attach_with(volume, read_only, BLOCK_BYTES as u64, retry_for)?;
+        match self.attach_and_mount(volume, read_only, path, options) {
+            // The clone of a mounted volume has its newest data in the journal. Only a writable
+            // device can replay that, and a read-only mount does so.
+            Err(Error::Program { .. }) if read_only => {
+                self.attach_and_mount(volume, false, path, options)?;
+                self.unmount(volume, path)?;
+                self.attach_and_mount(volume, true, path, options)
+            }
+            mounted => mounted,
+        }
+    }
+
+    fn attach_and_mount(
+        &self,
+        volume: &str,
+        as_reader: bool,
+        path: &Path,
+        options: &MountOptions,
+    ) -> Result<(), Error> {
+        let attached =
+            self.attach_with(volume, as_reader, BLOCK_BYTES as u64, options.retry_for)?;
         // Callers do not undo a failed call, so the device would keep other machines out.
         self.mount_device(&attached, path, options).inspect_err(|_| {
             if let Err(error) = self.detach_device(&attached) {
@@ -67,8 +95,9 @@ impl Mounter {
                 }
             }
             fs::create_dir_all(path).map_err(Error::file(path))?;
-            let mut flags = vec![file_system.mount_options(read_only)];
+            let mut flags = vec![file_system.mount_option()];
             flags.extend(options.flags.iter().map(String::as_str));
+            flags.extend(read_only.then_some("ro"));
             let arguments = ["-t", &file_system.to_string(), "-o", &flags.join(",")];
             disk.run(Command::new("mount").args(arguments).arg(&disk.path).arg(path))?;
         }
@@ -101,7 +130,16 @@ impl Mounter {
     /// The volume is in use, or `path` has another mount.
     pub fn unmount(&self, volume: &str, path: &Path) -> Result<(), Error> {
         self.unmount_only(volume, path)?;
-        self.devices(volume)?.iter().try_for_each(|attached| self.detach_device(attached))
+        let detach = || self.devices(volume)?.iter().try_for_each(|it| self.detach_device(it));
+        match detach() {
+            // A container that sees the machine's files, such as a monitor, has a copy of the
+            // mount. The kernel drops it with its mount point. Open files still keep the device.
+            Err(Error::Attach(nbd_attach::Error::Mounted(_))) if fs::remove_dir(path).is_ok() => {
+                fs::create_dir(path).map_err(Error::file(path))?;
+                detach()
+            }
+            detached => detached,
+        }
     }
 
     /// The mount at `path` with its device, if `path` is a mount point.
@@ -118,6 +156,16 @@ impl Mounter {
             Some(attached) => Ok(Some((mount, attached))),
             None => Err(Error::Occupied(mount.point)),
         }
+    }
+
+    /// All mounts of the volume's file system and of its device files.
+    ///
+    /// # Errors
+    /// The mount table or the state directory cannot be read.
+    pub fn mounts_of(&self, volume: &str) -> Result<Vec<Mount>, Error> {
+        let (devices, mut mounts) = (self.devices(volume)?, mounts::all()?);
+        mounts.retain(|mount| devices.iter().any(|it| Some(it.device) == mount.device()));
+        Ok(mounts)
     }
 
     /// A lazy unmount would hide a file system that still writes, so this fails while it is busy.

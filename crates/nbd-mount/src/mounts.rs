@@ -22,6 +22,8 @@ pub struct Mount {
     /// The type of the file system, such as `ext4`.
     pub kind: String,
     pub source: String,
+    /// Whether the file system takes no writes, through any of its mounts.
+    refuses_writes: bool,
 }
 
 impl Mount {
@@ -40,6 +42,13 @@ impl Mount {
         self.options.split(',').any(|option| option == "ro")
     }
 
+    /// Whether an I/O error has stopped the file system, for example on a full cluster. ext4 then
+    /// becomes read-only, and XFS fails all calls.
+    pub fn has_stopped(&self) -> bool {
+        (self.refuses_writes && !self.is_read_only())
+            || rustix::fs::stat(&self.point).is_err_and(|error| error == rustix::io::Errno::IO)
+    }
+
     fn parse(line: &[u8]) -> Option<Self> {
         let path = |field| PathBuf::from(OsString::from_vec(unescape(field)));
         let text = |field| String::from_utf8_lossy(&unescape(field)).into_owned();
@@ -48,7 +57,10 @@ impl Mount {
         let options = text(fields.next()?);
         fields.find(|field| *field == b"-")?;
         let (kind, source) = (text(fields.next()?), text(fields.next()?));
-        Some(Self { root, point, options, kind, source })
+        let forbids = |option: &str| ["ro", "emergency_ro", "shutdown"].contains(&option);
+        let shared_options = text(fields.next()?);
+        let refuses_writes = shared_options.split(',').any(forbids);
+        Some(Self { root, point, options, kind, source, refuses_writes })
     }
 }
 

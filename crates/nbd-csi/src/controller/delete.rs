@@ -45,7 +45,9 @@ impl Controller {
             if let Some(snapshot) = self.snapshot(id)? {
                 self.remove_snapshot(&snapshot)?;
             }
-            if self.volume(volume)?.as_ref().is_some_and(is_deleted) {
+            // A rollback rescues a deleted volume. It restores the size, but keeps the label.
+            let emptied = self.volume(volume)?.filter(|found| found.volume.size == DELETED_SIZE);
+            if emptied.as_ref().is_some_and(is_deleted) {
                 self.delete_labelled(volume)?;
             }
         }
@@ -83,8 +85,7 @@ impl Controller {
     /// Deletes the snapshots that Kubernetes would never delete, and then tries the volume.
     fn delete_labelled(&self, name: &str) -> Result<bool> {
         for snapshot in self.snapshots(&snapshots_url(name))? {
-            let is_own = snapshot.labels.get(CREATED_BY).is_some_and(|by| by == DRIVER);
-            if !is_own && !snapshot.labels.contains_key(KEEP_LABEL) {
+            if !outlives_volume(&snapshot) {
                 self.remove_snapshot(&snapshot)?;
             }
         }
@@ -100,6 +101,10 @@ impl Controller {
         }
         Ok(())
     }
+}
+
+pub(super) fn outlives_volume(Snapshot { labels, .. }: &Snapshot) -> bool {
+    labels.get(CREATED_BY).is_some_and(|by| by == DRIVER) || labels.contains_key(KEEP_LABEL)
 }
 
 fn in_use(name: &str) -> Status {

@@ -6,6 +6,7 @@ use tonic::{Result, Status};
 use tracing::info;
 
 use super::create::ancestors;
+use super::delete::outlives_volume;
 use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, snapshots_url};
 use crate::calls::lock;
 use crate::limits::PAGE_ITEMS_MAX;
@@ -46,7 +47,7 @@ impl Controller {
         Ok(v1::CreateSnapshotResponse { snapshot: Some(view(snapshot)) })
     }
 
-    /// Lists the driver's snapshots. A search by id finds any, so that users can import them.
+    /// Lists the driver's snapshots. A search by id also finds others, for their import.
     pub(crate) fn list_snapshots(
         &self,
         request: &v1::ListSnapshotsRequest,
@@ -59,6 +60,12 @@ impl Controller {
         if let Some(id) = optional(&request.snapshot_id) {
             let is_of_volume = |found: &Snapshot| volume.is_none_or(|name| name == found.volume);
             snapshots.extend(self.snapshot(id)?.filter(is_of_volume));
+            if !snapshots.iter().all(outlives_volume) {
+                return Err(Status::failed_precondition(format!(
+                    "the snapshot {id:?} would be deleted with its claim: protect it with `nbdctl \
+                     snapshot keep`"
+                )));
+            }
             next_token.clear();
         } else {
             let is_all = request.max_entries == 0;
