@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use nbd_access::Project;
 use nbd_tls::files::{CA_CERT, CA_CRL, POLICY};
 use serde::Serialize;
 
@@ -50,6 +51,8 @@ pub struct Node {
 pub struct Certificate {
     pub name: String,
     pub role: Role,
+    /// The project to which a client is restricted.
+    pub project: Option<Project>,
     /// In lowercase hexadecimal.
     pub serial: String,
     /// The hosts in the newest certificate of this name.
@@ -101,7 +104,7 @@ impl Authority {
         let nodes = setup.nodes.iter().map(|node| (Role::Node, &*node.name, &*node.hosts));
         let mut pairs = Vec::new();
         for (role, name, hosts) in shared.into_iter().chain(nodes) {
-            let index = admit(&mut record, role, name, hosts)?;
+            let index = admit(&mut record, role, None, name, hosts)?;
             pairs.push(new_pair(&signer, &mut record, index, setup.validity)?);
         }
 
@@ -164,8 +167,32 @@ impl Authority {
         hosts: &[String],
         validity: Validity,
     ) -> Result<Certificate, Error> {
+        self.issue_to(role, None, name, hosts, validity)
+    }
+
+    /// Like [`issue`](Self::issue), for a client that is restricted to `project`.
+    ///
+    /// # Errors
+    /// The name is invalid or taken, or the CA's files fail.
+    pub fn issue_in_project(
+        &self,
+        project: Project,
+        name: &str,
+        validity: Validity,
+    ) -> Result<Certificate, Error> {
+        self.issue_to(Role::Client, Some(project), name, &[], validity)
+    }
+
+    fn issue_to(
+        &self,
+        role: Role,
+        project: Option<Project>,
+        name: &str,
+        hosts: &[String],
+        validity: Validity,
+    ) -> Result<Certificate, Error> {
         let (_lock, mut record) = self.lock()?;
-        let index = admit(&mut record, role, name, hosts)?;
+        let index = admit(&mut record, role, project, name, hosts)?;
         let pair = new_pair(&self.signer(&record)?, &mut record, index, validity)?;
         record.save(&self.ca_dir())?;
         self.write_directories(&record, &[pair], &self.current_policy())?;
@@ -436,6 +463,7 @@ impl Authority {
         Certificate {
             name: holder.name.clone(),
             role: holder.role,
+            project: holder.project.clone(),
             serial: issued.serial.clone(),
             hosts: holder.hosts.clone(),
             ca: issued.ca.clone(),
@@ -449,8 +477,14 @@ impl Authority {
 }
 
 /// Adds a holder with the cluster's hosts and its own, and returns its position.
-fn admit(record: &mut Record, role: Role, name: &str, hosts: &[String]) -> Result<usize, Error> {
-    let index = record.admit(role, name)?;
+fn admit(
+    record: &mut Record,
+    role: Role,
+    project: Option<Project>,
+    name: &str,
+    hosts: &[String],
+) -> Result<usize, Error> {
+    let index = record.admit(role, project, name)?;
     record.holders[index].add_hosts(&record.hosts)?;
     record.holders[index].add_hosts(hosts)?;
     Ok(index)

@@ -17,6 +17,10 @@ pub enum Error {
     SimilarName { name: String, existing: String },
     #[error("the name {name:?} already belongs to a certificate with the role {role}")]
     NameTaken { name: String, role: Role },
+    #[error(
+        "the name {0:?} belongs to a client of another project, or of none; choose another name"
+    )]
+    OtherProject(String),
     #[error("the CA has issued no certificate with the name or serial number {0:?}")]
     Unknown(String),
     #[error("the certificate of {0:?} is revoked, so it cannot be renewed")]

@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use jiff::{SignedDuration, Timestamp};
+use nbd_access::Project;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{self, Content};
@@ -45,6 +46,8 @@ pub(crate) struct Ca {
 pub(crate) struct Holder {
     pub name: String,
     pub role: Role,
+    /// Earlier releases refuse a record with this key, so they cannot renew a client without it.
+    pub project: Option<Project>,
     pub hosts: Vec<String>,
     /// Oldest first. A saved holder has at least one.
     pub certificates: Vec<Issued>,
@@ -105,18 +108,32 @@ impl Record {
     }
 
     /// Returns the position of a holder that may get its first certificate. The name of a revoked
-    /// holder can be used again, with the same role.
-    pub(crate) fn admit(&mut self, role: Role, name: &str) -> Result<usize, Error> {
+    /// holder can be used again, with the same role and project.
+    pub(crate) fn admit(
+        &mut self,
+        role: Role,
+        project: Option<Project>,
+        name: &str,
+    ) -> Result<usize, Error> {
         names::check_holder(name)?;
         let same = |holder: &Holder| holder.name.eq_ignore_ascii_case(name);
         let name = name.to_owned();
         let Some(index) = self.holders.iter().position(same) else {
-            self.holders.push(Holder { name, role, hosts: Vec::new(), certificates: Vec::new() });
+            self.holders.push(Holder {
+                name,
+                role,
+                project,
+                hosts: Vec::new(),
+                certificates: Vec::new(),
+            });
             return Ok(self.holders.len() - 1);
         };
         let holder = &self.holders[index];
         if holder.name != name {
             return Err(Error::SimilarName { name, existing: holder.name.clone() });
+        }
+        if holder.role == role && holder.project != project {
+            return Err(Error::OtherProject(name));
         }
         if holder.role != role || !holder.is_revoked() {
             return Err(Error::NameTaken { name, role: holder.role });

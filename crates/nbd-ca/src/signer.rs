@@ -76,7 +76,11 @@ impl Signer {
             hosts.extend([node_dns_name(&holder.name, cluster), any_node_dns_name(cluster)]);
         }
         let mut params = CertificateParams::new(hosts).map_err(Error::signing)?;
-        params.distinguished_name = subject(&format!("cinderblock:{}", holder.role), &holder.name);
+        let organization = match &holder.project {
+            Some(project) => format!("cinderblock:{}:{project}", holder.role),
+            None => format!("cinderblock:{}", holder.role),
+        };
+        params.distinguished_name = subject(&organization, &holder.name);
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         // ECDSA enciphers no keys, but qemu and libvirt refuse certificates without this usage.

@@ -90,6 +90,23 @@ fn certificates_state_role_name_and_hosts() {
 }
 
 #[test]
+fn a_name_never_leaves_its_project() {
+    let (_dir, ca) = new_ca();
+    assert!(!text(&ca, "ca", "state.toml").contains("project"), "earlier releases refuse the key");
+    let issue =
+        |project: &str| ca.issue_in_project(project.parse().unwrap(), "web", <_>::default());
+    issue("shop").unwrap();
+    ca.renew(&[], &[], None).unwrap();
+    let (subject, ..) = identity(&text(&ca, "web", "client-cert.pem"));
+    assert_eq!(subject, "O=cinderblock:client:shop, CN=web");
+    ca.revoke("web").unwrap();
+    for other in [issue("billing"), client(&ca, "web")] {
+        assert!(matches!(other, Err(Error::OtherProject(_))), "{other:?}");
+    }
+    issue("shop").unwrap();
+}
+
+#[test]
 fn only_the_owner_can_read_keys() {
     let (dir, ca) = new_ca();
     client(&ca, "alice").unwrap();

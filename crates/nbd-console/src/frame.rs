@@ -16,6 +16,8 @@ pub struct Frame {
     pub may_read: bool,
     /// Whether the visitor may make changes. Other visitors see no buttons.
     pub may_change: bool,
+    /// Whether the visitor is restricted to a project, and thus sees no page about the cluster.
+    pub has_project: bool,
     /// Whether the visitor has logged in. A certificate identifies a visitor without a login.
     pub may_log_out: bool,
     /// The path of the request.
@@ -42,7 +44,7 @@ pub(crate) struct Section {
 }
 
 impl Frame {
-    pub(crate) fn sections(&self) -> [Section; 6] {
+    pub(crate) fn sections(&self) -> impl Iterator<Item = Section> {
         let sections = [
             ("Overview", link::START),
             ("Volumes", link::VOLUMES),
@@ -51,7 +53,9 @@ impl Frame {
             ("Nodes", link::NODES),
             ("Operations", link::OPERATIONS),
         ];
-        sections.map(|(title, path)| {
+        let is_shown =
+            |path| !self.has_project || (path != link::START && link::is_for_projects(path));
+        sections.into_iter().filter(move |(_, path)| is_shown(*path)).map(|(title, path)| {
             let is_below = path != link::START && link::is_within(&self.path, path);
             Section { title, path, is_current: is_below || self.path == path }
         })

@@ -24,6 +24,13 @@ pub const LOGIN: &str = "/console/login";
 /// The target of the logout button.
 pub const LOGOUT: &str = "/console/logout";
 
+/// Whether the token of a project may use `path`. [`START`] leads it to its volumes.
+#[must_use]
+pub fn is_for_projects(path: &str) -> bool {
+    path.trim_end_matches('/') == START
+        || [VOLUMES, CLIENTS, OPERATIONS].iter().any(|section| is_within(path, section))
+}
+
 /// Appends parameters to an address. Omits parameters with an empty value.
 #[must_use]
 pub fn with(address: &str, parameters: &[(&str, &str)]) -> String {

@@ -2,7 +2,7 @@
 //!
 //! A handler validates its input, calls the cluster, and converts the reply into the types of
 //! [`nbd_api`]. Handlers fail with [`ErrorResponse`]. The [`guard`] middleware adds authorization,
-//! audit logging and metrics to all routes.
+//! audit logging and metrics to all routes. [`scope`] keeps projects apart.
 
 mod activity;
 mod balancers;
@@ -22,6 +22,8 @@ mod placement;
 mod problem;
 mod redirects;
 mod reference;
+mod revocation;
+mod scope;
 mod sessions;
 mod shards;
 mod snapshots;

@@ -48,6 +48,13 @@ pub const LIST_DEADLINE: Duration = Duration::from_secs(2);
 /// How long the console's start page waits for one shard. An election takes less time.
 pub const OVERVIEW_DEADLINE: Duration = Duration::from_secs(1);
 
+/// How long a revocation waits for a detached session to show its client. After a failover, front
+/// ends attach again in less time.
+pub(crate) const REATTACH_WAIT: Duration = Duration::from_secs(2);
+
+/// How often a revocation looks for that client. Front ends retry at least every 200 ms.
+pub(crate) const REATTACH_POLL: Duration = Duration::from_millis(100);
+
 /// Timeout for fetching a node's status.
 pub const NODE_DEADLINE: Duration = Duration::from_secs(1);
 

@@ -44,6 +44,8 @@ pub(crate) struct Overview {
     pub(crate) own_configuration: OwnConfiguration,
     pub(crate) own_tls: Option<v1::TlsStatus>,
     pub(crate) token_file_error: Option<String>,
+    pub(crate) lacks_token_file: bool,
+    pub(crate) has_project_tokens: bool,
 }
 
 /// The result of querying one node.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use nbd_access::Principal;
 use parking_lot::RwLock;
 use subtle::ConstantTimeEq as _;
 use tokio_util::sync::CancellationToken;
@@ -32,7 +33,7 @@ pub enum Role {
 /// The owner of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TokenOwner {
-    pub(crate) name: String,
+    pub(crate) principal: Principal,
     pub(crate) role: Role,
 }
 
@@ -85,6 +86,10 @@ impl Tokens {
     /// What the last reload found wrong.
     pub(crate) fn reload_error(&self) -> Option<String> {
         self.inner.current.read().error.clone()
+    }
+
+    pub(crate) fn has_projects(&self) -> bool {
+        self.inner.current.read().entries.iter().any(|it| it.identity.principal.project.is_some())
     }
 
     /// Finds the owner of `token`. To prevent timing attacks, the time does not depend on whether
@@ -163,7 +168,7 @@ fn warn_of_weaknesses(path: &Path, entries: &[Entry]) {
         warn!(path = %path.display(), "the token file has no token: nobody may use the API");
     }
     for entry in entries.iter().filter(|entry| entry.token.len() < TOKEN_BYTES_MIN) {
-        let name = &entry.identity.name;
+        let name = entry.identity.principal.to_string();
         warn!(name, "a token is short and easy to guess: replace it with `nbdctl token create`");
     }
 }
@@ -192,7 +197,8 @@ mod tests {
     fn tokens_have_a_name_and_a_role() {
         let (_directory, path) = file(FILE);
         let tokens = Tokens::load(&path).unwrap();
-        let ops = TokenOwner { name: "ops".to_owned(), role: Role::Admin };
+        let principal = Principal { project: None, name: "ops".to_owned() };
+        let ops = TokenOwner { principal, role: Role::Admin };
         assert_eq!(tokens.find("s3:cret"), Some(ops));
         assert_eq!(tokens.find("abc").unwrap().role, Role::Reader);
         for wrong in ["", "ab", "abcd", "s3:cre7", "monitor"] {
@@ -213,6 +219,8 @@ mod tests {
         for (text, line, problem) in [
             ("root:a:hidden", 1, "no role"),
             ("\nadmin::hidden", 2, "no name"),
+            ("admin/:a:hidden", 1, "project"),
+            ("admin/a/b:a:hidden", 1, "project"),
             ("admin:a", 1, "no token"),
             ("admin:a:hidé", 1, "visible ASCII"),
             ("admin:a:hid den", 1, "contains a space"),

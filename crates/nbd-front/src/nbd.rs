@@ -6,6 +6,7 @@
 //! - [`exports`]: lists, finds and creates volumes, and finds their snapshots.
 //! - [`look_up`]: finds the shard of a volume by its name. [`served`]: the shards to look in.
 //! - [`export_name`]: the suffixes `@ro` and `@single`. [`open`]: opens their sessions.
+//! - [`rules`]: what the client of another project may do with a volume.
 //! - [`connection`]: the transmission phase, one task per connection.
 //! - [`splice`]: the alternative, which forwards bytes to a replica's NBD server.
 //! - [`in_flight`]: a connection's in-flight requests.
@@ -23,6 +24,7 @@ mod in_flight;
 mod listener;
 mod look_up;
 mod open;
+mod rules;
 mod served;
 mod splice;
 mod start_tls;

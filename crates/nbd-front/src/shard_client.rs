@@ -78,12 +78,12 @@ pub struct ClusterAccess {
     pub shutdown: Shutdown,
 }
 
-/// Describes a session's client for operators. Informational only.
+/// Describes a session's client for operators, and for the revocation of access rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientInfo {
     /// The client's `host:port`, as seen by this process.
     pub address: String,
-    /// The name in the client's certificate, if the client uses TLS.
+    /// `NAME` or `PROJECT/NAME` from the client's certificate, if the client uses TLS.
     pub certificate: Option<String>,
     /// When the client connected, in milliseconds since 1970.
     pub since_ms: u64,

@@ -1521,14 +1521,14 @@ pub struct RunRequest {
     pub command: ::prost::bytes::Bytes,
 }
 /// The result of proposing a command.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RunReply {
     #[prost(oneof = "run_reply::Result", tags = "1, 2, 3")]
     pub result: ::core::option::Option<run_reply::Result>,
 }
 /// Nested message and enum types in `RunReply`.
 pub mod run_reply {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Result {
         /// The command was applied.
         #[prost(message, tag = "1")]
@@ -1542,14 +1542,14 @@ pub mod run_reply {
     }
 }
 /// The outcome of an applied command.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CommandOutcome {
     #[prost(oneof = "command_outcome::Outcome", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub outcome: ::core::option::Option<command_outcome::Outcome>,
 }
 /// Nested message and enum types in `CommandOutcome`.
 pub mod command_outcome {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Outcome {
         /// The command created the volume.
         #[prost(message, tag = "1")]
@@ -1574,7 +1574,7 @@ pub mod command_outcome {
         SessionOpened(super::Empty),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeDescription {
     /// Never 0.
     #[prost(uint64, tag = "1")]
@@ -1588,6 +1588,12 @@ pub struct VolumeDescription {
     /// Free text, up to 4096 bytes.
     #[prost(string, tag = "4")]
     pub description: ::prost::alloc::string::String,
+    /// The labels that are access rules. Earlier releases send none.
+    #[prost(map = "string, string", tag = "5")]
+    pub rules: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeRequest {
@@ -1597,14 +1603,14 @@ pub struct DescribeRequest {
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DescribeReply {
     #[prost(oneof = "describe_reply::Result", tags = "1, 2, 3, 4")]
     pub result: ::core::option::Option<describe_reply::Result>,
 }
 /// Nested message and enum types in `DescribeReply`.
 pub mod describe_reply {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Result {
         #[prost(message, tag = "1")]
         Volume(super::VolumeDescription),
@@ -3352,6 +3358,9 @@ pub struct GetShardReply {
     /// Absent unless it was requested, and for a shard without volumes.
     #[prost(message, optional, tag = "30")]
     pub largest_family: ::core::option::Option<Family>,
+    /// A volume has an access rule, or the client of a project is attached.
+    #[prost(bool, tag = "31")]
+    pub uses_projects: bool,
 }
 /// A volume with its snapshots and all their clones.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use nbd_access::{Principal, Project};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{
     ASN1Time, AttributeTypeAndValue, FromDer as _, X509Certificate, X509Name,
@@ -31,6 +32,8 @@ pub enum Role {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     pub role: Role,
+    /// Restricts a client. The organization is then `cinderblock:client:PROJECT`.
+    pub project: Option<Project>,
     /// The common name (CN): at most 256 bytes, without control characters. It may be empty.
     pub name: String,
     /// The serial number in lower-case hexadecimal, two digits for each byte.
@@ -68,11 +71,13 @@ impl Role {
         }
     }
 
-    /// The role of a certificate with this organization.
-    #[must_use]
-    pub fn from_organization(organization: &str) -> Self {
-        let name = organization.strip_prefix("cinderblock:");
-        Self::WITH_RIGHTS.into_iter().find(|role| Some(role.as_str()) == name).unwrap_or(Self::None)
+    /// The role and the project of a certificate, if its organization gives any rights.
+    fn from_organization(organization: &str) -> Option<(Self, Option<Project>)> {
+        let name = organization.strip_prefix("cinderblock:")?;
+        if let Some(project) = name.strip_prefix("client:") {
+            return Some((Self::Client, Some(project.parse().ok()?)));
+        }
+        Some((Self::WITH_RIGHTS.into_iter().find(|role| role.as_str() == name)?, None))
     }
 
     /// Whether the role may attach volumes as an NBD client.
@@ -88,9 +93,17 @@ impl fmt::Display for Role {
     }
 }
 
+impl Identity {
+    /// The owner, as access rules see it.
+    #[must_use]
+    pub fn principal(&self) -> Principal {
+        Principal { project: self.project.clone(), name: self.name.clone() }
+    }
+}
+
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} (role {}, serial {})", self.name, self.role, self.serial)
+        write!(f, "{:?} (role {}, serial {})", self.principal().to_string(), self.role, self.serial)
     }
 }
 
@@ -101,14 +114,13 @@ impl Certificate {
         let (_, parsed) = X509Certificate::from_der(der).ok()?;
         let name = only(parsed.subject().iter_common_name())
             .filter(|name| name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control));
-        let role = match (only(parsed.subject().iter_organization()), name) {
-            (Some(organization), Some(_)) => Role::from_organization(organization),
-            _ => Role::None,
-        };
+        let organization = only(parsed.subject().iter_organization()).filter(|_| name.is_some());
+        let (role, project) =
+            organization.and_then(Role::from_organization).unwrap_or((Role::None, None));
         let serial = serial_text(parsed.raw_serial());
         Some(Self {
             id: (parsed.issuer().as_raw().to_vec(), serial.clone()),
-            identity: Identity { role, name: name.unwrap_or_default().to_owned(), serial },
+            identity: Identity { role, project, name: name.unwrap_or_default().to_owned(), serial },
             not_before: system_time(parsed.validity().not_before),
             not_after: system_time(parsed.validity().not_after),
             der: der.to_vec(),

@@ -204,15 +204,23 @@ async fn find_volume(
         let why = format!("no control API is configured for {nbd}; use --server");
         return Ok(check_export_list(nbd, tls, name, leader_timeout, why).await);
     }
+    let is_foreign =
+        tls.and_then(Tls::certificate).is_some_and(|it| !it.identity.principal().manages(name));
     let client = Arc::new(Client::new(settings));
     let started_at = Instant::now();
     loop {
         return match look_up(&client, name).await {
             VolumeLookup::Found(volume) => Ok(Existence::Exists(VolumeRef::new(client, volume))),
-            VolumeLookup::Missing if is_explicit => Ok(Existence::Missing(missing(name))),
+            VolumeLookup::Missing if is_explicit && !is_foreign => {
+                Ok(Existence::Missing(missing(name)))
+            }
             // The default control API may belong to a different cluster than the NBD server.
+            // And only the NBD server lists the volumes that other projects share.
             VolumeLookup::Missing => {
-                let why = format!("the control API at {server} belongs to another cluster");
+                let why = match is_foreign {
+                    true => "the control API shows no volume of another project".to_owned(),
+                    false => format!("the control API at {server} belongs to another cluster"),
+                };
                 Ok(match check_export_list(nbd, tls, name, leader_timeout, why).await {
                     Existence::Unlisted(_, missing) => Existence::Missing(missing),
                     other => other,

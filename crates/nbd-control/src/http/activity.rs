@@ -14,6 +14,7 @@ use nbd_rpc::v1;
 
 use super::input::{self, Params, Segments};
 use super::problem::ErrorResponse;
+use super::scope::Scope;
 use super::sessions::counts;
 use super::snapshots::usage;
 use super::{Api, require_any_shard};
@@ -104,7 +105,8 @@ pub(super) async fn of_cluster(
 }
 
 /// The activity of one volume, in the form of a cluster's activity.
-pub(super) async fn of_volume(api: &Api, name: &str) -> Result<ClusterActivity, CallError> {
+pub(super) async fn of_volume(api: &Scope, name: &str) -> Result<ClusterActivity, ErrorResponse> {
+    super::volumes::check_managed(api, name)?;
     let request = v1::ActivityRequest { only_volume: name.to_owned(), ..Default::default() };
     let ask = |shard| api.cluster.activity(shard, api.list_deadline(), request.clone());
     let (_, reply) = super::redirects::by_name(api, name, ask).await?;

@@ -1,11 +1,9 @@
 //! Handlers that clone, roll back and flatten volumes.
 
-use std::sync::Arc;
-
 use axum::Json;
-use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use nbd_access::{Permission, Principal};
 use nbd_api::{Operation, PREFIX, Parent, RollbackVolume, RolledBack};
 use nbd_model::ShardId;
 use nbd_model::limits::{SNAPSHOT_NAME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
@@ -15,35 +13,37 @@ use super::export_name::{self, Export};
 use super::idempotency::IdempotencyKey;
 use super::input::{Body, Fields, Params, Segments};
 use super::problem::ErrorResponse;
+use super::scope::Scope;
 use super::volumes::{find, id_of, id_text, incomplete, view};
-use super::{Api, now_ms, percent_encode, redirects, with_location};
+use super::{now_ms, percent_encode, redirects, with_location};
 use crate::operations::flatten;
 
 /// The maximum length of `VOLUME@SNAPSHOT`.
 pub(super) const SOURCE_BYTES_MAX: usize = VOLUME_NAME_BYTES_MAX + 1 + SNAPSHOT_NAME_BYTES_MAX;
 
-/// Converts a parent from gRPC to the API type.
-pub(super) fn parent_view(parent: v1::VolumeParent) -> Parent {
+/// Converts a parent from gRPC to the API type. One of another project looks like a deleted one.
+pub(super) fn parent_view(caller: &Principal, parent: v1::VolumeParent) -> Parent {
     let v1::VolumeParent { id, volume, snapshot, flatten } = parent;
-    let unless_empty = |name: String| (!name.is_empty()).then_some(name);
+    let is_visible = caller.manages(&volume);
+    let shown = |name: String| (is_visible && !name.is_empty()).then_some(name);
     Parent {
         id: id_text(id),
-        volume: unless_empty(volume),
-        snapshot: unless_empty(snapshot),
+        volume: shown(volume),
+        snapshot: shown(snapshot),
         flattening: flatten.is_some(),
     }
 }
 
 /// Creates the volume `new` as a clone of `source_name`. Returns the clone's shard, too.
 pub(super) async fn create(
-    api: &Api,
+    api: &Scope,
     source_name: String,
     new: v1::CreateVolumeRequest,
 ) -> Result<(ShardId, v1::CreateVolumeReply), ErrorResponse> {
     let v1::CreateVolumeRequest { name, description, labels, key, now_ms, .. } = new;
     let deadline = api.deadline();
     let Export { shard, volume, snapshot } =
-        match export_name::resolve(api, &source_name, deadline).await {
+        match export_name::resolve(api, &source_name, Permission::Read, deadline).await {
             // A retry must find its clone, which stands in for the deleted source. The clone has
             // the wanted name, so its shard creates nothing, and only checks the key.
             Err(missing) if missing.is_not_found() => {
@@ -95,14 +95,14 @@ fn parse_rollback(mut fields: Fields) -> Result<RollbackVolume, ErrorResponse> {
     responses((status = 200, description = "The volume was rolled back.", body = RolledBack))
 )]
 pub(super) async fn rollback(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(name): Segments<String>,
     params: Params,
     headers: HeaderMap,
     Body(fields): Body,
 ) -> Result<Json<RolledBack>, ErrorResponse> {
     params.none()?;
-    let key = IdempotencyKey::parse(&headers)?;
+    let key = IdempotencyKey::parse(&headers, &api.caller)?;
     let RollbackVolume { snapshot, force, discard_current } = parse_rollback(fields)?;
     let deadline = api.deadline();
     let (shard, volume) = id_of(&api, &name, deadline).await?;
@@ -136,7 +136,7 @@ pub(super) async fn rollback(
         headers(("Location" = String, description = "The operation's URL."))))
 )]
 pub(super) async fn flatten(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<Response, ErrorResponse> {
@@ -154,7 +154,7 @@ pub(super) async fn flatten(
 }
 
 /// Derives the state of the operation that flattens the volume `name`.
-pub(super) async fn flatten_operation(api: &Api, name: &str) -> Result<Operation, ErrorResponse> {
+pub(super) async fn flatten_operation(api: &Scope, name: &str) -> Result<Operation, ErrorResponse> {
     match find(api, name, api.deadline()).await {
         Ok((shard, reply)) => Ok(flatten::of_volume(shard, name, reply.parent.as_ref())),
         Err(error) if error.is_not_found() => Ok(flatten::of_missing_volume(name)),

@@ -134,7 +134,8 @@ fn frame(api: &Api, request: &Request, origin: &Origin) -> Frame {
         cluster: api.cluster.config().name().to_string(),
         may_read: true,
         may_change: owner.as_ref().is_none_or(|owner| owner.role == Role::Admin),
-        user: owner.map(|owner| owner.name),
+        has_project: owner.as_ref().is_some_and(|owner| owner.principal.project.is_some()),
+        user: owner.map(|owner| owner.principal.to_string()),
         may_log_out: false,
         path,
         server: origin.url(),
@@ -156,6 +157,8 @@ async fn survey(api: &Api) -> Overview {
 fn with_health(frame: Frame, api: &Api, overview: &Overview) -> Frame {
     let health = overview.health();
     let has_warnings = !health.warnings.is_empty() || super::summary::id_conflict(api).is_some();
+    // A project cannot read the warnings.
+    let has_warnings = has_warnings && !frame.has_project;
     Frame { health: Some(health.status), has_warnings, ..frame }
 }
 

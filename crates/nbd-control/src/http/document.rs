@@ -7,6 +7,7 @@ use utoipa::OpenApi as _;
 
 use super::examples::{Example, examples};
 use super::problem;
+use super::scope::RouteRule;
 use crate::limits::RETRY_AFTER_S;
 
 #[derive(utoipa::OpenApi)]
@@ -49,15 +50,17 @@ pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> Value {
         "description": "A token from the --token-file. Readers may only GET, and admins have full \
                         access. Over HTTPS, a client certificate with the role admin replaces the \
                         token. Without a token file, only a policy that requires TLS restricts \
-                        access: to such certificates.",
+                        access: to such certificates. The token of a project may use only the \
+                        operations whose `x-access` is `project`, and finds only its own volumes.",
     }});
     document["security"] = json!([{"token": []}, {}]);
     add_label_constraints(&mut document);
     let examples = examples();
     let paths = document["paths"].as_object_mut().into_iter().flatten();
-    for (_, methods) in paths {
+    for (path, methods) in paths {
         for (method, operation) in methods.as_object_mut().into_iter().flatten() {
             declare_problems(method, operation);
+            operation["x-access"] = json!(RouteRule::of(path));
             let id = operation["operationId"].as_str().unwrap_or_default();
             if let Some(example) = examples.iter().find(|example| example.operation == id) {
                 add_example(operation, example);

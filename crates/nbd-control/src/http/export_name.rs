@@ -1,10 +1,12 @@
 //! Resolves names of the form `VOLUME` or `VOLUME@SNAPSHOT`.
 
+use nbd_access::Permission;
 use nbd_model::ShardId;
 
+use super::Deadline;
 use super::problem::ErrorResponse;
-use super::volumes::id_of;
-use super::{Api, Deadline};
+use super::scope::Scope;
+use super::volumes::{find_with, incomplete};
 
 /// A volume, or the name of one of its snapshots.
 #[derive(Debug, Clone)]
@@ -19,16 +21,18 @@ pub(super) struct Export {
 /// Finds the volume of `text`. A volume with exactly this name comes first, because earlier
 /// releases allowed `@` in names.
 pub(super) async fn resolve(
-    api: &Api,
+    api: &Scope,
     text: &str,
+    needed: Permission,
     deadline: Deadline,
 ) -> Result<Export, ErrorResponse> {
-    let whole = id_of(api, text, deadline).await;
-    let ((shard, volume), snapshot) = match (whole, text.rsplit_once('@')) {
+    let whole = find_with(api, text, needed, deadline).await;
+    let ((shard, reply), snapshot) = match (whole, text.rsplit_once('@')) {
         (Err(error), Some((name, snapshot))) if error.is_not_found() => {
-            (id_of(api, name, deadline).await?, Some(snapshot.to_owned()))
+            (find_with(api, name, needed, deadline).await?, Some(snapshot.to_owned()))
         }
         (whole, _) => (whole?, None),
     };
+    let volume = reply.volume.ok_or_else(|| incomplete(shard))?.id;
     Ok(Export { shard, volume, snapshot })
 }

@@ -9,6 +9,7 @@ use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use nbd_access::Principal;
 use nbd_api::{FieldProblem, ProblemType};
 use nbd_service::http::{ClientAddress, Encrypted};
 use nbd_service::panics::contained;
@@ -21,7 +22,7 @@ use tokio::task::JoinError;
 
 use super::browser::{cross_origin_detail, is_cross_origin};
 use super::problem::{AuditOutcome, ErrorResponse};
-use super::{Api, console, shortened};
+use super::{Api, console, scope, shortened};
 use crate::config::HostName;
 use crate::limits::{ANONYMOUS_BODY_BYTES_MAX, QUOTE_CHARS_MAX};
 use crate::metrics;
@@ -30,9 +31,9 @@ use crate::tokens::{Role, TokenOwner};
 /// The user name in logs when authentication is disabled.
 const ANYBODY: &str = "anybody";
 
-/// The `WWW-Authenticate` values for an unknown token and for a read-only token (RFC 6750).
+/// The `WWW-Authenticate` values for an unknown token and for a restricted token (RFC 6750).
 const UNKNOWN_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"invalid_token\"";
-const READ_ONLY_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"insufficient_scope\"";
+const RESTRICTED_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"insufficient_scope\"";
 
 /// The request body for the audit line. The body extractor fills it in.
 #[derive(Debug, Clone, Default)]
@@ -87,6 +88,7 @@ struct RequestRecord {
     route: String,
     client: String,
     who: String,
+    has_project: bool,
     class: PathClass,
     audit_body: AuditBody,
 }
@@ -99,7 +101,9 @@ impl RequestRecord {
         metrics::answered(method, &self.route, status, took);
         let code = status.as_u16();
         tracing::debug!(%client, who, %method, path = target, status = code, ?took, "answered");
-        if matches!(self.class, PathClass::Guarded | PathClass::Renewal) && is_mutating(method) {
+        // For a project, "not found" can be a refusal too.
+        let is_audited = is_mutating(method) || (self.has_project && matches!(code, 403 | 404));
+        if matches!(self.class, PathClass::Guarded | PathClass::Renewal) && is_audited {
             let outcome = response.extensions().get::<AuditOutcome>();
             let outcome = outcome.map_or("done", |outcome| outcome.0.as_str());
             let outcome = shortened(outcome, QUOTE_CHARS_MAX);
@@ -137,7 +141,6 @@ pub(crate) async fn guard(
     let class = PathClass::of(uri.path());
     let target = uri.path_and_query().map_or_else(|| uri.path(), PathAndQuery::as_str).to_owned();
     let route = request.extensions().get::<MatchedPath>().map(|route| route.as_str().to_owned());
-    let route = route.unwrap_or_else(|| "none".to_owned());
     let client = request.extensions().get::<ConnectInfo<ClientAddress>>();
     let client = client.map_or_else(|| "unknown".to_owned(), |client| client.0.to_string());
     let audit_body = AuditBody::default();
@@ -154,22 +157,38 @@ pub(crate) async fn guard(
     if class != PathClass::Guarded && matches!(who, Ok(None)) {
         DefaultBodyLimit::max(ANONYMOUS_BODY_BYTES_MAX).apply(&mut request);
     }
+    let caller = match &who {
+        Ok(Some(owner)) => owner.principal.clone(),
+        Ok(None) => Principal { project: None, name: ANYBODY.to_owned() },
+        Err(_) => Principal { project: None, name: "unknown".to_owned() },
+    };
     let admitted = match &who {
         Ok(who) => api
             .check_host(class, &request)
             .and_then(|()| authorize(&method, request.headers(), who.as_ref()))
+            .and_then(|()| route.as_ref().map_or(Ok(()), |it| scope::check_route(&caller, it)))
             .and_then(|()| check_shard_count(&api, class)),
         Err(failure) => Err(failure.clone()),
     };
-    let who = match who {
-        Ok(Some(identity)) => identity.name,
-        Ok(None) => ANYBODY.to_owned(),
-        Err(_) => "unknown".to_owned(),
-    };
+    let (who, has_project) = (caller.to_string(), caller.project.is_some());
+    if class == PathClass::Guarded && admitted.is_ok() {
+        request.extensions_mut().insert(caller);
+    }
+    let route = route.unwrap_or_else(|| "none".to_owned());
     let is_change = is_mutating(&method);
     let refusal = admitted.as_ref().err().filter(|_| api.tokens.is_some());
     let challenge = challenge(request.headers(), refusal);
-    let record = RequestRecord { started, method, target, route, client, who, class, audit_body };
+    let record = RequestRecord {
+        started,
+        method,
+        target,
+        route,
+        client,
+        who,
+        has_project,
+        class,
+        audit_body,
+    };
     let response = match admitted {
         Ok(()) if is_change => return run_detached(&api, record, request, next).await,
         // A panic in the handler closes only this connection.
@@ -222,7 +241,8 @@ fn may_manage(identity: &Identity) -> bool {
 
 /// Names the owner of a certificate for the audit log. No token has a colon in its name.
 fn holder(identity: &Identity) -> TokenOwner {
-    TokenOwner { name: format!("{}:{}", identity.role, identity.name), role: Role::Admin }
+    let name = format!("{}:{}", identity.role, identity.name);
+    TokenOwner { principal: Principal { name, ..identity.principal() }, role: Role::Admin }
 }
 
 fn is_mutating(method: &Method) -> bool {
@@ -242,7 +262,7 @@ fn authorize(
         return Err(ErrorResponse::new(ProblemType::Forbidden, cross_origin_detail(headers)));
     }
     match who {
-        Some(TokenOwner { name, role: Role::Reader }) => {
+        Some(TokenOwner { principal: name, role: Role::Reader }) => {
             let detail = format!("the token of {name} is for reading only: use an admin token");
             Err(ErrorResponse::new(ProblemType::Forbidden, detail))
         }
@@ -255,7 +275,7 @@ fn challenge(headers: &HeaderMap, refusal: Option<&ErrorResponse>) -> Option<&'s
     bearer_token(headers)?;
     match refusal?.problem().kind {
         ProblemType::Unauthorized => Some(UNKNOWN_TOKEN),
-        ProblemType::Forbidden if !is_cross_origin(headers) => Some(READ_ONLY_TOKEN),
+        ProblemType::Forbidden if !is_cross_origin(headers) => Some(RESTRICTED_TOKEN),
         _ => None,
     }
 }
@@ -399,7 +419,7 @@ mod tests {
 
     #[test]
     fn readers_read() {
-        let reader = TokenOwner { name: "r".to_owned(), role: Role::Reader };
+        let reader = TokenOwner { principal: Principal::default(), role: Role::Reader };
         let admin = TokenOwner { role: Role::Admin, ..reader.clone() };
         assert!(authorize(&Method::GET, &HeaderMap::new(), Some(&reader)).is_ok());
         for change in [Method::POST, Method::PATCH, Method::DELETE, Method::PUT] {

@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::State;
 use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use nbd_api::{Operation, OperationEvent, OperationEventKind, OperationState, Page, ProblemType};
@@ -12,12 +11,12 @@ use nbd_service::tasks;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::Api;
 use super::clones::flatten_operation;
 use super::input::{Params, Segments};
 use super::nodes::clear_cordon;
 use super::placement::set_leaving;
 use super::problem::ErrorResponse;
+use super::scope::Scope;
 use super::shards::remove;
 use crate::limits::{STREAM_KEEPALIVE, STREAMS_MAX, WATCH_INTERVAL};
 use crate::metrics::OpenStream;
@@ -26,7 +25,7 @@ use crate::overview::Overview;
 
 /// Parses `id` and derives the operation's current state from the cluster.
 pub(super) async fn fetch_operation(
-    api: &Api,
+    api: &Scope,
     id: &str,
 ) -> Result<(OperationId, Operation), ErrorResponse> {
     let unknown = || ErrorResponse::not_found(format!("there is no operation {id:?}"));
@@ -34,6 +33,9 @@ pub(super) async fn fetch_operation(
     if let OperationId::Flatten { volume } = &parsed {
         let operation = flatten_operation(api, volume).await?;
         return Ok((parsed, operation));
+    }
+    if api.caller.project.is_some() {
+        return Err(unknown());
     }
     let overview = match parsed.shard() {
         Some(shard) if shard.0 >= api.shard_count() => return Err(unknown()),
@@ -46,18 +48,22 @@ pub(super) async fn fetch_operation(
 
 /// List operations
 ///
-/// Lists the running operations.
+/// Lists the running operations. A project sees only the flattens of its volumes.
 #[utoipa::path(
     get, path = "/operations", tag = "operations", operation_id = "listOperations",
     responses((status = 200, description = "The running operations.", body = Page<Operation>))
 )]
 pub(super) async fn list(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     params: Params,
 ) -> Result<Json<Page<Operation>>, ErrorResponse> {
     params.none()?;
     let overview = Overview::with_plan(&api.cluster, api.list_deadline()).await;
-    let (items, missing_shards) = (overview.running(), overview.missing());
+    let (mut items, missing_shards) = (overview.running(), overview.missing());
+    items.retain(|operation| match operation.id.parse() {
+        Ok(OperationId::Flatten { volume }) => api.caller.manages(&volume),
+        _ => api.caller.project.is_none(),
+    });
     Ok(Json(Page { items, next: None, missing_shards }))
 }
 
@@ -71,7 +77,7 @@ pub(super) async fn list(
     responses((status = 200, description = "The operation.", body = Operation))
 )]
 pub(super) async fn get(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(id): Segments<String>,
     params: Params,
 ) -> Result<Json<Operation>, ErrorResponse> {
@@ -89,7 +95,7 @@ pub(super) async fn get(
     responses((status = 200, description = "The cancelled operation.", body = Operation))
 )]
 pub(super) async fn cancel(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(text): Segments<String>,
     params: Params,
 ) -> Result<Json<Operation>, ErrorResponse> {
@@ -128,7 +134,7 @@ pub(super) async fn cancel(
         content_type = "text/event-stream"))
 )]
 pub(super) async fn events(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(id): Segments<String>,
     params: Params,
 ) -> Result<impl IntoResponse, ErrorResponse> {
@@ -156,7 +162,7 @@ pub(super) async fn events(
 type Events = mpsc::Sender<Result<Event, Infallible>>;
 
 /// Sends an event for each change, until the operation finishes or the client disconnects.
-async fn watch(api: &Api, id: &str, mut operation: Operation, events: &Events) {
+async fn watch(api: &Scope, id: &str, mut operation: Operation, events: &Events) {
     let mut unreachable = false;
     if !send(events, OperationEventKind::Operation, &operation).await {
         return;

@@ -18,6 +18,7 @@ use super::input::{Body, Fields, Params, Segments};
 use super::nodes::{self, unknown};
 use super::operations::fetch_operation;
 use super::problem::ErrorResponse;
+use super::scope::Scope;
 use super::{Api, with_location};
 use crate::cluster::CallError;
 use crate::cluster::map::MAP_SHARD;
@@ -131,7 +132,7 @@ pub(super) async fn update_node(
         headers(("Location" = String, description = "The operation's URL."))))
 )]
 pub(super) async fn remove_node(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(node): Segments<String>,
     params: Params,
 ) -> Result<Response, ErrorResponse> {

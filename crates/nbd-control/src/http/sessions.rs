@@ -1,22 +1,24 @@
 //! Handlers for `/sessions`, and for the fence that ends a single writer.
 
-use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State;
 use axum::http::StatusCode;
 use nbd_api::time::from_millis;
 use nbd_api::{Attachment, Fenced, IoCounts, LostSession, Page, Session, Timestamp};
 use nbd_model::ShardId;
 use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::input::{Params, Segments};
 use super::problem::ErrorResponse;
+use super::scope::Scope;
 use super::snapshots::id_of_export;
 use super::volumes::id_of;
-use super::{Api, require_any_shard};
+use super::{Deadline, require_any_shard};
 use crate::cluster::CallError;
+use crate::limits::PAGE_MAX;
 use crate::overview::fan_out;
 use crate::paging::{cursor, merge};
 
@@ -88,10 +90,7 @@ fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
     ),
     responses((status = 200, description = "A page of sessions.", body = Page<Session>))
 )]
-pub(super) async fn list(
-    State(api): State<Arc<Api>>,
-    params: Params,
-) -> Result<Json<Page<Session>>, ErrorResponse> {
+pub(super) async fn list(api: Scope, params: Params) -> Result<Json<Page<Session>>, ErrorResponse> {
     params.only(&["volume", "shard", "limit", "cursor"], &[])?;
     let limit = params.limit()?;
     let wanted = params.shard(api.shard_count())?;
@@ -121,12 +120,7 @@ pub(super) async fn list(
             let after = after.map(|after: u128| after.to_be_bytes().to_vec().into());
             let after = after.unwrap_or_default();
             let request = v1::ListSessionsRequest { target: None, volume, after, limit };
-            let cluster = api.cluster.clone();
-            async move {
-                let reply = cluster.list_sessions(shard, time, request).await?;
-                let sessions = reply.sessions.into_iter().map(|session| (shard, session));
-                Ok((sessions.collect(), reply.more))
-            }
+            fetch_own(api.clone(), shard, time, request)
         },
     )
     .await?;
@@ -145,8 +139,43 @@ pub(super) async fn list(
     Ok(Json(Page { items: items.collect(), next, missing_shards: page.missing }))
 }
 
+/// Fetches the next sessions of the caller's volumes, and whether more may follow.
+async fn fetch_own(
+    api: Scope,
+    shard: ShardId,
+    time: Duration,
+    mut request: v1::ListSessionsRequest,
+) -> Result<(Vec<(ShardId, v1::SessionView)>, bool), CallError> {
+    let deadline = Deadline(Instant::now() + time);
+    loop {
+        let page = api.cluster.list_sessions(shard, deadline.left(), request.clone()).await?;
+        let last = page.sessions.last().filter(|_| page.more).map(|last| last.id.clone());
+        let own = page.sessions.into_iter().filter(|session| api.caller.manages(&session.name));
+        let own = Vec::from_iter(own.map(|session| (shard, session)));
+        match last {
+            Some(last) if own.is_empty() => (request.after, request.limit) = (last, PAGE_MAX),
+            _ => return Ok((own, page.more)),
+        }
+    }
+}
+
+/// Ends a session in one shard. One on a volume of another project looks like a missing one.
+async fn end_own(api: Scope, shard: ShardId, id: u128) -> Result<(), CallError> {
+    let deadline = api.deadline();
+    if api.caller.project.is_some() {
+        let after = id.saturating_sub(1).to_be_bytes().to_vec().into();
+        let request = v1::ListSessionsRequest { target: None, volume: 0, after, limit: 1 };
+        let next = api.cluster.list_sessions(shard, deadline.left(), request).await?.sessions;
+        if !next.iter().any(|it| id_of_bytes(&it.id) == id && api.caller.manages(&it.name)) {
+            return Err(CallError::NotFound { message: String::new(), repeated: false });
+        }
+    }
+    let request = v1::EndSessionRequest { target: None, session: id.to_be_bytes().to_vec().into() };
+    api.cluster.end_session(shard, deadline.left(), request).await.map(drop)
+}
+
 /// Fetches the leader's node for each shard that has an attached session in `sessions`.
-async fn leaders(api: &Api, sessions: &[(ShardId, v1::SessionView)]) -> Vec<(ShardId, String)> {
+async fn leaders(api: &Scope, sessions: &[(ShardId, v1::SessionView)]) -> Vec<(ShardId, String)> {
     let attached = sessions.iter().filter(|(_, session)| session.attachment.is_some());
     let shards: std::collections::BTreeSet<_> = attached.map(|(shard, _)| *shard).collect();
     let time = api.list_deadline();
@@ -174,7 +203,7 @@ async fn leaders(api: &Api, sessions: &[(ShardId, v1::SessionView)]) -> Vec<(Sha
     responses((status = 204, description = "The session was ended."))
 )]
 pub(super) async fn end(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(id): Segments<String>,
     params: Params,
 ) -> Result<StatusCode, ErrorResponse> {
@@ -185,18 +214,12 @@ pub(super) async fn end(
         None => api.cluster.shards().collect(),
     };
     let session = parse_id(&id).ok_or_else(unknown)?;
-    let time = api.cluster.deadline();
-    let replies = fan_out(shards, |shard| {
-        let session = session.to_be_bytes().to_vec().into();
-        let request = v1::EndSessionRequest { target: None, session };
-        let cluster = api.cluster.clone();
-        async move { cluster.end_session(shard, time, request).await }
-    });
+    let replies = fan_out(shards, |shard| end_own(api.clone(), shard, session));
     let mut unavailable = None;
     let mut maybe_ended = false;
     for answer in replies.await {
         match answer {
-            Ok(_) => return Ok(StatusCode::NO_CONTENT),
+            Ok(()) => return Ok(StatusCode::NO_CONTENT),
             // After a retry, "not found" can mean that an earlier attempt ended the session.
             Err(CallError::NotFound { repeated, .. }) => maybe_ended |= repeated,
             Err(error @ CallError::Unavailable { .. }) => unavailable = Some(error),
@@ -222,7 +245,7 @@ pub(super) async fn end(
     responses((status = 200, description = "No earlier single writer can write.", body = Fenced))
 )]
 pub(super) async fn fence(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<Json<Fenced>, ErrorResponse> {

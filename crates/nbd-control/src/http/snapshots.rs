@@ -1,12 +1,11 @@
 //! Handlers for `/snapshots` and `/volumes/{name}/snapshots`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use nbd_access::{Permission, Principal};
 use nbd_api::time::from_millis;
 use nbd_api::{CreateSnapshot, PREFIX, Page, Snapshot, SnapshotUse, Timestamp, UpdateSnapshot};
 use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
@@ -18,8 +17,9 @@ use super::export_name::{self, Export};
 use super::idempotency::IdempotencyKey;
 use super::input::{Body, OptionalBody, Params, Segments};
 use super::problem::ErrorResponse;
+use super::scope::Scope;
 use super::volumes::{id_of, id_text, incomplete, labels_of, split_labels};
-use super::{Api, Deadline, now_ms, require_any_shard, with_location};
+use super::{Deadline, now_ms, require_any_shard, with_location};
 use crate::cluster::{CallError, Cluster, Conflict};
 use crate::paging::{cursor, merge};
 
@@ -37,7 +37,14 @@ impl Position {
     }
 }
 
-fn view(snapshot: v1::VolumeSnapshot) -> Snapshot {
+impl From<Position> for v1::SnapshotPosition {
+    fn from(Position { volume, snapshot }: Position) -> Self {
+        Self { volume_name: volume, snapshot }
+    }
+}
+
+fn view(caller: &Principal, mut snapshot: v1::VolumeSnapshot) -> Snapshot {
+    snapshot.clones.retain(|clone| caller.manages(clone));
     Snapshot {
         id: id_text(snapshot.id),
         export: format!("{}@{}", snapshot.volume_name, snapshot.name),
@@ -65,7 +72,7 @@ fn unknown(id: &str) -> ErrorResponse {
 }
 
 /// Parses a snapshot's id: exactly 16 lowercase hexadecimal digits. The id contains its shard.
-fn parse_id(api: &Api, text: &str) -> Result<(ShardId, u64), ErrorResponse> {
+fn parse_id(api: &Scope, text: &str) -> Result<(ShardId, u64), ErrorResponse> {
     let id = u64::from_str_radix(text, 16).ok().filter(|id| id_text(*id) == text);
     let found = id.map(|id| (VolumeId(id).shard(), id));
     found.filter(|(shard, _)| shard.0 < api.shard_count()).ok_or_else(|| unknown(text))
@@ -106,13 +113,59 @@ async fn fetch(
     }
 }
 
+/// Like [`fetch`], but the list ends with the last volume of the caller's project.
+async fn fetch_own(
+    api: Scope,
+    shard: ShardId,
+    time: Duration,
+    request: v1::ListSnapshotsRequest,
+) -> Result<(Vec<v1::VolumeSnapshot>, bool), CallError> {
+    let is_own = |snapshot: &v1::VolumeSnapshot| api.caller.manages(&snapshot.volume_name);
+    let (mut found, mut more) = fetch(api.cluster.clone(), shard, time, request.clone()).await?;
+    found.retain(is_own);
+    // The leader's `more` would reveal that a snapshot of another project matches the filters.
+    if more
+        && api.caller.project.is_some()
+        && let Some(last) = found.last()
+    {
+        let after = Some(Position::of(last).into());
+        let next = v1::ListSnapshotsRequest { after, limit: 1, ..request };
+        more = fetch(api.cluster.clone(), shard, time, next).await?.0.iter().any(is_own);
+    }
+    Ok((found, more))
+}
+
+/// Finds a snapshot by its id. One of another project looks like a missing one.
+async fn find(api: &Scope, id: &str) -> Result<v1::VolumeSnapshot, ErrorResponse> {
+    let (shard, snapshot) = parse_id(api, id)?;
+    let (request, deadline) = (v1::GetSnapshotRequest { target: None, snapshot }, api.deadline());
+    let found = match api.cluster.get_snapshot(shard, deadline.left(), request).await {
+        Ok(reply) => Some(reply.snapshot.ok_or_else(|| incomplete(shard))?),
+        Err(CallError::NotFound { .. }) => None,
+        Err(error) => {
+            confirm_old_level(&api.cluster, shard, deadline.left(), error).await?;
+            None
+        }
+    };
+    found.filter(|it| api.caller.manages(&it.volume_name)).ok_or_else(|| unknown(id))
+}
+
+/// Parses the id of a snapshot that the caller wants to change.
+async fn own_id(api: &Scope, id: &str) -> Result<(ShardId, u64), ErrorResponse> {
+    if api.caller.project.is_some() {
+        find(api, id).await?;
+    }
+    parse_id(api, id)
+}
+
 /// Finds the id of a volume, or of the snapshot `VOLUME@NAME`.
 pub(super) async fn id_of_export(
-    api: &Api,
+    api: &Scope,
     export: &str,
     deadline: Deadline,
 ) -> Result<(ShardId, u64), ErrorResponse> {
-    let Export { shard, volume, snapshot } = export_name::resolve(api, export, deadline).await?;
+    let Export { shard, volume, snapshot } =
+        export_name::resolve(api, export, Permission::Manage, deadline).await?;
     let Some(name) = snapshot else { return Ok((shard, volume)) };
     let missing = || ErrorResponse::not_found(format!("there is no snapshot {export:?}"));
     if !is_snapshot_name(&name) {
@@ -125,7 +178,7 @@ pub(super) async fn id_of_export(
 
 /// Lists one page of the snapshots of the volume with this name, or of all volumes.
 async fn page(
-    api: &Api,
+    api: &Scope,
     volume: Option<&str>,
     params: &Params,
 ) -> Result<Page<Snapshot>, ErrorResponse> {
@@ -149,18 +202,17 @@ async fn page(
     let name = name.unwrap_or_default().to_owned();
     let request = v1::ListSnapshotsRequest { volume: id, name, labels, ..Default::default() };
     let asked = shards.len();
+    let start = api.caller.project.as_ref().map(|it| Position { volume: it.prefix(), snapshot: 0 });
+    let after = start.max(after);
     let page = merge(shards, limit as usize, after, Position::of, |shard, after, limit| {
-        let after = after.map(|Position { volume, snapshot }| v1::SnapshotPosition {
-            volume_name: volume,
-            snapshot,
-        });
+        let after = after.map(Into::into);
         let request = v1::ListSnapshotsRequest { after, limit, ..request.clone() };
-        fetch(api.cluster.clone(), shard, time, request)
+        fetch_own(api.clone(), shard, time, request)
     })
     .await?;
     require_any_shard(asked, &page.missing)?;
     let next = page.items.last().filter(|_| page.more).map(|last| cursor(&Position::of(last)));
-    let items = page.items.into_iter().map(view).collect();
+    let items = page.items.into_iter().map(|it| view(&api.caller, it)).collect();
     Ok(Page { items, next, missing_shards: page.missing })
 }
 
@@ -180,7 +232,7 @@ async fn page(
     responses((status = 200, description = "A page of snapshots.", body = Page<Snapshot>))
 )]
 pub(super) async fn list(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     params: Params,
 ) -> Result<Json<Page<Snapshot>>, ErrorResponse> {
     page(&api, None, &params).await.map(Json)
@@ -204,7 +256,7 @@ pub(super) async fn list(
     responses((status = 200, description = "A page of snapshots.", body = Page<Snapshot>))
 )]
 pub(super) async fn list_of_volume(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<Json<Page<Snapshot>>, ErrorResponse> {
@@ -230,14 +282,14 @@ pub(super) async fn list_of_volume(
     )
 )]
 pub(super) async fn create(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(volume): Segments<String>,
     params: Params,
     headers: HeaderMap,
     OptionalBody(mut fields): OptionalBody,
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
-    let key = IdempotencyKey::parse(&headers)?;
+    let key = IdempotencyKey::parse(&headers, &api.caller)?;
     let (name, labels) = (fields.snapshot_name(), fields.labels());
     fields.finish()?;
     let deadline = api.deadline();
@@ -252,7 +304,7 @@ pub(super) async fn create(
         now_ms: now_ms(),
     };
     let reply = api.cluster.create_snapshot(shard, deadline.left(), request).await?;
-    let snapshot = view(reply.snapshot.ok_or_else(|| incomplete(shard))?);
+    let snapshot = view(&api.caller, reply.snapshot.ok_or_else(|| incomplete(shard))?);
     let status = key.creation_status(reply.repeated);
     Ok(with_location(status, format!("{PREFIX}/snapshots/{}", snapshot.id), snapshot))
 }
@@ -264,20 +316,12 @@ pub(super) async fn create(
     responses((status = 200, description = "The snapshot.", body = Snapshot))
 )]
 pub(super) async fn get(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(id): Segments<String>,
     params: Params,
 ) -> Result<Json<Snapshot>, ErrorResponse> {
     params.none()?;
-    let (shard, snapshot) = parse_id(&api, &id)?;
-    let (request, deadline) = (v1::GetSnapshotRequest { target: None, snapshot }, api.deadline());
-    match api.cluster.get_snapshot(shard, deadline.left(), request).await {
-        Ok(reply) => Ok(Json(view(reply.snapshot.ok_or_else(|| incomplete(shard))?))),
-        Err(error) => {
-            confirm_old_level(&api.cluster, shard, deadline.left(), error).await?;
-            Err(unknown(&id))
-        }
-    }
+    Ok(Json(view(&api.caller, find(&api, &id).await?)))
 }
 
 /// Change a snapshot's labels
@@ -291,7 +335,7 @@ pub(super) async fn get(
     responses((status = 200, description = "The updated snapshot.", body = Snapshot))
 )]
 pub(super) async fn update(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(id): Segments<String>,
     params: Params,
     Body(mut fields): Body,
@@ -299,10 +343,10 @@ pub(super) async fn update(
     params.none()?;
     let (set_labels, remove_labels) = split_labels(fields.label_changes());
     fields.finish()?;
-    let (shard, snapshot) = parse_id(&api, &id)?;
+    let (shard, snapshot) = own_id(&api, &id).await?;
     let request = v1::UpdateSnapshotRequest { target: None, snapshot, set_labels, remove_labels };
     let reply = api.cluster.update_snapshot(shard, api.cluster.deadline(), request).await?;
-    Ok(Json(view(reply.snapshot.ok_or_else(|| incomplete(shard))?)))
+    Ok(Json(view(&api.caller, reply.snapshot.ok_or_else(|| incomplete(shard))?)))
 }
 
 /// Delete a snapshot
@@ -320,17 +364,17 @@ pub(super) async fn update(
     responses((status = 204, description = "The snapshot was deleted."))
 )]
 pub(super) async fn delete(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(id): Segments<String>,
     params: Params,
 ) -> Result<StatusCode, ErrorResponse> {
     params.only(&["force", "when_unused"], &[])?;
     let (force, when_unused) = (params.flag("force")?, params.flag("when_unused")?);
-    let (shard, snapshot) = parse_id(&api, &id)?;
+    let (shard, snapshot) = own_id(&api, &id).await?;
     let request = v1::DeleteSnapshotRequest { target: None, snapshot, force, when_unused };
     match api.cluster.delete_snapshot(shard, api.cluster.deadline(), request).await {
         // Ids are never reused, so "not found" after a retry means that the snapshot was deleted.
         Ok(_) | Err(CallError::NotFound { repeated: true, .. }) => Ok(StatusCode::NO_CONTENT),
-        Err(error) => Err(error.into()),
+        Err(error) => Err(api.deletion_error(error)),
     }
 }

@@ -2,12 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use nbd_access::{Labels, Permission, Principal};
 use nbd_api::time::from_millis;
 use nbd_api::{
     CreateVolume, HealthStatus, ListedVolume, PREFIX, Page, ResizeVolume, TraceVolume, Traced,
@@ -22,9 +21,11 @@ use serde::{Deserialize, Serialize};
 use super::idempotency::IdempotencyKey;
 use super::input::{Body, Fields, Params, Segments};
 use super::problem::ErrorResponse;
+use super::revocation::Revocation;
+use super::scope::Scope;
 use super::snapshots::usage;
 use super::{
-    Api, Deadline, clones, now_ms, percent_encode, redirects, require_any_shard, with_location,
+    Deadline, clones, now_ms, percent_encode, redirects, require_any_shard, with_location,
 };
 use crate::cluster::{CallError, Conflict};
 use crate::limits::{OVERVIEW_DEADLINE, TRACED_MAX};
@@ -77,26 +78,30 @@ fn listed(shard: ShardId, reply: v1::ListVolumesReply) -> Vec<Listed> {
     volumes.into_iter().zip(uses).map(|(volume, used)| (shard, volume, used)).collect()
 }
 
-fn listed_view((shard, volume, used): Listed, health: Option<HealthStatus>) -> ListedVolume {
+fn listed_view(
+    caller: &Principal,
+    (shard, volume, used): Listed,
+    health: Option<HealthStatus>,
+) -> ListedVolume {
     ListedVolume {
         volume: view(shard, volume),
         allocated: used.as_ref().and_then(|used| used.allocated),
         attached: used.as_ref().map(|used| used.attached),
         snapshots: usage(used.as_ref().and_then(|used| used.snapshots)),
-        parent: used.and_then(|used| used.parent).map(clones::parent_view),
+        parent: used.and_then(|used| used.parent).map(|it| clones::parent_view(caller, it)),
         health,
     }
 }
 
 /// Converts listed volumes. The cost of their health depends only on the number of their shards.
-async fn with_health(api: &Api, volumes: Vec<Listed>) -> Vec<ListedVolume> {
+async fn with_health(api: &Scope, volumes: Vec<Listed>) -> Vec<ListedVolume> {
     let shards = BTreeSet::from_iter(volumes.iter().map(|(shard, ..)| *shard));
     let overview = Overview::quick(&api.cluster, shards, OVERVIEW_DEADLINE).await;
     let health_of = |shard: &ShardId| Some((*shard, overview.shard(*shard)?.ok()?.health));
     let health = BTreeMap::from_iter(overview.shards.keys().filter_map(health_of));
     let convert = |listed: Listed| {
         let health = health.get(&listed.0).copied();
-        listed_view(listed, health)
+        listed_view(&api.caller, listed, health)
     };
     volumes.into_iter().map(convert).collect()
 }
@@ -210,7 +215,7 @@ pub(super) fn labels_of(params: &Params) -> Result<Option<HashMap<String, String
     responses((status = 200, description = "A page of volumes.", body = Page<ListedVolume>))
 )]
 pub(super) async fn list(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     params: Params,
 ) -> Result<Json<Page<ListedVolume>>, ErrorResponse> {
     params.only(&["prefix", "sort", "limit", "cursor"], &["label"])?;
@@ -227,7 +232,9 @@ pub(super) async fn list(
         let detail = format!("a name has at most {VOLUME_NAME_BYTES_MAX} bytes");
         return Err(ErrorResponse::malformed("prefix", detail));
     }
-    let Some(labels) = labels_of(&params)? else {
+    let own = api.prefix();
+    let prefix = if own.starts_with(prefix) { &own } else { prefix };
+    let Some(labels) = labels_of(&params)?.filter(|_| api.caller.manages(prefix)) else {
         return Ok(Json(Page { items: Vec::new(), next: None, missing_shards: Vec::new() }));
     };
     let request = v1::ListVolumesRequest {
@@ -282,6 +289,9 @@ fn parse_create(mut fields: Fields) -> Result<CreateVolume, ErrorResponse> {
     let size = fields.size();
     let description = fields.text("description", 0..=DESCRIPTION_BYTES_MAX).unwrap_or_default();
     let labels = fields.labels();
+    for (name, value) in &labels {
+        fields.rule(name, Some(value));
+    }
     let source = fields.text("source", 1..=clones::SOURCE_BYTES_MAX);
     if source.is_some() && size.is_some() {
         fields.reject("/size", "a clone has the size of its source: resize it afterwards");
@@ -320,13 +330,13 @@ fn parse_create(mut fields: Fields) -> Result<CreateVolume, ErrorResponse> {
     )
 )]
 pub(super) async fn create(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     params: Params,
     headers: HeaderMap,
     Body(fields): Body,
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
-    let key = IdempotencyKey::parse(&headers)?;
+    let key = IdempotencyKey::parse(&headers, &api.caller)?;
     let CreateVolume {
         name,
         size,
@@ -337,6 +347,7 @@ pub(super) async fn create(
         iops_limit,
         bandwidth_limit,
     } = parse_create(fields)?;
+    api.check_new_name(&name)?;
     let limits = LimitsChange { iops: iops_limit, bandwidth: bandwidth_limit };
     // The nodes may have started after the last round of questions.
     let checked = api.cluster.shard_count_check().ask().await;
@@ -382,7 +393,7 @@ pub(super) async fn create(
 
 /// Without a volume, only checks that the shard accepts limits.
 async fn set_limits(
-    api: &Api,
+    api: &Scope,
     shard: ShardId,
     volume: Option<u64>,
     LimitsChange { iops, bandwidth }: LimitsChange,
@@ -394,7 +405,7 @@ async fn set_limits(
 }
 
 async fn set_schedule(
-    api: &Api,
+    api: &Scope,
     shard: ShardId,
     volume: u64,
     snapshot_schedule: String,
@@ -406,19 +417,41 @@ async fn set_schedule(
     reply.volume.ok_or_else(|| incomplete(shard))
 }
 
-/// Finds a volume by its name.
+/// Finds a volume that the caller manages.
 pub(super) async fn find(
-    api: &Api,
+    api: &Scope,
     name: &str,
     deadline: Deadline,
 ) -> Result<(ShardId, v1::GetVolumeReply), ErrorResponse> {
+    find_with(api, name, Permission::Manage, deadline).await
+}
+
+/// Finds a volume by its name. Without the permission `needed`, it looks like a missing one.
+pub(super) async fn find_with(
+    api: &Scope,
+    name: &str,
+    needed: Permission,
+    deadline: Deadline,
+) -> Result<(ShardId, v1::GetVolumeReply), ErrorResponse> {
+    if needed == Permission::Manage {
+        check_managed(api, name)?;
+    }
+    let is_allowed = |reply: &v1::GetVolumeReply| {
+        let labels = Labels::from_iter(reply.volume.iter().flat_map(|it| it.labels.clone()));
+        api.caller.permission(name, &labels) >= needed
+    };
     let request = v1::GetVolumeRequest { target: None, name: name.to_owned() };
     let ask = |shard| api.cluster.get_volume(shard, deadline.left(), request.clone());
     match redirects::by_name(api, name, ask).await {
-        Ok(found) => Ok(found),
-        Err(CallError::NotFound { .. } | CallError::Invalid { .. }) => Err(unknown(name)),
+        Ok((shard, reply)) if is_allowed(&reply) => Ok((shard, reply)),
+        Ok(_) | Err(CallError::NotFound { .. } | CallError::Invalid { .. }) => Err(unknown(name)),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Hides a volume of another project. It asks no shard, whose delay could reveal the volume.
+pub(super) fn check_managed(api: &Scope, name: &str) -> Result<(), ErrorResponse> {
+    if api.caller.manages(name) { Ok(()) } else { Err(unknown(name)) }
 }
 
 fn unknown(name: &str) -> ErrorResponse {
@@ -427,7 +460,7 @@ fn unknown(name: &str) -> ErrorResponse {
 
 /// Finds a volume's id, for calls that change it.
 pub(super) async fn id_of(
-    api: &Api,
+    api: &Scope,
     name: &str,
     deadline: Deadline,
 ) -> Result<(ShardId, u64), ErrorResponse> {
@@ -445,7 +478,7 @@ pub(super) async fn id_of(
     responses((status = 200, description = "The volume.", body = VolumeDetails))
 )]
 pub(super) async fn get(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<Json<VolumeDetails>, ErrorResponse> {
@@ -460,7 +493,7 @@ pub(super) async fn get(
     Ok(Json(VolumeDetails {
         volume: view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
         allocated: reply.allocated,
-        parent: reply.parent.map(clones::parent_view),
+        parent: reply.parent.map(|it| clones::parent_view(&api.caller, it)),
         sessions: reply.sessions,
         attached: reply.attached,
         snapshots: usage(reply.snapshots),
@@ -476,7 +509,8 @@ pub(super) async fn get(
 /// Change a volume's description, labels, snapshot schedule and limits
 ///
 /// The body is a JSON merge patch (RFC 7396). Absent fields are unchanged, and null removes a
-/// label, the schedule or a limit.
+/// label, the schedule or a limit. The label `cinderblock/access/PROJECT` is an access rule, with
+/// the value `read` or `write`. Its change ends the sessions that it no longer allows.
 #[utoipa::path(
     patch, path = "/volumes/{name}", tag = "volumes", operation_id = "updateVolume",
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
@@ -485,7 +519,7 @@ pub(super) async fn get(
     responses((status = 200, description = "The updated volume.", body = Volume))
 )]
 pub(super) async fn update(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(name): Segments<String>,
     params: Params,
     Body(mut fields): Body,
@@ -493,9 +527,12 @@ pub(super) async fn update(
     params.none()?;
     let (description, labels) = (fields.description(), fields.label_changes());
     let (schedule, limits) = (fields.snapshot_schedule(), fields.limits());
+    let rules = labels.iter().filter_map(|(name, it)| fields.rule(name, it.as_deref())).collect();
     fields.finish()?;
     let deadline = api.deadline();
-    let (shard, volume) = id_of(&api, &name, deadline).await?;
+    let (shard, found) = find(&api, &name, deadline).await?;
+    let before = found.volume.ok_or_else(|| incomplete(shard))?;
+    let (volume, revocation) = (before.id, Revocation::new(rules, &before));
     // The newest feature comes first, so that a shard that is too old for it changes nothing.
     let mut changed = None;
     if !limits.is_empty() {
@@ -517,7 +554,11 @@ pub(super) async fn update(
         now_ms: now_ms(),
     };
     let reply = api.cluster.update_volume(shard, deadline.left(), request).await?;
-    Ok(Json(view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)))
+    let changed = reply.volume.ok_or_else(|| incomplete(shard))?;
+    let done = "the rules have changed, but clients stay attached until you repeat the request";
+    let enforced = revocation.enforce(&api, shard, &changed).await;
+    enforced.map_err(|error| ErrorResponse::from(error).after(done))?;
+    Ok(Json(view(shard, changed)))
 }
 
 /// Validates the body of a resize request.
@@ -541,7 +582,7 @@ fn parse_resize(mut fields: Fields) -> Result<ResizeVolume, ErrorResponse> {
     responses((status = 200, description = "The updated volume.", body = Volume))
 )]
 pub(super) async fn resize(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(name): Segments<String>,
     params: Params,
     Body(fields): Body,
@@ -602,13 +643,14 @@ fn search(jaeger_ui: &str, volume: u64) -> String {
     responses((status = 200, description = "Tracing was requested.", body = Traced))
 )]
 pub(super) async fn trace(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(name): Segments<String>,
     params: Params,
     Body(fields): Body,
 ) -> Result<Json<Traced>, ErrorResponse> {
     params.none()?;
     let TraceVolume { requests } = parse_trace(fields)?;
+    check_managed(&api, &name)?;
     let request = v1::TraceVolumeRequest { target: None, name, requests };
     let deadline = api.deadline();
     let ask = |shard| api.cluster.trace_volume(shard, deadline.left(), request.clone());
@@ -637,7 +679,7 @@ pub(super) async fn trace(
     responses((status = 204, description = "The volume was deleted."))
 )]
 pub(super) async fn delete(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(name): Segments<String>,
     params: Params,
 ) -> Result<StatusCode, ErrorResponse> {
@@ -654,7 +696,7 @@ pub(super) async fn delete(
 
 /// Deletes the volume that was found under `name`, and frees the name.
 pub(super) async fn delete_by_id(
-    api: &Api,
+    api: &Scope,
     shard: ShardId,
     name: &str,
     request: v1::DeleteVolumeRequest,
@@ -668,7 +710,8 @@ pub(super) async fn delete_by_id(
             Err(error) => Err(error),
         }
     };
-    Ok(redirects::delete(api, name, volume, deadline, deletion).await?)
+    let deleted = redirects::delete(api, name, volume, deadline, deletion).await;
+    deleted.map_err(|error| api.deletion_error(error))
 }
 
 #[cfg(test)]
@@ -682,8 +725,10 @@ mod tests {
         for (uses, expected) in [(vec![], None), (vec![used; 2], Some((65536, 3)))] {
             let reply =
                 v1::ListVolumesReply { volumes: volumes.clone(), uses, ..Default::default() };
-            let listed: Vec<_> =
-                listed(ShardId(0), reply).into_iter().map(|it| listed_view(it, None)).collect();
+            let listed: Vec<_> = listed(ShardId(0), reply)
+                .into_iter()
+                .map(|it| listed_view(&Principal::default(), it, None))
+                .collect();
             assert_eq!(listed.len(), 2);
             assert_eq!(listed[1].allocated.zip(listed[1].attached), expected);
         }

@@ -11,6 +11,7 @@ mod disks;
 mod histories;
 mod links;
 mod placement;
+mod projects;
 mod schedules;
 
 use nbd_api::HealthWarning;
@@ -30,6 +31,7 @@ impl Overview {
         warnings.extend(disks::warnings(self));
         warnings.extend(placement::warnings(self));
         warnings.extend(certificates::warnings(self));
+        warnings.extend(projects::warnings(self));
         warnings.extend(schedules::warnings(self));
         warnings.extend(configuration::warnings(self));
         warnings.extend(clocks::warnings(self));
@@ -40,7 +42,9 @@ impl Overview {
     pub(crate) fn with_own_files(self, cluster: &Cluster, tokens: Option<&Tokens>) -> Self {
         let token_file_error = tokens.and_then(Tokens::reload_error);
         let own_tls = cluster.id_search().cluster().security().status();
-        Self { own_tls, token_file_error, ..self }
+        let lacks_token_file = tokens.is_none();
+        let has_project_tokens = tokens.is_some_and(Tokens::has_projects);
+        Self { own_tls, token_file_error, lacks_token_file, has_project_tokens, ..self }
     }
 
     /// The nodes that answer, with their replies.

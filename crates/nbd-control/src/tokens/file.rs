@@ -1,4 +1,4 @@
-//! The token file, which has one `ROLE:NAME:TOKEN` in each line.
+//! The token file, which has one `ROLE:NAME:TOKEN` or `ROLE/PROJECT:NAME:TOKEN` in each line.
 
 use std::fmt;
 use std::fs::File;
@@ -6,6 +6,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use nbd_access::{Principal, Project};
 use nbd_api::text::is_invisible;
 
 use super::{Role, TokenOwner};
@@ -59,7 +60,12 @@ impl fmt::Debug for Entry {
 ///
 /// # Errors
 /// The name or the file is invalid, or the write fails. The file then keeps its content.
-pub fn create_token(path: &Path, role: Role, name: &str) -> Result<String, TokenFileError> {
+pub fn create_token(
+    path: &Path,
+    role: Role,
+    project: Option<&Project>,
+    name: &str,
+) -> Result<String, TokenFileError> {
     if name.is_empty() || name.contains(|c| c == ':' || is_invisible(c)) {
         return Err(TokenFileError::InvalidName);
     }
@@ -77,7 +83,8 @@ pub fn create_token(path: &Path, role: Role, name: &str) -> Result<String, Token
         Role::Admin => "admin",
     };
     let token = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
-    let line = format!("{line_break}{role}:{name}:{token}\n");
+    let project = project.map(|project| format!("/{project}")).unwrap_or_default();
+    let line = format!("{line_break}{role}{project}:{name}:{token}\n");
     parse(path, &(text + &line)).error.map_or(Ok(()), Err)?;
     if let Err(error) = file.write_all(line.as_bytes()).and_then(|()| file.sync_all()) {
         // A part of the line would be a short, valid token.
@@ -130,7 +137,8 @@ fn parse(path: &Path, text: &str) -> Content {
 
 fn entry(line: &str) -> Result<Entry, &'static str> {
     let mut parts = line.splitn(3, ':');
-    let role = match parts.next() {
+    let mut rights = parts.next().unwrap_or_default().splitn(2, '/');
+    let role = match rights.next() {
         Some("reader") => Role::Reader,
         Some("admin") => Role::Admin,
         Some(role) if matches!(role.trim_end(), "reader" | "admin") => {
@@ -138,6 +146,8 @@ fn entry(line: &str) -> Result<Entry, &'static str> {
         }
         _ => return Err("the line has no role"),
     };
+    let project = rights.next().map(str::parse).transpose();
+    let project = project.map_err(|_| "the role is followed by an invalid project")?;
     let name = parts.next().filter(|name| !name.is_empty()).ok_or("the line has no name")?;
     let token = parts.next().filter(|token| !token.is_empty()).ok_or("the line has no token")?;
     if let Some((before, after)) = token.split_once(char::is_whitespace) {
@@ -152,6 +162,6 @@ fn entry(line: &str) -> Result<Entry, &'static str> {
     if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err("the token must be visible ASCII");
     }
-    let identity = TokenOwner { name: name.to_owned(), role };
+    let identity = TokenOwner { principal: Principal { project, name: name.to_owned() }, role };
     Ok(Entry { identity, token: token.to_owned() })
 }

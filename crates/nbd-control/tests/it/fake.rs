@@ -568,6 +568,7 @@ impl Control for Node {
             Ok(v1::GetShardReply {
                 flattens: Vec::new(),
                 largest_family: None,
+                uses_projects: false,
                 overdue_schedules: Vec::new(),
                 format_level: 1,
                 older_front_ends: Vec::new(),

@@ -4,13 +4,14 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use nbd_access::Principal;
 use nbd_model::{Access, SessionId};
 use nbd_net::splice::Unsent;
 use nbd_proto::{
     ExportInfo, ExportName, ExportRefusal, HandshakeEvent, Negotiated, ResolvePurpose,
     ServerHandshake,
 };
-use nbd_tls::Stream;
+use nbd_tls::{Identity, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -22,7 +23,7 @@ use super::connection_limit::ConnectionOrigin;
 use super::exports::{self, check_shard_count, export_info, list};
 use super::open::{self, OpenRequest};
 use super::splice::{self, Backend};
-use super::start_tls;
+use super::{rules, start_tls};
 use crate::limits::{HANDSHAKE_DEADLINE, HANDSHAKE_MAX, INPUT_READ_BYTES, RESOLVE_MAX};
 use crate::sessions::{BackendAddress, ForwardingMode, Meter, SessionDetails};
 use crate::shard_client::{ClientInfo, SessionClient};
@@ -79,6 +80,7 @@ pub(super) async fn serve(stream: TcpStream, origin: ConnectionOrigin, front: &A
 struct HandshakeState {
     origin: ConnectionOrigin,
     client: ClientInfo,
+    who: Principal,
     /// Set as soon as the session may exist in the log, because it must then be closed on all
     /// paths.
     session: Option<SessionClient>,
@@ -89,17 +91,40 @@ struct HandshakeState {
 }
 
 impl HandshakeState {
-    const fn new(origin: ConnectionOrigin, client: ClientInfo) -> Self {
-        Self { origin, client, session: None, backend: None, described: None }
+    fn new(origin: ConnectionOrigin, client: ClientInfo) -> Self {
+        let who = Principal::default();
+        Self { origin, client, who, session: None, backend: None, described: None }
     }
 
-    /// Forgets what plain options have opened, and records the name in the client's certificate.
+    /// Forgets what plain options have opened, and records the owner of the client's certificate.
     fn secured(&mut self, stream: &Stream) {
         if let Some(session) = self.session.take() {
             session.close();
         }
-        let certificate = stream.peer().map(|peer| peer.name.clone());
+        let who = stream.peer().map(Identity::principal);
+        let certificate = who.as_ref().map(Principal::to_string);
         *self = Self::new(self.origin, ClientInfo { certificate, ..self.client.clone() });
+        self.who = who.unwrap_or_default();
+    }
+
+    /// Logs an attach or a refusal. A plain client has no name, and no rule applies to it.
+    fn audit(
+        &self,
+        name: &ExportName,
+        purpose: ResolvePurpose,
+        answer: &Result<ExportInfo, ExportRefusal>,
+    ) {
+        let Some(who) = &self.client.certificate else { return };
+        let (client, export) = (self.origin.peer, name.as_str());
+        match answer {
+            Ok(_) if purpose == ResolvePurpose::Describe => {}
+            Ok(ExportInfo { read_only, .. }) => {
+                info!(target: "audit", who, %client, export, read_only, outcome = "attached");
+            }
+            Err(reason) => {
+                info!(target: "audit", who, %client, export, ?reason, outcome = "refused")
+            }
+        }
     }
 
     /// Registers the client in the session list. `None` if nothing was opened.
@@ -234,7 +259,7 @@ async fn negotiate(
                 return Ok(OptionsEnd::StartTls(deadline));
             }
             Some(HandshakeEvent::List) => {
-                let (exports, refusal) = list(front).await;
+                let (exports, refusal) = list(front, &opened.who).await;
                 match refusal {
                     None => handshake.answer_list(exports.into_iter()),
                     Some(reason) => handshake.answer_incomplete_list(exports.into_iter(), &reason),
@@ -251,6 +276,7 @@ async fn negotiate(
                     ))),
                     () = front.shutdown.started() => Err(ExportRefusal::Shutdown),
                 };
+                opened.audit(&name, purpose, &answer);
                 let negotiated = handshake.answer_export(answer);
                 // Register before replying, so that every attached client is in the list.
                 let meter = negotiated.as_ref().map(|it| opened.meter(it, front));
@@ -289,12 +315,13 @@ async fn resolve(
     opened: &mut HandshakeState,
 ) -> Result<ExportInfo, ExportRefusal> {
     check_shard_count(front)?;
-    let mut target = exports::target(front, name).await?;
+    let mut target = exports::target(front, &opened.who, name).await?;
     handshake.offer_multi_conn(!target.is_single());
-    let (shard, found) = exports::find(front, &target).await?;
+    let (shard, found) = exports::find(front, &opened.who, &target).await?;
     let shard = &shard;
-    if found.as_ref().is_some_and(|export| export.is_snapshot) {
-        target.access = Access::ReadOnly;
+    if let Some(export) = &found {
+        let wanted = if export.is_snapshot { Access::ReadOnly } else { target.access };
+        target.access = rules::allowed_access(export.permission(&opened.who), wanted)?;
     }
     let id = found.as_ref().map(|export| export.id);
     let last_session = open::last_session(shard, &target, id).await?;
@@ -307,17 +334,17 @@ async fn resolve(
     if target.is_single() && !socket_end::ask_kernel(socket).is_ok_and(|end| end.is_empty()) {
         return Err(ExportRefusal::Platform("the client has closed the connection"));
     }
-    let volume = match found {
-        Some(volume) => volume,
+    let export = match found {
+        Some(export) => export,
         None => exports::create(front, shard, target.volume).await?.into(),
     };
-    let mut info = export_info(front, &target, Some(&volume))?;
-    let wants_branch = target.wants_branch && !volume.is_snapshot;
+    let mut info = export_info(front, &target, Some(&export))?;
+    let wants_branch = target.wants_branch && !export.is_snapshot;
     // Close a session left over from an earlier attempt on this connection.
     if let Some(before) = opened.session.take() {
         before.close();
     }
-    let volume = volume.id;
+    let volume = export.id;
     // Only this process sees the client's handshake and machine, on which a writer's right depends.
     if let (Some(splicing), Access::Shared) = (&front.splicing, target.access) {
         let agreement = handshake.agreement();
@@ -325,6 +352,14 @@ async fn resolve(
     } else {
         let request = OpenRequest { shard, volume, target, client: &opened.client, replaces };
         open::open(&request, &mut opened.session).await?;
+    }
+    if let Err(refusal) = rules::confirm(shard, &opened.who, &export, target.access).await {
+        if let Some(mut session) = opened.session.take() {
+            // A refused single writer must not keep others out.
+            session.note_disconnect();
+            session.close();
+        }
+        return Err(refusal);
     }
     // Ask only now, because a rollback ends the session from now on.
     if wants_branch {

@@ -2,6 +2,9 @@
 //!
 //! A volume with exactly the name always comes first: before a suffix, and before a snapshot.
 
+use std::sync::Arc;
+
+use nbd_access::{Permission, Principal};
 use nbd_model::{
     Access, FormatLevel, InvalidWriterId, Labels, NewVolume, Outcome, Rejection, SnapshotName,
     VolumeId, VolumeInfo, command,
@@ -13,7 +16,7 @@ use tracing::{info, warn};
 
 use super::Front;
 use super::export_name::Target;
-use super::look_up::{Lookup, OTHER_SHARD, look_up};
+use super::look_up::{Lookup, OTHER_SHARD, is_visible, look_up};
 use crate::limits::{EXACT_NAME_MAX, LIST_MAX};
 use crate::route::GroupStopped;
 use crate::shard_client::ShardClient;
@@ -63,12 +66,23 @@ pub(super) struct Export {
     description: String,
     size: u64,
     pub(super) is_snapshot: bool,
+    /// The name of the volume, also for a snapshot.
+    pub(super) volume: Arc<str>,
+    /// The labels of that volume.
+    labels: Arc<Labels>,
+}
+
+impl Export {
+    pub(super) fn permission(&self, who: &Principal) -> Permission {
+        who.permission(&self.volume, &self.labels)
+    }
 }
 
 impl From<VolumeInfo> for Export {
     fn from(volume: VolumeInfo) -> Self {
-        let (name, description) = (volume.name.to_string(), volume.description.to_string());
-        Self { id: volume.id, name, description, size: volume.size, is_snapshot: false }
+        let VolumeInfo { id, name: volume, description, size, labels, .. } = volume;
+        let (name, description) = (volume.to_string(), description.to_string());
+        Self { id, name, description, size, is_snapshot: false, volume, labels }
     }
 }
 
@@ -79,7 +93,10 @@ pub(super) fn check_shard_count(front: &Front) -> Result<(), ExportRefusal> {
 }
 
 /// Lists the exports of all shards that answer in time. An incomplete list comes with a reason.
-pub(super) async fn list(front: &Front) -> (Vec<(ExportName, String)>, Option<ExportRefusal>) {
+pub(super) async fn list(
+    front: &Front,
+    who: &Principal,
+) -> (Vec<(ExportName, String)>, Option<ExportRefusal>) {
     if let Err(refusal) = check_shard_count(front) {
         return (Vec::new(), Some(refusal));
     }
@@ -94,7 +111,7 @@ pub(super) async fn list(front: &Front) -> (Vec<(ExportName, String)>, Option<Ex
             refusal = Some(ExportRefusal::Platform("exports of a shard are missing"));
             continue;
         };
-        exports.extend(volumes.iter().filter_map(|volume| {
+        exports.extend(volumes.iter().filter(|it| is_visible(who, it)).filter_map(|volume| {
             let name = ExportName::from_bytes(volume.name.as_bytes()).ok()?;
             Some((name, volume.description.to_string()))
         }));
@@ -107,11 +124,12 @@ pub(super) async fn list(front: &Front) -> (Vec<(ExportName, String)>, Option<Ex
 /// from before the suffixes stay valid.
 pub(super) async fn target<'a>(
     front: &Front,
+    who: &Principal,
     name: &'a ExportName,
 ) -> Result<Target<'a>, ExportRefusal> {
     let (plain, parsed) = (Target::plain(name.as_str()), Target::parse(name.as_str()));
     if parsed != Ok(plain) {
-        let exact = look_up(front, plain.volume);
+        let exact = look_up(front, who, plain.volume);
         let exact = if parsed.is_ok_and(|target| target.resumes) {
             // The whole name may belong to another shard, whose outage must not stop a device. The
             // log admits only the volume's last writer, so a wrong guess does no harm.
@@ -130,17 +148,18 @@ pub(super) async fn target<'a>(
 /// would create a volume.
 pub(super) async fn find(
     front: &Front,
+    who: &Principal,
     target: &Target<'_>,
 ) -> Result<(ShardClient, Option<Export>), ExportRefusal> {
-    let free_in = match look_up(front, target.volume).await? {
+    let free_in = match look_up(front, who, target.volume).await? {
         Lookup::Found(shard, volume) => return Ok((shard, Some((*volume).into()))),
         Lookup::Free(shard) => Some(shard),
         Lookup::NotHosted => None,
     };
     let missing = match SnapshotName::parse(target.volume) {
         None => NO_VOLUME_OR_SNAPSHOT,
-        Some(name) => match look_up(front, name.volume).await? {
-            Lookup::Found(shard, volume) => match find_snapshot(&shard, volume.id, name).await? {
+        Some(name) => match look_up(front, who, name.volume).await? {
+            Lookup::Found(shard, volume) => match find_snapshot(&shard, *volume, name).await? {
                 Some(_) if target.is_single() => return Err(SNAPSHOT_WRITER),
                 Some(snapshot) => return Ok((shard, Some(snapshot))),
                 None => NO_SNAPSHOT,
@@ -160,15 +179,15 @@ pub(super) async fn find(
         // The new volume would hide a snapshot, and a mistyped name would read as zeroes.
         return Err(missing);
     }
-    if may_create(front, target) { Ok((shard, None)) } else { Err(ExportRefusal::Unknown) }
+    if may_create(front, who, target) { Ok((shard, None)) } else { Err(ExportRefusal::Unknown) }
 }
 
 async fn find_snapshot(
     shard: &ShardClient,
-    volume: VolumeId,
+    volume: VolumeInfo,
     name: SnapshotName<'_>,
 ) -> Result<Option<Export>, ExportRefusal> {
-    let found = shard.describe_snapshot(volume, name.snapshot).await;
+    let found = shard.describe_snapshot(volume.id, name.snapshot).await;
     let found = found.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
     Ok(found.map(|snapshot| Export {
         id: snapshot.id,
@@ -177,6 +196,7 @@ async fn find_snapshot(
         description: format!("snapshot {}", snapshot.id.0),
         size: snapshot.size,
         is_snapshot: true,
+        ..volume.into()
     }))
 }
 
@@ -212,8 +232,9 @@ pub(super) fn export_info(
     Ok(ExportInfo { name, description, size, read_only: target.access == Access::ReadOnly })
 }
 
-fn may_create(front: &Front, target: &Target<'_>) -> bool {
+fn may_create(front: &Front, who: &Principal, target: &Target<'_>) -> bool {
     front.cluster.current().volumes().auto_create
+        && who.manages(target.volume)
         && target.may_create()
         && target.volume.len() <= CREATED_NAME_BYTES_MAX
         && !target.volume.chars().any(char::is_control)
@@ -265,13 +286,14 @@ mod tests {
         let cluster = ClusterConfig::from_toml(text, "cluster.toml".as_ref()).unwrap();
         let cluster = LiveCluster::fixed(cluster);
         let front = Front::new(cluster, HashMap::new(), 64 << 20, Shutdown::new());
+        let who = Principal::default();
         for export in ["v@ro", "v@monday@ro", "v@single:0000000000000000000000000000000a,resume"] {
-            let refusal = find(&front, &Target::parse(export).unwrap()).await.err();
+            let refusal = find(&front, &who, &Target::parse(export).unwrap()).await.err();
             assert!(matches!(refusal, Some(ExportRefusal::Platform(_))), "{export}: {refusal:?}");
         }
-        let refusal = find(&front, &Target::plain("v")).await.err();
+        let refusal = find(&front, &who, &Target::plain("v")).await.err();
         assert!(matches!(refusal, Some(ExportRefusal::Unknown)), "{refusal:?}");
-        let refusal = find(&front, &Target::plain("v@monday")).await.err();
+        let refusal = find(&front, &who, &Target::plain("v@monday")).await.err();
         assert_eq!(refusal, Some(OTHER_SHARD));
     }
 }

@@ -3,6 +3,7 @@
 //! A name hashes to its home shard. Only a clone can live in another shard, and the home shard then
 //! answers with a redirect; see [`nbd_model::redirect`].
 
+use nbd_access::{Permission, Principal};
 use nbd_model::{VolumeInfo, shard_of};
 use nbd_proto::ExportRefusal;
 use nbd_service::tasks::TaskSet;
@@ -28,10 +29,15 @@ pub(super) enum Lookup {
     NotHosted,
 }
 
-/// Every name of a volume in a handshake is resolved here.
-pub(super) async fn look_up(front: &Front, name: &str) -> Result<Lookup, ExportRefusal> {
+/// Every name of a volume in a handshake is resolved here. A volume that `who` may not read gives
+/// the same result as a missing one.
+pub(super) async fn look_up(
+    front: &Front,
+    who: &Principal,
+    name: &str,
+) -> Result<Lookup, ExportRefusal> {
     let Some(home) = front.shards.get(shard_of(name.as_bytes(), front.shard_count)) else {
-        return Ok(search_clone(front, name).await);
+        return Ok(search_clone(front, who, name).await);
     };
     // Such a name usually means a volume of another shard, which must not depend on this one.
     if name.contains('@') && home.excludes_at_names() {
@@ -39,20 +45,27 @@ pub(super) async fn look_up(front: &Front, name: &str) -> Result<Lookup, ExportR
     }
     let stopped = |GroupStopped| ExportRefusal::Shutdown;
     let (shard, described) = match home.describe(name).await.map_err(stopped)? {
-        Described::Redirect(clone) => {
-            let shard = front.shards.get(clone.shard()).ok_or(OTHER_SHARD)?;
-            (shard.clone(), shard.describe(name).await.map_err(stopped)?)
-        }
+        Described::Redirect(clone) => match front.shards.get(clone.shard()) {
+            Some(shard) => (shard.clone(), shard.describe(name).await.map_err(stopped)?),
+            None if who.manages(name) => return Err(OTHER_SHARD),
+            // This node cannot read the clone's rules, and must not reveal that it exists.
+            None => return Ok(Lookup::Free(home)),
+        },
         described => (home.clone(), described),
     };
-    Ok(described.volume().map_or(Lookup::Free(home), |volume| Lookup::Found(shard, volume)))
+    let volume = described.volume().filter(|volume| is_visible(who, volume));
+    Ok(volume.map_or(Lookup::Free(home), |volume| Lookup::Found(shard, volume)))
+}
+
+pub(super) fn is_visible(who: &Principal, volume: &VolumeInfo) -> bool {
+    who.permission(&volume.name, &volume.labels) >= Permission::Read
 }
 
 /// Looks for a clone in the shards of a node that does not host the home shard. A load balancer in
 /// `splice` mode sends clients to such nodes.
 ///
 /// A clone is visible only while it has its name, so the home shard need not confirm the result.
-async fn search_clone(front: &Front, name: &str) -> Lookup {
+async fn search_clone(front: &Front, who: &Principal, name: &str) -> Lookup {
     let mut requests = TaskSet::new();
     for shard in front.shards.all() {
         let name = name.to_owned();
@@ -60,6 +73,7 @@ async fn search_clone(front: &Front, name: &str) -> Lookup {
     }
     while let Some(answer) = requests.join_next().await {
         if let Ok(Ok(Ok(Described::Volume(clone)))) = answer
+            && is_visible(who, &clone)
             && let Some(shard) = front.shards.get(clone.id.shard())
         {
             return Lookup::Found(shard, clone);

@@ -26,6 +26,7 @@ use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Json, Router};
+use nbd_access::Principal;
 use serde::Serialize;
 
 use super::{ForwardingMode, Record, Sessions};
@@ -54,7 +55,8 @@ struct Entry {
     tls: bool,
     /// The name in the client's certificate.
     certificate: Option<String>,
-    export: String,
+    /// `None` for the client of a project, because other projects can read this page.
+    export: Option<String>,
     shard: u32,
     volume: u64,
     /// 32 hexadecimal digits.
@@ -120,6 +122,7 @@ impl Page {
 impl Entry {
     fn of(record: &Record, now: Instant) -> Self {
         let details = &record.details;
+        let member = details.certificate.as_deref().and_then(Principal::parse_member);
         let (mode, replayed) = match details.mode {
             ForwardingMode::Replay => ("replay", true),
             ForwardingMode::Splice => ("splice", false),
@@ -139,7 +142,7 @@ impl Entry {
             client: details.client.to_string(),
             tls: details.certificate.is_some(),
             certificate: details.certificate.clone(),
-            export: details.export.clone(),
+            export: member.is_none().then(|| details.export.clone()),
             shard: details.shard.0,
             volume: details.volume.0,
             session: details.session.map(|session| format!("{:032x}", session.0)),

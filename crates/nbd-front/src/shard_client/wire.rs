@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use nbd_model::outcome::shared_labels;
 use nbd_model::{FormatLevel, Outcome, Rejection, SessionId, ShardId, VolumeId, VolumeInfo};
 use nbd_rpc::{forward_if, reason, v1};
 use tonic::Code;
@@ -176,8 +177,9 @@ pub(super) async fn report_writer(
 }
 
 fn volume_from(volume: v1::VolumeDescription) -> VolumeInfo {
-    let v1::VolumeDescription { id, name, size, description } = volume;
-    VolumeInfo::new(VolumeId(id), &name, size, &description)
+    let v1::VolumeDescription { id, name, size, description, rules } = volume;
+    let labels = shared_labels(rules.into_iter().collect());
+    VolumeInfo { labels, ..VolumeInfo::new(VolumeId(id), &name, size, &description) }
 }
 
 fn rejection_from(rejection: i32) -> Option<Rejection> {

@@ -558,6 +558,7 @@ impl ControlLeader<'_> {
             flattens: self.flattens(),
             overdue_schedules: self.overdue_schedules(),
             largest_family: None,
+            uses_projects: reader.has_access_rules() || self.shard.attached.has_project_client(),
             volumes: reader.volume_count() as u64,
             provisioned: reader.provisioned_bytes(),
             allocated,

@@ -16,6 +16,7 @@ use nbd_model::{CommandKind, SessionId, ShardId, VolumeId, VolumeInfo, decode_al
 use nbd_rpc::v1::session_client::SessionClient;
 use nbd_rpc::v1::session_server::{Session, SessionServer};
 use nbd_rpc::{CallRefusal, KnownCluster, MESSAGE_BYTES_MAX, asks_to_forward, v1};
+use prost::Message as _;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -33,7 +34,7 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 /// first.
 const PAGE_VOLUMES_MAX: usize = 1024;
 
-/// Upper bound for the encoded size of a volume, excluding strings.
+/// Upper bound for the bytes that frame one volume in a page.
 const PAGE_ITEM_BYTES: usize = 64;
 
 /// Serves the shards of this node to the other nodes.
@@ -152,11 +153,11 @@ fn check_run(command: &[u8]) -> Result<(), CallRefusal> {
 /// Builds a page from as many volumes as fit.
 fn page(volumes: &[VolumeInfo]) -> v1::VolumePage {
     let mut bytes = 0;
-    let fitting = volumes.iter().take_while(|volume| {
-        bytes += volume.name.len() + volume.description.len() + PAGE_ITEM_BYTES;
+    let fitting = volumes.iter().map(wire::volume_to_wire).take_while(|volume| {
+        bytes += volume.encoded_len() + PAGE_ITEM_BYTES;
         bytes <= PAGE_BYTES_MAX
     });
-    v1::VolumePage { volumes: fitting.map(wire::volume_to_wire).collect() }
+    v1::VolumePage { volumes: fitting.collect() }
 }
 
 #[tonic::async_trait]

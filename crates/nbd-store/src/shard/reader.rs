@@ -121,6 +121,12 @@ impl ShardReader {
         (found, more)
     }
 
+    /// Whether a volume has an access rule.
+    #[must_use]
+    pub fn has_access_rules(&self) -> bool {
+        self.shard.state.read().metadata.volumes.has_rules()
+    }
+
     /// The number of volumes.
     #[must_use]
     pub fn volume_count(&self) -> usize {

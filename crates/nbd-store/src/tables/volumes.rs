@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use nbd_access::rule_labels;
 use nbd_model::{Schedule, VolumeId, VolumeInfo};
 
 use super::paired_with;
@@ -29,6 +30,8 @@ pub(crate) struct Volumes {
     provisioned_bytes: u64,
     /// The number of volumes with `@` in their names.
     at_names: usize,
+    /// The number of access rules of all volumes.
+    rules: usize,
     /// The volumes that changed since the last freeze.
     changed: BTreeSet<VolumeId>,
 }
@@ -110,6 +113,10 @@ impl Volumes {
         self.at_names > 0
     }
 
+    pub(crate) const fn has_rules(&self) -> bool {
+        self.rules > 0
+    }
+
     /// All volumes, oldest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &VolumeInfo> {
         self.by_id.values()
@@ -152,6 +159,7 @@ impl Volumes {
             return false;
         }
         self.provisioned_bytes += info.size;
+        self.rules += rule_labels(&info.labels).count();
         self.by_name.insert(Arc::clone(&info.name), info.id);
         self.at_names += usize::from(info.name.contains('@'));
         if info.key != 0 {
@@ -182,10 +190,12 @@ impl Volumes {
     ) -> Option<VolumeInfo> {
         let info = self.by_id.get_mut(&id)?;
         self.provisioned_bytes -= info.size;
+        self.rules -= rule_labels(&info.labels).count();
         self.origins.remove(info);
         change(info);
         self.origins.insert(info);
         self.provisioned_bytes += info.size;
+        self.rules += rule_labels(&info.labels).count();
         if info.right.is_held {
             self.held.insert(id);
         } else {
@@ -209,6 +219,7 @@ impl Volumes {
         self.held.remove(&id);
         self.schedules.remove(&id);
         self.provisioned_bytes -= info.size;
+        self.rules -= rule_labels(&info.labels).count();
         self.changed.insert(id);
         Some(info)
     }

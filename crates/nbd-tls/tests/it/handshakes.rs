@@ -234,7 +234,13 @@ fn only_a_subject_with_one_known_organization_and_one_name_has_rights() {
         Tls::open_client(dir.path()).unwrap().ca_certificates().remove(0).identity
     };
     assert_eq!(identity("admin").to_string(), r#""ada" (role admin, serial 80ff)"#);
-    for file in ["no-organization", "two-organizations", "other-organization"] {
+    for file in [
+        "no-organization",
+        "two-organizations",
+        "other-organization",
+        "empty-project",
+        "admin-project",
+    ] {
         assert_eq!(identity(file).role, Role::None, "{file}");
     }
     for file in ["no-name", "two-names", "line-break"] {

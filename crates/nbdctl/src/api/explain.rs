@@ -91,7 +91,9 @@ fn explain_problem(
             failure.hint("`nbdctl snapshot --help` lists the commands that take VOLUME@NAME")
         }
         (ProblemType::Unauthorized, _) => failure.hint(token_hint(settings)),
-        (ProblemType::Forbidden, _) => failure.hint("use a token with the admin role"),
+        (ProblemType::Forbidden, _) => {
+            failure.hint("use a token with the admin role for this project, or for the cluster")
+        }
         (ProblemType::TlsRequired, _) if settings.server.is_https() => failure
             .hint("`nbdctl ca issue admin NAME` creates a TLS directory; name it with --tls DIR"),
         (ProblemType::TlsRequired, _) => {

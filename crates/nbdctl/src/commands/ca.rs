@@ -116,6 +116,10 @@ fn issue(ca: &Authority, flags: &Issue) -> Result<Report, Failure> {
     if !role.is_process() && !common.hosts.is_empty() {
         return Err(Failure::usage(format!("the role {role} is no server; remove --host")));
     }
+    if flags.project.is_some() && role != Role::Client {
+        let failure = Failure::usage(format!("the role {role} has no project; remove --project"));
+        return Err(failure.hint("a token of `nbdctl token create --project` manages a project"));
+    }
     let mut hosts = common.hosts.clone();
     if let Some(file) = &flags.cluster {
         let cluster = ClusterConfig::from_file_or_env(Some(file))?;
@@ -125,7 +129,10 @@ fn issue(ca: &Authority, flags: &Issue) -> Result<Report, Failure> {
     }
     let target = install::target(ca, common, role)?;
     let validity = common.days.map(Validity::days).unwrap_or_default();
-    let issued = ca.issue(role, name, &hosts, validity)?;
+    let issued = match flags.project.clone() {
+        Some(project) => ca.issue_in_project(project, name, validity)?,
+        None => ca.issue(role, name, &hosts, validity)?,
+    };
     if let Some(owner) = flags.owner {
         owner.take_over(&issued.directory)?;
     }

@@ -5,6 +5,7 @@
 //! - `grow`: makes growing by `+SIZE` safe to retry.
 //! - `limits`: parses `--iops` and `--bandwidth`.
 //! - `offline`: lists the volumes in a data directory.
+//! - `rules`: grants and revokes access.
 //! - `schedule`: parses `--snapshots`.
 //! - `set`: changes one volume, or all volumes with a label.
 
@@ -13,6 +14,7 @@ mod create;
 mod grow;
 mod limits;
 mod offline;
+mod rules;
 mod schedule;
 mod set;
 
@@ -119,6 +121,8 @@ enum Command {
     },
     #[command(flatten)]
     Clones(clones::Command),
+    #[command(flatten)]
+    Rules(rules::Command),
     /// Take a volume from its single writer for good. The writer's device fails.
     #[command(after_help = FENCE_HELP)]
     Fence {
@@ -300,6 +304,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             set::set_one(context, &name, &update)
         }
         Command::Clones(command) => clones::run(context, command),
+        Command::Rules(command) => rules::run(context, command),
         Command::Fence { name } => fence(context, &name),
         Command::Trace { name, requests } => trace(context, &name, requests),
         Command::Rm { names, force, with_snapshots, when_unused, yes } => {

@@ -14,6 +14,7 @@ mod interop;
 mod kernel;
 mod lifecycle;
 mod limits;
+mod projects;
 mod replication;
 mod scenarios;
 mod snapshots;

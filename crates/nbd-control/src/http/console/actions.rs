@@ -15,12 +15,13 @@ use super::{Submitted, fields, html, params, survey, with_health};
 use crate::http::guard::AuditBody;
 use crate::http::input::{self, Body, Fields, OptionalBody, Params, Segments};
 use crate::http::problem::{AuditOutcome, ErrorResponse, status_and_title};
+use crate::http::scope::Scope;
 use crate::http::{Api, nodes, operations, placement, sessions, shards, snapshots, volumes};
 use crate::overview::{members, node_of};
 
 /// Shows a form. The query can fill its fields, which the script uses to update the command.
 pub(super) async fn form(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Extension(frame): Extension<Frame>,
     query: Params,
 ) -> Result<Response, ErrorResponse> {
@@ -29,7 +30,10 @@ pub(super) async fn form(
         return Err(ErrorResponse::new(ProblemType::Forbidden, detail));
     }
     let action = action(&frame, &query)?;
-    let values = FormValues { key: new_key(), ..FormValues::parse(|name| query.one(name)) };
+    let mut values = FormValues { key: new_key(), ..FormValues::parse(|name| query.one(name)) };
+    if action == Action::CreateVolume && values.name.is_empty() {
+        values.name = api.prefix();
+    }
     let mut page = blank_page(&api, frame, action, values);
     add_facts(&api, &mut page).await?;
     if query.one("iops_limit").is_none() {
@@ -40,7 +44,7 @@ pub(super) async fn form(
 
 /// Makes the change. After a failure, shows the form again with the user's values.
 pub(super) async fn submit(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Extension(frame): Extension<Frame>,
     Extension(audit_body): Extension<AuditBody>,
     query: Params,
@@ -96,14 +100,14 @@ fn blank_page(api: &Api, frame: Frame, action: Action, values: FormValues) -> Fo
 }
 
 /// Adds what the user should know before the change.
-async fn add_facts(api: &Arc<Api>, page: &mut FormPage) -> Result<(), ErrorResponse> {
+async fn add_facts(api: &Scope, page: &mut FormPage) -> Result<(), ErrorResponse> {
     let (overview, added) = tokio::join!(survey(api), add_subject(api, page));
     page.frame = with_health(page.frame.clone(), api, &overview);
     added
 }
 
 /// Adds the facts about what the action changes.
-async fn add_subject(api: &Arc<Api>, page: &mut FormPage) -> Result<(), ErrorResponse> {
+async fn add_subject(api: &Scope, page: &mut FormPage) -> Result<(), ErrorResponse> {
     match &page.action {
         Action::DeleteSnapshot { volume, name, id } => {
             page.snapshot = Some(snapshot(api, volume, name, id).await?)
@@ -143,13 +147,9 @@ async fn add_subject(api: &Arc<Api>, page: &mut FormPage) -> Result<(), ErrorRes
 }
 
 /// Finds a volume. If `id` is given, a newer volume with the same name does not count.
-async fn volume(
-    api: &Arc<Api>,
-    name: &str,
-    id: Option<&str>,
-) -> Result<VolumeDetails, ErrorResponse> {
+async fn volume(api: &Scope, name: &str, id: Option<&str>) -> Result<VolumeDetails, ErrorResponse> {
     let name = Segments(name.to_owned());
-    let Json(details) = volumes::get(State(Arc::clone(api)), name, params(&[])).await?;
+    let Json(details) = volumes::get(api.clone(), name, params(&[])).await?;
     match id {
         Some(id) if id != details.volume.id => Err(replaced()),
         _ => Ok(details),
@@ -158,13 +158,12 @@ async fn volume(
 
 /// Finds a snapshot by its id. The names must match, because the form shows them to the user.
 async fn snapshot(
-    api: &Arc<Api>,
+    api: &Scope,
     volume: &str,
     name: &str,
     id: &str,
 ) -> Result<Snapshot, ErrorResponse> {
-    let Json(found) =
-        snapshots::get(State(Arc::clone(api)), Segments(id.to_owned()), params(&[])).await?;
+    let Json(found) = snapshots::get(api.clone(), Segments(id.to_owned()), params(&[])).await?;
     if found.volume == volume && found.name == name {
         return Ok(found);
     }
@@ -177,15 +176,15 @@ fn replaced() -> ErrorResponse {
     ErrorResponse::not_found("the volume was deleted, and another volume has its name now")
 }
 
-async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), ErrorResponse> {
-    let (state, none) = (State(Arc::clone(api)), params(&[]));
+async fn run(api: &Scope, action: Action, values: &FormValues) -> Result<(), ErrorResponse> {
+    let (scope, state, none) = (api.clone(), State(Arc::clone(api)), params(&[]));
     match action {
         Action::CreateVolume => {
-            volumes::create(state, none, key_header(values), new_volume(values)).await.map(drop)
+            volumes::create(scope, none, key_header(values), new_volume(values)).await.map(drop)
         }
         Action::TakeSnapshot { volume } => {
             let body = new_snapshot(values);
-            snapshots::create(state, Segments(volume), none, key_header(values), body)
+            snapshots::create(scope, Segments(volume), none, key_header(values), body)
                 .await
                 .map(drop)
         }
@@ -193,14 +192,14 @@ async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), 
             snapshot(api, &volume, &name, &id).await?;
             let [force, when_unused] = [values.force, values.when_unused].map(|it| it.to_string());
             let flags = params(&[("force", &force), ("when_unused", &when_unused)]);
-            snapshots::delete(state, Segments(id), flags).await.map(drop)
+            snapshots::delete(scope, Segments(id), flags).await.map(drop)
         }
         Action::GrowVolume { name } => {
             let body = Body(with_size(Map::new(), "size", &values.size));
-            volumes::resize(state, Segments(name), none, body).await.map(drop)
+            volumes::resize(scope, Segments(name), none, body).await.map(drop)
         }
         Action::LimitVolume { name } => {
-            volumes::update(state, Segments(name), none, new_limits(values)).await.map(drop)
+            volumes::update(scope, Segments(name), none, new_limits(values)).await.map(drop)
         }
         Action::DeleteVolume { name, id } => {
             let deadline = api.deadline();
@@ -219,7 +218,7 @@ async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), 
             volumes::delete_by_id(api, shard, &name, request, deadline).await
         }
         Action::EndSession { id, shard } => {
-            sessions::end(state, Segments(id), params(&[("shard", &shard)])).await.map(drop)
+            sessions::end(scope, Segments(id), params(&[("shard", &shard)])).await.map(drop)
         }
         Action::ReplaceReplica { shard, replica } => {
             let node = ("node".to_owned(), values.node.clone().into());
@@ -234,13 +233,13 @@ async fn run(api: &Arc<Api>, action: Action, values: &FormValues) -> Result<(), 
             placement::update_node(state, Segments(node), none, body).await.map(drop)
         }
         Action::RemoveNode { node } => {
-            placement::remove_node(state, Segments(node), none).await.map(drop)
+            placement::remove_node(scope, Segments(node), none).await.map(drop)
         }
         Action::SetPlacement => {
             placement::update_cluster(state, none, new_settings(values)?).await.map(drop)
         }
         Action::CancelOperation { id } => {
-            operations::cancel(state, Segments(id), none).await.map(drop)
+            operations::cancel(scope, Segments(id), none).await.map(drop)
         }
     }
 }

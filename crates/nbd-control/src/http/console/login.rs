@@ -68,8 +68,8 @@ pub(super) async fn log_in(
     let token = fields.one("token").unwrap_or_default().trim();
     let owner = tokens.find(token);
     let (who, outcome) = match &owner {
-        Some(owner) => (owner.name.as_str(), "logged in"),
-        None => ("unknown", "the token is not known"),
+        Some(owner) => (owner.principal.to_string(), "logged in"),
+        None => ("unknown".to_owned(), "the token is not known"),
     };
     tracing::info!(target: "audit", who, %client, method = "POST", path = link::LOGIN, outcome);
     if owner.is_none() {

@@ -1,8 +1,5 @@
 //! Fetches the content of the pages that show the cluster.
 
-use std::sync::Arc;
-
-use axum::extract::State;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Json};
 use nbd_api::{NodeState, Page, ProblemType, Session, Shard, Snapshot};
@@ -14,9 +11,10 @@ use nbd_console::{Frame, PAGE_ROWS, link};
 use nbd_model::limits::SNAPSHOTS_PER_VOLUME_MAX;
 
 use super::{html, params, survey, with_health};
+use crate::http;
 use crate::http::input::{Params, Segments};
 use crate::http::problem::{ErrorResponse, status_and_title};
-use crate::http::{self, Api};
+use crate::http::scope::Scope;
 use crate::limits::OVERVIEW_DEADLINE;
 use crate::overview::Overview;
 
@@ -24,10 +22,10 @@ type Answer = Result<Response, ErrorResponse>;
 
 /// Never fails, because this page explains outages. Its cost does not depend on the number of
 /// volumes.
-pub(super) async fn start(
-    State(api): State<Arc<Api>>,
-    Extension(frame): Extension<Frame>,
-) -> Response {
+pub(super) async fn start(api: Scope, Extension(frame): Extension<Frame>) -> Response {
+    if api.caller.project.is_some() {
+        return Redirect::to(link::VOLUMES).into_response();
+    }
     let time = api.list_deadline().min(OVERVIEW_DEADLINE);
     let (overview, activity) = tokio::join!(survey(&api), http::activity::of_cluster(&api, time));
     let frame = with_health(frame, &api, &overview);
@@ -43,7 +41,7 @@ pub(super) async fn start(
 }
 
 pub(super) async fn volumes(
-    api: State<Arc<Api>>,
+    api: Scope,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
@@ -69,7 +67,7 @@ pub(super) async fn volumes(
 }
 
 pub(super) async fn volume(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
@@ -77,7 +75,7 @@ pub(super) async fn volume(
     let name = name.ok_or_else(|| ErrorResponse::malformed("name", "is required"))?;
     let (overview, details, sessions, activity) = tokio::join!(
         survey(&api),
-        http::volumes::get(State(Arc::clone(&api)), Segments(name.to_owned()), params(&[])),
+        http::volumes::get(api.clone(), Segments(name.to_owned()), params(&[])),
         sessions(&api, name, ""),
         http::activity::of_volume(&api, name),
     );
@@ -101,7 +99,7 @@ pub(super) async fn volume(
 }
 
 pub(super) async fn clients(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
@@ -113,7 +111,7 @@ pub(super) async fn clients(
 }
 
 pub(super) async fn shards(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
@@ -127,7 +125,7 @@ pub(super) async fn shards(
     Ok(html(&ShardsPage { frame, page, has_more: page + 1 < pages, health, shards }))
 }
 
-pub(super) async fn nodes(api: State<Arc<Api>>, Extension(frame): Extension<Frame>) -> Response {
+pub(super) async fn nodes(api: Scope, Extension(frame): Extension<Frame>) -> Response {
     let overview = survey(&api).await;
     let (mut frame, nodes) = (with_health(frame, &api, &overview), http::nodes::page(&overview));
     // An operator may stop all cordoned nodes, so they are checked together.
@@ -138,7 +136,7 @@ pub(super) async fn nodes(api: State<Arc<Api>>, Extension(frame): Extension<Fram
     html(&NodesPage { frame, nodes, stop, balancers: overview.balancers(), plan: overview.plan })
 }
 
-pub(super) async fn operations(api: State<Arc<Api>>, Extension(frame): Extension<Frame>) -> Answer {
+pub(super) async fn operations(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
     let listed = http::operations::list(api.clone(), params(&[]));
     let (overview, listed) = tokio::join!(survey(&api), listed);
     let frame = with_health(frame, &api, &overview);
@@ -146,19 +144,15 @@ pub(super) async fn operations(api: State<Arc<Api>>, Extension(frame): Extension
 }
 
 /// One page of sessions. An empty `volume` selects all volumes.
-async fn sessions(
-    api: &Arc<Api>,
-    volume: &str,
-    cursor: &str,
-) -> Result<Page<Session>, ErrorResponse> {
+async fn sessions(api: &Scope, volume: &str, cursor: &str) -> Result<Page<Session>, ErrorResponse> {
     let limit = PAGE_ROWS.to_string();
     let asked = params(&[("volume", volume), ("cursor", cursor), ("limit", &limit)]);
-    Ok(http::sessions::list(State(Arc::clone(api)), asked).await?.0)
+    Ok(http::sessions::list(api.clone(), asked).await?.0)
 }
 
-async fn snapshots(api: &Arc<Api>, volume: &str) -> Result<Vec<Snapshot>, ErrorResponse> {
+async fn snapshots(api: &Scope, volume: &str) -> Result<Vec<Snapshot>, ErrorResponse> {
     let all = params(&[("limit", &SNAPSHOTS_PER_VOLUME_MAX.to_string())]);
-    let (api, volume) = (State(Arc::clone(api)), Segments(volume.to_owned()));
+    let (api, volume) = (api.clone(), Segments(volume.to_owned()));
     Ok(http::snapshots::list_of_volume(api, volume, all).await?.0.items)
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use nbd_access::Rule;
 use nbd_api::{FieldProblem, Labels, ProblemType};
 use nbd_model::labels::is_label_name;
 use nbd_model::limits::{
@@ -212,6 +213,16 @@ impl Fields {
             }
         }
         labels
+    }
+
+    /// Validates a label of a volume, or its removal. Returns it if it is an access rule.
+    pub(crate) fn rule(&mut self, name: &str, value: Option<&str>) -> Option<Rule> {
+        let rule = Rule::from_label(name, value)?;
+        // An earlier release may have stored an invalid rule, which must stay removable.
+        if let (Err(error), Some(_)) = (&rule, value) {
+            self.reject(&pointer(&["labels", name]), error.to_string());
+        }
+        rule.ok()
     }
 
     /// Takes the labels of a patch. A value of `None` removes the label.

@@ -2,6 +2,7 @@
 
 mod limits;
 mod read_window;
+mod rules;
 mod stale_writes;
 
 use std::collections::HashMap;
@@ -10,7 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_model::{
-    CommandHeader, Outcome, Owner, ReplicaId, ShardId, Term, VolumeId, VolumeInfo, decode_all,
+    CommandHeader, Labels, Outcome, Owner, ReplicaId, ShardId, Term, VolumeId, VolumeInfo,
+    decode_all,
 };
 use nbd_proto::{ExportInfo, ReplyStyle, encode_request};
 use nbd_service::trace::Context;
@@ -63,6 +65,8 @@ struct Leader {
     attachments: Arc<AtomicUsize>,
     /// The size that lookups return. With 0, lookups find no volume.
     size: Arc<AtomicU64>,
+    /// The labels that lookups return before the first attachment, and after it.
+    labels: Arc<Mutex<[Labels; 2]>>,
     lookups: Arc<AtomicUsize>,
     /// The number of queries, none of which gets an answer.
     queries: Arc<AtomicUsize>,
@@ -103,7 +107,9 @@ impl LocalReplica for Leader {
     fn describe<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Described, RunError>> {
         self.lookups.fetch_add(1, Ordering::Relaxed);
         let size = self.size.load(Ordering::Relaxed);
-        let volume = VolumeInfo::new(VOLUME, name, size, "");
+        let labels = self.labels.lock()[self.attachments.load(Ordering::Relaxed).min(1)].clone();
+        let volume =
+            VolumeInfo { labels: labels.into(), ..VolumeInfo::new(VOLUME, name, size, "") };
         Box::pin(async move {
             Ok(if size > 0 { Described::Volume(Box::new(volume)) } else { Described::Unknown })
         })

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_access::Principal;
 use nbd_consensus::Timestamp;
 use nbd_front::{AttachRequest, AttachmentEvent};
 use nbd_model::{FormatLevel, SessionId, VolumeId};
@@ -175,6 +176,13 @@ impl Attachments {
         let callers = registry.live.values().flatten().map(|attachment| &attachment.caller);
         let older = callers.filter(|caller| caller.level_max < level);
         older.map(|caller| (caller.via.clone(), caller.level_max)).collect()
+    }
+
+    pub(crate) fn has_project_client(&self) -> bool {
+        let registry = self.registry.lock();
+        let callers = registry.live.values().flatten().map(|attachment| &attachment.caller);
+        let mut names = callers.filter_map(|caller| caller.certificate.as_deref());
+        names.any(|name| Principal::parse_member(name).is_some())
     }
 
     fn all(&self) -> Vec<Arc<Attachment>> {

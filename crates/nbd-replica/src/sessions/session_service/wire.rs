@@ -1,14 +1,17 @@
 //! Converts volumes and outcomes to the replies of the session service.
 
+use nbd_access::rule_labels;
 use nbd_model::{Outcome, Rejection, VolumeInfo};
 use nbd_rpc::v1;
 
 pub(super) fn volume_to_wire(volume: &VolumeInfo) -> v1::VolumeDescription {
+    let rules = rule_labels(&volume.labels).map(|(name, value)| (name.clone(), value.clone()));
     v1::VolumeDescription {
         id: volume.id.0,
         name: volume.name.to_string(),
         size: volume.size,
         description: volume.description.to_string(),
+        rules: rules.collect(),
     }
 }
 

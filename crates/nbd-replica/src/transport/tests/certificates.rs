@@ -17,7 +17,12 @@ async fn callee(caller: &str) -> Node {
     let mut one = Node::start(1).await;
     // Node 1 refuses its own streams to these addresses.
     one.set_peers([(2, one.address), (3, one.address)]);
-    let identity = Identity { role: Role::Node, name: caller.to_owned(), serial: "01".to_owned() };
+    let identity = Identity {
+        role: Role::Node,
+        project: None,
+        name: caller.to_owned(),
+        serial: "01".to_owned(),
+    };
     let credentials = Credentials::new(Some(identity));
     let service = InterceptedService::new(one.handle.service(), move |mut request: Request<()>| {
         request.extensions_mut().insert(credentials.clone());

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Subcommand, ValueEnum};
+use nbd_access::Project;
 use nbd_ca::{DAYS_MAX, Mode, Role};
 use nbd_service::HostPort;
 
@@ -107,6 +108,10 @@ pub(super) struct Issue {
 
     /// The name of the person, machine or node. It must be a valid DNS name.
     pub(super) name: String,
+
+    /// For a client: restrict it to the volumes whose names begin with PROJECT/.
+    #[arg(long)]
+    pub(super) project: Option<Project>,
 
     /// For a node: a cluster.toml that contains its addresses.
     #[arg(long, value_name = "FILE")]

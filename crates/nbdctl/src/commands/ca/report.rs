@@ -47,7 +47,10 @@ fn print_certificates(out: &mut Output, certificates: &[Certificate]) -> Result<
     let row = |certificate: &Certificate| {
         vec![
             certificate.name.as_str().into(),
-            certificate.role.as_str().into(),
+            match &certificate.project {
+                Some(project) => format!("{}/{project}", certificate.role).into(),
+                None => certificate.role.as_str().into(),
+            },
             state(certificate, out.now),
             day(certificate.expires_at),
             certificate.serial.as_str().into(),
@@ -92,7 +95,9 @@ impl From<Error> for Failure {
         let message = error.to_string();
         let (code, hint) = match error {
             Error::InvalidName { .. } => return Self::usage(message),
-            Error::SimilarName { .. } => return Self::new(CONFLICT, message),
+            Error::SimilarName { .. } | Error::OtherProject(_) => {
+                return Self::new(CONFLICT, message);
+            }
             Error::Missing(_) => (
                 NOT_FOUND,
                 "name the CA with --dir: that of `nbdctl up` is `tls` in its data directory, such \

@@ -1,0 +1,128 @@
+//! Keeps the token of a project within that project.
+//!
+//! The guard lets such a token use only routes with [`RouteRule::Project`]. Their handlers take a
+//! [`Scope`], without which no volume can be found by its name.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use nbd_access::{Principal, Project};
+use nbd_api::{PREFIX, ProblemType};
+use nbd_console::link;
+use serde::Serialize;
+
+use super::Api;
+use super::problem::ErrorResponse;
+use crate::cluster::{CallError, Conflict};
+
+/// The API as one caller sees it.
+#[derive(Debug, Clone)]
+pub(super) struct Scope {
+    api: Arc<Api>,
+    pub(super) caller: Principal,
+}
+
+/// Who may use a route. The OpenAPI document shows it as `x-access`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum RouteRule {
+    /// Every caller. The handler leaves out what belongs to other projects.
+    Project,
+    /// Only callers without a project.
+    Cluster,
+    /// A process with its certificate. No token counts.
+    Process,
+}
+
+impl RouteRule {
+    /// Projects cannot use a route without a rule.
+    pub(super) fn of(route: &str) -> Option<Self> {
+        if link::is_within(route, link::START) {
+            return Some(if link::is_for_projects(route) { Self::Project } else { Self::Cluster });
+        }
+        let is_within =
+            |route, parents: &[&str]| parents.iter().any(|it| link::is_within(route, it));
+        match route.strip_prefix(PREFIX)? {
+            "/volumes"
+            | "/volumes/{name}"
+            | "/volumes/{name}/fence"
+            | "/volumes/{name}/flatten"
+            | "/volumes/{name}/resize"
+            | "/volumes/{name}/rollback"
+            | "/volumes/{name}/snapshots"
+            | "/volumes/{name}/trace"
+            | "/snapshots"
+            | "/snapshots/{id}"
+            | "/sessions"
+            | "/sessions/{id}"
+            | "/operations"
+            | "/operations/{id}"
+            | "/operations/{id}/events" => Some(Self::Project),
+            "/certificates/renew" => Some(Self::Process),
+            "/activity" | "/balancers" => Some(Self::Cluster),
+            route => is_within(route, &["/cluster", "/nodes", "/shards"]).then_some(Self::Cluster),
+        }
+    }
+}
+
+/// Refuses a project on the routes of the whole cluster.
+pub(super) fn check_route(caller: &Principal, route: &str) -> Result<(), ErrorResponse> {
+    match &caller.project {
+        Some(project) if RouteRule::of(route) != Some(RouteRule::Project) => {
+            Err(restricted(project, "this request needs a token without a project"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn restricted(project: &Project, advice: &str) -> ErrorResponse {
+    let detail = format!("the token is only for the project {project}: {advice}");
+    ErrorResponse::new(ProblemType::Forbidden, detail)
+}
+
+impl Scope {
+    /// The text with which the names of the caller's volumes begin. Empty without a project.
+    pub(super) fn prefix(&self) -> String {
+        self.caller.project.as_ref().map(Project::prefix).unwrap_or_default()
+    }
+
+    /// Refuses a name outside the project, whether a volume has it or not.
+    pub(super) fn check_new_name(&self, name: &str) -> Result<(), ErrorResponse> {
+        match &self.caller.project {
+            Some(project) if !self.caller.manages(name) => {
+                Err(restricted(project, &format!("begin the volume's name with {project}/")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Converts the error of a deletion. The leader's text names clones of all projects.
+    pub(super) fn deletion_error(&self, mut error: CallError) -> ErrorResponse {
+        if let CallError::Conflict { conflict: Conflict::HasClones, message } = &mut error
+            && self.caller.project.is_some()
+        {
+            "clones need a snapshot that this request would delete".clone_into(message);
+        }
+        error.into()
+    }
+}
+
+impl Deref for Scope {
+    type Target = Arc<Api>;
+
+    fn deref(&self) -> &Arc<Api> {
+        &self.api
+    }
+}
+
+impl FromRequestParts<Arc<Api>> for Scope {
+    type Rejection = ErrorResponse;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ErrorResponse> {
+        let unguarded = || ErrorResponse::new(ProblemType::Internal, "the route has no guard");
+        let caller = parts.extensions.get::<Principal>().ok_or_else(unguarded)?.clone();
+        Ok(Self { api: Arc::clone(api), caller })
+    }
+}

@@ -1,0 +1,53 @@
+//! Applies the access rules of a volume to a client of another project.
+//!
+//! # Revocation during a handshake
+//!
+//! The control API first changes a rule, and then lists the sessions that it must end. A front end
+//! first opens the session, and then reads the rules again. Both reads see all earlier entries of
+//! the shard's log. So the control API finds the session, or the front end finds the new rule.
+
+use nbd_access::{Permission, Principal};
+use nbd_model::Access;
+use nbd_proto::ExportRefusal;
+
+use super::exports::Export;
+use crate::route::GroupStopped;
+use crate::shard_client::ShardClient;
+
+const READER: ExportRefusal = ExportRefusal::Forbidden(
+    "this certificate may only read the volume: attach it read-only, or ask its owner for \
+     `nbdctl volume grant --write`",
+);
+
+const RULES_CHANGED: ExportRefusal = ExportRefusal::Platform(
+    "the volume's access rules have changed during the handshake: try again",
+);
+
+/// The access of a client that asks for `wanted`.
+pub(super) const fn allowed_access(
+    permission: Permission,
+    wanted: Access,
+) -> Result<Access, ExportRefusal> {
+    match (permission, wanted) {
+        (Permission::None, _) => Err(ExportRefusal::Unknown),
+        (Permission::Read, Access::Single(_)) => Err(READER),
+        (Permission::Read, _) => Ok(Access::ReadOnly),
+        (Permission::Write | Permission::Manage, _) => Ok(wanted),
+    }
+}
+
+/// Checks that the rules still allow the open session of `who`.
+pub(super) async fn confirm(
+    shard: &ShardClient,
+    who: &Principal,
+    export: &Export,
+    access: Access,
+) -> Result<(), ExportRefusal> {
+    if who.manages(&export.volume) {
+        return Ok(());
+    }
+    let now = shard.describe(&export.volume).await;
+    let now = now.map_err(|GroupStopped| ExportRefusal::Shutdown)?.volume();
+    let permission = now.map_or(Permission::None, |now| who.permission(&now.name, &now.labels));
+    if allowed_access(permission, access)? == access { Ok(()) } else { Err(RULES_CHANGED) }
+}

@@ -1,0 +1,81 @@
+//! `nbdctl volume grant` and `revoke`, which change the labels that are access rules.
+
+use nbd_access::{Grantee, Permission, RULE_PREFIX, Rule, rule_labels};
+use nbd_api::{UpdateVolume, Volume};
+use nbd_service::stderr;
+
+use super::url;
+use crate::failure::Failure;
+use crate::human;
+use crate::output::CommandContext;
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum Command {
+    /// Let another project attach and clone a volume and its snapshots.
+    #[command(after_help = GRANT_HELP)]
+    #[command(group = clap::ArgGroup::new("access").required(true).args(["read", "write"]))]
+    Grant {
+        #[command(flatten)]
+        subject: Subject,
+        /// Allow only reading. This disconnects those who may no longer write.
+        #[arg(long)]
+        read: bool,
+        /// Allow reading and writing.
+        #[arg(long)]
+        write: bool,
+    },
+    /// Remove a grant, and disconnect the clients that have needed it.
+    #[command(after_help = REVOKE_HELP)]
+    Revoke(Subject),
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Subject {
+    /// The name of the volume.
+    name: String,
+    /// A project, or PROJECT/NAME for one of its certificates or tokens.
+    #[arg(value_name = "PROJECT")]
+    grantee: Grantee,
+}
+
+const GRANT_HELP: &str = "\
+Examples:
+  nbdctl volume grant shop/db billing --read
+  nbdctl volume grant shop/db billing/alice --write
+
+The rule is a label of the volume, which `nbdctl volume show` lists. Clones do not inherit it.";
+
+const REVOKE_HELP: &str = "\
+Examples:
+  nbdctl volume revoke shop/db billing
+  nbdctl volume revoke shop/db billing/alice
+
+Each command removes one rule. If it fails, repeat it: clients may still be attached.";
+
+pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), Failure> {
+    let (Subject { name, grantee }, permission) = match command {
+        Command::Grant { subject, read: false, write: true } => (subject, Permission::Write),
+        Command::Grant { subject, .. } => (subject, Permission::Read),
+        Command::Revoke(subject) => (subject, Permission::None),
+    };
+    let rule = Rule { grantee, permission };
+    let update = UpdateVolume { labels: [rule.to_label()].into(), ..UpdateVolume::default() };
+    let response = context.client.patch(&url(&name), &update)?;
+    context.out.print_response(&response, |_, volume| rules_line(volume))?;
+    let volume: Volume = response.parse()?;
+    let cause = match rule.grantee.member().permission(&volume.name, &volume.labels) {
+        left if left <= permission => return Ok(()),
+        Permission::Manage => "the volume belongs to that project",
+        _ => "the whole project has a rule",
+    };
+    stderr::print_line(&format!("note: {} may still do more, because {cause}", rule.grantee));
+    Ok(())
+}
+
+fn rules_line(volume: &Volume) -> String {
+    let rules = Vec::from_iter(rule_labels(&volume.labels).map(|(name, value)| {
+        human::visible(&format!("{} may {value}", name.trim_start_matches(RULE_PREFIX)))
+    }));
+    let rules = if rules.is_empty() { "none".to_owned() } else { rules.join(", ") };
+    format!("access rules of {}: {rules}\n", human::name(&volume.name))
+}

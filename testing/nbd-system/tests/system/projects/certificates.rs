@@ -1,0 +1,114 @@
+//! What the certificate of a project reaches over NBD.
+
+use nbd_ca::{Mode, Policy};
+use nbd_proto::NbdError;
+use nbd_testkit::{name_in_shard, require_tools, wait_until};
+
+use super::Site;
+use crate::support::command::tool;
+
+#[test]
+fn a_forbidden_export_looks_like_a_missing_one() {
+    require_tools!["nbdinfo"];
+    let site = Site::start();
+    let (db, clone) = (name_in_shard("shop/db", 0, 2), name_in_shard("shop/clone", 1, 2));
+    let _clients = [site.attach("web", &db).unwrap(), site.attach("alice", "billing/own").unwrap()];
+    site.run("shop", &format!("snapshot create {db} monday"));
+    site.run("shop", &format!("volume grant {db} billing/bob --read"));
+    site.run("shop", &format!("volume clone {db}@monday {clone}"));
+    site.run("root", "volume create default");
+
+    let resume = format!("@single:{:032x},resume", 1);
+    for front in [&site.balancer, site.cluster.front()] {
+        for suffix in ["", "@ro", "@single", &resume, "@monday", "@monday@single", "@friday"] {
+            let refusal = |who, volume: &str| {
+                site.attach_at(front, who, &format!("{volume}{suffix}")).unwrap_err().to_string()
+            };
+            let missing = refusal("alice", "shop/missing");
+            for (who, volume) in [("alice", &*db), ("alice", ""), ("bob", &clone)] {
+                assert_eq!(refusal(who, volume), missing, "{who}: {volume}{suffix}");
+            }
+        }
+    }
+    assert_eq!(site.get("root", "/volumes/shop%2Fmissing").status, 404);
+    assert!(!site.balancer.get("/sessions").body.contains(&db));
+
+    let list = |who| {
+        let (port, dir) = (site.balancer.nbd_address().1, site.cluster.authority().directory(who));
+        let uri = format!("nbds://localhost:{port}/?tls-certificates={}", dir.display());
+        let text = tool("nbdinfo").args(["--list", "--json", &uri]).run();
+        let json: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let exports = json["exports"].as_array().unwrap().iter();
+        Vec::from_iter(exports.map(|it| (it["export-name"].clone(), it["is_read_only"] == true)))
+    };
+    assert_eq!(list("alice"), [("billing/own".into(), false)]);
+    assert_eq!(list("bob"), [("billing/own".into(), false), (db.as_str().into(), true)]);
+
+    for words in
+        [["audit", "shop/web", &db, "attached"], ["audit", "billing/alice", &db, "refused"]]
+    {
+        let has_all = |line: &str| words.iter().all(|word| line.contains(word));
+        wait_until("an audit line", || site.balancer.stderr().lines().any(has_all));
+    }
+    let is_warned = || site.get("root", "/cluster/health").body.contains("rules_bypassed");
+    assert!(!is_warned());
+    let open_api = site.cluster.control();
+    wait_until("a warning", || {
+        open_api.get("/api/v1/cluster/health").body.contains("no token file")
+    });
+    site.cluster.set_tls_policy(&Policy::all(Mode::Allow));
+    wait_until("a warning about plain connections", is_warned);
+}
+
+/// The certificates of all sessions. A detached session has none.
+fn sessions(site: &Site) -> Vec<String> {
+    let page = site.get("shop", "/sessions?volume=shop/db").json();
+    let names = page["items"].as_array().unwrap().iter().map(|it| &it["attachment"]["certificate"]);
+    let mut names = Vec::from_iter(names.map(|it| it.as_str().unwrap_or_default().to_owned()));
+    names.sort();
+    names
+}
+
+#[test]
+fn a_reader_cannot_write_and_a_revocation_leaves_no_session() {
+    let mut site = Site::start();
+    let mut owner = site.attach_at(site.cluster.front(), "web", "shop/db").unwrap();
+    owner.write(0, b"one").unwrap();
+    site.run("shop", "snapshot create shop/db monday");
+    site.run("shop", "volume grant shop/db billing --read");
+    let rules = site.run("shop", "volume grant shop/db billing/alice --write");
+    assert_eq!(rules, "access rules of shop/db: billing may read, billing/alice may write\n");
+    site.exits("billing", "volume grant shop/db billing --write", 2);
+    site.exits("shop", "volume label shop/db cinderblock/access/billing=yes", 64);
+
+    let mut readers = ["shop/db", "shop/db@monday"].map(|it| site.attach("bob", it).unwrap());
+    for reader in &mut readers {
+        assert_eq!(reader.write(0, b"two").unwrap_err().nbd_error(), Some(NbdError::Perm));
+        assert_eq!(reader.read(0, 3).unwrap(), b"one");
+    }
+    let refusal = site.attach("bob", "shop/db@single").unwrap_err().to_string();
+    assert!(refusal.contains("may only read"), "{refusal}");
+    let mut writer = site.attach("alice", "shop/db").unwrap();
+    writer.write(0, b"two").unwrap();
+    assert_eq!(sessions(&site), ["billing/alice", "billing/bob", "billing/bob", "shop/web"]);
+    let (port, tls) = (site.balancer.nbd_address().1, site.cluster.tls_flag("bob").unwrap());
+    let image = site.run("billing", &format!("export shop/db - --nbd localhost:{port} {tls}"));
+    assert!(image.starts_with("two"), "{image}");
+
+    site.run("shop", "volume revoke shop/db billing");
+    assert_eq!(sessions(&site), ["billing/alice", "shop/web"]);
+    wait_until("the end of the readers", || readers.iter_mut().all(|it| it.read(0, 3).is_err()));
+    site.attach("bob", "shop/db@ro").unwrap_err();
+    site.run("shop", "volume grant shop/db billing/alice --read");
+    writer.write(0, b"six").unwrap_err();
+
+    // The leader does not know whose session has lost its load balancer.
+    let _reader = site.attach("alice", "shop/db").unwrap();
+    site.balancer.kill_9();
+    wait_until("a detached session", || sessions(&site) == ["", "shop/web"]);
+    site.run("shop", "volume grant shop/db lab --read");
+    assert_eq!(sessions(&site), ["", "shop/web"]);
+    site.run("shop", "volume revoke shop/db billing/alice");
+    assert_eq!(sessions(&site), ["shop/web"]);
+    assert_eq!(owner.read(0, 3).unwrap(), b"two");
+}
