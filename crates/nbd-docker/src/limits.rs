@@ -17,8 +17,9 @@ pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(25);
 /// How soon the last list has the volumes that other machines create.
 pub(crate) const LIST_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long a deletion waits for clients to leave. A session ends a moment after its device.
-pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a deletion waits for clients to leave. A session ends a moment after its device, or
+/// after an election.
+pub(crate) const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(200);
 

@@ -3,9 +3,10 @@ export NBD_SERVERS=$NBDCTL_NBD NBDCTL_SERVER=$NBD_HOST:$API_PORT
 POINTS=/run/cinderblock/docker/volumes
 ln -s nbdctl /run/job/files/nbd-docker
 
+# start_plugin [RELEASE_AFTER]: by default, only Docker's calls release a volume.
 start_plugin() {
     : > /tmp/plugin.log
-    nbd-docker "$@" >> /tmp/plugin.log 2>&1 &
+    nbd-docker --release-after "${1:-1h}" >> /tmp/plugin.log 2>&1 &
     PLUGIN=$!
     wait_for grep -q started /tmp/plugin.log
 }
@@ -24,7 +25,7 @@ sys.exit(0 if reply.split()[1] == "200" else reply)' "$1" "{\"Name\": \"$2\", \"
 }
 
 is_released() { [ ! -e "$POINTS/$1" ]; }
-has_no_device() { ! compgen -G '/sys/block/nbd*/pid' > /dev/null; }
+has_devices() { [ "$(grep -c ' nbd[0-9]*$' /proc/partitions || true)" = "$1" ]; }
 has_failed() { nbdctl devices 2> /dev/null | grep failed > /dev/null; }
 lines() { wc -l < $POINTS/db/data/log; }
 has_lines() { [ "$(lines)" -ge "$1" ]; }
@@ -57,18 +58,18 @@ head -c 1M /dev/urandom > /tmp/data
 docker cp /tmp/data writer:/db/copy
 refuses 1 "a container still uses" call Remove db
 
-step "a volume of nbdctl keeps its file system, and each mount counts"
-nbdctl volume create docker/other 301MiB --label docker/fs=xfs
-call Mount other a
-call Mount other a
-call Unmount other a
-call Unmount other unknown
-cp /tmp/data $POINTS/other/data/copy
-call Unmount other a
-is_released other
-nbdctl volume clone docker/other docker/clone
+step "a failed mount leaves nothing behind"
+nbdctl volume create docker/small 32MiB --label docker/fs=xfs
+refuses 1 "xfs needs" call Mount small a
+wait_for has_devices 1
+
+step "a volume with data keeps its file system, and each mount counts"
+sync $POINTS/db/data/copy
+nbdctl volume clone docker/db docker/clone --label docker/fs=xfs
 call Mount clone a
-[ "$(findmnt -no FSTYPE $POINTS/clone)" = xfs ]
+call Mount clone a
+call Unmount clone a
+call Unmount clone unknown
 cmp /tmp/data $POINTS/clone/data/copy
 mv $POINTS/clone/data $POINTS/clone/moved
 ln -s moved $POINTS/clone/data
@@ -76,7 +77,7 @@ refuses 1 "not a directory" call Mount clone b
 
 step "only a volume without a container is released"
 kill_plugin
-start_plugin --release-after 2s
+start_plugin 2s
 wait_for is_released clone
 wait_for_writes
 if grep 'releasing.*docker/db' /tmp/plugin.log; then die "the container went unnoticed"; fi
@@ -84,12 +85,12 @@ kill_plugin
 
 step "the next container finds the data, even without the control API"
 mark kill-api
-start_plugin --release-after 1h
+start_plugin
 touch $POINTS/db/data/stop
 [ "$(docker wait writer)" = 0 ]
 docker rm writer
 wait_for is_released db
-wait_for has_no_device
+wait_for has_devices 0
 # shellcheck disable=SC2016 # The container's shell expands this.
 docker run --rm --network none -v db:/db busybox \
     busybox sh -ec 'seq "$(cat /db/count)" | cmp - /db/log; md5sum < /db/copy' > /tmp/sum
@@ -108,5 +109,5 @@ cmp /tmp/data $POINTS/db/data/copy
 
 step "leaked counts do not prevent a deletion"
 docker volume rm db
-[ "$(docker volume ls -q | xargs)" = "clone other" ]
-wait_for has_no_device
+[ "$(docker volume ls -q | xargs)" = "clone small" ]
+wait_for has_devices 0
