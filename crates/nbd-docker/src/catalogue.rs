@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use nbd_access::Project;
 use nbd_api::{CreateVolume, Labels, ProblemType, Volume};
 use nbd_api_client::{Client, Error, ListScope, Url};
 use nbd_mount::FileSystem;
@@ -24,8 +25,7 @@ const FILE_SYSTEM: &str = "docker/fs";
 #[derive(Debug)]
 pub(crate) struct Catalogue {
     pub(crate) api: Client,
-    /// The project and a slash.
-    pub(crate) prefix: String,
+    pub(crate) project: Project,
     pub(crate) last_list: LastList,
 }
 
@@ -41,11 +41,11 @@ impl Catalogue {
         };
         let labels = [MANAGED, (FILE_SYSTEM, &file_system.to_string())];
         let request = CreateVolume {
-            name: name.with_prefix(&self.prefix),
+            name: name.in_project(&self.project),
             size: options.size,
             description: String::new(),
             labels: Labels::from(labels.map(|(name, value)| (name.to_owned(), value.to_owned()))),
-            source: options.from.map(|from| format!("{}{from}", self.prefix)),
+            source: options.from.map(|from| format!("{}{from}", self.project.prefix())),
             snapshot_schedule: options.snapshots.map(|schedule| schedule.to_string()),
             iops_limit: options.iops,
             bandwidth_limit: options.bandwidth,
@@ -63,7 +63,7 @@ impl Catalogue {
 
     /// Answers from the last list if the request fails.
     pub(crate) fn get(&self, name: &Name) -> Result<Volume> {
-        let volume = name.with_prefix(&self.prefix);
+        let volume = name.in_project(&self.project);
         match self.find(&volume) {
             Ok(found) => found.with_context(|| format!("there is no volume {volume}")),
             Err(error) => {
@@ -76,8 +76,9 @@ impl Catalogue {
     /// The last list supplies the volumes that the cluster cannot report.
     pub(crate) fn list(&self) -> Vec<(Name, Volume)> {
         self.refresh();
-        let named =
-            |volume: Volume| Some((volume.name.strip_prefix(&self.prefix)?.parse().ok()?, volume));
+        let named = |volume: Volume| {
+            Some((volume.name.strip_prefix(&self.project.prefix())?.parse().ok()?, volume))
+        };
         self.last_list.all().into_values().filter_map(named).collect()
     }
 
@@ -86,7 +87,7 @@ impl Catalogue {
         // A volume that is created meanwhile may be missing from the pages, and must stay.
         let mut reports: BTreeMap<_, _> =
             self.last_list.all().into_keys().map(|name| (name, None)).collect();
-        let url = Url::new("/volumes").with("prefix", &self.prefix);
+        let url = Url::new("/volumes").with("prefix", self.project.prefix());
         let mut gap = None;
         for page in self.api.pages::<Volume>(&url, ListScope::All) {
             match page {
@@ -106,7 +107,7 @@ impl Catalogue {
 
     /// Deletes only a volume that a plugin has created, and that has no snapshots and no clients.
     pub(crate) fn remove(&self, name: &Name) -> Result<()> {
-        let volume = name.with_prefix(&self.prefix);
+        let volume = name.in_project(&self.project);
         let started_at = Instant::now();
         while let Some(found) = self.find(&volume)? {
             ensure!(

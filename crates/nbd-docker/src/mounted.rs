@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use nbd_access::Project;
 use nbd_attach::State;
 use nbd_mount::{Busy, Error, FileSystem, MountOptions, Mounter, mounts};
 use parking_lot::Mutex;
@@ -28,8 +29,7 @@ type Counts = BTreeMap<String, u64>;
 
 #[derive(Debug)]
 pub(crate) struct Settings {
-    /// The project and a slash.
-    pub(crate) prefix: String,
+    pub(crate) project: Project,
     pub(crate) retry_for: Duration,
     pub(crate) release_after: Duration,
 }
@@ -194,7 +194,7 @@ impl Mounted {
     }
 
     fn volume(&self, name: &Name) -> String {
-        name.with_prefix(&self.settings.prefix)
+        name.in_project(&self.settings.project)
     }
 
     fn point(&self, name: &Name) -> PathBuf {

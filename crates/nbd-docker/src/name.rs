@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use anyhow::ensure;
+use nbd_access::Project;
 
 use crate::limits::NAME_BYTES_MAX;
 
@@ -17,8 +18,8 @@ impl Name {
     }
 
     /// The name of the volume in the cluster.
-    pub(crate) fn with_prefix(&self, prefix: &str) -> String {
-        format!("{prefix}{self}")
+    pub(crate) fn in_project(&self, project: &Project) -> String {
+        format!("{project}/{self}")
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use nbd_access::Project;
 use nbd_mount::Mounter;
 use nbd_service::shutdown::{Shutdown, StopSignals};
 use nbd_service::workers::{run_blocking, spawn_blocking};
@@ -17,7 +18,6 @@ use crate::catalogue::Catalogue;
 use crate::last_list::LastList;
 use crate::limits::{API_TIMEOUT, CHECKS_BEFORE_RELEASE, LIST_INTERVAL, STOP_TIMEOUT};
 use crate::mounted::{Mounted, Settings};
-use crate::name::Name;
 use crate::protocol::{Plugin, router};
 
 /// The Docker plugin of Cinderblock: serves `docker volume create -d cinderblock`.
@@ -33,7 +33,7 @@ pub struct Args {
 
     /// The project of the volumes. Machines with the same project see the same volumes.
     #[arg(long, env = "NBD_DOCKER_PROJECT", default_value = "docker", value_name = "NAME")]
-    project: Name,
+    project: Project,
 
     /// The directory for mount points and their counts. A reboot should empty it.
     #[arg(long, env = "NBD_DOCKER_RUN_DIR", value_name = "DIR")]
@@ -103,13 +103,13 @@ fn open(args: &Args) -> Result<Plugin, Failure> {
     let Args { run_dir, data_dir, .. } = args;
     let unusable = |directory: &Path| format!("cannot use {}", directory.display());
     let api = args.api.client().map_err(Failure::usage)?.with_timeout(API_TIMEOUT);
-    let prefix = format!("{}/", args.project);
+    let project = args.project.clone();
     fs::create_dir_all(data_dir).with_context(|| unusable(data_dir))?;
     let last_list = LastList::open(data_dir.join("volumes.json"));
-    let catalogue = Catalogue { api, prefix: prefix.clone(), last_list };
+    let catalogue = Catalogue { api, project: project.clone(), last_list };
     let mounter = Mounter::new(args.devices.clone(), args.api.tls.clone());
     let settings =
-        Settings { prefix, retry_for: args.retry_for.get(), release_after: args.release_after };
+        Settings { project, retry_for: args.retry_for.get(), release_after: args.release_after };
     let mounted = Mounted::open(mounter, run_dir, settings).with_context(|| unusable(run_dir))?;
     Ok(Plugin { catalogue, mounted })
 }

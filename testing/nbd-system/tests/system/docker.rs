@@ -191,7 +191,7 @@ fn a_new_token_or_certificate_needs_no_restart() {
     const TOKEN: &str = "0123456789abcdef0123456789abcdef";
     let cluster = Cluster::builder().tls(Policy::all(Mode::Allow)).start();
     let [tokens, token] = ["tokens", "token"].map(|name| cluster.directory().join(name));
-    fs::write(&tokens, format!("admin:docker:{TOKEN}\n")).unwrap();
+    fs::write(&tokens, format!("admin/docker:plugin:{TOKEN}\n")).unwrap();
     let control = cluster.control_with(&[&format!("--token-file={}", tokens.display())]);
 
     fs::write(&token, "outdated").unwrap();
@@ -199,6 +199,9 @@ fn a_new_token_or_certificate_needs_no_restart() {
     is_refused(plugin.call("Create", "first"), "token");
     fs::write(&token, format!("\u{feff}{TOKEN}\r\n")).unwrap();
     plugin.call("Create", "first").unwrap();
+    // The token of the project also deletes.
+    plugin.call("Create", "brief").unwrap();
+    plugin.call("Remove", "brief").unwrap();
     drop(plugin);
 
     let [client, admin] = [(Role::Client, "old"), (Role::Admin, "new")].map(|(role, name)| {
