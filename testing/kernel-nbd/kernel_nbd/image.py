@@ -11,6 +11,7 @@ from .packages import Apt
 PACKAGES = """
     bash coreutils util-linux mount e2fsprogs xfsprogs nbd-client fio hdparm iproute2 kmod procps
     tar gzip findutils grep sed mawk diffutils busybox-static libc-bin libnbd-bin python3 tzdata
+    python3-grpcio python3-protobuf protobuf-compiler libprotobuf-dev
 """
 
 # Dependencies that no scenario needs. Most serve only the install scripts, which do not run.

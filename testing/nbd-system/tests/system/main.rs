@@ -7,6 +7,7 @@ mod balancer;
 mod command_line;
 mod control;
 mod copy;
+mod csi;
 mod docker;
 mod growth;
 mod hostile;

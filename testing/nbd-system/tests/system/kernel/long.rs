@@ -2,6 +2,7 @@
 //!
 //! The rig in `testing/kernel-nbd` boots a small guest and runs one scenario in it.
 
+mod csi;
 mod devices;
 mod docker;
 

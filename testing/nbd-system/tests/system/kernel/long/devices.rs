@@ -12,14 +12,14 @@ use nbd_testkit::{Cluster, ServerProcess, Snapshots, TestCa, binary};
 use crate::kernel::long::{VOLUME, rig, run_guest};
 
 /// A cluster with two load balancers.
-struct Host {
+pub(super) struct Host {
     balancers: [ServerProcess; 2],
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     volume_bytes: u64,
 }
 
 impl Host {
-    fn start(balancer_flags: &[&str]) -> Self {
+    pub(super) fn start(balancer_flags: &[&str]) -> Self {
         let builder = Cluster::builder().replicas(3).default_size("128MiB");
         let cluster = builder.argument("--writer-timeout=6s").start();
         let balancers = [(); 2].map(|()| cluster.balancer_with(balancer_flags));
@@ -28,7 +28,7 @@ impl Host {
     }
 
     /// `files` appear in the guest's `/run/job/files`.
-    fn run(mut self, rig: &Path, scenario: &str, files: &[&Path]) {
+    pub(super) fn run(mut self, rig: &Path, scenario: &str, files: &[&Path]) {
         let script = self.cluster.directory().join("scenario");
         fs::write(&script, [include_str!("../scenarios/common.sh"), scenario].concat()).unwrap();
         let mut flags = vec![format!("--file={}:nbdctl", binary("nbdctl").display())];

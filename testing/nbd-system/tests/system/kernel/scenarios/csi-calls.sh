@@ -1,0 +1,81 @@
+# shellcheck shell=bash
+# Drivers, and the calls of the sidecars and the kubelet. Each directory /run/NAME is one machine.
+declare -A DRIVER
+export NBDCTL_SERVER=http://10.0.2.2:$API_PORT
+MIB=$((1 << 20))
+
+on() { NODE=/run/$1; export NBD_ATTACH_STATE_DIR=$NODE/devices; }
+
+# start_driver [FLAG...]
+start_driver() {
+    : > "/tmp/driver-${NODE##*/}.log"
+    nbdctl service nbd-csi --endpoint "unix://$NODE/csi.sock" --controller --node-id "${NODE##*/}" \
+        "$@" &>> "/tmp/driver-${NODE##*/}.log" &
+    DRIVER[$NODE]=$!
+    wait_for grep -q started "/tmp/driver-${NODE##*/}.log"
+}
+kill_driver() { kill -9 "${DRIVER[$NODE]}"; wait "${DRIVER[$NODE]}" 2> /dev/null || true; }
+
+protoc -I/run/job/files --python_out=/run/job/files csi.proto
+coproc CLIENT { python3 /run/job/files/csi_client.py; }
+
+# call SERVICE/CALL FIELDS: returns the gRPC code, and sets ANSWER.
+call() {
+    local code
+    echo "$NODE/csi.sock $1 $2" >&"${CLIENT[1]}"
+    read -r code ANSWER <&"${CLIENT[0]}" || die "the CSI client has ended"
+    [ "$code" = 0 ] || echo "$1: $ANSWER" >&2
+    return "$code"
+}
+already_exists() { refuses 6 "$@"; }
+failed_precondition() { refuses 9 "$@"; }
+
+# use ext4|xfs|block [MODE]: the capability of the following calls.
+use() {
+    local kind="mount { fs_type: '$1' mount_flags: 'nosuid' }"
+    if [ "$1" = block ]; then kind="block {}"; fi
+    ACCESS="{ $kind access_mode { mode: ${2:-SINGLE_NODE_MULTI_WRITER} } }"
+}
+id_of() { echo "volume_id: 'kubernetes/$1'"; }
+staged() { echo "$(id_of "$1") staging_target_path: '$NODE/$1/globalmount'"; }
+range() { echo "capacity_range { required_bytes: $(($1 * MIB)) }"; }
+
+# create NAME MIB [SOURCE]
+create() {
+    local source=${3:+"volume_content_source { $3 }"}
+    call Controller/CreateVolume "name: '$1' $(range "$2") volume_capabilities $ACCESS $source"
+}
+stage() { call Node/NodeStageVolume "$(staged "$1") volume_capability $ACCESS"; }
+unstage() { call Node/NodeUnstageVolume "$(staged "$1")"; }
+# publish NAME PATH [READ_ONLY]
+publish() {
+    call Node/NodePublishVolume \
+        "$(staged "$1") target_path: '$2' volume_capability $ACCESS readonly: ${3:-false}"
+}
+unpublish() { call Node/NodeUnpublishVolume "$(id_of "$1") target_path: '$2'"; }
+# grow NAME MIB PATH
+grow() {
+    call Controller/ControllerExpandVolume "$(id_of "$1") $(range "$2")" &&
+        call Node/NodeExpandVolume "$(id_of "$1") $(range "$2") volume_path: '$3'"
+}
+# has_stats NAME PATH TEXT
+has_stats() {
+    call Node/NodeGetVolumeStats "$(id_of "$1") volume_path: '$2'" && [[ $ANSWER = *"$3"* ]]
+}
+# The session of a device ends shortly after its detach. Until then, the volume is in use.
+delete() { wait_for call Controller/DeleteVolume "$(id_of "$1")"; }
+
+has_mib() { [ "$(df --output=size -m "$1" | tail -1)" -ge "$2" ] || die "$1 is too small"; }
+has_no_device() { ! compgen -G '/sys/block/nbd*/pid' > /dev/null; }
+check_nothing_remains() {
+    wait_for has_no_device
+    if grep '/nbd[0-9]' /proc/self/mountinfo; then die "a mount remains"; fi
+    [ -z "$(ls /run/pods)" ] || die "a mount point remains"
+    nbdctl volume list -o name > /tmp/volumes.log
+    if grep kubernetes/ /tmp/volumes.log; then die "a volume remains"; fi
+}
+
+mkdir /run/pods
+head -c 1M /dev/urandom > /tmp/data
+on a
+start_manager
