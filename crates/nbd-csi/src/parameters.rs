@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use nbd_access::Project;
 use nbd_api::{Labels, UpdateVolume};
 use nbd_api_client::parse_bandwidth;
 use tonic::{Result, Status};
@@ -34,12 +35,9 @@ pub(crate) fn only(parameters: &Parameters, known: &[&str]) -> Result<()> {
     Err(Status::invalid_argument(format!("unknown parameter {name:?}: this class takes {known}")))
 }
 
-pub(crate) fn project(parameters: &Parameters) -> Result<&str> {
+pub(crate) fn project(parameters: &Parameters) -> Result<Project> {
     let project = parameters.get(PROJECT).map_or(DEFAULT_PROJECT, String::as_str);
-    if project.is_empty() || project.contains(['/', '@']) {
-        return Err(invalid(PROJECT, "use a name without / and @"));
-    }
-    Ok(project)
+    project.parse::<Project>().map_err(|why| invalid(PROJECT, &why.to_string()))
 }
 
 /// The control API checks the ranges and the schedule before it changes anything.
