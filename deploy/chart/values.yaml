@@ -37,6 +37,8 @@ cluster:
   serviceIP: ""
   # If set, only these CIDR ranges reach the load balancers. They must cover all machines.
   clientNetworks: []
+  # Lets an upgrade change `tls` or `id`. Pass it with --set, for that upgrade only.
+  force: false
   # Variables of docs/CONFIGURATION.md for all pods of the cluster, such as NBD_READ_MODE.
   env: {}
   tolerations: []

@@ -43,6 +43,26 @@
     {{- end }}
   {{- end }}
 
+  {{- /* Helm cannot see whether a node has handed over its data. A shard survives the loss of one. */}}
+  {{- $leaving := list }}
+  {{- range keys $disks | sortAlpha }}
+    {{- if not (hasKey $nodes .) }}{{ $leaving = append $leaving . }}{{ end }}
+  {{- end }}
+  {{- if and $leaving (or (rest $leaving) (ge (len $nodes) (len $disks))) }}
+    {{- fail (printf "an upgrade may remove only one node, and then add none: first run `nbdctl node remove --wait` for each of %v" $leaving) }}
+  {{- end }}
+
+  {{- /* A load balancer that reaches no node still becomes ready, so its rollout would not stop. */}}
+  {{- $settings := lookup "v1" "ConfigMap" .Release.Namespace "cinderblock-settings" }}
+  {{- if and $settings (not $cluster.force) }}
+    {{- if ne (toString .Values.tls) (dig "annotations" "cinderblock/tls" "" $settings.metadata) }}
+      {{- fail "a change of tls can stop all I/O: restore the value, or prepare a migration and set cluster.force=true" }}
+    {{- end }}
+    {{- if not (has $settings.data.NBD_CLUSTER_ID (list "" $cluster.id)) }}
+      {{- fail (printf "another ID can stop all I/O: set cluster.id=%s, or cluster.force=true" $settings.data.NBD_CLUSTER_ID) }}
+    {{- end }}
+  {{- end }}
+
   {{- if and $driver.enabled (hasKey $driver.storageClasses $cluster.storageClass) }}
     {{- fail "the cluster cannot store its data in itself: choose another cluster.storageClass" }}
   {{- end }}

@@ -176,6 +176,7 @@ def replace_a_first_node(release: Release) -> None:
     release.wait_for("node list --output=name", lambda names: "nbd-1" not in names)
     cluster_id = release.nbdctl("cluster id").strip()
     release.apply(f"cluster.id={cluster_id}", "cluster.nodes.nbd-1.removed=true")
+    release.refuse([*release.values, f"--set=cluster.id={'a' * 32}"], "another ID")
     release.wait_for_nodes(2, 3, 4)
 
 
@@ -209,9 +210,10 @@ def check_other_shapes(release: Release) -> None:
     }.items():
         template = ["helm", "template", CHART, f"--set=image.repository=a,{values}"]
         file = release.directory / "rendered.yaml"
-        file.write_text(run(*template))
+        file.write_text(run(*template, "--kube-version=1.34.1-gke.1"))
         accepted = run("kubectl", "create", "--dry-run=server", "--namespace=default", "-f", file)
         assert absent not in accepted and "persistentvolume/" not in accepted, accepted
+        assert "resourcequota/" in accepted, accepted
     snapshot_api = "--api-versions=snapshot.storage.k8s.io/v1"
     rendered = run("helm", "template", CHART, *release.values, snapshot_api)
     assert "kind: VolumeSnapshotClass" in rendered and "csi-snapshotter" in rendered

@@ -7,6 +7,9 @@ REFUSALS = {
     "image.repository=": "image.repository is empty",
     "driver.server=http://other": "name another cluster",
     "cluster.enabled=false": "the driver has no cluster",
+    "tls=true": "a change of tls",
+    f"cluster.id={'a' * 32},cluster.nodes.nbd-1.removed=true,"
+    "cluster.nodes.nbd-4.machine=machine-4": "may remove only one node, and then add none",
     "cluster.shards=3": "set cluster.shards=2",
     "cluster.storageClass=slow": "cannot store its data in itself",
     "cluster.zoneLabel=region": "need three zones, and have only [west]",

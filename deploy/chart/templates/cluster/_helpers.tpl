@@ -30,7 +30,9 @@ connection, as in `helm template`. Each machine then counts as a zone, and none 
 {{/* Where a node keeps its data. Takes the values of the cluster, and the node. */}}
 {{- define "cinderblock.disk" }}
 {{- $node := last . }}
-{{- (first .).storageClass | default (printf "%s:%s" $node.machine $node.path) }}, {{ $node.size }}
+{{- $cluster := first . }}
+{{- $place := $node.machine | default (printf "%s=%s" $cluster.zoneLabel $node.zone) }}
+{{- $place }}:{{ $cluster.storageClass | default $node.path }}, {{ $node.size }}
 {{- end }}
 
 {{/* Keeps Helm, Argo CD and Flux from deleting an object. */}}

@@ -18,6 +18,7 @@ kind: ConfigMap
 metadata:
   name: cinderblock-settings
   labels: {app.kubernetes.io/part-of: cinderblock}
+  annotations: {cinderblock/tls: {{ quote .Values.tls }}}
 data:
   {{- if ne (toJson $names) $founders }}
   NBD_JOIN: {{ join ":7400," $names }}:7400
