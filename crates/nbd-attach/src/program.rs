@@ -87,14 +87,20 @@ async fn serve(args: Args) -> Result<(), Failure> {
         probe_interval: crate::limits::PROBE_INTERVAL,
         grow_interval: Some(args.grow_interval.get()).filter(|interval| !interval.is_zero()),
     };
+    let stop = async {
+        let signal = signals.next().await;
+        info!(?signal, "stopping");
+        // A container ends only with its last process, and has no successor before that. So its
+        // first process must keep reconnecting until the reads of all children have ended.
+        if std::process::id() == 1 {
+            std::mem::forget(direct_read::drain().await);
+        }
+    };
     tokio::select! {
         Err(error) = manager::run(Machine::new(args.state_dir), settings) => {
             Err(anyhow::Error::from(error).into())
         }
-        signal = signals.next() => {
-            info!(?signal, "stopping");
-            Ok(())
-        }
+        () = stop => Ok(()),
     }
 }
 

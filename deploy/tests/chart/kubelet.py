@@ -1,7 +1,7 @@
 """Runs the pods of the API server with their commands, variables, mounts and readiness probes.
 
 Each pod gets a network namespace on one bridge. A hosts file replaces DNS, and a Service leads to
-its newest pod. Sidecars, init containers and nbd-attach do not run: they need their images, or the
+its newest pod. Only the first container runs, because the others need their images, or the
 kernel's driver. The paths of machines are empty directories.
 """
 

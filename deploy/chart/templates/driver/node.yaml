@@ -33,6 +33,9 @@ spec:
       {{- include "cinderblock.pullSecrets" . | nindent 6 }}
       nodeSelector: {{ toJson .Values.driver.nodeSelector }}
       tolerations: [{operator: Exists}]
+      # In an outage, processes that wait for a device cannot be killed. Without nbd-attach they
+      # would wait forever, and so would the next pod. Otherwise the pod stops within seconds.
+      terminationGracePeriodSeconds: 86400
       securityContext: {runAsUser: 0, runAsGroup: 0}
       initContainers:
         - name: load-module
@@ -41,6 +44,18 @@ spec:
           securityContext: {privileged: true}
           volumeMounts:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
+        # Devices with TLS wait while it is down, so it has no memory limit and no liveness probe.
+        - name: nbd-attach
+          # It thus stops only after nbd-csi, whose mkfs or umount may still need a device.
+          restartPolicy: Always
+          image: {{ $image }}
+          command: [nbdctl, service, nbd-attach]
+          args: [--state-dir=/run/cinderblock/csi, --log-format=json]
+          securityContext: {privileged: true}
+          resources:
+            requests: {cpu: 100m, memory: 64Mi}
+          volumeMounts:
+            {{- template "cinderblock.deviceMounts" . }}
       containers:
         - name: nbd-csi
           image: {{ $image }}
@@ -70,16 +85,6 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
             {{- end }}
             {{- end }}
-        # Devices with TLS wait while it is down, so it has no memory limit and no liveness probe.
-        - name: nbd-attach
-          image: {{ $image }}
-          command: [nbdctl, service, nbd-attach]
-          args: [--state-dir=/run/cinderblock/csi, --log-format=json]
-          securityContext: {privileged: true}
-          resources:
-            requests: {cpu: 100m, memory: 64Mi}
-          volumeMounts:
-            {{- template "cinderblock.deviceMounts" . }}
         - name: registrar
           image: {{ quote .Values.driver.sidecars.registrar }}
           args:
