@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nbd_attach::State;
 use nbd_mount::mounts::{self, Mount};
-use nbd_mount::{Attached, Busy, Error, MountOptions, Mounter};
+use nbd_mount::{Busy, Error, MountOptions, Mounter};
 use tonic::{Code, Result, Status};
 
 use crate::calls::lock;
@@ -145,13 +145,13 @@ impl Node {
     ) -> Result<v1::NodeGetVolumeStatsResponse> {
         let volume = required("volume_id", &request.volume_id)?;
         let path = required("volume_path", &request.volume_path)?;
-        let (mount, Attached { state, size, .. }) =
-            match self.mounter.mounted_at(volume, path.as_ref()) {
-                Ok(None) | Err(Error::Occupied(_)) => return Err(not_at(volume, path)),
-                Ok(Some(found)) => found,
-                Err(error) => return Err(of_mount(volume)(error)),
-            };
-        let condition = condition(state, &mount);
+        let (mount, attached) = match self.mounter.mounted_at(volume, path.as_ref()) {
+            Ok(None) | Err(Error::Occupied(_)) => return Err(not_at(volume, path)),
+            Ok(Some(found)) => found,
+            Err(error) => return Err(of_mount(volume)(error)),
+        };
+        let failed = attached.failure(Some(&mount)).map(|reason| State::Failed { reason });
+        let (size, condition) = (attached.size, condition(failed.unwrap_or(attached.state)));
         let usage = if mount.is_raw() || condition.abnormal {
             vec![usage(Unit::Bytes, [size, 0, size])]
         } else {
@@ -203,10 +203,7 @@ fn usage(unit: Unit, [total, available, free]: [u64; 3]) -> VolumeUsage {
     VolumeUsage { available, total, used, unit: unit.into() }
 }
 
-fn condition(mut state: State, mount: &Mount) -> VolumeCondition {
-    if matches!(state, State::Connected { .. }) && mount.has_stopped() {
-        state = State::Failed { reason: "an I/O error has stopped the file system".to_owned() };
-    }
+fn condition(state: State) -> VolumeCondition {
     let abnormal = !matches!(state, State::Connected { .. });
     let message = match state {
         State::Connected { server } => format!("connected to {server}"),

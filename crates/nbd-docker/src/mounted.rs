@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use nbd_access::Project;
-use nbd_attach::State;
 use nbd_mount::{Busy, Error, FileSystem, MountOptions, Mounter, mounts};
 use parking_lot::Mutex;
 use tracing::{info, warn};
@@ -143,13 +142,14 @@ impl Mounted {
             let options = MountOptions { file_system, read_only: false, flags, retry_for };
             self.mounter.mount(&volume, &point, &options)
         };
-        // The mounter replaces a failed device, but does not see the mounts of containers.
+        // The mounter replaces what has failed, but does not see the mounts of containers.
+        let present = mounts::at(&point)?;
         for attached in self.mounter.devices(&volume)? {
-            if let State::Failed { reason } = attached.state {
+            if let Some(reason) = attached.failure(present.as_ref()) {
                 ensure!(!used_devices()?.contains(&attached.device), Error::Failed(reason));
             }
         }
-        let present = mounts::at(&point)?.and_then(|mount| mount.kind.parse().ok());
+        let present = present.and_then(|mount| mount.kind.parse().ok());
         match mount(present.unwrap_or(file_system)) {
             // The volumes that `nbdctl` clones or imports have no label that names their content.
             Err(Error::OtherFileSystem { found, .. }) => mount(found)?,

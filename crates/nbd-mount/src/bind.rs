@@ -21,10 +21,7 @@ impl Mounter {
             Ok(None) | Err(Error::Occupied(_)) => return Err(Error::NotMounted(from.to_owned())),
             Err(error) => return Err(error),
         };
-        attached.unless_failed()?;
-        if source.has_stopped() {
-            return Err(Error::Failed("an I/O error has stopped the file system".to_owned()));
-        }
+        attached.unless_failed(Some(&source))?;
         let (read_only, scratch) = (read_only || source.is_read_only(), scratch_path(to));
         self.remove(volume, &scratch)?;
         match self.mounted_at(volume, to)? {
@@ -53,7 +50,7 @@ impl Mounter {
         }
         let mut devices = self.devices(volume)?.into_iter();
         let found = devices.find(|attached| read_only || !attached.target.read_only);
-        let mut attached = found.ok_or(Error::NotAttached)?.unless_failed()?;
+        let mut attached = found.ok_or(Error::NotAttached)?.unless_failed(None)?;
         // A read-only mount does not protect a device file, so readers get their own device.
         if read_only {
             attached = self.attach(volume, true, Duration::ZERO)?;

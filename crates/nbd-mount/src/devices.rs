@@ -53,15 +53,21 @@ pub struct Attached {
 }
 
 impl Attached {
-    pub(crate) const fn has_failed(&self) -> bool {
-        matches!(self.state, State::Failed { .. })
+    /// Why the device, or its file system at `mount`, needs a new start.
+    pub fn failure(&self, mount: Option<&Mount>) -> Option<String> {
+        if let State::Failed { reason } = &self.state {
+            return Some(reason.clone());
+        }
+        let has_stopped = mount.is_some_and(Mount::has_stopped);
+        has_stopped.then(|| "an I/O error has stopped the file system".to_owned())
     }
 
-    pub(crate) fn unless_failed(self) -> Result<Self, Error> {
-        match self.state {
-            State::Failed { reason } => Err(Error::Failed(reason)),
-            _ => Ok(self),
-        }
+    pub(crate) fn unless_failed(self, mount: Option<&Mount>) -> Result<Self, Error> {
+        self.failure(mount).map(Error::Failed).map_or(Ok(self), Err)
+    }
+
+    const fn has_failed(&self) -> bool {
+        matches!(self.state, State::Failed { .. })
     }
 }
 

@@ -44,7 +44,7 @@ impl Mounter {
                 if has_other_rights || mount.kind != file_system.to_string() {
                     return Err(Error::Occupied(mount.point));
                 }
-                is_replay || attached.has_failed() || mount.has_stopped()
+                is_replay || attached.failure(Some(&mount)).is_some()
             }
         };
         if must_start_anew {
@@ -115,7 +115,7 @@ impl Mounter {
     pub fn grow(&self, volume: &str) -> Result<u64, Error> {
         let mut size = Err(Error::NotAttached);
         for attached in self.devices(volume)? {
-            let attached = attached.unless_failed()?;
+            let attached = attached.unless_failed(None)?;
             size = Ok(self.grow_device(attached.device)?);
             if writable_mount(&attached)?.is_some() {
                 grow_file_system(&attached, &Disk::lock(attached.device.to_string())?)?;

@@ -44,7 +44,7 @@ impl Mount {
 
     /// Whether an I/O error has stopped the file system, for example on a full cluster. ext4 then
     /// becomes read-only, and XFS fails all calls.
-    pub fn has_stopped(&self) -> bool {
+    pub(crate) fn has_stopped(&self) -> bool {
         (self.refuses_writes && !self.is_read_only())
             || rustix::fs::stat(&self.point).is_err_and(|error| error == rustix::io::Errno::IO)
     }

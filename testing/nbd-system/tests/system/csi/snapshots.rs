@@ -76,44 +76,48 @@ fn an_imported_snapshot_and_a_rescued_volume_stay() {
     assert_eq!(site.swap_byte(&volume, 0), 1);
 }
 
-#[test]
-fn a_restore_of_a_restore_has_no_limit() {
-    let site = Site::start();
-    let driver = site.driver();
-    let mut volume = driver.create(&claim("pvc", MIB)).unwrap().volume_id;
-    site.swap_byte(&volume, 7);
-    for generation in 0..20 {
-        let name = format!("generation-{generation}");
-        let request = clone_of(&driver.snapshot(&volume, &name).unwrap(), claim(&name, 0));
-        volume = wait_for("the restore", || match driver.create(&request) {
-            Err(status) if status.code() == Code::Aborted => Err(status.to_string()),
-            created => Ok(created.unwrap().volume_id),
-        });
-    }
-    assert_eq!(site.swap_byte(&volume, 0), 7);
-}
+mod long {
+    use super::*;
 
-#[test]
-fn a_hundred_claims_at_once_leave_nothing() {
-    let site = Site::start();
-    let driver = site.driver();
-    // Like the sidecars, the test repeats a call that misses its deadline in the cluster.
-    fn settled<T>(call: impl Fn() -> tonic::Result<T>) -> T {
-        wait_for("a final answer", || match call() {
-            Err(status) if status.code() == Code::Unavailable => Err(status.to_string()),
-            answer => Ok(answer.unwrap()),
-        })
-    }
-    let life = |name: String| {
-        let volume = settled(|| driver.create(&claim(&name, MIB))).volume_id;
-        let snapshot = settled(|| driver.snapshot(&volume, &name));
-        settled(|| driver.delete(&volume));
-        settled(|| driver.delete_snapshot(&snapshot));
-    };
-    thread::scope(|scope| {
-        for number in 0..100 {
-            scope.spawn(move || life(format!("pvc-{number}")));
+    #[test]
+    fn a_restore_of_a_restore_has_no_limit() {
+        let site = Site::start();
+        let driver = site.driver();
+        let mut volume = driver.create(&claim("pvc", MIB)).unwrap().volume_id;
+        site.swap_byte(&volume, 7);
+        for generation in 0..20 {
+            let name = format!("generation-{generation}");
+            let request = clone_of(&driver.snapshot(&volume, &name).unwrap(), claim(&name, 0));
+            volume = wait_for("the restore", || match driver.create(&request) {
+                Err(status) if status.code() == Code::Aborted => Err(status.to_string()),
+                created => Ok(created.unwrap().volume_id),
+            });
         }
-    });
-    assert!(site.names("volumes").is_empty() && site.names("snapshots").is_empty());
+        assert_eq!(site.swap_byte(&volume, 0), 7);
+    }
+
+    #[test]
+    fn a_hundred_claims_at_once_leave_nothing() {
+        let site = Site::start();
+        let driver = site.driver();
+        // Like the sidecars, the test repeats a call that misses its deadline in the cluster.
+        fn settled<T>(call: impl Fn() -> tonic::Result<T>) -> T {
+            wait_for("a final answer", || match call() {
+                Err(status) if status.code() == Code::Unavailable => Err(status.to_string()),
+                answer => Ok(answer.unwrap()),
+            })
+        }
+        let life = |name: String| {
+            let volume = settled(|| driver.create(&claim(&name, MIB))).volume_id;
+            let snapshot = settled(|| driver.snapshot(&volume, &name));
+            settled(|| driver.delete(&volume));
+            settled(|| driver.delete_snapshot(&snapshot));
+        };
+        thread::scope(|scope| {
+            for number in 0..100 {
+                scope.spawn(move || life(format!("pvc-{number}")));
+            }
+        });
+        assert!(site.names("volumes").is_empty() && site.names("snapshots").is_empty());
+    }
 }

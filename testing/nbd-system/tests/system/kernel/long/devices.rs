@@ -27,6 +27,17 @@ impl Host {
         Self { balancers, cluster, volume_bytes: 128 << 20 }
     }
 
+    /// The load balancers require TLS.
+    pub(super) fn with_tls() -> (Self, TestCa) {
+        let policy = Policy { clients: Mode::Require, ..Policy::all(Mode::Allow) };
+        let ca = TestCa::new("test", &[], policy);
+        // The guest knows this machine as `host`.
+        let hosts = ["host".to_owned()];
+        let balancer = ca.authority().issue(Role::Balancer, "front", &hosts, Validity::default());
+        let flag = format!("--tls={}", balancer.unwrap().directory.display());
+        (Self::start(&[&flag]), ca)
+    }
+
     /// `files` appear in the guest's `/run/job/files`.
     pub(super) fn run(mut self, rig: &Path, scenario: &str, files: &[&Path]) {
         let script = self.cluster.directory().join("scenario");
@@ -93,11 +104,6 @@ fn two_machines_never_write_together() {
 #[test]
 fn a_device_with_tls_outlasts_its_manager() {
     let Some(rig) = rig() else { return };
-    let policy = Policy { clients: Mode::Require, ..Policy::all(Mode::Allow) };
-    let ca = TestCa::new("test", &[], policy);
-    // The guest knows this machine as `host`.
-    let hosts = ["host".to_owned()];
-    let balancer = ca.authority().issue(Role::Balancer, "front", &hosts, Validity::default());
-    let flag = format!("--tls={}", balancer.unwrap().directory.display());
-    Host::start(&[&flag]).run(rig, include_str!("../scenarios/tls.sh"), &[&ca.client("device")]);
+    let (host, ca) = Host::with_tls();
+    host.run(rig, include_str!("../scenarios/tls.sh"), &[&ca.client("device")]);
 }

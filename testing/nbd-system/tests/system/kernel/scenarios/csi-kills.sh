@@ -16,7 +16,7 @@ kill_once "after ${0##*/} $*" || true
 END
 chmod +x /tmp/traps/trap
 for name in mkfs.{ext4,xfs} e2fsck resize2fs mount umount; do ln -s trap "/tmp/traps/$name"; done
-start() { PATH=/tmp/traps:$PATH start_driver --nbd "$SERVER0"; }
+start() { PATH=/tmp/traps:$PATH start_driver --nbd "$SERVER0" --tls /run/job/files/driver; }
 
 # is_killed COMMAND...: false if the command succeeds.
 is_killed() {
