@@ -328,20 +328,41 @@ impl Machine {
     pub fn list(&self) -> Result<Vec<Listed>, Error> {
         let mut devices = self.directory.devices()?;
         devices.extend(self.driver.devices());
+        devices.into_iter().filter_map(|device| self.describe(device).transpose()).collect()
+    }
+
+    /// The devices of one volume. Each state needs a search in the kernel's table of sockets, so
+    /// this is much faster than [`Self::list`].
+    ///
+    /// # Errors
+    /// The state directory cannot be read.
+    pub fn list_of(&self, volume: &str) -> Result<Vec<Listed>, Error> {
         let mut list = Vec::new();
-        for device in devices {
-            let status = self.driver.status(device);
-            let record = self.directory.read(device)?.filter(|record| match status {
-                Some(status) => status.id == Some(record.target.writer_id),
-                None => record.failure.is_some(),
-            });
-            if status.is_some() || record.is_some() {
-                let state = record.as_ref().map_or(State::Unmanaged, state_of);
-                let target = record.map(|record| record.target);
-                list.push(Listed { device, state, size: status.map(|status| status.size), target });
+        for device in self.directory.devices()? {
+            if self.directory.read(device)?.is_some_and(|record| record.target.volume == volume) {
+                list.extend(self.describe(device)?);
             }
         }
+        // Another volume may have got a device meanwhile.
+        list.retain(|listed| listed.target.as_ref().is_some_and(|it| it.volume == volume));
         Ok(list)
+    }
+
+    /// `None` if the device is free.
+    ///
+    /// # Errors
+    /// Its record cannot be read.
+    pub fn describe(&self, device: Device) -> Result<Option<Listed>, Error> {
+        let status = self.driver.status(device);
+        let record = self.directory.read(device)?.filter(|record| match status {
+            Some(status) => status.id == Some(record.target.writer_id),
+            None => record.failure.is_some(),
+        });
+        Ok((status.is_some() || record.is_some()).then(|| {
+            let state = record.as_ref().map_or(State::Unmanaged, state_of);
+            let target = record.map(|record| record.target);
+            Listed { device, state, size: status.map(|status| status.size), target }
+        }))
     }
 
     fn device_with(&self, id: WriterId) -> Option<Device> {

@@ -1,12 +1,12 @@
 //! Finds, attaches, grows and detaches the devices of volumes.
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use nbd_attach::{
-    AttachOptions, Device, DialError, Listed, Machine, STATE_DIRECTORY, State, Target, WriterId,
+    AttachOptions, Device, DialError, Listed, Machine, STATE_DIRECTORY, SYS_BLOCK, State, Target,
+    WriterId,
 };
 use nbd_service::HostPort;
 use parking_lot::Mutex;
@@ -89,15 +89,14 @@ impl Mounter {
     /// The state directory is not usable.
     pub fn devices(&self, volume: &str) -> Result<Vec<Attached>, Error> {
         self.machine.recover()?;
-        let of_volume = |Listed { device, state, size, target }| {
-            let target = target.filter(|target| target.volume == volume)?;
-            Some(Attached { device, state, size: size.unwrap_or(0), target })
+        let convert = |Listed { device, state, size, target }| {
+            Some(Attached { device, state, size: size.unwrap_or(0), target: target? })
         };
-        Ok(self.machine.list()?.into_iter().filter_map(of_volume).collect())
+        Ok(self.machine.list_of(volume)?.into_iter().filter_map(convert).collect())
     }
 
     pub(crate) fn volume_of(&self, device: Device) -> Result<Option<String>, Error> {
-        let listed = self.machine.list()?.into_iter().find(|listed| listed.device == device);
+        let listed = self.machine.describe(device)?;
         Ok(listed.and_then(|listed| listed.target).map(|target| target.volume))
     }
 
@@ -170,17 +169,13 @@ impl Mounter {
     /// The kernel would reuse the number of a failed device. A container that still has its device
     /// file would then reach another volume.
     fn reserve_device(&self) -> Result<(Device, Guard<'_>), Error> {
-        let mut used = BTreeSet::new();
         for device in (FIRST_DEVICE..).map(Device::from) {
-            if !used.contains(&device)
-                && let Some(guard) = self.reserved.try_lock(&device.name())
+            if let Some(guard) = self.reserved.try_lock(&device.name())
+                && !device.is_busy(Path::new(SYS_BLOCK))
+                && self.machine.describe(device)?.is_none()
+                && mounts::all()?.iter().all(|mount| mount.device() != Some(device))
             {
-                // Only a list from after the reservation shows what its last holder has done.
-                used.extend(self.machine.list()?.iter().map(|listed| listed.device));
-                used.extend(mounts::all()?.iter().filter_map(Mount::device));
-                if !used.contains(&device) {
-                    return Ok((device, guard));
-                }
+                return Ok((device, guard));
             }
         }
         unreachable!("the range has no end")
@@ -207,7 +202,7 @@ impl Mounter {
         &self,
         Attached { device, target, .. }: &Attached,
     ) -> Result<bool, Error> {
-        let current = self.devices(&target.volume)?.into_iter().find(|it| it.device == *device);
+        let current = self.machine.describe(*device)?;
         let Some(State::Connected { server }) = current.map(|it| it.state) else {
             return Err(nbd_attach::Error::Disconnected(*device).into());
         };
