@@ -64,6 +64,10 @@ struct Disk<'a> {
 }
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    if args.volume.as_str().contains('@') {
+        let failure = Failure::usage("qemu-disk needs the name of a volume, without @");
+        return Err(failure.hint("for a snapshot, make a clone with `nbdctl volume clone`"));
+    }
     let servers = if args.nbd.is_empty() { NbdServer::configured(api_flags)? } else { args.nbd };
     let server = &servers[0];
     let tls = Settings::load(&server.complete(api_flags)?)?.tls.map(std::path::absolute);

@@ -12,6 +12,7 @@ fn qemu_disk_creates_no_volume_and_ends_no_writer() {
         let words = ["qemu-disk", "vm", "--libvirt", "--retry-for=0s", "--nbd", &node.uri("")];
         assert_eq!(exits(nbdctl().args(words), code).0, b"");
     };
+    exits(nbdctl().args(["qemu-disk", "vm@ro", "--nbd", &node.uri("")]), 64);
     disk(2);
     assert!(node.connect("vm@ro").is_err());
     let mut writer = node.connect("vm@single").unwrap();
