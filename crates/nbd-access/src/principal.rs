@@ -46,13 +46,28 @@ impl Principal {
         self.permission(name, &Labels::new()) == Permission::Manage
     }
 
-    /// Reads `PROJECT/NAME`, as sessions record it. Returns `None` for a name without a project.
+    /// The text that names a session's client between processes: `NAME` or `PROJECT/NAME`.
     ///
-    /// The result must admit nobody: another CA can put a slash into any name.
+    /// Another CA can put a slash into a name. Without a project, such a name becomes `/NAME`.
     #[must_use]
-    pub fn parse_member(text: &str) -> Option<Self> {
-        let (project, name) = text.split_once('/')?;
-        Some(Self { project: Some(project.parse().ok()?), name: name.to_owned() })
+    pub fn encode(&self) -> String {
+        match self.project {
+            None if self.name.contains('/') => format!("/{}", self.name),
+            _ => self.to_string(),
+        }
+    }
+
+    /// Reverses [`Self::encode`].
+    ///
+    /// The result must admit nobody, because earlier releases send each name as it is.
+    #[must_use]
+    pub fn decode(text: &str) -> Self {
+        let (project, name) = match text.split_once('/') {
+            Some(("", name)) => (None, name),
+            Some((project, name)) => project.parse().map_or((None, text), |it| (Some(it), name)),
+            None => (None, text),
+        };
+        Self { project, name: name.to_owned() }
     }
 }
 
@@ -72,12 +87,22 @@ mod tests {
 
     #[test]
     fn a_project_ends_at_the_first_slash() {
-        let web = Principal::parse_member("shop/web").unwrap();
+        let web = Principal::decode("shop/web");
         for own in ["shop/db", "shop/a/b", "shop/", "shop/db@monday", "shop/../billing/db"] {
             assert!(web.manages(own), "{own}");
         }
         for foreign in ["", "shop", "shop2/db", "Shop/db", "/shop/db", "a/shop/db", "shop@a/b"] {
             assert!(!web.manages(foreign) && Principal::default().manages(foreign), "{foreign}");
+        }
+    }
+
+    #[test]
+    fn a_slash_in_a_name_makes_no_member() {
+        for name in ["", "web", "shop/web", "/shop/web", "/", "a b/c"] {
+            for project in [None, "shop".parse().ok()] {
+                let principal = Principal { project, name: name.to_owned() };
+                assert_eq!(Principal::decode(&principal.encode()), principal);
+            }
         }
     }
 
@@ -104,7 +129,7 @@ mod tests {
             ("shop/web", Permission::Manage),
             ("test/dan", Permission::None),
         ] {
-            let principal = Principal::parse_member(who).unwrap();
+            let principal = Principal::decode(who);
             assert_eq!(principal.permission("shop/db", &labels), expected, "{who}");
         }
     }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
+use nbd_access::Principal;
 use nbd_model::{NodeName, SessionId, ShardId, VolumeId};
 use parking_lot::Mutex;
 
@@ -40,8 +41,8 @@ pub(crate) struct SessionDetails {
     /// The connection's number in this process, as shown in log lines.
     pub(crate) connection: u64,
     pub(crate) client: SocketAddr,
-    /// The name in the client's certificate, if the client uses TLS.
-    pub(crate) certificate: Option<String>,
+    /// The owner of the client's certificate, if the client uses TLS.
+    pub(crate) certificate: Option<Principal>,
     /// The volume's name, even if the client asked for the empty name.
     pub(crate) export: String,
     pub(crate) shard: ShardId,

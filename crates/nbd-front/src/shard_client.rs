@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nbd_access::Principal;
 use nbd_model::{FormatLevel, Outcome, Owner, ShardId, VolumeId, VolumeInfo, command};
 use nbd_relay::Caller;
 use nbd_service::Shutdown;
@@ -83,8 +84,8 @@ pub struct ClusterAccess {
 pub struct ClientInfo {
     /// The client's `host:port`, as seen by this process.
     pub address: String,
-    /// `NAME` or `PROJECT/NAME` from the client's certificate, if the client uses TLS.
-    pub certificate: Option<String>,
+    /// The owner of the client's certificate, if the client uses TLS.
+    pub certificate: Option<Principal>,
     /// When the client connected, in milliseconds since 1970.
     pub since_ms: u64,
 }
@@ -252,6 +253,7 @@ impl ShardClient {
     /// The description of `client` that is sent to the leader.
     fn caller(&self, client: &ClientInfo) -> Caller {
         let ClientInfo { address, certificate, since_ms } = client.clone();
+        let certificate = certificate.as_ref().map(Principal::encode);
         let (via, level_max) = (self.access.name.to_string(), self.access.level_max);
         Caller { client: address, certificate, via, since_ms, level_max }.bounded()
     }

@@ -144,7 +144,7 @@ impl LoadBalancer {
         let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: false };
         let router = health::probes(readiness.clone(), metrics)
             .merge(crate::http::router(finder.clone(), shard_count))
-            .merge(front.sessions().router())
+            .merge(front.sessions().router(config.hide_volume_names))
             .layer(axum::middleware::from_fn_with_state(traces, trace::traced));
         let serving = Serving {
             front,

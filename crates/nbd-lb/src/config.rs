@@ -80,6 +80,11 @@ pub struct Args {
     #[arg(long, env = "NBD_SHUTDOWN_DEADLINE", default_value = "10s", value_name = "TIME")]
     pub shutdown_deadline: HumanDuration,
 
+    /// Name no volume on the open page /sessions. Set this if the cluster has projects.
+    #[arg(long, env = "NBD_HIDE_VOLUME_NAMES", default_value = "false", value_name = "true|false",
+          action = clap::ArgAction::Set)]
+    pub hide_volume_names: bool,
+
     #[command(flatten)]
     pub tls: TlsFlag,
 
@@ -138,6 +143,7 @@ pub struct Config {
     pub(crate) takeover: Option<PathBuf>,
     pub(crate) drain_deadline: Duration,
     pub(crate) shutdown_deadline: Duration,
+    pub(crate) hide_volume_names: bool,
     pub(crate) trace: trace::Settings,
     pub(crate) tls: Option<Tls>,
     /// The highest format level that the service supports.
@@ -212,6 +218,7 @@ impl Config {
             http,
             mode,
             connections_max,
+            hide_volume_names: args.hide_volume_names,
             request_bytes_max,
             takeover,
             drain_deadline,
@@ -266,6 +273,7 @@ impl fmt::Display for Config {
         writeln!(f, "HTTP                 {http}")?;
         writeln!(f, "mode                 {mode}")?;
         writeln!(f, "connections-max      {connections_max}")?;
+        writeln!(f, "hide-volume-names    {}", self.hide_volume_names)?;
         writeln!(f, "request-bytes-max    {request_bytes_max}")?;
         writeln!(f, "tls                  {}", tls::describe(self.tls.as_ref()))?;
         writeln!(f, "traces               {trace}")?;

@@ -191,6 +191,11 @@ pub struct Tuning {
     #[arg(long, env = "NBD_WRITER_TIMEOUT", default_value = "30s", value_name = "TIME")]
     pub writer_timeout: HumanDuration,
 
+    /// Name no volume on the open page /sessions. Set this if the cluster has projects.
+    #[arg(long, env = "NBD_HIDE_VOLUME_NAMES", default_value = "false", value_name = "true|false",
+          action = clap::ArgAction::Set)]
+    pub hide_volume_names: bool,
+
     /// How long /health waits for its counter update to commit.
     #[arg(long, env = "NBD_HEALTH_DEADLINE", default_value = "1s", value_name = "TIME")]
     pub health_deadline: HumanDuration,
@@ -227,7 +232,7 @@ impl Tuning {
     }
 
     /// Returns the name and the command-line value of each flag.
-    fn settings(&self) -> [(&'static str, String); 20] {
+    fn settings(&self) -> [(&'static str, String); 21] {
         [
             ("connections-max", self.connections_max.to_string()),
             ("request-bytes-max", self.request_bytes_max.to_string()),
@@ -247,6 +252,7 @@ impl Tuning {
             ("scrub-interval", self.scrub_interval.to_string()),
             ("session-expiry", self.session_expiry.to_string()),
             ("writer-timeout", self.writer_timeout.to_string()),
+            ("hide-volume-names", self.hide_volume_names.to_string()),
             ("health-deadline", self.health_deadline.to_string()),
             ("shutdown-deadline", self.shutdown_deadline.to_string()),
         ]

@@ -3175,7 +3175,7 @@ pub struct SessionAttachment {
     /// The client uses TLS.
     #[prost(bool, tag = "7")]
     pub tls: bool,
-    /// The name in the client's certificate. Empty without TLS.
+    /// The owner of the client's certificate, from `Principal::encode`. Empty without TLS.
     #[prost(string, tag = "8")]
     pub certificate: ::prost::alloc::string::String,
 }
@@ -3204,6 +3204,9 @@ pub struct EndSessionRequest {
     /// 16 bytes, big-endian.
     #[prost(bytes = "bytes", tag = "2")]
     pub session: ::prost::bytes::Bytes,
+    /// A single writer keeps its right, so that it can return. Earlier releases ignore this field.
+    #[prost(bool, tag = "3")]
+    pub keeps_right: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndSessionReply {}

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_access::{Permission, Principal};
-use nbd_api::{Operation, PREFIX, Parent, RollbackVolume, RolledBack};
+use nbd_api::{Operation, PREFIX, Parent, ProblemType, RollbackVolume, RolledBack};
 use nbd_model::ShardId;
 use nbd_model::limits::{SNAPSHOT_NAME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_rpc::v1;
@@ -49,6 +49,14 @@ pub(super) async fn create(
             Err(missing) if missing.is_not_found() => {
                 let clone = redirects::holder(api, &name, deadline).await?.ok_or(missing)?;
                 Export { shard: clone.shard(), volume: clone.0, snapshot: None }
+            }
+            // Such a clone takes a snapshot, which counts towards the owner's limit.
+            Ok(Export { snapshot: None, .. }) if !api.caller.manages(&source_name) => {
+                let detail = format!(
+                    "{source_name:?} belongs to another project: ask its owner for a snapshot, and \
+                     clone VOLUME@SNAPSHOT"
+                );
+                return Err(ErrorResponse::new(ProblemType::Forbidden, detail));
             }
             found => found?,
         };

@@ -20,17 +20,23 @@ use crate::limits::{PAGE_MAX, REATTACH_POLL, REATTACH_WAIT};
 
 /// The changed rules that may allow less than before.
 #[derive(Debug)]
-pub(super) struct Revocation(Vec<Rule>);
+pub(super) struct Revocation {
+    rules: Vec<Rule>,
+    /// The clients that a detached session may belong to.
+    suspects: Vec<Principal>,
+}
 
 impl Revocation {
-    /// A rule that is in effect already counts too, because the request may be a retry.
-    pub(super) fn new(mut changes: Vec<Rule>, before: &v1::Volume) -> Self {
-        changes.retain(|rule| match rule.permission {
-            Permission::None => true,
-            Permission::Read => before.labels.contains_key(&rule.to_label().0),
-            Permission::Write | Permission::Manage => false,
+    /// A rule that is in effect already counts too, because the request may be a retry. So does a
+    /// new rule, because a failed revocation may have left a writer.
+    pub(super) fn new(mut rules: Vec<Rule>, before: &v1::Volume) -> Self {
+        rules.retain(|rule| rule.permission < Permission::Write);
+        // A first grant must not cost the owner a detached session.
+        let narrowed = rules.iter().filter(|rule| {
+            rule.permission == Permission::None || before.labels.contains_key(&rule.to_label().0)
         });
-        Self(changes)
+        let suspects = narrowed.map(|rule| rule.grantee.member()).collect();
+        Self { rules, suspects }
     }
 
     /// Ends the forbidden sessions of `volume` and its snapshots. `volume` has the new labels.
@@ -40,7 +46,7 @@ impl Revocation {
         shard: ShardId,
         volume: &v1::Volume,
     ) -> Result<(), CallError> {
-        if self.0.is_empty() {
+        if self.rules.is_empty() {
             return Ok(());
         }
         let labels = Labels::from_iter(volume.labels.clone());
@@ -67,13 +73,12 @@ impl Revocation {
     /// For an attached session, the answer is certain.
     fn may_forbid(&self, session: &v1::SessionView, volume: &str, labels: &Labels) -> bool {
         let needed = if session.read_only { Permission::Read } else { Permission::Write };
-        self.0.iter().any(|Rule { grantee, .. }| {
-            let client = match &session.attachment {
-                Some(attachment) => Principal::parse_member(&attachment.certificate),
-                None => Some(grantee.member()),
-            };
-            client.is_some_and(|it| grantee.includes(&it) && it.permission(volume, labels) < needed)
-        })
+        let is_forbidden = |client: &Principal| client.permission(volume, labels) < needed;
+        let Some(attachment) = &session.attachment else {
+            return self.suspects.iter().any(is_forbidden);
+        };
+        let client = Principal::decode(&attachment.certificate);
+        self.rules.iter().any(|rule| rule.grantee.includes(&client)) && is_forbidden(&client)
     }
 }
 
@@ -95,7 +100,9 @@ async fn sessions_of(
 }
 
 async fn end(api: &Scope, shard: ShardId, session: &v1::SessionView) -> Result<(), CallError> {
-    let request = v1::EndSessionRequest { target: None, session: session.id.clone() };
+    // A detached session may be the owner's, whose device fails if another writer gets in first.
+    let keeps_right = session.attachment.is_none();
+    let request = v1::EndSessionRequest { target: None, session: session.id.clone(), keeps_right };
     match api.cluster.end_session(shard, api.cluster.deadline(), request).await {
         Ok(_) | Err(CallError::NotFound { .. }) => {}
         Err(error) => return Err(error),
@@ -105,4 +112,28 @@ async fn end(api: &Scope, shard: ShardId, session: &v1::SessionView) -> Result<(
     let session = format!("{:032x}", id_of_bytes(&session.id));
     tracing::info!(target: "audit", who, export, session, certificate, outcome = "session revoked");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_read_rule_ends_only_the_attached_writers_of_its_grantee() {
+        let rule = Rule { grantee: "billing".parse().unwrap(), permission: Permission::Read };
+        let labels = Labels::from([(rule.to_label().0, "read".to_owned())]);
+        let revocation = Revocation::new(vec![rule], &v1::Volume::default());
+        let ends = |client: Option<Principal>, read_only| {
+            let attachment = client
+                .map(|it| v1::SessionAttachment { certificate: it.encode(), ..<_>::default() });
+            let session = v1::SessionView { attachment, read_only, ..<_>::default() };
+            revocation.may_forbid(&session, "shop/db", &labels)
+        };
+        let alice = Principal::decode("billing/alice");
+        let namesake = Principal { project: None, name: alice.to_string() };
+        assert!(ends(Some(alice.clone()), false));
+        assert!(!ends(Some(alice), true));
+        assert!(!ends(Some(namesake), false));
+        assert!(!ends(None, false));
+    }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::http::StatusCode;
+use nbd_access::Principal;
 use nbd_api::time::from_millis;
 use nbd_api::{Attachment, Fenced, IoCounts, LostSession, Page, Session, Timestamp};
 use nbd_model::ShardId;
@@ -54,7 +55,7 @@ fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
     let attachment = session.attachment.map(|at| Attachment {
         client: at.client,
         tls: at.tls,
-        certificate: at.tls.then_some(at.certificate),
+        certificate: at.tls.then(|| Principal::decode(&at.certificate).to_string()),
         via: at.via,
         leader: leader.to_owned(),
         since: timestamp(at.since_ms),
@@ -170,7 +171,8 @@ async fn end_own(api: Scope, shard: ShardId, id: u128) -> Result<(), CallError> 
             return Err(CallError::NotFound { message: String::new(), repeated: false });
         }
     }
-    let request = v1::EndSessionRequest { target: None, session: id.to_be_bytes().to_vec().into() };
+    let session = id.to_be_bytes().to_vec().into();
+    let request = v1::EndSessionRequest { target: None, session, keeps_right: false };
     api.cluster.end_session(shard, deadline.left(), request).await.map(drop)
 }
 

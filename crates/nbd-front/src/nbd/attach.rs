@@ -66,7 +66,8 @@ pub(super) async fn serve(stream: TcpStream, origin: ConnectionOrigin, front: &A
         let export = negotiated.export.name.to_string();
         let front = Arc::clone(front);
         let attached = Attached { stream, input, negotiated, client, meter, front };
-        let span = info_span!("session", %export, certificate = opened.client.certificate);
+        let certificate = opened.client.certificate.as_ref().map(Principal::to_string);
+        let span = info_span!("session", %export, certificate);
         match connection::run(attached).instrument(span).await {
             Some(ended) => client = ended,
             None => return,
@@ -102,7 +103,7 @@ impl HandshakeState {
             session.close();
         }
         let who = stream.peer().map(Identity::principal);
-        let certificate = who.as_ref().map(Principal::to_string);
+        let certificate = who.clone();
         *self = Self::new(self.origin, ClientInfo { certificate, ..self.client.clone() });
         self.who = who.unwrap_or_default();
     }
@@ -115,7 +116,7 @@ impl HandshakeState {
         answer: &Result<ExportInfo, ExportRefusal>,
     ) {
         let Some(who) = &self.client.certificate else { return };
-        let (client, export) = (self.origin.peer, name.as_str());
+        let (who, client, export) = (who.to_string(), self.origin.peer, name.as_str());
         match answer {
             Ok(_) if purpose == ResolvePurpose::Describe => {}
             Ok(ExportInfo { read_only, .. }) => {

@@ -25,7 +25,7 @@ pub(super) enum Lookup {
     Found(ShardClient, Box<VolumeInfo>),
     /// No volume has the name. A new one would belong to this shard.
     Free(ShardClient),
-    /// This node cannot ask the shard.
+    /// This node cannot ask the shard that may have the volume.
     NotHosted,
 }
 
@@ -49,12 +49,17 @@ pub(super) async fn look_up(
             Some(shard) => (shard.clone(), shard.describe(name).await.map_err(stopped)?),
             None if who.manages(name) => return Err(OTHER_SHARD),
             // This node cannot read the clone's rules, and must not reveal that it exists.
-            None => return Ok(Lookup::Free(home)),
+            None => return Ok(Lookup::NotHosted),
         },
         described => (home.clone(), described),
     };
-    let volume = described.volume().filter(|volume| is_visible(who, volume));
-    Ok(volume.map_or(Lookup::Free(home), |volume| Lookup::Found(shard, volume)))
+    let hosts_all_shards = || front.shards.all().len() >= front.shard_count.get() as usize;
+    Ok(match described.volume().filter(|volume| is_visible(who, volume)) {
+        Some(volume) => Lookup::Found(shard, volume),
+        None if who.manages(name) || hosts_all_shards() => Lookup::Free(home),
+        // The name must look like a shared clone in another shard, whose device must not give up.
+        None => Lookup::NotHosted,
+    })
 }
 
 pub(super) fn is_visible(who: &Principal, volume: &VolumeInfo) -> bool {

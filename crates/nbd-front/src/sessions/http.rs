@@ -35,9 +35,9 @@ use super::{ForwardingMode, Record, Sessions};
 const PAGE_MAX: usize = 1000;
 
 impl Sessions {
-    /// Answers `/sessions`.
-    pub fn router(&self) -> Router {
-        Router::new().route("/sessions", get(list)).with_state(self.clone())
+    /// Answers `/sessions`. With `hides_names`, the page names no volume.
+    pub fn router(&self, hides_names: bool) -> Router {
+        Router::new().route("/sessions", get(list)).with_state((self.clone(), hides_names))
     }
 }
 
@@ -55,7 +55,7 @@ struct Entry {
     tls: bool,
     /// The name in the client's certificate.
     certificate: Option<String>,
-    /// `None` for the client of a project, because other projects can read this page.
+    /// `None` if names are hidden, and for the client of a project: anybody can read this page.
     export: Option<String>,
     shard: u32,
     volume: u64,
@@ -84,22 +84,22 @@ struct Page {
 }
 
 async fn list(
-    State(sessions): State<Sessions>,
+    State((sessions, hides_names)): State<(Sessions, bool)>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Report>, (StatusCode, &'static str)> {
     let bad = "use /sessions?after=NUMBER&limit=COUNT\n";
     let page = Page::parse(query.as_deref().unwrap_or_default());
     let page = page.ok_or((StatusCode::BAD_REQUEST, bad))?;
-    Ok(Json(report(&sessions, &page, Instant::now())))
+    Ok(Json(report(&sessions, &page, hides_names, Instant::now())))
 }
 
-fn report(sessions: &Sessions, page: &Page, now: Instant) -> Report {
+fn report(sessions: &Sessions, page: &Page, hides_names: bool, now: Instant) -> Report {
     // Fetch one extra record to find out whether there is a next page.
     let (mut records, total) = sessions.page(page.after, page.limit + 1);
     let more = records.len() > page.limit;
     records.truncate(page.limit);
     let next = records.last().filter(|_| more).map(|record| record.details.connection);
-    let sessions = records.iter().map(|record| Entry::of(record, now)).collect();
+    let sessions = records.iter().map(|record| Entry::of(record, hides_names, now)).collect();
     Report { total, sessions, next }
 }
 
@@ -120,9 +120,9 @@ impl Page {
 }
 
 impl Entry {
-    fn of(record: &Record, now: Instant) -> Self {
+    fn of(record: &Record, hides_names: bool, now: Instant) -> Self {
         let details = &record.details;
-        let member = details.certificate.as_deref().and_then(Principal::parse_member);
+        let is_member = details.certificate.as_ref().is_some_and(|it| it.project.is_some());
         let (mode, replayed) = match details.mode {
             ForwardingMode::Replay => ("replay", true),
             ForwardingMode::Splice => ("splice", false),
@@ -141,8 +141,8 @@ impl Entry {
             connection: details.connection,
             client: details.client.to_string(),
             tls: details.certificate.is_some(),
-            certificate: details.certificate.clone(),
-            export: member.is_none().then(|| details.export.clone()),
+            certificate: details.certificate.as_ref().map(Principal::to_string),
+            export: (!hides_names && !is_member).then(|| details.export.clone()),
             shard: details.shard.0,
             volume: details.volume.0,
             session: details.session.map(|session| format!("{:032x}", session.0)),
@@ -169,7 +169,7 @@ mod tests {
 
     fn page(sessions: &Sessions, query: &str) -> Value {
         let page = Page::parse(query).unwrap();
-        serde_json::to_value(report(sessions, &page, Instant::now())).unwrap()
+        serde_json::to_value(report(sessions, &page, false, Instant::now())).unwrap()
     }
 
     #[test]

@@ -374,7 +374,7 @@ impl<'a> NodeContext<'a> {
         let traced = axum::middleware::from_fn_with_state(traces, trace::traced);
         health::probes(readiness.clone(), metrics)
             .merge(crate::http::router(Arc::new(health)))
-            .merge(front.sessions().router())
+            .merge(front.sessions().router(config.tuning.hide_volume_names))
             .layer(traced)
     }
 }

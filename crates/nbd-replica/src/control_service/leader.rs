@@ -450,7 +450,8 @@ impl ControlLeader<'_> {
         wire::session(info, name, attachment, lost.map(|lost| lost.expires_in))
     }
 
-    /// Ends a session, whatever its current epoch. Other writers may then replace a single writer.
+    /// Ends a session, whatever its current epoch. Other writers may then replace a single writer,
+    /// unless it keeps its right.
     pub(super) async fn end(&self, request: &v1::EndSessionRequest) -> Result<(), Status> {
         let session = check::session("session", &request.session)?;
         let volume = self.reader().session(session).map(|open| open.volume);
@@ -458,7 +459,7 @@ impl ControlLeader<'_> {
         match self.run(command).await? {
             Outcome::SessionClosed => {
                 info!(%session, "ended a session");
-                if let Some(volume) = volume {
+                if let Some(volume) = volume.filter(|_| !request.keeps_right) {
                     let report = WriterReport { volume, session, has_left: true };
                     self.shard.report_writer(report).await.map_err(|error| run_error(&error))?;
                 }

@@ -14,7 +14,7 @@ mod create;
 mod grow;
 mod limits;
 mod offline;
-mod rules;
+pub(super) mod rules;
 mod schedule;
 mod set;
 

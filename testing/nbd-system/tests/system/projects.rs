@@ -1,19 +1,20 @@
 //! Projects and access rules. `shop` owns the volumes, and `billing` is its neighbour.
 
 mod certificates;
+mod restore;
 mod tokens;
 
 use std::fs;
 
 use nbd_ca::Policy;
 use nbd_testkit::http::Response;
-use nbd_testkit::{ClientError, Cluster, NbdClient, ServerProcess, nbdctl};
+use nbd_testkit::{ClientError, Cluster, ClusterBuilder, NbdClient, ServerProcess, nbdctl};
 use nbd_tls::Tls;
 
 use crate::tls::https::flag;
 use crate::up::support::exits;
 
-/// One node with two shards, which requires TLS.
+/// A cluster that requires TLS.
 struct Site {
     control: ServerProcess,
     balancer: ServerProcess,
@@ -21,11 +22,15 @@ struct Site {
 }
 
 impl Site {
+    /// One node with two shards.
+    fn start() -> Self {
+        Self::of(Cluster::builder().shards(&[&["n1"], &["n1"]]))
+    }
+
     /// Has the tokens `root`, `shop` and `billing`, and the certificates `shop/web`,
     /// `billing/alice` and `billing/bob`.
-    fn start() -> Self {
-        let cluster = Cluster::builder().shards(&[&["n1"], &["n1"]]).default_size("4KiB");
-        let cluster = cluster.tls(Policy::default()).start();
+    fn of(cluster: ClusterBuilder) -> Self {
+        let cluster = cluster.default_size("4KiB").tls(Policy::default()).start();
         let tokens = cluster.directory().join("tokens");
         let lines = "admin:ops:root\nadmin/shop:ci:shop\nadmin/billing:ci:billing\n";
         fs::write(&tokens, lines).unwrap();

@@ -182,7 +182,7 @@ impl Attachments {
         let registry = self.registry.lock();
         let callers = registry.live.values().flatten().map(|attachment| &attachment.caller);
         let mut names = callers.filter_map(|caller| caller.certificate.as_deref());
-        names.any(|name| Principal::parse_member(name).is_some())
+        names.any(|name| Principal::decode(name).project.is_some())
     }
 
     fn all(&self) -> Vec<Arc<Attachment>> {

@@ -12,7 +12,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nbd_access::{Labels, RULE_PREFIX, rule_labels};
 use nbd_api::{CreateVolume, ResizeVolume, UpdateVolume, Volume, VolumeDetails};
+use nbd_model::limits::LABELS_MAX;
 
 use super::endpoint::Endpoint;
 use super::file::LocalFile;
@@ -21,6 +23,7 @@ use super::manifest::{self, MANIFEST_FILE, SavedVolume};
 use super::progress::Progress;
 use super::{CopyFlags, claim, import};
 use crate::api::{ApiFlags, Client, Url};
+use crate::commands::volume::rules::rules_line;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::{human, volume_ref};
 
@@ -251,6 +254,26 @@ fn missing_schedule<'a>(saved: &'a SavedVolume, volume: &'a Volume) -> Option<&'
     schedule.filter(|_| volume.snapshot_schedule.is_none())
 }
 
+/// The labels that are no access rules. A volume keeps its own rules, because those of the backup
+/// may have been revoked.
+fn plain_labels(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
+    labels.iter().filter(|(name, _)| !name.starts_with(RULE_PREFIX))
+}
+
+/// The labels that `volume` has after its replacement.
+fn merged_labels(saved: &SavedVolume, volume: &Volume) -> Result<Labels, Failure> {
+    let labels = plain_labels(&saved.labels).chain(rule_labels(&volume.labels));
+    let labels = Labels::from_iter(labels.map(|(name, value)| (name.clone(), value.clone())));
+    if labels.len() > LABELS_MAX {
+        let message = format!(
+            "the volume was not replaced: its access rules and the saved labels exceed the limit \
+             of {LABELS_MAX} labels"
+        );
+        return Err(Failure::new(CONFLICT, message).hint("`nbdctl volume revoke` removes a rule"));
+    }
+    Ok(labels)
+}
+
 impl Restore<'_> {
     /// Decides what to do with a volume. Changes nothing.
     async fn plan(&self, saved: &SavedVolume) -> Result<Step, Failure> {
@@ -258,7 +281,8 @@ impl Restore<'_> {
             return Ok(Step::Create);
         };
         let volume = details.volume;
-        let is_alike = volume.size == saved.size && volume.labels == saved.labels;
+        let is_alike = volume.size == saved.size
+            && plain_labels(&volume.labels).eq(plain_labels(&saved.labels));
         let is_begun =
             is_alike && volume.description.starts_with(&unfinished_description(saved, None));
         if is_begun {
@@ -312,7 +336,7 @@ impl Restore<'_> {
                 self.replace(saved, volume).await
             }
             Step::Schedule(volume) => self.finish(saved, volume).await,
-            Step::Create => self.create(saved, None).await,
+            Step::Create => self.create(saved, saved.labels.clone(), None).await,
             Step::Keep(_) => Ok(()),
         }
     }
@@ -322,6 +346,7 @@ impl Restore<'_> {
         loop {
             // The control API deletes by name.
             let now = self.unchanged(volume).await?;
+            let labels = merged_labels(saved, &now.volume)?;
             // A session without a connection counts, because its client may be in a failover.
             if now.snapshots.count > 0 && now.sessions == 0 {
                 return self.overwrite(saved, &now.volume).await;
@@ -329,7 +354,7 @@ impl Restore<'_> {
             // Snapshots prevent the deletion, but it still closes the sessions of lost clients.
             let url = volume_url(&volume.name);
             match self.cluster.call(Box::new(move |client| client.delete(&url))).await {
-                Ok(_) => return self.create(saved, own_schedule(&now.volume)).await,
+                Ok(_) => return self.create(saved, labels, own_schedule(&now.volume)).await,
                 Err(failure) if failure.code() != CONFLICT => return Err(failure),
                 Err(_) if started_at.elapsed() < DETACH_TIMEOUT => {
                     tokio::time::sleep(DETACH_INTERVAL).await;
@@ -346,12 +371,14 @@ impl Restore<'_> {
         let _writer = self.cluster.attach(volume).await.map_err(|failure| {
             if failure.code() == FAILED { not_replaced(failure) } else { failure }
         })?;
-        let removed = volume.labels.keys().filter(|name| !saved.labels.contains_key(*name));
-        let labels = removed.map(|name| (name.clone(), None)).collect();
+        let removed =
+            plain_labels(&volume.labels).filter(|(name, _)| !saved.labels.contains_key(*name));
+        let labels = removed.map(|(name, _)| (name.clone(), None)).collect();
         let description = Some(unfinished_description(saved, own_schedule(volume)));
         self.update(volume, UpdateVolume { description, labels, ..Default::default() }).await?;
         // Together, the old and the new labels could exceed the limit of one request.
-        let labels = saved.labels.iter().map(|(name, value)| (name.clone(), Some(value.clone())));
+        let labels =
+            plain_labels(&saved.labels).map(|(name, value)| (name.clone(), Some(value.clone())));
         // A running schedule would replace good snapshots with snapshots of incomplete data.
         let snapshot_schedule = volume.snapshot_schedule.is_some().then(|| "none".to_owned());
         let update =
@@ -366,12 +393,17 @@ impl Restore<'_> {
         self.fill(saved, &volume, true).await
     }
 
-    async fn create(&self, saved: &SavedVolume, schedule: Option<&str>) -> Result<(), Failure> {
+    async fn create(
+        &self,
+        saved: &SavedVolume,
+        labels: Labels,
+        schedule: Option<&str>,
+    ) -> Result<(), Failure> {
         let request = CreateVolume {
             name: saved.name.clone(),
             size: Some(saved.size),
             description: unfinished_description(saved, schedule),
-            labels: saved.labels.clone(),
+            labels,
             source: None,
             snapshot_schedule: None,
             iops_limit: None,
@@ -379,6 +411,9 @@ impl Restore<'_> {
         };
         let create = move |client: &Client| client.create(&Url::new("/volumes"), &request, None);
         let volume: Volume = self.cluster.call(Box::new(create)).await?.parse()?;
+        if rule_labels(&volume.labels).next().is_some() {
+            self.progress.warn(&format!("note: restored the {}", rules_line(&volume)));
+        }
         drop(self.cluster.attach(&volume).await?);
         self.fill(saved, &volume, false).await
     }

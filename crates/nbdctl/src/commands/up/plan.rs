@@ -193,6 +193,7 @@ impl Plan {
             format!("--request-bytes-max={request_bytes_max}"),
             format!("--shutdown-deadline={shutdown_deadline}"),
         ];
+        flags.extend(self.tuning.hide_volume_names.then(|| "--hide-volume-names=true".to_owned()));
         let tls = self.ca_dir.iter().map(|dir| dir.join(nbd_ca::BALANCER));
         flags.extend(tls.map(|dir| format!("--tls={}", dir.display())));
         flags.extend(self.log_flag());

@@ -1,17 +1,18 @@
 //! `nbdctl volume grant` and `revoke`, which change the labels that are access rules.
 
 use nbd_access::{Grantee, Permission, RULE_PREFIX, Rule, rule_labels};
-use nbd_api::{UpdateVolume, Volume};
+use nbd_api::{Session, UpdateVolume, Volume, VolumeDetails};
 use nbd_service::stderr;
 
 use super::url;
+use crate::api::{Client, ListScope, Url};
 use crate::failure::Failure;
 use crate::human;
 use crate::output::CommandContext;
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
-    /// Let another project attach and clone a volume and its snapshots.
+    /// Let another project attach a volume and its snapshots, and clone the snapshots.
     #[command(after_help = GRANT_HELP)]
     #[command(group = clap::ArgGroup::new("access").required(true).args(["read", "write"]))]
     Grant {
@@ -61,8 +62,18 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
     let rule = Rule { grantee, permission };
     let update = UpdateVolume { labels: [rule.to_label()].into(), ..UpdateVolume::default() };
     let response = context.client.patch(&url(&name), &update)?;
-    context.out.print_response(&response, |_, volume| rules_line(volume))?;
+    context.out.print_response(&response, |_, volume| rules_line(volume) + "\n")?;
     let volume: Volume = response.parse()?;
+    if permission < Permission::Write
+        && let Some(holder) = absent_holder(&context.client, &name)?
+    {
+        stderr::print_line(&format!(
+            "note: {} holds the volume, but is not attached; if it belongs to {}, end its right \
+             with `nbdctl volume fence`",
+            human::visible(&holder),
+            rule.grantee
+        ));
+    }
     let cause = match rule.grantee.member().permission(&volume.name, &volume.labels) {
         left if left <= permission => return Ok(()),
         Permission::Manage => "the volume belongs to that project",
@@ -72,10 +83,22 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
     Ok(())
 }
 
-fn rules_line(volume: &Volume) -> String {
+/// The single writer that holds the volume without being attached. The cluster does not know whose
+/// it is, so a revocation leaves its right.
+fn absent_holder(client: &Client, name: &str) -> Result<Option<String>, Failure> {
+    let Some(holder) = client.fetch::<VolumeDetails>(&url(name))?.holder else { return Ok(None) };
+    let (sessions, mut is_attached) = (Url::new("/sessions").with("volume", name), false);
+    client.pages(&sessions, ListScope::All, |page: Vec<Session>| {
+        is_attached |= page.iter().any(|it| it.single_writer && it.attachment.is_some());
+        Ok(())
+    })?;
+    Ok((!is_attached).then_some(holder))
+}
+
+pub(crate) fn rules_line(volume: &Volume) -> String {
     let rules = Vec::from_iter(rule_labels(&volume.labels).map(|(name, value)| {
         human::visible(&format!("{} may {value}", name.trim_start_matches(RULE_PREFIX)))
     }));
     let rules = if rules.is_empty() { "none".to_owned() } else { rules.join(", ") };
-    format!("access rules of {}: {rules}\n", human::name(&volume.name))
+    format!("access rules of {}: {rules}", human::name(&volume.name))
 }

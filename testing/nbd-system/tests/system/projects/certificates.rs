@@ -2,7 +2,8 @@
 
 use nbd_ca::{Mode, Policy};
 use nbd_proto::NbdError;
-use nbd_testkit::{name_in_shard, require_tools, wait_until};
+use nbd_proto::constants::option_reply::ERR_PLATFORM;
+use nbd_testkit::{ClientError, Cluster, name_in_shard, require_tools, wait_until};
 
 use super::Site;
 use crate::support::command::tool;
@@ -60,6 +61,47 @@ fn a_forbidden_export_looks_like_a_missing_one() {
     wait_until("a warning about plain connections", is_warned);
 }
 
+// A device fails for good if its servers call the volume unknown.
+#[test]
+fn a_node_without_all_shards_calls_no_foreign_volume_unknown() {
+    let mut site = Site::of(Cluster::builder().shards(&[&["n1"], &["n2"]]));
+    let db = name_in_shard("shop/db", 1, 2);
+    let names = ["shop/clone", "shop/secret", "shop/missing"].map(|it| name_in_shard(it, 0, 2));
+    let [clone, secret, _] = &names;
+    site.run("shop", &format!("volume create {db}"));
+    site.run("shop", &format!("volume create {secret}"));
+    site.run("shop", &format!("volume clone {db} {clone}"));
+    site.run("shop", &format!("volume grant {clone} billing --write"));
+    site.attach("alice", clone).unwrap();
+
+    site.cluster.put_in_front(0);
+    for suffix in ["", "@ro", "@monday@ro", &format!("@single:{:032x},resume", 1)] {
+        let attach =
+            |name| site.attach_at(site.cluster.front(), "alice", &format!("{name}{suffix}"));
+        let [shared, others @ ..] = names.each_ref().map(|name| attach(name).unwrap_err());
+        let is_temporary = matches!(shared, ClientError::Refused { error: ERR_PLATFORM, .. });
+        assert_eq!(is_temporary, !suffix.is_empty(), "{suffix}: {shared}");
+        assert!(others.iter().all(|it| it.to_string() == shared.to_string()), "{others:?}");
+    }
+}
+
+#[test]
+fn a_flag_hides_the_volumes_of_clients_without_a_project() {
+    let flag = "--hide-volume-names=true";
+    let site = Site::of(Cluster::builder().argument(flag));
+    let ca = site.cluster.authority().path().display();
+    site.run("root", &format!("ca issue client backup --dir {ca}"));
+    let hiding = site.cluster.balancer_with(&[flag]);
+    for (front, export) in
+        [(&site.balancer, Some("shop/db")), (&hiding, None), (site.cluster.front(), None)]
+    {
+        let _client = site.attach_at(front, "backup", "shop/db").unwrap();
+        let page = front.get("/sessions").json();
+        assert_eq!(page["total"], 1);
+        assert_eq!(page["sessions"][0]["export"].as_str(), export);
+    }
+}
+
 /// The certificates of all sessions. A detached session has none.
 fn sessions(site: &Site) -> Vec<String> {
     let page = site.get("shop", "/sessions?volume=shop/db").json();
@@ -111,4 +153,27 @@ fn a_reader_cannot_write_and_a_revocation_leaves_no_session() {
     site.run("shop", "volume revoke shop/db billing/alice");
     assert_eq!(sessions(&site), ["shop/web"]);
     assert_eq!(owner.read(0, 3).unwrap(), b"two");
+}
+
+#[test]
+fn a_revocation_frees_only_the_right_of_an_attached_grantee() {
+    let mut site = Site::start();
+    let device = |id: u8| format!("shop/db@single:{id:032x}");
+    let revoke = |site: &Site| site.run("shop", "volume revoke shop/db billing");
+    let without_note = "access rules of shop/db: none\n";
+    site.run("shop", "volume create shop/db --label cinderblock/access/billing=write");
+    let _grantee = site.attach("alice", &device(1)).unwrap();
+    assert_eq!(revoke(&site), without_note);
+    let _owner = site.attach("web", &device(2)).unwrap();
+    assert_eq!(revoke(&site), without_note);
+
+    site.balancer.kill_9();
+    wait_until("a detached session", || sessions(&site) == [""]);
+    let note = revoke(&site);
+    assert!(note.contains(&format!("writer {:032x} holds", 2)) && note.contains("fence"), "{note}");
+    assert!(sessions(&site).is_empty());
+    let attach = |export: &str| site.attach_at(site.cluster.front(), "web", export);
+    let refusal = attach("shop/db").unwrap_err().to_string();
+    assert!(refusal.contains("may return"), "{refusal}");
+    attach(&format!("{},resume", device(2))).unwrap().write(0, b"back").unwrap();
 }

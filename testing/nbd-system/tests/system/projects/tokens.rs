@@ -113,6 +113,10 @@ fn a_token_manages_its_project_and_clones_what_it_may_read() {
 
     let copy = name_in_shard("billing/copy", 1, 2);
     site.run("shop", &format!("volume grant {db} billing --read"));
+    let refusal = site.exits("billing", &format!("volume clone {db} {copy}"), 5);
+    assert!(refusal.contains("ask its owner for a snapshot"), "{refusal}");
+    site.run("billing", &format!("volume clone {books} billing/draft"));
+    site.run("billing", "volume rm billing/draft --yes");
     site.run("billing", &format!("volume clone {db}@monday {copy}"));
     site.exits("billing", &format!("volume fence {db}"), 2);
     assert!(!site.get("billing", "/volumes").body.contains("shop"));

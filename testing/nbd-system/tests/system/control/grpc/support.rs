@@ -189,7 +189,7 @@ impl Caller {
 
     pub(crate) fn end(&self, session: &[u8]) -> Result<(), Status> {
         let session = session.to_vec().into();
-        let request = v1::EndSessionRequest { target: target(), session };
+        let request = v1::EndSessionRequest { target: target(), session, keeps_right: false };
         let reply = self.call(|mut client| {
             let request = request.clone();
             async move { client.end_session(request).await }
