@@ -76,6 +76,11 @@ impl Mounted {
     /// Returns the directory for containers. Only a volume without data gets `file_system`.
     pub(crate) fn mount(&self, name: &Name, id: &str, file_system: FileSystem) -> Result<PathBuf> {
         let _alone = self.busy.lock(name.as_str());
+        // A failed mount or the release would detach that device below its user.
+        ensure!(
+            self.has(name) || self.mounter.devices(&self.volume(name))?.is_empty(),
+            "the volume was attached by hand: run `nbdctl detach` first"
+        );
         let mut counts: Counts = json_file::read(&self.file(name))?;
         self.record(name, &counts)?;
         let path = self.mount_data(name, file_system).inspect_err(|_| {

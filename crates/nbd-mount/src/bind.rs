@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::disk::run;
-use crate::{Error, Mounter};
+use crate::{Attached, Error, Mounter};
 
 impl Mounter {
     /// Shows the file system that is mounted at `from` in the directory `to`.
@@ -48,8 +48,9 @@ impl Mounter {
             let is_same = mount.is_raw() && attached.target.read_only == read_only;
             return if is_same { Ok(()) } else { Err(Error::Occupied(mount.point)) };
         }
-        let mut devices = self.devices(volume)?.into_iter();
-        let found = devices.find(|attached| read_only || !attached.target.read_only);
+        let mut devices = self.devices(volume)?;
+        devices.sort_by_key(Attached::has_failed);
+        let found = devices.into_iter().find(|attached| read_only || !attached.target.read_only);
         let mut attached = found.ok_or(Error::NotAttached)?.unless_failed(None)?;
         // A read-only mount does not protect a device file, so readers get their own device.
         if read_only {

@@ -66,7 +66,7 @@ impl Attached {
         self.failure(mount).map(Error::Failed).map_or(Ok(self), Err)
     }
 
-    const fn has_failed(&self) -> bool {
+    pub(crate) const fn has_failed(&self) -> bool {
         matches!(self.state, State::Failed { .. })
     }
 }

@@ -96,9 +96,10 @@ impl Mounter {
             }
             fs::create_dir_all(path).map_err(Error::file(path))?;
             let mut flags = vec![file_system.mount_option()];
-            flags.extend(options.flags.iter().map(String::as_str));
-            flags.extend(read_only.then_some("ro"));
-            let arguments = ["-t", &file_system.to_string(), "-o", &flags.join(",")];
+            flags.extend(options.flags.iter().flat_map(|flag| flag.split(',')));
+            // Without `-w`, a refused mount is repeated as a read-only one, and counts as success.
+            let mode = if read_only || flags.contains(&"ro") { "-r" } else { "-w" };
+            let arguments = ["-t", &file_system.to_string(), "-o", &flags.join(","), mode];
             disk.run(Command::new("mount").args(arguments).arg(&disk.path).arg(path))?;
         }
         // Growth needs space. On a full cluster, users must still reach their files to delete some.

@@ -34,7 +34,11 @@ wait_for_writes() { wait_for has_lines $(($(lines) + 2)); }
 allow_containers
 start_manager
 start_plugin
-dockerd --iptables=false --bridge=none > /tmp/dockerd.log 2>&1 &
+# dockerd would give its own containerd only 15 s to start.
+echo 'disabled_plugins = ["cri"]' > /tmp/containerd.toml
+containerd --config /tmp/containerd.toml --address /run/containerd.sock &> /tmp/containerd.log &
+wait_for grep -qs 'successfully booted' /tmp/containerd.log
+dockerd --containerd=/run/containerd.sock --iptables=false --bridge=none > /tmp/dockerd.log 2>&1 &
 wait_for grep -qs 'API listen' /tmp/dockerd.log
 tar -C /usr -c bin/busybox | docker import - busybox
 
@@ -62,6 +66,9 @@ step "a failed mount leaves nothing behind"
 nbdctl volume create docker/small 32MiB --label docker/fs=xfs
 refuses 1 "xfs needs" call Mount small a
 wait_for has_devices 1
+nbdctl attach docker/small --device "$DEV" --retry-for 1m
+refuses 1 "attached by hand" call Mount small a
+nbdctl detach "$DEV"
 
 step "a volume with data keeps its file system, and each mount counts"
 sync $POINTS/db/data/copy
