@@ -30,7 +30,8 @@ impl Site {
     /// Has the tokens `root`, `shop` and `billing`, and the certificates `shop/web`,
     /// `billing/alice` and `billing/bob`.
     fn of(cluster: ClusterBuilder) -> Self {
-        let cluster = cluster.default_size("4KiB").tls(Policy::default()).start();
+        let mut cluster = cluster.default_size("4KiB").tls(Policy::default()).start();
+        cluster.wait_for_map();
         let tokens = cluster.directory().join("tokens");
         let lines = "admin:ops:root\nadmin/shop:ci:shop\nadmin/billing:ci:billing\n";
         fs::write(&tokens, lines).unwrap();

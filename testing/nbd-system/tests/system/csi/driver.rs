@@ -34,7 +34,11 @@ pub(super) struct Driver {
 impl Site {
     pub(super) fn start() -> Self {
         let cluster = Cluster::builder().shards(&[&["a"], &["b"]]).start();
-        Self { control: cluster.control(), balancer: cluster.balancer(), cluster }
+        let control = cluster.control();
+        wait_until("the format level of limits", || {
+            control.get("/api/v1/cluster/upgrade").json()["level"].as_u64() >= Some(6)
+        });
+        Self { control, balancer: cluster.balancer(), cluster }
     }
 
     pub(super) fn driver(&self) -> Driver {

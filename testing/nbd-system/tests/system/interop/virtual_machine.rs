@@ -6,7 +6,8 @@ use crate::up::support::exits;
 
 #[test]
 fn qemu_disk_creates_no_volume_and_ends_no_writer() {
-    let cluster = Cluster::builder().auto_create(true).start();
+    let mut cluster = Cluster::builder().auto_create(true).start();
+    cluster.wait_for_map();
     let node = cluster.node();
     let disk = |code| {
         let words = ["qemu-disk", "vm", "--libvirt", "--retry-for=0s", "--nbd", &node.uri("")];
@@ -56,7 +57,8 @@ mod long {
     fn a_guest_outlasts_its_load_balancer_and_stops_at_a_fence() {
         require_tools!["python3"];
         let Some(program) = find_qemu() else { return skip(file!(), "needs Debian on x86-64") };
-        let cluster = Cluster::start();
+        let mut cluster = Cluster::start();
+        cluster.wait_for_map();
         let policy = Policy { nodes: Mode::Off, ..Policy::all(Mode::Allow) };
         let ca = TestCa::new("test", &[], policy);
         let mut balancer = cluster.balancer_with(&[&format!("--tls={}", ca.balancer().display())]);

@@ -105,6 +105,7 @@ export NAME=${DEV##*/}
 mount --bind $P/db /mnt
 dd if=/dev/zero of=/mnt/fio bs=1M count=4 conv=fsync status=none
 start_fio
+earlier=$(reconnects)
 kill_driver
 kill_manager
 wait_for_io
@@ -113,7 +114,7 @@ start_driver --nbd "$SERVER0"
 stage db
 publish db $P/db
 stop_fio "node pod replaced"
-[ "$(reconnects)" = 0 ] || die "the device lost its connection"
+[ "$(reconnects)" = "$earlier" ] || die "the device lost its connection"
 umount /mnt
 sync
 
