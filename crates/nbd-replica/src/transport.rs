@@ -356,7 +356,7 @@ impl TransportHandle {
         self.shared.book.read().nodes().filter_map(|peer| peer.broken_link()).collect()
     }
 
-    /// The receiving side, for [`nbd_rpc::server`].
+    /// The receiving side, for [`nbd_rpc::server()`].
     #[must_use]
     pub fn service(&self) -> RaftTransportServer {
         RaftTransportServer::new(TransportService::new(Arc::clone(&self.shared)))
