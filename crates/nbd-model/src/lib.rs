@@ -40,6 +40,7 @@ pub mod placement;
 pub mod range;
 mod recovery;
 pub mod redirect;
+mod retention;
 pub mod schedule;
 pub mod shard_map;
 pub mod snapshot;
@@ -83,6 +84,7 @@ pub use outcome::{KnownRollback, Labels, Outcome, Rejection, SessionInfo, Volume
 pub use placement::{DEFAULT_VOLUME_NAME, shard_of, volume_name};
 pub use range::ByteRange;
 pub use redirect::{NameHolder, Redirect, RedirectStep};
+pub use retention::{Periods, TimeSlot};
 pub use schedule::{InvalidSchedule, Period, Schedule};
 pub use shard_map::{ShardMap, ShardMapError};
 pub use snapshot::{SnapshotInfo, is_new_volume_name, is_snapshot_name};

@@ -49,7 +49,7 @@ pub use identity::{Certificate, Identity, Role, any_node_dns_name, node_dns_name
 pub use policy::{Mode, Policy};
 pub use refusal::{Reason, Refusal};
 pub use stream::Stream;
-pub use verify::system_ca_certificates;
+pub use verify::{install_default_provider, system_ca_certificates};
 
 /// A future in a box. This crate compiles its body, and callers do not.
 pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -59,6 +59,12 @@ pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
     &PROVIDER
 }
 
+/// Gives the same algorithms to libraries that set up rustls themselves, such as the S3 client.
+pub fn install_default_provider() {
+    // An error means that an earlier call has done it.
+    let _ = CryptoProvider::clone(provider()).install_default();
+}
+
 fn algorithms() -> &'static WebPkiSupportedAlgorithms {
     &provider().signature_verification_algorithms
 }

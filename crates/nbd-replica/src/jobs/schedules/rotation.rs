@@ -6,11 +6,13 @@ use std::time::Duration;
 use metrics::{Counter, counter};
 use nbd_front::{RunError, unix_time_ms};
 use nbd_model::limits::{SNAPSHOT_VOLUMES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
-use nbd_model::{Labels, NewSnapshot, Outcome, Schedule, VolumeId, encode_automatic_snapshot};
+use nbd_model::{
+    Labels, NewSnapshot, Outcome, Periods, Schedule, TimeSlot, VolumeId, encode_automatic_snapshot,
+};
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use super::plan::{self, Periods, TimeSlot};
+use super::plan;
 use super::{CHECK_INTERVAL, delete_unused, deletion_counter, is_serving};
 use crate::sessions::hosted::{HostedShard, ScheduleFailure};
 

@@ -1,3 +1,4 @@
+use jiff::Timestamp;
 use nbd_model::snapshot::KEEP_LABEL;
 use nbd_model::{Labels, LogIndex, VolumeId, is_snapshot_name};
 
@@ -71,7 +72,9 @@ fn a_slot_is_named_after_its_start_in_utc() {
     ] {
         assert_eq!(Periods::at(ms(time)).slot(schedule.parse().unwrap()).unwrap().name(), name);
     }
-    assert!(is_snapshot_name(&Periods::at(u64::MAX).start(Period::Hourly).name()));
+    assert!(is_snapshot_name(
+        &Periods::at(u64::MAX).slot("hourly:1".parse().unwrap()).unwrap().name()
+    ));
 }
 
 #[test]
