@@ -1,1 +1,3 @@
 //! Backup repositories.
+
+pub mod store;

@@ -1,0 +1,289 @@
+//! Objects as the files of a directory.
+//!
+//! Only writes use `object_store`. Its listings omit each file that it cannot examine, and it does
+//! not sync deletions. Either could leave a manifest whose packs were pruned.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use jiff::Timestamp;
+use object_store::ObjectStoreExt;
+use object_store::local::LocalFileSystem;
+
+use super::{Object, Store, StoreError, StoreErrorKind, find_cause, root_cause};
+
+#[derive(Debug)]
+pub(super) struct DirectoryStore {
+    root: Arc<Root>,
+    writer: LocalFileSystem,
+}
+
+impl DirectoryStore {
+    pub(super) fn create(path: &Path) -> Result<Self, StoreError> {
+        let create = || {
+            let path = std::path::absolute(path)?;
+            let missing = path.ancestors().take_while(|directory| !directory.exists()).count();
+            fs::create_dir_all(&path)?;
+            path.ancestors().skip(1).take(missing).try_for_each(sync_directory)
+        };
+        create().map_err(|error| failure("create the directory", path, &error))?;
+        Self::open(path)
+    }
+
+    pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
+        let open = || -> io::Result<Self> {
+            // With the dot, anything but a directory is refused.
+            let root = Root { path: path.to_owned(), handle: File::open(path.join("."))? };
+            let writer = LocalFileSystem::new_with_prefix(path)?.with_fsync(true);
+            Ok(Self { root: Arc::new(root), writer })
+        };
+        open().map_err(|error| match error.kind() {
+            ErrorKind::NotFound => no_directory(path),
+            _ => failure("open the directory", path, &error),
+        })
+    }
+
+    /// Runs `work` on a blocking thread. It gets the repository's directory and `path`.
+    async fn run<T: Send + 'static>(
+        &self,
+        verb: &'static str,
+        path: &str,
+        work: impl FnOnce(&Path, &Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let (root, path) = (Arc::clone(&self.root), PathBuf::from(path));
+        let task = tokio::task::spawn_blocking(move || {
+            let result = work(&root.path, &path);
+            root.check()?;
+            result.map_err(|error| failure(verb, &root.path.join(path), &error))
+        });
+        task.await.map_err(|error| StoreError::new(StoreErrorKind::Other, error.to_string()))?
+    }
+}
+
+#[async_trait]
+impl Store for DirectoryStore {
+    async fn put(&self, path: &str, content: Bytes) -> Result<(), StoreError> {
+        // The writer would create a vanished repository again, on the wrong disk.
+        self.run("write", path, |_, _| Ok(())).await?;
+        let written = self.writer.put(&path.into(), content.into()).await;
+        self.run("write", path, |root, path| {
+            written.map_err(|error| {
+                let kind = find_cause(&error).map_or(ErrorKind::Other, io::Error::kind);
+                io::Error::new(kind, root_cause(&error))
+            })?;
+            // The writer syncs higher directories only if it made them. A killed run may not have.
+            path.ancestors().skip(2).try_for_each(|above| sync_directory(&root.join(above)))
+        })
+        .await
+    }
+
+    async fn get_range(&self, path: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
+        self.run("read", path, move |root, path| {
+            let file = File::open(root.join(path))?;
+            let length = range.end.min(file.metadata()?.len()).saturating_sub(range.start);
+            let mut content = vec![0; usize::try_from(length).map_err(io::Error::other)?];
+            file.read_exact_at(&mut content, range.start)?;
+            Ok(content.into())
+        })
+        .await
+    }
+
+    async fn list(&self, prefix: &str) -> Result<Vec<Object>, StoreError> {
+        let mut files = self.run("list", prefix, files_below).await?;
+        files.retain(|file| !is_unfinished(file));
+        Ok(files)
+    }
+
+    async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
+        let entries = self.run("list", prefix, |root, path| entries(&root.join(path))).await?;
+        Ok(entries.into_iter().filter_map(|(name, entry)| entry.is_dir().then_some(name)).collect())
+    }
+
+    async fn delete(&self, path: &str) -> Result<(), StoreError> {
+        self.run("delete", path, |root, path| {
+            let file = root.join(path);
+            if_present(fs::remove_file(&file))?;
+            if_present(sync_directory(file.parent().unwrap_or(root))).map(drop)
+        })
+        .await
+    }
+
+    async fn delete_unfinished(&self, prefix: &str) -> Result<(), StoreError> {
+        for file in self.run("list", prefix, files_below).await? {
+            if is_unfinished(&file) {
+                self.delete(&file.path).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The repository's directory.
+#[derive(Debug)]
+struct Root {
+    path: PathBuf,
+    handle: File,
+}
+
+impl Root {
+    /// Fails if the path leads elsewhere now. A detached disk leaves an empty mount point behind.
+    fn check(&self) -> Result<(), StoreError> {
+        let identity = |metadata: Metadata| (metadata.dev(), metadata.ino());
+        let failed = |error| failure("open the directory", &self.path, &error);
+        let opened = identity(self.handle.metadata().map_err(failed)?);
+        let current = if_present(fs::metadata(&self.path)).map_err(failed)?.map(identity);
+        if current == Some(opened) { Ok(()) } else { Err(no_directory(&self.path)) }
+    }
+}
+
+fn files_below(root: &Path, prefix: &Path) -> io::Result<Vec<Object>> {
+    let mut files = Vec::new();
+    for (name, metadata) in entries(&root.join(prefix))? {
+        let path = prefix.join(name);
+        if metadata.is_dir() {
+            files.extend(files_below(root, &path)?);
+        } else {
+            let modified = Timestamp::try_from(metadata.modified()?).map_err(io::Error::other)?;
+            files.push(Object { path: path.display().to_string(), size: metadata.len(), modified });
+        }
+    }
+    Ok(files)
+}
+
+/// The names in `directory`, with what they lead to. A missing directory has none.
+fn entries(directory: &Path) -> io::Result<Vec<(String, Metadata)>> {
+    let mut entries = Vec::new();
+    if follow(directory)?.is_none() {
+        return Ok(entries);
+    }
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        // A repository may have a whole disk, and only root can read this directory of the disk.
+        if name != "lost+found" {
+            entries.extend(follow(&entry.path())?.map(|metadata| (name, metadata)));
+        }
+    }
+    Ok(entries)
+}
+
+/// What `path` leads to, if it exists. A broken link is an error, because its target may return.
+fn follow(path: &Path) -> io::Result<Option<Metadata>> {
+    match if_present(fs::metadata(path))? {
+        None if path.components().as_path().is_symlink() => {
+            Err(io::Error::other(format!("the target of the link {path:?} is missing")))
+        }
+        metadata => Ok(metadata),
+    }
+}
+
+/// The writer fills the file `NAME#NUMBER`, and then renames it.
+fn is_unfinished(file: &Object) -> bool {
+    file.path.rsplit_once('#').is_some_and(|(_, number)| number.parse::<u32>().is_ok())
+}
+
+fn sync_directory(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}
+
+fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn no_directory(path: &Path) -> StoreError {
+    let advice = "check the path, and that its disk is mounted";
+    let message = format!("the directory {} does not exist; {advice}", path.display());
+    StoreError::new(StoreErrorKind::NoStore, message)
+}
+
+fn failure(verb: &str, path: &Path, error: &io::Error) -> StoreError {
+    let (kind, advice) = match error.kind() {
+        ErrorKind::NotFound => (StoreErrorKind::NotFound, ""),
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
+            (StoreErrorKind::Denied, "; check the permissions and the mount options")
+        }
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+            (StoreErrorKind::Full, "; the disk is full, so free some space on it")
+        }
+        _ => (StoreErrorKind::Other, ""),
+    };
+    StoreError::new(kind, format!("cannot {verb} {}: {error}{advice}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    async fn store_with_pack() -> (tempfile::TempDir, PathBuf, DirectoryStore) {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("new/ä %20#1");
+        let store = DirectoryStore::create(&root).unwrap();
+        store.put("v/packs/a", "content".into()).await.unwrap();
+        (directory, root, store)
+    }
+
+    #[tokio::test]
+    async fn objects_are_read_listed_and_deleted() {
+        let (_directory, _, store) = store_with_pack().await;
+        assert_eq!(store.get_range("v/packs/a", 3..u64::MAX).await.unwrap(), "tent");
+        assert_eq!(store.get_range("v/packs/a", 9..10).await.unwrap(), "");
+        for prefix in ["", "v", "v/packs/"] {
+            assert_eq!(store.list(prefix).await.unwrap()[0].path, "v/packs/a");
+        }
+        assert_eq!(store.list("v/pa").await.unwrap(), []);
+        assert_eq!(store.list_directories("").await.unwrap(), ["v"]);
+        for path in ["v/packs/a", "v/packs/a", "w/packs/a"] {
+            store.delete(path).await.unwrap();
+            assert!(store.get_range(path, 0..1).await.unwrap_err().is_not_found());
+        }
+    }
+
+    #[tokio::test]
+    async fn the_file_of_a_killed_writer_is_hidden_and_can_be_deleted() {
+        let (_directory, root, store) = store_with_pack().await;
+        std::mem::forget(store.writer.put_multipart(&"v/packs/b".into()).await.unwrap());
+        let files = || fs::read_dir(root.join("v/packs")).unwrap().count();
+        assert_eq!((files(), store.list("v").await.unwrap().len()), (2, 1));
+        store.delete_unfinished("v").await.unwrap();
+        assert_eq!((files(), store.list("v").await.unwrap().len()), (1, 1));
+    }
+
+    #[tokio::test]
+    async fn a_detached_disk_is_not_an_empty_repository() {
+        let (directory, root, store) = store_with_pack().await;
+        fs::rename(&root, directory.path().join("detached")).unwrap();
+        let reopened = DirectoryStore::open(&root).unwrap_err();
+        fs::create_dir(&root).unwrap();
+        for error in [
+            reopened,
+            store.list("v").await.unwrap_err(),
+            store.get_range("v/packs/a", 0..1).await.unwrap_err(),
+            store.delete("v/packs/a").await.unwrap_err(),
+            store.put("v/packs/b", "b".into()).await.unwrap_err(),
+        ] {
+            assert_eq!(error.kind(), StoreErrorKind::NoStore, "{error}");
+        }
+        assert!(!root.join("v").exists());
+    }
+
+    #[tokio::test]
+    async fn a_listing_fails_on_what_it_cannot_examine() {
+        let (_directory, root, store) = store_with_pack().await;
+        symlink("absent", root.join("v/backups")).unwrap();
+        symlink("loop", root.join("v/packs/loop")).unwrap();
+        for prefix in ["v", "v/backups/", "v/packs", "v/packs/a"] {
+            assert_eq!(store.list(prefix).await.unwrap_err().kind(), StoreErrorKind::Other);
+        }
+    }
+}

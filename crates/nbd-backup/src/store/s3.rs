@@ -1,0 +1,148 @@
+//! Objects in an S3 bucket. `object_store` signs requests, repeats them, and pages through listings.
+
+mod answer;
+mod settings;
+#[cfg(test)]
+mod tests;
+mod transport;
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use jiff::Timestamp;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{
+    GetOptions, ObjectStore, ObjectStoreExt, RetryConfig, RetryError, StaticCredentialProvider,
+};
+use reqwest::StatusCode;
+
+pub(super) use self::settings::Settings;
+use self::transport::{RequestedBytes, Transport};
+use super::limits::RETRY_TIME;
+use super::{Location, Object, Store, StoreError, StoreErrorKind, find_cause, root_cause};
+
+pub(super) struct S3Store {
+    location: Location,
+    settings: Arc<Settings>,
+    objects: PrefixStore<AmazonS3>,
+}
+
+impl S3Store {
+    pub(super) fn open(
+        bucket: &str,
+        prefix: &str,
+        settings: Settings,
+        ca_file: Option<&std::path::Path>,
+    ) -> Result<Self, StoreError> {
+        let location = Location::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() };
+        let settings = Arc::new(settings);
+        let credential = AwsCredential {
+            key_id: settings.key_id.clone(),
+            secret_key: settings.secret_key.clone(),
+            token: settings.token.clone(),
+        };
+        let retry = RetryConfig {
+            max_retries: usize::MAX,
+            retry_timeout: RETRY_TIME,
+            ..Default::default()
+        };
+        let mut builder = AmazonS3Builder::new()
+            .with_bucket_name(bucket)
+            .with_region(&settings.region)
+            // Without credentials, the library would ask a metadata service for some.
+            .with_credentials(Arc::new(StaticCredentialProvider::new(credential)))
+            .with_http_connector(Transport::new(Arc::clone(&settings), ca_file)?)
+            .with_disable_bulk_delete(true)
+            .with_retry(retry);
+        builder = match &settings.endpoint {
+            Some(endpoint) => builder.with_endpoint(endpoint.as_str()),
+            // Amazon's certificates do not cover a bucket with a dot as a part of the host name.
+            None => builder.with_virtual_hosted_style_request(
+                bucket.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')),
+            ),
+        };
+        let objects = builder
+            .build()
+            .and_then(|bucket| Ok(PrefixStore::new(bucket, Path::parse(prefix)?)))
+            .map_err(|error| StoreError::settings(format!("cannot open {location}: {error}")))?;
+        Ok(Self { location, settings, objects })
+    }
+
+    fn failure(
+        &self,
+        verb: &str,
+        path: &str,
+        error: &(dyn std::error::Error + 'static),
+    ) -> StoreError {
+        let (kind, cause) = match find_cause::<StoreError>(error) {
+            Some(cause) => (cause.kind(), cause.to_string()),
+            None => (StoreErrorKind::Other, self.settings.printable(&root_cause(error))),
+        };
+        StoreError::new(kind, format!("cannot {verb} {}/{path}: {cause}", self.location))
+    }
+}
+
+#[async_trait]
+impl Store for S3Store {
+    async fn put(&self, path: &str, content: Bytes) -> Result<(), StoreError> {
+        let written = self.objects.put(&path.into(), content.into()).await;
+        written.map(drop).map_err(|error| self.failure("write", path, &error))
+    }
+
+    async fn get_range(&self, path: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
+        // Servers read offsets as signed numbers.
+        let range = range.start..range.end.min(i64::MAX.unsigned_abs());
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        let mut options = GetOptions::new().with_range(Some(range.clone()));
+        options.extensions.insert(RequestedBytes(range.end - range.start));
+        let read = async { self.objects.get_opts(&path.into(), options).await?.bytes().await };
+        read.await.or_else(|error| match find_cause(&error).and_then(RetryError::status) {
+            Some(StatusCode::RANGE_NOT_SATISFIABLE) => Ok(Bytes::new()),
+            _ => Err(self.failure("read", path, &error)),
+        })
+    }
+
+    async fn list(&self, prefix: &str) -> Result<Vec<Object>, StoreError> {
+        let directory = Path::from(prefix);
+        let failed = |error| self.failure("list", prefix, &error);
+        let (mut listing, mut objects) = (self.objects.list(Some(&directory)), Vec::new());
+        while let Some(entry) = listing.try_next().await.map_err(failed)? {
+            let modified = Timestamp::from_millisecond(entry.last_modified.timestamp_millis())
+                .map_err(|error| self.failure("list", prefix, &error))?;
+            // Web consoles store a new folder as an empty object.
+            if entry.location != directory {
+                objects.push(Object { path: entry.location.into(), size: entry.size, modified });
+            }
+        }
+        Ok(objects)
+    }
+
+    async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
+        let listing = self.objects.list_with_delimiter(Some(&prefix.into())).await;
+        let listing = listing.map_err(|error| self.failure("list", prefix, &error))?;
+        Ok(listing.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
+    }
+
+    async fn delete(&self, path: &str) -> Result<(), StoreError> {
+        let deleted = self.objects.delete(&path.into()).await;
+        match deleted.map_err(|error| self.failure("delete", path, &error)) {
+            Err(error) if error.is_not_found() => Ok(()),
+            result => result,
+        }
+    }
+}
+
+impl fmt::Debug for S3Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The library's output would show the access key.
+        f.debug_struct("S3Store").field("location", &self.location).finish_non_exhaustive()
+    }
+}

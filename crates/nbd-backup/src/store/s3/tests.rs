@@ -1,0 +1,192 @@
+//! The S3 store against a server on loopback that sends prepared answers.
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::time::Instant;
+
+use super::*;
+use crate::store::StoreErrorKind as Kind;
+use crate::store::limits::SILENCE_MAX;
+
+/// Each credential contains the word "hidden".
+fn settings(name: &str, value: &str) -> Result<Settings, StoreError> {
+    let variables = [
+        (name, value),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1"),
+        ("AWS_ACCESS_KEY_ID", "hidden-id\r\n"),
+        ("AWS_SECRET_ACCESS_KEY", "hidden-secret"),
+        ("AWS_SESSION_TOKEN", "hidden-token"),
+    ];
+    Settings::read(&|name| variables.iter().find(|set| set.0 == name).map(|set| set.1.into()))
+}
+
+fn store_at(endpoint: &str) -> S3Store {
+    S3Store::open("bucket", "prod", settings("AWS_ENDPOINT_URL", endpoint).unwrap(), None).unwrap()
+}
+
+async fn listen(scheme: &str) -> (S3Store, TcpListener) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    (store_at(&format!("{scheme}://{}", listener.local_addr().unwrap())), listener)
+}
+
+/// A store whose server sends `answers` in turn, and the requests that the server has got.
+async fn scripted(answers: Vec<String>) -> (S3Store, Arc<Mutex<Vec<String>>>) {
+    let (store, listener) = listen("http").await;
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let log = Arc::clone(&requests);
+    tokio::spawn(async move {
+        for answer in answers.into_iter().chain(std::iter::repeat(refusal(400, "Unexpected", ""))) {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let mut request = String::new();
+            while stream.read_line(&mut request).await.unwrap() > 2 {}
+            let length = request.lines().find_map(|line| line.strip_prefix("content-length: "));
+            let length = length.map_or(0, |length| length.parse().unwrap());
+            (&mut stream).take(length).read_to_string(&mut request).await.unwrap();
+            log.lock().push(request);
+            let _ = stream.write_all(answer.as_bytes()).await;
+        }
+    });
+    (store, requests)
+}
+
+fn answer(status: u16, headers: &str, body: &str) -> String {
+    format!("HTTP/1.1 {status} X\r\nconnection: close\r\netag: \"1\"\r\n{headers}\r\n{body}")
+}
+
+fn refusal(status: u16, code: &str, message: &str) -> String {
+    answer(status, "", &format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>"))
+}
+
+fn page(keys: Range<u32>, end: &str) -> String {
+    let fields = "<Size>7</Size><LastModified>2026-01-02T03:04:05.678Z</LastModified>";
+    let keys = keys.map(|key| format!("<Contents><Key>prod/v/{key}</Key>{fields}</Contents>"));
+    let keys = keys.collect::<Vec<_>>().concat();
+    answer(200, "", &format!("<ListBucketResult>{keys}{end}</ListBucketResult>"))
+}
+
+#[tokio::test]
+async fn an_upload_is_repeated_after_overload_and_a_lost_answer() {
+    let failures = [refusal(500, "InternalError", ""), answer(429, "", ""), String::new()];
+    let (store, requests) = scripted([&failures[..], &[answer(200, "", "")]].concat()).await;
+    store.put("v/a", "content".into()).await.unwrap();
+    assert_eq!(requests.lock().len(), 4);
+    for request in requests.lock().iter() {
+        assert!(request.starts_with("PUT /bucket/prod/v/a ") && request.ends_with("content"));
+    }
+}
+
+#[tokio::test]
+async fn a_read_is_short_only_past_the_end_of_the_object() {
+    let range = "content-range: bytes 3-6/7\r\n";
+    let (store, _) = scripted(vec![
+        answer(206, &format!("{range}content-length: 4\r\n"), "te"),
+        answer(206, range, "te"),
+        answer(206, range, "tent"),
+        refusal(416, "InvalidRange", ""),
+    ])
+    .await;
+    assert_eq!(store.get_range("v/a", 3..100).await.unwrap(), "tent");
+    assert_eq!(store.get_range("v/a", 7..100).await.unwrap(), "");
+}
+
+#[tokio::test]
+async fn a_listing_has_all_pages_although_one_breaks_off() {
+    let more = "<IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken>";
+    let last = page(1000..1010, "");
+    let answers = vec![page(0..1000, more), refusal(503, "SlowDown", ""), last[..400].into(), last];
+    let (store, requests) = scripted(answers).await;
+    let objects = store.list("v").await.unwrap();
+    let modified = "2026-01-02T03:04:05.678Z".parse().unwrap();
+    assert_eq!(objects[1009..], [Object { path: "v/1009".into(), size: 7, modified }]);
+    assert!(requests.lock()[3].contains("continuation-token=t&list-type=2&prefix=prod%2Fv%2F "));
+}
+
+#[tokio::test]
+async fn no_other_answer_passes_for_a_listing() {
+    for answer in [
+        answer(200, "", "<html><body>Please log in</body></html>"),
+        refusal(404, "NoSuchBucket", ""),
+        page(0..3, "<IsTruncated>true</IsTruncated>"),
+        page(0..3, &" ".repeat(9 << 20)),
+    ] {
+        let (store, _) = scripted(vec![answer; 2]).await;
+        store.list("v").await.unwrap_err();
+        store.list_directories("").await.unwrap_err();
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_names_its_cause_at_once_and_no_credential() {
+    let echo = "hidden-id hidden-secret hidden-token \x1b[2J";
+    for (answer, kind, words) in [
+        (refusal(404, "NoSuchKey", ""), Kind::NotFound, "object does not exist"),
+        (refusal(404, "NoSuchBucket", ""), Kind::NoStore, "bucket does not exist"),
+        (answer(404, "", "<html>"), Kind::Settings, "AWS_ENDPOINT_URL"),
+        (answer(302, "location: /login\r\n", ""), Kind::Settings, "AWS_ENDPOINT_URL"),
+        (refusal(403, "SignatureDoesNotMatch", echo), Kind::Denied, "AWS_SECRET_ACCESS_KEY"),
+        (refusal(400, "ExpiredToken", ""), Kind::Denied, "AWS_SESSION_TOKEN"),
+        (refusal(403, "RequestTimeTooSkewed", ""), Kind::Settings, "clocks"),
+        (refusal(301, "PermanentRedirect", ""), Kind::Settings, "AWS_REGION"),
+        (refusal(507, "XMinioStorageFull", ""), Kind::Full, "is full"),
+        (refusal(403, "QuotaExceeded", ""), Kind::Full, "is full"),
+    ] {
+        let (store, _) = scripted(vec![answer; 2]).await;
+        let error = store.get_range("v/a", 0..1).await.unwrap_err();
+        let text = format!("{error} {store:?}");
+        assert_eq!(error.kind(), kind, "{text}");
+        assert!(text.contains("s3://bucket/prod/v/a") && text.contains(words), "{text}");
+        assert!(!text.contains("hidden") && !text.contains('\x1b'), "{text}");
+        assert_eq!(store.delete("v/a").await.is_ok(), kind == Kind::NotFound);
+    }
+}
+
+#[tokio::test]
+async fn a_closed_port_is_not_retried_for_long() {
+    let closed = TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let (address, start) = (closed.local_addr().unwrap(), Instant::now());
+    let error = store_at(&format!("http://{address}")).list("").await.unwrap_err().to_string();
+    assert!(error.contains(&format!("cannot reach {address}: Connection refused")), "{error}");
+    assert!(start.elapsed() < RETRY_TIME / 2);
+}
+
+#[tokio::test]
+async fn a_large_upload_gets_more_time_but_not_forever() {
+    let (store, listener) = listen("http").await;
+    let start = Instant::now();
+    let (result, _stream) = tokio::join!(store.put("a", vec![0; 4 << 20].into()), async {
+        let mut stream = listener.accept().await.unwrap().0;
+        stream.read_u8().await.unwrap();
+        tokio::time::pause();
+        stream
+    });
+    assert!(result.unwrap_err().to_string().contains("no answer for"));
+    assert!(start.elapsed() > 5 * SILENCE_MAX);
+}
+
+#[tokio::test]
+async fn https_to_a_plain_server_is_a_tls_error() {
+    let (store, listener) = listen("https").await;
+    let (result, _stream) = tokio::join!(store.list(""), async {
+        let mut stream = listener.accept().await.unwrap().0;
+        stream.write_all(answer(400, "", "").as_bytes()).await.unwrap();
+        stream
+    });
+    assert_eq!(result.unwrap_err().kind(), Kind::Tls);
+}
+
+#[test]
+fn a_bad_variable_is_named_without_its_value() {
+    for (name, value) in [
+        ("AWS_ACCESS_KEY_ID", ""),
+        ("AWS_SECRET_ACCESS_KEY", " "),
+        ("AWS_SESSION_TOKEN", "hidden\ntoken"),
+        ("AWS_REGION", "a/b"),
+        ("AWS_ENDPOINT_URL", "localhost:9000"),
+        ("AWS_ENDPOINT_URL", "http://user:hidden@localhost"),
+    ] {
+        let error = settings(name, value).unwrap_err().to_string();
+        assert!(error.starts_with(name) && !error.contains("hidden"), "{error}");
+    }
+}
