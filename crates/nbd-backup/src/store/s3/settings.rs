@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::fmt;
-use std::net::IpAddr;
 
 use reqwest::Url;
 
@@ -52,13 +51,6 @@ impl Settings {
             token: optional("AWS_SESSION_TOKEN")?,
             region,
             endpoint: optional("AWS_ENDPOINT_URL")?.as_deref().map(parse_endpoint).transpose()?,
-        })
-    }
-
-    pub(super) fn is_loopback(&self) -> bool {
-        self.endpoint.as_ref().and_then(Url::host_str).is_some_and(|host| {
-            let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-            host == "localhost" || address.is_ok_and(|address| address.is_loopback())
         })
     }
 

@@ -82,7 +82,7 @@ async fn a_read_is_short_only_past_the_end_of_the_object() {
     let (store, _) = scripted(vec![
         answer(206, &format!("{range}content-length: 4\r\n"), "te"),
         answer(206, range, "te"),
-        answer(206, range, "tent"),
+        answer(206, &format!("{range}content-length: 4\r\n"), "tent"),
         refusal(416, "InvalidRange", ""),
     ])
     .await;

@@ -45,6 +45,7 @@ impl Transport {
             .user_agent(concat!("cinderblock/", env!("CARGO_PKG_VERSION")))
             .connect_timeout(CONNECT_TIMEOUT)
             .http1_only()
+            .no_proxy()
             // A redirect would carry the session token to another host, or turn a PUT into a GET.
             .redirect(reqwest::redirect::Policy::none());
         // The system's verifier cannot be built on a machine without CAs, even for plain HTTP.
@@ -54,9 +55,6 @@ impl Transport {
         } else {
             builder.tls_certs_merge(authorities)
         };
-        if settings.is_loopback() {
-            builder = builder.no_proxy();
-        }
         let client = builder.build().map_err(|error| {
             let cause = root_cause(&error);
             StoreError::settings(format!("cannot load the CAs: {cause}; check --ca-file"))
