@@ -15,6 +15,7 @@ mod python;
 /// A program that tests run, and the Debian package that has it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tool {
+    /// The name of a program, or the absolute path of a library.
     binary: &'static str,
     package: &'static str,
 }
@@ -24,7 +25,7 @@ pub(crate) const fn tool(binary: &'static str, package: &'static str) -> Tool {
 }
 
 /// The programs of the standard tier.
-const TOOLS: [Tool; 20] = [
+const TOOLS: [Tool; 22] = [
     tool("nbdinfo", "libnbd-bin"),
     tool("nbdcopy", "libnbd-bin"),
     // Part of libnbd-bin on bookworm and later; it mounts through fusermount3.
@@ -49,6 +50,9 @@ const TOOLS: [Tool; 20] = [
     tool("unzip", "unzip"),
     // Builds networks in namespaces.
     tool("ip", "iproute2"),
+    // For the script that restores a backup.
+    tool("/usr/lib/python3/dist-packages/cryptography", "python3-cryptography"),
+    tool("/usr/lib/python3/dist-packages/zstandard", "python3-zstandard"),
 ];
 
 const PYTHON: Tool = tool("python3", "python3-venv");
@@ -138,7 +142,9 @@ fn install(packages: &[&str]) -> anyhow::Result<()> {
 }
 
 fn missing(tools: &[Tool]) -> Vec<Tool> {
-    tools.iter().copied().filter(|tool| find(tool.binary).is_none()).collect()
+    let is_library = |path: &Path| path.is_absolute() && path.exists();
+    let is_present = |name| is_library(Path::new(name)) || find(name).is_some();
+    tools.iter().copied().filter(|tool| !is_present(tool.binary)).collect()
 }
 
 fn packages(tools: &[Tool]) -> Vec<&'static str> {
@@ -169,6 +175,7 @@ mod tests {
     fn finds_only_installed_programs() {
         assert!(find("sh").is_some());
         assert!(find("no-such-program-anywhere").is_none());
+        assert_eq!(packages(&missing(&[tool("/usr/lib", "a"), tool("/usr/none", "b")])), ["b"]);
     }
 
     #[test]

@@ -1,3 +1,39 @@
-//! Backup repositories.
+//! Encrypted, incremental backups of volumes in S3 or a directory.
+//!
+//! This crate knows no cluster. A backup reads from a [`Source`], and a restore reads from a
+//! [`Reader`]. Start with [`Repository`]. docs/internals/REPOSITORY.md describes the format.
 
+mod backup;
+mod check;
+mod error;
+mod id;
+mod key;
+mod limits;
+mod lock;
+mod manifest;
+mod map;
+mod pack;
+mod piece;
+mod progress;
+mod prune;
+mod reader;
+mod repository;
+mod source;
 pub mod store;
+
+pub use backup::{BackupOptions, BackupReport, FullReason};
+pub use check::CheckReport;
+pub use error::{Damage, Error, Result};
+pub use id::{Id, VolumeId};
+pub use key::Key;
+pub use manifest::{Backup, Listing, Settings};
+pub use progress::Progress;
+pub use prune::{PruneOptions, PruneReport};
+pub use reader::{Reader, Region};
+pub use repository::Repository;
+pub use source::{ChangedRange, Changes, Snapshot, Source, SourceError};
+
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,297 @@
+//! Makes a backup: starts from an earlier map, updates it section by section, writes the manifest.
+
+mod chunk_set;
+mod compaction;
+mod plan;
+mod read;
+mod section;
+mod start;
+
+use std::time::Duration;
+use std::{fmt, mem};
+
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use self::plan::Plan;
+use self::read::Batch;
+use self::section::Section;
+use self::start::Start;
+use crate::limits::format::{CHUNK_BYTES, VOLUME_BYTES_MAX};
+use crate::limits::{CHECKPOINT_INTERVAL, READS_MAX};
+use crate::lock::Lock;
+use crate::manifest::{ManifestName, Remaining};
+use crate::repository::VolumeStore;
+use crate::{Backup, Error, Progress, Repository, Result, Settings, Snapshot, Source};
+
+/// What to back up, and how.
+#[derive(Debug, Clone)]
+pub struct BackupOptions {
+    /// The name of the volume.
+    pub volume: String,
+    pub settings: Settings,
+    /// Reads everything, and shares no pack with earlier backups.
+    pub full: bool,
+    /// The time between two partial manifests.
+    pub checkpoint_interval: Duration,
+}
+
+/// The outcome of a complete backup.
+#[derive(Debug, Clone)]
+pub struct BackupReport {
+    pub backup: Backup,
+    /// Why the backup was not incremental.
+    pub full: Option<FullReason>,
+    /// Whether this run finished an interrupted backup. The snapshot is then older than the run.
+    pub resumed: bool,
+    /// The bytes that this run read from the source.
+    pub read_bytes: u64,
+    /// The size of the packs that this run uploaded.
+    pub uploaded_bytes: u64,
+    /// Damage in earlier backups, and snapshots that could not be deleted.
+    pub warnings: Vec<String>,
+}
+
+/// Why a backup read the whole volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FullReason {
+    Requested,
+    FirstBackup,
+    BaseMissing,
+    BaseDamaged,
+}
+
+/// What the steps of a backup work with.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    volume: &'a VolumeStore,
+    lock: &'a Lock,
+    source: &'a dyn Source,
+    options: &'a BackupOptions,
+    progress: &'a Progress,
+}
+
+/// A backup under way.
+struct Run<'a> {
+    context: Context<'a>,
+    /// Its backup is the manifest so far.
+    report: BackupReport,
+    /// What the map described at the start of this run.
+    remaining: Remaining,
+    /// The next manifest replaces these.
+    partials: Vec<ManifestName>,
+    last_checkpoint: Instant,
+    /// Whether the store may have a manifest that names the snapshot.
+    snapshot_is_named: bool,
+}
+
+impl BackupOptions {
+    /// The options of an incremental backup.
+    #[must_use]
+    pub fn new(volume: &str, settings: Settings) -> Self {
+        let checkpoint_interval = CHECKPOINT_INTERVAL;
+        Self { volume: volume.to_owned(), settings, full: false, checkpoint_interval }
+    }
+}
+
+impl fmt::Display for FullReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Requested => "a full backup was requested",
+            Self::FirstBackup => "this is the first backup of the volume",
+            Self::BaseMissing => "the volume does not have the snapshot of the previous backup",
+            Self::BaseDamaged => "the manifest of the previous backup is damaged",
+        })
+    }
+}
+
+impl Repository {
+    /// Backs up a new snapshot of `source`, or finishes an interrupted backup. The snapshot stays
+    /// as the base of the next backup.
+    ///
+    /// # Errors
+    /// The store or the source fails, or another run has the lock.
+    pub fn backup<'a>(
+        &'a self,
+        source: &'a dyn Source,
+        options: &'a BackupOptions,
+        progress: &'a Progress,
+    ) -> BoxFuture<'a, Result<BackupReport>> {
+        Box::pin(async move {
+            let volume = &self.volume(self.volume_id(&options.volume));
+            let lock = &Lock::new(volume, self.holder);
+            let context = Context { volume, lock, source, options, progress };
+            lock.hold(progress, Box::pin(context.back_up())).await
+        })
+    }
+}
+
+impl Context<'_> {
+    async fn back_up(self) -> Result<BackupReport> {
+        let Start { report, remaining, partials, old_snapshots } = Start::find(self).await?;
+        let (last_checkpoint, snapshot_is_named) = (Instant::now(), report.resumed);
+        let mut run =
+            Run { context: self, report, remaining, partials, last_checkpoint, snapshot_is_named };
+        if let Err(error) = run.complete().await {
+            if !run.snapshot_is_named {
+                self.delete_snapshots(&[run.report.backup.snapshot]).await;
+            }
+            return Err(error);
+        }
+        run.report.warnings.extend(self.delete_snapshots(&old_snapshots).await);
+        Ok(run.report)
+    }
+
+    /// Returns a warning for each failure. The next backup tries again.
+    async fn delete_snapshots(self, snapshots: &[Snapshot]) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for snapshot in snapshots {
+            if let Err(error) = self.source.delete_snapshot(snapshot).await {
+                let name = &snapshot.name;
+                warnings.push(format!("cannot delete the old snapshot {name:?}: {error:#}"));
+            }
+        }
+        warnings
+    }
+}
+
+impl Run<'_> {
+    async fn complete(&mut self) -> Result<()> {
+        let backup = &mut self.report.backup;
+        if backup.snapshot.size > VOLUME_BYTES_MAX {
+            return Err(Error::Invalid("a repository holds volumes of at most 64 TiB".to_owned()));
+        }
+        let count = backup.section_count();
+        backup.sections.retain(|section, _| *section < count);
+        for number in 0..count {
+            self.copy_section(number).await?;
+        }
+        self.write_manifest(None).await
+    }
+
+    async fn copy_section(&mut self, number: u64) -> Result<()> {
+        let Context { volume, source, progress, .. } = self.context;
+        let snapshot = self.report.backup.snapshot.clone();
+        let (mut section, plan) = progress.unless_stopped(self.prepare(number)).await?;
+        let sizes = plan.read.runs().map(|run| read::byte_count(&run, snapshot.size));
+        progress.add_work(sizes.sum());
+
+        let (sender, batches) = mpsc::channel(READS_MAX);
+        tokio::try_join!(
+            read::read_chunks(source, &snapshot, &plan.read, sender),
+            self.store_batches(&mut section, &plan, batches),
+        )?;
+        self.save(&mut section).await?;
+        if section.uploaded_bytes() > 0 {
+            volume.require_packs(number, section.packs()).await?;
+        }
+        let backup = &mut self.report.backup;
+        backup.data_bytes =
+            snapshot.size.min(backup.data_bytes + section.chunk_count() * CHUNK_BYTES);
+        backup.stored_bytes += section.packs().values().copied().map(u64::from).sum::<u64>();
+        Ok(())
+    }
+
+    /// Loads the section's earlier map, and decides which chunks to read.
+    async fn prepare(&mut self, number: u64) -> Result<(Section, Plan)> {
+        let Context { volume, source, .. } = self.context;
+        let backup = &self.report.backup;
+        let mut section = Section::new(volume, number);
+        let losses = section.load(backup.sections.get(&number).copied()).await?;
+        let plan = Plan::new(source, &backup.snapshot, &self.remaining, number, &losses.chunks);
+        let plan = section.apply(plan.await?, losses.packs.keys().copied().collect()).await?;
+        if let Some(damage) = losses.packs.values().next() {
+            let count = losses.packs.len();
+            self.report.warnings.push(format!(
+                "{damage} (damaged objects: {count}); this backup read the data again, \
+                 and `nbdctl repo check` shows which older backups are affected"
+            ));
+        }
+        Ok((section, plan))
+    }
+
+    async fn store_batches(
+        &mut self,
+        section: &mut Section,
+        plan: &Plan,
+        mut batches: mpsc::Receiver<Batch>,
+    ) -> Result<()> {
+        let Context { options, progress, .. } = self.context;
+        let mut next = 0;
+        loop {
+            let batch = match progress.unless_stopped(async { Ok(batches.recv().await) }).await {
+                Ok(Some(batch)) => batch,
+                Ok(None) => return Ok(()),
+                Err(stopped) => {
+                    return self.checkpoint(section, plan, next).await.and(Err(stopped));
+                }
+            };
+            for (chunk, content) in &batch.chunks {
+                section.set(*chunk, content.as_ref()).await?;
+                next = chunk + 1;
+            }
+            self.report.read_bytes += batch.read_bytes;
+            progress.advance(batch.read_bytes);
+            if self.last_checkpoint.elapsed() >= options.checkpoint_interval {
+                self.checkpoint(section, plan, next).await?;
+            }
+        }
+    }
+
+    /// Records that all chunks before `from` are stored.
+    async fn checkpoint(&mut self, section: &mut Section, plan: &Plan, from: u64) -> Result<()> {
+        // A resumed run may repair chunks that were done. A manifest cannot describe that state.
+        if from <= self.remaining.from {
+            return Ok(());
+        }
+        self.save(section).await?;
+        let base_from = from.max(self.remaining.base_from).max(plan.unknown_end);
+        let base = self.remaining.base.clone();
+        self.write_manifest(Some(Remaining { from, base_from, base })).await?;
+        self.last_checkpoint = Instant::now();
+        Ok(())
+    }
+
+    async fn save(&mut self, section: &mut Section) -> Result<()> {
+        let counted = section.uploaded_bytes();
+        match section.save().await? {
+            Some(index) => self.report.backup.sections.insert(section.number, index),
+            None => self.report.backup.sections.remove(&section.number),
+        };
+        let added = section.uploaded_bytes() - counted;
+        self.report.uploaded_bytes += added;
+        self.report.backup.added_bytes = self.report.backup.added_bytes.saturating_add(added);
+        Ok(())
+    }
+
+    async fn write_manifest(&mut self, remaining: Option<Remaining>) -> Result<()> {
+        let Context { volume, lock, .. } = self.context;
+        let backup = &mut self.report.backup;
+        let exhausted = || {
+            let directory = volume.path("backups");
+            Error::Invalid(format!("the last object in {directory} is no manifest; remove it"))
+        };
+        backup.sequence = backup.sequence.checked_add(1).ok_or_else(exhausted)?;
+        backup.remaining = remaining;
+        lock.confirm().await?;
+        self.snapshot_is_named = true;
+        volume.write_manifest(backup).await?;
+        // The process may have stood still before the write, while a prune deleted its packs.
+        if let Err(error) = lock.confirm().await {
+            // A sound manifest must stay, because a prune may have kept only this one.
+            if let Err(Error::Damaged(_)) = volume.require_backup(backup).await {
+                volume.delete_manifest(backup.name()).await?;
+            }
+            return Err(error);
+        }
+        for name in mem::take(&mut self.partials) {
+            // The next backup or prune deletes what stays.
+            let _ = volume.delete_manifest(name).await;
+        }
+        self.partials.extend(Some(backup.name()).filter(|name| name.partial));
+        Ok(())
+    }
+}

@@ -1,0 +1,219 @@
+//! Manifests: their content, their names and their order. A backup exists when its manifest does.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::error::catch_damage;
+use crate::id::from_hex;
+use crate::key::TAG_BYTES;
+use crate::limits::SMALL_REQUESTS_MAX;
+use crate::limits::format::{CHUNK_BYTES, SECTION_CHUNKS, VOLUME_BYTES_MAX};
+use crate::map::Table;
+use crate::piece::{Compressed, Role};
+use crate::repository::{VolumeStore, parse_versioned};
+use crate::{Damage, Id, Repository, Result, Snapshot, VolumeId};
+
+const PARTIAL: &str = ".partial";
+
+/// The manifest of a backup.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Backup {
+    pub(crate) version: u64,
+    pub id: Id,
+    /// Orders the backups of a volume without a clock. The numbers have gaps.
+    pub sequence: u64,
+    /// The name of the volume.
+    pub volume: String,
+    /// The copied snapshot, which gives the backup its time and size.
+    pub snapshot: Snapshot,
+    pub settings: Settings,
+    /// The bytes in chunks that are not all zeroes.
+    pub data_bytes: u64,
+    /// The size of the packs that the backup needs. Other backups may need them too.
+    pub stored_bytes: u64,
+    /// The size of the packs that the backup uploaded.
+    pub added_bytes: u64,
+    /// The place of each section's index.
+    pub(crate) sections: Table,
+    /// Only a partial manifest has this, and such a manifest never leaves the crate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) remaining: Option<Remaining>,
+}
+
+/// What a restore gives a volume besides its content.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    pub description: String,
+    pub labels: BTreeMap<String, String>,
+    pub snapshot_schedule: Option<String>,
+    pub iops_limit: Option<u64>,
+    pub bandwidth_limit: Option<u64>,
+}
+
+/// The complete backups of a volume.
+#[derive(Debug, Clone, Default)]
+pub struct Listing {
+    /// The oldest is first.
+    pub backups: Vec<Backup>,
+    /// The manifests that cannot be read.
+    pub damaged: Vec<Damage>,
+}
+
+/// What an unfinished map describes. It says nothing about the chunks `from..base_from`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Remaining {
+    /// Before this chunk, the map describes the backup's snapshot.
+    pub(crate) from: u64,
+    /// From this chunk on, the map describes `base`, or else zeroes.
+    pub(crate) base_from: u64,
+    pub(crate) base: Option<Snapshot>,
+}
+
+/// The parts of a manifest's name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ManifestName {
+    pub(crate) sequence: u64,
+    pub(crate) id: Id,
+    pub(crate) partial: bool,
+}
+
+impl Repository {
+    /// Reads the manifests of a volume's complete backups.
+    ///
+    /// # Errors
+    /// The store fails, or a manifest's format is too new.
+    pub async fn list(&self, volume: VolumeId) -> Result<Listing> {
+        let volume = self.volume(volume);
+        let mut manifests = volume.read_manifests(volume.list_complete().await?);
+        let mut listing = Listing::default();
+        while let Some((_, manifest)) = manifests.next().await {
+            match catch_damage(manifest)? {
+                Ok(backup) => listing.backups.push(backup),
+                // A prune has deleted it since the listing.
+                Err(Damage { reason: Damage::MISSING, .. }) => {}
+                Err(damage) => listing.damaged.push(damage),
+            }
+        }
+        Ok(listing)
+    }
+
+    /// The newest complete backup, or the newest whose time is at most `at`.
+    ///
+    /// # Errors
+    /// The store fails, or a damaged manifest might be the wanted one.
+    pub async fn find(&self, volume: VolumeId, at: Option<Timestamp>) -> Result<Option<Backup>> {
+        let volume = self.volume(volume);
+        for name in volume.list_complete().await?.into_iter().rev() {
+            let backup = volume.read_manifest(name).await?;
+            if at.is_none_or(|at| backup.snapshot.created <= at) {
+                return Ok(Some(backup));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Backup {
+    pub(crate) fn name(&self) -> ManifestName {
+        ManifestName { sequence: self.sequence, id: self.id, partial: self.remaining.is_some() }
+    }
+
+    pub(crate) fn chunk_count(&self) -> u64 {
+        self.snapshot.size.div_ceil(CHUNK_BYTES)
+    }
+
+    pub(crate) fn section_count(&self) -> u64 {
+        self.chunk_count().div_ceil(SECTION_CHUNKS)
+    }
+
+    fn is_within_limits(&self) -> bool {
+        self.snapshot.size <= VOLUME_BYTES_MAX
+            && self.sections.iter().all(|(section, place)| {
+                *section < self.section_count()
+                    && Role::Index(*section).at(*place).is_within_limits()
+            })
+    }
+}
+
+impl ManifestName {
+    fn parse(name: &str) -> Option<Self> {
+        let stem = name.strip_suffix(PARTIAL);
+        let (sequence, id) = stem.unwrap_or(name).split_once('-')?;
+        let sequence = u64::from_be_bytes(from_hex(sequence)?);
+        Some(Self { sequence, id: id.parse().ok()?, partial: stem.is_some() })
+    }
+}
+
+impl VolumeStore {
+    pub(crate) fn manifest_path(&self, name: ManifestName) -> String {
+        let suffix = if name.partial { PARTIAL } else { "" };
+        self.path(&format!("backups/{:016x}-{}{suffix}", name.sequence, name.id))
+    }
+
+    /// The names of all manifests, oldest first.
+    pub(crate) async fn list_manifests(&self) -> Result<Vec<ManifestName>> {
+        let mut names = Vec::new();
+        for (name, object) in self.list("backups").await? {
+            names.extend(ManifestName::parse(&name).map(|name| (name, object.modified)));
+        }
+        // A number repeats if the request of an earlier run arrives late. That run's data is older.
+        names.sort_by_key(|(name, time)| (name.sequence, !name.partial, Reverse(*time), name.id));
+        Ok(names.into_iter().map(|(name, _)| name).collect())
+    }
+
+    pub(crate) async fn list_complete(&self) -> Result<Vec<ManifestName>> {
+        Ok(self.list_manifests().await?.into_iter().filter(|name| !name.partial).collect())
+    }
+
+    pub(crate) async fn read_manifest(&self, name: ManifestName) -> Result<Backup> {
+        let (path, role) = (self.manifest_path(name), Role::Manifest);
+        let damage = |reason| Damage { path: path.clone(), reason };
+        let sealed = match self.store.get_range(&path, 0..role.stored_bytes_max()).await {
+            Err(error) if error.is_not_found() => return Err(damage(Damage::MISSING).into()),
+            sealed => sealed?,
+        };
+        let opened = self.key.for_object(&path).open(role, 0, &sealed);
+        let stored = Compressed(opened.ok_or_else(|| damage(Damage::ALTERED))?.into());
+        let json = stored.content(role).ok_or_else(|| damage(Damage::MALFORMED))?;
+        let backup: Backup = parse_versioned(&path, &json)?;
+        if backup.name() != name || !backup.is_within_limits() {
+            return Err(damage(Damage::MALFORMED).into());
+        }
+        Ok(backup)
+    }
+
+    /// Reads several manifests at once, and keeps their order.
+    pub(crate) fn read_manifests(
+        &self,
+        names: Vec<ManifestName>,
+    ) -> BoxStream<'_, (ManifestName, Result<Backup>)> {
+        let read = move |name| async move { (name, self.read_manifest(name).await) };
+        stream::iter(names).map(read).buffered(SMALL_REQUESTS_MAX).boxed()
+    }
+
+    pub(crate) async fn write_manifest(&self, backup: &Backup) -> Result<()> {
+        let path = self.manifest_path(backup.name());
+        let stored = Compressed::json(Role::Manifest, backup)?;
+        let mut piece = [&stored.0[..], &[0; TAG_BYTES]].concat();
+        self.key.for_object(&path).seal(Role::Manifest, 0, &mut piece);
+        Ok(self.store.put(&path, piece.into()).await?)
+    }
+
+    pub(crate) async fn delete_manifest(&self, name: ManifestName) -> Result<()> {
+        Ok(self.store.delete(&self.manifest_path(name)).await?)
+    }
+
+    /// Fails unless the store lists every pack of `backup` as sound.
+    pub(crate) async fn require_backup(&self, backup: &Backup) -> Result<()> {
+        for (section, place) in &backup.sections {
+            self.require_packs(*section, &self.read_index(*section, *place).await?.packs).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,218 @@
+//! Lists, reads and writes packs. A pack is a row of pieces of one section, without a header.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use tokio::task::JoinSet;
+
+use crate::key::TAG_BYTES;
+use crate::limits::format::PACK_BYTES_MAX;
+use crate::limits::{SPAN_BYTES_MAX, SPAN_GAP_MAX, SPANS_MAX, UPLOADS_MAX};
+use crate::piece::{Compressed, Piece, Place, Role, blocking, joined};
+use crate::repository::VolumeStore;
+use crate::{Damage, Id, Result};
+
+/// The end of the name of an empty object that marks a pack as damaged.
+const MARK: &str = ".damaged";
+
+/// Pieces with their authenticated content.
+pub(crate) type Fetched = Vec<(Piece, Result<Compressed, Damage>)>;
+
+/// The packs of a section that the store has.
+#[derive(Debug, Default)]
+pub(crate) struct PackList {
+    pub(crate) sizes: BTreeMap<Id, u64>,
+    pub(crate) marked: BTreeSet<Id>,
+}
+
+/// Pieces that one request downloads.
+#[derive(Debug)]
+pub(crate) struct Span {
+    pub(crate) place: Place,
+    pub(crate) pieces: Vec<Piece>,
+}
+
+/// Collects pieces into packs, and uploads them in the background.
+pub(crate) struct PackWriter {
+    volume: VolumeStore,
+    section: u64,
+    /// The open pack. It is not yet encrypted, but has room for the tags.
+    content: Vec<u8>,
+    pieces: Vec<Piece>,
+    uploads: JoinSet<Result<()>>,
+    /// The sizes of the closed packs.
+    pub(crate) sizes: BTreeMap<Id, u32>,
+}
+
+impl PackList {
+    /// Why no backup can rely on the pack, as far as a listing tells.
+    pub(crate) fn defect(&self, pack: Id, size: u32) -> Option<&'static str> {
+        match self.sizes.get(&pack) {
+            None => Some(Damage::MISSING),
+            Some(listed) if *listed != u64::from(size) => Some(Damage::WRONG_SIZE),
+            Some(_) => self.marked.contains(&pack).then_some(Damage::MARKED),
+        }
+    }
+}
+
+impl Span {
+    /// Sorts the pieces by pack, and merges neighbours.
+    pub(crate) fn merge(mut pieces: Vec<Piece>) -> Vec<Self> {
+        pieces.sort_unstable();
+        let mut spans: Vec<Self> = Vec::new();
+        for piece in pieces {
+            if let Some(Self { place, pieces }) = spans.last_mut()
+                && place.pack == piece.place.pack
+                && piece.place.offset <= place.end() + SPAN_GAP_MAX
+                && piece.place.end() - place.offset <= SPAN_BYTES_MAX
+            {
+                place.length = place.length.max(piece.place.end() - place.offset);
+                pieces.push(piece);
+            } else {
+                spans.push(Self { place: piece.place, pieces: vec![piece] });
+            }
+        }
+        spans
+    }
+
+    pub(crate) async fn fetch(self, volume: VolumeStore) -> Result<Fetched> {
+        let path = volume.pack_path(self.pieces[0].role.section(), self.place.pack);
+        let range = u64::from(self.place.offset)..u64::from(self.place.end());
+        let bytes = match volume.store.get_range(&path, range).await {
+            Err(error) if error.is_not_found() => None,
+            bytes => Some(bytes?),
+        };
+        blocking(move || {
+            let key = volume.key.for_object(&path);
+            let open = |Piece { place, role }| {
+                let start = (place.offset - self.place.offset) as usize;
+                let bytes = bytes.as_ref().ok_or(Damage::MISSING)?;
+                let sealed = bytes.get(start..start + place.length as usize);
+                let content = key.open(role, place.offset, sealed.ok_or(Damage::WRONG_SIZE)?);
+                content.map(|content| Compressed(content.into())).ok_or(Damage::ALTERED)
+            };
+            let damage = |reason| Damage { path: path.clone(), reason };
+            Ok(self.pieces.iter().map(|piece| (*piece, open(*piece).map_err(damage))).collect())
+        })
+        .await
+    }
+}
+
+impl VolumeStore {
+    pub(crate) fn pack_path(&self, section: u64, pack: Id) -> String {
+        self.path(&format!("packs/{section:02x}/{pack}"))
+    }
+
+    pub(crate) fn mark_path(&self, section: u64, pack: Id) -> String {
+        self.pack_path(section, pack) + MARK
+    }
+
+    pub(crate) fn damage(&self, piece: Piece, reason: &'static str) -> Damage {
+        Damage { path: self.pack_path(piece.role.section(), piece.place.pack), reason }
+    }
+
+    pub(crate) async fn list_packs(&self, section: u64) -> Result<PackList> {
+        let mut list = PackList::default();
+        for (name, object) in self.list(&format!("packs/{section:02x}")).await? {
+            if let Ok(pack) = name.parse() {
+                list.sizes.insert(pack, object.size);
+            } else if let Some(Ok(pack)) = name.strip_suffix(MARK).map(str::parse) {
+                list.marked.insert(pack);
+            }
+        }
+        Ok(list)
+    }
+
+    /// Fails unless the store lists each of `packs` with its size, and without a mark.
+    pub(crate) async fn require_packs(
+        &self,
+        section: u64,
+        packs: &BTreeMap<Id, u32>,
+    ) -> Result<()> {
+        let list = self.list_packs(section).await?;
+        for (pack, size) in packs {
+            if let Some(reason) = list.defect(*pack, *size) {
+                return Err(Damage { path: self.pack_path(section, *pack), reason }.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Downloads `pieces` with few requests. Each item of the stream is one request's result.
+    pub(crate) fn fetch_spans(&self, pieces: Vec<Piece>) -> BoxStream<'static, Result<Fetched>> {
+        let volume = self.clone();
+        let fetches = stream::iter(Span::merge(pieces)).map(move |span| span.fetch(volume.clone()));
+        fetches.buffered(SPANS_MAX).boxed()
+    }
+
+    pub(crate) async fn fetch(&self, pieces: Vec<Piece>) -> Result<Fetched> {
+        self.fetch_spans(pieces).try_concat().await
+    }
+}
+
+impl PackWriter {
+    pub(crate) fn new(volume: VolumeStore, section: u64) -> Self {
+        let (content, pieces, uploads, sizes) = Default::default();
+        Self { volume, section, content, pieces, uploads, sizes }
+    }
+
+    /// Closes the open pack unless it has room for a piece of `length` bytes.
+    pub(crate) async fn make_room(&mut self, length: u64) -> Result<()> {
+        if self.content.len() as u64 + length > u64::from(PACK_BYTES_MAX) {
+            self.close().await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn add(&mut self, role: Role, piece: &Compressed) -> Result<Place> {
+        let length = u32::try_from(piece.0.len() + TAG_BYTES).expect("the role limits the length");
+        self.make_room(length.into()).await?;
+        let place = match self.pieces.last() {
+            Some(last) => Place { pack: last.place.pack, offset: last.place.end(), length },
+            None => {
+                self.content.reserve_exact(PACK_BYTES_MAX as usize);
+                Place { pack: Id::random(), offset: 0, length }
+            }
+        };
+        self.content.extend_from_slice(&piece.0);
+        self.content.extend_from_slice(&[0; TAG_BYTES]);
+        self.pieces.push(role.at(place));
+        Ok(place)
+    }
+
+    /// Starts the upload of the open pack. Waits while too many uploads run.
+    pub(crate) async fn close(&mut self) -> Result<()> {
+        let Some(&Piece { place: last, .. }) = self.pieces.last() else { return Ok(()) };
+        self.wait_for_uploads(UPLOADS_MAX - 1).await?;
+        self.sizes.insert(last.pack, last.end());
+        let (mut content, pieces) = (mem::take(&mut self.content), mem::take(&mut self.pieces));
+        let path = self.volume.pack_path(self.section, last.pack);
+        let (key, store) = (self.volume.key.for_object(&path), self.volume.store.clone());
+        let seal = move || {
+            for Piece { place, role } in pieces {
+                let piece = &mut content[place.offset as usize..place.end() as usize];
+                key.seal(role, place.offset, piece);
+            }
+            Ok(content.into())
+        };
+        self.uploads.spawn(async move { Ok(store.put(&path, blocking(seal).await?).await?) });
+        Ok(())
+    }
+
+    /// Makes all added pieces durable.
+    pub(crate) async fn flush(&mut self) -> Result<()> {
+        self.close().await?;
+        self.wait_for_uploads(0).await
+    }
+
+    async fn wait_for_uploads(&mut self, left: usize) -> Result<()> {
+        while self.uploads.len() > left
+            && let Some(upload) = self.uploads.join_next().await
+        {
+            joined(upload)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,171 @@
+//! Deletes expired manifests, and then the packs that no manifest needs.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use nbd_model::Schedule;
+
+use crate::error::catch_damage;
+use crate::id::from_hex;
+use crate::limits::SMALL_REQUESTS_MAX;
+use crate::lock::Lock;
+use crate::manifest::ManifestName;
+use crate::repository::VolumeStore;
+use crate::{Backup, Error, Id, Progress, Repository, Result, VolumeId};
+
+/// Which backups a prune deletes. The default deletes none, but only unused packs.
+#[derive(Debug, Clone, Default)]
+pub struct PruneOptions {
+    /// Deletes the backups that this schedule does not keep, but never the newest.
+    pub keep: Option<Schedule>,
+    /// Deletes these backups, even the newest or a damaged one.
+    pub forget: Vec<Id>,
+    /// Deletes all backups, also an interrupted one.
+    pub forget_all: bool,
+    /// Only reports, and takes no lock.
+    pub dry_run: bool,
+}
+
+/// What a prune deleted, or would delete.
+#[derive(Debug, Clone, Default)]
+pub struct PruneReport {
+    /// The complete backups, except those with a damaged manifest. The oldest is first.
+    pub deleted: Vec<Backup>,
+    /// The number of complete backups that stay.
+    pub kept: usize,
+    pub deleted_packs: u64,
+    /// The size of the deleted packs.
+    pub deleted_bytes: u64,
+}
+
+struct Prune<'a> {
+    volume: &'a VolumeStore,
+    lock: &'a Lock,
+    options: &'a PruneOptions,
+    progress: &'a Progress,
+    report: PruneReport,
+}
+
+impl Repository {
+    /// Deletes backups of a volume, and frees their space. Downloads no chunks.
+    ///
+    /// # Errors
+    /// The store fails, or another run has the lock. A backup that stays has a damaged manifest or
+    /// index. Older backups would expire, but the newest one lacks a pack.
+    pub fn prune<'a>(
+        &'a self,
+        volume: VolumeId,
+        options: &'a PruneOptions,
+        progress: &'a Progress,
+    ) -> BoxFuture<'a, Result<PruneReport>> {
+        Box::pin(async move {
+            let volume = &self.volume(volume);
+            let lock = &Lock::new(volume, self.holder);
+            let prune = Prune { volume, lock, options, progress, report: PruneReport::default() };
+            let work = Box::pin(progress.unless_stopped(prune.run()));
+            if options.dry_run { work.await } else { lock.hold(progress, work).await }
+        })
+    }
+}
+
+impl Prune<'_> {
+    async fn run(mut self) -> Result<PruneReport> {
+        let volume = self.volume;
+        let names = volume.list_manifests().await?;
+        let kept = self.choose(&names).await?;
+        let kept_names: BTreeSet<_> = kept.iter().map(Backup::name).collect();
+        let unwanted = names.into_iter().filter(|name| !kept_names.contains(name));
+        let unwanted = unwanted.map(|name| (volume.manifest_path(name), 0)).collect();
+        self.delete(unwanted).await?;
+
+        for directory in volume.store.list_directories(&volume.path("packs")).await? {
+            if let Some([section]) = from_hex(&directory) {
+                self.sweep(section.into(), &kept).await?;
+            }
+        }
+        if !self.options.dry_run {
+            for directory in ["packs", "backups"] {
+                volume.store.delete_unfinished(&volume.path(directory)).await?;
+            }
+        }
+        Ok(self.report)
+    }
+
+    /// Returns the manifests that stay.
+    async fn choose(&mut self, names: &[ManifestName]) -> Result<Vec<Backup>> {
+        let PruneOptions { keep, forget, forget_all, .. } = self.options;
+        if let Some(id) = forget.iter().find(|id| names.iter().all(|name| name.id != **id)) {
+            let advice = "`nbdctl repo list` shows its backups";
+            return Err(Error::Invalid(format!("the volume has no backup {id}; {advice}")));
+        }
+        // A backup resumes only from the last manifest.
+        let current = names.iter().filter(|name| !name.partial || names.last() == Some(name));
+        let mut manifests = self.volume.read_manifests(current.copied().collect());
+        let mut kept = Vec::new();
+        while let Some((name, manifest)) = manifests.next().await {
+            if *forget_all || forget.contains(&name.id) {
+                self.report.deleted.extend(catch_damage(manifest)?.ok().filter(|_| !name.partial));
+            } else {
+                kept.push(manifest?);
+            }
+        }
+        let partial = kept.pop_if(|last| last.remaining.is_some());
+
+        let expired = expired(keep.unwrap_or(Schedule::NONE), &kept);
+        if let Some(newest) = kept.last().filter(|_| !expired.is_empty()) {
+            // A broken backup must not displace the ones that still restore.
+            self.volume.require_backup(newest).await?;
+        }
+        self.report.deleted.extend(kept.extract_if(.., |backup| expired.contains(&backup.id)));
+        self.report.deleted.sort_by_key(|backup| backup.sequence);
+        self.report.kept = kept.len();
+        kept.extend(partial);
+        Ok(kept)
+    }
+
+    /// Deletes the packs of a section that none of `kept` needs.
+    async fn sweep(&mut self, section: u64, kept: &[Backup]) -> Result<()> {
+        let volume = self.volume;
+        let mut unused = volume.list_packs(section).await?;
+        let indexes: BTreeSet<_> = kept.iter().filter_map(|it| it.sections.get(&section)).collect();
+        for place in indexes {
+            for pack in volume.read_index(section, *place).await?.packs.keys() {
+                unused.sizes.remove(pack);
+                unused.marked.remove(pack);
+            }
+        }
+        let bytes = unused.sizes.values().sum();
+        self.report.deleted_packs += unused.sizes.len() as u64;
+        self.report.deleted_bytes += bytes;
+        self.progress.add_work(bytes);
+        let packs =
+            unused.sizes.into_iter().map(|(it, size)| (volume.pack_path(section, it), size));
+        let marks = unused.marked.into_iter().map(|pack| (volume.mark_path(section, pack), 0));
+        self.delete(packs.chain(marks).collect()).await
+    }
+
+    /// Deletes objects, each given by its path and its share of the progress.
+    async fn delete(&self, objects: Vec<(String, u64)>) -> Result<()> {
+        if self.options.dry_run || objects.is_empty() {
+            return Ok(());
+        }
+        // The choice is right if no backup ran until now. It then stays right, because later
+        // backups use only new packs and those of a kept manifest.
+        self.lock.confirm().await?;
+        let delete = |(path, bytes): (String, u64)| async move {
+            self.volume.store.delete(&path).await?;
+            self.progress.advance(bytes);
+            Ok(())
+        };
+        stream::iter(objects).map(delete).buffer_unordered(SMALL_REQUESTS_MAX).try_collect().await
+    }
+}
+
+/// `backups` are in the order of their sequence numbers, so no clock decides which is the newest.
+fn expired(keep: Schedule, backups: &[Backup]) -> BTreeSet<Id> {
+    let unix_ms = |it: &&Backup| u64::try_from(it.snapshot.created.as_millisecond()).unwrap_or(0);
+    let newest = backups.last().map(|backup| backup.sequence);
+    let expired = keep.expired(backups.iter().collect(), unix_ms).into_iter();
+    expired.filter(|backup| Some(backup.sequence) != newest).map(|backup| backup.id).collect()
+}

@@ -1,0 +1,151 @@
+//! Creates and opens a repository. Each operation on it has a module of its own.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::format::{HEADER_BYTES_MAX, VERSION};
+use crate::reader::Cache;
+use crate::store::{Object, Store};
+use crate::{Damage, Error, Id, Key, Result, VolumeId};
+
+pub(crate) const HEADER_PATH: &str = "repository.json";
+
+/// An open repository. Its clones and all their readers share one bounded cache.
+#[derive(Debug, Clone)]
+pub struct Repository {
+    store: Arc<dyn Store>,
+    key: Key,
+    id: Id,
+    pub(crate) holder: Option<Id>,
+    pub(crate) cache: Arc<Cache>,
+}
+
+/// The objects of one volume. Volumes share nothing.
+#[derive(Debug, Clone)]
+pub(crate) struct VolumeStore {
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) key: Key,
+    id: VolumeId,
+}
+
+/// No key depends on the header, so its loss costs no backup.
+#[derive(Serialize, Deserialize)]
+struct Header {
+    version: u64,
+    id: Id,
+    key_check: Id,
+}
+
+impl Repository {
+    /// Creates a repository.
+    ///
+    /// # Errors
+    /// The store fails, or already has a repository.
+    pub async fn init(store: Arc<dyn Store>, key: &Key) -> Result<Self> {
+        if Self::exists(&*store).await? {
+            return Err(Error::AlreadyExists);
+        }
+        let id = Id::random();
+        let header = Header { version: VERSION, id, key_check: key_check(key, id) };
+        let text = serde_json::to_string_pretty(&header).expect("a header is plain data") + "\n";
+        store.put(HEADER_PATH, text.into()).await?;
+        Self::open(store, key).await
+    }
+
+    /// Opens a repository, and writes nothing.
+    ///
+    /// # Errors
+    /// The store fails or has no repository, the key is wrong, or the format is too new.
+    pub async fn open(store: Arc<dyn Store>, key: &Key) -> Result<Self> {
+        let text = read_header(&*store).await?.ok_or(Error::NoRepository)?;
+        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
+        let header: Header = parse_versioned(HEADER_PATH, text)?;
+        if header.key_check != key_check(key, header.id) {
+            return Err(Error::WrongKey);
+        }
+        let cache = Arc::new(Cache::new());
+        Ok(Self { store, key: key.clone(), id: header.id, holder: None, cache })
+    }
+
+    /// Whether the store has a repository.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn exists(store: &dyn Store) -> Result<bool> {
+        Ok(read_header(store).await?.is_some())
+    }
+
+    /// Lets runs take over the locks of earlier runs with the same `holder`, which the caller knows
+    /// to be dead. A run that does live fails with [`Error::LockLost`].
+    #[must_use]
+    pub fn with_holder(self, holder: &str) -> Self {
+        Self { holder: Some(self.key.hash("holder", holder)), ..self }
+    }
+
+    /// The random ID of the repository.
+    #[must_use]
+    pub fn id(&self) -> Id {
+        self.id
+    }
+
+    /// The directory for the volume `name`. It need not exist.
+    #[must_use]
+    pub fn volume_id(&self, name: &str) -> VolumeId {
+        VolumeId(self.key.hash("volume", name))
+    }
+
+    /// The directories of all volumes. Some may have no complete backup.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn volumes(&self) -> Result<Vec<VolumeId>> {
+        let mut names = self.store.list_directories("").await?;
+        names.sort_unstable();
+        Ok(names.iter().filter_map(|name| name.parse().ok().map(VolumeId)).collect())
+    }
+
+    pub(crate) fn volume(&self, id: VolumeId) -> VolumeStore {
+        VolumeStore { store: self.store.clone(), key: self.key.clone(), id }
+    }
+}
+
+impl VolumeStore {
+    pub(crate) fn path(&self, relative: &str) -> String {
+        format!("{}/{relative}", self.id)
+    }
+
+    /// The objects of a directory, each with its name in that directory.
+    pub(crate) async fn list(&self, directory: &str) -> Result<Vec<(String, Object)>> {
+        let prefix = self.path(directory) + "/";
+        let objects = self.store.list(&prefix).await?;
+        let named = |object: Object| Some((object.path.strip_prefix(&prefix)?.to_owned(), object));
+        Ok(objects.into_iter().filter_map(named).collect())
+    }
+}
+
+/// Checks the version first, because another version may have other fields.
+pub(crate) fn parse_versioned<T: DeserializeOwned>(path: &str, json: &[u8]) -> Result<T> {
+    #[derive(Deserialize)]
+    struct Versioned {
+        version: u64,
+    }
+    let malformed = |_| Damage { path: path.to_owned(), reason: Damage::MALFORMED };
+    match serde_json::from_slice(json).map_err(malformed)? {
+        Versioned { version: VERSION } => Ok(serde_json::from_slice(json).map_err(malformed)?),
+        Versioned { version } => Err(Error::UnsupportedVersion { path: path.to_owned(), version }),
+    }
+}
+
+fn key_check(key: &Key, repository: Id) -> Id {
+    key.hash("check", &repository.to_string())
+}
+
+async fn read_header(store: &dyn Store) -> Result<Option<Bytes>> {
+    match store.get_range(HEADER_PATH, 0..HEADER_BYTES_MAX).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        text => Ok(Some(text?)),
+    }
+}
