@@ -267,6 +267,8 @@ faults! {
         ReverseWalk = "reverse-walk",
         /// A resync stores chunks that the source has read after a later flatten.
         FlattenUnnoticed = "flatten-unnoticed",
+        /// The changed ranges of two snapshots lack what no checkpoint has flushed yet.
+        OverlayChangesMissed = "overlay-changes-missed",
     }
 
     /// The faults of direct writes that `nbd-sim` finds, with their names.

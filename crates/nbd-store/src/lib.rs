@@ -83,6 +83,7 @@ pub use shard::list::{ListPosition, ListQuery, VolumeOrder};
 pub use shard::plan::{BlockLocation, DamagedBlock, ReadError, ReadPlan, RunKind};
 pub use shard::reader::ShardReader;
 pub use shard::stored::StoredShard;
+pub use shard::stored::changes::{ChangedRange, ChangesPage};
 pub use shard::stored::snapshot_space::SnapshotSpace;
 pub use shard::unknown::{UnknownCommand, UnknownEntry};
 pub use shard::{EntryContent, ShardWriter};

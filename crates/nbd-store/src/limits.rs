@@ -135,6 +135,17 @@ pub const META_DB_CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// Chunks that one `block_status` call scans before it returns a partial result.
 pub const STATUS_CHUNKS_MAX: u64 = 65_536;
 
+/// Rows and lookups for one page of changed ranges. The rows cover up to 2 GiB of data. They fill
+/// a few MiB, which even a cold disk reads well within the timeout of a call.
+pub const CHANGES_BUDGET: u64 = 32_768;
+
+/// Ranges in one page of changed ranges. Their JSON has about 250 KiB.
+pub const CHANGED_RANGES_MAX: usize = 4096;
+
+/// Lookups in unflushed layers before a comparison of snapshots releases the lock. Writes then
+/// wait for less than a millisecond.
+pub(crate) const LAYER_LOOKUPS_PER_LOCK: u64 = 1024;
+
 /// Chunks that the plan of one step of a flatten scans, unless the step may copy more. Each
 /// ancestor costs one of them, even if it has no chunk.
 pub const FLATTEN_SCAN_MIN: u64 = 1024;

@@ -60,6 +60,8 @@ pub enum FailureKind {
     /// A replica's data differs from the committed data. The volume may be a snapshot.
     #[error("node {node} holds {found:?} in sector {sector} of volume {volume}, not {expected:?}")]
     ReplicaDiffers { node: usize, volume: VolumeId, sector: u64, expected: Value, found: Value },
+    #[error("node {node} misses the change of sector {sector} in {snapshot} since {since:?}")]
+    ChangeMissed { node: usize, snapshot: VolumeId, since: Option<VolumeId>, sector: usize },
     /// A replica's list of volumes differs from the committed list.
     #[error("node {node} has volumes {found:?}, not {expected:?}")]
     CatalogueDiffers {

@@ -22,6 +22,7 @@
 mod branches;
 mod catalogue;
 mod catch_up;
+mod changes;
 mod clients;
 mod contents;
 mod damage;

@@ -413,8 +413,10 @@ impl ChunkReader {
         &self,
         volume: VolumeId,
         chunks: &Range<ChunkIndex>,
-    ) -> Result<impl Iterator<Item = Result<(ChunkIndex, ChunkMeta), MetadataError>>, MetadataError>
-    {
+    ) -> Result<
+        impl Iterator<Item = Result<(ChunkIndex, ChunkMeta), MetadataError>> + use<>,
+        MetadataError,
+    > {
         let rows = self.chunks.range(chunk_bounds(volume, chunks))?;
         Ok(rows.map(move |row| {
             let (key, value) = row?;

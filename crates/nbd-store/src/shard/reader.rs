@@ -121,6 +121,19 @@ impl ShardReader {
         (found, more)
     }
 
+    /// Whether the labels of any volume name a backup or a standby copy.
+    #[must_use]
+    pub fn has_copied_volumes(&self) -> bool {
+        !self.shard.state.read().metadata.volumes.copied().is_empty()
+    }
+
+    /// The volumes whose labels name a backup or a standby copy. Other volumes take no time.
+    #[must_use]
+    pub fn copied_volumes(&self) -> Vec<VolumeInfo> {
+        let ids = self.shard.state.read().metadata.volumes.copied().clone();
+        ids.into_iter().filter_map(|id| self.volume(id)).collect()
+    }
+
     /// Whether a volume has an access rule.
     #[must_use]
     pub fn has_access_rules(&self) -> bool {

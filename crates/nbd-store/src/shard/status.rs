@@ -256,7 +256,7 @@ fn block_states(layers: &Layers<'_>) -> BlockStates {
 }
 
 /// The end of the cleared or unchanged run that starts at `chunk` in this layer.
-fn run_end(volume: &VolumeOverlay, chunk: ChunkIndex, end: ChunkIndex) -> ChunkIndex {
+pub(super) fn run_end(volume: &VolumeOverlay, chunk: ChunkIndex, end: ChunkIndex) -> ChunkIndex {
     let next_chunk = volume.next_chunk(chunk).unwrap_or(end);
     let next_range = match volume.cleared_at(chunk) {
         Some(range) => range.end,

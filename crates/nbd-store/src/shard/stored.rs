@@ -3,11 +3,13 @@
 //! - [`space`]: the space that volumes occupy, and that mutations need.
 //! - [`snapshot_space`]: the space of snapshots, by volume.
 //! - [`source`], [`histories`]: data for the resync, scrub and repair of replicas.
+//! - [`changes`]: the ranges in which two snapshots differ.
 //! - [`digests`]: hashes by which replicas compare their chunks.
 //! - [`missing_holes`]: compares the hole rows, which digests omit.
 //! - [`flatten`]: plans the steps of a flatten.
 //! - [`freeable`]: finds the snapshots whose deletion frees space.
 
+pub(crate) mod changes;
 mod digests;
 mod families;
 mod flatten;

@@ -11,6 +11,9 @@ use nbd_model::{Schedule, VolumeId, VolumeInfo};
 
 use super::paired_with;
 
+/// The start of the labels that have the time of a volume's last backup or standby copy.
+const LAST_COPY_PREFIX: &str = "cinderblock/last-";
+
 /// The new state of each changed volume, or `None` if the volume was deleted.
 pub(crate) type VolumeChanges = BTreeMap<VolumeId, Option<VolumeInfo>>;
 
@@ -25,6 +28,8 @@ pub(crate) struct Volumes {
     held: BTreeSet<VolumeId>,
     /// Only the volumes that have a schedule.
     schedules: BTreeMap<VolumeId, Schedule>,
+    /// The volumes that have a backup or a standby copy.
+    copied: BTreeSet<VolumeId>,
     origins: Origins,
     /// The total size of all volumes.
     provisioned_bytes: u64,
@@ -57,6 +62,10 @@ impl Origins {
         info.parent.inspect(|parent| _ = self.children.remove(&(*parent, info.id)));
         self.flattening.remove(&info.id);
     }
+}
+
+fn is_copied(info: &VolumeInfo) -> bool {
+    info.labels.keys().any(|name| name.starts_with(LAST_COPY_PREFIX))
 }
 
 impl Volumes {
@@ -127,6 +136,11 @@ impl Volumes {
         self.held.iter().filter_map(|id| self.get(*id))
     }
 
+    /// The volumes that have a backup or a standby copy.
+    pub(crate) const fn copied(&self) -> &BTreeSet<VolumeId> {
+        &self.copied
+    }
+
     /// The schedules of the volumes created after `after`, oldest first.
     pub(crate) fn schedules_after(
         &self,
@@ -172,6 +186,7 @@ impl Volumes {
             self.schedules.insert(info.id, info.schedule);
         }
         self.origins.insert(&info);
+        self.copied.extend(is_copied(&info).then_some(info.id));
         self.by_id.insert(info.id, info);
         true
     }
@@ -192,8 +207,10 @@ impl Volumes {
         self.provisioned_bytes -= info.size;
         self.rules -= rule_labels(&info.labels).count();
         self.origins.remove(info);
+        self.copied.remove(&id);
         change(info);
         self.origins.insert(info);
+        self.copied.extend(is_copied(info).then_some(id));
         self.provisioned_bytes += info.size;
         self.rules += rule_labels(&info.labels).count();
         if info.right.is_held {
@@ -213,6 +230,7 @@ impl Volumes {
     pub(crate) fn remove(&mut self, id: VolumeId) -> Option<VolumeInfo> {
         let info = self.by_id.remove(&id)?;
         self.origins.remove(&info);
+        self.copied.remove(&id);
         self.by_name.remove(&info.name);
         self.at_names -= usize::from(info.name.contains('@'));
         self.by_key.remove(&info.key);

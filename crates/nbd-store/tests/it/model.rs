@@ -1,6 +1,7 @@
 //! The whole store against a plain array of bytes.
 
 mod branches;
+mod changes;
 mod limits;
 mod schedules;
 mod snapshots;

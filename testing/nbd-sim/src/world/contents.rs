@@ -7,7 +7,7 @@ use nbd_model::limits::to_usize;
 use nbd_model::{ShardId, VolumeId};
 use nbd_store::ShardReader;
 
-use super::World;
+use super::{World, changes};
 use crate::content;
 use crate::failure::FailureKind;
 use crate::history::{SECTOR_BYTES, Value};
@@ -17,13 +17,14 @@ impl World {
     /// Compares each volume and snapshot that must exist at the replica's applied index.
     pub(super) fn check_contents(&self, n: usize, reader: &ShardReader) -> Result<(), FailureKind> {
         let unreadable = |reason| FailureKind::Unreadable { node: n, reason };
-        for (id, expected) in self.ledger.contents(reader.shard(), reader.applied()) {
+        let contents = self.ledger.contents(reader.shard(), reader.applied());
+        for (id, expected) in &contents {
             let mut bytes = vec![0; expected.len() * to_usize(SECTOR_BYTES)];
-            self.read_or_fill_lost(reader, id, 0, &mut bytes)
+            self.read_or_fill_lost(reader, *id, 0, &mut bytes)
                 .map_err(|error| unreadable(format!("cannot read {id}: {error}")))?;
-            self.compare(n, id, 0, &bytes, &expected)?;
+            self.compare(n, *id, 0, &bytes, expected)?;
         }
-        Ok(())
+        changes::check(n, reader, &contents)
     }
 
     /// Compares bytes that begin at the sector `first` with the whole content of `volume`.

@@ -59,12 +59,13 @@ const CASES: [(&str, &str, u64); 43] = [
 
 /// Like [`CASES`], for the faults of snapshots and format levels. The other cases take no
 /// snapshots, so that changes of this workload do not move their seeds.
-const SNAPSHOT_CASES: [(&str, &str, u64); 10] = [
+const SNAPSHOT_CASES: [(&str, &str, u64); 11] = [
     ("direct-unprepared", "direct", 1),
     ("early-reclaim", "histories", 11),
     ("flatten-unnoticed", "flattens", 82),
     ("layer-left-open", "snapshots", 1),
     ("never-reclaimed", "snapshots", 1),
+    ("overlay-changes-missed", "snapshots", 1),
     ("overwrite-first", "snapshots", 5),
     ("parent-freed", "snapshots", 5),
     ("partial-history", "histories", 3),

@@ -1,0 +1,188 @@
+//! Finds the chunks in which two snapshots differ, without reading their data.
+//!
+//! Each chunk of a snapshot has an *origin*: the newest layer or stored version that a read meets on
+//! its way through the ancestors. Equal origins prove equal bytes. Equal checksums would not.
+//!
+//! A chunk without a row and without an unflushed write has only zeroes. The scan skips such
+//! chunks, so its time does not depend on the size of the volume or of a trim.
+//!
+//! - [`unflushed`]: what the overlays have.
+//! - [`rows`]: what the metadata database has.
+
+mod rows;
+mod unflushed;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use nbd_model::limits::CHUNK_BYTES;
+use nbd_model::{ChunkIndex, VolumeId};
+
+use self::rows::Rows;
+use self::unflushed::{Touch, Unflushed};
+use super::StoredShard;
+use crate::chunk::Target;
+use crate::chunk::meta::ChunkMeta;
+use crate::limits::{CHANGED_RANGES_MAX, LAYER_LOOKUPS_PER_LOCK};
+use crate::shard::plan::ReadError;
+use crate::shard::state::ShardState;
+
+/// One page of the ranges in which two snapshots may differ.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChangesPage {
+    /// In ascending order. May be empty although more pages follow.
+    pub ranges: Vec<ChangedRange>,
+    /// The start of the next page, unless this is the last one.
+    pub next: Option<ChunkIndex>,
+}
+
+/// A run of chunks that may differ.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChangedRange {
+    /// Whole chunks, except at the end of the snapshot.
+    pub bytes: Range<u64>,
+    /// Whether the snapshot is known to have only zeroes there.
+    pub is_zero: bool,
+}
+
+/// What determines the bytes of one chunk in one snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Zeroes,
+    /// The state of a branch after one of its layers, which are counted from the oldest.
+    Layer {
+        branch: VolumeId,
+        number: usize,
+    },
+    /// Includes the slot, so only the versions of one transaction can be compared.
+    Stored(ChunkMeta),
+}
+
+/// A page in the making.
+struct Scan {
+    ranges: Vec<ChangedRange>,
+    /// The chunks that are not compared yet.
+    rest: Range<ChunkIndex>,
+    size: u64,
+    budget: u64,
+}
+
+impl StoredShard<'_> {
+    /// Lists the ranges of `snapshot`, from the chunk `from` on, that may differ from `since`. Any
+    /// snapshot of the shard can be `since`. It counts as zeroes past its end, or if it is `None`.
+    ///
+    /// The page ends after about `budget` rows and lookups, but always advances. Other replicas can
+    /// continue it. **Blocks** on the metadata database.
+    ///
+    /// # Errors
+    /// [`ReadError::UnknownVolume`] unless both are snapshots, or a failure of the database.
+    pub fn changes(
+        &self,
+        snapshot: VolumeId,
+        since: Option<VolumeId>,
+        from: ChunkIndex,
+        budget: u64,
+    ) -> Result<ChangesPage, ReadError> {
+        let (_, size) = find_snapshot(&self.shard.state.read(), snapshot)?;
+        let rest = from..ChunkIndex(size.div_ceil(CHUNK_BYTES));
+        let mut scan = Scan { ranges: Vec::new(), rest, size, budget: budget.max(1) };
+        while !scan.rest.is_empty() && !scan.is_full() {
+            self.compare_some(snapshot, since, &mut scan)?;
+        }
+        // A deletion may have removed versions meanwhile.
+        chains(&self.shard.state.read(), snapshot, since)?;
+        let next = (!scan.rest.is_empty()).then_some(scan.rest.start);
+        Ok(ChangesPage { ranges: scan.ranges, next })
+    }
+
+    /// Continues the scan as far as one short look at the overlays reaches.
+    ///
+    /// That look comes before the transaction. A checkpoint in between is then harmless: for these
+    /// snapshots, it stores only changes that the look has seen.
+    fn compare_some(
+        &self,
+        snapshot: VolumeId,
+        since: Option<VolumeId>,
+        scan: &mut Scan,
+    ) -> Result<(), ReadError> {
+        let state = self.shard.state.read();
+        let chains = chains(&state, snapshot, since)?;
+        let lookups_max = scan.budget.min(LAYER_LOOKUPS_PER_LOCK);
+        let unflushed = Unflushed::of(&state, &chains, scan.rest.clone(), lookups_max);
+        // A flatten may end meanwhile. The pin keeps the former parent until the transaction has it.
+        let pin = Arc::clone(&state.pin);
+        drop(state);
+        let reader = self.shard.base.database().read_histories(self.shard.id)?;
+        drop(pin);
+
+        let mut rows = Rows::open(&reader, chains.iter().flatten(), scan.rest.start)?;
+        for run in &unflushed.runs {
+            let mut written = run.is_written().then_some(scan.rest.start);
+            while let Some(chunk) = written.take().or_else(|| rows.next_before(run.end)) {
+                scan.spend(rows.load(chunk)?);
+                let [new, old] = [0, 1].map(|side| origin(&chains[side], run.touches[side], &rows));
+                if new != old {
+                    scan.push(chunk, new == Origin::Zeroes);
+                }
+                if scan.is_full() {
+                    scan.rest.start = chunk.next();
+                    return Ok(());
+                }
+            }
+            scan.rest.start = run.end;
+        }
+        scan.spend(unflushed.lookups);
+        Ok(())
+    }
+}
+
+impl Scan {
+    const fn spend(&mut self, work: u64) {
+        self.budget = self.budget.saturating_sub(work);
+    }
+
+    const fn is_full(&self) -> bool {
+        self.budget == 0 || self.ranges.len() >= CHANGED_RANGES_MAX
+    }
+
+    fn push(&mut self, chunk: ChunkIndex, is_zero: bool) {
+        let start = chunk.0 * CHUNK_BYTES;
+        let end = self.size.min(start + CHUNK_BYTES);
+        match self.ranges.last_mut() {
+            Some(last) if last.bytes.end == start && last.is_zero == is_zero => {
+                last.bytes.end = end
+            }
+            _ => self.ranges.push(ChangedRange { bytes: start..end, is_zero }),
+        }
+    }
+}
+
+fn find_snapshot(state: &ShardState, id: VolumeId) -> Result<(Target, u64), ReadError> {
+    let found = state.visible_target(id).filter(|(target, _)| target.index.is_some());
+    found.ok_or(ReadError::UnknownVolume)
+}
+
+/// Each of the two snapshots, followed by its ancestors.
+fn chains(
+    state: &ShardState,
+    snapshot: VolumeId,
+    since: Option<VolumeId>,
+) -> Result<[Vec<Target>; 2], ReadError> {
+    let chain = |id| -> Result<_, ReadError> {
+        let (target, _) = find_snapshot(state, id)?;
+        Ok([vec![target], state.ancestors(target)?].concat())
+    };
+    Ok([chain(snapshot)?, since.map(chain).transpose()?.unwrap_or_default()])
+}
+
+/// The origin of the chunk that `rows` has loaded. A shrink clears what it cuts off, so the size of
+/// the snapshot does not matter.
+fn origin(chain: &[Target], touch: Option<Touch>, rows: &Rows<'_>) -> Origin {
+    // A stored version is whole, so it hides the layers of all later ancestors.
+    let above = &chain[..touch.map_or(chain.len(), |touch| touch.depth)];
+    match above.iter().find_map(|target| rows.seen_by(target)) {
+        Some(meta) if meta.present == 0 => Origin::Zeroes,
+        Some(meta) => Origin::Stored(meta),
+        None => touch.map_or(Origin::Zeroes, |touch| touch.origin),
+    }
+}
