@@ -301,6 +301,17 @@ groups:
             A volume or the shard has its maximum number of snapshots, or a disk is full.
             `nbdctl health` names the volume and the remedy.
 
+      - alert: CinderblockCopyOverdue
+        # A new leader needs some seconds for its first report.
+        expr: max by (cluster, namespace, shard, kind) (max_over_time(volume_copies_overdue[2m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.kind }} of volumes in shard {{ $labels.shard }} is overdue"
+          description: >-
+            The job that runs `nbdctl {{ $labels.kind }}` has stopped, fails or is too slow.
+            `nbdctl health` names the volumes.
+
       - alert: CinderblockDataUnrepairable
         expr: increase(integrity_unrepairable_total[1h]) > 0
         labels: {severity: critical}

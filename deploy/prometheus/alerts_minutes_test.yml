@@ -131,6 +131,19 @@ tests:
         exp_samples:
           - {labels: '{shard="0"}', value: 1}
 
+  - name: a backup that stays overdue under a new leader, and a mirror that recovers
+    interval: 1m
+    input_series:
+      - {series: 'volume_copies_overdue{node="a",shard="0",kind="backup"}', values: '1x4 0x11'}
+      - {series: 'volume_copies_overdue{node="b",shard="0",kind="backup"}', values: '0x5 1x10'}
+      - {series: 'volume_copies_overdue{node="a",shard="0",kind="mirror"}', values: '3x4 0x11'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="CinderblockCopyOverdue", alertstate="firing"}', eval_time: 5m, exp_samples: []}
+      - expr: count by (kind) (ALERTS{alertname="CinderblockCopyOverdue", alertstate="firing"})
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{kind="backup"}', value: 1}
+
   - name: the planner stays blocked under a new leader, and the former leader does not count
     interval: 1m
     input_series:

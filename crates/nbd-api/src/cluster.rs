@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::CopyAges;
+
 /// The health of a shard or of the cluster, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -73,6 +75,9 @@ pub struct ClusterHealth {
     /// Causes of present or coming trouble. They do not change the status.
     #[serde(default)]
     pub warnings: Vec<HealthWarning>,
+    /// The ages of backups and standby copies. Absent if no volume has any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<CopyAges>,
 }
 
 impl ClusterHealth {

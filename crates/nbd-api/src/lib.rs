@@ -7,6 +7,8 @@
 //!   requests.
 //! - [`balancer`]: load balancers.
 //! - [`clone`]: the parents of volumes, and rollback.
+//! - [`changes`]: the ranges in which snapshots differ.
+//! - [`copies`]: the labels and ages of backups and standby copies.
 //! - [`certificate`]: the renewal of certificates.
 //! - [`operation`]: long-running operations.
 //! - [`placement`]: the planner and its settings.
@@ -23,9 +25,11 @@
 
 pub mod balancer;
 pub mod certificate;
+pub mod changes;
 pub mod clone;
 pub mod cluster;
 pub mod command;
+pub mod copies;
 pub mod node;
 pub mod operation;
 pub mod page;
@@ -42,9 +46,14 @@ pub mod volume;
 
 pub use balancer::{Balancer, BalancerState};
 pub use certificate::{RenewCertificate, RenewedCertificate};
+pub use changes::{ChangedRange, Changes, RangeKind};
 pub use clone::{Parent, RollbackVolume, RolledBack};
 pub use cluster::{
     Cluster, ClusterHealth, HealthStatus, HealthWarning, ShardHealth, StopBlocker, StopCheck,
+};
+pub use copies::{
+    BACKUP_LABEL, CopyAges, CopyKind, DELETED_LABEL, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL,
+    LastCopy, MIRROR_LABEL, STANDBY_OF_LABEL,
 };
 pub use node::{Node, NodeDiagnostics, NodeShard, NodeState, UpdateNode};
 pub use operation::{

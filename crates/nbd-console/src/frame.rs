@@ -1,8 +1,8 @@
 //! What all pages have in common: the header, the notice and the footer.
 
-use nbd_api::{HealthStatus, Timestamp};
+use nbd_api::{CopyKind, HealthStatus, Labels, Timestamp};
 
-use crate::format::{HasStatus as _, Status};
+use crate::format::{HasStatus as _, Number as _, Status};
 use crate::link;
 
 /// The visitor and the request for which a page is rendered.
@@ -44,6 +44,15 @@ pub(crate) struct Section {
 }
 
 impl Frame {
+    /// One line for each kind of copy that a volume with these labels has.
+    pub(crate) fn copy_ages(&self, labels: &Labels) -> Vec<String> {
+        let line = |kind: CopyKind| {
+            let age = u64::try_from(self.now.duration_since(kind.last(labels)?).as_secs());
+            Some(format!("Last {} {} ago", kind.noun(), age.unwrap_or(0).seconds()))
+        };
+        CopyKind::ALL.into_iter().filter_map(line).collect()
+    }
+
     pub(crate) fn sections(&self) -> impl Iterator<Item = Section> {
         let sections = [
             ("Overview", link::START),

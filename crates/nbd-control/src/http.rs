@@ -8,6 +8,7 @@ mod activity;
 mod balancers;
 mod browser;
 mod certificates;
+mod changes;
 mod clones;
 mod console;
 mod document;
@@ -171,6 +172,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(snapshots::list_of_volume, snapshots::create))
         .routes(routes!(snapshots::list))
         .routes(routes!(snapshots::get, snapshots::update, snapshots::delete))
+        .routes(routes!(changes::list))
         .routes(routes!(sessions::list))
         .routes(routes!(sessions::end))
         .routes(routes!(shards::list))

@@ -302,7 +302,7 @@ impl Overview {
         });
         let shards: Vec<_> = shards.collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);
-        ClusterHealth { status, shards, warnings: self.warnings() }
+        ClusterHealth { status, shards, warnings: self.warnings(), copies: self.copies() }
     }
 
     /// Like [`health`](Self::health), but only checks that each shard has a reachable leader.
@@ -325,7 +325,7 @@ impl Overview {
             })
             .collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);
-        ClusterHealth { status, shards, warnings: Vec::new() }
+        ClusterHealth { status, shards, warnings: Vec::new(), copies: Vec::new() }
     }
 
     /// The size of a node's volumes in percent of the space that it has for them, used or free.

@@ -31,7 +31,7 @@ const REQUEST: &str = "cinderblock/request";
 const ANCESTORS: &str = "cinderblock/ancestors";
 
 /// Marks a deleted volume that stays until its last snapshot is deleted.
-const DELETED: &str = "cinderblock/deleted";
+const DELETED: &str = nbd_api::DELETED_LABEL;
 
 #[derive(Debug)]
 pub(crate) struct Controller {

@@ -6,8 +6,11 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use nbd_access::Project;
-use nbd_api::{CreateVolume, Labels, ProblemType, Volume};
+use nbd_api::{
+    CopyKind, CreateVolume, Labels, ProblemType, STANDBY_OF_LABEL, Snapshot, Volume, VolumeDetails,
+};
 use nbd_api_client::{Client, Error, ListScope, Url};
+use nbd_model::snapshot::KEEP_LABEL;
 use nbd_mount::FileSystem;
 use tracing::{info, warn};
 
@@ -106,6 +109,7 @@ impl Catalogue {
     }
 
     /// Deletes only a volume that a plugin has created, and that has no snapshots and no clients.
+    /// The base snapshots of backups and mirrors do not count.
     pub(crate) fn remove(&self, name: &Name) -> Result<()> {
         let volume = name.in_project(&self.project);
         let started_at = Instant::now();
@@ -120,21 +124,51 @@ impl Catalogue {
             };
             match error.problem_type() {
                 Some(ProblemType::NotFound) => break,
-                Some(ProblemType::VolumeAttached) if started_at.elapsed() < DETACH_TIMEOUT => {
-                    thread::sleep(RETRY_DELAY);
+                Some(ProblemType::VolumeAttached) => {}
+                Some(ProblemType::VolumeHasSnapshots) => {
+                    if self.remove_bases(&volume)? {
+                        continue;
+                    }
                 }
-                Some(ProblemType::VolumeAttached) => {
-                    bail!("the volume has a client: see `nbdctl volume show {volume}`")
-                }
-                Some(ProblemType::VolumeHasSnapshots) => bail!(
-                    "the volume has snapshots: \
-                     `nbdctl volume rm {volume} --with-snapshots` deletes them too"
-                ),
                 _ => return Err(error.into()),
             }
+            ensure!(
+                started_at.elapsed() < DETACH_TIMEOUT,
+                "the volume has a client: see `nbdctl volume show {volume}`"
+            );
+            thread::sleep(RETRY_DELAY);
         }
         self.last_list.update([(volume, None)]);
         Ok(())
+    }
+
+    /// Deletes the base snapshots of backups and mirrors, if nothing else keeps the volume. Returns
+    /// whether it has deleted any.
+    fn remove_bases(&self, volume: &str) -> Result<bool> {
+        let snapshots: Vec<Snapshot> = self.api.list(&url(volume).then("snapshots"))?;
+        let details: VolumeDetails = self.api.fetch(&url(volume))?;
+        let is_base = |Snapshot { labels, .. }: &Snapshot| {
+            CopyKind::of_base(labels).is_some() && !labels.contains_key(KEEP_LABEL)
+        };
+        // The snapshots of a standby may be the last copy of a lost volume.
+        ensure!(
+            snapshots.iter().all(is_base) && !details.volume.labels.contains_key(STANDBY_OF_LABEL),
+            "the volume has snapshots: `nbdctl volume rm {volume} --with-snapshots` deletes them too"
+        );
+        if details.attached.unwrap_or(details.sessions) > 0 {
+            return Ok(false);
+        }
+        // A running copy reads the newest snapshot. The refusal then leaves its base, too.
+        for Snapshot { id, export, .. } in snapshots.iter().rev() {
+            match self.api.delete(&Url::new("/snapshots").then(id).with("when_unused", true)) {
+                Err(error) if error.problem_type() == Some(ProblemType::SnapshotAttached) => {
+                    bail!("a backup or mirror is reading {export}: try again when it has ended")
+                }
+                Err(error) if !error.is_not_found() => return Err(error.into()),
+                _ => info!(snapshot = export, "deleted"),
+            }
+        }
+        Ok(!snapshots.is_empty())
     }
 
     fn find(&self, volume: &str) -> Result<Option<Volume>, Error> {

@@ -6,6 +6,7 @@
 //! This file routes the calls. [`leader`], [`snapshots`], [`clones`] and [`writers`] execute them,
 //! [`check`] validates their arguments, and [`wire`] converts their results.
 
+mod changes;
 mod check;
 mod clones;
 mod leader;
@@ -323,6 +324,15 @@ impl Control for ControlService {
     ) -> Result<Response<v1::ListSnapshotsReply>, Status> {
         at_leader!(self, request, list_snapshots, |leader, message, _shard| {
             leader.list_snapshots(message).await?
+        })
+    }
+
+    async fn list_changes(
+        &self,
+        request: Request<v1::ListChangesRequest>,
+    ) -> Result<Response<v1::ListChangesReply>, Status> {
+        at_leader!(self, request, list_changes, |leader, message, _shard| {
+            leader.list_changes(&message).await?
         })
     }
 

@@ -29,6 +29,7 @@
 //! | `jobs` | the leader's background work: schedules, flattens, redirects, timeouts |
 //! | `control_service` | the gRPC service behind the control API |
 //! | `diagnostics` | measurements for health warnings, and the content of support bundles |
+//! | `copy_ages` | the ages of backups and standby copies, for health and metrics |
 //! | `balancer_reports` | keeps the reports of load balancers for the control API |
 //! | `http`, `metrics` | `/health`, `/debug/digest` and the metrics |
 //! | `limits` | queue sizes and retry counts |
@@ -37,6 +38,7 @@ pub mod app;
 mod balancer_reports;
 pub mod config;
 mod control_service;
+mod copy_ages;
 mod diagnostics;
 mod disk;
 mod fairness;

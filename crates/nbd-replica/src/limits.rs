@@ -61,6 +61,15 @@ pub(crate) const LONG_WRITE: Duration = Duration::from_millis(100);
 /// The number of long writes that a node remembers. They cover at least six seconds.
 pub(crate) const LONG_WRITES_MAX: usize = 64;
 
+/// The default age at which a backup is overdue. A nightly job then has half a day to finish.
+pub(crate) const BACKUP_AGE_MAX: Duration = Duration::from_secs(36 * 3600);
+
+/// The default age at which a standby copy is overdue. A round usually takes seconds or minutes.
+pub(crate) const MIRROR_AGE_MAX: Duration = Duration::from_secs(3600);
+
+/// Volumes that a shard's status names for each kind of copy. The longest names then fit too.
+pub(crate) const COPIES_LISTED_MAX: usize = 100;
+
 /// The metrics in a diagnostics reply are cut here, so that the reply fits into one gRPC message.
 pub(crate) const METRICS_BYTES_MAX: usize = 2 << 20;
 

@@ -31,6 +31,8 @@
 //! | `snapshots_automatic_deleted_total` | `shard`, `reason` | deleted for `retention` or `space` |
 //! | `snapshots_automatic_failed_total` | `shard` | attempts that took no snapshot |
 //! | `snapshots_automatic_overdue` | `shard` | volumes that lack their scheduled snapshot |
+//! | `volume_copies_age_seconds` | `shard`, `kind` | highest age of a last `backup` or `mirror` |
+//! | `volume_copies_overdue` | `shard`, `kind` | volumes whose last copy is too old |
 //! | `raft_member_alive` | `shard`, `member` | 1 if it responded within an election timeout |
 //! | `raft_member_lag_entries` | `shard`, `member` | committed entries that it may lack |
 //! | `volume_limit_wait_seconds` | `shard` | waits of connections for the limits of volumes |
@@ -132,6 +134,8 @@ pub(crate) fn describe() {
         ("shard_allocated_bytes", "Disk space allocated to the shard's volumes."),
         ("shard_snapshots", "Snapshots of the shard's volumes."),
         ("snapshots_automatic_overdue", "Volumes that lack their scheduled snapshot."),
+        ("volume_copies_age_seconds", "On leaders: the highest age of a volume's last copy."),
+        ("volume_copies_overdue", "On leaders: volumes whose backup or standby is too old."),
         ("shard_preserved_bytes", "Disk space that only the shard's snapshots occupy."),
         ("shard_sessions", "Sessions that are open in the shard."),
         ("resync_done_bytes", "Bytes that the running resync has completed."),

@@ -2599,6 +2599,69 @@ pub struct DeleteSnapshotReply {
     #[prost(uint32, tag = "1")]
     pub sessions_ended: u32,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListChangesRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    #[prost(uint64, tag = "2")]
+    pub snapshot: u64,
+    /// Any snapshot of the shard. It counts as zeroes past its end, or if it is absent.
+    #[prost(uint64, optional, tag = "3")]
+    pub since: ::core::option::Option<u64>,
+    /// The first byte to compare: a multiple of 64 KiB.
+    #[prost(uint64, tag = "4")]
+    pub from: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListChangesReply {
+    /// In ascending order. May be empty although more pages follow.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<ChangedRange>,
+    /// `from` for the next page. Absent on the last page.
+    #[prost(uint64, optional, tag = "2")]
+    pub next: ::core::option::Option<u64>,
+}
+/// Bytes of a snapshot that may differ from those of another one.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangedRange {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    #[prost(uint64, tag = "2")]
+    pub length: u64,
+    /// The snapshot has only zeroes there.
+    #[prost(bool, tag = "3")]
+    pub is_zero: bool,
+}
+/// The last backups or standby copies of a shard's volumes, according to their labels.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CopyAges {
+    /// "backup" or "mirror".
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// The number of volumes that have such a copy.
+    #[prost(uint64, tag = "2")]
+    pub volumes: u64,
+    /// The number of those whose next copy is overdue.
+    #[prost(uint64, tag = "3")]
+    pub overdue: u64,
+    /// The lowest `taken_ms` of all volumes.
+    #[prost(uint64, tag = "4")]
+    pub oldest_ms: u64,
+    /// At most 100 volumes: the overdue ones first, and then by age.
+    #[prost(message, repeated, tag = "5")]
+    pub listed: ::prost::alloc::vec::Vec<LastCopy>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LastCopy {
+    /// The name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// The time of the copy's content.
+    #[prost(uint64, tag = "2")]
+    pub taken_ms: u64,
+    #[prost(bool, tag = "3")]
+    pub overdue: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportTlsRequest {
     /// Name of the cluster, or "NAME/ID".
@@ -3364,6 +3427,9 @@ pub struct GetShardReply {
     /// A volume has an access rule, or the client of a project is attached.
     #[prost(bool, tag = "31")]
     pub uses_projects: bool,
+    /// One element for each kind of copy that a volume has.
+    #[prost(message, repeated, tag = "32")]
+    pub copies: ::prost::alloc::vec::Vec<CopyAges>,
 }
 /// A volume with its snapshots and all their clones.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3886,6 +3952,20 @@ pub mod control_client {
         ) -> BoxFuture<'_, Result<Response<super::ListSnapshotsReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/ListSnapshots", request)
         }
+        /// Lists one page of the ranges in which two snapshots differ. Earlier releases answer
+        /// UNIMPLEMENTED.
+        pub fn list_changes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListChangesRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListChangesReply>, Status>> {
+            self.call_list_changes(request.into_request())
+        }
+        fn call_list_changes(
+            &mut self,
+            request: Request<super::ListChangesRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListChangesReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/ListChanges", request)
+        }
         /// Changes a snapshot's labels.
         pub fn update_snapshot(
             &mut self,
@@ -4161,6 +4241,12 @@ pub mod control_server {
             &self,
             request: Request<super::ListSnapshotsRequest>,
         ) -> Result<Response<super::ListSnapshotsReply>, Status>;
+        /// Lists one page of the ranges in which two snapshots differ. Earlier releases answer
+        /// UNIMPLEMENTED.
+        async fn list_changes(
+            &self,
+            request: Request<super::ListChangesRequest>,
+        ) -> Result<Response<super::ListChangesReply>, Status>;
         /// Changes a snapshot's labels.
         async fn update_snapshot(
             &self,
@@ -4344,6 +4430,10 @@ pub mod control_server {
                             request,
                             |service, request| service.list_snapshots(request),
                         )
+                }
+                "/cinderblock.v1.Control/ListChanges" => {
+                    self.0
+                        .unary(request, |service, request| service.list_changes(request))
                 }
                 "/cinderblock.v1.Control/UpdateSnapshot" => {
                     self.0

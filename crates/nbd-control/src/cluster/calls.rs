@@ -123,6 +123,7 @@ calls! { Control, control, target, target, require_upgrade:
     Idempotent create_snapshot(CreateSnapshotRequest) -> CreateSnapshotReply;
     ReadOnly get_snapshot(GetSnapshotRequest) -> GetSnapshotReply;
     ReadOnly list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
+    ReadOnly list_changes(ListChangesRequest) -> ListChangesReply;
     Idempotent update_snapshot(UpdateSnapshotRequest) -> UpdateSnapshotReply;
     Idempotent delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotReply;
     ReadOnly look_up_names(LookUpNamesRequest) -> LookUpNamesReply;

@@ -130,7 +130,7 @@ fn volume() -> Volume {
 const SNAPSHOTS: SnapshotUse =
     SnapshotUse { count: 2, allocated: 8 << 20, inherited: 0, hidden: 0 };
 
-fn snapshot_examples() -> [Example; 6] {
+fn snapshot_examples() -> [Example; 7] {
     let snapshot = Snapshot {
         id: "0000000000000002".to_owned(),
         name: "monday".to_owned(),
@@ -147,12 +147,15 @@ fn snapshot_examples() -> [Example; 6] {
     };
     let create = CreateSnapshot { name: Some(snapshot.name.clone()), labels: labels() };
     let update = json!({"labels": {"tier": "gold", "old": null}});
+    let range = ChangedRange { offset: 1 << 20, length: 128 << 10, kind: RangeKind::Data };
+    let changes = Changes { ranges: vec![range], next: None };
     let by_id = |operation| example(operation).with("id", snapshot.id.clone());
     [
         example("listSnapshots").with("limit", 100).gets(&page(&snapshot)),
         example("listVolumeSnapshots").with("name", "vol1").gets(&page(&snapshot)),
         example("createSnapshot").with("name", "vol1").sends(&create).gets(&snapshot),
         by_id("getSnapshot").gets(&snapshot),
+        by_id("listSnapshotChanges").with("from", 0).gets(&changes),
         by_id("updateSnapshot").sends(&update).gets(&snapshot),
         by_id("deleteSnapshot").with("force", false),
     ]
@@ -464,6 +467,7 @@ pub(super) fn examples() -> Vec<Example> {
         status: HealthStatus::Ok,
         shards: vec![healthy],
         warnings: vec![slow_disk()],
+        copies: Vec::new(),
     };
     let transfer = TransferLeadership { node: Some("nbd-1-2".to_owned()) };
     let volumes = |operation| example(operation).with("name", "vol1");

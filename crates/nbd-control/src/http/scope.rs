@@ -55,6 +55,7 @@ impl RouteRule {
             | "/volumes/{name}/trace"
             | "/snapshots"
             | "/snapshots/{id}"
+            | "/snapshots/{id}/changes"
             | "/sessions"
             | "/sessions/{id}"
             | "/operations"

@@ -150,8 +150,8 @@ async fn find(api: &Scope, id: &str) -> Result<v1::VolumeSnapshot, ErrorResponse
     found.filter(|it| api.caller.manages(&it.volume_name)).ok_or_else(|| unknown(id))
 }
 
-/// Parses the id of a snapshot that the caller wants to change.
-async fn own_id(api: &Scope, id: &str) -> Result<(ShardId, u64), ErrorResponse> {
+/// Parses the id of a snapshot that must belong to the caller.
+pub(super) async fn own_id(api: &Scope, id: &str) -> Result<(ShardId, u64), ErrorResponse> {
     if api.caller.project.is_some() {
         find(api, id).await?;
     }

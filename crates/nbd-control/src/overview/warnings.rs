@@ -7,6 +7,7 @@ mod balancers;
 mod certificates;
 pub(super) mod clocks;
 pub(super) mod configuration;
+mod copies;
 mod disks;
 mod histories;
 mod links;
@@ -33,6 +34,7 @@ impl Overview {
         warnings.extend(certificates::warnings(self));
         warnings.extend(projects::warnings(self));
         warnings.extend(schedules::warnings(self));
+        warnings.extend(copies::warnings(self));
         warnings.extend(configuration::warnings(self));
         warnings.extend(clocks::warnings(self));
         warnings

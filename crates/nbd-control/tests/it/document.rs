@@ -45,6 +45,7 @@ const OPERATIONS: &[&str] = &[
     "DELETE /api/v1/snapshots/{id}",
     "GET /api/v1/snapshots/{id}",
     "PATCH /api/v1/snapshots/{id}",
+    "GET /api/v1/snapshots/{id}/changes",
     "GET /api/v1/volumes",
     "POST /api/v1/volumes",
     "DELETE /api/v1/volumes/{name}",

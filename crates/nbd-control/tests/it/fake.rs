@@ -486,6 +486,13 @@ impl Control for Node {
         unimplemented()
     }
 
+    async fn list_changes(
+        &self,
+        _: Request<v1::ListChangesRequest>,
+    ) -> Result<GrpcResponse<v1::ListChangesReply>, Status> {
+        unimplemented()
+    }
+
     async fn update_snapshot(
         &self,
         _: Request<v1::UpdateSnapshotRequest>,
@@ -569,6 +576,7 @@ impl Control for Node {
                 flattens: Vec::new(),
                 largest_family: None,
                 uses_projects: false,
+                copies: Vec::new(),
                 overdue_schedules: Vec::new(),
                 format_level: 1,
                 older_front_ends: Vec::new(),

@@ -19,6 +19,7 @@ fn an_earlier_release_has_no_snapshots_and_asks_for_an_upgrade() {
         ("POST", "/api/v1/volumes", r#"{"name":"limited","iops_limit":100}"#),
         ("PATCH", BY_ID, "{}"),
         ("DELETE", BY_ID, ""),
+        ("GET", &format!("{BY_ID}/changes"), ""),
     ] {
         let answer = fixture.send(method, path, &[], body);
         assert_problem(&answer, 409, "upgrade-required");
@@ -32,6 +33,8 @@ fn an_earlier_release_has_no_snapshots_and_asks_for_an_upgrade() {
         assert_eq!(fixture.get(list).json(), json!({"items": [], "next": null}), "{list}");
     }
     assert_problem(&fixture.get(BY_ID), 404, "not-found");
+    let of_two_shards = fixture.get(&format!("{BY_ID}/changes?since=0000000100000002"));
+    assert_problem(&of_two_shards, 409, "conflict");
     let deleted = fixture.send("DELETE", "/api/v1/volumes/v?with_snapshots=true", &[], "");
     assert_eq!(deleted.status, 204, "{deleted:?}");
 
@@ -59,6 +62,10 @@ fn bad_input_is_refused_without_a_call() {
     for query in ["limit=0", "cursor=x", "label=x", "snapshot=a..b", "sort=name"] {
         assert_problem(&fixture.get(&format!("/api/v1/snapshots?{query}")), 400, "malformed");
     }
+    for query in ["from=1", "from=-65536", "from=", "from=0&from=0", "limit=1"] {
+        assert_problem(&fixture.get(&format!("{BY_ID}/changes?{query}")), 400, "malformed");
+    }
+    assert_problem(&fixture.get(&format!("{BY_ID}/changes?since=")), 404, "not-found");
     let unclear = fixture.send("DELETE", &format!("{BY_ID}?when_unused=1"), &[], "");
     assert_problem(&unclear, 400, "malformed");
     // The last id is well-formed, but names a shard that does not exist.

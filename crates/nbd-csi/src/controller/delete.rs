@@ -3,7 +3,7 @@
 //! In Kubernetes, a snapshot outlives its volume. In the cluster it cannot. Such a volume is
 //! therefore labelled and emptied, and goes with its last snapshot. No call forces a client out.
 
-use nbd_api::{ProblemType, ResizeVolume, Snapshot, UpdateVolume};
+use nbd_api::{CopyKind, ProblemType, ResizeVolume, Snapshot, UpdateVolume};
 use nbd_api_client::Url;
 use nbd_model::snapshot::KEEP_LABEL;
 use tonic::{Result, Status};
@@ -74,8 +74,13 @@ impl Controller {
         if found.attached.unwrap_or(found.sessions) > 0 {
             return Err(in_use(name));
         }
+        // An emptied volume gets no more backups, so health must not ask for them.
+        let stale = CopyKind::ALL.map(|kind| (kind.time_label().to_owned(), None));
         let change = UpdateVolume {
-            labels: [(DELETED.to_owned(), Some("true".to_owned()))].into(),
+            labels: stale
+                .into_iter()
+                .chain([(DELETED.to_owned(), Some("true".to_owned()))])
+                .collect(),
             snapshot_schedule: found.volume.snapshot_schedule.map(|_| "none".to_owned()),
             ..UpdateVolume::default()
         };

@@ -17,6 +17,7 @@ use tracing::info;
 use super::check::{self, InvalidArgument};
 use super::snapshots::{snapshot_use, with_snapshots};
 use super::wire;
+use crate::copy_ages;
 use crate::group::{clock, recent};
 use crate::members::admin_service::{AdminService, not_leader};
 use crate::sessions::hosted::{HostedShard, ShardIoTotals};
@@ -543,6 +544,10 @@ impl ControlLeader<'_> {
         let members = admin.members_of(&self.shard.group).await?;
         let allocated = self.allocated(|reader| reader.stored().allocated_total()).await?;
         let reader = self.reader();
+        let copies = match reader.has_copied_volumes() {
+            true => self.read_blocking(copy_ages::of).await,
+            false => Vec::new(),
+        };
         let cordoned = reader.cordoned().iter().map(ToString::to_string).collect();
         let replacement = |(old, new): (nbd_model::ReplicaId, nbd_model::ReplicaId)| {
             let planned = reader.running_move().filter(|step| step.new == new);
@@ -558,6 +563,7 @@ impl ControlLeader<'_> {
             members: Some(members),
             flattens: self.flattens(),
             overdue_schedules: self.overdue_schedules(),
+            copies,
             largest_family: None,
             uses_projects: reader.has_access_rules() || self.shard.attached.has_project_client(),
             volumes: reader.volume_count() as u64,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use nbd_api::CopyKind;
 use nbd_model::command::{self, NewSnapshot};
 use nbd_model::limits::{SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUME_MAX};
 use nbd_model::{FormatLevel, Labels, Outcome, Rejection, SnapshotInfo, VolumeId, VolumeInfo};
@@ -163,9 +164,25 @@ impl ControlLeader<'_> {
 
     /// The refusal to delete a volume without its snapshots.
     pub(super) fn has_snapshots(&self, volume: VolumeId) -> Status {
-        let snapshots = self.reader().snapshots_of(volume).len();
-        let s = if snapshots == 1 { "" } else { "s" };
-        let text = format!("the volume has {snapshots} snapshot{s}");
+        let snapshots = self.reader().snapshots_of(volume);
+        let s = if snapshots.len() == 1 { "" } else { "s" };
+        let mut text = format!("the volume has {} snapshot{s}", snapshots.len());
+        // The user has not taken these snapshots, and may fear that the copies need them.
+        for kind in CopyKind::ALL {
+            if let Some(base) =
+                snapshots.iter().rfind(|it| CopyKind::of_base(&it.labels) == Some(kind))
+            {
+                let (name, command) = (&base.name, kind.as_str());
+                let outside = match kind {
+                    CopyKind::Backup => "the backups do",
+                    CopyKind::Mirror => "the volume in the other cluster does",
+                };
+                text += &format!(
+                    "; {name:?} is the base for the next `nbdctl {command}`, and {outside} not \
+                     need it"
+                );
+            }
+        }
         refused(v1::Conflict::HasSnapshots, self.reader().volume(volume).as_ref(), 0, &text)
     }
 

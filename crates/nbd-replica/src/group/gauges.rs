@@ -11,6 +11,7 @@ use nbd_service::workers::spawn_blocking;
 use tokio::time::MissedTickBehavior;
 use tracing::debug;
 
+use crate::copy_ages;
 use crate::group::handle::GroupHandle;
 use crate::metrics::float;
 
@@ -41,6 +42,7 @@ pub(crate) async fn watch(group: GroupHandle) {
         members.update(&group).await;
         if number == 0 {
             update_usage(&group).await;
+            update_copy_ages(&group).await;
         }
     }
 }
@@ -73,6 +75,7 @@ pub(crate) fn reset(shard: ShardId) {
     for (name, value) in zero.map(|name| (name, 0.0)).into_iter().chain(unset) {
         gauge!(name, "shard" => shard.to_string()).set(value);
     }
+    copy_ages::set_gauges(shard, &[]);
 }
 
 impl Drop for MemberGauges {
@@ -127,6 +130,16 @@ async fn update_usage(group: &GroupHandle) {
         Ok(Err(error)) => debug!(shard, %error, "cannot count allocated bytes"),
         Err(error) => debug!(shard, %error, "cannot count allocated bytes"),
     }
+}
+
+/// Only the leader reports ages, because the labels of a follower can be out of date.
+async fn update_copy_ages(group: &GroupHandle) {
+    let reader = group.reader().clone();
+    let ages = match group.status().role == Role::Leader && reader.has_copied_volumes() {
+        true => spawn_blocking(move || copy_ages::of(&reader)).await.unwrap_or_default(),
+        false => Vec::new(),
+    };
+    copy_ages::set_gauges(group.shard(), &ages);
 }
 
 async fn update_disk_size(disk: &Gauge, data_dir: PathBuf) {

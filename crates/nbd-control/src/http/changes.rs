@@ -1,0 +1,59 @@
+//! The handler for `/snapshots/{id}/changes`.
+
+use axum::Json;
+use nbd_api::{ChangedRange, Changes, RangeKind};
+use nbd_model::limits::CHUNK_BYTES;
+use nbd_rpc::v1;
+
+use super::input::{Params, Segments};
+use super::problem::ErrorResponse;
+use super::scope::Scope;
+use super::snapshots::own_id;
+
+/// List the changed ranges of a snapshot
+///
+/// The ranges include every byte that differs from the snapshot `since`, and can include more.
+/// Without `since`, they are the ranges that have data. Repeat the request until `next` is null. A
+/// node of an earlier release causes the problem `upgrade-required`.
+#[utoipa::path(
+    get, path = "/snapshots/{id}/changes", tag = "snapshots", operation_id = "listSnapshotChanges",
+    params(
+        ("id" = String, Path, description = "The snapshot's id: 16 hexadecimal digits."),
+        ("since" = Option<String>, Query, description =
+            "The id of an older or newer snapshot in the same shard. It has zeroes past its end."),
+        ("from" = Option<u64>, Query, description =
+            "The first byte to compare: 0, or `next` of the previous page.", multiple_of = 65536),
+    ),
+    responses((status = 200, description = "A page of ranges.", body = Changes))
+)]
+pub(super) async fn list(
+    api: Scope,
+    Segments(id): Segments<String>,
+    params: Params,
+) -> Result<Json<Changes>, ErrorResponse> {
+    params.only(&["since", "from"], &[])?;
+    let from = params.one("from").unwrap_or("0").parse::<u64>().ok();
+    let from = from.filter(|from| from.is_multiple_of(CHUNK_BYTES)).ok_or_else(|| {
+        ErrorResponse::malformed("from", format!("must be 0 or a multiple of {CHUNK_BYTES}"))
+    })?;
+    let (shard, snapshot) = own_id(&api, &id).await?;
+    let since = match params.one("since") {
+        Some(since) => Some(own_id(&api, since).await?),
+        None => None,
+    };
+    if since.is_some_and(|(other, _)| other != shard) {
+        return Err(ErrorResponse::conflict(
+            "the snapshots are in different shards: compare snapshots of one volume or its clones",
+        ));
+    }
+    let since = since.map(|(_, id)| id);
+    let request = v1::ListChangesRequest { target: None, snapshot, since, from };
+    let reply = api.cluster.list_changes(shard, api.cluster.deadline(), request).await?;
+    let ranges =
+        reply.ranges.into_iter().map(|v1::ChangedRange { offset, length, is_zero }| ChangedRange {
+            offset,
+            length,
+            kind: if is_zero { RangeKind::Zero } else { RangeKind::Data },
+        });
+    Ok(Json(Changes { ranges: ranges.collect(), next: reply.next }))
+}
