@@ -75,6 +75,11 @@ impl Nodes {
         NbdClient::connect(self.nodes[0].nbd_address(), &name).unwrap()
     }
 
+    /// Stops the last node, which first hands its shards to other leaders.
+    pub(crate) fn stop_last(&mut self) {
+        self.runtime.block_on(self.nodes.pop().unwrap().stop()).unwrap();
+    }
+
     pub(crate) fn stop(self) {
         self.runtime.block_on(async {
             for node in &self.nodes {

@@ -1,5 +1,6 @@
 //! The shards of a node compete for its free space.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use nbd_log::io::MemoryDisk;
@@ -36,5 +37,30 @@ fn a_shard_gets_the_space_that_others_do_not_need() {
     });
     assert!(granted.iter().sum::<u8>() <= 1, "{granted:?}");
     drop(clients);
+    nodes.stop();
+}
+
+#[test]
+fn a_new_leader_admits_only_what_fits_on_its_followers() {
+    let disks = [1, 2, 3].map(MemoryDisk::new);
+    disks[0].set_capacity(180 * MIB);
+    let mut nodes = Nodes::start(&cluster(3, 6), &disks, &["--space-reserve=4MiB"]);
+    let has_stopped = &AtomicBool::new(false);
+    thread::scope(|scope| {
+        for shard in 0..6 {
+            let mut client = nodes.connect(shard);
+            scope.spawn(move || {
+                loop {
+                    let is_last = has_stopped.load(Ordering::Relaxed);
+                    assert!(!allocates(&mut client, 0, 200 * MIB), "shard {shard}");
+                    if is_last {
+                        break;
+                    }
+                }
+            });
+        }
+        nodes.stop_last();
+        has_stopped.store(true, Ordering::Relaxed);
+    });
     nodes.stop();
 }

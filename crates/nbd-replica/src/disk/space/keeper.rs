@@ -29,6 +29,12 @@ const SAMPLE_TICKS: u64 = 4;
 /// Ticks that the leader waits for answers: 5 s. A checkpoint rarely takes longer.
 const ANSWER_TICKS: u64 = 200;
 
+/// Ticks for which a new leader assumes that each voter is reachable: 300 ms, an election timeout.
+const NEW_LEADER_TICKS: u64 = 12;
+
+/// What a new leader may reserve meanwhile (4 MiB) at a voter whose space it does not know.
+const UNREPORTED_SLOTS: u64 = 64;
+
 /// Without a leader's report for this many ticks (2 s), a smaller share needs no confirmation. A
 /// leader stops counting on a silent replica much sooner.
 const UNLED_TICKS: u64 = 80;
@@ -54,6 +60,10 @@ pub(crate) struct SpaceKeeper {
     space: Arc<ShardSpace>,
     ledger: Ledger,
     leads: bool,
+    /// On a new leader, until each voter has answered or counts as unreachable.
+    takeover: Option<Takeover>,
+    /// The limit may ignore a voter. Each tick then checks for its return.
+    misses_voter: bool,
     ticks: u64,
     sent: BTreeMap<ReplicaId, SentReport>,
     /// On the leader: the recount in progress.
@@ -86,6 +96,13 @@ struct SentReport {
     shares: (u64, Option<u64>),
 }
 
+/// The tick and the reservation tally at which this replica began to lead.
+#[derive(Clone, Copy)]
+struct Takeover {
+    tick: u64,
+    reserved: u64,
+}
+
 struct PendingRecount {
     number: u64,
     /// The latest local request that this recount covers.
@@ -110,6 +127,8 @@ impl SpaceKeeper {
             space,
             ledger: Ledger::default(),
             leads: false,
+            takeover: None,
+            misses_voter: false,
             ticks: 0,
             sent: BTreeMap::new(),
             question: None,
@@ -255,6 +274,7 @@ impl SpaceKeeper {
             self.ledger.sample(group.reader().applied(), released);
         }
         if self.question.is_some()
+            || self.misses_voter
             || self.owes_confirmation
             || self.ticks.is_multiple_of(REPORT_TICKS)
         {
@@ -271,12 +291,16 @@ impl SpaceKeeper {
         self.leads = leads;
         self.question = None;
         if leads {
+            self.takeover =
+                Some(Takeover { tick: self.ticks, reserved: self.space.tally.reserved() });
+            self.space.is_provisional.send_replace(true);
             let status = status();
             self.ledger.lead(status.last, self.space.tally.released());
             self.update_limit(&status);
         } else {
             // Release waiting mutations. Their proposals will report the leader change.
             self.space.allow(ReservationLimit::ALL, u64::MAX);
+            self.end_takeover();
             *self.space.full_logs.lock() = FullLogs::default();
             *self.space.shortage.lock() = None;
             self.space.completed.send_replace(self.space.requested.load(Ordering::Relaxed));
@@ -312,10 +336,18 @@ impl SpaceKeeper {
         self.ledger.retain_members(&members);
         self.sent.retain(|replica, _| members.iter().any(|member| member.replica == *replica));
         let allowance = self.ledger.allowance(&members);
-        self.space.allow(allowance, self.ledger.whole_limit(&members));
-        self.confirm_shares(&members);
+        self.misses_voter = members.iter().any(|it| it.voter && !self.ledger.counts(it));
+        let provisional = self.provisional_limit(&members, status.last);
+        let limit = allowance.limit.min(provisional.unwrap_or(u64::MAX));
+        self.space
+            .allow(ReservationLimit { limit, ..allowance }, self.ledger.whole_limit(&members));
         *self.space.full_logs.lock() = self.ledger.full_logs(&members);
         *self.space.shortage.lock() = self.ledger.shortage(&members);
+        if provisional.is_some() {
+            return;
+        }
+        self.end_takeover();
+        self.confirm_shares(&members);
         let Some(question) = &self.question else { return };
         let is_awaited = |member: &MemberProgress| {
             member.voter
@@ -329,6 +361,24 @@ impl SpaceKeeper {
         self.space.completed.send_replace(question.request);
         self.question = None;
         self.log_fullness(allowance, reserved);
+    }
+
+    /// The limit of a new leader that still waits for a voter. Right after an election, all voters
+    /// seem unreachable, so the usual limit would ignore their disks.
+    fn provisional_limit(&self, members: &[MemberProgress], last: LogIndex) -> Option<u64> {
+        let takeover = self
+            .takeover
+            .filter(|it| self.misses_voter && self.ticks - it.tick < NEW_LEADER_TICKS)?;
+        let knows_all = members.iter().all(|it| !it.voter || self.ledger.knows(it.replica));
+        let assume = |it: &MemberProgress| MemberProgress { active: true, matched: last, ..*it };
+        let limit = self.ledger.allowance(&members.iter().map(assume).collect::<Vec<_>>()).limit;
+        Some(if knows_all { limit } else { limit.min(takeover.reserved + UNREPORTED_SLOTS) })
+    }
+
+    fn end_takeover(&mut self) {
+        if self.takeover.take().is_some() {
+            self.space.is_provisional.send_replace(false);
+        }
     }
 
     /// Logs when a disk becomes full, and when it has space again.

@@ -28,6 +28,8 @@ pub(crate) struct ShardSpace {
     /// The limit if the shard had all free space of its nodes.
     whole_limit: AtomicU64,
     trims_only: AtomicBool,
+    /// A new leader still waits for a voter, so the limit may soon rise without a recount.
+    pub(super) is_provisional: watch::Sender<bool>,
     /// Known only to a leader.
     pub(super) full_logs: Mutex<FullLogs>,
     /// Known only to a leader.
@@ -51,6 +53,7 @@ impl Default for ShardSpace {
             limit,
             whole_limit,
             trims_only,
+            is_provisional: watch::Sender::new(false),
             full_logs,
             shortage,
             requested,
@@ -79,6 +82,12 @@ impl ShardSpace {
     pub(crate) fn available_bytes(&self) -> u64 {
         let slots = self.whole_limit.load(Ordering::Relaxed).saturating_sub(self.tally.reserved());
         slots.saturating_mul(CHUNK_BYTES)
+    }
+
+    /// Waits until a new leader knows the space of its voters, or has given up on them.
+    pub(crate) async fn first_reports(&self) {
+        let mut is_provisional = self.is_provisional.subscribe();
+        let _ = tokio::time::timeout(RECOUNT_TIMEOUT, is_provisional.wait_for(|it| !it)).await;
     }
 
     /// Requests a recount from all replicas, and waits for the new limit.

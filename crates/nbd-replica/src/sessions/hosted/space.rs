@@ -123,6 +123,9 @@ impl SpaceReservations {
             let needed = move || reader.stored().slots_needed(volume, offset, len, kind);
             let slots = run_blocking(needed).await.map_err(|error| failed(&error))?;
             reservation.shrink_to(slots);
+            if slots > 0 {
+                shard.first_reports().await;
+            }
             if shard.try_count(&mut reservation, kind) {
                 return Ok(reservation);
             }
