@@ -48,6 +48,9 @@ pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// before it closes the socket.
 pub(crate) const SUSPICION: Duration = Duration::from_secs(2);
 
+/// How long one read of the kernel's socket tables serves all devices, unless an event follows it.
+pub(crate) const SOCKET_TABLE_AGE: Duration = Duration::from_millis(250);
+
 /// The delay between attempts to connect, at first and in a [`LONG_OUTAGE`].
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) const LONG_RETRY_DELAY: Duration = Duration::from_secs(1);

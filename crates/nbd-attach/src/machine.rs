@@ -251,7 +251,7 @@ impl Machine {
             let record = self.directory.read(device)?.ok_or(Error::Unmanaged(device))?;
             match record.failure {
                 Some(reason) => return Err(Error::Handover(reason)),
-                None if record.is_connected() => return Ok(()),
+                None if record.is_connected(Instant::now()) => return Ok(()),
                 None if started_at.elapsed() < HANDOVER_TIMEOUT => sleep(RETRY_DELAY).await,
                 None => {
                     let reason = record.last_error.unwrap_or_else(|| "it hangs".to_owned());
@@ -313,7 +313,7 @@ impl Machine {
         let from = self.driver.status_of(device, id).ok_or(Error::Unmanaged(device))?.size;
         let to = from.max(volume_size - volume_size.checked_rem(record.block_size).unwrap_or(0));
         if to > from {
-            if !record.is_connected() {
+            if !record.is_connected(Instant::now()) {
                 return Err(Error::Disconnected(device));
             }
             self.driver.resize(device, id, to).map_err(Error::driver("grow the device"))?;
@@ -374,7 +374,7 @@ impl Machine {
 fn state_of(record: &Record) -> State {
     match (&record.failure, &record.link) {
         (Some(reason), _) => State::Failed { reason: reason.clone() },
-        (None, Some(link)) if record.is_connected() => {
+        (None, Some(link)) if record.is_connected(Instant::now()) => {
             State::Connected { server: link.server.clone() }
         }
         _ => State::Reconnecting { last_error: record.last_error.clone() },

@@ -10,7 +10,7 @@ mod watchdog;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -35,8 +35,8 @@ pub(crate) struct Settings {
 struct Manager {
     machine: Machine,
     settings: Settings,
-    /// Makes every task check its connection.
-    check: watch::Sender<()>,
+    /// Makes every task check its connection. Holds the time of the last event.
+    check: watch::Sender<Instant>,
     /// Dropping the set stops all tasks.
     tasks: JoinSet<()>,
     /// The tasks by device and serial. Each task ends by itself when its record is gone.
@@ -45,10 +45,10 @@ struct Manager {
 
 /// Runs until it is dropped. Devices without TLS keep working after that.
 pub(crate) async fn run(machine: Machine, settings: Settings) -> Result<Infallible, Error> {
-    let check = watch::Sender::new(());
+    let check = watch::Sender::new(Instant::now());
     // Subscribe before the first check, or a connection could die unnoticed in between.
     let on_event = check.clone();
-    let watched = machine.driver.watch(Box::new(move || on_event.send_replace(())));
+    let watched = machine.driver.watch(Box::new(move || _ = on_event.send_replace(Instant::now())));
     watched.map_err(Error::driver("report events"))?;
     let (_lock, notifications) = machine.directory.claim()?;
     let mut manager =
@@ -58,7 +58,8 @@ pub(crate) async fn run(machine: Machine, settings: Settings) -> Result<Infallib
         manager.start_tasks();
         // A timeout or an error also leads to the next round.
         let _ = tokio::time::timeout(RECHECK_INTERVAL, notifications.recv(&mut [0])).await;
-        manager.check.send_replace(());
+        while notifications.try_recv(&mut [0]).is_ok() {}
+        manager.check.send_replace(Instant::now());
     }
 }
 

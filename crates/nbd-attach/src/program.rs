@@ -47,9 +47,9 @@ pub struct Args {
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
     log_format: LogFormat,
 
-    /// Only read the first block of this device, past the page cache.
-    #[arg(long, hide = true, value_name = "PATH")]
-    read_block: Option<PathBuf>,
+    /// Only read the first block of each device that standard input names.
+    #[arg(long, hide = true)]
+    read_blocks: bool,
 }
 
 /// Runs until SIGTERM or SIGINT.
@@ -57,8 +57,8 @@ pub struct Args {
 /// # Errors
 /// The nbd module is not loaded, or the state directory is not usable or has a device manager.
 pub fn run(args: Args) -> Result<(), Failure> {
-    if let Some(path) = &args.read_block {
-        return Ok(direct_read::read(path).with_context(|| format!("read {}", path.display()))?);
+    if args.read_blocks {
+        return Ok(direct_read::serve().context("read idle devices")?);
     }
     panics::install();
     telemetry::init_logging(args.log_format, None)?;
@@ -91,7 +91,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
         let signal = signals.next().await;
         info!(?signal, "stopping");
         // A container ends only with its last process, and has no successor before that. So its
-        // first process must keep reconnecting until the reads of all children have ended.
+        // first process must keep reconnecting until the reads of its child have ended.
         if std::process::id() == 1 {
             std::mem::forget(direct_read::drain().await);
         }

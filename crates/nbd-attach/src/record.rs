@@ -17,6 +17,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -65,8 +66,8 @@ pub(crate) struct Locked<'a> {
 }
 
 impl Record {
-    pub(crate) fn is_connected(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| link.socket.is_established())
+    pub(crate) fn is_connected(&self, since: Instant) -> bool {
+        self.link.as_ref().is_some_and(|link| link.socket.is_established(since))
     }
 }
 

@@ -1,10 +1,12 @@
 //! The TCP socket of a device, which only the kernel may hold.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
 use std::os::fd::AsFd;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::net::sockopt::{self, Timeout};
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +19,7 @@ const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 const ESTABLISHED: &str = "01";
 
 /// The inode of a socket. It lets any process find the socket in the kernel's tables.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SocketId(u64);
 
 impl SocketId {
@@ -25,19 +27,44 @@ impl SocketId {
         Ok(Self(rustix::fs::fstat(socket)?.st_ino))
     }
 
-    /// Whether both sides still have the connection open.
-    pub(crate) fn is_established(self) -> bool {
-        // A read can skip a line while the table changes, so only two misses count.
-        (0..2).any(|_| TABLES.iter().any(|table| self.is_established_in(table)))
+    /// Whether both sides had the connection open at `since` or later.
+    ///
+    /// The tables list all sockets, so the devices of a process share one read of them.
+    pub(crate) fn is_established(self, since: Instant) -> bool {
+        static LAST_READ: Mutex<Option<Established>> = Mutex::new(None);
+        let asked_at = Instant::now();
+        let mut last = LAST_READ.lock();
+        if let Some(last) = &*last {
+            if last.read_at >= since && last.sockets.contains(&self) {
+                return true;
+            }
+            // The socket may be newer than an earlier read.
+            if last.read_at >= asked_at {
+                return false;
+            }
+        }
+        last.insert(Established::read()).sockets.contains(&self)
     }
+}
 
-    fn is_established_in(self, table: &str) -> bool {
-        let Ok(table) = File::open(table) else { return false };
-        let inode = self.0.to_string();
-        BufReader::new(table).lines().map_while(Result::ok).any(|line| {
+struct Established {
+    /// When the read began.
+    read_at: Instant,
+    sockets: BTreeSet<SocketId>,
+}
+
+impl Established {
+    fn read() -> Self {
+        let read_at = Instant::now();
+        // A read can skip a line while the table changes, so only two misses count.
+        let tables = TABLES.iter().chain(&TABLES).filter_map(|table| File::open(table).ok());
+        let lines = tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok));
+        let socket = |line: String| {
             let mut columns = line.split_whitespace();
-            columns.nth(3) == Some(ESTABLISHED) && columns.nth(5) == Some(&inode)
-        })
+            columns.nth(3).filter(|state| *state == ESTABLISHED)?;
+            columns.nth(5)?.parse().ok().map(SocketId)
+        };
+        Self { read_at, sockets: lines.filter_map(socket).collect() }
     }
 }
 
@@ -66,6 +93,18 @@ mod tests {
 
     use super::*;
     use crate::limits::{STALL_TIMEOUT, STALL_TIMEOUT_MAX};
+
+    #[test]
+    fn a_shared_read_hides_neither_a_new_socket_nor_a_closed_one() {
+        let (start, listener) = (Instant::now(), TcpListener::bind("127.0.0.1:0").unwrap());
+        for _ in 0..2 {
+            let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            let id = SocketId::of(&socket).unwrap();
+            assert!(id.is_established(start));
+            socket.shutdown(std::net::Shutdown::Both).unwrap();
+            assert!(!id.is_established(Instant::now()));
+        }
+    }
 
     // An idle device must reconnect before the cluster lets another writer replace it.
     #[test]

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::{fs, io, thread};
 
 use rustix::fs::{Mode, OFlags};
@@ -12,7 +13,7 @@ use tracing::warn;
 use super::netlink::{Attribute, Command, Netlink};
 use super::{Activity, Driver, Setup, Status, Timeouts};
 use crate::device::{Device, SYS_BLOCK};
-use crate::direct_read;
+use crate::direct_read::Reader;
 use crate::limits::{DEAD_CONNECTION_TIMEOUT, RESEND_CHECK};
 use crate::writer_id::WriterId;
 
@@ -98,8 +99,9 @@ impl Driver for Kernel {
     }
 
     fn read_block(&self, device: Device) -> io::Result<()> {
+        static READER: LazyLock<Reader> = LazyLock::new(Reader::default);
         // This path names the running program even after an upgrade has replaced its file.
-        direct_read::in_child(Path::new("/proc/self/exe"), Path::new(&device.to_string()))
+        READER.read(Path::new("/proc/self/exe"), &device.to_string())
     }
 
     fn disconnect(&self, device: Device) -> io::Result<()> {

@@ -11,6 +11,9 @@ use tracing::warn;
 use crate::device::Device;
 use crate::driver::{Activity, Driver};
 
+/// The thread of a read only waits, and its whole stack is locked in memory.
+const STACK_BYTES: usize = 128 << 10;
+
 #[derive(Debug)]
 pub(super) struct Probe {
     interval: Duration,
@@ -38,7 +41,8 @@ impl Probe {
         } else if self.reading.is_none() && self.idle_since.elapsed() >= self.interval {
             self.idle_since = Instant::now();
             let driver = Arc::clone(driver);
-            let thread = thread::Builder::new().name("nbd-probe".to_owned());
+            let thread =
+                thread::Builder::new().name("nbd-probe".to_owned()).stack_size(STACK_BYTES);
             match thread.spawn(move || driver.read_block(device)) {
                 Ok(reading) => self.reading = Some(reading),
                 Err(error) => self.report(Err(error)),

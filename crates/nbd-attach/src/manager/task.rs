@@ -22,7 +22,9 @@ use crate::device::Device;
 use crate::dial::{Claim, DialError, Session};
 use crate::driver::{Status, Timeouts};
 use crate::error::Error;
-use crate::limits::{LONG_OUTAGE, LONG_RETRY_DELAY, RETRY_DELAY, SHORT_OUTAGE, SUSPICION, TICK};
+use crate::limits::{
+    LONG_OUTAGE, LONG_RETRY_DELAY, RETRY_DELAY, SHORT_OUTAGE, SOCKET_TABLE_AGE, SUSPICION, TICK,
+};
 use crate::machine::{Growth, Machine};
 use crate::record::{Locked, Record};
 
@@ -32,7 +34,7 @@ pub(super) struct Task {
     settings: Settings,
     device: Device,
     record: Record,
-    check: watch::Receiver<()>,
+    check: watch::Receiver<Instant>,
     /// Until then, each tick checks the connection.
     suspect_until: Instant,
     watchdog: Watchdog,
@@ -63,7 +65,7 @@ impl Task {
         settings: Settings,
         device: Device,
         record: Record,
-        check: watch::Receiver<()>,
+        check: watch::Receiver<Instant>,
     ) -> Self {
         Self {
             machine,
@@ -105,7 +107,7 @@ impl Task {
     async fn keep_connected(&mut self) -> Result<Infallible, End> {
         let mut must_check = true;
         loop {
-            if must_check && !self.blocking(|_, _, record| record.is_connected()).await {
+            if must_check && !self.is_connected().await {
                 self.reconnect().await?;
             }
             let activity = self.status()?.activity;
@@ -125,6 +127,11 @@ impl Task {
             }
             must_check = verdict != Verdict::Working || Instant::now() < self.suspect_until;
         }
+    }
+
+    async fn is_connected(&self) -> bool {
+        let since = (Instant::now() - SOCKET_TABLE_AGE).max(*self.check.borrow());
+        self.blocking(move |_, _, record| record.is_connected(since)).await
     }
 
     fn status(&self) -> Result<Status, End> {
@@ -349,7 +356,8 @@ mod tests {
         let (fixture, device) = (Fixture::attached().await, Device::FIRST);
         let machine = &fixture.machine;
         let record = machine.directory.read(device).unwrap().unwrap();
-        let mut task = Task::new(machine.clone(), SETTINGS, device, record, watch::channel(()).1);
+        let mut task =
+            Task::new(machine.clone(), SETTINGS, device, record, watch::channel(Instant::now()).1);
         machine.detach(device, false).unwrap();
         assert_eq!(fixture.attach().await.unwrap(), device);
         task.make_strict().await;

@@ -3,7 +3,7 @@
 use std::os::unix::fs::symlink;
 use std::process::{Command, Output};
 
-use nbd_attach::direct_read;
+use nbd_attach::direct_read::Reader;
 
 use crate::balancer::balance::process::{Stack, nbdctl};
 
@@ -49,14 +49,30 @@ fn the_child_of_the_device_manager_reads_a_block() {
     // `/tmp` can be a file system without `O_DIRECT`.
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let (program, file) = (&nbd_testkit::binary("nbdctl"), directory.path().join("disk"));
-    let error = direct_read::in_child(program, &file).unwrap_err().to_string();
+    let (file, reader) = (file.to_str().unwrap(), Reader::default());
+    let error = reader.read(program, file).unwrap_err().to_string();
     assert!(error.contains("disk") && error.contains("No such file"), "{error}");
-    std::fs::write(&file, [1; 8192]).unwrap();
+    std::fs::write(file, [1; 8192]).unwrap();
     for name in ["nbdctl", "nbd-attach", "exe"] {
         let link = directory.path().join(name);
         symlink(program, &link).unwrap();
-        direct_read::in_child(&link, &file).unwrap();
+        Reader::default().read(&link, file).unwrap();
     }
+
+    // The first child serves all further reads, even beside one that waits.
+    let (missing, pipe) = (directory.path().join("missing"), format!("{file}.pipe"));
+    assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| reader.read(&missing, &pipe));
+        (0..100).for_each(|_| reader.read(&missing, file).unwrap());
+        assert!(!waiting.is_finished());
+        std::fs::write(&pipe, []).unwrap();
+    });
+
+    // A child that has ended gets a successor.
+    let reader = Reader::default();
+    reader.read("/bin/false".as_ref(), file).unwrap_err();
+    reader.read(program, file).unwrap();
 }
 
 // Goal: `nbdctl service NAME` differs from a link in nothing. Flags that `nbdctl` also has, such as

@@ -24,7 +24,10 @@ fn run(rig: &Path, host: Host, scenario: &str, files: &[&Path]) {
 #[test]
 fn a_claim_is_served_from_its_creation_to_its_deletion() {
     let Some(rig) = rig() else { return };
-    run(rig, Host::start(&[]), include_str!("../scenarios/csi-claim.sh"), &[]);
+    let claims: u32 = std::env::var("CINDERBLOCK_CLAIMS").map_or(4, |it| it.parse().unwrap());
+    let scenario = format!("CLAIMS={claims}\n{}", include_str!("../scenarios/csi-claim.sh"));
+    let script = checkout().join(file!()).with_file_name("../scenarios/csi_claims.py");
+    run(rig, Host::start(&[]), &scenario, &[&script]);
 }
 
 #[test]

@@ -14,6 +14,10 @@ allocated=$(nbdctl volume show kubernetes/large -o json | grep -Po -m1 '"allocat
 [ "${allocated%%$'\n'*}" -lt $((128 * MIB)) ] || die "the format took $allocated bytes"
 delete large
 
+step "claims are created and deleted together"
+python3 /run/job/files/csi_claims.py "$NODE" "${CLAIMS:?}"
+check_nothing_remains
+
 step "a claim is published, grown and restored"
 create db 32
 stage db
