@@ -64,7 +64,7 @@ impl Damage {
     pub(crate) const WRONG_SIZE: &str = "it has the wrong size";
     pub(crate) const ALTERED: &str = "its content fails authentication";
     pub(crate) const MALFORMED: &str = "its content does not follow the format";
-    pub(crate) const MARKED: &str = "a check could not decrypt it";
+    pub(crate) const MARKED: &str = "a check or a prune has marked it as unusable";
 
     fn advice(&self) -> &'static str {
         if self.path == HEADER_PATH {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use nbd_model::Schedule;
@@ -11,7 +12,9 @@ use crate::id::from_hex;
 use crate::limits::SMALL_REQUESTS_MAX;
 use crate::lock::Lock;
 use crate::manifest::ManifestName;
+use crate::piece::Place;
 use crate::repository::VolumeStore;
+use crate::store::StoreErrorKind;
 use crate::{Backup, Error, Id, Progress, Repository, Result, VolumeId};
 
 /// Which backups a prune deletes. The default deletes none, but only unused packs.
@@ -128,9 +131,8 @@ impl Prune<'_> {
     async fn sweep(&mut self, section: u64, kept: &[Backup]) -> Result<()> {
         let volume = self.volume;
         let mut unused = volume.list_packs(section).await?;
-        let indexes: BTreeSet<_> = kept.iter().filter_map(|it| it.sections.get(&section)).collect();
-        for place in indexes {
-            for pack in volume.read_index(section, *place).await?.packs.keys() {
+        for place in indexes(kept, section) {
+            for pack in volume.read_index(section, place).await?.packs.keys() {
                 unused.sizes.remove(pack);
                 unused.marked.remove(pack);
             }
@@ -139,10 +141,41 @@ impl Prune<'_> {
         self.report.deleted_packs += unused.sizes.len() as u64;
         self.report.deleted_bytes += bytes;
         self.progress.add_work(bytes);
+        if self.options.dry_run {
+            return Ok(());
+        }
+        unused
+            .marked
+            .extend(self.mark_orphans(section, unused.sizes.keys().copied().collect()).await?);
         let packs =
             unused.sizes.into_iter().map(|(it, size)| (volume.pack_path(section, it), size));
-        let marks = unused.marked.into_iter().map(|pack| (volume.mark_path(section, pack), 0));
-        self.delete(packs.chain(marks).collect()).await
+        self.delete(packs.collect()).await?;
+        self.delete(unused.marked.iter().map(|it| (volume.mark_path(section, *it), 0)).collect())
+            .await
+    }
+
+    /// Marks those of `packs` that no deleted backup names, and returns them.
+    ///
+    /// A failed run wrote them, and its manifest may still arrive. The marks keep later backups from
+    /// building on these packs, even if this prune stands still before it deletes them.
+    async fn mark_orphans(&self, section: u64, mut packs: BTreeSet<Id>) -> Result<BTreeSet<Id>> {
+        for place in indexes(&self.report.deleted, section) {
+            let index = catch_damage(self.volume.read_index(section, place).await)?;
+            let named = index.unwrap_or_default().packs;
+            packs.retain(|pack| !named.contains_key(pack));
+        }
+        if !packs.is_empty() {
+            self.lock.confirm().await?;
+        }
+        for pack in &packs {
+            match self.volume.store.put(&self.volume.mark_path(section, *pack), Bytes::new()).await
+            {
+                // Only a prune can free the space.
+                Err(error) if error.kind() == StoreErrorKind::Full => break,
+                result => result?,
+            }
+        }
+        Ok(packs)
     }
 
     /// Deletes objects, each given by its path and its share of the progress.
@@ -160,6 +193,11 @@ impl Prune<'_> {
         };
         stream::iter(objects).map(delete).buffer_unordered(SMALL_REQUESTS_MAX).try_collect().await
     }
+}
+
+/// The distinct indexes that `backups` have for a section.
+fn indexes(backups: &[Backup], section: u64) -> BTreeSet<Place> {
+    backups.iter().filter_map(|backup| backup.sections.get(&section)).copied().collect()
 }
 
 /// `backups` are in the order of their sequence numbers, so no clock decides which is the newest.

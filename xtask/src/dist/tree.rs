@@ -69,6 +69,8 @@ impl Tree {
         for file in files_below(&release.root.join("docs"))? {
             self.copy(&file, &format!("{doc}/{}", file.strip_prefix(release.root)?.display()))?;
         }
+        let script = release.root.join("deploy/restore-backup.py");
+        self.copy(&script, &format!("{doc}/examples/restore-backup.py"))?;
         self.write(&format!("{doc}/THIRD-PARTY-LICENSES.txt"), &release.licences)?;
         for (path, page) in &release.manual.pages {
             self.write(&format!("{top}/share/man/{path}"), page)?;

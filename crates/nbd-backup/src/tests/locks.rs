@@ -81,6 +81,33 @@ async fn a_run_that_wakes_up_after_its_lock_expired_harms_no_backup() {
 }
 
 #[tokio::test]
+async fn no_backup_builds_on_a_late_manifest_whose_packs_a_paused_prune_will_delete() {
+    let start = World::new(4096).await;
+    start.volume.write(0, b"data");
+    'backups: for backup_at in LOCKED.. {
+        for prune_at in LOCKED.. {
+            let world = start.fork();
+            let [late, pruner] = [backup_at, prune_at].map(|at| world.process(Fault::Pause, at));
+            let (mut backup, mut prune) = (pin!(late.backup()), pin!(pruner.prune("hourly:1")));
+            if !late.gate.run_to_fault(&mut backup).await {
+                break 'backups;
+            }
+            world.store.pass_minutes(30);
+            if !pruner.gate.run_to_fault(&mut prune).await {
+                break;
+            }
+            late.gate.resume();
+            let _ = backup.await;
+            world.store.pass_minutes(30);
+            let report = world.backup().await.unwrap();
+            pruner.gate.resume();
+            let _ = prune.await;
+            world.restore(&report.backup).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
 async fn of_two_runs_that_start_together_at_most_one_gets_the_lock() {
     let world = small_history().await;
     let [a, b] = [(); 2].map(|()| world.process(Fault::Pause, LOCKED - 1));
