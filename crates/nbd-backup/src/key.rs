@@ -89,13 +89,11 @@ impl ObjectKey {
         end.copy_from_slice(tag.expect("a piece is far below the limit of AES-GCM").as_ref());
     }
 
-    /// Returns `None` unless `piece` was sealed for this object, offset and role.
-    pub(crate) fn open(&self, role: Role, offset: u32, piece: &[u8]) -> Option<Vec<u8>> {
-        let mut content = piece.to_vec();
+    /// Decrypts in place, and returns the length without the tag. Returns `None` unless `piece` was
+    /// sealed for this object, offset and role.
+    pub(crate) fn open(&self, role: Role, offset: u32, piece: &mut [u8]) -> Option<usize> {
         let role = Aad::from(role.associated_data());
-        let len = self.0.open_in_place(nonce(offset), role, &mut content).ok()?.len();
-        content.truncate(len);
-        Some(content)
+        Some(self.0.open_in_place(nonce(offset), role, piece).ok()?.len())
     }
 }
 
@@ -135,8 +133,8 @@ mod tests {
         let key = Key::generate();
         let mut piece = [7; 1 + TAG_BYTES];
         key.for_object("a").seal(Role::Chunk(1), 5, &mut piece);
-        let open = |path, role, offset| key.for_object(path).open(role, offset, &piece);
-        assert_eq!(open("a", Role::Chunk(1), 5), Some(vec![7]));
+        let open = |path, role, offset| key.for_object(path).open(role, offset, &mut { piece });
+        assert_eq!(open("a", Role::Chunk(1), 5), Some(1));
         assert_eq!(open("b", Role::Chunk(1), 5), None);
         assert_eq!(open("a", Role::Chunk(2), 5), None);
         assert_eq!(open("a", Role::Page(1), 5), None);

@@ -4,6 +4,7 @@
 //! [`Reader`]. Start with [`Repository`]. docs/internals/REPOSITORY.md describes the format.
 
 mod backup;
+mod buffer;
 mod check;
 mod error;
 mod id;

@@ -56,8 +56,8 @@ pub(crate) const READ_CHUNKS_MAX: u64 = 16;
 /// Concurrent reads from the source. They hide its latency, and keep several cores compressing.
 pub(crate) const READS_MAX: usize = 16;
 
-/// Concurrent uploads. With the pack that is being filled, they take 128 MiB.
-pub(crate) const UPLOADS_MAX: usize = 3;
+/// Concurrent uploads. With the pack that is being filled, they take 96 MiB.
+pub(crate) const UPLOADS_MAX: usize = 2;
 
 /// Concurrent requests for manifests and deletions, whose time is all latency.
 pub(crate) const SMALL_REQUESTS_MAX: usize = 16;
@@ -69,7 +69,7 @@ pub(crate) const SMALL_PACKS_MAX: usize = 16;
 pub(crate) const OLD_MAP_PACKS_MAX: usize = 2;
 
 /// The most that one request downloads. Several requests at once are faster than a long one.
-pub(crate) const SPAN_BYTES_MAX: u32 = 8 << 20;
+pub(crate) const SPAN_BYTES_MAX: u32 = 4 << 20;
 
 /// Downloading this many unwanted bytes takes less time than another request.
 pub(crate) const SPAN_GAP_MAX: u32 = 512 << 10;
@@ -78,13 +78,16 @@ pub(crate) const SPAN_GAP_MAX: u32 = 512 << 10;
 pub(crate) const SPANS_MAX: usize = 4;
 
 /// Readers count a download as at least this large, which allows 32 small ones at once.
-pub(crate) const SPAN_COST_MIN: u32 = 1 << 20;
+pub(crate) const SPAN_COST_MIN: u32 = 512 << 10;
+
+/// Smaller downloads stay on the heap, because a process may have only about 65,000 mappings.
+pub(crate) const MAPPING_BYTES_MIN: usize = 16 << 10;
 
 /// A check sorts the chunks of this many pages by pack. They take about 20 MiB.
 pub(crate) const CHECK_PAGES_MAX: u64 = 64;
 
 /// The stored bytes that one step of read-ahead fetches, with about one request for each pack.
-pub(crate) const WINDOW_BYTES_MAX: u64 = 32 << 20;
+pub(crate) const WINDOW_BYTES_MAX: u64 = 24 << 20;
 
 /// Holds the window that is being read, the one before and the one after, with room to spare.
 pub(crate) const CACHE_BYTES_MAX: u64 = 7 * WINDOW_BYTES_MAX / 2;

@@ -174,12 +174,13 @@ impl VolumeStore {
     pub(crate) async fn read_manifest(&self, name: ManifestName) -> Result<Backup> {
         let (path, role) = (self.manifest_path(name), Role::Manifest);
         let damage = |reason| Damage { path: path.clone(), reason };
-        let sealed = match self.store.get_range(&path, 0..role.stored_bytes_max()).await {
+        let mut piece = match self.store.get_range(&path, 0..role.stored_bytes_max()).await {
             Err(error) if error.is_not_found() => return Err(damage(Damage::MISSING).into()),
-            sealed => sealed?,
+            sealed => sealed?.to_vec(),
         };
-        let opened = self.key.for_object(&path).open(role, 0, &sealed);
-        let stored = Compressed(opened.ok_or_else(|| damage(Damage::ALTERED))?.into());
+        let len = self.key.for_object(&path).open(role, 0, &mut piece);
+        piece.truncate(len.ok_or_else(|| damage(Damage::ALTERED))?);
+        let stored = Compressed(piece.into());
         let json = stored.content(role).ok_or_else(|| damage(Damage::MALFORMED))?;
         let backup: Backup = parse_versioned(&path, &json)?;
         if backup.name() != name || !backup.is_within_limits() {

@@ -12,7 +12,7 @@ use crate::limits::format::PACK_BYTES_MAX;
 use crate::limits::{SPAN_BYTES_MAX, SPAN_GAP_MAX, SPANS_MAX, UPLOADS_MAX};
 use crate::piece::{Compressed, Piece, Place, Role, blocking, joined};
 use crate::repository::VolumeStore;
-use crate::{Damage, Id, Result};
+use crate::{Damage, Id, Key, Result, buffer};
 
 /// The end of the name of an empty object that marks a pack as damaged.
 const MARK: &str = ".damaged";
@@ -84,19 +84,30 @@ impl Span {
             Err(error) if error.is_not_found() => None,
             bytes => Some(bytes?),
         };
-        blocking(move || {
-            let key = volume.key.for_object(&path);
-            let open = |Piece { place, role }| {
-                let start = (place.offset - self.place.offset) as usize;
-                let bytes = bytes.as_ref().ok_or(Damage::MISSING)?;
-                let sealed = bytes.get(start..start + place.length as usize);
-                let content = key.open(role, place.offset, sealed.ok_or(Damage::WRONG_SIZE)?);
-                content.map(|content| Compressed(content.into())).ok_or(Damage::ALTERED)
-            };
-            let damage = |reason| Damage { path: path.clone(), reason };
-            Ok(self.pieces.iter().map(|piece| (*piece, open(*piece).map_err(damage))).collect())
-        })
-        .await
+        blocking(move || Ok(self.decrypt(&volume.key, &path, bytes.as_deref()))).await
+    }
+
+    /// Copies the pieces out of `download`, so that the gaps between them take no memory.
+    fn decrypt(&self, key: &Key, path: &str, download: Option<&[u8]>) -> Fetched {
+        let (key, mut filled) = (key.for_object(path), 0);
+        let mut open = |Piece { place, role }, buffer: &mut [u8]| {
+            let (start, len) = ((place.offset - self.place.offset) as usize, place.length as usize);
+            let sealed = download.ok_or(Damage::MISSING)?.get(start..start + len);
+            let piece = &mut buffer[filled..filled + len];
+            piece.copy_from_slice(sealed.ok_or(Damage::WRONG_SIZE)?);
+            let len = key.open(role, place.offset, piece).ok_or(Damage::ALTERED)?;
+            filled += len;
+            Ok(filled - len..filled)
+        };
+        let len = self.pieces.iter().map(|piece| piece.place.length as usize).sum();
+        let (buffer, ranges) = buffer::filled(len, |buffer| {
+            self.pieces.iter().map(|piece| open(*piece, buffer)).collect::<Vec<_>>()
+        });
+        let contents = ranges.into_iter().map(|range| match range {
+            Ok(range) => Ok(Compressed(buffer.slice(range))),
+            Err(reason) => Err(Damage { path: path.to_owned(), reason }),
+        });
+        self.pieces.iter().copied().zip(contents).collect()
     }
 }
 
