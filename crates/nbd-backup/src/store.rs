@@ -66,6 +66,8 @@ pub struct StoreError {
 pub enum StoreErrorKind {
     /// The store works, and does not have the object.
     NotFound,
+    /// The store works, but cannot deliver these bytes of the object.
+    Unreadable,
     /// The bucket or the repository's directory does not exist.
     NoStore,
     /// The address, the region, the CA file or a variable is wrong.

@@ -87,9 +87,10 @@ impl Store for DirectoryStore {
         self.run("read", path, move |root, path| {
             let file = File::open(root.join(path))?;
             let length = range.end.min(file.metadata()?.len()).saturating_sub(range.start);
-            let mut content = vec![0; usize::try_from(length).map_err(io::Error::other)?];
-            file.read_exact_at(&mut content, range.start)?;
-            Ok(content.into())
+            let length = usize::try_from(length).map_err(io::Error::other)?;
+            let read = |content: &mut [u8]| file.read_exact_at(content, range.start);
+            let (content, result) = crate::buffer::filled(length, read);
+            result.map(|()| content).map_err(mark_bad_data)
         })
         .await
     }
@@ -199,6 +200,14 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+/// Gives the errors of a bad sector or checksum a kind. They are `EIO`, `EBADMSG` and `EUCLEAN`.
+fn mark_bad_data(error: io::Error) -> io::Error {
+    match error.raw_os_error() {
+        Some(5 | 74 | 117) => io::Error::new(ErrorKind::InvalidData, error),
+        _ => error,
+    }
+}
+
 fn no_directory(path: &Path) -> StoreError {
     let advice = "check the path, and that its disk is mounted";
     let message = format!("the directory {} does not exist; {advice}", path.display());
@@ -208,6 +217,7 @@ fn no_directory(path: &Path) -> StoreError {
 fn failure(verb: &str, path: &Path, error: &io::Error) -> StoreError {
     let (kind, advice) = match error.kind() {
         ErrorKind::NotFound => (StoreErrorKind::NotFound, ""),
+        ErrorKind::InvalidData => (StoreErrorKind::Unreadable, "; check the disk"),
         ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
             (StoreErrorKind::Denied, "; check the permissions and the mount options")
         }
@@ -257,6 +267,12 @@ mod tests {
         assert_eq!((files(), store.list("v").await.unwrap().len()), (2, 1));
         store.delete_unfinished("v").await.unwrap();
         assert_eq!((files(), store.list("v").await.unwrap().len()), (1, 1));
+    }
+
+    #[test]
+    fn a_bad_sector_is_unreadable() {
+        let error = mark_bad_data(io::Error::from_raw_os_error(5));
+        assert_eq!(failure("read", Path::new("a"), &error).kind(), StoreErrorKind::Unreadable);
     }
 
     #[tokio::test]

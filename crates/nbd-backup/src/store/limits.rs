@@ -18,6 +18,9 @@ pub(super) const FIRST_CONTACT_RETRY_TIME: Duration = Duration::from_secs(1);
 /// How long to retry any other request. A server can restart in this time.
 pub(super) const RETRY_TIME: Duration = Duration::from_secs(120);
 
+/// Retries after that time, if the server delivers other objects. Three failures are no accident.
+pub(super) const LAST_RETRIES: usize = 2;
+
 /// The longest answer that is not an object. A page of 1,000 keys has at most 2 MiB.
 pub(super) const ANSWER_BYTES_MAX: u64 = 8 * 1024 * 1024;
 

@@ -6,9 +6,11 @@ mod settings;
 mod tests;
 mod transport;
 
+use std::collections::HashSet;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -20,18 +22,27 @@ use object_store::prefix::PrefixStore;
 use object_store::{
     GetOptions, ObjectStore, ObjectStoreExt, RetryConfig, RetryError, StaticCredentialProvider,
 };
+use parking_lot::Mutex;
 use reqwest::StatusCode;
 
 pub(super) use self::settings::Settings;
 use self::transport::{RequestedBytes, Transport};
-use super::limits::RETRY_TIME;
+use super::limits::LAST_RETRIES;
 use super::{Location, Object, Store, StoreError, StoreErrorKind, find_cause, root_cause};
+use crate::repository::HEADER_PATH;
 
 pub(super) struct S3Store {
     location: Location,
     settings: Arc<Settings>,
-    objects: PrefixStore<AmazonS3>,
+    /// Repeats a request for some time.
+    patient: Client,
+    /// Repeats a request a few times, however long each attempt takes.
+    brief: Client,
+    /// The paths for which patience has not helped.
+    unreadable: Mutex<HashSet<String>>,
 }
+
+type Client = PrefixStore<AmazonS3>;
 
 impl S3Store {
     pub(super) fn open(
@@ -47,19 +58,13 @@ impl S3Store {
             secret_key: settings.secret_key.clone(),
             token: settings.token.clone(),
         };
-        let retry = RetryConfig {
-            max_retries: usize::MAX,
-            retry_timeout: RETRY_TIME,
-            ..Default::default()
-        };
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
             .with_region(&settings.region)
             // Without credentials, the library would ask a metadata service for some.
             .with_credentials(Arc::new(StaticCredentialProvider::new(credential)))
             .with_http_connector(Transport::new(Arc::clone(&settings), ca_file)?)
-            .with_disable_bulk_delete(true)
-            .with_retry(retry);
+            .with_disable_bulk_delete(true);
         builder = match &settings.endpoint {
             Some(endpoint) => builder.with_endpoint(endpoint.as_str()),
             // Amazon's certificates do not cover a bucket with a dot as a part of the host name.
@@ -67,11 +72,53 @@ impl S3Store {
                 bucket.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')),
             ),
         };
-        let objects = builder
-            .build()
-            .and_then(|bucket| Ok(PrefixStore::new(bucket, Path::parse(prefix)?)))
-            .map_err(|error| StoreError::settings(format!("cannot open {location}: {error}")))?;
-        Ok(Self { location, settings, objects })
+        let client = |max_retries, retry_timeout| {
+            let retry = RetryConfig { max_retries, retry_timeout, ..RetryConfig::default() };
+            let bucket = builder.clone().with_retry(retry).build();
+            bucket
+                .and_then(|bucket| Ok(PrefixStore::new(bucket, Path::parse(prefix)?)))
+                .map_err(|error| StoreError::settings(format!("cannot open {location}: {error}")))
+        };
+        let patient = client(usize::MAX, settings.retry_time)?;
+        let brief = client(LAST_RETRIES, Duration::MAX)?;
+        Ok(Self { location, settings, patient, brief, unreadable: Mutex::default() })
+    }
+
+    async fn write(&self, client: &Client, path: &str, content: Bytes) -> Result<(), StoreError> {
+        let written = client.put(&path.into(), content.into()).await;
+        written.map(drop).map_err(|error| self.failure("write", path, &error))
+    }
+
+    async fn read(
+        &self,
+        client: &Client,
+        path: &str,
+        range: &Range<u64>,
+    ) -> Result<Bytes, StoreError> {
+        // Servers read offsets as signed numbers.
+        let range = range.start..range.end.min(i64::MAX.unsigned_abs());
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        let mut options = GetOptions::new().with_range(Some(range.clone()));
+        options.extensions.insert(RequestedBytes(range.end - range.start));
+        let read = async { client.get_opts(&path.into(), options).await?.bytes().await };
+        read.await.or_else(|error| match find_cause(&error).and_then(RetryError::status) {
+            Some(StatusCode::RANGE_NOT_SATISFIABLE) => Ok(Bytes::new()),
+            _ => Err(self.failure("read", path, &error)),
+        })
+    }
+
+    /// Whether the server delivers the one object that each repository has.
+    async fn is_serving(&self) -> bool {
+        self.read(&self.brief, HEADER_PATH, &(0..1)).await.is_ok()
+    }
+
+    /// Whether a request has used up its retries although the server works.
+    async fn failed_alone(&self, path: &str, error: &StoreError) -> bool {
+        error.kind() == StoreErrorKind::Unavailable
+            && path != HEADER_PATH
+            && self.is_serving().await
     }
 
     fn failure(
@@ -91,29 +138,38 @@ impl S3Store {
 #[async_trait]
 impl Store for S3Store {
     async fn put(&self, path: &str, content: Bytes) -> Result<(), StoreError> {
-        let written = self.objects.put(&path.into(), content.into()).await;
-        written.map(drop).map_err(|error| self.failure("write", path, &error))
+        match self.write(&self.patient, path, content.clone()).await {
+            // On a slow link, the first attempt alone outlasts the time for retries.
+            Err(error) if self.failed_alone(path, &error).await => {
+                self.write(&self.brief, path, content).await
+            }
+            result => result,
+        }
     }
 
     async fn get_range(&self, path: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
-        // Servers read offsets as signed numbers.
-        let range = range.start..range.end.min(i64::MAX.unsigned_abs());
-        if range.is_empty() {
-            return Ok(Bytes::new());
+        let was_unreadable = self.unreadable.lock().contains(path);
+        if !(was_unreadable && self.is_serving().await) {
+            match self.read(&self.patient, path, &range).await {
+                Err(error) if self.failed_alone(path, &error).await => {}
+                result => return result,
+            }
         }
-        let mut options = GetOptions::new().with_range(Some(range.clone()));
-        options.extensions.insert(RequestedBytes(range.end - range.start));
-        let read = async { self.objects.get_opts(&path.into(), options).await?.bytes().await };
-        read.await.or_else(|error| match find_cause(&error).and_then(RetryError::status) {
-            Some(StatusCode::RANGE_NOT_SATISFIABLE) => Ok(Bytes::new()),
-            _ => Err(self.failure("read", path, &error)),
-        })
+        match self.read(&self.brief, path, &range).await {
+            // A server that has lost the data of an object still lists it.
+            Err(error) if self.failed_alone(path, &error).await => {
+                self.unreadable.lock().insert(path.to_owned());
+                let message = format!("{error}; other objects are readable");
+                Err(StoreError::new(StoreErrorKind::Unreadable, message))
+            }
+            result => result,
+        }
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<Object>, StoreError> {
         let directory = Path::from(prefix);
         let failed = |error| self.failure("list", prefix, &error);
-        let (mut listing, mut objects) = (self.objects.list(Some(&directory)), Vec::new());
+        let (mut listing, mut objects) = (self.patient.list(Some(&directory)), Vec::new());
         while let Some(entry) = listing.try_next().await.map_err(failed)? {
             let modified = Timestamp::from_millisecond(entry.last_modified.timestamp_millis())
                 .map_err(|error| self.failure("list", prefix, &error))?;
@@ -126,13 +182,13 @@ impl Store for S3Store {
     }
 
     async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
-        let listing = self.objects.list_with_delimiter(Some(&prefix.into())).await;
+        let listing = self.patient.list_with_delimiter(Some(&prefix.into())).await;
         let listing = listing.map_err(|error| self.failure("list", prefix, &error))?;
         Ok(listing.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
     async fn delete(&self, path: &str) -> Result<(), StoreError> {
-        let deleted = self.objects.delete(&path.into()).await;
+        let deleted = self.patient.delete(&path.into()).await;
         match deleted.map_err(|error| self.failure("delete", path, &error)) {
             Err(error) if error.is_not_found() => Ok(()),
             result => result,

@@ -2,11 +2,12 @@
 
 use std::ffi::OsString;
 use std::fmt;
+use std::time::Duration;
 
 use reqwest::Url;
 
 use crate::store::StoreError;
-use crate::store::limits::MESSAGE_CHARS_MAX;
+use crate::store::limits::{MESSAGE_CHARS_MAX, RETRY_TIME};
 
 pub(in crate::store) struct Settings {
     pub(super) key_id: String,
@@ -15,6 +16,7 @@ pub(in crate::store) struct Settings {
     pub(super) region: String,
     /// `None` selects Amazon's own service.
     pub(super) endpoint: Option<Url>,
+    pub(super) retry_time: Duration,
 }
 
 impl Settings {
@@ -51,6 +53,7 @@ impl Settings {
             token: optional("AWS_SESSION_TOKEN")?,
             region,
             endpoint: optional("AWS_ENDPOINT_URL")?.as_deref().map(parse_endpoint).transpose()?,
+            retry_time: RETRY_TIME,
         })
     }
 

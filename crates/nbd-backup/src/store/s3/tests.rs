@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::store::StoreErrorKind as Kind;
-use crate::store::limits::SILENCE_MAX;
+use crate::store::limits::{RETRY_TIME, SILENCE_MAX};
 
 /// Each credential contains the word "hidden".
 fn settings(name: &str, value: &str) -> Result<Settings, StoreError> {
@@ -88,6 +88,38 @@ async fn a_read_is_short_only_past_the_end_of_the_object() {
     .await;
     assert_eq!(store.get_range("v/a", 3..100).await.unwrap(), "tent");
     assert_eq!(store.get_range("v/a", 7..100).await.unwrap(), "");
+}
+
+/// Like [`scripted`], but each first attempt uses up the time for retries.
+async fn out_of_time(answers: &[&String]) -> S3Store {
+    let (store, _) = scripted(answers.iter().copied().cloned().collect()).await;
+    let mut settings = settings("", "").unwrap();
+    (settings.endpoint, settings.retry_time) = (store.settings.endpoint.clone(), Duration::ZERO);
+    S3Store::open("bucket", "prod", settings, None).unwrap()
+}
+
+fn one_byte() -> String {
+    answer(206, "content-range: bytes 0-0/1\r\ncontent-length: 1\r\n", "{")
+}
+
+#[tokio::test]
+async fn an_upload_that_fails_late_is_repeated() {
+    let store = out_of_time(&[&answer(503, "", ""), &one_byte(), &answer(200, "", "")]).await;
+    store.put("v/a", "content".into()).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_object_is_unreadable_only_while_another_one_is_readable() {
+    let (bad, good) = (&answer(500, "", ""), &one_byte());
+    for (answers, expected) in [
+        (&[bad, good, good][..], None),
+        (&[bad, bad, bad, bad], Some(Kind::Unavailable)),
+        (&[bad, good, bad, bad, bad, bad, bad, bad], Some(Kind::Unavailable)),
+        (&[bad, good, bad, bad, bad, good], Some(Kind::Unreadable)),
+    ] {
+        let result = out_of_time(answers).await.get_range("v/a", 0..1).await;
+        assert_eq!(result.err().map(|error| error.kind()), expected);
+    }
 }
 
 #[tokio::test]
