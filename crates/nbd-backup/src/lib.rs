@@ -19,6 +19,7 @@ mod progress;
 mod prune;
 mod reader;
 mod repository;
+pub mod serve;
 mod source;
 pub mod store;
 

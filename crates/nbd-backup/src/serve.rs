@@ -1,0 +1,69 @@
+//! A read-only NBD server for the backups of a repository.
+
+mod connection;
+mod exports;
+mod limits;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+pub use self::exports::Exports;
+use self::limits::{ACCEPT_PAUSE, CONNECTIONS_MAX};
+
+/// Receives a line about each failure. The kernel's client shows its user no more than `EIO`.
+pub type Warn = fn(&str);
+
+/// Serves `exports` until the future is dropped, which closes all connections.
+pub async fn serve(listener: TcpListener, exports: Exports, warn: Warn) -> Infallible {
+    let exports = Arc::new(exports);
+    let mut connections = JoinSet::new();
+    loop {
+        let accepted = listener.accept().await;
+        while connections.try_join_next().is_some() {}
+        match accepted {
+            Ok((_, peer)) if connections.len() >= CONNECTIONS_MAX => {
+                warn(&format!("refused {peer}, because {CONNECTIONS_MAX} connections are open"));
+            }
+            Ok((stream, _)) => {
+                connections.spawn(connection::run(stream, Arc::clone(&exports), warn));
+            }
+            Err(error) => {
+                warn(&format!("cannot accept a connection: {error}"));
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nbd_client::{Address, Connection, Options};
+    use nbd_proto::limits::REQUEST_PAYLOAD_BYTES_MAX;
+
+    use super::*;
+    use crate::testing::{CHUNK, World, noise};
+
+    #[tokio::test]
+    async fn a_client_of_a_large_backup_downloads_only_what_it_reads() {
+        let (world, data) = (World::new(1 << 40).await, noise(1, 1 << 20));
+        (0..4).for_each(|quarter| world.volume.write(quarter << 38, &data));
+        world.backup().await.unwrap();
+        world.store.take_counts();
+        let repository = world.open().await;
+        let mut exports = Exports::new(repository.clone());
+        exports.add(world.id, repository.list(world.id).await.unwrap()).await.unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = Address::Tcp(listener.local_addr().unwrap().to_string());
+        tokio::spawn(serve(listener, exports, |warning| panic!("{warning}")));
+
+        let (name, options) = ("db".parse().unwrap(), Options::default());
+        let client = Connection::open(&address, &name, &options).await.unwrap();
+        assert_eq!(client.read(3 << 38, 4096).await.unwrap(), data[..4096]);
+        let counts = world.store.take_counts();
+        assert!(counts.requests <= 6 && counts.received < 2 * CHUNK && counts.writes == 0);
+        assert!(client.read(0, REQUEST_PAYLOAD_BYTES_MAX).await.unwrap().starts_with(&data));
+    }
+}
