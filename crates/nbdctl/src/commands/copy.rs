@@ -4,6 +4,8 @@
 //! - `backup`, `restore`: run one export or import for each volume.
 //! - `manifest`: the files of a backup.
 //! - `managed`: the control API and the NBD server of a backup or restore.
+//! - `snapshots`: takes, attaches and deletes the snapshots that are copied.
+//! - `rate`: limits how fast a copy reads.
 //! - `endpoint`: a source or target, either a raw image (`file`) or an NBD export (`remote`).
 //! - `offline`: a source in the data directory of a stopped node.
 //! - `qemu`: serves images of other formats through a private `qemu-nbd`.
@@ -36,9 +38,11 @@ mod manifest;
 mod offline;
 mod progress;
 mod qemu;
+mod rate;
 mod remote;
 mod restore;
 mod resume;
+mod snapshots;
 mod stream;
 mod verify;
 
@@ -56,6 +60,7 @@ use self::endpoint::Endpoint;
 use self::image::Layer;
 use self::progress::{Progress, bytes, time};
 use self::qemu::QemuNbd;
+use self::rate::RateLimit;
 use self::remote::{Remote, RemoteConfig};
 
 use crate::api::{ApiFlags, Settings};
@@ -94,6 +99,10 @@ pub(crate) struct CopyFlags {
     /// Set by [`Self::load_tls`].
     #[arg(skip)]
     certificates: Option<Tls>,
+
+    /// Set by the commands that have `--limit-rate`.
+    #[arg(skip)]
+    read_limit: Option<RateLimit>,
 
     /// Read all data back after the copy, and compare it.
     #[arg(long)]
@@ -207,6 +216,7 @@ impl CopyFlags {
             name: volume_ref::volume_name(volume).to_owned(),
             retry_for: self.retry_for.get(),
             known,
+            read_limit: self.read_limit.clone(),
         }
     }
 
@@ -247,6 +257,7 @@ async fn open_with_qemu(
         // `qemu-nbd` is never restarted, so retries are pointless.
         retry_for: Duration::ZERO,
         known: None,
+        read_limit: None,
     };
     let remote = Remote::open(config, progress).await?;
     Ok((server, Endpoint::Remote(Arc::new(remote))))

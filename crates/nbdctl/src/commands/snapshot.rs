@@ -162,7 +162,7 @@ pub(crate) fn url_of_volume(volume: &str) -> Url {
     Url::new("/volumes").then(volume).then("snapshots")
 }
 
-fn url_of(snapshot: &Snapshot) -> Url {
+pub(crate) fn url_of(snapshot: &Snapshot) -> Url {
     Url::new("/snapshots").then(&snapshot.id).about(&snapshot.export)
 }
 

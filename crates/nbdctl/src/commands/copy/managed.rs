@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use nbd_api::{Session, Volume, VolumeDetails};
+use nbd_api::{Session, UpdateVolume, Volume, VolumeDetails};
 use nbd_proto::ExportName;
 
 use super::CopyFlags;
@@ -17,14 +18,23 @@ use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILA
 use crate::human;
 use crate::volume_ref::VolumeRef;
 
+/// How long to wait for clients to leave. This process has just closed its connections.
+pub(super) const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Delay between these attempts.
+pub(super) const DETACH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Delay between calls while the control API or a shard is unavailable.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
 /// A blocking call of the control API.
 type Call = Box<dyn FnOnce(&Client) -> Result<ApiResponse, Failure> + Send>;
 
 /// A cluster whose control API is required.
 pub(super) struct ManagedCluster<'a> {
     pub(super) client: Arc<Client>,
-    flags: &'a CopyFlags,
-    progress: &'a Arc<Progress>,
+    pub(super) flags: &'a CopyFlags,
+    pub(super) progress: &'a Arc<Progress>,
     is_mismatched: AtomicBool,
 }
 
@@ -42,6 +52,30 @@ impl<'a> ManagedCluster<'a> {
     pub(super) async fn call(&self, call: Call) -> Result<ApiResponse, Failure> {
         let client = Arc::clone(&self.client);
         tokio::task::spawn_blocking(move || call(&client)).await.context("call the control API")?
+    }
+
+    /// Like [`Self::call`], but repeats the call for `--retry-for` while the cluster is unavailable.
+    pub(super) async fn retry<T: Send + 'static>(
+        &self,
+        call: impl Fn(&Client) -> Result<T, Failure> + Send + Sync + 'static,
+    ) -> Result<T, Failure> {
+        let (call, started_at) = (Arc::new(call), Instant::now());
+        loop {
+            let (call, client) = (Arc::clone(&call), Arc::clone(&self.client));
+            let result = tokio::task::spawn_blocking(move || call(&client)).await;
+            let has_time = started_at.elapsed() < self.flags.retry_for.get();
+            match result.context("call the control API")? {
+                Err(failure) if failure.code() == UNAVAILABLE && has_time => {}
+                result => return result,
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Changes the settings of the volume with this name.
+    pub(super) async fn update(&self, name: &str, update: UpdateVolume) -> Result<Volume, Failure> {
+        let url = volume_url(name);
+        Ok(self.call(Box::new(move |client| client.patch(&url, &update))).await?.parse()?)
     }
 
     /// The volume with this name, if it exists.
@@ -88,7 +122,7 @@ impl<'a> ManagedCluster<'a> {
         self.is_mismatched.load(Ordering::Relaxed)
     }
 
-    fn mismatch(&self) -> Failure {
+    pub(super) fn mismatch(&self) -> Failure {
         self.is_mismatched.store(true, Ordering::Relaxed);
         let message = format!("{} serves another cluster than the control API", self.flags.nbd);
         Failure::new(CONFLICT, message).hint("--nbd and --server must name the same cluster")

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::endpoint::Region;
 use super::progress::Progress;
+use super::rate::RateLimit;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::human;
 use crate::nbd_address::TLS_HINT;
@@ -51,6 +52,7 @@ pub(super) struct RemoteConfig {
     pub(super) retry_for: Duration,
     /// The snapshot, or the volume if the control API knows it.
     pub(super) known: Option<VolumeRef>,
+    pub(super) read_limit: Option<RateLimit>,
 }
 
 impl RemoteConfig {
@@ -295,6 +297,9 @@ impl Remote {
     }
 
     pub(super) async fn read(&self, offset: u64, buffer: Vec<u8>) -> Result<Vec<u8>> {
+        if let Some(limit) = &self.config.read_limit {
+            limit.admit(buffer.len() as u64).await;
+        }
         let command = Command::Read { offset, len: buffer.len() as u64, dont_fragment: false };
         match self.request(command, Bytes::new(), buffer).await? {
             SuccessReply::Data(data) => Ok(data),
@@ -563,6 +568,7 @@ mod tests {
             name: "v".to_owned(),
             retry_for: Duration::from_secs(60),
             known: None,
+            read_limit: None,
         };
         let serve = async {
             let (mut stream, _) = listener.accept().await.unwrap();

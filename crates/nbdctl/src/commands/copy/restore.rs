@@ -10,7 +10,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use nbd_access::{Labels, RULE_PREFIX, rule_labels};
 use nbd_api::{CreateVolume, ResizeVolume, UpdateVolume, Volume, VolumeDetails};
@@ -18,7 +18,9 @@ use nbd_model::limits::LABELS_MAX;
 
 use super::endpoint::Endpoint;
 use super::file::LocalFile;
-use super::managed::{FailedVolumes, ManagedCluster, export_name, volume_url};
+use super::managed::{
+    DETACH_INTERVAL, DETACH_TIMEOUT, FailedVolumes, ManagedCluster, export_name, volume_url,
+};
 use super::manifest::{self, MANIFEST_FILE, SavedVolume};
 use super::progress::Progress;
 use super::{CopyFlags, claim, import};
@@ -26,12 +28,6 @@ use crate::api::{ApiFlags, Client, Url};
 use crate::commands::volume::rules::rules_line;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::{human, volume_ref};
-
-/// How long a restore waits for clients to leave. This process has just closed its connections.
-const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Delay between these attempts.
-const DETACH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Precedes the volume's own schedule in the description of an unfinished volume.
 const PAUSED_SCHEDULE: &str = "; the restore has paused the snapshot schedule ";
@@ -375,7 +371,9 @@ impl Restore<'_> {
             plain_labels(&volume.labels).filter(|(name, _)| !saved.labels.contains_key(*name));
         let labels = removed.map(|(name, _)| (name.clone(), None)).collect();
         let description = Some(unfinished_description(saved, own_schedule(volume)));
-        self.update(volume, UpdateVolume { description, labels, ..Default::default() }).await?;
+        self.cluster
+            .update(&volume.name, UpdateVolume { description, labels, ..Default::default() })
+            .await?;
         // Together, the old and the new labels could exceed the limit of one request.
         let labels =
             plain_labels(&saved.labels).map(|(name, value)| (name.clone(), Some(value.clone())));
@@ -383,7 +381,7 @@ impl Restore<'_> {
         let snapshot_schedule = volume.snapshot_schedule.is_some().then(|| "none".to_owned());
         let update =
             UpdateVolume { labels: labels.collect(), snapshot_schedule, ..UpdateVolume::default() };
-        let mut volume = self.update(volume, update).await?;
+        let mut volume = self.cluster.update(&volume.name, update).await?;
         if volume.size != saved.size {
             let url = volume_url(&volume.name).then("resize");
             let request = ResizeVolume { size: saved.size, force: true };
@@ -451,7 +449,10 @@ impl Restore<'_> {
             self.add_setting(volume, update, "limits").await?;
         }
         let description = Some(saved.description.clone());
-        self.update(volume, UpdateVolume { description, ..UpdateVolume::default() }).await.map(drop)
+        self.cluster
+            .update(&volume.name, UpdateVolume { description, ..UpdateVolume::default() })
+            .await
+            .map(drop)
     }
 
     /// Only warns after a refusal: a cluster that is too old for a setting must still get the data.
@@ -461,7 +462,7 @@ impl Restore<'_> {
         update: UpdateVolume,
         setting: &str,
     ) -> Result<(), Failure> {
-        match self.update(volume, update).await {
+        match self.cluster.update(&volume.name, update).await {
             Ok(_) => {}
             Err(failure) if failure.code() == UNAVAILABLE => return Err(failure),
             Err(failure) => self.progress.warn(&format!(
@@ -470,11 +471,6 @@ impl Restore<'_> {
             )),
         }
         Ok(())
-    }
-
-    async fn update(&self, volume: &Volume, update: UpdateVolume) -> Result<Volume, Failure> {
-        let url = volume_url(&volume.name);
-        Ok(self.cluster.call(Box::new(move |client| client.patch(&url, &update))).await?.parse()?)
     }
 
     async fn content(&self, saved: &SavedVolume, volume: &Volume) -> Result<Content, Failure> {

@@ -1,0 +1,116 @@
+//! The snapshots that backups and mirrors copy.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use nbd_api::{Changes, CreateSnapshot, Labels, Snapshot, UpdateSnapshot};
+
+use super::endpoint::Endpoint;
+use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name};
+use super::remote::Remote;
+use crate::api::ListScope;
+use crate::commands::snapshot::{url_of, url_of_volume};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::output::check_complete;
+use crate::volume_ref::SnapshotQuery;
+
+/// A name that no snapshot of any cluster has had: `PREFIX-ID`.
+pub(super) fn unique_name(prefix: &str) -> String {
+    format!("{prefix}-{:032x}", rand::random::<u128>())
+}
+
+impl ManagedCluster<'_> {
+    /// Takes one snapshot, even if a response is lost.
+    pub(super) async fn take_snapshot(
+        &self,
+        volume: &str,
+        name: &str,
+        labels: Labels,
+    ) -> Result<Snapshot, Failure> {
+        let (url, key) = (url_of_volume(volume), unique_name("nbdctl"));
+        let request = CreateSnapshot { name: Some(name.to_owned()), labels };
+        Ok(self.retry(move |client| client.create(&url, &request, Some(&key))).await?.parse()?)
+    }
+
+    /// All snapshots of a volume, oldest first.
+    pub(super) async fn snapshots(&self, volume: &str) -> Result<Vec<Snapshot>, Failure> {
+        let url = url_of_volume(volume);
+        self.retry(move |client| {
+            let mut snapshots = Vec::new();
+            let missing = client.pages(&url, ListScope::All, |page: Vec<Snapshot>| {
+                snapshots.extend(page);
+                Ok(())
+            })?;
+            check_complete(&missing).map(|()| snapshots)
+        })
+        .await
+    }
+
+    /// Sets labels. `None` removes one.
+    pub(super) async fn label_snapshot(
+        &self,
+        snapshot: &Snapshot,
+        labels: BTreeMap<String, Option<String>>,
+    ) -> Result<Snapshot, Failure> {
+        let (url, update) = (url_of(snapshot), UpdateSnapshot { labels });
+        Ok(self.retry(move |client| client.patch(&url, &update)).await?.parse()?)
+    }
+
+    /// Deletes a snapshot if it exists, or hides it while clones need it. Without `force`, a client
+    /// that stays attached causes a conflict.
+    pub(super) async fn delete_snapshot(
+        &self,
+        snapshot: &Snapshot,
+        force: bool,
+    ) -> Result<(), Failure> {
+        let started_at = Instant::now();
+        let flags = [("force", force), ("when_unused", snapshot.clone_count > 0)];
+        loop {
+            let url = url_of(snapshot).with_flags(&flags);
+            let Err(failure) = self.retry(move |client| client.delete(&url)).await else {
+                return Ok(());
+            };
+            match failure.code() {
+                NOT_FOUND => return Ok(()),
+                CONFLICT if started_at.elapsed() < DETACH_TIMEOUT => {
+                    tokio::time::sleep(DETACH_INTERVAL).await;
+                }
+                _ => return Err(failure),
+            }
+        }
+    }
+
+    /// One page of the ranges in which `snapshot` may differ from `since`, or else from zeroes.
+    pub(super) async fn changes(
+        &self,
+        snapshot: &Snapshot,
+        since: Option<&Snapshot>,
+        from: u64,
+    ) -> Result<Changes, Failure> {
+        let since = since.map(|since| since.id.as_str());
+        let url = url_of(snapshot).then("changes").with_some("since", since).with("from", from);
+        Ok(self.retry(move |client| client.get(&url)).await?.parse()?)
+    }
+
+    /// Attaches a snapshot. Each connection checks that the name still has the snapshot's id.
+    ///
+    /// Other clusters have the same ids, so the snapshot needs a [`unique_name`].
+    pub(super) async fn attach_snapshot(&self, snapshot: &Snapshot) -> Result<Endpoint, Failure> {
+        let (flags, export) = (self.flags, export_name(&snapshot.export)?);
+        let found = match SnapshotQuery::new(&flags.nbd, flags.certificates.as_ref(), &export) {
+            Some(query) => query.find(flags.retry_for.get()).await?,
+            None => None,
+        };
+        // The NBD server describes a snapshot with its id in decimal digits.
+        let id = u64::from_str_radix(&snapshot.id, 16).ok().map(|id| format!("snapshot {id}"));
+        let Some(known) = found.filter(|found| Some(found.id()) == id.as_deref()) else {
+            // The servers disagree only if the snapshot still exists.
+            let url = url_of(snapshot);
+            self.retry(move |client| client.get(&url)).await?;
+            return Err(self.mismatch());
+        };
+        let config = flags.remote_config(&export, Some(known));
+        Ok(Endpoint::Remote(Arc::new(Remote::open(config, Arc::clone(self.progress)).await?)))
+    }
+}
