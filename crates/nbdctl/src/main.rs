@@ -119,10 +119,13 @@ enum Command {
     Import(Box<copy::ImportArgs>),
     /// Copy a volume into an image.
     Export(Box<copy::ExportArgs>),
-    /// Copy all volumes, with their sizes, labels and descriptions, into a directory.
+    /// Back up volumes, with their settings, into a repository or a directory.
     Backup(Box<copy::BackupArgs>),
     /// Create the volumes of a backup.
     Restore(Box<copy::RestoreArgs>),
+    /// Create, read and maintain a repository of backups. Needs no cluster.
+    #[command(after_help = copy::repo::HELP, alias = "repository")]
+    Repo(Box<copy::repo::Args>),
     /// Make a stopped node the only voter of shards that have lost their majority for good.
     #[command(after_help = recover::HELP)]
     Recover(recover::Args),
@@ -160,11 +163,12 @@ fn command() -> clap::Command {
     for name in WITHOUT_API {
         command = command.mut_subcommand(name, |command| override_flags(command, &hidden));
     }
-    // Of these flags, `ca` and `devices` use only those for the output.
+    // Of these flags, `ca`, `devices` and `repo` use only those for the output.
     let unused =
         |arg: &&clap::Arg| matches!(arg.get_id().as_str(), "server" | "token_file" | "tls");
     let unused: Vec<clap::Arg> = hidden.iter().filter(unused).cloned().collect();
     command = command.mut_subcommand("devices", |command| override_flags(command, &unused));
+    command = command.mut_subcommand("repo", |command| override_flags(command, &unused));
     command.mut_subcommand("ca", |command| override_flags(command, &unused))
 }
 
@@ -216,6 +220,7 @@ fn main() -> ExitCode {
         Command::Export(args) => return exit_code(copy::export(*args, &api_flags)),
         Command::Backup(args) => copy::backup(*args, &api_flags),
         Command::Restore(args) => copy::restore(*args, &api_flags),
+        Command::Repo(args) => copy::repo::run(&args, &api_flags),
         Command::Recover(args) => recover::run(&args, &api_flags),
         Command::Ca(args) => ca::run(&args, &api_flags),
         Command::Token(args) => return without_api(&api_flags, || exit_code(token::run(&args))),

@@ -1,8 +1,10 @@
 //! `nbdctl import`, `export`, `backup` and `restore`: copy images into and out of volumes.
 //!
 //! - `import`, `export`: the commands, with their checks before and after the copy.
-//! - `backup`, `restore`: run one export or import for each volume.
-//! - `manifest`: the files of a backup.
+//! - `backup`, `restore`: copy many volumes with their settings.
+//! - `repo`: the commands that need only a repository.
+//! - `repository` opens one with its `key_file`; `backup_choice` finds a `backup_image` in it.
+//! - `manifest`: the files of a directory of images.
 //! - `managed`: the control API and the NBD server of a backup or restore.
 //! - `snapshots`: takes, attaches and deletes the snapshots that are copied.
 //! - `rate`: limits how fast a copy reads.
@@ -19,8 +21,11 @@
 //! - `journal`: saves the progress for the next run.
 //! - `resume`: decides whether an import resumes or starts over.
 //! - `progress`: shows the progress to the user.
+//! - `interrupt`: lets a copy clean up after a signal.
 
 mod backup;
+mod backup_choice;
+mod backup_image;
 mod claim;
 mod endpoint;
 mod engine;
@@ -31,7 +36,9 @@ mod format;
 mod hints;
 mod image;
 mod import;
+mod interrupt;
 mod journal;
+mod key_file;
 mod layout;
 mod managed;
 mod manifest;
@@ -40,6 +47,8 @@ mod progress;
 mod qemu;
 mod rate;
 mod remote;
+pub(crate) mod repo;
+mod repository;
 mod restore;
 mod resume;
 mod snapshots;
@@ -55,6 +64,7 @@ use nbd_client::Address;
 use nbd_proto::ExportName;
 use nbd_service::{HumanDuration, shutdown};
 use nbd_tls::Tls;
+use serde_json::Value;
 
 use self::endpoint::Endpoint;
 use self::image::Layer;
@@ -67,6 +77,7 @@ use crate::api::{ApiFlags, Settings};
 use crate::failure::{FAILED, Failure};
 use crate::human;
 use crate::nbd_address::{self, NbdServer};
+use crate::output::CommandContext;
 use crate::volume_ref::{self, Existence, VolumeRef};
 
 pub(crate) use self::backup::Args as BackupArgs;
@@ -82,6 +93,9 @@ const RESUME_MESSAGE: &str = "interrupted; repeat the command to resume";
 
 /// Number of worker threads. The kernel does most of the work, so more threads would only wait.
 const THREADS: usize = 4;
+
+/// How long an interrupted copy may clean up. Kubernetes kills a process 30 s after its signal.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Flags that all copies share.
 #[derive(Debug, Clone, clap::Args)]
@@ -149,20 +163,30 @@ pub(crate) fn export(mut args: ExportArgs, api_flags: &ApiFlags) -> Result<(), F
     let api_flags =
         &if is_offline { api_flags.clone() } else { args.common.load_tls(api_flags)? };
     let progress = Arc::new(Progress::new(args.common.quiet));
-    let interrupted = if is_stream(&args.file) {
-        "interrupted; the image on standard output is incomplete, and the export cannot be resumed"
-    } else {
-        RESUME_MESSAGE
-    };
+    let interrupted = export_interrupted(&args.file);
     run(&progress, interrupted, export::run(&args, api_flags, Arc::clone(&progress)))
 }
 
-/// Copies all volumes into a directory.
+/// The message for an interrupted export to `file`.
+fn export_interrupted(file: &Path) -> &'static str {
+    if is_stream(file) {
+        "interrupted; the image on standard output is incomplete, and the export cannot be resumed"
+    } else {
+        RESUME_MESSAGE
+    }
+}
+
+/// Copies volumes into a repository or a directory.
 pub(crate) fn backup(mut args: BackupArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
     args.confirm_directory()?;
+    args.common.read_limit = args.limit_rate.take();
     let api_flags = &args.common.load_tls(api_flags)?;
     let progress = Arc::new(Progress::new(args.common.quiet));
-    run(&progress, RESUME_MESSAGE, backup::run(&args, api_flags, &progress))
+    let interrupted = match args.starts_over() {
+        true => "interrupted; to resume, repeat the command without --full and --restart",
+        false => RESUME_MESSAGE,
+    };
+    run(&progress, interrupted, backup::run(&args, api_flags, &progress))
 }
 
 /// Creates the volumes of a backup.
@@ -184,7 +208,7 @@ fn run(
         tokio::select! {
             result = copy => result,
             () = progress.show() => unreachable!("the progress display never returns"),
-            signal = shutdown::wait_for_signal() => {
+            signal = wait_for_interrupt(progress) => {
                 signal.context("watch for signals")?;
                 Err(Failure::new(FAILED, interrupted))
             }
@@ -196,7 +220,37 @@ fn run(
     result
 }
 
+/// Waits for a signal, and then for the copy to clean up. A second signal ends that wait.
+async fn wait_for_interrupt(progress: &Progress) -> std::io::Result<()> {
+    shutdown::wait_for_signal().await?;
+    tokio::select! {
+        _ = tokio::time::timeout(CLEANUP_TIMEOUT, progress.interrupt.raise()) => Ok(()),
+        signal = shutdown::wait_for_signal() => signal.map(drop),
+    }
+}
+
+/// Prints the result of a command, if the user asks for JSON.
+fn print_json(api_flags: &ApiFlags, progress: &Progress, result: &Value) -> Result<(), Failure> {
+    let mut out = CommandContext::new(api_flags)?.out;
+    progress.clear();
+    if out.is_json() { out.print(&format!("{result:#}\n")) } else { Ok(()) }
+}
+
 impl CopyFlags {
+    /// The flags of a copy that uses no NBD server.
+    fn without_server(quiet: bool) -> Self {
+        Self {
+            chosen_nbd: None,
+            nbd: NbdServer::default(),
+            certificates: None,
+            read_limit: None,
+            verify: false,
+            restart: false,
+            retry_for: Duration::ZERO.into(),
+            quiet,
+        }
+    }
+
     /// Finds the server and its certificates. Returns the flags that the rest of the command uses.
     fn load_tls(&mut self, api_flags: &ApiFlags) -> Result<ApiFlags, Failure> {
         self.nbd = match self.chosen_nbd.clone() {

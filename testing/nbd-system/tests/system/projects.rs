@@ -27,13 +27,14 @@ impl Site {
         Self::of(Cluster::builder().shards(&[&["n1"], &["n1"]]))
     }
 
-    /// Has the tokens `root`, `shop` and `billing`, and the certificates `shop/web`,
+    /// Has the tokens `root`, `viewer`, `shop` and `billing`, and the certificates `shop/web`,
     /// `billing/alice` and `billing/bob`.
     fn of(cluster: ClusterBuilder) -> Self {
         let mut cluster = cluster.default_size("4KiB").tls(Policy::default()).start();
         cluster.wait_for_map();
         let tokens = cluster.directory().join("tokens");
-        let lines = "admin:ops:root\nadmin/shop:ci:shop\nadmin/billing:ci:billing\n";
+        let lines =
+            "admin:ops:root\nreader:ops:viewer\nadmin/shop:ci:shop\nadmin/billing:ci:billing\n";
         fs::write(&tokens, lines).unwrap();
         let dir = flag("dir", cluster.authority().path());
         for (name, project) in [("web", "shop"), ("alice", "billing"), ("bob", "billing")] {

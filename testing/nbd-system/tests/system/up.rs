@@ -10,6 +10,7 @@ mod one_process;
 mod printed_commands;
 mod processes;
 mod recover;
+mod repository;
 mod restore_snapshots;
 mod shape;
 mod start_errors;

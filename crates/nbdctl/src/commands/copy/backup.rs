@@ -1,26 +1,36 @@
-//! `nbdctl backup`: exports all volumes into a directory.
+//! `nbdctl backup`: copies volumes out of the cluster.
+//!
+//! - `incremental`: into a repository; `source` gives it the snapshots of a volume.
+//! - `directory`: into a directory of raw images.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
+mod directory;
+mod incremental;
+mod source;
+
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail};
-use nbd_api::{Cluster, Timestamp, Volume, VolumeDetails};
+use nbd_api::{DELETED_LABEL, STANDBY_OF_LABEL, Snapshot, Volume};
+use nbd_model::Schedule;
+use nbd_model::snapshot::KEEP_LABEL;
 
 use super::CopyFlags;
-use super::endpoint::Endpoint;
-use super::export::{self, Source};
-use super::file::LocalFile;
-use super::journal::with_suffix;
-use super::managed::{FailedVolumes, ManagedCluster, export_name};
-use super::manifest::{self, IMAGES_DIR, MANIFEST_FILE, Manifest, SavedVolume, UNFINISHED_FILE};
+use super::managed::{ManagedCluster, volume_url};
 use super::progress::Progress;
+use super::rate::RateLimit;
+use super::repository::{RepositoryFlags, parse_keep};
+use super::restore::UNFINISHED;
 use crate::api::{ApiFlags, ListScope, Url};
-use crate::failure::{CONFLICT, Failure};
+use crate::commands::snapshot::url_of;
+use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::labels::{self, Label};
 use crate::{human, output};
+
+/// The size of a deleted CSI claim. A rollback rescues the claim, but keeps its label.
+const EMPTIED_BYTES: u64 = 4096;
+
+/// During a round, a standby mixes old and new data.
+const IS_STANDBY: &str = "it is a standby, so back up its source";
 
 /// Words that other backup programs take as subcommands.
 const SUBCOMMANDS: [&str; 20] = [
@@ -31,34 +41,67 @@ const SUBCOMMANDS: [&str; 20] = [
 /// Flags of `nbdctl backup`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The backup has one sparse raw image for each volume. It is complete once DIR/manifest.json exists.
-Repeat the command to continue an interrupted backup. It keeps the finished images, unless --restart
-is set. If the volume of a finished image was deleted, recreated or resized, the exit code is 3.
+nbdctl copies a snapshot of each volume, so clients can keep writing. Repeat the command to continue
+an interrupted backup.
 
-A backup is no snapshot. If a client writes to a volume meanwhile, the image may mix old and new
-data. nbdctl warns about each volume with attached clients.
+A repository from `nbdctl repo init` gets the changes since its last backup, compressed and
+encrypted. The snapshot stays as the base of the next backup. `nbdctl repo --help` has the settings
+for S3 and the exit codes.
+
+Without a key, a new or empty directory gets one sparse raw image for each volume. That backup is
+complete once DIR/manifest.json exists. If no snapshot is possible, nbdctl copies the live volume,
+and warns if it has clients.
 
 Examples:
-  nbdctl backup /mnt/backups/monday
-  nbdctl restore /mnt/backups/monday --check")]
+  nbdctl backup s3://bucket/prod --label tier=gold --keep 'daily:14 weekly:8'
+  nbdctl backup /mnt/repo db --key-file prod.key --limit-rate 50MiB
+  nbdctl backup /mnt/backups/monday              # raw images")]
 pub(crate) struct Args {
-    /// A new or empty directory. Its parent must exist.
-    #[arg(value_name = "DIR")]
-    dir: PathBuf,
+    /// A repository, or a new or empty directory whose parent exists.
+    #[arg(value_name = "REPO|DIR")]
+    target: PathBuf,
+
+    /// The volumes to back up. Default: all.
+    #[arg(value_name = "VOLUME")]
+    names: Vec<String>,
+
+    /// Back up only the volumes with this label. Repeat the option to require several labels.
+    #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", conflicts_with = "names")]
+    labels: Vec<Label>,
+
+    /// After the backup of a volume, delete those of its backups that this schedule does not keep.
+    #[arg(long, value_name = "SCHEDULE", value_parser = parse_keep)]
+    keep: Option<Schedule>,
+
+    /// Read and store all data again, instead of the changes.
+    #[arg(long)]
+    full: bool,
+
+    /// Read at most this many bytes a second from the cluster, such as 50MiB.
+    #[arg(long, value_name = "RATE", value_parser = RateLimit::parse)]
+    pub(super) limit_rate: Option<RateLimit>,
+
+    #[command(flatten)]
+    repository: RepositoryFlags,
 
     #[command(flatten)]
     pub(super) common: CopyFlags,
 }
 
 impl Args {
+    /// Whether this run ignores the progress of an earlier one.
+    pub(super) fn starts_over(&self) -> bool {
+        self.full || self.common.restart
+    }
+
     /// Asks at a terminal before a word that was meant as a subcommand becomes a directory.
     pub(super) fn confirm_directory(&self) -> Result<(), Failure> {
-        let dir = self.dir.to_string_lossy();
+        let dir = self.target.to_string_lossy();
         let question = format!(
             "nbdctl backup has no subcommands. Back up all volumes into the new directory ./{dir}?"
         );
-        output::terminal::confirm(&question, !SUBCOMMANDS.contains(&&*dir) || self.dir.exists())
-            .map_err(|failure| failure.hint("`nbdctl restore DIR --check` verifies a backup"))
+        output::terminal::confirm(&question, !SUBCOMMANDS.contains(&&*dir) || self.target.exists())
+            .map_err(|failure| failure.hint("see `nbdctl repo` and `nbdctl restore DIR --check`"))
     }
 }
 
@@ -68,218 +111,72 @@ pub(super) async fn run(
     progress: &Arc<Progress>,
 ) -> Result<(), Failure> {
     let cluster = ManagedCluster::new(api_flags, &args.common, progress)?;
-    let about: Cluster = cluster.client.fetch(&Url::new("/cluster"))?;
+    if args.keep.is_some() || args.full || args.repository.means_repository(&args.target)? {
+        incremental::run(args, api_flags, &cluster).await
+    } else {
+        directory::run(args, api_flags, &cluster).await
+    }
+}
+
+/// The volumes that the user asks for, and the shards that did not list theirs.
+fn selected(args: &Args, cluster: &ManagedCluster<'_>) -> Result<(Vec<Volume>, Vec<u32>), Failure> {
     let mut volumes: Vec<Volume> = Vec::new();
-    let missing = cluster.client.pages(&Url::new("/volumes"), ListScope::All, |page| {
-        volumes.extend(page);
-        Ok(())
-    })?;
-    let mut backup = Unfinished::open(&args.dir, args.common.restart)?;
-    if let Err(refusal) = backup.check_earlier(&volumes) {
-        // A volume may only seem deleted, because its shard does not answer.
-        output::check_complete(&missing)?;
-        return Err(refusal);
-    }
-    let (mut saved, mut failed) = (Vec::new(), FailedVolumes::default());
-    for volume in &volumes {
-        if let Some(earlier) = backup.take_earlier(volume) {
-            let (name, copied) = (human::name(&volume.name), earlier.copied);
-            progress.info(&format!("keeping the image of {name} from {copied:.0}"));
-            saved.push(earlier);
-            continue;
-        }
-        match save(args, &cluster, &volume.name, progress).await {
-            Ok(Some(volume)) => {
-                backup.record(&volume)?;
-                saved.push(volume);
-            }
-            Ok(None) => progress.warn(&format!("{} was deleted", human::name(&volume.name))),
-            Err(failure) if cluster.is_mismatched() => return Err(failure),
-            Err(failure) => failed.add(&volume.name, failure, progress)?,
+    for name in &args.names {
+        if volumes.iter().all(|volume| volume.name != *name) {
+            volumes.push(cluster.client.fetch(&volume_url(name))?);
         }
     }
-    let unfinished = "the backup is unfinished; repeat the command to continue";
-    failed.check(unfinished)?;
-    output::check_complete(&missing).map_err(|failure| failure.note(unfinished))?;
-    let count = human::counted(saved.len() as u64, "volume");
-    let attached = saved.iter().filter(|volume| volume.attached > 0).count();
-    let (version, finished) = (manifest::VERSION, Timestamp::now());
-    backup.finish(&Manifest { version, cluster: about.name, finished, volumes: saved })?;
-    let caveat = match attached {
-        0 => String::new(),
-        attached => format!("; {attached} had attached clients, and may mix old and new data"),
-    };
-    progress.info(&format!("backed up {count} to {}{caveat}", args.dir.display()));
+    let mut missing = Vec::new();
+    if args.names.is_empty() {
+        let url = labels::select(Url::new("/volumes"), &args.labels);
+        missing = cluster.client.pages(&url, ListScope::All, |page| {
+            volumes.extend(page);
+            Ok(())
+        })?;
+    }
+    // A job with a mistyped label must not succeed night after night.
+    if volumes.is_empty() && missing.is_empty() && !args.labels.is_empty() {
+        return Err(Failure::new(NOT_FOUND, "no volume matches --label")
+            .hint("`nbdctl volume list` shows the labels"));
+    }
+    Ok((volumes, missing))
+}
+
+/// Why the present content of a volume must not count as its backup.
+fn why_unfit(volume: &Volume) -> Option<&'static str> {
+    if volume.labels.contains_key(STANDBY_OF_LABEL) {
+        Some(IS_STANDBY)
+    } else if volume.labels.contains_key(DELETED_LABEL) && volume.size == EMPTIED_BYTES {
+        Some("it was deleted, and only holds snapshots")
+    } else {
+        volume.description.starts_with(UNFINISHED).then_some("its restore is unfinished")
+    }
+}
+
+/// Leaves out a volume. Fails if the user has named it.
+fn skip(args: &Args, volume: &Volume, why: &str, progress: &Progress) -> Result<(), Failure> {
+    if !args.names.is_empty() {
+        return Err(refusal(why));
+    }
+    progress.warn(&format!("skipping {}: {why}", human::name(&volume.name)));
     Ok(())
 }
 
-/// Exports one volume. Returns `None` if it no longer exists.
-async fn save(
-    args: &Args,
+fn refusal(why: &str) -> Failure {
+    Failure::new(CONFLICT, format!("cannot back up the volume: {why}"))
+}
+
+/// Deletes a snapshot of a backup, unless a user has run `nbdctl snapshot keep` on it.
+async fn release(
     cluster: &ManagedCluster<'_>,
-    name: &str,
-    progress: &Arc<Progress>,
-) -> Result<Option<SavedVolume>, Failure> {
-    let Some(VolumeDetails { volume, attached, sessions, .. }) = cluster.details(name).await?
-    else {
-        return Ok(None);
-    };
-    let (attached, copied) = (attached.unwrap_or(sessions), Timestamp::now());
-    if attached > 0 {
-        let name = human::name(name);
-        progress.warn(&format!(
-            "warning: {name} has attached clients; if they write, its image may mix old and new \
-             data"
-        ));
+    snapshot: &Snapshot,
+    force: bool,
+) -> Result<(), Failure> {
+    let url = url_of(snapshot);
+    match cluster.retry(move |client| client.fetch::<Snapshot>(&url)).await {
+        Ok(now) if now.labels.contains_key(KEEP_LABEL) => Ok(()),
+        Ok(now) => cluster.delete_snapshot(&now, force).await,
+        Err(failure) if failure.code() == NOT_FOUND => Ok(()),
+        Err(failure) => Err(failure),
     }
-    let endpoint = cluster.attach_to_read(&volume).await?;
-    let (size, file) = (endpoint.size(), manifest::file_name(&volume));
-    let path = args.dir.join(IMAGES_DIR).join(&file);
-    // Resuming compares only samples, so it could miss writes since the interruption.
-    let common = CopyFlags { restart: true, ..args.common.clone() };
-    let source = Source { endpoint, id: Some(volume.id), origin: common.nbd.to_string() };
-    progress.next_copy();
-    export::write(&export::Args::raw(export_name(name)?, path.clone(), common), source, progress)
-        .await?;
-    let image = Endpoint::File(Arc::new(LocalFile::open(&path)?));
-    let checksum = manifest::checksum(&image, progress).await?;
-    let Volume { name, description, labels, snapshot_schedule, created, .. } = volume;
-    Ok(Some(SavedVolume {
-        name,
-        size,
-        description,
-        labels,
-        snapshot_schedule,
-        iops_limit: volume.iops_limit,
-        bandwidth_limit: volume.bandwidth_limit,
-        file,
-        checksum,
-        created,
-        copied,
-        attached,
-    }))
-}
-
-/// The directory of a backup that this process is writing.
-struct Unfinished<'a> {
-    dir: &'a Path,
-    /// [`UNFINISHED_FILE`]. Its lock keeps other backups out.
-    list: File,
-    /// The volumes that earlier runs have copied, by name.
-    earlier: BTreeMap<String, SavedVolume>,
-    /// Whether the user has given up the images of earlier runs.
-    restart: bool,
-}
-
-impl<'a> Unfinished<'a> {
-    fn open(dir: &'a Path, restart: bool) -> Result<Self> {
-        // Never create the parent: it may be missing because a disk is not mounted.
-        create_private_dir(dir)?;
-        let refusal = |why: &str| {
-            Failure::new(CONFLICT, format!("{} {why}", dir.display())).hint("name a new directory")
-        };
-        let is_complete = || dir.join(MANIFEST_FILE).exists();
-        let path = dir.join(UNFINISHED_FILE);
-        let mut entries = fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))?;
-        if is_complete() {
-            bail!(refusal("holds a complete backup"));
-        }
-        if !path.exists() && entries.any(|it| !it.is_ok_and(|it| it.file_name() == "lost+found")) {
-            bail!(refusal("is not empty"));
-        }
-        let about = || format!("write to {}", path.display());
-        let list = File::options().append(true).create(true).open(&path).with_context(about)?;
-        match list.try_lock() {
-            Ok(()) if is_complete() => bail!(refusal("holds a complete backup")),
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => bail!(refusal("is in use by another backup")),
-            Err(TryLockError::Error(error)) => return Err(error).with_context(about),
-        }
-        if restart {
-            list.set_len(0).and_then(|()| list.sync_data()).with_context(about)?;
-        }
-        create_private_dir(&dir.join(IMAGES_DIR))?;
-        let earlier = manifest::read_unfinished(dir)?.unwrap_or_default();
-        let earlier = earlier.into_iter().map(|saved| (saved.name.clone(), saved)).collect();
-        Ok(Self { dir, list, earlier, restart })
-    }
-
-    /// Fails if the volume of a finished image is gone. That image may be the last copy.
-    fn check_earlier(&self, volumes: &[Volume]) -> Result<(), Failure> {
-        let volumes: BTreeMap<&str, &Volume> =
-            volumes.iter().map(|volume| (volume.name.as_str(), volume)).collect();
-        let mut notes = Vec::new();
-        for saved in self.earlier.values().filter(|saved| saved.image(self.dir).exists()) {
-            let change = match volumes.get(saved.name.as_str()) {
-                Some(volume) if saved.is_copy_of(volume) => continue,
-                Some(_) => "was recreated or resized",
-                None => "is not in the cluster",
-            };
-            notes.push(format!("{} {change}", human::name(&saved.name)));
-        }
-        if notes.is_empty() {
-            return Ok(());
-        }
-        let message = format!("continuing would delete finished images in {}", self.dir.display());
-        Err(notes
-            .into_iter()
-            .fold(Failure::new(CONFLICT, message), Failure::note)
-            .hint("`nbdctl restore --allow-unfinished` restores these images")
-            .hint("back up into a new directory, or add --restart to give the images up"))
-    }
-
-    /// The finished copy of `volume`, unless the volume was replaced or resized since.
-    fn take_earlier(&mut self, volume: &Volume) -> Option<SavedVolume> {
-        let saved = self.earlier.remove(&volume.name)?;
-        let is_same = saved.is_copy_of(volume);
-        let has_image = saved.image(self.dir).metadata().is_ok_and(|it| it.len() == saved.size);
-        let Volume { description, labels, snapshot_schedule, .. } = volume.clone();
-        (is_same && has_image).then_some(SavedVolume {
-            description,
-            labels,
-            snapshot_schedule,
-            iops_limit: volume.iops_limit,
-            bandwidth_limit: volume.bandwidth_limit,
-            ..saved
-        })
-    }
-
-    /// Notes durably that a volume is copied.
-    fn record(&mut self, volume: &SavedVolume) -> Result<()> {
-        // The line break comes first, because a crash may have cut the previous line short.
-        let line = format!("\n{}", serde_json::to_string(volume)?);
-        let written = self.list.write_all(line.as_bytes()).and_then(|()| self.list.sync_data());
-        written.with_context(|| format!("write to {}", self.dir.join(UNFINISHED_FILE).display()))
-    }
-
-    /// Removes the partial images of interrupted runs, and writes the manifest. Removes finished
-    /// images that the manifest lacks only after a restart.
-    fn finish(self, manifest: &Manifest) -> Result<()> {
-        let about = || format!("complete the backup in {}", self.dir.display());
-        let files: BTreeSet<&str> = manifest.volumes.iter().map(|it| it.file.as_str()).collect();
-        for entry in fs::read_dir(self.dir.join(IMAGES_DIR)).with_context(about)? {
-            let entry = entry.with_context(about)?;
-            let is_leftover = |name: &str| {
-                let is_given_up = self.restart && name.contains(".img") && !files.contains(name);
-                is_given_up || name.contains(".img.")
-            };
-            if entry.file_name().to_str().is_some_and(is_leftover) {
-                fs::remove_file(entry.path()).with_context(about)?;
-            }
-        }
-        let path = self.dir.join(MANIFEST_FILE);
-        let part = with_suffix(&path, ".part");
-        fs::write(&part, serde_json::to_string_pretty(manifest)? + "\n").with_context(about)?;
-        export::complete(&part, &path, false)?;
-        fs::remove_file(self.dir.join(UNFINISHED_FILE)).with_context(about)
-    }
-}
-
-/// Durably creates a directory that only its owner can read, unless it exists.
-fn create_private_dir(dir: &Path) -> Result<()> {
-    let created = match DirBuilder::new().mode(0o700).create(dir) {
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-        created => created.and_then(|()| File::open(export::directory_of(dir))?.sync_all()),
-    };
-    created.with_context(|| format!("create the directory {}", dir.display()))
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use anyhow::{Result, bail};
 use bytes::Bytes;
 
+use super::backup_image::BackupImage;
 use super::file::LocalFile;
 use super::offline::StoredVolume;
 use super::remote::Remote;
@@ -16,6 +17,8 @@ pub(super) enum Endpoint {
     Remote(Arc<Remote>),
     /// Only a source.
     Stored(Arc<StoredVolume>),
+    /// Only a source.
+    Backup(Arc<BackupImage>),
 }
 
 /// A range of bytes. If `zero` is set, the range is known to read as zeroes.
@@ -31,6 +34,7 @@ impl Endpoint {
             Self::File(file) => file.size(),
             Self::Remote(remote) => remote.size(),
             Self::Stored(volume) => volume.size(),
+            Self::Backup(image) => image.size(),
         }
     }
 
@@ -40,6 +44,7 @@ impl Endpoint {
             Self::File(file) => file.regions(offset, len).await,
             Self::Remote(remote) => remote.regions(offset, len).await,
             Self::Stored(volume) => volume.regions(offset, len).await,
+            Self::Backup(image) => image.regions(offset, len).await,
         }
     }
 
@@ -49,6 +54,7 @@ impl Endpoint {
             Self::File(file) => file.read(offset, buffer).await,
             Self::Remote(remote) => remote.read(offset, buffer).await,
             Self::Stored(volume) => volume.read(offset, buffer).await,
+            Self::Backup(image) => image.read(offset, buffer).await,
         }
     }
 
@@ -57,6 +63,7 @@ impl Endpoint {
             Self::File(file) => file.write(offset, data).await,
             Self::Remote(remote) => remote.write(offset, data).await,
             Self::Stored(_) => bail!("a data directory is read-only"),
+            Self::Backup(_) => bail!("a backup is read-only"),
         }
     }
 
@@ -66,6 +73,7 @@ impl Endpoint {
             Self::File(file) => file.zero(offset, len).await,
             Self::Remote(remote) => remote.zero(offset, len).await,
             Self::Stored(_) => bail!("a data directory is read-only"),
+            Self::Backup(_) => bail!("a backup is read-only"),
         }
     }
 
@@ -74,7 +82,7 @@ impl Endpoint {
         match self {
             Self::File(file) => file.sync().await,
             Self::Remote(remote) => remote.sync().await,
-            Self::Stored(_) => Ok(()),
+            Self::Stored(_) | Self::Backup(_) => Ok(()),
         }
     }
 }

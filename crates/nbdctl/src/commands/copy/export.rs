@@ -66,7 +66,7 @@ pub(crate) struct Args {
 
     /// Replace an existing file.
     #[arg(long)]
-    overwrite: bool,
+    pub(super) overwrite: bool,
 
     #[command(flatten)]
     pub(super) common: CopyFlags,
@@ -76,7 +76,7 @@ pub(crate) struct Args {
 
     /// With --data-dir: export damaged blocks as zeroes, and list them, instead of failing.
     #[arg(long, requires = "data_dir")]
-    zero_damaged: bool,
+    pub(super) zero_damaged: bool,
 }
 
 /// The volume to export.
@@ -101,11 +101,7 @@ pub(super) async fn run(
     api_flags: &ApiFlags,
     progress: Arc<Progress>,
 ) -> Result<(), Failure> {
-    if is_stream(&args.file) {
-        check_stream(args)?;
-    } else {
-        check_file(args, &progress)?;
-    }
+    check_target(args, &progress)?;
     let Some(dir) = &args.stored.data_dir else {
         let source = attach(args, api_flags, &progress).await?;
         return Ok(write_and_warn(args, source, &progress).await?);
@@ -118,7 +114,11 @@ pub(super) async fn run(
 
 /// Like [`write()`], but warns of a raw image that programs would take for another format. A backup
 /// needs no warning, because a restore detects no formats.
-async fn write_and_warn(args: &Args, source: Source, progress: &Arc<Progress>) -> Result<()> {
+pub(super) async fn write_and_warn(
+    args: &Args,
+    source: Source,
+    progress: &Arc<Progress>,
+) -> Result<()> {
     let volume = source.endpoint.clone();
     write(args, source, progress).await?;
     if args.format == RAW
@@ -142,6 +142,11 @@ pub(super) async fn write(args: &Args, source: Source, progress: &Arc<Progress>)
     } else {
         to_file(args, source, Arc::clone(progress)).await
     }
+}
+
+/// Fails if the image cannot be written as `args` say.
+pub(super) fn check_target(args: &Args, progress: &Progress) -> Result<(), Failure> {
+    if is_stream(&args.file) { check_stream(args) } else { Ok(check_file(args, progress)?) }
 }
 
 fn check_stream(args: &Args) -> Result<(), Failure> {

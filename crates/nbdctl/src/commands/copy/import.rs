@@ -13,6 +13,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::task::spawn_blocking;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::backup_image::BackupImage;
 use super::endpoint::Endpoint;
 use super::engine::{self, CopyState};
 use super::file::{Identity, LocalFile};
@@ -84,6 +85,26 @@ pub(crate) struct Args {
     pub(super) common: CopyFlags,
 }
 
+/// The image to import.
+pub(super) struct Source {
+    endpoint: Endpoint,
+    format: String,
+    /// An import resumes only from the same origin.
+    origin: String,
+    /// What messages call the image.
+    title: String,
+    /// The file, with its identity before the first read. A backup cannot change.
+    file: Option<(PathBuf, Identity)>,
+}
+
+impl Source {
+    pub(super) fn backup(image: &Arc<BackupImage>) -> Self {
+        let (endpoint, format) = (Endpoint::Backup(Arc::clone(image)), RAW.to_owned());
+        let (origin, title) = (image.id.to_string(), image.title.clone());
+        Self { endpoint, format, origin, title, file: None }
+    }
+}
+
 impl Args {
     fn is_directory(&self) -> bool {
         self.find_image && self.file.is_dir()
@@ -143,20 +164,34 @@ pub(super) async fn from_file(
     api_flags: &ApiFlags,
     progress: Arc<Progress>,
 ) -> Result<()> {
-    let started_at = Instant::now();
-    let Args { file, volume, common, .. } = args;
-    let mut file = file.clone();
+    let mut file = args.file.clone();
     if args.is_directory() {
         file = spawn_blocking(move || find_image::only_image(&file)).await??;
     }
-    let file = file.as_path();
     // Record the identity before the first read, to detect any change during the copy.
-    let identity = Identity::of(file)?;
-    let (source, format, _server) = open(args, file, &progress).await?;
+    let identity = Identity::of(&file)?;
+    let (endpoint, format, _server) = open(args, &file, &progress).await?;
+    let (origin, title) = (identity.path().to_owned(), file.display().to_string());
+    let source = Source { endpoint, format, origin, title, file: Some((file, identity)) };
+    write(args, source, known, api_flags, progress).await
+}
+
+/// Copies `source` into the volume that `args` name.
+pub(super) async fn write(
+    args: &Args,
+    source: Source,
+    known: Option<VolumeRef>,
+    api_flags: &ApiFlags,
+    progress: Arc<Progress>,
+) -> Result<()> {
+    let started_at = Instant::now();
+    let Args { volume, common, .. } = args;
+    let Source { endpoint: source, format, origin, title, file } = source;
+    let identity = file.as_ref().map(|(_, identity)| identity);
     let (server, name) = (common.nbd.to_string(), volume.as_str());
-    let journal = Journal::of_import(identity.path(), &server, name, &progress)?;
+    let journal = Journal::of_import(&origin, &server, name, &progress)?;
     let known = match args.create {
-        true => Some(create(args, source.size(), api_flags, Some(&identity)).await?),
+        true => Some(create(args, source.size(), api_flags, identity).await?),
         false => known,
     };
     let volume_id = known.as_ref().map(|known| known.id().to_owned());
@@ -164,7 +199,7 @@ pub(super) async fn from_file(
 
     let subject = CopyParameters {
         what: "import".to_owned(),
-        file: Some(identity.clone()),
+        file: identity.cloned(),
         format,
         server,
         volume: name.to_owned(),
@@ -207,8 +242,10 @@ pub(super) async fn from_file(
     });
     copied.await?;
     copy_state.write_end().await?;
-    if Identity::of(file)? != identity {
-        bail!("{} was modified during the import; repeat the command", file.display());
+    if let Some((file, identity)) = &file
+        && Identity::of(file)? != *identity
+    {
+        bail!("{title} was modified during the import; repeat the command");
     }
     if common.verify {
         progress.info("verifying");
@@ -216,7 +253,7 @@ pub(super) async fn from_file(
     }
     confirm(&copy_state.target).await?;
     finish(journal)?;
-    let done = format!("imported {} into {}", file.display(), shown_name(volume));
+    let done = format!("imported {title} into {}", shown_name(volume));
     progress.info(&summary(&done, source.size(), from, &progress, started_at));
     Ok(())
 }
@@ -368,7 +405,7 @@ fn copy_state(target: Endpoint, args: &Args, progress: &Arc<Progress>) -> Result
 async fn confirm(target: &Endpoint) -> Result<()> {
     match target {
         Endpoint::Remote(remote) => remote.confirm().await,
-        Endpoint::File(_) | Endpoint::Stored(_) => Ok(()),
+        Endpoint::File(_) | Endpoint::Stored(_) | Endpoint::Backup(_) => Ok(()),
     }
 }
 

@@ -25,7 +25,7 @@ pub(super) const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const DETACH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Delay between calls while the control API or a shard is unavailable.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A blocking call of the control API.
 type Call = Box<dyn FnOnce(&Client) -> Result<ApiResponse, Failure> + Send>;

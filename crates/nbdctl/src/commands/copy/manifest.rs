@@ -64,7 +64,7 @@ pub(super) struct SavedVolume {
     pub(super) created: Option<Timestamp>,
     /// When the copy began.
     pub(super) copied: Timestamp,
-    /// The number of attached client connections at that time.
+    /// The number of attached client connections at that time, or 0 if a snapshot was copied.
     pub(super) attached: u32,
 }
 
@@ -129,11 +129,6 @@ fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         read => read.map(Some).with_context(|| format!("read {}", path.display())),
     }
-}
-
-/// The checksum of `size` zeroes.
-pub(super) fn checksum_of_zeroes(size: u64) -> String {
-    format!("{:032x}", Box::<ImageChecksum>::default().finish(size))
 }
 
 /// Computes the checksum of an image or a volume. Reads no holes.

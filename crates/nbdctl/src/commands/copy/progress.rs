@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 
+use super::interrupt::Interrupt;
 use crate::human;
 use crate::output::terminal;
 
@@ -30,6 +31,8 @@ pub(super) struct Progress {
     /// Bytes of data that this run has transferred.
     transferred: AtomicU64,
     screen: Mutex<DisplayState>,
+    /// The user's request to stop the copy.
+    pub(super) interrupt: Interrupt,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,15 +70,21 @@ impl Progress {
         };
         let zero = || AtomicU64::new(0);
         let screen = Mutex::new(DisplayState::default());
-        Self { mode, total: zero(), done: zero(), transferred: zero(), screen }
+        let interrupt = Interrupt::default();
+        Self { mode, total: zero(), done: zero(), transferred: zero(), screen, interrupt }
     }
 
     /// Starts a phase in which `done` of `total` bytes are already complete.
     pub(super) fn begin(&self, total: u64, done: u64) {
-        self.total.store(total, Ordering::Relaxed);
-        self.done.store(done, Ordering::Relaxed);
+        self.set(total, done);
         let mut screen = self.screen();
         *screen = DisplayState { bar: screen.bar.take(), ..DisplayState::default() };
+    }
+
+    /// Replaces the counters within a phase.
+    pub(super) fn set(&self, total: u64, done: u64) {
+        self.total.store(total, Ordering::Relaxed);
+        self.done.store(done, Ordering::Relaxed);
     }
 
     pub(super) fn advance(&self, bytes: u64) {

@@ -1,60 +1,60 @@
-//! `nbdctl restore`: creates the volumes of a backup, and imports their images.
+//! `nbdctl restore`: creates the volumes of a backup, and imports their data.
 //!
-//! A restore keeps its state in the cluster. A volume has a special description until its data is
-//! complete, so a repeated restore finds its own unfinished volumes from any machine.
-//!
-//! To replace a volume, a restore deletes it through the control API, which refuses while clients
-//! are attached. A volume with snapshots would lose them, so it is overwritten
-//! instead. Without `--overwrite`, a restore replaces only a volume that still carries the claim of
-//! an unfinished import.
+//! - `saved`: finds the volumes in a repository or a directory of images.
+//! - `volume`: plans and carries out the restore of one volume.
+
+mod saved;
+mod volume;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
 
-use nbd_access::{Labels, RULE_PREFIX, rule_labels};
-use nbd_api::{CreateVolume, ResizeVolume, UpdateVolume, Volume, VolumeDetails};
-use nbd_model::limits::LABELS_MAX;
+use clap::builder::NonEmptyStringValueParser;
+use serde_json::{Value, json};
 
-use super::endpoint::Endpoint;
-use super::file::LocalFile;
-use super::managed::{
-    DETACH_INTERVAL, DETACH_TIMEOUT, FailedVolumes, ManagedCluster, export_name, volume_url,
-};
-use super::manifest::{self, MANIFEST_FILE, SavedVolume};
+use self::saved::{Image, SavedVolume};
+use self::volume::{Restore, Step};
+use super::backup_choice::BackupChoice;
+use super::managed::{FailedVolumes, ManagedCluster};
 use super::progress::Progress;
-use super::{CopyFlags, claim, import};
-use crate::api::{ApiFlags, Client, Url};
-use crate::commands::volume::rules::rules_line;
-use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
-use crate::{human, volume_ref};
+use super::repository::RepositoryFlags;
+use super::{CopyFlags, print_json};
+use crate::api::ApiFlags;
+use crate::failure::{CONFLICT, FAILED, Failure};
+use crate::human;
 
-/// Precedes the volume's own schedule in the description of an unfinished volume.
-const PAUSED_SCHEDULE: &str = "; the restore has paused the snapshot schedule ";
-
-const FENCE_HINT: &str =
-    "`nbdctl volume fence` takes the volume from a device that has lost its connection";
+/// Starts the description of a volume while it is being restored.
+pub(super) const UNFINISHED: &str = "Do not use: nbdctl restore is still writing image ";
 
 /// Flags of `nbdctl restore`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-nbdctl verifies each image before it creates the volume. Repeat the command to continue an
+nbdctl verifies all data, and does so before it replaces a volume. Repeat the command to continue an
 interrupted restore. Attach no client to a volume before it is restored.
 
 If a volume exists and differs from the backup, nbdctl changes nothing, and the exit code is 3.
 
 Examples:
+  nbdctl restore s3://bucket/prod --key-file prod.key     # the newest backup of each volume
+  nbdctl restore s3://bucket/prod db --at 2026-12-18 --as db2
   nbdctl restore /mnt/backups/monday
   nbdctl restore /mnt/backups/monday vol1 --overwrite
-  nbdctl restore /mnt/backups/monday --check     # needs no cluster")]
+  nbdctl restore /mnt/backups/monday --check              # needs no cluster")]
 pub(crate) struct Args {
-    /// The directory of the backup.
-    #[arg(value_name = "DIR")]
-    dir: PathBuf,
+    /// A repository, or a directory of images.
+    #[arg(value_name = "REPO|DIR")]
+    source: PathBuf,
 
     /// The volumes to restore. Default: all.
     #[arg(value_name = "VOLUME")]
     names: Vec<String>,
+
+    /// Restore the volume under this name.
+    #[arg(long = "as", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    new_name: Option<String>,
+
+    #[command(flatten)]
+    choice: BackupChoice,
 
     /// Replace existing volumes that differ from the backup. Their snapshots and schedules stay.
     #[arg(long)]
@@ -64,49 +64,19 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with = "overwrite")]
     skip_existing: bool,
 
-    /// Accept an unfinished backup, which lacks volumes.
+    /// Accept an unfinished directory of images, which lacks volumes.
     #[arg(long)]
     allow_unfinished: bool,
 
-    /// Only verify the checksums of the images.
-    #[arg(long, conflicts_with_all = ["overwrite", "skip_existing"])]
+    /// Only read and verify the data.
+    #[arg(long, conflicts_with_all = ["overwrite", "skip_existing", "zero_damaged"])]
     check: bool,
 
     #[command(flatten)]
+    repository: RepositoryFlags,
+
+    #[command(flatten)]
     pub(super) common: CopyFlags,
-}
-
-/// What a restore does with one volume.
-enum Step {
-    Create,
-    /// An earlier restore has begun this volume, which had this content during the plan.
-    Continue(Volume, Content),
-    /// The volume differs from the backup.
-    Replace(Volume),
-    /// The volume equals the backup, but has no snapshot schedule.
-    Schedule(Volume),
-    /// The volume stays as it is, for the given reason.
-    Keep(&'static str),
-}
-
-/// What a volume holds that an earlier restore has begun.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Content {
-    /// The claim of an unfinished import. Only this is found without hashing the volume.
-    Claimed,
-    /// Only zeroes.
-    Empty,
-    /// The whole image. Only the description is missing.
-    Complete,
-    /// Data that somebody else has written.
-    Foreign,
-}
-
-struct Restore<'a> {
-    args: &'a Args,
-    api_flags: &'a ApiFlags,
-    cluster: ManagedCluster<'a>,
-    progress: &'a Arc<Progress>,
 }
 
 pub(super) async fn run(
@@ -114,97 +84,81 @@ pub(super) async fn run(
     api_flags: &ApiFlags,
     progress: &Arc<Progress>,
 ) -> Result<(), Failure> {
-    let volumes = selected(args)?;
+    let mut failed = FailedVolumes::default();
+    let volumes = saved::selected(args, &mut failed, progress).await?;
     if args.check {
-        return check(args, &volumes, progress).await;
+        return check(args, api_flags, volumes, failed, progress).await;
     }
     let cluster = ManagedCluster::new(api_flags, &args.common, progress)?;
     let restore = Restore { args, api_flags, cluster, progress };
     let mut steps = Vec::new();
-    for saved in &volumes {
-        steps.push(restore.plan(saved).await?);
+    for saved in volumes {
+        match restore.plan(&saved).await {
+            Ok(step) => steps.push((saved, step)),
+            // A comparison can meet damage, which must not keep the other volumes away.
+            Err(failure) if failure.code() == FAILED && matches!(saved.image, Image::Backup(_)) => {
+                failed.add(&saved.name, failure, progress)?;
+            }
+            Err(failure) => return Err(failure),
+        }
     }
     if !args.overwrite {
         refuse_replacing(&steps)?;
     }
-    let (mut restored, mut kept, mut failed) = (0, 0, FailedVolumes::default());
-    for (saved, step) in volumes.iter().zip(steps) {
+    let (mut reports, mut kept) = (Vec::new(), 0);
+    for (saved, step) in steps {
         if let Step::Keep(why) = step {
             progress.info(&format!("keeping {}, which {why}", human::name(&saved.name)));
+            reports.push(report(&saved, "kept", progress));
             kept += 1;
-        } else if let Err(failure) = restore.apply(saved, step).await {
+        } else if let Err(failure) = restore.apply(&saved, step).await {
             if restore.cluster.is_mismatched() {
                 return Err(failure);
             }
             failed.add(&saved.name, failure, progress)?;
         } else {
-            restored += 1;
+            reports.push(report(&saved, "restored", progress));
         }
     }
-    let restored = human::counted(restored, "volume");
-    progress.info(&format!("restored {restored} from {}, and kept {kept}", args.dir.display()));
-    failed.check("the restore is unfinished")
+    let restored = human::counted(reports.len() as u64 - kept, "volume");
+    progress.info(&format!("restored {restored} from {}, and kept {kept}", args.source.display()));
+    let printed = print_json(api_flags, progress, &reports.into());
+    failed.check("the restore is unfinished").and(printed)
 }
 
-/// The volumes of the backup that the user asks for.
-fn selected(args: &Args) -> Result<Vec<SavedVolume>, Failure> {
-    let dir = args.dir.display();
-    let mut volumes = match manifest::read_complete(&args.dir)? {
-        Some(volumes) => volumes,
-        None => match manifest::read_unfinished(&args.dir)? {
-            Some(volumes) if args.allow_unfinished => volumes,
-            Some(volumes) => {
-                let count = human::counted(volumes.len() as u64, "volume");
-                let hint = format!(
-                    "--allow-unfinished restores its {count}; continue the backup only if the \
-                     original cluster still has its volumes"
-                );
-                let message = format!("the backup in {dir} is unfinished");
-                return Err(Failure::new(CONFLICT, message).hint(hint));
-            }
-            None => {
-                let message = format!("there is no backup in {dir}: {MANIFEST_FILE} is missing");
-                return Err(Failure::new(NOT_FOUND, message));
-            }
-        },
-    };
-    if let Some(name) = args.names.iter().find(|name| volumes.iter().all(|it| it.name != **name)) {
-        return Err(Failure::new(NOT_FOUND, format!("the backup has no volume {name:?}")));
-    }
-    volumes.retain(|saved| args.names.is_empty() || args.names.contains(&saved.name));
-    Ok(volumes)
-}
-
-async fn check(args: &Args, volumes: &[SavedVolume], progress: &Progress) -> Result<(), Failure> {
-    let mut failed = FailedVolumes::default();
-    for saved in volumes {
-        if let Err(failure) = verify_image(args, saved, progress).await {
-            failed.add(&saved.name, failure, progress)?;
-        }
-    }
-    failed.check("the backup is damaged")?;
-    let count = human::counted(volumes.len() as u64, "image");
-    progress.info(&format!("verified {count} in {}", args.dir.display()));
-    Ok(())
-}
-
-async fn verify_image(
+async fn check(
     args: &Args,
-    saved: &SavedVolume,
-    progress: &Progress,
+    api_flags: &ApiFlags,
+    volumes: Vec<SavedVolume>,
+    mut failed: FailedVolumes,
+    progress: &Arc<Progress>,
 ) -> Result<(), Failure> {
-    let path = saved.image(&args.dir);
-    let image = Endpoint::File(Arc::new(LocalFile::open(&path)?));
-    if image.size() != saved.size || manifest::checksum(&image, progress).await? != saved.checksum {
-        let message = format!("{} is damaged: it does not match the manifest", path.display());
-        return Err(Failure::new(FAILED, message));
+    let mut reports = Vec::new();
+    for saved in volumes {
+        match saved.verify(progress).await {
+            Ok(()) => reports.push(report(&saved, "verified", progress)),
+            Err(failure) => failed.add(&saved.name, failure, progress)?,
+        }
     }
-    Ok(())
+    let count = human::counted(reports.len() as u64, "image");
+    let printed = print_json(api_flags, progress, &reports.into());
+    failed.check("the backup is damaged")?;
+    progress.info(&format!("verified {count} in {}", args.source.display()));
+    printed
 }
 
-fn refuse_replacing(steps: &[Step]) -> Result<(), Failure> {
+/// Lists the damaged ranges of a finished volume, and returns its entry in the JSON output.
+fn report(saved: &SavedVolume, result: &str, progress: &Progress) -> Value {
+    let (id, zeroed) = match &saved.image {
+        Image::File { .. } => (None, Vec::new()),
+        Image::Backup(image) => (Some(image.id), image.report_zeroed(progress)),
+    };
+    json!({"volume": saved.name, "id": id, "result": result, "zeroed": zeroed})
+}
+
+fn refuse_replacing(steps: &[(SavedVolume, Step)]) -> Result<(), Failure> {
     let mut failure = None;
-    for step in steps {
+    for (_, step) in steps {
         let Step::Replace(volume) = step else { continue };
         let first = || Failure::new(CONFLICT, "nothing was restored, because volumes exist");
         let note = format!("{} differs from the backup", human::name(&volume.name));
@@ -212,328 +166,4 @@ fn refuse_replacing(steps: &[Step]) -> Result<(), Failure> {
     }
     let hint = "--skip-existing keeps these volumes, and --overwrite replaces them";
     failure.map_or(Ok(()), |failure| Err(failure.hint(hint)))
-}
-
-/// The description of a volume while it is being restored.
-fn unfinished_description(saved: &SavedVolume, schedule: Option<&str>) -> String {
-    let paused = schedule.map(|it| format!("{PAUSED_SCHEDULE}{it}")).unwrap_or_default();
-    format!("Do not use: nbdctl restore is still writing image {}{paused}", saved.checksum)
-}
-
-fn foreign_data() -> Failure {
-    Failure::new(CONFLICT, "the volume holds data that is not from the backup, so it was kept")
-        .hint("--overwrite replaces it")
-}
-
-fn still_attached() -> Failure {
-    Failure::new(CONFLICT, "the volume has attached clients, so it was not replaced")
-        .hint("detach them; `nbdctl session list` shows them")
-        .hint(FENCE_HINT)
-}
-
-/// Passes on why the cluster protects a volume. Its hints name flags that a restore lacks.
-fn not_replaced(refusal: Failure) -> Failure {
-    let message = format!("the volume was not replaced: {}", refusal.without_notes());
-    Failure::new(CONFLICT, message).hint(FENCE_HINT)
-}
-
-/// The schedule of `volume`, even if a restore has paused it.
-fn own_schedule(volume: &Volume) -> Option<&str> {
-    let paused = volume.description.split_once(PAUSED_SCHEDULE).map(|(_, schedule)| schedule);
-    volume.snapshot_schedule.as_deref().or(paused)
-}
-
-/// The schedule that `volume` still has to get. Its own comes before that of the backup, because
-/// another one could delete its snapshots.
-fn missing_schedule<'a>(saved: &'a SavedVolume, volume: &'a Volume) -> Option<&'a str> {
-    let schedule = own_schedule(volume).or(saved.snapshot_schedule.as_deref());
-    schedule.filter(|_| volume.snapshot_schedule.is_none())
-}
-
-/// The labels that are no access rules. A volume keeps its own rules, because those of the backup
-/// may have been revoked.
-fn plain_labels(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
-    labels.iter().filter(|(name, _)| !name.starts_with(RULE_PREFIX))
-}
-
-/// The labels that `volume` has after its replacement.
-fn merged_labels(saved: &SavedVolume, volume: &Volume) -> Result<Labels, Failure> {
-    let labels = plain_labels(&saved.labels).chain(rule_labels(&volume.labels));
-    let labels = Labels::from_iter(labels.map(|(name, value)| (name.clone(), value.clone())));
-    if labels.len() > LABELS_MAX {
-        let message = format!(
-            "the volume was not replaced: its access rules and the saved labels exceed the limit \
-             of {LABELS_MAX} labels"
-        );
-        return Err(Failure::new(CONFLICT, message).hint("`nbdctl volume revoke` removes a rule"));
-    }
-    Ok(labels)
-}
-
-impl Restore<'_> {
-    /// Decides what to do with a volume. Changes nothing.
-    async fn plan(&self, saved: &SavedVolume) -> Result<Step, Failure> {
-        let Some(details) = self.cluster.details(&saved.name).await? else {
-            return Ok(Step::Create);
-        };
-        let volume = details.volume;
-        let is_alike = volume.size == saved.size
-            && plain_labels(&volume.labels).eq(plain_labels(&saved.labels));
-        let is_begun =
-            is_alike && volume.description.starts_with(&unfinished_description(saved, None));
-        if is_begun {
-            let content = self.content(saved, &volume).await?;
-            if content != Content::Foreign {
-                return Ok(Step::Continue(volume, content));
-            }
-        }
-        if self.args.skip_existing {
-            return Ok(Step::Keep("exists"));
-        }
-        if is_alike && volume.description == saved.description {
-            let content = self.cluster.attach_to_read(&volume).await?;
-            if manifest::checksum(&content, self.progress).await? == saved.checksum {
-                return Ok(match missing_schedule(saved, &volume) {
-                    None => Step::Keep("equals the backup"),
-                    Some(_) if self.args.overwrite => Step::Schedule(volume),
-                    Some(_) => Step::Keep("equals the backup; --overwrite adds its schedule"),
-                });
-            }
-        }
-        Ok(Step::Replace(volume))
-    }
-
-    async fn apply(&self, saved: &SavedVolume, step: Step) -> Result<(), Failure> {
-        // A damaged image or an unreachable server must not cost an existing volume.
-        verify_image(self.args, saved, self.progress).await?;
-        let common = &self.args.common;
-        volume_ref::require_server(&common.nbd, common.retry_for.get()).await?;
-        if saved.attached > 0 {
-            let name = human::name(&saved.name);
-            self.progress.warn(&format!(
-                "warning: {name} had attached clients during the backup; check its file system"
-            ));
-        }
-        match &step {
-            Step::Continue(volume, content) => {
-                if self.resume(saved, volume, *content).await? {
-                    return Ok(());
-                }
-                if !self.args.overwrite {
-                    self.require_abandoned_import(volume).await?;
-                }
-                self.progress
-                    .info(&format!("cannot resume {}; starting over", human::name(&saved.name)));
-                self.replace(saved, volume).await
-            }
-            Step::Replace(volume) => {
-                // Attaching proves that the NBD server belongs to the same cluster.
-                drop(self.cluster.attach_to_read(volume).await?);
-                self.replace(saved, volume).await
-            }
-            Step::Schedule(volume) => self.finish(saved, volume).await,
-            Step::Create => self.create(saved, saved.labels.clone(), None).await,
-            Step::Keep(_) => Ok(()),
-        }
-    }
-
-    async fn replace(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
-        let started_at = Instant::now();
-        loop {
-            // The control API deletes by name.
-            let now = self.unchanged(volume).await?;
-            let labels = merged_labels(saved, &now.volume)?;
-            // A session without a connection counts, because its client may be in a failover.
-            if now.snapshots.count > 0 && now.sessions == 0 {
-                return self.overwrite(saved, &now.volume).await;
-            }
-            // Snapshots prevent the deletion, but it still closes the sessions of lost clients.
-            let url = volume_url(&volume.name);
-            match self.cluster.call(Box::new(move |client| client.delete(&url))).await {
-                Ok(_) => return self.create(saved, labels, own_schedule(&now.volume)).await,
-                Err(failure) if failure.code() != CONFLICT => return Err(failure),
-                Err(_) if started_at.elapsed() < DETACH_TIMEOUT => {
-                    tokio::time::sleep(DETACH_INTERVAL).await;
-                }
-                Err(_) if now.sessions > 0 => return Err(still_attached()),
-                Err(failure) => return Err(not_replaced(failure)),
-            }
-        }
-    }
-
-    /// Restores into the existing volume, which has no clients.
-    async fn overwrite(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
-        // This attach fails if a single writer holds the volume, and keeps single writers out.
-        let _writer = self.cluster.attach(volume).await.map_err(|failure| {
-            if failure.code() == FAILED { not_replaced(failure) } else { failure }
-        })?;
-        let removed =
-            plain_labels(&volume.labels).filter(|(name, _)| !saved.labels.contains_key(*name));
-        let labels = removed.map(|(name, _)| (name.clone(), None)).collect();
-        let description = Some(unfinished_description(saved, own_schedule(volume)));
-        self.cluster
-            .update(&volume.name, UpdateVolume { description, labels, ..Default::default() })
-            .await?;
-        // Together, the old and the new labels could exceed the limit of one request.
-        let labels =
-            plain_labels(&saved.labels).map(|(name, value)| (name.clone(), Some(value.clone())));
-        // A running schedule would replace good snapshots with snapshots of incomplete data.
-        let snapshot_schedule = volume.snapshot_schedule.is_some().then(|| "none".to_owned());
-        let update =
-            UpdateVolume { labels: labels.collect(), snapshot_schedule, ..UpdateVolume::default() };
-        let mut volume = self.cluster.update(&volume.name, update).await?;
-        if volume.size != saved.size {
-            let url = volume_url(&volume.name).then("resize");
-            let request = ResizeVolume { size: saved.size, force: true };
-            let resize = move |client: &Client| client.post(&url, &request);
-            volume = self.cluster.call(Box::new(resize)).await?.parse()?;
-        }
-        self.fill(saved, &volume, true).await
-    }
-
-    async fn create(
-        &self,
-        saved: &SavedVolume,
-        labels: Labels,
-        schedule: Option<&str>,
-    ) -> Result<(), Failure> {
-        let request = CreateVolume {
-            name: saved.name.clone(),
-            size: Some(saved.size),
-            description: unfinished_description(saved, schedule),
-            labels,
-            source: None,
-            snapshot_schedule: None,
-            iops_limit: None,
-            bandwidth_limit: None,
-        };
-        let create = move |client: &Client| client.create(&Url::new("/volumes"), &request, None);
-        let volume: Volume = self.cluster.call(Box::new(create)).await?.parse()?;
-        if rule_labels(&volume.labels).next().is_some() {
-            self.progress.warn(&format!("note: restored the {}", rules_line(&volume)));
-        }
-        drop(self.cluster.attach(&volume).await?);
-        self.fill(saved, &volume, false).await
-    }
-
-    /// Imports the image, and then gives the volume its real description.
-    async fn fill(
-        &self,
-        saved: &SavedVolume,
-        volume: &Volume,
-        overwrite: bool,
-    ) -> Result<(), Failure> {
-        let Self { args, api_flags, cluster, progress } = self;
-        self.unchanged(volume).await?;
-        let (file, name) = (saved.image(&args.dir), export_name(&saved.name)?);
-        let import = import::Args::raw(file, name, overwrite, args.common.clone());
-        progress.next_copy();
-        let known = Some(cluster.reference(volume));
-        import::from_file(&import, known, api_flags, Arc::clone(progress)).await?;
-        self.finish(saved, volume).await
-    }
-
-    /// Sets the schedule, the limits and the real description. An earlier schedule would take a
-    /// snapshot of incomplete data, and earlier limits would slow the import.
-    async fn finish(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
-        let now = self.unchanged(volume).await?.volume;
-        if let Some(schedule) = missing_schedule(saved, &now) {
-            let snapshot_schedule = Some(schedule.to_owned());
-            let update = UpdateVolume { snapshot_schedule, ..UpdateVolume::default() };
-            self.add_setting(volume, update, &format!("snapshot schedule {schedule}")).await?;
-        }
-        let iops_limit = saved.iops_limit.filter(|_| now.iops_limit.is_none());
-        let bandwidth_limit = saved.bandwidth_limit.filter(|_| now.bandwidth_limit.is_none());
-        if iops_limit.is_some() || bandwidth_limit.is_some() {
-            let update = UpdateVolume { iops_limit, bandwidth_limit, ..UpdateVolume::default() };
-            self.add_setting(volume, update, "limits").await?;
-        }
-        let description = Some(saved.description.clone());
-        self.cluster
-            .update(&volume.name, UpdateVolume { description, ..UpdateVolume::default() })
-            .await
-            .map(drop)
-    }
-
-    /// Only warns after a refusal: a cluster that is too old for a setting must still get the data.
-    async fn add_setting(
-        &self,
-        volume: &Volume,
-        update: UpdateVolume,
-        setting: &str,
-    ) -> Result<(), Failure> {
-        match self.cluster.update(&volume.name, update).await {
-            Ok(_) => {}
-            Err(failure) if failure.code() == UNAVAILABLE => return Err(failure),
-            Err(failure) => self.progress.warn(&format!(
-                "warning: {} is restored without its {setting}: {failure}",
-                human::name(&volume.name)
-            )),
-        }
-        Ok(())
-    }
-
-    async fn content(&self, saved: &SavedVolume, volume: &Volume) -> Result<Content, Failure> {
-        let content = self.cluster.attach(volume).await?;
-        if claim::is_present(&content).await? {
-            return Ok(Content::Claimed);
-        }
-        Ok(match manifest::checksum(&content, self.progress).await? {
-            sum if sum == saved.checksum => Content::Complete,
-            sum if sum == manifest::checksum_of_zeroes(saved.size) => Content::Empty,
-            _ => Content::Foreign,
-        })
-    }
-
-    /// Completes a volume that an earlier restore has begun. Returns whether that was possible.
-    ///
-    /// A volume that the plan has hashed is not hashed again. Data that arrived since then is safe:
-    /// a complete volume is not written, and an import refuses a volume that is no longer empty.
-    async fn resume(
-        &self,
-        saved: &SavedVolume,
-        volume: &Volume,
-        planned: Content,
-    ) -> Result<bool, Failure> {
-        self.unchanged(volume).await?;
-        let is_hashed = planned != Content::Claimed;
-        let content = if is_hashed { planned } else { self.content(saved, volume).await? };
-        match content {
-            Content::Complete => self.finish(saved, volume).await.map(|()| true),
-            Content::Foreign => Ok(false),
-            Content::Claimed | Content::Empty => match self.fill(saved, volume, false).await {
-                // The import has no record of the data, for example on another machine.
-                Err(failure) if failure.code() == CONFLICT => Ok(false),
-                filled => filled.map(|()| true),
-            },
-        }
-    }
-
-    /// Fails if the volume was replaced, rolled back or completed. The plan can be hours old.
-    async fn unchanged(&self, then: &Volume) -> Result<VolumeDetails, Failure> {
-        let is_same = |VolumeDetails { volume: now, .. }: &VolumeDetails| {
-            now.id == then.id
-                && now.branch == then.branch
-                && now.created == then.created
-                && now.description == then.description
-        };
-        self.cluster.details(&then.name).await?.filter(is_same).ok_or_else(|| {
-            Failure::new(CONFLICT, "somebody else has changed the volume during the restore")
-                .hint("repeat the command to compare the volume with the backup")
-        })
-    }
-
-    /// Fails unless the volume carries the claim of an import that no longer runs.
-    async fn require_abandoned_import(&self, volume: &Volume) -> Result<(), Failure> {
-        // An import that is still attached could complete after its claim was read.
-        let started_at = Instant::now();
-        while self.unchanged(volume).await?.attached.is_some_and(|clients| clients > 0) {
-            if started_at.elapsed() >= DETACH_TIMEOUT {
-                return Err(still_attached());
-            }
-            tokio::time::sleep(DETACH_INTERVAL).await;
-        }
-        let content = self.cluster.attach(volume).await?;
-        if claim::is_present(&content).await? { Ok(()) } else { Err(foreign_data()) }
-    }
 }

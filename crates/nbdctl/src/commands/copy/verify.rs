@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use super::endpoint::Endpoint;
 use super::engine::{Checksum, CopyState, PIECE, Piece, Planner, lock};
 use super::journal::Sample;
+use super::progress::Progress;
 use crate::human;
 
 /// The expected content of a range of the target.
@@ -19,6 +20,29 @@ enum Expected {
     Zeroes,
     /// An earlier run copied the range, so compare with the source.
     Source,
+}
+
+/// The failure of a comparison whose reads have succeeded.
+#[derive(Debug)]
+struct Difference(String);
+
+impl std::fmt::Display for Difference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Whether two endpoints of one size have the same content. Stops at the first difference.
+pub(super) async fn is_equal(
+    source: &Endpoint,
+    target: &Endpoint,
+    progress: &Arc<Progress>,
+) -> Result<bool> {
+    let copy_state = Arc::new(CopyState::new(target.clone(), Arc::clone(progress), false));
+    match run(&copy_state, Some(source)).await {
+        Err(error) if error.is::<Difference>() => Ok(false),
+        compared => compared.map(|()| true),
+    }
 }
 
 /// Verifies the whole target against the checksums of this run. Ranges that earlier runs copied are
@@ -236,7 +260,8 @@ async fn recopy_piece(copy_state: &CopyState, source: &Endpoint, piece: Piece) -
 
 fn differs(offset: u64, len: u64) -> Result<()> {
     let (len, offset) = (human::size(len), human::exact_size(offset));
-    bail!("verification failed: the {len} at offset {offset} differ from the source")
+    let text = format!("verification failed: the {len} at offset {offset} differ from the source");
+    bail!(Difference(text))
 }
 
 /// Whether the endpoint's data still matches all samples.

@@ -1,4 +1,4 @@
-//! What a restore does with access rules.
+//! What backups and restores do with access rules and roles.
 
 use serde_json::json;
 
@@ -39,4 +39,20 @@ fn a_restore_keeps_the_rules_of_an_existing_volume() {
     remove();
     let output = copy("restore", 0);
     assert!(output.contains("restored the access rules of shop/db: billing may read"), "{output}");
+}
+
+#[test]
+fn a_token_that_cannot_take_snapshots_backs_up_the_live_volume() {
+    let site = Site::start();
+    let (port, tls) = (site.balancer.nbd_address().1, site.cluster.tls_flag("web").unwrap());
+    let dir = site.cluster.directory().join("backup");
+    let flags = format!("{} --nbd localhost:{port} {tls}", dir.display());
+    site.run("shop", "volume create shop/db");
+    let _client = site.attach("web", "shop/db").unwrap();
+    let output = site.exits("viewer", &format!("backup {flags}"), 0);
+    for text in ["without a snapshot", "shop/db has attached clients", "1 had attached"] {
+        assert!(output.contains(text), "{output}");
+    }
+    let output = site.exits("root", &format!("restore {flags} shop/db --as shop/new"), 0);
+    assert!(output.contains("had attached clients during the backup"), "{output}");
 }

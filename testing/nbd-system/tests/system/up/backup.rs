@@ -5,16 +5,17 @@ use std::io::{self, Read as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Child, Command};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
+use nbd_testkit::process::{Signal, send_signal};
 use nbd_testkit::{nbdctl, noise, wait_until};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::up::support::{Up, exits};
+use crate::up::support::{Up, exits, wait};
 
 /// A cluster and a directory for its data and for backups.
 pub(super) struct Site {
@@ -27,6 +28,40 @@ impl Site {
         let directory = TempDir::new().unwrap();
         let up = Up::start(&directory.path().join("data"), &["--replicas=1", shards]);
         Self { up, directory }
+    }
+
+    /// Like [`Self::start`], but waits until all shards can take snapshots.
+    pub(super) fn with_snapshots(shards: &str) -> Self {
+        let site = Self::start(shards);
+        wait_until("the latest format level", || {
+            let output = site.up.nbdctl(&["cluster", "upgrade", "--check", "-J"]).output().unwrap();
+            let upgrade: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            upgrade["level"] == nbd_model::FormatLevel::LATEST.get()
+        });
+        site
+    }
+
+    /// Runs a command that must succeed, and returns its output.
+    #[track_caller]
+    pub(super) fn run(&self, line: &str) -> Vec<u8> {
+        let mut command = self.up.nbdctl(&line.split(' ').collect::<Vec<_>>());
+        exits(command.env("XDG_STATE_HOME", self.path("state")), 0).0
+    }
+
+    pub(super) fn snapshots(&self) -> Vec<Value> {
+        serde_json::from_slice(&self.run("snapshot list -J")).unwrap()
+    }
+
+    /// Starts a slow backup, and returns once it has attached its new snapshot.
+    pub(super) fn begin(&self, line: &str) -> (Child, Value) {
+        let (earlier, mut snapshot) = (self.snapshots(), None);
+        let is_new = |it: &Value| earlier.iter().all(|old| old["id"] != it["id"]);
+        let backup = self.copy_through(self.up.nbd, line).spawn().unwrap();
+        wait_until("the backup to attach a snapshot", || {
+            snapshot = self.snapshots().into_iter().find(|it| is_new(it) && it["sessions"] != 0);
+            snapshot.is_some()
+        });
+        (backup, snapshot.unwrap())
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -116,7 +151,7 @@ impl Site {
 
 #[test]
 fn all_volumes_return_in_another_cluster() {
-    let (old, new) = (Site::start("--shards=2"), Site::start("--shards=1"));
+    let (old, new) = (Site::with_snapshots("--shards=2"), Site::start("--shards=1"));
     let flags = ["--label=team=a", "--label=tier=gold", "--description=the\nshop"];
     old.create("db/main", 1 << 30, &flags, &noise(1, 1 << 20));
     let long = "ä".repeat(2000);
@@ -124,9 +159,7 @@ fn all_volumes_return_in_another_cluster() {
         old.create(name, 4608, &[], &noise(seed, 4608));
     }
     let client = old.up.connect("db/main");
-    let texts =
-        ["warning: db/main has attached clients", "backed up 7 volumes to b; 1 had attached"];
-    old.copy("backup b", 0, &texts);
+    old.copy("backup b", 0, &["backed up 7 volumes to b\n"]);
     drop(client);
     let images = fs::read_dir(old.path("b/volumes")).unwrap();
     let blocks: Vec<u64> = images.map(|it| it.unwrap().metadata().unwrap().blocks()).collect();
@@ -136,7 +169,7 @@ fn all_volumes_return_in_another_cluster() {
     old.copy("backup unmounted/b", 1, &["create the directory unmounted/b"]);
 
     fs::rename(old.path("b"), new.path("b")).unwrap();
-    new.copy("restore b --verify", 0, &["restored 7 volumes", "db/main had attached clients"]);
+    new.copy("restore b --verify", 0, &["restored 7 volumes"]);
     assert_eq!(new.volumes(), old.volumes());
     new.copy("restore b", 0, &["restored 0 volumes from b, and kept 7"]);
 
@@ -223,6 +256,24 @@ fn interrupted_backups_and_restores_continue() {
 }
 
 #[test]
+fn an_image_shows_one_instant_and_no_snapshot_stays() {
+    let (site, data) = (Site::with_snapshots("--shards=1"), noise(1, 3 << 20));
+    site.create("v", data.len(), &[], &data);
+    for (signal, left) in [(Signal::INT, 0), (Signal::KILL, 1)] {
+        let (mut backup, _) = site.begin("backup b --limit-rate 4KiB");
+        send_signal(backup.id(), signal);
+        assert!(!wait(&mut backup).success());
+        assert_eq!(site.snapshots().len(), left);
+    }
+    let (mut backup, _) = site.begin("backup b --limit-rate 512KiB");
+    site.up.connect("v").write(0, &noise(2, data.len())).unwrap();
+    assert!(wait(&mut backup).success());
+    let file = site.manifest("b")["volumes"][0]["file"].clone();
+    assert!(fs::read(site.path("b/volumes").join(file.as_str().unwrap())).unwrap() == data);
+    assert!(site.snapshots().is_empty());
+}
+
+#[test]
 fn a_repeated_backup_deletes_no_finished_image() {
     let (old, new) = (Site::start("--shards=1"), Site::start("--shards=1"));
     old.create("a", 4096, &[], &noise(1, 4096));
@@ -277,7 +328,7 @@ fn a_volume_is_copied_beside_its_single_writer() {
     });
     let mut writer = writer.unwrap();
     writer.write(0, &[7; 512]).unwrap();
-    site.copy("backup saved", 0, &["has attached clients"]);
+    site.copy("backup saved", 0, &["backed up 1 volume"]);
     site.copy("export v v.raw", 0, &[]);
     assert_eq!(fs::read(site.path("v.raw")).unwrap()[..512], [7; 512]);
     writer.write(0, &[8; 512]).unwrap();

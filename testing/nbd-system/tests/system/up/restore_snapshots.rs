@@ -2,26 +2,16 @@
 
 use std::fs;
 
-use nbd_testkit::{noise, wait_until};
+use nbd_testkit::noise;
 
 use crate::up::backup::Site;
-use crate::up::support::exits;
 
 /// Starts a cluster whose volume `v` has the snapshot `old`.
 fn start(data: &[u8]) -> Site {
-    let site = Site::start("--shards=1");
+    let site = Site::with_snapshots("--shards=1");
     site.create("v", 12 << 20, &["--label=a=1", "--description=ours"], data);
-    wait_until("a format level with schedules", || {
-        let mut set = site.up.nbdctl(&["volume", "set", "v", "--snapshots=none"]);
-        set.output().unwrap().status.success()
-    });
-    run(&site, "snapshot create v old");
+    site.run("snapshot create v old");
     site
-}
-
-#[track_caller]
-fn run(site: &Site, line: &str) {
-    exits(&mut site.up.nbdctl(&line.split(' ').collect::<Vec<_>>()), 0);
 }
 
 #[test]
@@ -29,13 +19,13 @@ fn a_restore_keeps_snapshots_and_clones() {
     let site = start(&noise(1, 8 << 20));
     site.copy("backup b", 0, &[]);
     let original = site.volumes();
-    run(&site, "volume resize v --size=16MiB");
-    run(&site, "volume set v --label=a=2 --label=b=3 --description=other");
+    site.run("volume resize v --size=16MiB");
+    site.run("volume set v --label=a=2 --label=b=3 --description=other");
     // The backup has a hole at the first offset, and ends before the second.
     let offsets = [10 << 20, 15 << 20];
     offsets.iter().for_each(|at| site.up.connect("v").write(*at, &[9; 512]).unwrap());
-    run(&site, "snapshot create v new");
-    run(&site, "volume clone v@new w");
+    site.run("snapshot create v new");
+    site.run("volume clone v@new w");
 
     site.interrupt("restore b --overwrite");
     assert!(site.list()[0]["description"].as_str().unwrap().starts_with("Do not use"));
@@ -46,7 +36,7 @@ fn a_restore_keeps_snapshots_and_clones() {
         assert!(offsets.iter().all(|at| client.read(*at, 512).unwrap() == [9; 512]), "{name}");
     }
 
-    run(&site, "volume resize v --size=1MiB --shrink-and-lose-data");
+    site.run("volume resize v --size=1MiB --shrink-and-lose-data");
     site.copy("restore b --overwrite", 0, &["restored 1 volume"]);
     assert_eq!(site.volumes()[0], original[0]);
 }
@@ -55,7 +45,7 @@ fn a_restore_keeps_snapshots_and_clones() {
 fn a_schedule_is_paused_until_the_restore_is_complete() {
     let site = start(&noise(1, 8 << 20));
     site.copy("backup b", 0, &[]);
-    run(&site, "volume set v --snapshots=hourly:1 --description=other");
+    site.run("volume set v --snapshots=hourly:1 --description=other");
     site.interrupt("restore b --overwrite");
     assert!(site.list()[0]["snapshot_schedule"].is_null());
     site.copy("restore b", 0, &["restored 1 volume"]);
@@ -77,17 +67,17 @@ fn a_restore_does_not_overwrite_a_volume_in_use() {
     site.copy("restore b --overwrite", 3, &["nbdctl volume fence"]);
     assert_eq!(site.list()[0]["description"], "ours");
     assert_eq!(site.up.connect("v@ro").read(0, 512).unwrap(), [2; 512]);
-    run(&site, "volume fence v");
+    site.run("volume fence v");
     site.copy("restore b --overwrite", 0, &["restored 1 volume"]);
 }
 
 #[test]
 fn a_backup_keeps_the_schedule() {
     let site = start(&[1; 512]);
-    run(&site, "volume set v --snapshots=daily:7");
+    site.run("volume set v --snapshots=daily:7");
     site.copy("backup b", 0, &[]);
     let schedule_after = |change: &str| {
-        run(&site, change);
+        site.run(change);
         site.copy("restore b --overwrite", 0, &["restored 1 volume"]);
         site.list()[0]["snapshot_schedule"].clone()
     };
@@ -106,9 +96,9 @@ fn a_backup_keeps_the_schedule() {
 #[test]
 fn a_volume_keeps_its_limits_or_else_gets_those_of_the_backup() {
     let site = start(&[1; 512]);
-    run(&site, "volume set v --iops=5000 --bandwidth=1GiB");
+    site.run("volume set v --iops=5000 --bandwidth=1GiB");
     site.copy("backup b", 0, &[]);
-    run(&site, "volume set v --iops=0 --bandwidth=2GiB --description=other");
+    site.run("volume set v --iops=0 --bandwidth=2GiB --description=other");
     site.copy("restore b --overwrite", 0, &["restored 1 volume"]);
     let volume = &site.list()[0];
     assert!(volume["iops_limit"] == 5000 && volume["bandwidth_limit"] == 2_u64 << 30, "{volume}");

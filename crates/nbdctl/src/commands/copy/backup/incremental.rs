@@ -1,0 +1,191 @@
+//! Backs up volumes into a repository.
+
+use std::time::{Duration, Instant};
+
+use nbd_api::{Cluster, LAST_BACKUP_LABEL, UpdateVolume, Volume};
+use nbd_backup::store::StoreErrorKind;
+use nbd_backup::{Backup, BackupOptions, BackupReport, Error, PruneOptions, Repository, Settings};
+use serde_json::{Value, json};
+
+use super::source::VolumeSource;
+use super::{Args, selected, skip, why_unfit};
+use crate::api::{ApiFlags, Url};
+use crate::commands::copy::backup_image::BackupImage;
+use crate::commands::copy::endpoint::Endpoint;
+use crate::commands::copy::managed::{FailedVolumes, ManagedCluster, RETRY_DELAY};
+use crate::commands::copy::progress::{bytes, time};
+use crate::commands::copy::repository::{as_successor, follow, prune};
+use crate::commands::copy::{print_json, verify};
+use crate::failure::{FAILED, Failure};
+use crate::{human, output};
+
+/// A new cluster gets its ID within this time.
+const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(10);
+
+struct Run<'a> {
+    args: &'a Args,
+    cluster: &'a ManagedCluster<'a>,
+    cluster_id: String,
+    repository: Repository,
+    /// The JSON output: an entry for each volume with a new backup.
+    reports: Vec<Value>,
+}
+
+pub(super) async fn run(
+    args: &Args,
+    api_flags: &ApiFlags,
+    cluster: &ManagedCluster<'_>,
+) -> Result<(), Failure> {
+    let progress = cluster.progress;
+    let repository = args.repository.open(&args.target).await?;
+    let (volumes, missing) = selected(args, cluster)?;
+    let cluster_id = cluster_id(cluster).await?;
+    let mut run = Run { args, cluster, cluster_id, repository, reports: Vec::new() };
+    let mut failed = FailedVolumes::default();
+    for Volume { name, .. } in &volumes {
+        match run.save(name).await {
+            Ok(()) => {}
+            Err(failure) if cluster.is_mismatched() => return Err(failure),
+            Err(failure) => failed.add(name, failure, progress)?,
+        }
+    }
+    let count = human::counted(run.reports.len() as u64, "volume");
+    progress.info(&format!("backed up {count} to {}", args.target.display()));
+    let printed = print_json(api_flags, progress, &run.reports.into());
+    failed.check("remove the cause, and repeat the command")?;
+    output::check_complete(&missing).and(printed)
+}
+
+/// The ID of the cluster. It is empty if the cluster has none; only their random names then tell
+/// its snapshots from those of other clusters.
+async fn cluster_id(cluster: &ManagedCluster<'_>) -> Result<String, Failure> {
+    let started_at = Instant::now();
+    loop {
+        let about: Cluster = cluster.retry(|client| client.fetch(&Url::new("/cluster"))).await?;
+        match about.id {
+            Some(id) => return Ok(id),
+            None if started_at.elapsed() < CLUSTER_ID_TIMEOUT => {}
+            None => return output::check_complete(&about.missing_shards).map(|()| String::new()),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Adds the way out to the failures that a repeated backup would meet again.
+fn explain(error: Error) -> Failure {
+    let failure = Failure::from(error.clone());
+    match error {
+        Error::Store(cause) if cause.kind() == StoreErrorKind::Full => {
+            failure.hint("`nbdctl repo prune` deletes what failed runs have left; see its --keep")
+        }
+        Error::Source(_) if failure.code() == FAILED => {
+            failure.hint("the next run may resume the same snapshot; --restart takes a new one")
+        }
+        _ => failure,
+    }
+}
+
+impl Run<'_> {
+    /// Backs up the present content of a volume, and then applies `--keep`.
+    async fn save(&mut self, name: &str) -> Result<(), Failure> {
+        let (args, progress) = (self.args, self.cluster.progress);
+        // The list of volumes can be hours old.
+        let Some(volume) = self.cluster.details(name).await?.map(|details| details.volume) else {
+            progress.warn(&format!("{} was deleted", human::name(name)));
+            return Ok(());
+        };
+        if let Some(why) = why_unfit(&volume) {
+            return skip(args, &volume, why, progress);
+        }
+        let Volume { description, labels, snapshot_schedule, iops_limit, bandwidth_limit, .. } =
+            volume;
+        let settings =
+            Settings { description, labels, snapshot_schedule, iops_limit, bandwidth_limit };
+        let full = args.starts_over();
+        let options = BackupOptions { full, ..BackupOptions::new(name, settings) };
+        let mut report = self.copy(&options).await?;
+        if report.resumed {
+            // That was the snapshot of the interrupted run, which may be days old.
+            let present = self.copy(&options).await?;
+            report.read_bytes += present.read_bytes;
+            report.uploaded_bytes += present.uploaded_bytes;
+            report.backup = present.backup;
+        }
+        let Backup { id, snapshot, .. } = &report.backup;
+        self.reports.push(json!({
+            "volume": name,
+            "id": id,
+            "time": snapshot.created,
+            "size": snapshot.size,
+            "snapshot": snapshot.name,
+            "full": report.full.is_some(),
+            "resumed": report.resumed,
+            "read_bytes": report.read_bytes,
+            "sent_bytes": report.uploaded_bytes,
+        }));
+        self.record(&report.backup).await;
+        if args.keep.is_some() {
+            let options = PruneOptions { keep: args.keep, ..PruneOptions::default() };
+            prune(&self.repository, self.repository.volume_id(name), name, &options, progress)
+                .await
+                .map_err(|failure| {
+                    failure.note("the backup is complete; only --keep has failed")
+                })?;
+        }
+        Ok(())
+    }
+
+    /// Backs up one snapshot.
+    async fn copy(&self, options: &BackupOptions) -> Result<BackupReport, Failure> {
+        let Self { cluster, cluster_id, repository, .. } = self;
+        let (progress, name) = (cluster.progress, human::name(&options.volume));
+        let source = VolumeSource::new(cluster, cluster_id, &options.volume, repository.id());
+        let (counters, started_at) = (nbd_backup::Progress::default(), Instant::now());
+        let (repository, _proof) = as_successor(repository, repository.volume_id(&options.volume));
+        let backup = repository.backup(&source, options, &counters);
+        let report = follow(progress, &counters, backup).await.map_err(explain)?;
+        for warning in &report.warnings {
+            progress.warn(&format!("warning: {name}: {warning}"));
+        }
+        let kind = match report.full {
+            _ if report.resumed => "resumed".to_owned(),
+            Some(why) => format!("read in full: {why}"),
+            None => "incremental".to_owned(),
+        };
+        progress.info(&format!(
+            "backed up {name} as of {:.0}: read {}, sent {} in {} ({kind})",
+            report.backup.snapshot.created,
+            bytes(report.read_bytes),
+            bytes(report.uploaded_bytes),
+            time(started_at.elapsed().as_secs())
+        ));
+        if self.args.common.verify {
+            self.verify(&source, &report.backup).await?;
+        }
+        Ok(report)
+    }
+
+    async fn verify(&self, source: &VolumeSource<'_>, backup: &Backup) -> Result<(), Failure> {
+        let progress = self.cluster.progress;
+        progress.info("verifying");
+        let image = Endpoint::Backup(BackupImage::new(&self.repository, backup, false));
+        let snapshot = source.attach(&backup.snapshot).await?;
+        let failure = match verify::is_equal(&image, &snapshot, progress).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => Failure::new(FAILED, "the backup differs from its snapshot"),
+            Err(error) => Failure::from(error).without_notes(),
+        };
+        Err(failure.hint(format!("do not rely on backup {}; make another with --full", backup.id)))
+    }
+
+    /// Tells the cluster the time of the backup, which is good even if that fails.
+    async fn record(&self, Backup { volume, snapshot, .. }: &Backup) {
+        let labels = [(LAST_BACKUP_LABEL.to_owned(), Some(format!("{:.0}", snapshot.created)))];
+        let update = UpdateVolume { labels: labels.into(), ..UpdateVolume::default() };
+        if let Err(failure) = self.cluster.update(volume, update).await {
+            let name = human::name(volume);
+            let warning = format!("warning: cannot set {LAST_BACKUP_LABEL} on {name}: {failure}");
+            self.cluster.progress.warn(&warning);
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! `nbdctl repo`: the commands that need only a repository and its key.
+
+mod check;
+mod delete;
+mod export;
+mod init;
+mod list;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clap::Subcommand;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use nbd_backup::{Listing, Repository, VolumeId};
+
+use super::progress::Progress;
+use super::repository::RepositoryFlags;
+use crate::api::ApiFlags;
+use crate::failure::{Failure, NOT_FOUND};
+
+pub(crate) const HELP: &str = "\
+REPO is s3://BUCKET/PREFIX or a directory. S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+nbdctl also reads AWS_SESSION_TOKEN, AWS_REGION and AWS_ENDPOINT_URL.
+
+Examples:
+  nbdctl repo init s3://bucket/prod --key-file prod.key
+  nbdctl backup s3://bucket/prod --keep 'daily:14 weekly:8'
+  nbdctl repo list s3://bucket/prod
+  nbdctl restore s3://bucket/prod db --at 2026-12-18 --as db2
+
+Exit codes:
+  1   an object is damaged, a disk is full, or the command was interrupted
+  2   no such bucket, repository, volume or backup
+  3   another run holds the lock, or the target exists
+  4   the S3 server or the cluster does not answer
+  5   wrong key, credentials or certificate
+  64  invalid option, variable or key file";
+
+const INTERRUPTED: &str = "interrupted; repeat the command";
+
+/// The number of volumes that are listed at once, to hide the latency of S3.
+const CONCURRENT_LISTINGS: usize = 4;
+
+/// Flags of `nbdctl repo`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+
+    /// Print no progress.
+    #[arg(long, short, global = true)]
+    quiet: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Create a repository and its key.
+    #[command(after_help = init::HELP, alias = "create")]
+    #[command(mut_arg("key_file", |arg| arg.help("The key file to create or to use")))]
+    Init(Target),
+    /// List the backups: by volume, and then oldest first.
+    #[command(after_help = list::HELP, alias = "ls")]
+    List(Selection),
+    /// Look for missing and damaged objects.
+    #[command(alias = "verify")]
+    Check(check::Args),
+    /// Delete expired backups, and the data that no backup needs.
+    Prune(delete::PruneArgs),
+    /// Delete chosen backups of a volume, even the newest.
+    #[command(alias = "rm")]
+    Forget(delete::ForgetArgs),
+    /// Remove the locks of killed runs.
+    Unlock(delete::UnlockArgs),
+    /// Copy a backup into a raw image.
+    Export(export::Args),
+}
+
+/// The repository of a command.
+#[derive(Debug, clap::Args)]
+struct Target {
+    /// The repository: s3://BUCKET/PREFIX, or a directory.
+    #[arg(value_name = "REPO")]
+    path: PathBuf,
+
+    #[command(flatten)]
+    flags: RepositoryFlags,
+}
+
+/// Some volumes of a repository.
+#[derive(Debug, clap::Args)]
+struct Selection {
+    #[command(flatten)]
+    repository: Target,
+
+    /// The volumes. Default: all.
+    #[arg(value_name = "VOLUME")]
+    names: Vec<String>,
+}
+
+/// A volume in a repository.
+struct ListedVolume {
+    id: VolumeId,
+    /// The ID stands in for a name that no readable backup has.
+    name: String,
+    listing: Listing,
+}
+
+pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let (quiet, progress) = (args.quiet, &Arc::new(Progress::new(args.quiet)));
+    let (interrupted, command) = match &args.command {
+        Command::Init(args) => (INTERRUPTED, init::run(args, api_flags, progress).boxed_local()),
+        Command::List(args) => (INTERRUPTED, list::run(args, api_flags, progress).boxed_local()),
+        Command::Check(args) => (INTERRUPTED, check::run(args, api_flags, progress).boxed_local()),
+        Command::Prune(args) => (INTERRUPTED, args.run(api_flags, progress).boxed_local()),
+        Command::Forget(args) => {
+            args.confirm()?;
+            (INTERRUPTED, args.run(api_flags, progress).boxed_local())
+        }
+        Command::Unlock(args) => {
+            args.confirm()?;
+            (INTERRUPTED, args.run(api_flags, progress).boxed_local())
+        }
+        Command::Export(args) => {
+            let export = export::run(args, quiet, api_flags, progress);
+            (super::export_interrupted(&args.file), export.boxed_local())
+        }
+    };
+    super::run(progress, interrupted, command)
+}
+
+impl Target {
+    async fn open(&self) -> Result<Repository, Failure> {
+        self.flags.open(&self.path).await
+    }
+}
+
+impl Selection {
+    async fn open(&self) -> Result<(Repository, Vec<ListedVolume>), Failure> {
+        let repository = self.repository.open().await?;
+        let all = repository.volumes().await?;
+        let mut chosen = Vec::new();
+        for name in BTreeSet::from_iter(&self.names) {
+            chosen.push((find_volume(&repository, &all, name)?, name.clone()));
+        }
+        if self.names.is_empty() {
+            chosen.extend(all.iter().map(|id| (*id, id.to_string())));
+        }
+        let list = async |(id, name)| {
+            let listing = repository.list(id).await?;
+            let name = listing.backups.last().map_or(name, |backup| backup.volume.clone());
+            Ok::<_, Failure>(ListedVolume { id, name, listing })
+        };
+        let listings = stream::iter(chosen).map(list).buffered(CONCURRENT_LISTINGS);
+        let mut volumes: Vec<ListedVolume> = listings.try_collect().await?;
+        volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok((repository, volumes))
+    }
+}
+
+/// Finds a volume by its name, or by the ID that messages show for an unknown name.
+fn find_volume(repository: &Repository, all: &[VolumeId], name: &str) -> Result<VolumeId, Failure> {
+    let named = Some(repository.volume_id(name)).filter(|id| all.contains(id));
+    named.or_else(|| all.iter().copied().find(|id| id.to_string() == name)).ok_or_else(|| {
+        Failure::new(NOT_FOUND, format!("the repository has no volume {name:?}"))
+            .hint("`nbdctl repo list REPO` shows all backups")
+    })
+}

@@ -1,0 +1,89 @@
+//! `nbdctl repo check`.
+
+use nbd_backup::CheckReport;
+use serde_json::json;
+
+use super::{ListedVolume, Selection};
+use crate::api::ApiFlags;
+use crate::commands::copy::managed::FailedVolumes;
+use crate::commands::copy::print_json;
+use crate::commands::copy::progress::Progress;
+use crate::commands::copy::repository::follow;
+use crate::failure::{FAILED, Failure};
+use crate::human;
+
+/// Flags of `nbdctl repo check`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+nbdctl verifies the manifests and maps of all backups, and that their packs exist. Only --read-data
+finds damage within the data. After damage, the exit code is 1, and the next backup stores the
+affected data again.
+
+Examples:
+  nbdctl repo check s3://bucket/prod
+  nbdctl repo check s3://bucket/prod db --read-data 5%")]
+pub(super) struct Args {
+    #[command(flatten)]
+    selection: Selection,
+
+    /// Also download and verify this share of the packs, such as 5%. Without a value: all.
+    #[arg(long, value_name = "PERCENT", value_parser = parse_share)]
+    #[arg(num_args = 0..=1, default_missing_value = "100%")]
+    read_data: Option<f64>,
+}
+
+pub(super) async fn run(
+    args: &Args,
+    api_flags: &ApiFlags,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let (repository, volumes) = args.selection.open().await?;
+    let (mut reports, mut failed) = (Vec::new(), FailedVolumes::default());
+    for ListedVolume { id, name, .. } in &volumes {
+        let counters = nbd_backup::Progress::default();
+        let check = repository.check(*id, args.read_data.unwrap_or(0.0), &counters);
+        let checked = follow(progress, &counters, check).await.map_err(Failure::from);
+        let checked = checked.and_then(|report| {
+            reports.push(json!({
+                "volume": name,
+                "backups": report.backups,
+                "packs": report.packs,
+                "read_packs": report.read_packs,
+                "damage": report.damage,
+                "broken": report.broken,
+            }));
+            judge(&human::name(name), &report, progress)
+        });
+        checked.or_else(|failure| failed.add(name, failure, progress))?;
+    }
+    let printed = print_json(api_flags, progress, &reports.into());
+    failed.check("the repository did not pass the check")?;
+    progress.info("found no damage");
+    printed
+}
+
+/// Prints what was checked, and fails after damage.
+fn judge(name: &str, report: &CheckReport, progress: &Progress) -> Result<(), Failure> {
+    for warning in &report.warnings {
+        progress.warn(&format!("warning: {name}: {warning}"));
+    }
+    let backups = human::counted(report.backups as u64, "backup");
+    let (read, packs) = (report.read_packs, human::counted(report.packs, "pack"));
+    progress.info(&format!("{name}: checked {backups}, and read {read} of {packs}"));
+    if report.damage.is_empty() {
+        return Ok(());
+    }
+    let objects = human::counted(report.damage.len() as u64, "damaged object");
+    let broken = report.broken.iter().map(|id| format!("backup {id} needs a damaged object"));
+    let notes = report.damage.iter().map(ToString::to_string).chain(broken);
+    Err(notes
+        .fold(Failure::new(FAILED, format!("found {objects}")), Failure::note)
+        .hint("make a new backup now; `nbdctl restore REPO --at ID --check` tests an old one"))
+}
+
+/// The sign is required, because 1 could also mean all.
+fn parse_share(text: &str) -> Result<f64, &'static str> {
+    let percent = text.strip_suffix('%').and_then(|number| number.trim().parse::<f64>().ok());
+    let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
+    percent.map(|percent| percent / 100.0).ok_or("expected 0% to 100%, such as 5%")
+}

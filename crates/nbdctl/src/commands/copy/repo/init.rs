@@ -1,0 +1,83 @@
+//! `nbdctl repo init`.
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use nbd_backup::store::Location;
+use nbd_backup::{Id, Repository};
+use serde_json::json;
+
+use super::Target;
+use crate::api::ApiFlags;
+use crate::commands::copy::export::directory_of;
+use crate::commands::copy::progress::Progress;
+use crate::commands::copy::{key_file, print_json};
+use crate::failure::{CONFLICT, Failure};
+
+pub(super) const HELP: &str = "\
+The bucket, or the parent of the directory, must exist. If the key file exists, the repository gets
+that key. Your later commands on this machine find the file by themselves.
+
+Keep a copy of the key in another place. Without it, nobody can read the backups.
+
+Examples:
+  nbdctl repo init s3://bucket/prod --key-file prod.key
+  nbdctl repo init /mnt/repo --key-file /etc/cinderblock/backup.key";
+
+pub(super) async fn run(
+    Target { path, flags }: &Target,
+    api_flags: &ApiFlags,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let location = Location::from_path(path)?;
+    let Some(key_path) = &flags.key_file else {
+        return Err(Failure::usage("a repository needs a key").hint("--key-file FILE creates one"));
+    };
+    let existing_key = key_path.exists().then(|| key_file::read(key_path)).transpose()?;
+    let store = location.create(flags.ca_file.as_deref())?;
+    if Repository::exists(&*store).await? {
+        return Err(Failure::new(CONFLICT, format!("a repository already exists at {location}")));
+    }
+    if existing_key.is_none() && store.list_directories("").await?.iter().any(|it| is_volume(it)) {
+        let message = format!("{location} has backups, but has lost its repository.json");
+        return Err(
+            Failure::new(CONFLICT, message).hint("name their key, to repair the repository")
+        );
+    }
+    if let Location::Directory(dir) = &location {
+        check_directory(dir, key_path)?;
+    }
+    // The key comes first, so that a crash cannot leave a repository without one.
+    let (key, age) = match existing_key {
+        Some(key) => (key, "existing"),
+        None => (key_file::create(key_path)?, "new"),
+    };
+    let id = Repository::init(store, &key).await?.id();
+    let (repository, file) = (location.to_string(), key_path.display().to_string());
+    progress.info(&format!("created the repository {repository} with the {age} key {file}"));
+    progress.info("keep a copy of the key in another place: without it, the backups are lost");
+    if let Err(error) = key_file::remember(&location, key_path) {
+        progress.info(&format!("later commands need --key-file: {error:#}"));
+    }
+    print_json(api_flags, progress, &json!({"repository": repository, "id": id, "key_file": file}))
+}
+
+fn is_volume(directory: &str) -> bool {
+    directory.parse::<Id>().is_ok()
+}
+
+fn check_directory(dir: &Path, key_path: &Path) -> Result<(), Failure> {
+    let about = || format!("list {}", dir.display());
+    let resolved = dir.canonicalize().with_context(about)?;
+    if directory_of(key_path).canonicalize().is_ok_and(|it| it.starts_with(resolved)) {
+        return Err(Failure::usage("a key within the repository would protect nothing")
+            .hint("give --key-file a path outside the repository"));
+    }
+    let mut entries = dir.read_dir().with_context(about)?;
+    let is_expected = |name: &str| name == "lost+found" || is_volume(name);
+    if entries.any(|it| !it.is_ok_and(|it| is_expected(&it.file_name().to_string_lossy()))) {
+        let message = format!("{} is not empty", dir.display());
+        return Err(Failure::new(CONFLICT, message).hint("name a new directory"));
+    }
+    Ok(())
+}

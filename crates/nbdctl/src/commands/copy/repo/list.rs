@@ -1,0 +1,74 @@
+//! `nbdctl repo list`.
+
+use nbd_backup::Backup;
+use serde_json::{Value, json};
+
+use super::Selection;
+use crate::api::ApiFlags;
+use crate::commands::copy::print_json;
+use crate::commands::copy::progress::Progress;
+use crate::failure::{FAILED, Failure};
+use crate::human;
+use crate::output::{Cell, Column, CommandContext, Output};
+
+pub(super) const HELP: &str = "\
+TIME is the time of the content. STORED is the space that a backup needs, most of which it shares
+with others. ADDED is the part that it uploaded.
+
+Examples:
+  nbdctl repo list s3://bucket/prod
+  nbdctl repo list /mnt/repo db --json";
+
+pub(super) async fn run(
+    selection: &Selection,
+    api_flags: &ApiFlags,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let mut out = CommandContext::new(api_flags)?.out;
+    let (_, volumes) = selection.open().await?;
+    let backups = volumes.iter().flat_map(|volume| &volume.listing.backups);
+    if out.is_json() {
+        print_json(api_flags, progress, &backups.map(entry).collect())?;
+    } else {
+        let left = ["ID", "VOLUME", "TIME"].map(Column::left);
+        let right = ["AGE", "SIZE", "STORED", "ADDED"].map(Column::right);
+        let rows = backups.map(|backup| row(&out, backup)).collect();
+        progress.clear();
+        out.print_rows(left.into_iter().chain(right).collect(), rows)?;
+    }
+    let mut notes = Vec::new();
+    for volume in &volumes {
+        let name = human::name(&volume.name);
+        notes.extend(volume.listing.damaged.iter().map(|damage| format!("{name}: {damage}")));
+    }
+    if notes.is_empty() {
+        return Ok(());
+    }
+    let failure = Failure::new(FAILED, "the list lacks backups that cannot be read");
+    Err(notes.into_iter().fold(failure, Failure::note))
+}
+
+fn row(out: &Output, backup: &Backup) -> Vec<Cell> {
+    vec![
+        backup.id.to_string().into(),
+        human::name(&backup.volume).into(),
+        format!("{:.0}", backup.snapshot.created).into(),
+        human::age(out.now, backup.snapshot.created).into(),
+        human::size(backup.snapshot.size).into(),
+        human::amount(backup.stored_bytes).into(),
+        human::amount(backup.added_bytes).into(),
+    ]
+}
+
+fn entry(backup: &Backup) -> Value {
+    json!({
+        "volume": backup.volume,
+        "id": backup.id,
+        "time": backup.snapshot.created,
+        "size": backup.snapshot.size,
+        "labels": backup.settings.labels,
+        "data_bytes": backup.data_bytes,
+        "stored_bytes": backup.stored_bytes,
+        "added_bytes": backup.added_bytes,
+    })
+}

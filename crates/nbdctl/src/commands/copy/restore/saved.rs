@@ -1,0 +1,190 @@
+//! The volumes of a backup, in a directory of images or in a repository.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use nbd_api::{CopyKind, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL};
+use nbd_backup::{Backup, Settings};
+
+use super::Args;
+use crate::commands::copy::backup_image::BackupImage;
+use crate::commands::copy::endpoint::Endpoint;
+use crate::commands::copy::file::LocalFile;
+use crate::commands::copy::managed::FailedVolumes;
+use crate::commands::copy::manifest::{self, MANIFEST_FILE, UNFINISHED_FILE};
+use crate::commands::copy::progress::Progress;
+use crate::commands::copy::verify;
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
+use crate::human;
+
+/// A volume as the restore will leave it.
+pub(super) struct SavedVolume {
+    pub(super) name: String,
+    pub(super) size: u64,
+    pub(super) settings: Settings,
+    pub(super) image: Image,
+}
+
+/// The data of a saved volume.
+pub(super) enum Image {
+    File { path: PathBuf, checksum: String, had_clients: bool },
+    Backup(Arc<BackupImage>),
+}
+
+impl SavedVolume {
+    /// Identifies the data.
+    pub(super) fn image_id(&self) -> String {
+        match &self.image {
+            Image::File { checksum, .. } => checksum.clone(),
+            Image::Backup(image) => image.id.to_string(),
+        }
+    }
+
+    /// Reads all data, and fails if any is damaged.
+    pub(super) async fn verify(&self, progress: &Arc<Progress>) -> Result<(), Failure> {
+        match &self.image {
+            Image::Backup(image) => {
+                manifest::checksum(&Endpoint::Backup(Arc::clone(image)), progress).await?;
+            }
+            Image::File { path, .. } => {
+                let file = Endpoint::File(Arc::new(LocalFile::open(path)?));
+                if !self.equals(&file, progress).await? {
+                    let path = path.display();
+                    let message = format!("{path} is damaged: it does not match the manifest");
+                    return Err(Failure::new(FAILED, message));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether `content` has the saved data.
+    pub(super) async fn equals(
+        &self,
+        content: &Endpoint,
+        progress: &Arc<Progress>,
+    ) -> Result<bool, Failure> {
+        Ok(match &self.image {
+            _ if content.size() != self.size => false,
+            Image::File { checksum, .. } => {
+                manifest::checksum(content, progress).await? == *checksum
+            }
+            Image::Backup(image) => {
+                verify::is_equal(&Endpoint::Backup(Arc::clone(image)), content, progress).await?
+            }
+        })
+    }
+}
+
+/// Whether a label records the backups or the standby of one volume. No other may inherit it.
+pub(super) fn is_copy_record(label: &str) -> bool {
+    [LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, STANDBY_OF_LABEL].contains(&label)
+        || label.starts_with(MIRROR_LABEL) && label != CopyKind::Mirror.max_age_label()
+}
+
+/// The volumes that the user asks for. Those with a damaged manifest are added to `failed`.
+pub(super) async fn selected(
+    args: &Args,
+    failed: &mut FailedVolumes,
+    progress: &Progress,
+) -> Result<Vec<SavedVolume>, Failure> {
+    if args.new_name.is_some() && args.names.len() != 1 {
+        return Err(Failure::usage("--as needs the name of exactly one volume to restore"));
+    }
+    let has_images =
+        [MANIFEST_FILE, UNFINISHED_FILE].iter().any(|it| args.source.join(it).exists());
+    if has_images && args.choice.is_set() {
+        let dir = args.source.display();
+        let message = format!("--at and --zero-damaged need a repository, but {dir} has images");
+        return Err(Failure::usage(message));
+    }
+    let mut volumes = if !has_images && args.repository.means_repository(&args.source)? {
+        in_repository(args, failed, progress).await?
+    } else {
+        in_directory(args)?
+    };
+    for saved in &mut volumes {
+        saved.settings.labels.retain(|label, _| !is_copy_record(label));
+        if let Some(name) = &args.new_name {
+            saved.name.clone_from(name);
+        }
+    }
+    Ok(volumes)
+}
+
+async fn in_repository(
+    args: &Args,
+    failed: &mut FailedVolumes,
+    progress: &Progress,
+) -> Result<Vec<SavedVolume>, Failure> {
+    let repository = args.repository.open(&args.source).await?;
+    let mut backups = Vec::new();
+    for name in BTreeSet::from_iter(&args.names) {
+        backups.push(args.choice.require(&repository, name).await?);
+    }
+    if args.names.is_empty() {
+        for volume in repository.volumes().await? {
+            match args.choice.find(&repository, volume).await {
+                Ok(found) => backups.extend(found),
+                Err(failure) => failed.add(&volume.to_string(), failure, progress)?,
+            }
+        }
+        backups.sort_by(|a, b| a.volume.cmp(&b.volume));
+    }
+    if backups.is_empty() {
+        failed.check("nothing was restored")?;
+        return Err(args.choice.missing("the repository"));
+    }
+    let saved = |backup: Backup| SavedVolume {
+        image: Image::Backup(BackupImage::new(&repository, &backup, args.choice.zero_damaged)),
+        name: backup.volume,
+        size: backup.snapshot.size,
+        settings: backup.settings,
+    };
+    Ok(backups.into_iter().map(saved).collect())
+}
+
+fn in_directory(args: &Args) -> Result<Vec<SavedVolume>, Failure> {
+    let dir = args.source.display();
+    let mut volumes = match manifest::read_complete(&args.source)? {
+        Some(volumes) => volumes,
+        None => match manifest::read_unfinished(&args.source)? {
+            Some(volumes) if args.allow_unfinished => volumes,
+            Some(volumes) => {
+                let count = human::counted(volumes.len() as u64, "volume");
+                let hint = format!(
+                    "--allow-unfinished restores its {count}; continue the backup only if the \
+                     original cluster still has its volumes"
+                );
+                let message = format!("the backup in {dir} is unfinished");
+                return Err(Failure::new(CONFLICT, message).hint(hint));
+            }
+            None => {
+                let message = format!("there is no backup in {dir}: {MANIFEST_FILE} is missing");
+                return Err(Failure::new(NOT_FOUND, message));
+            }
+        },
+    };
+    if let Some(name) = args.names.iter().find(|name| volumes.iter().all(|it| it.name != **name)) {
+        return Err(Failure::new(NOT_FOUND, format!("the backup has no volume {name:?}")));
+    }
+    volumes.retain(|saved| args.names.is_empty() || args.names.contains(&saved.name));
+    let saved = |listed: manifest::SavedVolume| SavedVolume {
+        image: Image::File {
+            path: listed.image(&args.source),
+            checksum: listed.checksum,
+            had_clients: listed.attached > 0,
+        },
+        name: listed.name,
+        size: listed.size,
+        settings: Settings {
+            description: listed.description,
+            labels: listed.labels,
+            snapshot_schedule: listed.snapshot_schedule,
+            iops_limit: listed.iops_limit,
+            bandwidth_limit: listed.bandwidth_limit,
+        },
+    };
+    Ok(volumes.into_iter().map(saved).collect())
+}
