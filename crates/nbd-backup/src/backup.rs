@@ -8,9 +8,10 @@ mod section;
 mod start;
 
 use std::time::Duration;
-use std::{fmt, mem};
+use std::{fmt, mem, slice};
 
 use futures_util::future::BoxFuture;
+use jiff::Timestamp;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -50,7 +51,7 @@ pub struct BackupReport {
     pub read_bytes: u64,
     /// The size of the packs that this run uploaded.
     pub uploaded_bytes: u64,
-    /// Damage in earlier backups, and snapshots that could not be deleted.
+    /// Damage in earlier backups, a change of the cluster, and snapshots that could not be deleted.
     pub warnings: Vec<String>,
 }
 
@@ -124,14 +125,14 @@ impl Repository {
             let volume = &self.volume(self.volume_id(&options.volume));
             let lock = &Lock::new(volume, self.holder);
             let context = Context { volume, lock, source, options, progress };
-            lock.hold(progress, Box::pin(context.back_up())).await
+            lock.hold(progress, |now| Box::pin(context.back_up(now))).await
         })
     }
 }
 
 impl Context<'_> {
-    async fn back_up(self) -> Result<BackupReport> {
-        let Start { report, remaining, partials, old_snapshots } = Start::find(self).await?;
+    async fn back_up(self, now: Timestamp) -> Result<BackupReport> {
+        let Start { report, remaining, partials, old_snapshots } = Start::find(self, now).await?;
         let (last_checkpoint, snapshot_is_named) = (Instant::now(), report.resumed);
         let mut run =
             Run { context: self, report, remaining, partials, last_checkpoint, snapshot_is_named };
@@ -186,7 +187,7 @@ impl Run<'_> {
         )?;
         self.save(&mut section).await?;
         if section.uploaded_bytes() > 0 {
-            volume.require_packs(number, section.packs()).await?;
+            volume.require_packs(number, &volume.list_packs(number).await?, section.packs())?;
         }
         let backup = &mut self.report.backup;
         backup.data_bytes =
@@ -282,7 +283,7 @@ impl Run<'_> {
         // The process may have stood still before the write, while a prune deleted its packs.
         if let Err(error) = lock.confirm().await {
             // A sound manifest must stay, because a prune may have kept only this one.
-            if let Err(Error::Damaged(_)) = volume.require_backup(backup).await {
+            if !volume.find_broken(slice::from_ref(backup)).await?.is_empty() {
                 volume.delete_manifest(backup.name()).await?;
             }
             return Err(error);

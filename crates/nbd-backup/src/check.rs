@@ -8,9 +8,10 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use rand::seq::SliceRandom as _;
 
 use crate::error::catch_damage;
-use crate::limits::CHECK_PAGES_MAX;
+use crate::limits::{CHECK_CHUNKS_MAX, CHECK_PAGES_MAX};
+use crate::manifest::{indexes, sections};
 use crate::map::{Index, decode_page};
-use crate::pack::PackList;
+use crate::pack::{Mark, PackList};
 use crate::piece::{Compressed, Piece, Role, blocking};
 use crate::repository::VolumeStore;
 use crate::{Backup, Damage, Id, Progress, Repository, Result, VolumeId};
@@ -30,7 +31,7 @@ pub struct CheckReport {
     pub read_bytes: u64,
     /// Empty if all is well.
     pub damage: Vec<Damage>,
-    /// The backups that need a damaged object. The oldest is first.
+    /// The backups that need a damaged object, though perhaps not its bad part. Oldest first.
     pub broken: Vec<Id>,
     /// Findings that could not be recorded for the next backup.
     pub warnings: Vec<String>,
@@ -85,18 +86,15 @@ impl Repository {
 impl Check<'_> {
     async fn run(mut self) -> Result<CheckReport> {
         let mut manifests = self.volume.read_manifests(self.volume.list_complete().await?);
-        let (mut backups, mut sections) = (Vec::new(), BTreeSet::<u64>::new());
+        let mut backups = Vec::new();
         while let Some((name, manifest)) = manifests.next().await {
             self.report.backups += 1;
             match catch_damage(manifest)? {
-                Ok(backup) => {
-                    sections.extend(backup.sections.keys());
-                    backups.push(backup);
-                }
+                Ok(backup) => backups.push(backup),
                 Err(damage) => self.findings.entry(damage).or_default().push(name.id),
             }
         }
-        for section in sections {
+        for section in sections(&backups) {
             self.check_section(section, &backups).await?;
         }
         self.report.volume = backups.pop().map(|backup| backup.volume);
@@ -113,12 +111,7 @@ impl Check<'_> {
     }
 
     async fn check_section(&mut self, section: u64, backups: &[Backup]) -> Result<()> {
-        let mut users = BTreeMap::<_, Vec<_>>::new();
-        for backup in backups {
-            if let Some(index) = backup.sections.get(&section) {
-                users.entry(*index).or_default().push(backup.id);
-            }
-        }
+        let users = indexes(backups, section);
         let mut survey = Survey::default();
         for place in users.keys() {
             survey.add(place.pack, catch_damage(self.volume.read_index(section, *place).await)?);
@@ -128,11 +121,16 @@ impl Check<'_> {
         self.report.packs += survey.needed.packs.len() as u64;
         self.report.read_packs += (survey.sample.len() + survey.map_packs.len()) as u64;
 
-        while let Some((_, pages)) = survey.pages.pop_first() {
-            survey = self.read(survey, pages).await?;
-            let chunks = std::mem::take(&mut survey.chunks);
-            self.progress.add_work(chunks.iter().map(chunk_bytes).sum());
-            survey = self.read(survey, chunks).await?;
+        while let Some((_, mut pages)) = survey.pages.pop_first() {
+            while !pages.is_empty() {
+                let batch = (0..CHECK_PAGES_MAX).map_while(|_| pages.pop_first()).collect();
+                survey = self.read(survey, batch).await?;
+                if pages.is_empty() || survey.chunks.len() >= CHECK_CHUNKS_MAX {
+                    let chunks = std::mem::take(&mut survey.chunks);
+                    self.progress.add_work(chunks.iter().map(chunk_bytes).sum());
+                    survey = self.read(survey, chunks).await?;
+                }
+            }
         }
         self.update_marks(section, &survey, &list).await;
         if survey.damaged.is_empty() {
@@ -178,7 +176,7 @@ impl Check<'_> {
     /// Marks the packs whose damage no listing shows. Unmarks those that a user has repaired.
     async fn update_marks(&mut self, section: u64, survey: &Survey, list: &PackList) {
         for (pack, size) in &survey.needed.packs {
-            let path = self.volume.mark_path(section, *pack);
+            let path = self.volume.mark_path(section, *pack, Mark::Damaged);
             let result = match list.defect(*pack, *size) {
                 None if survey.damaged.get(pack).is_some_and(|it| *it != Damage::MISSING) => {
                     self.volume.store.put(&path, Bytes::new()).await

@@ -41,6 +41,8 @@ pub enum Error {
     Locked { renewed: Timestamp, expires: Timestamp },
     #[error("the lock in the repository was removed, or could not be renewed; run this again")]
     LockLost,
+    #[error("a prune deleted this backup while it was being read; use another backup")]
+    Pruned,
     /// The caller used [`Progress::stop`](crate::Progress::stop).
     #[error("interrupted; run this again to continue")]
     Stopped,
@@ -64,13 +66,15 @@ impl Damage {
     pub(crate) const WRONG_SIZE: &str = "it has the wrong size";
     pub(crate) const ALTERED: &str = "its content fails authentication";
     pub(crate) const MALFORMED: &str = "its content does not follow the format";
-    pub(crate) const MARKED: &str = "a check or a prune has marked it as unusable";
+    pub(crate) const MARKED: &str = "a check has marked it as unusable";
+    pub(crate) const ORPHANED: &str = "a prune has begun to delete it";
+    pub(crate) const UNREADABLE: &str = "the store cannot read it";
 
     fn advice(&self) -> &'static str {
         if self.path == HEADER_PATH {
             "remove it, and run `nbdctl repo init` with the same key file, which keeps all backups"
         } else {
-            "`nbdctl repo check` names the affected backups, and `nbdctl repo forget` deletes them"
+            "`nbdctl repo check` names the backups that need it"
         }
     }
 }

@@ -83,8 +83,11 @@ pub(crate) const SPAN_COST_MIN: u32 = 512 << 10;
 /// Smaller downloads stay on the heap, because a process may have only about 65,000 mappings.
 pub(crate) const MAPPING_BYTES_MIN: usize = 16 << 10;
 
-/// A check sorts the chunks of this many pages by pack. They take about 20 MiB.
-pub(crate) const CHECK_PAGES_MAX: u64 = 64;
+/// A check sorts the chunks of this many neighbouring pages by pack, which covers 4 GiB.
+pub(crate) const CHECK_PAGES_MAX: u64 = 16;
+
+/// A long history has many versions of these chunks. This many references take about 40 MiB.
+pub(crate) const CHECK_CHUNKS_MAX: usize = 1 << 18;
 
 /// The stored bytes that one step of read-ahead fetches, with about one request for each pack.
 pub(crate) const WINDOW_BYTES_MAX: u64 = 24 << 20;

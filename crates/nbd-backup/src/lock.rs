@@ -61,18 +61,18 @@ impl Lock {
         Self { volume: volume.clone(), name, renewed: AtomicBool::new(false) }
     }
 
-    /// Takes the lock, renews it while `work` runs, and removes it.
-    pub(crate) async fn hold<T>(
+    /// Takes the lock, renews it while `work` runs, and removes it. `work` gets the store's time.
+    pub(crate) async fn hold<T, F: Future<Output = Result<T>>>(
         &self,
         progress: &Progress,
-        work: impl Future<Output = Result<T>>,
+        work: impl FnOnce(Timestamp) -> F,
     ) -> Result<T> {
         let locked = async {
-            self.acquire().await?;
+            let now = self.acquire().await?;
             tokio::select! {
                 biased;
                 () = self.renew_until_lost() => Err(Error::LockLost),
-                result = work => result,
+                result = work(now) => result,
             }
         };
         let overdue = async {
@@ -97,19 +97,18 @@ impl Lock {
         }
     }
 
-    async fn acquire(&self) -> Result<()> {
+    async fn acquire(&self) -> Result<Timestamp> {
         self.volume.store.put(&self.name.path(&self.volume), Bytes::new()).await?;
         let mut locks = list(&self.volume).await?;
         // The time of the new lock is the present by the store's clock.
         let now = locks.remove(&self.name).ok_or(Error::LockLost)?.renewed;
-        for (name, LockState { held, renewed }) in locks {
-            let expires = renewed.checked_add(LOCK_EXPIRY).unwrap_or(Timestamp::MAX);
-            if held && now < expires && name.holder != self.name.holder {
-                return Err(Error::Locked { renewed, expires });
+        for (name, lock) in locks {
+            if lock.held && now < lock.expires() && name.holder != self.name.holder {
+                return Err(lock.refusal());
             }
             name.delete(&self.volume, true).await?;
         }
-        Ok(())
+        Ok(now)
     }
 
     async fn renew_until_lost(&self) {
@@ -129,6 +128,23 @@ impl Lock {
                 }
             }
         }
+    }
+}
+
+impl VolumeStore {
+    /// Fails if any run has a lock, however old.
+    pub(crate) async fn require_unlocked(&self) -> Result<()> {
+        list(self).await?.values().find(|lock| lock.held).map_or(Ok(()), |lock| Err(lock.refusal()))
+    }
+}
+
+impl LockState {
+    fn expires(&self) -> Timestamp {
+        self.renewed.checked_add(LOCK_EXPIRY).unwrap_or(Timestamp::MAX)
+    }
+
+    fn refusal(&self) -> Error {
+        Error::Locked { renewed: self.renewed, expires: self.expires() }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Manifests: their content, their names and their order. A backup exists when its manifest does.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
@@ -14,7 +14,7 @@ use crate::key::TAG_BYTES;
 use crate::limits::SMALL_REQUESTS_MAX;
 use crate::limits::format::{CHUNK_BYTES, SECTION_CHUNKS, VOLUME_BYTES_MAX};
 use crate::map::Table;
-use crate::piece::{Compressed, Role};
+use crate::piece::{Compressed, Place, Role};
 use crate::repository::{VolumeStore, parse_versioned};
 use crate::{Damage, Id, Repository, Result, Snapshot, VolumeId};
 
@@ -25,7 +25,7 @@ const PARTIAL: &str = ".partial";
 pub struct Backup {
     pub(crate) version: u64,
     pub id: Id,
-    /// Orders the backups of a volume without a clock. The numbers have gaps.
+    /// Orders the backups of a volume, whatever their times are. The numbers have gaps.
     pub sequence: u64,
     /// The name of the volume.
     pub volume: String,
@@ -109,10 +109,18 @@ impl Repository {
     /// The store fails, or a damaged manifest might be the wanted one.
     pub async fn find(&self, volume: VolumeId, at: Option<Timestamp>) -> Result<Option<Backup>> {
         let volume = self.volume(volume);
-        for name in volume.list_complete().await?.into_iter().rev() {
-            let backup = volume.read_manifest(name).await?;
-            if at.is_none_or(|at| backup.snapshot.created <= at) {
-                return Ok(Some(backup));
+        let mut names = volume.list_complete().await?;
+        while let Some(name) = names.pop() {
+            match catch_damage(volume.read_manifest(name).await)? {
+                Ok(it) if at.is_none_or(|at| it.snapshot.created <= at) => return Ok(Some(it)),
+                Ok(_) => {}
+                Err(damage) => {
+                    // A prune may have deleted it in favour of a newer one.
+                    names = volume.list_complete().await?;
+                    if names.contains(&name) {
+                        return Err(damage.into());
+                    }
+                }
             }
         }
         Ok(None)
@@ -162,7 +170,7 @@ impl VolumeStore {
         for (name, object) in self.list("backups").await? {
             names.extend(ManifestName::parse(&name).map(|name| (name, object.modified)));
         }
-        // A number repeats if the request of an earlier run arrives late. That run's data is older.
+        // Only a late request of an earlier run can repeat a number. That run's data is older.
         names.sort_by_key(|(name, time)| (name.sequence, !name.partial, Reverse(*time), name.id));
         Ok(names.into_iter().map(|(name, _)| name).collect())
     }
@@ -174,10 +182,8 @@ impl VolumeStore {
     pub(crate) async fn read_manifest(&self, name: ManifestName) -> Result<Backup> {
         let (path, role) = (self.manifest_path(name), Role::Manifest);
         let damage = |reason| Damage { path: path.clone(), reason };
-        let mut piece = match self.store.get_range(&path, 0..role.stored_bytes_max()).await {
-            Err(error) if error.is_not_found() => return Err(damage(Damage::MISSING).into()),
-            sealed => sealed?.to_vec(),
-        };
+        let mut piece =
+            self.get(&path, 0..role.stored_bytes_max()).await?.map_err(damage)?.to_vec();
         let len = self.key.for_object(&path).open(role, 0, &mut piece);
         piece.truncate(len.ok_or_else(|| damage(Damage::ALTERED))?);
         let stored = Compressed(piece.into());
@@ -210,11 +216,36 @@ impl VolumeStore {
         Ok(self.store.delete(&self.manifest_path(name)).await?)
     }
 
-    /// Fails unless the store lists every pack of `backup` as sound.
-    pub(crate) async fn require_backup(&self, backup: &Backup) -> Result<()> {
-        for (section, place) in &backup.sections {
-            self.require_packs(*section, &self.read_index(*section, *place).await?.packs).await?;
+    /// Those of `backups` whose damage shows in their indexes, or in the list of packs.
+    pub(crate) async fn find_broken(&self, backups: &[Backup]) -> Result<BTreeMap<Id, Damage>> {
+        let mut broken = BTreeMap::new();
+        for section in sections(backups) {
+            let list = self.list_packs(section).await?;
+            for (place, users) in indexes(backups, section) {
+                let index = catch_damage(self.read_index(section, place).await)?;
+                if let Err(damage) =
+                    index.and_then(|it| self.require_packs(section, &list, &it.packs))
+                {
+                    broken.extend(users.into_iter().map(|id| (id, damage.clone())));
+                }
+            }
         }
-        Ok(())
+        Ok(broken)
     }
+}
+
+/// The sections in which any of `backups` has data.
+pub(crate) fn sections(backups: &[Backup]) -> BTreeSet<u64> {
+    backups.iter().flat_map(|backup| backup.sections.keys()).copied().collect()
+}
+
+/// The distinct indexes of a section, each with those of `backups` that use it.
+pub(crate) fn indexes(backups: &[Backup], section: u64) -> BTreeMap<Place, Vec<Id>> {
+    let mut users = BTreeMap::<_, Vec<_>>::new();
+    for backup in backups {
+        if let Some(index) = backup.sections.get(&section) {
+            users.entry(*index).or_default().push(backup.id);
+        }
+    }
+    users
 }

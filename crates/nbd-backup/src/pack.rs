@@ -11,11 +11,17 @@ use crate::key::TAG_BYTES;
 use crate::limits::format::PACK_BYTES_MAX;
 use crate::limits::{SPAN_BYTES_MAX, SPAN_GAP_MAX, SPANS_MAX, UPLOADS_MAX};
 use crate::piece::{Compressed, Piece, Place, Role, blocking, joined};
-use crate::repository::VolumeStore;
+use crate::repository::{Download, VolumeStore};
 use crate::{Damage, Id, Key, Result, buffer};
 
-/// The end of the name of an empty object that marks a pack as damaged.
-const MARK: &str = ".damaged";
+/// An empty object beside a pack, which keeps new backups from using the pack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Mark {
+    /// A check found damage. A later check may remove this mark.
+    Damaged,
+    /// A prune is about to delete the pack.
+    Orphan,
+}
 
 /// Pieces with their authenticated content.
 pub(crate) type Fetched = Vec<(Piece, Result<Compressed, Damage>)>;
@@ -24,7 +30,7 @@ pub(crate) type Fetched = Vec<(Piece, Result<Compressed, Damage>)>;
 #[derive(Debug, Default)]
 pub(crate) struct PackList {
     pub(crate) sizes: BTreeMap<Id, u64>,
-    pub(crate) marked: BTreeSet<Id>,
+    pub(crate) marks: BTreeSet<(Id, Mark)>,
 }
 
 /// Pieces that one request downloads.
@@ -46,13 +52,23 @@ pub(crate) struct PackWriter {
     pub(crate) sizes: BTreeMap<Id, u32>,
 }
 
+impl Mark {
+    fn suffix(self) -> &'static str {
+        match self {
+            Self::Damaged => ".damaged",
+            Self::Orphan => ".orphan",
+        }
+    }
+}
+
 impl PackList {
     /// Why no backup can rely on the pack, as far as a listing tells.
     pub(crate) fn defect(&self, pack: Id, size: u32) -> Option<&'static str> {
         match self.sizes.get(&pack) {
             None => Some(Damage::MISSING),
             Some(listed) if *listed != u64::from(size) => Some(Damage::WRONG_SIZE),
-            Some(_) => self.marked.contains(&pack).then_some(Damage::MARKED),
+            Some(_) if self.marks.contains(&(pack, Mark::Orphan)) => Some(Damage::ORPHANED),
+            Some(_) => self.marks.contains(&(pack, Mark::Damaged)).then_some(Damage::MARKED),
         }
     }
 }
@@ -71,7 +87,7 @@ impl Span {
                 place.length = place.length.max(piece.place.end() - place.offset);
                 pieces.push(piece);
             } else {
-                spans.push(Self { place: piece.place, pieces: vec![piece] });
+                spans.push(Self::of(piece));
             }
         }
         spans
@@ -79,20 +95,33 @@ impl Span {
 
     pub(crate) async fn fetch(self, volume: VolumeStore) -> Result<Fetched> {
         let path = volume.pack_path(self.pieces[0].role.section(), self.place.pack);
-        let range = u64::from(self.place.offset)..u64::from(self.place.end());
-        let bytes = match volume.store.get_range(&path, range).await {
-            Err(error) if error.is_not_found() => None,
-            bytes => Some(bytes?),
-        };
-        blocking(move || Ok(self.decrypt(&volume.key, &path, bytes.as_deref()))).await
+        let get = |place: Place| volume.get(&path, place.offset.into()..place.end().into());
+        let mut parts = Vec::new();
+        match get(self.place).await? {
+            // One bad sector must not cost the other pieces.
+            Err(Damage::UNREADABLE) if self.pieces.len() > 1 => {
+                for piece in self.pieces {
+                    parts.push((Self::of(piece), get(piece.place).await?));
+                }
+            }
+            download => parts.push((self, download)),
+        }
+        blocking(move || {
+            Ok(parts.iter().flat_map(|(span, it)| span.decrypt(&volume.key, &path, it)).collect())
+        })
+        .await
+    }
+
+    fn of(piece: Piece) -> Self {
+        Self { place: piece.place, pieces: vec![piece] }
     }
 
     /// Copies the pieces out of `download`, so that the gaps between them take no memory.
-    fn decrypt(&self, key: &Key, path: &str, download: Option<&[u8]>) -> Fetched {
+    fn decrypt(&self, key: &Key, path: &str, download: &Download) -> Fetched {
         let (key, mut filled) = (key.for_object(path), 0);
         let mut open = |Piece { place, role }, buffer: &mut [u8]| {
             let (start, len) = ((place.offset - self.place.offset) as usize, place.length as usize);
-            let sealed = download.ok_or(Damage::MISSING)?.get(start..start + len);
+            let sealed = download.as_ref().map_err(|reason| *reason)?.get(start..start + len);
             let piece = &mut buffer[filled..filled + len];
             piece.copy_from_slice(sealed.ok_or(Damage::WRONG_SIZE)?);
             let len = key.open(role, place.offset, piece).ok_or(Damage::ALTERED)?;
@@ -116,8 +145,8 @@ impl VolumeStore {
         self.path(&format!("packs/{section:02x}/{pack}"))
     }
 
-    pub(crate) fn mark_path(&self, section: u64, pack: Id) -> String {
-        self.pack_path(section, pack) + MARK
+    pub(crate) fn mark_path(&self, section: u64, pack: Id, mark: Mark) -> String {
+        self.pack_path(section, pack) + mark.suffix()
     }
 
     pub(crate) fn damage(&self, piece: Piece, reason: &'static str) -> Damage {
@@ -129,23 +158,26 @@ impl VolumeStore {
         for (name, object) in self.list(&format!("packs/{section:02x}")).await? {
             if let Ok(pack) = name.parse() {
                 list.sizes.insert(pack, object.size);
-            } else if let Some(Ok(pack)) = name.strip_suffix(MARK).map(str::parse) {
-                list.marked.insert(pack);
+            }
+            for mark in [Mark::Damaged, Mark::Orphan] {
+                if let Some(Ok(pack)) = name.strip_suffix(mark.suffix()).map(str::parse) {
+                    list.marks.insert((pack, mark));
+                }
             }
         }
         Ok(list)
     }
 
-    /// Fails unless the store lists each of `packs` with its size, and without a mark.
-    pub(crate) async fn require_packs(
+    /// Fails unless `list` has each of `packs` with its size, and without a mark.
+    pub(crate) fn require_packs(
         &self,
         section: u64,
+        list: &PackList,
         packs: &BTreeMap<Id, u32>,
-    ) -> Result<()> {
-        let list = self.list_packs(section).await?;
+    ) -> Result<(), Damage> {
         for (pack, size) in packs {
             if let Some(reason) = list.defect(*pack, *size) {
-                return Err(Damage { path: self.pack_path(section, *pack), reason }.into());
+                return Err(Damage { path: self.pack_path(section, *pack), reason });
             }
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Deletes expired manifests, and then the packs that no manifest needs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -11,8 +11,8 @@ use crate::error::catch_damage;
 use crate::id::from_hex;
 use crate::limits::SMALL_REQUESTS_MAX;
 use crate::lock::Lock;
-use crate::manifest::ManifestName;
-use crate::piece::Place;
+use crate::manifest::{ManifestName, indexes};
+use crate::pack::Mark;
 use crate::repository::VolumeStore;
 use crate::store::StoreErrorKind;
 use crate::{Backup, Error, Id, Progress, Repository, Result, VolumeId};
@@ -44,7 +44,10 @@ pub struct PruneReport {
 
 struct Prune<'a> {
     volume: &'a VolumeStore,
-    lock: &'a Lock,
+    /// `None` in a dry run, and if the store is too full for a lock.
+    lock: Option<&'a Lock>,
+    /// The manifests at the start.
+    names: Vec<ManifestName>,
     options: &'a PruneOptions,
     progress: &'a Progress,
     report: PruneReport,
@@ -65,9 +68,18 @@ impl Repository {
         Box::pin(async move {
             let volume = &self.volume(volume);
             let lock = &Lock::new(volume, self.holder);
-            let prune = Prune { volume, lock, options, progress, report: PruneReport::default() };
-            let work = Box::pin(progress.unless_stopped(prune.run()));
-            if options.dry_run { work.await } else { lock.hold(progress, work).await }
+            let run = |lock| {
+                let (names, report) = Default::default();
+                let prune = Prune { volume, lock, names, options, progress, report };
+                Box::pin(progress.unless_stopped(prune.run()))
+            };
+            if options.dry_run {
+                return run(None).await;
+            }
+            match lock.hold(progress, |_| run(Some(lock))).await {
+                Err(Error::Store(error)) if error.kind() == StoreErrorKind::Full => run(None).await,
+                result => result,
+            }
         })
     }
 }
@@ -75,11 +87,11 @@ impl Repository {
 impl Prune<'_> {
     async fn run(mut self) -> Result<PruneReport> {
         let volume = self.volume;
-        let names = volume.list_manifests().await?;
-        let kept = self.choose(&names).await?;
+        self.names = volume.list_manifests().await?;
+        let kept = self.choose().await?;
         let kept_names: BTreeSet<_> = kept.iter().map(Backup::name).collect();
-        let unwanted = names.into_iter().filter(|name| !kept_names.contains(name));
-        let unwanted = unwanted.map(|name| (volume.manifest_path(name), 0)).collect();
+        let unwanted = self.names.iter().filter(|name| !kept_names.contains(name));
+        let unwanted = unwanted.map(|name| (volume.manifest_path(*name), 0)).collect();
         self.delete(unwanted).await?;
 
         for directory in volume.store.list_directories(&volume.path("packs")).await? {
@@ -88,6 +100,7 @@ impl Prune<'_> {
             }
         }
         if !self.options.dry_run {
+            self.confirm().await?;
             for directory in ["packs", "backups"] {
                 volume.store.delete_unfinished(&volume.path(directory)).await?;
             }
@@ -96,7 +109,8 @@ impl Prune<'_> {
     }
 
     /// Returns the manifests that stay.
-    async fn choose(&mut self, names: &[ManifestName]) -> Result<Vec<Backup>> {
+    async fn choose(&mut self) -> Result<Vec<Backup>> {
+        let names = &self.names;
         let PruneOptions { keep, forget, forget_all, .. } = self.options;
         if let Some(id) = forget.iter().find(|id| names.iter().all(|name| name.id != **id)) {
             let advice = "`nbdctl repo list` shows its backups";
@@ -105,20 +119,28 @@ impl Prune<'_> {
         // A backup resumes only from the last manifest.
         let current = names.iter().filter(|name| !name.partial || names.last() == Some(name));
         let mut manifests = self.volume.read_manifests(current.copied().collect());
-        let mut kept = Vec::new();
+        let (mut kept, mut partial) = (Vec::new(), None);
         while let Some((name, manifest)) = manifests.next().await {
             if *forget_all || forget.contains(&name.id) {
                 self.report.deleted.extend(catch_damage(manifest)?.ok().filter(|_| !name.partial));
+            } else if name.partial {
+                // No check would explain why a damaged one stops each prune.
+                partial = catch_damage(self.with_indexes(manifest).await)?.ok();
             } else {
                 kept.push(manifest?);
             }
         }
-        let partial = kept.pop_if(|last| last.remaining.is_some());
 
-        let expired = expired(keep.unwrap_or(Schedule::NONE), &kept);
+        let keep = keep.unwrap_or(Schedule::NONE);
+        let mut expired = expired_among(keep, kept.iter());
         if let Some(newest) = kept.last().filter(|_| !expired.is_empty()) {
             // A broken backup must not displace the ones that still restore.
-            self.volume.require_backup(newest).await?;
+            let broken = self.volume.find_broken(&kept).await?;
+            if let Some(damage) = broken.get(&newest.id) {
+                return Err(damage.clone().into());
+            }
+            let spare = expired_among(keep, kept.iter().filter(|it| !broken.contains_key(&it.id)));
+            expired.retain(|id| broken.contains_key(id) || spare.contains(id));
         }
         self.report.deleted.extend(kept.extract_if(.., |backup| expired.contains(&backup.id)));
         self.report.deleted.sort_by_key(|backup| backup.sequence);
@@ -127,15 +149,34 @@ impl Prune<'_> {
         Ok(kept)
     }
 
+    /// Passes `manifest` on if all its indexes can be read.
+    async fn with_indexes(&self, manifest: Result<Backup>) -> Result<Backup> {
+        let backup = manifest?;
+        for (section, place) in &backup.sections {
+            self.volume.read_index(*section, *place).await?;
+        }
+        Ok(backup)
+    }
+
+    /// Proves that no backup runs, and that none has written a manifest since this prune began.
+    async fn confirm(&self) -> Result<()> {
+        if let Some(lock) = self.lock {
+            return lock.confirm().await;
+        }
+        // A backup unlocks after it has written its manifest, so one of the listings shows it.
+        self.volume.require_unlocked().await?;
+        let names = self.volume.list_manifests().await?;
+        names.iter().all(|name| self.names.contains(name)).then_some(()).ok_or(Error::LockLost)
+    }
+
     /// Deletes the packs of a section that none of `kept` needs.
     async fn sweep(&mut self, section: u64, kept: &[Backup]) -> Result<()> {
         let volume = self.volume;
         let mut unused = volume.list_packs(section).await?;
-        for place in indexes(kept, section) {
-            for pack in volume.read_index(section, place).await?.packs.keys() {
-                unused.sizes.remove(pack);
-                unused.marked.remove(pack);
-            }
+        for place in indexes(kept, section).into_keys() {
+            let needed = volume.read_index(section, place).await?.packs;
+            unused.sizes.retain(|pack, _| !needed.contains_key(pack));
+            unused.marks.retain(|(pack, _)| !needed.contains_key(pack));
         }
         let bytes = unused.sizes.values().sum();
         self.report.deleted_packs += unused.sizes.len() as u64;
@@ -144,32 +185,30 @@ impl Prune<'_> {
         if self.options.dry_run {
             return Ok(());
         }
-        unused
-            .marked
-            .extend(self.mark_orphans(section, unused.sizes.keys().copied().collect()).await?);
-        let packs =
-            unused.sizes.into_iter().map(|(it, size)| (volume.pack_path(section, it), size));
-        self.delete(packs.collect()).await?;
-        self.delete(unused.marked.iter().map(|it| (volume.mark_path(section, *it), 0)).collect())
-            .await
+        let orphans = self.mark_orphans(section, unused.sizes.keys().copied().collect()).await?;
+        unused.marks.extend(orphans.into_iter().map(|pack| (pack, Mark::Orphan)));
+        let pack = |(pack, size)| (volume.pack_path(section, pack), size);
+        self.delete(unused.sizes.into_iter().map(pack).collect()).await?;
+        let mark = |(pack, mark)| (volume.mark_path(section, pack, mark), 0);
+        self.delete(unused.marks.into_iter().map(mark).collect()).await
     }
 
     /// Marks those of `packs` that no deleted backup names, and returns them.
     ///
-    /// A failed run wrote them, and its manifest may still arrive. The marks keep later backups from
-    /// building on these packs, even if this prune stands still before it deletes them.
+    /// A failed run wrote them, and its manifest may still arrive. The marks keep later backups
+    /// from building on these packs, even if this prune stands still before it deletes them.
     async fn mark_orphans(&self, section: u64, mut packs: BTreeSet<Id>) -> Result<BTreeSet<Id>> {
-        for place in indexes(&self.report.deleted, section) {
+        for place in indexes(&self.report.deleted, section).into_keys() {
             let index = catch_damage(self.volume.read_index(section, place).await)?;
             let named = index.unwrap_or_default().packs;
             packs.retain(|pack| !named.contains_key(pack));
         }
         if !packs.is_empty() {
-            self.lock.confirm().await?;
+            self.confirm().await?;
         }
         for pack in &packs {
-            match self.volume.store.put(&self.volume.mark_path(section, *pack), Bytes::new()).await
-            {
+            let path = self.volume.mark_path(section, *pack, Mark::Orphan);
+            match self.volume.store.put(&path, Bytes::new()).await {
                 // Only a prune can free the space.
                 Err(error) if error.kind() == StoreErrorKind::Full => break,
                 result => result?,
@@ -185,7 +224,7 @@ impl Prune<'_> {
         }
         // The choice is right if no backup ran until now. It then stays right, because later
         // backups use only new packs and those of a kept manifest.
-        self.lock.confirm().await?;
+        self.confirm().await?;
         let delete = |(path, bytes): (String, u64)| async move {
             self.volume.store.delete(&path).await?;
             self.progress.advance(bytes);
@@ -195,15 +234,15 @@ impl Prune<'_> {
     }
 }
 
-/// The distinct indexes that `backups` have for a section.
-fn indexes(backups: &[Backup], section: u64) -> BTreeSet<Place> {
-    backups.iter().filter_map(|backup| backup.sections.get(&section)).copied().collect()
-}
-
-/// `backups` are in the order of their sequence numbers, so no clock decides which is the newest.
-fn expired(keep: Schedule, backups: &[Backup]) -> BTreeSet<Id> {
+/// `backups` are in the order of their sequence numbers, so their times do not decide which is the
+/// newest. Each cluster counts apart, because its volume may share only the name.
+fn expired_among<'a>(keep: Schedule, backups: impl Iterator<Item = &'a Backup>) -> BTreeSet<Id> {
+    let (mut clusters, mut newest) = (BTreeMap::<_, Vec<_>>::new(), 0);
+    for backup in backups {
+        clusters.entry(&backup.snapshot.cluster).or_default().push(backup);
+        newest = backup.sequence;
+    }
     let unix_ms = |it: &&Backup| u64::try_from(it.snapshot.created.as_millisecond()).unwrap_or(0);
-    let newest = backups.last().map(|backup| backup.sequence);
-    let expired = keep.expired(backups.iter().collect(), unix_ms).into_iter();
-    expired.filter(|backup| Some(backup.sequence) != newest).map(|backup| backup.id).collect()
+    let expired = clusters.into_values().flat_map(|backups| keep.expired(backups, unix_ms));
+    expired.filter(|backup| backup.sequence != newest).map(|backup| backup.id).collect()
 }

@@ -4,6 +4,7 @@ mod cache;
 mod streams;
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use self::streams::Streams;
 use crate::error::catch_damage;
 use crate::limits::PAGES_AHEAD_MAX;
 use crate::limits::format::{CHUNK_BYTES, PAGE_CHUNKS, SECTION_CHUNKS};
+use crate::manifest::ManifestName;
 use crate::map::Table;
 use crate::piece::{Compressed, Piece, Role, blocking};
 use crate::repository::VolumeStore;
@@ -30,6 +32,9 @@ pub struct Reader {
     size: u64,
     sections: Table,
     streams: Mutex<Streams>,
+    manifest: ManifestName,
+    /// The paths of the packs that were missing while the manifest still existed.
+    lost_packs: Mutex<BTreeSet<String>>,
 }
 
 /// A range of bytes. If `zero` is set, the range reads as zeroes.
@@ -62,6 +67,8 @@ impl Repository {
             size: backup.snapshot.size,
             sections: backup.sections.clone(),
             streams: Mutex::default(),
+            manifest: backup.name(),
+            lost_packs: Mutex::default(),
         }
     }
 }
@@ -144,6 +151,11 @@ impl Reader {
         let end = offset + buffer.len() as u64;
         self.read_ahead(offset..end).await?;
         let slots = self.fetch(wanted.clone()).await?;
+        for slot in &slots {
+            if let Some(Err(Damage { path, reason: Damage::MISSING })) = slot {
+                self.rule_out_prune(path).await?;
+            }
+        }
         let (volume, size) = (self.volume.clone(), self.size);
         blocking(move || {
             let mut gaps = Gaps::new();
@@ -169,6 +181,19 @@ impl Reader {
             Ok((buffer, gaps))
         })
         .await
+    }
+
+    /// Readers have no lock. A pack that a prune took is no damage, and must not become zeroes.
+    async fn rule_out_prune(&self, pack: &str) -> Result<()> {
+        let mut lost = self.lost_packs.lock().await;
+        if !lost.contains(pack) {
+            let manifest = self.volume.manifest_path(self.manifest);
+            if self.volume.get(&manifest, 0..1).await? == Err(Damage::MISSING) {
+                return Err(Error::Pruned);
+            }
+            lost.insert(pack.to_owned());
+        }
+        Ok(())
     }
 
     /// Downloads `chunks`, and returns a slot for each.

@@ -1,5 +1,6 @@
 //! Creates and opens a repository. Each operation on it has a module of its own.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::format::{HEADER_BYTES_MAX, VERSION};
 use crate::reader::Cache;
-use crate::store::{Object, Store};
+use crate::store::{Object, Store, StoreErrorKind};
 use crate::{Damage, Error, Id, Key, Result, VolumeId};
 
 pub(crate) const HEADER_PATH: &str = "repository.json";
@@ -30,6 +31,9 @@ pub(crate) struct VolumeStore {
     pub(crate) key: Key,
     id: VolumeId,
 }
+
+/// Bytes of an object, or the reason of its [`Damage`].
+pub(crate) type Download = Result<Bytes, &'static str>;
 
 /// No key depends on the header, so its loss costs no backup.
 #[derive(Serialize, Deserialize)]
@@ -115,6 +119,15 @@ impl Repository {
 impl VolumeStore {
     pub(crate) fn path(&self, relative: &str) -> String {
         format!("{}/{relative}", self.id)
+    }
+
+    /// Reads a range of an object. If only this object is at fault, returns the reason.
+    pub(crate) async fn get(&self, path: &str, range: Range<u64>) -> Result<Download> {
+        match self.store.get_range(path, range).await {
+            Err(error) if error.is_not_found() => Ok(Err(Damage::MISSING)),
+            Err(error) if error.kind() == StoreErrorKind::Unreadable => Ok(Err(Damage::UNREADABLE)),
+            bytes => Ok(Ok(bytes?)),
+        }
     }
 
     /// The objects of a directory, each with its name in that directory.

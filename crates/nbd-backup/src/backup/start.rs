@@ -1,5 +1,7 @@
 //! Chooses the snapshot of a backup, and the map from which it starts.
 
+use jiff::Timestamp;
+
 use super::{BackupReport, Context, FullReason};
 use crate::error::catch_damage;
 use crate::limits::format::VERSION;
@@ -16,7 +18,8 @@ pub(super) struct Start {
 }
 
 impl Start {
-    pub(super) async fn find(context: Context<'_>) -> Result<Self> {
+    /// `now` is the time of the lock by the store's clock.
+    pub(super) async fn find(context: Context<'_>, now: Timestamp) -> Result<Self> {
         let Context { volume, source, options, .. } = context;
         let snapshots = source.snapshots().await?;
         let names = volume.list_manifests().await?;
@@ -42,6 +45,7 @@ impl Start {
             warnings.extend(context.delete_snapshots(&unnamed).await);
         }
 
+        let cluster = previous.as_ref().map(|previous| previous.snapshot.cluster.clone());
         let usable = |it: &Backup| !options.full && old_snapshots.contains(&it.snapshot);
         let origin = partial.into_iter().chain(previous).find(usable);
         let remaining = remaining(origin.as_ref(), &old_snapshots);
@@ -52,10 +56,18 @@ impl Start {
             None => (source.take_snapshot(&format!("backup-{id}")).await?, 0, false),
         };
         old_snapshots.retain(|old| *old != snapshot);
+        if let Some(other) = cluster.filter(|cluster| *cluster != snapshot.cluster) {
+            warnings.push(format!(
+                "the previous backup came from another cluster, {other:?}; \
+                 if that cluster still runs, give each one its own repository"
+            ));
+        }
+        // This ranks the backup above the manifest of an earlier run that has yet to arrive.
+        let now = u64::try_from(now.as_millisecond()).unwrap_or(0);
         let backup = Backup {
             version: VERSION,
             id,
-            sequence: names.last().map_or(0, |name| name.sequence),
+            sequence: names.last().map_or(0, |name| name.sequence).max(now),
             volume: options.volume.clone(),
             snapshot,
             settings: options.settings.clone(),

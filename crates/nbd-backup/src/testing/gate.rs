@@ -25,7 +25,8 @@ pub(crate) struct Gate {
     fault: Option<(Fault, usize)>,
     count: AtomicUsize,
     reached: SetOnce<()>,
-    resumed: SetOnce<()>,
+    /// The number of the last request that succeeds after the pause.
+    resumed: SetOnce<usize>,
 }
 
 impl Gate {
@@ -46,7 +47,12 @@ impl Gate {
     }
 
     pub(crate) fn resume(&self) {
-        self.resumed.set(()).unwrap();
+        self.resumed.set(usize::MAX).unwrap();
+    }
+
+    /// Only the first waiting request arrives, as if its process had died meanwhile.
+    pub(crate) fn resume_and_kill(&self) {
+        self.resumed.set(self.fault.unwrap().1).unwrap();
     }
 
     pub(super) async fn pass<T>(&self, request: impl FnOnce() -> T) -> Result<T, StoreError> {
@@ -60,8 +66,10 @@ impl Gate {
             Fault::Fail | Fault::Kill => {}
             Fault::LoseAnswer => drop(request()),
             Fault::Pause | Fault::Delay => {
-                self.resumed.wait().await;
-                return Ok(request());
+                let last = *self.resumed.wait().await;
+                if number <= last {
+                    return Ok(request());
+                }
             }
         }
         Err(StoreError::new(StoreErrorKind::Unavailable, "planned failure"))

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,6 +20,7 @@ use crate::store::{Object, Store, StoreError, StoreErrorKind};
 pub(crate) struct MemoryStore {
     state: Arc<Mutex<State>>,
     gate: Arc<Gate>,
+    full: AtomicBool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,19 +42,25 @@ struct State {
     /// Starts in 1970, far from the clock of any client.
     now: Timestamp,
     counts: Counts,
+    /// The offset of an unreadable byte, by path.
+    bad_sectors: BTreeMap<String, u64>,
 }
 
 impl MemoryStore {
     pub(super) fn new(gate: Arc<Gate>) -> Self {
-        Self { state: Arc::default(), gate }
+        Self { state: Arc::default(), gate, full: false.into() }
     }
 
     pub(super) fn behind(&self, gate: Arc<Gate>) -> Self {
-        Self { state: self.state.clone(), gate }
+        Self { state: self.state.clone(), gate, full: false.into() }
     }
 
     pub(super) fn fork(&self) -> Self {
-        Self { state: Arc::new(Mutex::new(self.state.lock().clone())), gate: self.gate.clone() }
+        Self {
+            state: Arc::new(Mutex::new(self.state.lock().clone())),
+            gate: self.gate.clone(),
+            full: false.into(),
+        }
     }
 
     pub(crate) fn pass_minutes(&self, minutes: u64) {
@@ -79,6 +87,15 @@ impl MemoryStore {
         let mut content = self.content(path).to_vec();
         content[offset] ^= 1;
         self.replace(path, content.into());
+    }
+
+    pub(crate) fn break_sector(&self, path: &str, offset: u64) {
+        self.state.lock().bad_sectors.insert(path.to_owned(), offset);
+    }
+
+    /// Refuses each put of this process.
+    pub(crate) fn fill_up(&self) {
+        self.full.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn remove(&self, path: &str) {
@@ -111,6 +128,9 @@ impl State {
 #[async_trait]
 impl Store for MemoryStore {
     async fn put(&self, path: &str, content: Bytes) -> Result<(), StoreError> {
+        if self.full.load(Ordering::Relaxed) {
+            return Err(StoreError::new(StoreErrorKind::Full, path));
+        }
         self.request(|state| {
             let sum = checksum(&content);
             let first = *state.checksums.entry(path.to_owned()).or_insert(sum);
@@ -124,6 +144,9 @@ impl Store for MemoryStore {
     }
 
     async fn get_range(&self, path: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
+        if self.state.lock().bad_sectors.get(path).is_some_and(|offset| range.contains(offset)) {
+            return Err(StoreError::new(StoreErrorKind::Unreadable, path));
+        }
         let part = self.request(|state| {
             let (content, _) = state.objects.get(path)?;
             let within = |offset| to_usize(offset).min(content.len());

@@ -33,6 +33,7 @@ pub(crate) struct State {
     pub(crate) snapshots: Vec<Snapshot>,
     /// The time of the next snapshot. Each one adds an hour.
     pub(crate) clock: Timestamp,
+    pub(crate) cluster: &'static str,
     live: Image,
     /// By the snapshot's name, also for deleted snapshots.
     images: BTreeMap<String, Image>,
@@ -88,7 +89,8 @@ impl Image {
 impl MemoryVolume {
     pub(super) fn new(size: u64, gate: Arc<Gate>) -> Self {
         let (clock, live) = ("2026-12-18T00:00:00Z".parse().unwrap(), Image::new(size));
-        let state = State { snapshots: Vec::new(), clock, live, images: BTreeMap::new() };
+        let state =
+            State { snapshots: Vec::new(), clock, cluster: "a", live, images: BTreeMap::new() };
         Self { state: Arc::new(Mutex::new(state)), gate }
     }
 
@@ -148,7 +150,7 @@ impl Source for MemoryVolume {
     async fn take_snapshot(&self, name: &str) -> Result<Snapshot, SourceError> {
         self.request(|state| {
             let snapshot = Snapshot {
-                cluster: "0123456789abcdef".to_owned(),
+                cluster: state.cluster.to_owned(),
                 id: format!("{:016x}", state.images.len()),
                 name: name.to_owned(),
                 size: state.live.size,

@@ -1,10 +1,11 @@
-//! Objects that are flipped, cut, swapped or missing.
+//! Objects that are unreadable, flipped, cut, swapped or missing.
 
 use super::small_history;
 use crate::testing::{CHUNK, Fault, MIB, PAGE, World, noise};
 use crate::{Error, FullReason};
 
-const DAMAGE: [fn(&World, &str); 5] = [
+const DAMAGE: [fn(&World, &str); 6] = [
+    |world, path| world.store.break_sector(path, 0),
     |world, path| world.store.flip(path, 0),
     |world, path| world.store.flip(path, world.store.content(path).len() - 1),
     |world, path| {
@@ -49,7 +50,7 @@ async fn a_backup_notices_a_damaged_map_or_a_lost_pack_without_a_check() {
     start.volume.write(PAGE - 4096, &noise(0, 8192));
     start.backup().await.unwrap();
     let [chunks, map] = start.data_packs().try_into().unwrap();
-    for (path, kinds) in [(chunks, &DAMAGE[2..]), (map, &DAMAGE[..])] {
+    for (path, kinds) in [(chunks, &DAMAGE[3..]), (map, &DAMAGE[..])] {
         for damage in kinds {
             let world = start.fork();
             damage(&world, &path);
@@ -64,7 +65,7 @@ async fn a_backup_notices_a_damaged_map_or_a_lost_pack_without_a_check() {
 async fn a_damaged_manifest_is_not_passed_over_for_an_older_one() {
     let start = small_history().await;
     let path = start.store.paths("/backups/").pop().unwrap();
-    for damage in &DAMAGE[..4] {
+    for damage in &DAMAGE[..5] {
         let world = start.fork();
         damage(&world, &path);
         let repository = world.open().await;
@@ -85,7 +86,7 @@ async fn only_damaged_chunks_become_zeroes_and_an_outage_is_no_damage() {
     let backup = world.backup().await.unwrap().backup;
     let pack = &world.data_packs()[0];
     world.store.flip(pack, 70_000);
-    world.store.flip(pack, 140_000);
+    world.store.break_sector(pack, 140_000);
     data[1 << 16..3 << 16].fill(0);
     // The requests are for the index, the page and the chunks.
     for at in 1..=3 {

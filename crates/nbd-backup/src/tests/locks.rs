@@ -96,8 +96,9 @@ async fn no_backup_builds_on_a_late_manifest_whose_packs_a_paused_prune_will_del
             if !pruner.gate.run_to_fault(&mut prune).await {
                 break;
             }
-            late.gate.resume();
+            late.gate.resume_and_kill();
             let _ = backup.await;
+            world.check(1.0).await;
             world.store.pass_minutes(30);
             let report = world.backup().await.unwrap();
             pruner.gate.resume();
@@ -153,4 +154,51 @@ async fn only_the_same_holder_takes_over_a_fresh_lock() {
     backup(&world.process(Fault::Kill, LOCKED), "a").await.unwrap_err();
     assert!(matches!(backup(&world, "b").await, Err(Error::Locked { .. })));
     backup(&world, "a").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_manifest_that_arrives_during_the_next_backup_ranks_below_it() {
+    let start = World::new(4096).await;
+    for at in LOCKED.. {
+        let world = start.fork();
+        // The second run has listed the snapshots and the manifests.
+        let [late, next] = [at, LOCKED + 2].map(|at| world.process(Fault::Pause, at));
+        let (mut first, mut second) = (pin!(late.backup()), pin!(next.backup()));
+        if !late.gate.run_to_fault(&mut first).await {
+            break;
+        }
+        world.open().await.unlock(world.id).await.unwrap();
+        assert!(next.gate.run_to_fault(&mut second).await);
+        late.gate.resume_and_kill();
+        let _ = first.await;
+        next.gate.resume();
+        assert_eq!(second.await.unwrap().backup.id, world.backups().await.pop().unwrap().id);
+    }
+}
+
+#[tokio::test]
+async fn a_store_without_room_for_a_lock_is_pruned_and_a_concurrent_backup_survives() {
+    let start = small_history().await;
+    // The backup has uploaded some packs, or has ended.
+    for backup_at in [22, usize::MAX] {
+        for at in 0.. {
+            let world = start.fork();
+            let [pruner, other] = [at, backup_at].map(|at| world.process(Fault::Pause, at));
+            pruner.store.fill_up();
+            let (mut prune, mut backup) = (pin!(pruner.prune("hourly:1")), pin!(other.backup()));
+            if !pruner.gate.run_to_fault(&mut prune).await {
+                assert!(world.data_packs().len() < start.data_packs().len());
+                break;
+            }
+            let paused = other.gate.run_to_fault(&mut backup).await;
+            pruner.gate.resume();
+            let _ = prune.await;
+            if paused {
+                other.gate.resume();
+                backup.await.unwrap();
+            }
+            let newest = world.restore_all().await.pop().unwrap().snapshot;
+            assert!(newest.created > start.volume.snapshot_list()[0].created);
+        }
+    }
 }

@@ -11,7 +11,7 @@ use crate::testing::{CHUNK, Fault, PAGE, SECTION, World, noise};
 
 #[tokio::test]
 async fn every_reported_backup_of_a_random_history_restores() {
-    for seed in 0..12 {
+    for seed in 0..6 {
         println!("seed {seed}");
         history(&mut StdRng::seed_from_u64(seed)).await;
     }

@@ -1,9 +1,10 @@
 //! Retention, and prunes that are interrupted.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use super::{assert_recovers, small_history};
-use crate::testing::Fault;
+use crate::testing::{Fault, World};
 use crate::{Error, Id, PruneOptions};
 
 #[tokio::test]
@@ -90,5 +91,62 @@ async fn a_check_takes_no_concurrent_prune_for_damage() {
         checker.gate.resume();
         assert_eq!(check.await.damage, []);
         assert_eq!(world.store.paths(".damaged"), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn a_reader_takes_no_concurrent_prune_for_damage() {
+    let world = small_history().await;
+    let reader = world.open().await.reader(&world.backups().await[1]);
+    let finder = world.process(Fault::Pause, 2);
+    let repository = finder.open().await;
+    let mut find = pin!(repository.find(world.id, None));
+    assert!(finder.gate.run_to_fault(&mut find).await);
+    assert_recovers(&world).await;
+    assert!(matches!(reader.read_or_zero(0, vec![0; 512]).await, Err(Error::Pruned)));
+    finder.gate.resume();
+    assert_eq!(find.await.unwrap().unwrap().id, world.backups().await[0].id);
+}
+
+#[tokio::test]
+async fn retention_counts_each_cluster_apart() {
+    let world = World::new(4096).await;
+    for (cluster, warnings) in [("a", 0), ("b", 1), ("a", 1), ("a", 0)] {
+        world.volume.edit(|it| it.cluster = cluster);
+        assert_eq!(world.backup().await.unwrap().warnings.len(), warnings);
+        world.prune("hourly:1").await.unwrap();
+    }
+    assert!(world.backups().await.iter().map(|it| &it.snapshot.cluster).eq(["b", "a"]));
+}
+
+#[tokio::test]
+async fn a_period_whose_first_backup_is_broken_also_keeps_a_sound_one() {
+    let world = World::new(4096).await;
+    world.volume.write(0, b"data");
+    let mut ids = vec![world.backup().await.unwrap().backup.id];
+    world.store.remove(&world.data_packs().pop().unwrap());
+    for _ in 0..3 {
+        ids.push(world.backup().await.unwrap().backup.id);
+    }
+    let deleted = world.prune("daily:1").await.unwrap().deleted;
+    assert!(deleted.iter().map(|backup| backup.id).eq([ids[2]]));
+}
+
+#[tokio::test]
+async fn a_damaged_partial_backup_does_not_stop_a_prune() {
+    let start = small_history().await;
+    let mut killed = start.fork().process(Fault::Kill, 28);
+    killed.options.checkpoint_interval = Duration::ZERO;
+    killed.backup().await.unwrap_err();
+    killed.store.pass_minutes(30);
+    assert!(!killed.store.paths(".partial").is_empty());
+    let old = start.store.paths("");
+    for kind in [".partial", "/packs/"] {
+        let world = killed.fork().process(Fault::Kill, usize::MAX);
+        for path in world.store.paths(kind).iter().filter(|path| !old.contains(path)) {
+            world.store.replace(path, "cut".into());
+        }
+        world.prune("hourly:9").await.unwrap();
+        assert_eq!(world.store.paths(""), old);
     }
 }
