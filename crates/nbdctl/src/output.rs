@@ -1,9 +1,11 @@
 //! Prints results as tables or JSON.
 //!
 //! - `table`: aligned columns.
+//! - `list`: lists that arrive in pages.
 //! - `terminal`: size, colour support and confirmation prompts.
 //! - `progress`: the progress line of an operation.
 
+mod list;
 mod progress;
 mod table;
 pub(crate) mod terminal;
@@ -14,6 +16,7 @@ use nbd_api::Timestamp;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
+pub(crate) use self::list::ListPrinter;
 pub(crate) use self::progress::{ProgressLine, counts as progress_counts};
 pub(crate) use self::table::{Cell, Column, Style, Table};
 use crate::api::{ApiFlags, ApiResponse, Client, Format, ListScope, Settings, Url};
@@ -66,42 +69,15 @@ impl CommandContext {
         row: impl Fn(&Output, &T) -> Vec<Cell>,
     ) -> Result<(), Failure> {
         let Self { client, out } = self;
-        let missing = match out.format {
-            Format::Table => {
-                let mut table = Table::new(columns, out.colours);
-                if !out.headers {
-                    table = table.without_headers();
-                }
-                client.pages::<T>(url, scope, |items| {
-                    let rows = items.iter().map(|item| row(out, item)).collect();
-                    Ok(out.stdout.write_all(table.block(rows).as_bytes())?)
-                })?
-            }
-            Format::Name => client.pages::<T>(url, scope, |items| {
-                for item in &items {
-                    // The first column of every list identifies the item.
-                    let name = row(out, item).into_iter().next().unwrap_or_default();
-                    writeln!(out.stdout, "{}", name.text)?;
-                }
-                Ok(())
-            })?,
-            Format::Json => {
-                let mut first = true;
-                let missing = client.pages::<Box<RawValue>>(url, scope, |items| {
-                    for item in items {
-                        let before = if first { "[\n" } else { ",\n" };
-                        first = false;
-                        write!(out.stdout, "{before}{item}")?;
-                    }
-                    Ok(())
-                });
-                // After a failure, leave the array open, so that a partial list is not valid JSON.
-                let missing = missing.inspect_err(|_| drop(out.stdout.flush()))?;
-                out.stdout.write_all(if first { b"[]\n" } else { b"\n]\n" })?;
-                missing
-            }
+        let mut list = ListPrinter::new(out, columns);
+        let missing = if list.out.is_json() {
+            client.pages::<Box<RawValue>>(url, scope, |items| list.json(items))?
+        } else {
+            client.pages::<T>(url, scope, |items| {
+                list.rows(items.iter().map(|item| row(list.out, item)).collect())
+            })?
         };
-        out.flush()?;
+        list.end()?;
         check_complete(&missing)
     }
 }
@@ -148,15 +124,7 @@ impl Output {
         columns: Vec<Column>,
         rows: Vec<Vec<Cell>>,
     ) -> Result<(), Failure> {
-        let text = if self.format == Format::Name {
-            let names = rows.into_iter().filter_map(|row| row.into_iter().next());
-            names.map(|name| name.text + "\n").collect()
-        } else if self.headers {
-            self.table(columns, rows)
-        } else {
-            Table::new(columns, self.colours).without_headers().block(rows)
-        };
-        self.print(&text)
+        ListPrinter::new(self, columns).rows(rows)
     }
 
     /// Prints a line, unless the output is JSON.

@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal as _};
 
-use nbd_api::{Cluster, ClusterHealth, HealthStatus};
+use nbd_api::{Cluster, ClusterHealth, CopyAges, HealthStatus};
 use nbd_service::stderr;
 
 use crate::api::{ApiFlags, Url};
@@ -10,6 +10,9 @@ use crate::commands::shard;
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output};
+
+/// The text names this many volumes for each kind of copy, so that it fits on a screen.
+const COPIES_SHOWN_MAX: usize = 10;
 
 pub(crate) const HELP: &str = "\
 Warnings name causes, such as a slow disk, a broken link or a wrong clock. They do not change the
@@ -73,12 +76,30 @@ fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
         let nodes: Vec<_> = cluster.cordoned.iter().map(|node| human::visible(node)).collect();
         summary += &format!("cordoned: {}\n", nodes.join(", "));
     }
+    summary.extend(health.copies.iter().map(|ages| copy_lines(out, ages)));
     let columns = vec![Column::right("SHARD"), Column::left("HEALTH"), Column::left("REASON")];
     let row = |of_shard: &nbd_api::ShardHealth| {
         let reason = human::visible(of_shard.reason.as_deref().unwrap_or_default());
         vec![Cell::number(of_shard.shard.into()), shard::health(of_shard.status), reason.into()]
     };
     summary + &out.table(columns, health.shards.iter().map(row).collect())
+}
+
+/// One line for each of the volumes with the oldest copies.
+fn copy_lines(out: &Output, ages: &CopyAges) -> String {
+    let (noun, shown) = (ages.kind.noun(), ages.oldest.iter().take(COPIES_SHOWN_MAX));
+    let more = ages.volumes.saturating_sub(shown.len() as u64);
+    let mut text = String::new();
+    for copy in shown {
+        let (volume, age) = (human::name(&copy.volume), human::age(out.now, copy.taken));
+        let remark = if copy.overdue { ", overdue" } else { "" };
+        text += &format!("{noun} of {volume}: {age} old{remark}\n");
+    }
+    if more > 0 {
+        let volumes = human::counted(more, "more volume");
+        text += &format!("{noun} of {volumes}: see `nbdctl volume show`\n");
+    }
+    text
 }
 
 /// One line for each advice, with the shards to which it applies. The warnings follow.
@@ -155,6 +176,7 @@ mod tests {
             status: HealthStatus::Down,
             shards: (0..2).map(shard).collect(),
             warnings: Vec::new(),
+            copies: Vec::new(),
         };
         usage_summary(&cluster, &health)
     }

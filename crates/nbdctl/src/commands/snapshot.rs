@@ -1,7 +1,9 @@
 //! `nbdctl snapshot`: take, list, show, label and delete snapshots.
 //!
+//! - `diff`: compares two snapshots.
 //! - `remove`: deletes some or all snapshots of a volume.
 
+mod diff;
 mod remove;
 
 use std::time::Duration;
@@ -62,6 +64,9 @@ enum Command {
     /// Show the details of a snapshot, and how to read it.
     #[command(after_help = SHOW_HELP, aliases = ["inspect", "info", "describe"])]
     Show(SnapshotArgs),
+    /// List the ranges in which two snapshots differ.
+    #[command(after_help = diff::HELP)]
+    Diff(diff::Args),
     /// Change the labels of a snapshot.
     #[command(after_help = LABEL_HELP, aliases = ["set", "update"])]
     #[command(override_usage = "nbdctl snapshot label [OPTIONS] <VOLUME@NAME> [KEY=VALUE]...")]
@@ -167,14 +172,18 @@ pub(crate) fn url_of(snapshot: &Snapshot) -> Url {
 }
 
 /// Finds the URL of a snapshot.
-fn find(client: &Client, (volume, name): (&str, &str)) -> Result<Url, Failure> {
+fn find(client: &Client, names: (&str, &str)) -> Result<Url, Failure> {
+    Ok(url_of(&look_up(client, names)?))
+}
+
+fn look_up(client: &Client, (volume, name): (&str, &str)) -> Result<Snapshot, Failure> {
     let page: Page<Snapshot> = client.fetch(&url_of_volume(volume).with("snapshot", name))?;
-    let Some(snapshot) = page.items.iter().find(|snapshot| snapshot.name == name) else {
+    let Some(snapshot) = page.items.into_iter().find(|snapshot| snapshot.name == name) else {
         let list = format!("`{}` shows its snapshots", shell::nbdctl("snapshot list", &[volume]));
         let message = format!("volume {volume:?} has no snapshot {name:?}");
         return Err(Failure::new(NOT_FOUND, message).hint(list));
     };
-    Ok(url_of(snapshot))
+    Ok(snapshot)
 }
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
@@ -199,6 +208,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             let url = find(&context.client, snapshot.names()?)?;
             context.show(&url, details_of)
         }
+        Command::Diff(args) => diff::run(context, &args),
         Command::Label { snapshot, changes } => {
             label(context, &snapshot, &UpdateSnapshot { labels: changes.patch() })
         }

@@ -22,8 +22,8 @@ use std::str::FromStr;
 
 use clap::{Subcommand, ValueEnum};
 use nbd_api::{
-    Fenced, ListedVolume, ResizeVolume, Shard, SnapshotUse, TraceVolume, Traced, UpdateVolume,
-    Volume, VolumeDetails,
+    CopyKind, Fenced, ListedVolume, ResizeVolume, Shard, SnapshotUse, TraceVolume, Traced,
+    UpdateVolume, Volume, VolumeDetails,
 };
 use nbd_service::{ByteSize, stderr};
 
@@ -399,6 +399,9 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
     ];
     rows.extend(details.parent.as_ref().map(|it| ("Parent", vec![clones::parent_text(it).into()])));
     let remark = |text: &Option<String>| text.iter().map(|it| human::visible(it).into()).collect();
+    let last = |kind: CopyKind| {
+        Vec::from_iter(kind.last(&volume.labels).map(|it| human::moment(out.now, Some(it)).into()))
+    };
     rows.extend([
         ("Hidden", hidden_lines(details.snapshots)),
         ("Overdue", remark(&details.schedule_overdue)),
@@ -406,6 +409,8 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
         ("Health", details.health.map(shard::health).into_iter().collect()),
         ("Reason", remark(&details.health_reason)),
         ("Limits", remark(&limits::summary(volume))),
+        ("Backup", last(CopyKind::Backup)),
+        ("Standby", last(CopyKind::Mirror)),
     ]);
     out.details(&rows)
 }

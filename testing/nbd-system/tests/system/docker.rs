@@ -143,6 +143,12 @@ fn docker_deletes_only_its_own_unused_volumes() {
     is_refused(plugin.call("Remove", "foreign"), "Docker did not create");
 
     plugin.call("Create", "db").unwrap();
+    // Base snapshots go with their volume, but not with a refused deletion.
+    let snapshots = "/api/v1/volumes/docker%2Fdb/snapshots";
+    for kind in ["backup", "mirror"] {
+        let base = json!({"name": kind, "labels": {format!("cinderblock/{kind}"): "1"}});
+        assert_eq!(api.control().send("POST", snapshots, &[], &base.to_string()).status, 201);
+    }
     let client = cluster.front().connect("docker/db").unwrap();
     is_refused(plugin.call("Remove", "db"), "has a client");
     client.disconnect().unwrap();
@@ -150,6 +156,11 @@ fn docker_deletes_only_its_own_unused_volumes() {
     let snapshot = api.create("docker%2Fdb", "monday");
     is_refused(plugin.call("Remove", "db"), "has snapshots");
     api.delete(&snapshot);
+    let reader = cluster.front().connect("docker/db@mirror").unwrap();
+    is_refused(plugin.call("Remove", "db"), "is reading docker/db@mirror");
+    reader.disconnect().unwrap();
+    assert_eq!(api.get("/volumes/docker%2Fdb")["snapshots"]["count"], 2);
+    wait_until("the end of the session", || api.get("/sessions")["items"] == json!([]));
     assert_eq!(plugin.names(), ["db", "foreign"]);
 
     plugin.call("Remove", "db").unwrap();

@@ -2,6 +2,7 @@
 
 mod api;
 mod balancer;
+mod changes;
 mod clones;
 mod commands;
 mod copy;

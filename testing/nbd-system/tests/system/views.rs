@@ -1,6 +1,7 @@
 //! What `nbdctl` and the console tell an operator about a cluster.
 
 mod balancers;
+mod copies;
 mod health;
 mod volumes;
 

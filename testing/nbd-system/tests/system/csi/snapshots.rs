@@ -68,7 +68,11 @@ fn an_imported_snapshot_and_a_rescued_volume_stay() {
     let import = ListSnapshotsRequest { snapshot_id: id.clone(), ..Default::default() };
     assert_refused(driver.list(import.clone()), Code::FailedPrecondition, "snapshot keep");
     run(&["snapshot", "keep", &id]);
+    run(&["snapshot", "create", &volume, "base", "--label=cinderblock/backup=1"]);
+    run(&["volume", "set", &volume, "--label=cinderblock/last-backup=2026-01-31T12:00:00Z"]);
     driver.delete(&volume).unwrap();
+    assert_eq!(site.names("snapshots"), ["manual"]);
+    assert_eq!(site.volume(&volume)["labels"].get("cinderblock/last-backup"), None);
     assert_eq!(driver.list(import).unwrap().0, [&*id]);
 
     run(&["volume", "rollback", &volume, "manual"]);

@@ -113,6 +113,21 @@ fn a_token_manages_its_project_and_clones_what_it_may_read() {
 
     let copy = name_in_shard("billing/copy", 1, 2);
     site.run("shop", &format!("volume grant {db} billing --read"));
+    // Both snapshots of a comparison must belong to the project.
+    let [own, foreign] = ["billing", "shop"].map(|token| {
+        site.get(token, "/snapshots").json()["items"][0]["id"].as_str().unwrap().to_owned()
+    });
+    for (token, id, since, status) in [
+        ("billing", &own, &own, 200),
+        ("billing", &own, &foreign, 404),
+        ("billing", &foreign, &own, 404),
+        ("root", &own, &foreign, 200),
+    ] {
+        assert_eq!(
+            site.get(token, &format!("/snapshots/{id}/changes?since={since}")).status,
+            status
+        );
+    }
     let refusal = site.exits("billing", &format!("volume clone {db} {copy}"), 5);
     assert!(refusal.contains("ask its owner for a snapshot"), "{refusal}");
     site.run("billing", &format!("volume clone {books} billing/draft"));
@@ -131,6 +146,8 @@ fn a_token_manages_its_project_and_clones_what_it_may_read() {
     for line in [
         format!("volume grow {copy} 1MiB"),
         format!("volume set {copy} --label c=d --snapshots daily:1"),
+        format!("volume set {copy} --label cinderblock/last-backup=2026-01-31T12:00:00Z"),
+        format!("snapshot create {copy} base --label cinderblock/backup=1"),
         format!("volume flatten {copy}"),
         format!("volume rm {copy} --with-snapshots --yes"),
         format!("snapshot rm {books}@monday --yes"),
