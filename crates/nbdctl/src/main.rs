@@ -11,6 +11,7 @@
 //! Helpers:
 //! - `volume_ref` checks that a volume exists and has not been replaced.
 //! - `labels` parses and formats labels.
+//! - `standby` reads the labels of a standby copy.
 //! - `once` makes a request safe to repeat after a lost response.
 //! - `data_dir` opens the data directory of a stopped node.
 //! - `nbd_address`, `size` and `snapshot_name` parse `--nbd`, `--size` and `VOLUME@NAME`.
@@ -28,6 +29,7 @@ mod output;
 mod shell;
 mod size;
 mod snapshot_name;
+mod standby;
 mod user_dirs;
 mod volume_ref;
 
@@ -115,6 +117,8 @@ enum Command {
     /// Print the options with which qemu or libvirt uses a volume as a disk.
     #[command(after_help = qemu_disk::HELP)]
     QemuDisk(qemu_disk::Args),
+    /// Keep a standby copy of a volume in another cluster.
+    Mirror(Box<copy::MirrorArgs>),
     /// Copy an image into a volume.
     Import(Box<copy::ImportArgs>),
     /// Copy a volume into an image.
@@ -216,6 +220,7 @@ fn main() -> ExitCode {
         }
         Command::Devices(args) => attach::list(&args, &api_flags),
         Command::QemuDisk(args) => qemu_disk::run(args, &api_flags),
+        Command::Mirror(args) => copy::mirror(&args, &api_flags),
         Command::Import(args) => return exit_code(copy::import(*args, &api_flags)),
         Command::Export(args) => return exit_code(copy::export(*args, &api_flags)),
         Command::Backup(args) => copy::backup(*args, &api_flags),

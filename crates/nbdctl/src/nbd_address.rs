@@ -50,6 +50,10 @@ impl NbdServer {
         list.split(',').map(|text| Self::parse(text.trim()).map_err(refuse)).collect()
     }
 
+    pub(crate) const fn requires_tls(&self) -> bool {
+        self.requires_tls
+    }
+
     /// The flags for all connections of the command. For `nbds://`, the TLS directory defaults to
     /// that of libnbd.
     ///

@@ -9,8 +9,8 @@ use axum::response::Response;
 use nbd_access::{Labels, Permission, Principal};
 use nbd_api::time::from_millis;
 use nbd_api::{
-    CreateVolume, HealthStatus, ListedVolume, PREFIX, Page, ResizeVolume, TraceVolume, Traced,
-    UpdateVolume, Volume, VolumeDetails,
+    CreateVolume, HealthStatus, ListedVolume, PREFIX, Page, ProblemType, ResizeVolume, TraceVolume,
+    Traced, UpdateVolume, Volume, VolumeDetails,
 };
 use nbd_model::labels::is_label_name;
 use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
@@ -577,7 +577,11 @@ fn parse_resize(mut fields: Fields) -> Result<ResizeVolume, ErrorResponse> {
 /// shrink that may have taken effect. After a 503, check the size before retrying.
 #[utoipa::path(
     post, path = "/volumes/{name}/resize", tag = "volumes", operation_id = "resizeVolume",
-    params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
+    params(
+        ("name" = String, Path, description = "The volume's name, percent-encoded."),
+        ("holder" = Option<String>, Query, description =
+            "Answer 409 unless the volume has this `holder` when the request arrives."),
+    ),
     request_body(content = ResizeVolume, description = "The new size."),
     responses((status = 200, description = "The updated volume.", body = Volume))
 )]
@@ -587,10 +591,14 @@ pub(super) async fn resize(
     params: Params,
     Body(fields): Body,
 ) -> Result<Json<Volume>, ErrorResponse> {
-    params.none()?;
+    params.only(&["holder"], &[])?;
     let ResizeVolume { size, force } = parse_resize(fields)?;
     let deadline = api.deadline();
     let (shard, reply) = find(&api, &name, deadline).await?;
+    if let Some(holder) = params.one("holder").filter(|it| reply.holder.as_deref() != Some(it)) {
+        let detail = format!("volume {name:?} keeps its size, because {holder:?} does not hold it");
+        return Err(ErrorResponse::new(ProblemType::Conflict, detail));
+    }
     let now = reply.volume.ok_or_else(|| incomplete(shard))?;
     let (cluster, now_ms) = (&api.cluster, now_ms());
     let request = |force| v1::ResizeVolumeRequest {

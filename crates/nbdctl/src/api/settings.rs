@@ -69,9 +69,28 @@ pub(crate) struct ApiFlags {
     /// Print tables without column headers.
     #[arg(long, alias = "noheadings", global = true)]
     no_headers: bool,
+
+    /// Set by [`Self::only_file`].
+    #[arg(skip)]
+    ignores_variables: bool,
 }
 
 impl ApiFlags {
+    /// The flags for a second cluster, which must not get the token or certificates of the first.
+    pub(crate) fn only_file(config: PathBuf) -> Self {
+        Self { config: Some(config), ignores_variables: true, ..Self::default() }
+    }
+
+    /// Fails if a variable of the settings, or one of `more`, would override `--config`. Where a
+    /// user works with two clusters, the variable probably belongs to the other one.
+    pub(crate) fn refuse_overrides(&self, more: &[&str]) -> Result<(), Failure> {
+        let mut names = [&[SERVER_ENV, TOKEN_ENV, TLS_ENV][..], more].concat();
+        names.retain(|name| env::var_os(name).is_some_and(|value| !value.is_empty()));
+        let Some(file) = self.config.as_ref().filter(|_| !names.is_empty()) else { return Ok(()) };
+        let message = format!("{} would override {}", names.join(" and "), file.display());
+        Err(Failure::usage(message).hint(format!("run `unset {}` first", names.join(" "))))
+    }
+
     /// The first of these flags that is set. Commands that do not use the API reject it.
     pub(crate) fn first_set(&self) -> Option<&'static str> {
         let flags = [
@@ -144,7 +163,10 @@ impl Settings {
     /// # Errors
     /// A file is missing or invalid, or an environment variable is invalid.
     pub(crate) fn load(flags: &ApiFlags) -> Result<Self, Failure> {
-        Self::resolve(flags, &|name| env::var(name).ok().filter(|value| !value.is_empty()))
+        let counts = |name: &str| !flags.ignores_variables || name == "HOME";
+        Self::resolve(flags, &|name| {
+            env::var(name).ok().filter(|it| counts(name) && !it.is_empty())
+        })
     }
 
     fn resolve(flags: &ApiFlags, env: &dyn Fn(&str) -> Option<String>) -> Result<Self, Failure> {

@@ -10,6 +10,7 @@
 //! - `rate`: limits how fast a copy reads.
 //! - `endpoint`: a source or target, either a raw image (`file`) or an NBD export (`remote`).
 //! - `offline`: a source in the data directory of a stopped node.
+//! - `mirror`: keeps a standby copy in another cluster.
 //! - `qemu`: serves images of other formats through a private `qemu-nbd`.
 //! - `format`: detects the format of an image.
 //! - `image`: checks all files of an image before an import; `layout` reads their metadata.
@@ -42,6 +43,7 @@ mod key_file;
 mod layout;
 mod managed;
 mod manifest;
+mod mirror;
 mod offline;
 mod progress;
 mod qemu;
@@ -83,6 +85,7 @@ use crate::volume_ref::{self, Existence, VolumeRef};
 pub(crate) use self::backup::Args as BackupArgs;
 pub(crate) use self::export::Args as ExportArgs;
 pub(crate) use self::import::Args as ImportArgs;
+pub(crate) use self::mirror::{Args as MirrorArgs, run as mirror};
 pub(crate) use self::restore::Args as RestoreArgs;
 
 /// The only format that does not need qemu.

@@ -5,6 +5,7 @@
 //! - `grow`: makes growing by `+SIZE` safe to retry.
 //! - `limits`: parses `--iops` and `--bandwidth`.
 //! - `offline`: lists the volumes in a data directory.
+//! - `promote`: turns a standby into an ordinary volume.
 //! - `rules`: grants and revokes access.
 //! - `schedule`: parses `--snapshots`.
 //! - `set`: changes one volume, or all volumes with a label.
@@ -14,6 +15,7 @@ mod create;
 mod grow;
 mod limits;
 mod offline;
+mod promote;
 pub(super) mod rules;
 mod schedule;
 mod set;
@@ -123,6 +125,15 @@ enum Command {
     Clones(clones::Command),
     #[command(flatten)]
     Rules(rules::Command),
+    /// Turn a standby into an ordinary volume. On a terminal, nbdctl asks for confirmation.
+    #[command(after_help = promote::HELP)]
+    Promote {
+        /// The name of the standby.
+        name: String,
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
     /// Take a volume from its single writer for good. The writer's device fails.
     #[command(after_help = FENCE_HELP)]
     Fence {
@@ -305,6 +316,10 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         }
         Command::Clones(command) => clones::run(context, command),
         Command::Rules(command) => rules::run(context, command),
+        Command::Promote { name, yes } => {
+            api_flags.refuse_overrides(&[])?;
+            promote::run(context, &name, yes)
+        }
         Command::Fence { name } => fence(context, &name),
         Command::Trace { name, requests } => trace(context, &name, requests),
         Command::Rm { names, force, with_snapshots, when_unused, yes } => {

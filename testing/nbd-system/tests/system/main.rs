@@ -15,6 +15,7 @@ mod interop;
 mod kernel;
 mod lifecycle;
 mod limits;
+mod mirror;
 mod projects;
 mod replication;
 mod scenarios;

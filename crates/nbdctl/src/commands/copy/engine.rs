@@ -104,6 +104,11 @@ impl Planner {
         Self { source, at: from, end, pending: VecDeque::new() }
     }
 
+    /// Splits one region whose kind is known, without asking the source.
+    pub(super) fn of_region(source: Endpoint, from: u64, region: Region) -> Self {
+        Self { source, at: from, end: from + region.len, pending: [region].into() }
+    }
+
     pub(super) async fn next(&mut self) -> Result<Option<Piece>> {
         if self.at >= self.end {
             return Ok(None);
@@ -232,7 +237,12 @@ impl CopyState {
         }
     }
 
-    async fn copy(&self, source: &Endpoint, piece: Piece) -> Result<()> {
+    async fn copy(
+        self: Arc<Self>,
+        source: Endpoint,
+        piece: Piece,
+        _budget: OwnedSemaphorePermit,
+    ) -> Result<Piece> {
         if piece.zero {
             self.write_zeroes(piece.offset, piece.len).await?;
         } else {
@@ -241,7 +251,7 @@ impl CopyState {
             self.write(piece.offset, data).await?;
         }
         self.progress.advance(piece.len);
-        Ok(())
+        Ok(piece)
     }
 
     pub(super) async fn write_zeroes(&self, offset: u64, len: u64) -> Result<()> {
@@ -330,12 +340,7 @@ pub(super) async fn run(
         while let Some(result) = tasks.try_join_next() {
             watermark.finish(&result.context("copy")??);
         }
-        let (copy_state, source) = (Arc::clone(copy_state), source.clone());
-        tasks.spawn(async move {
-            copy_state.copy(&source, piece).await?;
-            drop(permit);
-            Ok(piece)
-        });
+        tasks.spawn(Arc::clone(copy_state).copy(source.clone(), piece, permit));
     }
     loop {
         tokio::select! {
@@ -348,6 +353,47 @@ pub(super) async fn run(
     }
     debug_assert_eq!(watermark.done, end, "all pieces must have finished");
     writer.close(watermark.done).await
+}
+
+/// Copies single ranges, without a journal. Dropping it aborts the pieces in flight.
+pub(super) struct RangeCopy {
+    copy_state: Arc<CopyState>,
+    tasks: JoinSet<Result<Piece>>,
+}
+
+impl RangeCopy {
+    pub(super) fn new(target: Endpoint, progress: Arc<Progress>) -> Self {
+        Self {
+            copy_state: Arc::new(CopyState::new(target, progress, false)),
+            tasks: JoinSet::new(),
+        }
+    }
+
+    /// Starts all pieces of `planner`. Its range must not overlap an earlier one.
+    pub(super) async fn add(&mut self, mut planner: Planner) -> Result<()> {
+        while let Some(piece) = planner.next().await? {
+            let permit = self.copy_state.reserve(piece.cost()).await;
+            while let Some(result) = self.tasks.try_join_next() {
+                result.context("copy")??;
+            }
+            // No journal takes the samples away.
+            lock(&self.copy_state.samples).clear();
+            self.tasks.spawn(Arc::clone(&self.copy_state).copy(
+                planner.source.clone(),
+                piece,
+                permit,
+            ));
+        }
+        Ok(())
+    }
+
+    /// Waits for all pieces, and syncs the target.
+    pub(super) async fn finish(mut self) -> Result<()> {
+        while let Some(result) = self.tasks.join_next().await {
+            result.context("copy")??;
+        }
+        self.copy_state.target.sync().await
+    }
 }
 
 /// Saves the journal in the background.
@@ -417,56 +463,4 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::file::LocalFile;
-    use super::*;
-
-    #[test]
-    fn zero_runs_are_detected_per_chunk() {
-        let mut data = vec![0; 4 * ZERO_GRAIN + 10];
-        assert_eq!(runs(&data), [(data.len(), true)]);
-        data[ZERO_GRAIN] = 1;
-        let expected = [(ZERO_GRAIN, true), (ZERO_GRAIN, false), (2 * ZERO_GRAIN + 10, true)];
-        assert_eq!(runs(&data), expected);
-        assert_eq!(runs(&[1, 0]), [(2, false)]);
-        assert_eq!(runs(&[]), []);
-    }
-
-    #[test]
-    fn the_watermark_stops_at_a_gap() {
-        let piece = |offset, len| Piece { offset, len, zero: false };
-        let mut watermark = Watermark::new(10);
-        watermark.finish(&piece(20, 10));
-        watermark.finish(&piece(40, 10));
-        assert_eq!(watermark.done, 10);
-        watermark.finish(&piece(10, 10));
-        assert_eq!(watermark.done, 30);
-        watermark.finish(&piece(30, 10));
-        assert_eq!((watermark.done, watermark.beyond.len()), (50, 0));
-    }
-
-    #[tokio::test]
-    async fn a_source_is_cut_at_holes_and_boundaries_up_to_the_targets_end() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = LocalFile::create(&directory.path().join("image"), 5 << 20, 0).unwrap();
-        file.write(1 << 20, vec![1; 3 << 19].into()).await.unwrap();
-        let source = Endpoint::File(Arc::new(file));
-        let mut planner = Planner::new(source, 4096, 3 << 30);
-        let mut pieces = Vec::new();
-        while let Some(Piece { offset, len, zero }) = planner.next().await.unwrap() {
-            pieces.push((offset, offset + len, zero));
-        }
-        let mib = |mib: u64| mib << 20;
-        let data_end = mib(1) + (3 << 19);
-        let expected = [
-            (4096, mib(1), true),
-            (mib(1), mib(2), false),
-            (mib(2), data_end, false),
-            (data_end, mib(5), true),
-            (mib(5), mib(5 + 1024), true),
-            (mib(5 + 1024), mib(5 + 2048), true),
-            (mib(5 + 2048), mib(3072), true),
-        ];
-        assert_eq!(pieces, expected);
-    }
-}
+mod tests;

@@ -531,6 +531,11 @@ fn attach_error(config: &RemoteConfig, error: ConnectError) -> anyhow::Error {
         ConnectError::Refused { error: option_reply::ERR_TLS_REQD, .. } => {
             return refused(NOT_ALLOWED).hint(TLS_HINT).into();
         }
+        ConnectError::Refused { error: option_reply::ERR_POLICY, .. }
+            if config.export.as_str().starts_with(&format!("{name}@single:")) =>
+        {
+            return refused(CONFLICT).into();
+        }
         ConnectError::Handshake(ClientHandshakeError::TlsRefused { .. }) => {
             let hint = "start the server with --tls, or use neither nbds:// nor a TLS directory";
             return refused(FAILED).hint(hint).into();

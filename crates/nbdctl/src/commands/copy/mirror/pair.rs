@@ -1,0 +1,169 @@
+//! Finds the source and its standby, and decides whether a round may run between them.
+
+use std::cell::Cell;
+
+use nbd_api::{Cluster, CreateVolume, DELETED_LABEL, STANDBY_OF_LABEL, Timestamp, Volume};
+use nbd_model::limits::VOLUME_BYTES_MIN;
+
+use super::site::Site;
+use crate::api::Url;
+use crate::commands::copy::managed::ManagedCluster;
+use crate::commands::copy::restore::UNFINISHED;
+use crate::failure::{CONFLICT, Failure, NOT_FOUND, UNAVAILABLE};
+use crate::{human, shell, standby};
+
+pub(super) const OVERWRITE_HINT: &str =
+    "--overwrite keeps its content in a snapshot, and then replaces it";
+
+/// What all rounds of one command share.
+pub(super) struct Mirror<'a> {
+    pub(super) name: &'a str,
+    pub(super) from: ManagedCluster<'a>,
+    pub(super) to: ManagedCluster<'a>,
+    /// Whether `--overwrite` is set, and no round has been opened yet.
+    pub(super) may_overwrite: &'a Cell<bool>,
+}
+
+/// The two volumes of a round.
+pub(super) struct Pair<'a> {
+    pub(super) source: Site<'a>,
+    pub(super) standby: Site<'a>,
+    /// Identifies the source in the label of the standby.
+    pub(super) identity: String,
+}
+
+/// Why a round has not completed.
+pub(super) enum RoundError {
+    /// The user must decide how to go on.
+    Refused(Failure),
+    /// A later round may succeed.
+    Failed(Failure),
+}
+
+impl From<Failure> for RoundError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl Mirror<'_> {
+    /// Finds both volumes, and creates a missing standby.
+    pub(super) async fn pair(&self) -> Result<Pair<'_>, RoundError> {
+        // The standby comes first, so that a promotion ends the mirror while the source is down.
+        let found = look_up(&self.to, self.name).await;
+        let (to_id, existing) = found.map_err(|failure| self.blame_file(failure))?;
+        if let Some(volume) = &existing {
+            self.check_standby(volume, None)?;
+        }
+        let (from_id, source) = look_up(&self.from, self.name).await?;
+        if from_id == to_id {
+            let failure = Failure::usage(format!("both clusters have the ID {to_id}"));
+            return Err(RoundError::Refused(failure.hint("--to must name another cluster")));
+        }
+        let source = source.ok_or_else(|| {
+            let message = format!("there is no volume {:?}", self.name);
+            RoundError::Refused(Failure::new(NOT_FOUND, message))
+        })?;
+        check_source(&source)?;
+        // A rebuilt cluster repeats the ids of volumes, and may have been given its old ID.
+        let created = source.created.map_or(0, Timestamp::as_millisecond);
+        let identity = format!("{from_id}-{}-{created}", source.id);
+        let standby = match existing {
+            Some(volume) => volume,
+            None => self.create_standby(&source, &identity).await?,
+        };
+        self.check_standby(&standby, Some(&identity))?;
+        // A writer would disturb a volume of this name if the NBD address led to another cluster.
+        if let Err(failure) = self.to.attach_to_read(&standby).await {
+            // A promotion ends the session, which then seems to be in another cluster.
+            if let Ok(Some(now)) = self.to.details(self.name).await {
+                self.check_standby(&now.volume, None)?;
+            }
+            return Err(self.blame_file(failure).into());
+        }
+        Ok(Pair {
+            source: Site { cluster: &self.from, volume: source, peer: to_id },
+            standby: Site { cluster: &self.to, volume: standby, peer: from_id },
+            identity,
+        })
+    }
+
+    /// Refuses a volume that is no standby, or that of another source than `identity`.
+    pub(super) fn check_standby(
+        &self,
+        volume: &Volume,
+        identity: Option<&str>,
+    ) -> Result<(), RoundError> {
+        let what = match standby::source_of(volume) {
+            _ if self.may_overwrite.get() => return Ok(()),
+            None => "is no standby: it was promoted, or never was one",
+            Some(source) if identity.is_none_or(|it| it == source) => return Ok(()),
+            Some(_) => "is the standby of another volume: the source may have been recreated",
+        };
+        Err(RoundError::Refused(self.conflict(what).hint(OVERWRITE_HINT)))
+    }
+
+    /// A conflict whose message begins with the standby.
+    pub(super) fn conflict(&self, what: &str) -> Failure {
+        let server = &self.to.client.settings().server;
+        Failure::new(CONFLICT, format!("{} at {server} {what}", human::name(self.name)))
+    }
+
+    /// Copies no labels, because they can grant access to the projects of the other cluster.
+    async fn create_standby(&self, source: &Volume, identity: &str) -> Result<Volume, Failure> {
+        let request = CreateVolume {
+            name: source.name.clone(),
+            size: Some(source.size),
+            description: source.description.clone(),
+            labels: [(STANDBY_OF_LABEL.to_owned(), standby::label(identity, None))].into(),
+            source: None,
+            snapshot_schedule: None,
+            iops_limit: None,
+            bandwidth_limit: None,
+        };
+        let url = Url::new("/volumes");
+        Ok(self.to.call(Box::new(move |client| client.post(&url, &request))).await?.parse()?)
+    }
+
+    /// Replaces the usual hints, whose flags and variables do not apply to the standby's cluster.
+    fn blame_file(&self, failure: Failure) -> Failure {
+        let file = self.to.client.settings().config.display();
+        failure.without_notes().hint(format!("check the standby's cluster, and its file {file}"))
+    }
+}
+
+/// Refuses a source whose content must not replace a good copy.
+pub(super) fn check_source(volume: &Volume) -> Result<(), RoundError> {
+    // The CSI driver empties such a volume, and keeps it only for its snapshots.
+    if volume.labels.contains_key(DELETED_LABEL) && volume.size == VOLUME_BYTES_MIN {
+        let message = format!("the claim of volume {:?} was deleted", volume.name);
+        return Err(RoundError::Refused(Failure::new(NOT_FOUND, message)));
+    }
+    if volume.description.starts_with(UNFINISHED) {
+        let message = format!("a restore into {} has not finished", human::name(&volume.name));
+        return Err(Failure::new(CONFLICT, message).hint("finish the restore first").into());
+    }
+    // During its own rounds, a standby has a mix of old and new data.
+    if standby::source_of(volume).is_none() {
+        return Ok(());
+    }
+    let message = format!("the source {} is itself a standby", human::name(&volume.name));
+    let promote = shell::nbdctl("volume promote", &[&volume.name]);
+    let hint = format!("mirror the original volume, or run `{promote}` first");
+    Err(RoundError::Refused(Failure::new(CONFLICT, message).hint(hint)))
+}
+
+/// The ID of a cluster, and its volume with this name.
+async fn look_up(
+    cluster: &ManagedCluster<'_>,
+    name: &str,
+) -> Result<(String, Option<Volume>), Failure> {
+    let volume = cluster.details(name).await?.map(|details| details.volume);
+    let id = cluster.retry(|client| {
+        client.fetch::<Cluster>(&Url::new("/cluster"))?.id.ok_or_else(|| {
+            let message = format!("the cluster at {} reports no ID", client.settings().server);
+            Failure::new(UNAVAILABLE, message).hint("`nbdctl cluster upgrade` gives it one")
+        })
+    });
+    Ok((id.await?, volume))
+}

@@ -1,0 +1,165 @@
+//! Holds the standby as its single writer, which keeps other mirrors and clients out of a round.
+//!
+//! Each round has a new writer ID, and writes only through connections that resume it. The shard's
+//! log refuses these after a rollback or another writer, however long this process was paused.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use nbd_api::{ResizeVolume, Session, Volume};
+use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_SIZE_MULTIPLE};
+
+use super::site::Site;
+use crate::api::{ListScope, Url};
+use crate::commands::copy::endpoint::Endpoint;
+use crate::commands::copy::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, export_name, volume_url};
+use crate::commands::copy::remote::{Remote, RemoteConfig};
+use crate::failure::{CONFLICT, Failure};
+use crate::human;
+use crate::standby::ROUND_LABEL;
+
+/// Begins the writer IDs of mirrors: "mirror" in ASCII. A mirror ends the right of no other writer.
+const ID_PREFIX: &str = "6d6972726f72";
+
+/// Precedes the writer ID in the field `holder` of a volume.
+const HOLDER_PREFIX: &str = "writer ";
+
+pub(super) struct Writer<'a> {
+    site: &'a Site<'a>,
+    pub(super) id: &'a str,
+    pub(super) endpoint: Endpoint,
+    /// Whether the previous writer was an interrupted round, whose changes need no protection.
+    pub(super) continues_round: bool,
+}
+
+pub(super) fn new_id() -> String {
+    format!("{ID_PREFIX}{:020x}", rand::random::<u128>() >> 48)
+}
+
+impl<'a> Writer<'a> {
+    /// Fails with a conflict if another writer stays attached.
+    pub(super) async fn attach(site: &'a Site<'a>, id: &'a str) -> Result<Self, Failure> {
+        let started_at = Instant::now();
+        loop {
+            let interrupted = release_interrupted(site).await?;
+            if let Some(last) = &interrupted {
+                // If this round fails right after its attach, it must not look like a stranger.
+                site.label(&[(ROUND_LABEL, Some(&format!("{last} {id}")))]).await?;
+            }
+            match connect(site, id).await? {
+                Ok(_first) => {
+                    let endpoint = resume(site, id).await??;
+                    return Ok(Self { site, id, endpoint, continues_round: interrupted.is_some() });
+                }
+                Err(refusal) if started_at.elapsed() >= DETACH_TIMEOUT => return Err(refusal),
+                Err(_) => tokio::time::sleep(DETACH_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Proves that the volume has had no rollback and no other writer since the attach.
+    pub(super) async fn confirm(&self) -> Result<Volume, Failure> {
+        // The read also resumes a lost connection.
+        self.endpoint.read(0, vec![0; 512]).await?;
+        let details = self.site.details().await?;
+        if details.holder == Some(holder(self.id)) {
+            return Ok(details.volume);
+        }
+        let name = human::name(&details.volume.name);
+        Err(Failure::new(CONFLICT, format!("another writer has taken the standby {name}")))
+    }
+
+    /// Gives the volume a new size. A promotion would give it `promoted_size`.
+    pub(super) async fn resize(
+        &mut self,
+        size: u64,
+        promoted_size: Option<u64>,
+    ) -> Result<(), Failure> {
+        let now = self.endpoint.size();
+        // The control API checks the holder, but the log checks only the size from which a shrink
+        // starts. With another size than after a promotion, the log refuses a late shrink too.
+        let detour = (size < now && promoted_size == Some(now))
+            .then(|| (now + VOLUME_SIZE_MULTIPLE).min(VOLUME_BYTES_MAX));
+        for size in detour.into_iter().chain([size]) {
+            let url = volume_url(&self.site.volume.name).then("resize");
+            let url = url.with("holder", holder(self.id));
+            let request = ResizeVolume { size, force: size < now };
+            self.site.cluster.call(Box::new(move |client| client.post(&url, &request))).await?;
+        }
+        self.endpoint = resume(self.site, self.id).await??;
+        Ok(())
+    }
+}
+
+/// Waits until the volume is free of a dropped writer. An exit could otherwise lose the request to
+/// disconnect, and the writer would keep its right.
+pub(super) async fn wait_released(site: &Site<'_>, id: &str) -> Option<Volume> {
+    let started_at = Instant::now();
+    loop {
+        let details = site.cluster.details(&site.volume.name).await.ok()??;
+        if details.holder != Some(holder(id)) || started_at.elapsed() >= DETACH_TIMEOUT {
+            return Some(details.volume);
+        }
+        tokio::time::sleep(DETACH_INTERVAL / 10).await;
+    }
+}
+
+/// Resumes and disconnects an interrupted mirror, which may still hold the volume. A fence would be
+/// simpler, but a late one could hit the client of a promoted volume.
+///
+/// Returns the ID of the last writer, if that belongs to the open round.
+async fn release_interrupted(site: &Site<'_>) -> Result<Option<String>, Failure> {
+    let details = site.details().await?;
+    let label = details.volume.labels.get(ROUND_LABEL).map_or("", String::as_str);
+    let mut of_round = label.split(' ').filter(|id| id.starts_with(ID_PREFIX));
+    if let Some(holder) = &details.holder {
+        let id = holder.trim_start_matches(HOLDER_PREFIX);
+        if id.starts_with(ID_PREFIX) && !is_attached(site, id).await? {
+            drop(resume(site, id).await?);
+        }
+        return Ok(of_round.find(|it| *it == id).map(str::to_owned));
+    }
+    for id in of_round {
+        // Only the last writer can resume.
+        if resume(site, id).await?.is_ok() {
+            return Ok(Some(id.to_owned()));
+        }
+    }
+    Ok(None)
+}
+
+async fn is_attached(site: &Site<'_>, id: &str) -> Result<bool, Failure> {
+    let (url, id) = (Url::new("/sessions").with("volume", &site.volume.name), Some(id.to_owned()));
+    let found = site.cluster.retry(move |client| {
+        let mut is_found = false;
+        client.pages(&url, ListScope::All, |page: Vec<Session>| {
+            is_found |= page.iter().any(|it| it.writer_id == id && it.attachment.is_some());
+            Ok(())
+        })?;
+        Ok(is_found)
+    });
+    found.await
+}
+
+fn holder(id: &str) -> String {
+    format!("{HOLDER_PREFIX}{id}")
+}
+
+async fn resume(site: &Site<'_>, id: &str) -> Result<Result<Endpoint, Failure>, Failure> {
+    connect(site, &format!("{id},resume")).await
+}
+
+/// The inner error says that another writer or a rollback has come between.
+async fn connect(site: &Site<'_>, writer: &str) -> Result<Result<Endpoint, Failure>, Failure> {
+    let Site { cluster, volume, .. } = site;
+    let export = export_name(&format!("{}@single:{writer}", volume.name))?;
+    let config = cluster.flags.remote_config(&export, Some(cluster.reference(volume)));
+    let config = RemoteConfig { name: volume.name.clone(), ..config };
+    match Remote::open(config, Arc::clone(cluster.progress)).await {
+        Ok(remote) => Ok(Ok(Endpoint::Remote(Arc::new(remote)))),
+        Err(error) => match Failure::from(error) {
+            refusal if refusal.code() == CONFLICT => Ok(Err(refusal)),
+            failure => Err(failure),
+        },
+    }
+}

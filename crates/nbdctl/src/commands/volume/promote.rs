@@ -1,0 +1,109 @@
+//! `nbdctl volume promote`: turns a standby into an ordinary volume.
+
+use nbd_api::{RollbackVolume, RolledBack, STANDBY_OF_LABEL, Snapshot, Timestamp, VolumeDetails};
+use serde_json::json;
+
+use super::url;
+use crate::api::{Client, ListScope};
+use crate::commands::snapshot::url_of_volume;
+use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::output::{CommandContext, check_complete, terminal};
+use crate::{human, standby};
+
+pub(super) const HELP: &str = "\
+Example:
+  nbdctl volume promote db --config site-b.toml
+
+The volume gets the content of the last round that `nbdctl mirror` has completed. Its clients are
+disconnected, and running mirrors end. The source's cluster need not answer. A repeated command
+changes no data. If the volume is no standby, or has no complete round, the exit code is 3.";
+
+/// A running mirror can replace the chosen snapshot, but only once in each round.
+const ATTEMPTS: usize = 3;
+
+struct Promotion {
+    snapshot: Snapshot,
+    saved_as: Option<String>,
+    repeated: bool,
+}
+
+pub(super) fn run(mut context: CommandContext, name: &str, yes: bool) -> Result<(), Failure> {
+    let mut attempts = 1;
+    let Promotion { snapshot, saved_as, repeated } = loop {
+        match promote(&context.client, name, yes || attempts > 1) {
+            // Another promotion that has chosen another snapshot causes a conflict.
+            Err(it) if matches!(it.code(), NOT_FOUND | CONFLICT) && attempts < ATTEMPTS => {
+                attempts += 1;
+            }
+            result => break result?,
+        }
+    };
+    let (now, time) = (Timestamp::now(), standby::content_time(&snapshot));
+    if context.out.is_json() {
+        let report = json!({
+            "volume": name,
+            "snapshot": snapshot.name,
+            "time": time,
+            "age_seconds": time.map(|time| now.duration_since(time).as_secs().max(0)),
+            "saved_as": saved_as,
+            "repeated": repeated,
+        });
+        return context.out.print(&format!("{report}\n"));
+    }
+    let verb = if repeated { "was already promoted" } else { "promoted" };
+    let (name, time) = (human::name(name), human::moment(now, time));
+    context.out.print_message(&format!("{name} {verb}, with the data of {time}"))?;
+    let Some(saved) = saved_as.as_deref().map(human::name) else { return Ok(()) };
+    context.out.print_message(&format!("The snapshot {saved} has its previous content."))
+}
+
+fn promote(client: &Client, name: &str, yes: bool) -> Result<Promotion, Failure> {
+    let VolumeDetails { volume, parent, .. } = client.fetch(&url(name))?;
+    let (snapshots, shown) = (snapshots(client, name)?, human::name(name));
+    if standby::source_of(&volume).is_none() {
+        if volume.labels.contains_key(STANDBY_OF_LABEL) {
+            client.patch(&url(name), &standby::remove_labels())?;
+        }
+        let snapshot = parent
+            .and_then(|parent| snapshots.into_iter().find(|it| it.id == parent.id))
+            .filter(|it| standby::content_time(it).is_some())
+            .ok_or_else(|| {
+                Failure::new(CONFLICT, format!("{shown} is no standby, so clients can use it"))
+                    .hint("name the cluster of the standby with --config or --server")
+            })?;
+        return Ok(Promotion { snapshot, saved_as: None, repeated: true });
+    }
+    let snapshot = standby::newest_complete(&snapshots).cloned().ok_or_else(|| {
+        Failure::new(CONFLICT, format!("the standby {shown} has no complete copy"))
+            .hint("let `nbdctl mirror` finish a round, or restore a backup")
+            .hint("after --overwrite, `nbdctl volume rollback` to before-mirror-TIME undoes it")
+    })?;
+    let time = human::moment(Timestamp::now(), standby::content_time(&snapshot));
+    terminal::confirm(&format!("Promote {shown} with the data of {time}?"), yes)?;
+    // The question can stay open for a long time.
+    if standby::branch(&client.fetch(&url(name))?) != standby::branch(&volume) {
+        return Err(Failure::new(CONFLICT, format!("{shown} was rolled back meanwhile")));
+    }
+    // All promotions of one standby have the same key, so only one of them rolls back.
+    let key = format!("promote-{}", standby::branch(&volume));
+    let request =
+        RollbackVolume { snapshot: snapshot.name.clone(), force: true, discard_current: false };
+    let RolledBack { volume, saved_as, repeated } =
+        client.create(&url(name).then("rollback"), &request, Some(&key))?.parse()?;
+    // After another promotion, the volume may have become a standby again.
+    if standby::source_of(&volume).is_none() {
+        client.patch(&url(name), &standby::remove_labels()).map_err(|failure| {
+            failure.hint("the volume is promoted; repeat the command to remove its old labels")
+        })?;
+    }
+    Ok(Promotion { snapshot, saved_as, repeated })
+}
+
+fn snapshots(client: &Client, name: &str) -> Result<Vec<Snapshot>, Failure> {
+    let mut snapshots = Vec::new();
+    let missing = client.pages(&url_of_volume(name), ListScope::All, |page: Vec<Snapshot>| {
+        snapshots.extend(page);
+        Ok(())
+    })?;
+    check_complete(&missing).map(|()| snapshots)
+}

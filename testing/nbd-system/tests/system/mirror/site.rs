@@ -1,0 +1,138 @@
+//! One of the clusters of a mirror. Its volume is named `db`.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use nbd_testkit::{Cluster, Snapshots, nbdctl, wait_until};
+use serde_json::{Value, json};
+
+use super::gate::Gate;
+use crate::up::support::exits;
+
+pub(super) const CHUNK: u64 = 64 << 10;
+
+pub(super) struct Site {
+    pub(super) api: Snapshots,
+    pub(super) cluster: Cluster,
+    pub(super) gate: Gate,
+    pub(super) config: PathBuf,
+}
+
+/// A source with data in the chunks 0 and 15 of 16, and a cluster with its standby.
+pub(super) fn mirrored() -> (Site, Site) {
+    let (a, b) = (Site::start(), Site::start());
+    a.api.create_volume("db", 16 * CHUNK);
+    a.write(&[0, 15], 1);
+    assert!(a.round(&b, &[])["base"].is_null());
+    (a, b)
+}
+
+impl Site {
+    pub(super) fn start() -> Self {
+        let cluster = Cluster::start();
+        let api = Snapshots::of(&cluster);
+        let gate = Gate::new(api.control().http_address());
+        let site = Self { config: cluster.directory().join("nbdctl.toml"), api, cluster, gate };
+        site.configure(site.gate.port, site.nbd_port(), "");
+        site
+    }
+
+    pub(super) fn nbd_port(&self) -> u16 {
+        self.cluster.front().nbd_address().1
+    }
+
+    pub(super) fn configure(&self, api: u16, nbd: u16, more: &str) {
+        let text = format!("server = 'http://127.0.0.1:{api}'\nnbd = '127.0.0.1:{nbd}'\n{more}");
+        fs::write(&self.config, text).unwrap();
+    }
+
+    pub(super) fn nbdctl(&self, arguments: &[&str]) -> Command {
+        let mut command = nbdctl();
+        command.args(arguments).arg("--config").arg(&self.config);
+        command
+    }
+
+    pub(super) fn mirror(&self, to: &Self, flags: &[&str]) -> Command {
+        let mut command = self.nbdctl(&["mirror", "db"]);
+        command.arg("--to").arg(&to.config).args(flags);
+        command
+    }
+
+    /// Runs a round, checks that both volumes are equal, and returns the report.
+    #[track_caller]
+    pub(super) fn round(&self, to: &Self, flags: &[&str]) -> Value {
+        let (report, _) = exits(self.mirror(to, flags).arg("--json"), 0);
+        assert!(to.read("ro") == self.read("ro"), "the standby differs");
+        serde_json::from_slice(&report).unwrap()
+    }
+
+    /// Runs a round that must end with a conflict, and must not change the data of `to`.
+    #[track_caller]
+    pub(super) fn refuses(&self, to: &Self, reason: &str) {
+        let before = to.read("ro");
+        let (_, errors) = exits(&mut self.mirror(to, &[]), 3);
+        assert!(errors.contains(reason), "{errors}");
+        assert!(to.read("ro") == before, "the refused round has written");
+    }
+
+    pub(super) fn promotion(&self) -> Command {
+        self.nbdctl(&["volume", "promote", "db", "--json"])
+    }
+
+    #[track_caller]
+    pub(super) fn promote(&self) -> Value {
+        serde_json::from_slice(&exits(&mut self.promotion(), 0).0).unwrap()
+    }
+
+    /// Writes the first block of these chunks.
+    #[track_caller]
+    pub(super) fn write(&self, chunks: &[u64], byte: u8) {
+        let mut client = self.cluster.front().connect("db").unwrap();
+        chunks.iter().for_each(|chunk| client.write(chunk * CHUNK, &[byte; 4096]).unwrap());
+        client.disconnect().unwrap();
+    }
+
+    /// The content of a snapshot, or with `ro` of the volume.
+    #[track_caller]
+    pub(super) fn read(&self, suffix: &str) -> Vec<u8> {
+        let mut client = self.cluster.front().connect(&format!("db@{suffix}")).unwrap();
+        let content = client.read(0, usize::try_from(client.size()).unwrap()).unwrap();
+        client.disconnect().unwrap();
+        content
+    }
+
+    pub(super) fn resize(&self, size: u64) {
+        let body = json!({"size": size, "force": true}).to_string();
+        let response = self.api.control().send("POST", "/api/v1/volumes/db/resize", &[], &body);
+        assert_eq!(response.status, 200, "{}", response.body);
+    }
+
+    pub(super) fn fence(&self) {
+        exits(&mut self.nbdctl(&["volume", "fence", "db"]), 0);
+    }
+
+    pub(super) fn labels(&self) -> Value {
+        self.api.get("/volumes/db")["labels"].take()
+    }
+
+    /// Oldest first.
+    pub(super) fn snapshots(&self) -> Vec<Value> {
+        let mut page = self.api.get("/volumes/db/snapshots?limit=1000");
+        serde_json::from_value(page["items"].take()).unwrap()
+    }
+
+    /// Waits until no session is left. A mirror deletes no snapshot that has one.
+    pub(super) fn wait_idle(&self) {
+        wait_until("the end of all sessions", || self.api.get("/sessions")["items"] == json!([]));
+    }
+
+    /// Deletes the newest snapshot, and takes one with the same name and labels.
+    pub(super) fn replace_snapshot(&self) {
+        let old = self.snapshots().pop().unwrap();
+        self.api.delete(old["id"].as_str().unwrap());
+        let body = json!({"name": old["name"], "labels": old["labels"]}).to_string();
+        let response = self.api.control().send("POST", "/api/v1/volumes/db/snapshots", &[], &body);
+        assert_eq!(response.status, 201, "{}", response.body);
+    }
+}
