@@ -54,7 +54,7 @@ impl<'a> ManagedCluster<'a> {
         tokio::task::spawn_blocking(move || call(&client)).await.context("call the control API")?
     }
 
-    /// Like [`Self::call`], but repeats the call for `--retry-for` while the cluster is unavailable.
+    /// Like [`Self::call`], but repeats it for `--retry-for` while the cluster is unavailable.
     pub(super) async fn retry<T: Send + 'static>(
         &self,
         call: impl Fn(&Client) -> Result<T, Failure> + Send + Sync + 'static,

@@ -151,8 +151,10 @@ pub(super) async fn prune(
         progress.info(&format!("{name}: {verb} the backup of {:.0}", backup.snapshot.created));
     }
     let (freed, kept) = (bytes(report.deleted_bytes), human::counted(report.kept as u64, "backup"));
-    let packs = human::counted(report.deleted_packs, "unused pack");
-    progress.info(&format!("{name}: {verb} {packs} ({freed}); {kept} left"));
+    progress.info(&match report.deleted_packs {
+        0 => format!("{name}: no unused data; {kept} left"),
+        _ => format!("{name}: {verb} {freed} of unused data; {kept} left"),
+    });
     Ok(report)
 }
 

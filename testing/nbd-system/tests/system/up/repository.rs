@@ -233,7 +233,7 @@ fn a_standby_or_an_emptied_volume_does_not_become_the_newest_backup() {
     site.report("backup r");
     site.run("volume resize db --size=4KiB --shrink-and-lose-data");
     site.copy("backup r", 0, &["skipping db", "backed up 0 volumes"]);
-    site.run("volume set db --label cinderblock/standby-of=other");
+    site.run("volume set db --label cinderblock/standby-of=other/0");
     site.copy("backup r db", 3, &["it is a standby"]);
     site.copy("restore r --overwrite", 3, &["is a standby"]);
     assert_eq!(site.backups().len(), 1);

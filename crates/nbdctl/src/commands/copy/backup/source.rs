@@ -75,8 +75,8 @@ impl Source for VolumeSource<'_> {
     }
 
     async fn take_snapshot(&self, name: &str) -> Result<Snapshot, SourceError> {
-        // A snapshot with too long a name could never be read.
-        export_name(&format!("{}@{name}", self.volume))?;
+        export_name(&format!("{}@{name}", self.volume))
+            .map_err(|_| refusal("its name is too long for NBD to read a snapshot"))?;
         let labels = [(BACKUP_LABEL.to_owned(), self.repository.clone())].into();
         self.require_fit().await?;
         let snapshot = self.cluster.take_snapshot(self.volume, name, labels).await?;

@@ -15,8 +15,8 @@ use crate::commands::copy::{key_file, print_json};
 use crate::failure::{CONFLICT, Failure};
 
 pub(super) const HELP: &str = "\
-The bucket, or the parent of the directory, must exist. If the key file exists, the repository gets
-that key. Your later commands on this machine find the file by themselves.
+A bucket must exist, and a directory must be new or empty. If the key file exists, the repository
+gets that key. Your later commands on this machine find the file by themselves.
 
 Keep a copy of the key in another place. Without it, nobody can read the backups.
 
