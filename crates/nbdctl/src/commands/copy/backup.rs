@@ -10,7 +10,7 @@ mod source;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nbd_api::{DELETED_LABEL, STANDBY_OF_LABEL, Snapshot, Volume};
+use nbd_api::{DELETED_LABEL, Snapshot, Volume};
 use nbd_model::Schedule;
 use nbd_model::snapshot::KEEP_LABEL;
 
@@ -24,7 +24,7 @@ use crate::api::{ApiFlags, ListScope, Url};
 use crate::commands::snapshot::url_of;
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::labels::{self, Label};
-use crate::{human, output};
+use crate::{human, output, standby};
 
 /// The size of a deleted CSI claim. A rollback rescues the claim, but keeps its label.
 const EMPTIED_BYTES: u64 = 4096;
@@ -144,7 +144,7 @@ fn selected(args: &Args, cluster: &ManagedCluster<'_>) -> Result<(Vec<Volume>, V
 
 /// Why the present content of a volume must not count as its backup.
 fn why_unfit(volume: &Volume) -> Option<&'static str> {
-    if volume.labels.contains_key(STANDBY_OF_LABEL) {
+    if standby::source_of(volume).is_some() {
         Some(IS_STANDBY)
     } else if volume.labels.contains_key(DELETED_LABEL) && volume.size == EMPTIED_BYTES {
         Some("it was deleted, and only holds snapshots")

@@ -230,6 +230,7 @@ fn a_standby_or_an_emptied_volume_does_not_become_the_newest_backup() {
     let site = start(&noise(1, CHUNK));
     // A rollback has left these labels behind.
     site.run("volume set db --label cinderblock/deleted=true");
+    site.run("volume set db --label cinderblock/standby-of=other/earlier");
     site.report("backup r");
     site.run("volume resize db --size=4KiB --shrink-and-lose-data");
     site.copy("backup r", 0, &["skipping db", "backed up 0 volumes"]);

@@ -8,9 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use nbd_api::{
-    BACKUP_LABEL, Cluster, STANDBY_OF_LABEL, Snapshot, Timestamp, Volume, VolumeDetails,
-};
+use nbd_api::{BACKUP_LABEL, Cluster, Snapshot, Timestamp, Volume, VolumeDetails};
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -27,7 +25,7 @@ use crate::commands::copy::manifest::{
 use crate::commands::copy::snapshots::unique_name;
 use crate::commands::copy::{CopyFlags, print_json};
 use crate::failure::{CONFLICT, Failure, UNAVAILABLE};
-use crate::{human, output};
+use crate::{human, output, standby};
 
 /// Starts the label of a temporary snapshot. A hash of the directory follows.
 const TEMPORARY: &str = "temporary-";
@@ -98,7 +96,7 @@ async fn save(
         progress.warn(&format!("{} was deleted", human::name(name)));
         return Ok(None);
     };
-    if volume.labels.contains_key(STANDBY_OF_LABEL) {
+    if standby::source_of(&volume).is_some() {
         return skip(args, &volume, IS_STANDBY, progress).map(|()| None);
     }
     let live = cluster.attach_to_read(&volume).await?;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nbd_access::{Labels, RULE_PREFIX, rule_labels};
-use nbd_api::{CreateVolume, ResizeVolume, STANDBY_OF_LABEL, UpdateVolume, Volume, VolumeDetails};
+use nbd_api::{CreateVolume, ResizeVolume, UpdateVolume, Volume, VolumeDetails};
 use nbd_model::limits::LABELS_MAX;
 
 use super::saved::{Image, SavedVolume, is_copy_record};
@@ -25,7 +25,7 @@ use crate::commands::copy::progress::Progress;
 use crate::commands::copy::{claim, import, verify};
 use crate::commands::volume::rules::rules_line;
 use crate::failure::{CONFLICT, FAILED, Failure, UNAVAILABLE};
-use crate::{human, volume_ref};
+use crate::{human, standby, volume_ref};
 
 /// Precedes the volume's own schedule in the description of an unfinished volume.
 const PAUSED_SCHEDULE: &str = "; the restore has paused the snapshot schedule ";
@@ -222,7 +222,7 @@ impl Restore<'_> {
         loop {
             // The control API deletes by name.
             let now = self.unchanged(volume).await?;
-            if now.volume.labels.contains_key(STANDBY_OF_LABEL) {
+            if standby::source_of(&now.volume).is_some() {
                 return Err(Failure::new(
                     CONFLICT,
                     "the volume is a standby, so it was not replaced",
