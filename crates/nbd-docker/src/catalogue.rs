@@ -153,7 +153,8 @@ impl Catalogue {
         // The snapshots of a standby may be the last copy of a lost volume.
         ensure!(
             snapshots.iter().all(is_base) && !details.volume.labels.contains_key(STANDBY_OF_LABEL),
-            "the volume has snapshots: `nbdctl volume rm {volume} --with-snapshots` deletes them too"
+            "the volume has snapshots: \
+             `nbdctl volume rm {volume} --with-snapshots` deletes them too"
         );
         if details.attached.unwrap_or(details.sessions) > 0 {
             return Ok(false);

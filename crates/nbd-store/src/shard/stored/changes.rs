@@ -1,7 +1,7 @@
 //! Finds the chunks in which two snapshots differ, without reading their data.
 //!
-//! Each chunk of a snapshot has an *origin*: the newest layer or stored version that a read meets on
-//! its way through the ancestors. Equal origins prove equal bytes. Equal checksums would not.
+//! Each chunk of a snapshot has an *origin*: the newest layer or stored version that a read meets
+//! on its way through the ancestors. Equal origins prove equal bytes. Equal checksums would not.
 //!
 //! A chunk without a row and without an unflushed write has only zeroes. The scan skips such
 //! chunks, so its time does not depend on the size of the volume or of a trim.
@@ -109,7 +109,7 @@ impl StoredShard<'_> {
         let chains = chains(&state, snapshot, since)?;
         let lookups_max = scan.budget.min(LAYER_LOOKUPS_PER_LOCK);
         let unflushed = Unflushed::of(&state, &chains, scan.rest.clone(), lookups_max);
-        // A flatten may end meanwhile. The pin keeps the former parent until the transaction has it.
+        // A flatten may end meanwhile. The pin keeps the former parent for the transaction.
         let pin = Arc::clone(&state.pin);
         drop(state);
         let reader = self.shard.base.database().read_histories(self.shard.id)?;
