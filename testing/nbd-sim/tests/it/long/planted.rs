@@ -65,7 +65,7 @@ const SNAPSHOT_CASES: [(&str, &str, u64); 11] = [
     ("flatten-unnoticed", "flattens", 82),
     ("layer-left-open", "snapshots", 1),
     ("never-reclaimed", "snapshots", 1),
-    ("overlay-changes-missed", "snapshots", 1),
+    ("overlay-changes-missed", "snapshots", 3),
     ("overwrite-first", "snapshots", 5),
     ("parent-freed", "snapshots", 5),
     ("partial-history", "histories", 3),
