@@ -1,4 +1,4 @@
-//! Objects in an S3 bucket. `object_store` signs requests, repeats them, and pages through listings.
+//! Objects in an S3 bucket. `object_store` signs and repeats requests, and pages through listings.
 
 mod answer;
 mod settings;

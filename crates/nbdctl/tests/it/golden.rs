@@ -135,6 +135,7 @@ fn help_has_examples() {
         "repo forget",
         "repo unlock",
         "repo export",
+        "repo serve",
         "recover",
         "completions",
     ] {

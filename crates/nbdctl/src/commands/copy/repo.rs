@@ -5,6 +5,7 @@ mod delete;
 mod export;
 mod init;
 mod list;
+mod serve;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -74,6 +75,8 @@ enum Command {
     Unlock(delete::UnlockArgs),
     /// Copy a backup into a raw image.
     Export(export::Args),
+    /// Serve backups read-only over NBD, to mount them without a restore.
+    Serve(serve::Args),
 }
 
 /// The repository of a command.
@@ -121,6 +124,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             args.confirm()?;
             (INTERRUPTED, args.run(api_flags, progress).boxed_local())
         }
+        Command::Serve(args) => return serve::run(args, api_flags, progress),
         Command::Export(args) => {
             let export = export::run(args, quiet, api_flags, progress);
             (super::export_interrupted(&args.file), export.boxed_local())
