@@ -1,4 +1,4 @@
-# Builds an image that contains only Cinderblock's programs.
+# Builds an image that contains only Cinderblock's programs and the certificates of public CAs.
 #
 #   docker build -f deploy/Dockerfile -t cinderblock:dev .
 #       compiles the programs in a build image from a registry
@@ -32,6 +32,8 @@ ARG VERSION=dev
 ARG REVISION=unknown
 LABEL org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
+# Backups to S3 need the public CAs. `cargo xtask dist` puts ca-certificates.crt into this directory.
+COPY deploy/certs/ /etc/ssl/certs/
 COPY deploy/dist/ /bin/
 
 # A newer mkfs would enable features that the kernels of some machines cannot mount.
@@ -69,4 +71,5 @@ ARG VERSION=dev
 ARG REVISION=unknown
 LABEL org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /dist/ /bin/

@@ -9,7 +9,7 @@ image:
   pullSecrets: []
 
 # A Secret that you create. Its key `tokens` is the token file of the control API. Its key `token`
-# is the token of one admin, for the driver.
+# is the token of one admin, for the driver and for backups.
 tokenSecret: cinderblock-tokens
 
 # Gives each process the Secret cinderblock-tls-NAME, which you create with `nbdctl ca`.
@@ -75,3 +75,15 @@ driver:
     resizer: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
     snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0
     registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0
+
+backup:
+  # s3://BUCKET/PREFIX, after `nbdctl repo init`. If it is set, a CronJob makes backups.
+  repository: ""
+  schedule: "0 2 * * *"
+  # A Secret that you create, with the AWS_ variables, and with the key file as `key`.
+  secret: cinderblock-backup
+  # More arguments of `nbdctl backup`, such as ["--keep=daily:14 weekly:8"].
+  args: []
+  resources:
+    requests: {cpu: 500m, memory: 256Mi}
+    limits: {memory: 1Gi}

@@ -14,6 +14,12 @@ app.kubernetes.io/part-of: cinderblock, app.kubernetes.io/name: {{ . }}
 imagePullSecrets: [{{ range .Values.image.pullSecrets }}{name: {{ quote . }}}, {{ end }}]
 {{- end }}
 
+{{/* The URL of the control API. */}}
+{{- define "cinderblock.server" }}
+{{- $own := printf "%s://nbd-control.%s.svc:8080" (ternary "https" "http" .Values.tls) .Release.Namespace }}
+{{- .Values.driver.server | default $own }}
+{{- end }}
+
 {{/* A value as a YAML string. `quote` alone would write a million as 1e+06. */}}
 {{- define "cinderblock.text" }}
 {{- kindIs "string" . | ternary . (toJson .) | quote }}

@@ -21,6 +21,7 @@ from .refusals import REFUSALS
 
 CHART = str(DEPLOY / "chart")
 TOKEN = "0123456789abcdef" * 4
+KEY = "fedcba9876543210" * 4
 VOLUME = "kubernetes/pvc-1"
 # The load balancer, the control API, and both pods of the driver.
 OTHER_PODS = 4
@@ -35,6 +36,7 @@ VALUES = {
         # The fill of this machine's disk must not block moves.
         "env": {"NBD_CAPACITY": "10GiB", "NBD_LOG_SEGMENT_BYTES": "4MiB"},
     },
+    "backup": {"repository": "s3://bucket/prod", "args": ["--keep=daily:14 weekly:8"]},
     "driver": {
         "nodeSelector": {"kubernetes.io/hostname": "machine-1"},
         "storageClasses": {"slow": {"parameters": {"iops": 1_000_000, "bandwidth": "20MiB"}}},
@@ -201,6 +203,17 @@ def install_again_with_tls(release: Release) -> None:
     assert release.nbdctl_on_machine(f"export {VOLUME} -").startswith(TOKEN)
 
 
+def back_up(release: Release) -> None:
+    """Runs the pod of the CronJob, with a directory in place of the bucket."""
+    run("kubectl", "create", "secret", "generic", "cinderblock-backup", f"--from-literal=key={KEY}")
+    job = release.api.objects("cronjobs", "/apis/batch/v1")["nbd-backup"]["spec"]["jobTemplate"]
+    pod = release.kubelet.create(job["spec"]["template"] | {"metadata": {"name": "nbd-backup"}})
+    repository = ["/state/prod", "--key-file=/repository/key"]
+    pod.run("nbdctl", "repo", "init", *repository)
+    pod.run(*(word.replace("s3://bucket", "/state") for word in pod.command))
+    assert pod.run("nbdctl", "repo", "export", *repository, VOLUME, "-").startswith(TOKEN)
+
+
 def check_other_shapes(release: Release) -> None:
     """The API server accepts the driver alone, and the cluster alone on another class."""
     zones = ",".join(f"cluster.nodes.nbd-{n}.zone=rack-{n}" for n in (1, 2, 3))
@@ -227,6 +240,7 @@ STEPS = [
     replace_a_first_node,
     uninstall,
     install_again_with_tls,
+    back_up,
 ]
 
 

@@ -145,6 +145,8 @@ class Kubelet:
             variables |= self.api.objects("configmaps")[source["configMapRef"]["name"]]["data"]
         for variable in pod.container.get("env", []):
             match variable.get("valueFrom"):
+                case {"secretKeyRef": {"name": secret, "key": key, "optional": True}}:
+                    value = self.secret(secret).get(key, "")
                 case {"secretKeyRef": {"name": secret, "key": key}}:
                     value = self.secret(secret)[key]
                 case {"fieldRef": {"fieldPath": "spec.nodeName"}}:

@@ -13,7 +13,7 @@ PROGRAMS = ("nbd-replica", "nbd-lb", "nbd-control", "nbd-attach", "nbd-docker", 
 
 def check_systemd(_arguments: argparse.Namespace) -> None:
     analyze = tool("systemd-analyze", "systemd")
-    units = sorted((DEPLOY / "systemd").glob("*.service"))
+    units = sorted((DEPLOY / "systemd").glob("nbd-*"))
     assert units, "no units"
     with tempfile.TemporaryDirectory() as temporary:
         # systemd-analyze needs existing programs, and an instance name for each template.

@@ -3,16 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::tree::Tree;
+use super::tree::{Tree, read_all};
 use super::{Release, VERSION};
 use crate::process;
 
 /// The image from which the target `node` of the Dockerfile starts.
 pub(super) const NODE_BASE: &str = "debian:bookworm-slim";
 
+/// The public CAs on Debian and Ubuntu. The bundle in `/etc` also has this machine's private ones.
+const PUBLIC_CAS: &str = "/usr/share/ca-certificates/mozilla";
+
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Image {
-    /// Only the program.
+    /// Only the program and the public CAs.
     Plain,
     /// The program and the tools for file systems, for the CSI driver.
     Node,
@@ -36,6 +39,7 @@ pub(super) fn make(release: &Release<'_>, image: Image, output: &Path) -> anyhow
     let context = Tree::new()?;
     context.copy(&release.root.join("deploy/Dockerfile"), "Dockerfile")?;
     context.add_directory(Path::new("deploy/empty"))?;
+    context.write("deploy/certs/ca-certificates.crt", public_cas())?;
     context.add_program(&release.program.path, "deploy/dist")?;
     let mut build = Command::new("docker");
     build.args(["build", "--quiet", "--target", target, "--tag", &tag]);
@@ -52,6 +56,14 @@ pub(super) fn make(release: &Release<'_>, image: Image, output: &Path) -> anyhow
     let image = output.join(format!("{name}.gz"));
     std::fs::write(&image, compressed?)?;
     Ok(image)
+}
+
+fn public_cas() -> String {
+    let files = read_all(Path::new(PUBLIC_CAS), ".crt").unwrap_or_else(|error| {
+        println!("the image gets no public CAs, so its backups need --ca-file: {error:#}");
+        Vec::new()
+    });
+    files.into_iter().map(|(_, certificate)| certificate + "\n").collect()
 }
 
 /// The commit in `nbdctl VERSION (COMMIT)`.

@@ -11,7 +11,8 @@ use tempfile::TempDir;
 use super::{Release, SERVICES};
 
 /// Files of the checkout, and their paths below the prefix.
-const COPIES: [(&str, &str); 6] = [
+const COPIES: [(&str, &str); 7] = [
+    ("deploy/systemd/nbd-backup.timer", "lib/systemd/system/nbd-backup.timer"),
     ("deploy/systemd/cinderblock.sysusers", "lib/sysusers.d/cinderblock.conf"),
     ("deploy/systemd/cinderblock.tmpfiles", "lib/tmpfiles.d/cinderblock.conf"),
     ("deploy/systemd/cluster.toml", "share/cinderblock/cluster.toml"),
@@ -134,7 +135,7 @@ pub(super) fn files_below(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// The relative path and the text of each file whose name ends with `suffix`.
-fn read_all(directory: &Path, suffix: &str) -> anyhow::Result<Vec<(String, String)>> {
+pub(super) fn read_all(directory: &Path, suffix: &str) -> anyhow::Result<Vec<(String, String)>> {
     let mut found = Vec::new();
     for file in files_below(directory)? {
         let name = file.strip_prefix(directory)?.display().to_string();

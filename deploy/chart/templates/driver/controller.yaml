@@ -1,5 +1,4 @@
 {{- if .Values.driver.enabled }}
-{{- $ownServer := printf "%s://nbd-control.%s.svc:8080" (ternary "https" "http" .Values.tls) .Release.Namespace }}
 {{- /* The driver grows volumes in use, so the resizer need not watch all pods. */}}
 {{- $sidecars := dict
   "provisioner" (list "--extra-create-metadata" "--default-fstype=ext4")
@@ -39,7 +38,7 @@ spec:
           args:
             - --endpoint=unix:///csi/csi.sock
             - --controller
-            - {{ .Values.driver.server | default $ownServer | print "--server=" | quote }}
+            - {{ include "cinderblock.server" . | print "--server=" | quote }}
             - --token-file=/secret/token
             - --log-format=json
             {{- if .Values.tls }}

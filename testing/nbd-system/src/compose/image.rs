@@ -38,7 +38,7 @@ pub(crate) fn build(root: &Path, program: &Path, tag: &str) -> anyhow::Result<Im
     // Use a separate build context, because the repository's may contain the user's own program.
     let context = tempfile::tempdir().context("make a directory for the image")?;
     let at = |path: &str| context.path().join(path);
-    for directory in ["deploy/dist", "deploy/empty", "libraries"] {
+    for directory in ["deploy/certs", "deploy/dist", "deploy/empty", "libraries"] {
         fs::create_dir_all(at(directory))?;
     }
     let dockerfile = root.join("deploy/Dockerfile");

@@ -43,7 +43,7 @@ pub(super) fn create(directory: &Path, program: &Path) {
         let name = entry.expect("list deploy/systemd").file_name();
         let name = name.to_str().expect("a name in UTF-8");
         let target = match name.rsplit_once('.') {
-            Some((_, "service")) => units.join(name),
+            Some((_, "service" | "timer")) => units.join(name),
             Some((stem, kind @ ("sysusers" | "tmpfiles"))) => {
                 directory.join(format!("usr/lib/{kind}.d/{stem}.conf"))
             }
