@@ -8,9 +8,12 @@
 //! - [`operations`]: the procedures of the manual, on machines with systemd.
 //! - [`compose`]: the containers of `compose.yaml`.
 //! - [`install`]: the packages, away from the checkout.
+//!
+//! [`garage`] is the S3 server for the tests and the benchmark of backups.
 
 pub mod chaos;
 pub mod compose;
+pub mod garage;
 pub mod install;
 pub mod operations;
 mod subprocess;

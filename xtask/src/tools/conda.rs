@@ -6,12 +6,13 @@ use std::process::Command;
 
 use crate::process;
 
-const PACKAGES: [&str; 5] = [
+const PACKAGES: [&str; 6] = [
     "kubernetes-server=1.34.3",
     "kubernetes-client=1.34.3",
     "kubernetes-helm=4.2.0",
     "etcd=3.4.16",
     "grpcurl=1.9.3",
+    "garage=2.2.0",
 ];
 
 /// Installs the packages if they are missing, or prints why it cannot.
@@ -23,7 +24,9 @@ pub(super) fn ensure(target: &Path, may_install: bool) {
         return;
     }
     let Some(micromamba) = super::find("micromamba").filter(|_| may_install) else {
-        println!("tests with Kubernetes are skipped; they need micromamba to install {wanted}");
+        println!(
+            "tests with Kubernetes or S3 are skipped; they need micromamba to install {wanted}"
+        );
         return;
     };
     println!("installing {wanted} into {}", directory.display());
@@ -32,7 +35,7 @@ pub(super) fn ensure(target: &Path, may_install: bool) {
     create.args(["create", "--yes", "--quiet", "--override-channels", "--channel=conda-forge"]);
     let created = process::output(create.arg("--prefix").arg(&directory).args(PACKAGES));
     if let Err(error) = created.and_then(|_| Ok(fs::write(record, wanted)?)) {
-        println!("installation failed, so tests with Kubernetes are skipped: {error:#}");
+        println!("installation failed, so tests with Kubernetes or S3 are skipped: {error:#}");
         // A partly installed tool would fail its tests instead of skipping them.
         let _ = fs::remove_dir_all(&directory);
     }

@@ -1,6 +1,8 @@
 //! Backups in a repository: `nbdctl repo`, `backup` and `restore`.
 
 mod faults;
+mod long;
+mod serve;
 
 use std::collections::BTreeMap;
 use std::fs;
