@@ -11,10 +11,11 @@
 //! [`versus`] compares the I/O of two programs, and [`first_build`] the build time of two commits.
 //! [`tls`] compares encrypted connections with plain ones. [`snapshots`] checks the bounds of
 //! snapshots, clones and rollback. [`restart`] compares the replay of a log with the raw disk.
-//! [`shares`] checks the bounds of limits and fair shares.
+//! [`shares`] checks the bounds of limits and fair shares, and [`backup`] those of backups.
 
 mod apart;
 mod away;
+mod backup;
 mod bounds;
 mod carrying;
 mod compare;
@@ -107,6 +108,8 @@ enum Measurement {
     Snapshots(snapshots::Args),
     /// Limits of volumes and fair shares, against their bounds.
     Shares(shares::Args),
+    /// Backups and standby copies, against their bounds.
+    Backup(backup::Args),
     /// I/O rates and CPU use of two `nbdctl` programs, side by side.
     Versus(versus::Args),
     /// Wall time and CPU time of the first build of two commits.
@@ -139,6 +142,7 @@ fn main() -> Result<()> {
         Some(Measurement::Tls(args)) => tls::run(&args, &paths),
         Some(Measurement::Snapshots(args)) => snapshots::run(&args, &paths),
         Some(Measurement::Shares(args)) => shares::run(&args, &paths),
+        Some(Measurement::Backup(args)) => backup::run(&args, &paths),
         Some(Measurement::Versus(args)) => versus::run(&args, &paths),
         Some(Measurement::FirstBuild(args)) => first_build::run(&args, &paths),
     }

@@ -167,13 +167,13 @@ pub(crate) fn interleaved<const N: usize>(
 }
 
 /// The time that `call` takes in milliseconds, and its result.
-fn timed<T>(call: impl FnOnce() -> T) -> (f64, T) {
+pub(crate) fn timed<T>(call: impl FnOnce() -> T) -> (f64, T) {
     let started = Instant::now();
     let result = call();
     (started.elapsed().as_secs_f64() * 1e3, result)
 }
 
 #[expect(clippy::cast_precision_loss, reason = "the figures are far below 2^53")]
-const fn float(count: u64) -> f64 {
+pub(crate) const fn float(count: u64) -> f64 {
     count as f64
 }
