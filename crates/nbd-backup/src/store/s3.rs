@@ -1,4 +1,4 @@
-//! Objects in an S3 bucket. `object_store` signs and repeats requests, and pages through listings.
+//! Objects in an S3 bucket. `object_store` does the signing, the retries and the paging.
 
 mod answer;
 mod settings;
