@@ -81,6 +81,8 @@ impl Child {
         let mut process = Command::new(program)
             .arg0("nbd-attach")
             .arg("--read-blocks")
+            // A closed terminal must not kill it.
+            .process_group(0)
             .env_clear()
             .envs(variables)
             .stdin(input)

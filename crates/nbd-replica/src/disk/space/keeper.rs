@@ -64,6 +64,8 @@ pub(crate) struct SpaceKeeper {
     takeover: Option<Takeover>,
     /// The limit may ignore a voter. Each tick then checks for its return.
     misses_voter: bool,
+    /// On a follower: the leader, and the tick of its first report.
+    leader: Option<(ReplicaId, u64)>,
     ticks: u64,
     sent: BTreeMap<ReplicaId, SentReport>,
     /// On the leader: the recount in progress.
@@ -129,6 +131,7 @@ impl SpaceKeeper {
             leads: false,
             takeover: None,
             misses_voter: false,
+            leader: None,
             ticks: 0,
             sent: BTreeMap::new(),
             question: None,
@@ -162,8 +165,11 @@ impl SpaceKeeper {
         let answers = self.answer.is_some() && self.asked.is_some_and(|(who, _)| who == to);
         let confirmed_share = self.leads.then(|| self.confirmed.get(&to).copied().unwrap_or(0));
         let shares = (self.share_version, confirmed_share);
+        // A new leader waits for a report that covers its first entry.
+        let is_awaited = self.leader.is_some_and(|(_, tick)| self.ticks - tick < NEW_LEADER_TICKS);
+        let interval = if is_awaited { 1 } else { REPORT_TICKS };
         let is_due = self.sent.get(&to).is_none_or(|sent| {
-            self.ticks - sent.tick >= REPORT_TICKS
+            self.ticks - sent.tick >= interval
                 || sent.trims_only != trims_only
                 || sent.question != question
                 || sent.shares != shares
@@ -188,6 +194,7 @@ impl SpaceKeeper {
             self.owes_confirmation |= self.confirmed.get(&from) != Some(&report.share_version);
         } else if let Some(version) = report.confirmed_share {
             self.unled_ticks = 0;
+            self.leader = self.leader.filter(|(it, _)| *it == from).or(Some((from, self.ticks)));
             self.node.shares.confirm(self.reader.shard(), version);
         }
         self.node.shares.set_old_leader(self.reader.shard(), !self.leads && report.share.is_none());
@@ -288,7 +295,7 @@ impl SpaceKeeper {
         if leads == self.leads {
             return;
         }
-        self.leads = leads;
+        (self.leads, self.leader) = (leads, None);
         self.question = None;
         if leads {
             self.takeover =
@@ -326,7 +333,9 @@ impl SpaceKeeper {
         };
         let members: Vec<MemberProgress> = others.chain([local]).collect();
         let reserved = self.space.tally.reserved();
-        if self.question.is_none() || self.ticks.is_multiple_of(REPORT_TICKS) {
+        // Each report ages the result of a recount, so the search for a voter makes none.
+        let has_changed = self.takeover.is_some() || self.owes_confirmation;
+        if (self.question.is_none() && has_changed) || self.ticks.is_multiple_of(REPORT_TICKS) {
             self.ledger.on_own_report(
                 self.replica,
                 self.node.report(&self.reader, status.applied, 0),
@@ -344,6 +353,8 @@ impl SpaceKeeper {
         *self.space.full_logs.lock() = self.ledger.full_logs(&members);
         *self.space.shortage.lock() = self.ledger.shortage(&members);
         if provisional.is_some() {
+            // Wakes the mutations that may fit by now.
+            self.space.is_provisional.send_replace(true);
             return;
         }
         self.end_takeover();

@@ -167,14 +167,10 @@ impl Ledger {
         self.reports.contains_key(&replica)
     }
 
-    /// Whether the member is reachable, follows the log and has reported its space.
+    /// Whether the member is reachable, and its report covers the entries of earlier leaders.
     pub(super) fn counts(&self, member: &MemberProgress) -> bool {
-        member.active && self.knows(member.replica) && self.has_caught_up(member)
-    }
-
-    /// Whether the member's log reaches the oldest sample.
-    fn has_caught_up(&self, member: &MemberProgress) -> bool {
-        self.samples.front().is_none_or(|(index, _)| member.matched >= *index)
+        member.active
+            && self.reports.get(&member.replica).is_some_and(|it| it.newest.base.is_some())
     }
 
     /// Drops the reports of replicas that are not in `members`.
@@ -214,6 +210,7 @@ impl Ledger {
             // For a sole voter, the local space check is enough.
             return ReservationLimit::ALL;
         }
+        let first = self.samples.front().map_or(LogIndex::ZERO, |(index, _)| *index);
         let limits = self.best_limits(members, share);
         let mut states: Vec<(VoterState, u64, Option<ReplicaId>)> = Vec::new();
         for voter in voters.filter(|voter| voter.active) {
@@ -226,7 +223,7 @@ impl Ledger {
             let state = match &reports.newest {
                 BasedReport { report, .. } if report.trims_only => VoterState::LogFull,
                 BasedReport { .. } if voter.needs_resync => VoterState::Behind,
-                BasedReport { base: None, .. } if !self.has_caught_up(voter) => VoterState::Behind,
+                BasedReport { base: None, .. } if voter.matched < first => VoterState::Behind,
                 BasedReport { .. } => VoterState::Current,
             };
             states.push((state, limit, Some(id)));

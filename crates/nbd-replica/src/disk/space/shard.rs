@@ -84,10 +84,19 @@ impl ShardSpace {
         slots.saturating_mul(CHUNK_BYTES)
     }
 
-    /// Waits until a new leader knows the space of its voters, or has given up on them.
-    pub(crate) async fn first_reports(&self) {
-        let mut is_provisional = self.is_provisional.subscribe();
-        let _ = tokio::time::timeout(RECOUNT_TIMEOUT, is_provisional.wait_for(|it| !it)).await;
+    /// Like [`Self::try_count`], but keeps trying while a new leader waits for its voters.
+    pub(crate) async fn count(
+        &self,
+        reservation: &mut SpaceReservation,
+        kind: ReservationKind,
+    ) -> bool {
+        let (mut updates, mut fits) = (self.is_provisional.subscribe(), false);
+        let is_decided = |is_provisional: &bool| {
+            fits = self.try_count(reservation, kind);
+            fits || !is_provisional
+        };
+        let _ = tokio::time::timeout(RECOUNT_TIMEOUT, updates.wait_for(is_decided)).await;
+        fits
     }
 
     /// Requests a recount from all replicas, and waits for the new limit.

@@ -123,10 +123,7 @@ impl SpaceReservations {
             let needed = move || reader.stored().slots_needed(volume, offset, len, kind);
             let slots = run_blocking(needed).await.map_err(|error| failed(&error))?;
             reservation.shrink_to(slots);
-            if slots > 0 {
-                shard.first_reports().await;
-            }
-            if shard.try_count(&mut reservation, kind) {
+            if shard.count(&mut reservation, kind).await {
                 return Ok(reservation);
             }
             // Release the reservation first, or the recount would treat it as used space.
