@@ -135,8 +135,7 @@ fn memory(site: &Site, data: u64) -> Result<()> {
     let (size, blocks) = (64 << 40, 8 * data / MIB);
     site.create_volume(size, data)?;
     site.scatter(size, blocks)?;
-    // A restore into a volume would spend minutes on the block status of its holes.
-    for words in ["backup repo db", "restore repo db --check", "repo prune repo"] {
+    for words in ["backup repo db", "restore repo db --as copy", "repo prune repo"] {
         let Run { peak_mib, seconds, .. } = site.nbdctl(words)?;
         let details = format!("{} MiB and {blocks} scattered blocks in {seconds:.1} s", data / MIB);
         print_values(
