@@ -17,50 +17,55 @@ fn allocates(client: &mut NbdClient, offset: u64, len: u64) -> bool {
     refusal.inspect(|error| assert_eq!(error.nbd_error(), Some(NbdError::NoSpc))).is_none()
 }
 
-#[test]
-fn a_shard_gets_the_space_that_others_do_not_need() {
-    let disks = [1, 2, 3].map(MemoryDisk::new);
-    // About 100 MiB remain beside the log and the reserve.
-    disks[2].set_capacity(180 * MIB);
-    let nodes = Nodes::start(&cluster(3, 4), &disks, &["--space-reserve=4MiB"]);
-    let mut clients = [0, 1, 2, 3].map(|shard| nodes.connect(shard));
-    wait_until("a shard gets more than half", || allocates(&mut clients[0], 0, 60 * MIB));
+/// A leader ignores the disk of a replica that does not answer within an election timeout.
+mod timed {
+    use super::*;
 
-    // An idle shard's share is now far too small for this request.
-    wait_until("the share passes on", || allocates(&mut clients[1], 0, 12 * MIB));
+    #[test]
+    fn a_shard_gets_the_space_that_others_do_not_need() {
+        let disks = [1, 2, 3].map(MemoryDisk::new);
+        // About 100 MiB remain beside the log and the reserve.
+        disks[2].set_capacity(180 * MIB);
+        let nodes = Nodes::start(&cluster(3, 4), &disks, &["--space-reserve=4MiB"]);
+        let mut clients = [0, 1, 2, 3].map(|shard| nodes.connect(shard));
+        wait_until("a shard gets more than half", || allocates(&mut clients[0], 0, 60 * MIB));
 
-    // The rest fits one such request, but not two.
-    let granted = thread::scope(|scope| {
-        let requests =
-            clients.each_mut().map(|it| scope.spawn(|| allocates(it, 99 * MIB, 20 * MIB)));
-        requests.map(|request| u8::from(request.join().unwrap()))
-    });
-    assert!(granted.iter().sum::<u8>() <= 1, "{granted:?}");
-    drop(clients);
-    nodes.stop();
-}
+        // An idle shard's share is now far too small for this request.
+        wait_until("the share passes on", || allocates(&mut clients[1], 0, 12 * MIB));
 
-#[test]
-fn a_new_leader_admits_only_what_fits_on_its_followers() {
-    let disks = [1, 2, 3].map(MemoryDisk::new);
-    disks[0].set_capacity(180 * MIB);
-    let mut nodes = Nodes::start(&cluster(3, 6), &disks, &["--space-reserve=4MiB"]);
-    let has_stopped = &AtomicBool::new(false);
-    thread::scope(|scope| {
-        for shard in 0..6 {
-            let mut client = nodes.connect(shard);
-            scope.spawn(move || {
-                loop {
-                    let is_last = has_stopped.load(Ordering::Relaxed);
-                    assert!(!allocates(&mut client, 0, 200 * MIB), "shard {shard}");
-                    if is_last {
-                        break;
+        // The rest fits one such request, but not two.
+        let granted = thread::scope(|scope| {
+            let requests =
+                clients.each_mut().map(|it| scope.spawn(|| allocates(it, 99 * MIB, 20 * MIB)));
+            requests.map(|request| u8::from(request.join().unwrap()))
+        });
+        assert!(granted.iter().sum::<u8>() <= 1, "{granted:?}");
+        drop(clients);
+        nodes.stop();
+    }
+
+    #[test]
+    fn a_new_leader_admits_only_what_fits_on_its_followers() {
+        let disks = [1, 2, 3].map(MemoryDisk::new);
+        disks[0].set_capacity(180 * MIB);
+        let mut nodes = Nodes::start(&cluster(3, 6), &disks, &["--space-reserve=4MiB"]);
+        let has_stopped = &AtomicBool::new(false);
+        thread::scope(|scope| {
+            for shard in 0..6 {
+                let mut client = nodes.connect(shard);
+                scope.spawn(move || {
+                    loop {
+                        let is_last = has_stopped.load(Ordering::Relaxed);
+                        assert!(!allocates(&mut client, 0, 200 * MIB), "shard {shard}");
+                        if is_last {
+                            break;
+                        }
                     }
-                }
-            });
-        }
-        nodes.stop_last();
-        has_stopped.store(true, Ordering::Relaxed);
-    });
-    nodes.stop();
+                });
+            }
+            nodes.stop_last();
+            has_stopped.store(true, Ordering::Relaxed);
+        });
+        nodes.stop();
+    }
 }
