@@ -131,13 +131,6 @@ impl Lock {
     }
 }
 
-impl VolumeStore {
-    /// Fails if any run has a lock, however old.
-    pub(crate) async fn require_unlocked(&self) -> Result<()> {
-        list(self).await?.values().find(|lock| lock.held).map_or(Ok(()), |lock| Err(lock.refusal()))
-    }
-}
-
 impl LockState {
     fn expires(&self) -> Timestamp {
         self.renewed.checked_add(LOCK_EXPIRY).unwrap_or(Timestamp::MAX)

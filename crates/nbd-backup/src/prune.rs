@@ -14,7 +14,6 @@ use crate::lock::Lock;
 use crate::manifest::{ManifestName, indexes};
 use crate::pack::Mark;
 use crate::repository::VolumeStore;
-use crate::store::StoreErrorKind;
 use crate::{Backup, Error, Id, Progress, Repository, Result, VolumeId};
 
 /// Which backups a prune deletes. The default deletes none, but only unused packs.
@@ -44,8 +43,8 @@ pub struct PruneReport {
 
 struct Prune<'a> {
     volume: &'a VolumeStore,
-    /// `None` in a dry run, and if the store is too full for a lock.
-    lock: Option<&'a Lock>,
+    /// A dry run does not hold it.
+    lock: &'a Lock,
     /// The manifests at the start.
     names: Vec<ManifestName>,
     options: &'a PruneOptions,
@@ -68,18 +67,10 @@ impl Repository {
         Box::pin(async move {
             let volume = &self.volume(volume);
             let lock = &Lock::new(volume, self.holder);
-            let run = |lock| {
-                let (names, report) = Default::default();
-                let prune = Prune { volume, lock, names, options, progress, report };
-                Box::pin(progress.unless_stopped(prune.run()))
-            };
-            if options.dry_run {
-                return run(None).await;
-            }
-            match lock.hold(progress, |_| run(Some(lock))).await {
-                Err(Error::Store(error)) if error.kind() == StoreErrorKind::Full => run(None).await,
-                result => result,
-            }
+            let (names, report) = Default::default();
+            let prune = Prune { volume, lock, names, options, progress, report };
+            let run = Box::pin(progress.unless_stopped(prune.run()));
+            if options.dry_run { run.await } else { lock.hold(progress, |_| run).await }
         })
     }
 }
@@ -100,7 +91,7 @@ impl Prune<'_> {
             }
         }
         if !self.options.dry_run {
-            self.confirm().await?;
+            self.lock.confirm().await?;
             for directory in ["packs", "backups"] {
                 volume.store.delete_unfinished(&volume.path(directory)).await?;
             }
@@ -158,17 +149,6 @@ impl Prune<'_> {
         Ok(backup)
     }
 
-    /// Proves that no backup runs, and that none has written a manifest since this prune began.
-    async fn confirm(&self) -> Result<()> {
-        if let Some(lock) = self.lock {
-            return lock.confirm().await;
-        }
-        // A backup unlocks after it has written its manifest, so one of the listings shows it.
-        self.volume.require_unlocked().await?;
-        let names = self.volume.list_manifests().await?;
-        names.iter().all(|name| self.names.contains(name)).then_some(()).ok_or(Error::LockLost)
-    }
-
     /// Deletes the packs of a section that none of `kept` needs.
     async fn sweep(&mut self, section: u64, kept: &[Backup]) -> Result<()> {
         let volume = self.volume;
@@ -204,15 +184,11 @@ impl Prune<'_> {
             packs.retain(|pack| !named.contains_key(pack));
         }
         if !packs.is_empty() {
-            self.confirm().await?;
+            self.lock.confirm().await?;
         }
         for pack in &packs {
             let path = self.volume.mark_path(section, *pack, Mark::Orphan);
-            match self.volume.store.put(&path, Bytes::new()).await {
-                // Only a prune can free the space.
-                Err(error) if error.kind() == StoreErrorKind::Full => break,
-                result => result?,
-            }
+            self.volume.store.put(&path, Bytes::new()).await?;
         }
         Ok(packs)
     }
@@ -224,7 +200,7 @@ impl Prune<'_> {
         }
         // The choice is right if no backup ran until now. It then stays right, because later
         // backups use only new packs and those of a kept manifest.
-        self.confirm().await?;
+        self.lock.confirm().await?;
         let delete = |(path, bytes): (String, u64)| async move {
             self.volume.store.delete(&path).await?;
             self.progress.advance(bytes);

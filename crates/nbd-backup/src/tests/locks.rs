@@ -177,28 +177,10 @@ async fn a_manifest_that_arrives_during_the_next_backup_ranks_below_it() {
 }
 
 #[tokio::test]
-async fn a_store_without_room_for_a_lock_is_pruned_and_a_concurrent_backup_survives() {
-    let start = small_history().await;
-    // The backup has uploaded some packs, or has ended.
-    for backup_at in [22, usize::MAX] {
-        for at in 0.. {
-            let world = start.fork();
-            let [pruner, other] = [at, backup_at].map(|at| world.process(Fault::Pause, at));
-            pruner.store.fill_up();
-            let (mut prune, mut backup) = (pin!(pruner.prune("hourly:1")), pin!(other.backup()));
-            if !pruner.gate.run_to_fault(&mut prune).await {
-                assert!(world.data_packs().len() < start.data_packs().len());
-                break;
-            }
-            let paused = other.gate.run_to_fault(&mut backup).await;
-            pruner.gate.resume();
-            let _ = prune.await;
-            if paused {
-                other.gate.resume();
-                backup.await.unwrap();
-            }
-            let newest = world.restore_all().await.pop().unwrap().snapshot;
-            assert!(newest.created > start.volume.snapshot_list()[0].created);
-        }
-    }
+async fn a_prune_without_room_for_its_lock_deletes_nothing() {
+    let world = small_history().await;
+    let (packs, pruner) = (world.data_packs(), world.process(Fault::Pause, usize::MAX));
+    pruner.store.fill_up();
+    pruner.prune("hourly:1").await.unwrap_err();
+    assert_eq!(world.data_packs(), packs);
 }
