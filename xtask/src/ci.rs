@@ -58,10 +58,11 @@ fn slow_checks(root: &Path) -> Totals {
     totals
 }
 
-/// Runs cargo at the lowest priority. Only an error has its output, because tests print meanwhile.
+/// Runs cargo at a low priority. Only an error has its output, because tests print meanwhile.
 fn in_background(root: &Path, args: &[&str]) -> anyhow::Result<()> {
     let mut nice = process::cargo_like("nice", root);
-    nice.args(["-n", "19", "timeout", "--foreground", "45m"])
+    // At the lowest priority, busy tests can starve a check until its timeout.
+    nice.args(["-n", "10", "timeout", "--foreground", "45m"])
         .arg(cargo(root).get_program())
         .arg("--quiet")
         .args(args)
