@@ -26,3 +26,6 @@ pub fn shard_of(export_name: &[u8], shard_count: NonZeroU32) -> ShardId {
     };
     ShardId(shard)
 }
+
+#[cfg(test)]
+mod tests;

@@ -130,3 +130,6 @@ impl Drop for Contained {
         CONTAINED.set(self.before);
     }
 }
+
+#[cfg(test)]
+mod tests;

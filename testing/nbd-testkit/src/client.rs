@@ -464,3 +464,6 @@ fn find(
 ) -> Result<&mut PendingRequest, ClientError> {
     pending.get_mut(&cookie).ok_or(ClientError::UnknownCookie(cookie))
 }
+
+#[cfg(test)]
+mod tests;

@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nbd_service::panics::{self, PanicWatch, contained, inherited};
-use nbd_service::{LogFormat, program};
+use crate::panics::{self, PanicWatch, contained, inherited};
+use crate::{LogFormat, program};
 
 /// Set in the child process.
 const CHILD: &str = "CINDERBLOCK_TEST_CHILD";
@@ -25,7 +25,7 @@ fn exit_code(test: &str, body: impl FnOnce()) -> i32 {
         std::process::exit(SURVIVED);
     }
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", &format!("panics::{test}"), "--nocapture"]).env(CHILD, "1");
+    command.args(["--exact", &format!("panics::tests::{test}"), "--nocapture"]).env(CHILD, "1");
     // On a busy machine, resolving a backtrace takes longer than the child stays up.
     command.env("RUST_BACKTRACE", "0");
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();

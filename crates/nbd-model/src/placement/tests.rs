@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use nbd_model::{DEFAULT_VOLUME_NAME, ShardId, shard_of};
+use crate::{DEFAULT_VOLUME_NAME, ShardId, shard_of};
 
 /// Shard counts of the vectors, in the order of the file's columns.
 const COUNTS: [u32; 6] = [1, 2, 3, 64, 65_536, u32::MAX];
@@ -16,8 +16,9 @@ fn placement_matches_the_golden_vectors() {
         (0..text.len()).step_by(2).map(byte).collect()
     };
     let mut lengths = Vec::new();
-    for line in
-        include_str!("../golden/placement.txt").lines().filter(|line| !line.starts_with('#'))
+    for line in include_str!("../../tests/golden/placement.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'))
     {
         let fields: Vec<&str> = line.split(' ').collect();
         assert_eq!(fields.len(), 2 + COUNTS.len(), "{line}");

@@ -1,7 +1,5 @@
 //! Tests the NBD client against nbdkit, an independent server.
 
-#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
-
 use std::collections::HashMap;
 use std::net::TcpStream;
 use std::process::{Child, Command as Process, Stdio};
@@ -10,7 +8,8 @@ use std::time::Duration;
 
 use nbd_proto::constants::CommandFlags;
 use nbd_proto::{ClientGoal, Command, NbdError, ReplyStyle, RequestHeader};
-use nbd_testkit::{
+
+use crate::{
     ClientError, ConnectOptions, NbdClient, Reply, free_port, list_exports, require_tools, tools,
 };
 

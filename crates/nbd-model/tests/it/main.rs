@@ -1,3 +1,0 @@
-//! Tests of the shared types through their public interface.
-
-mod placement;
