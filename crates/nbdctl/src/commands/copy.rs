@@ -2,6 +2,7 @@
 //!
 //! - `import`, `export`: the commands, with their checks before and after the copy.
 //! - `backup`, `restore`: copy many volumes with their settings.
+//! - `clone`: copies a snapshot into a new volume.
 //! - `repo`: the commands that need only a repository.
 //! - `repository` opens one with its `key_file`; `backup_choice` finds a `backup_image` in it.
 //! - `manifest`: the files of a directory of images.
@@ -28,6 +29,7 @@ mod backup;
 mod backup_choice;
 mod backup_image;
 mod claim;
+mod clone;
 mod endpoint;
 mod engine;
 mod export;
@@ -83,6 +85,7 @@ use crate::output::CommandContext;
 use crate::volume_ref::{self, Existence, VolumeRef};
 
 pub(crate) use self::backup::Args as BackupArgs;
+pub(crate) use self::clone::{CloneFlags, run as clone};
 pub(crate) use self::export::Args as ExportArgs;
 pub(crate) use self::import::Args as ImportArgs;
 pub(crate) use self::mirror::{Args as MirrorArgs, run as mirror};
@@ -200,11 +203,11 @@ pub(crate) fn restore(mut args: RestoreArgs, api_flags: &ApiFlags) -> Result<(),
 }
 
 /// Runs a copy and shows its progress, until the copy finishes or a signal arrives.
-fn run(
+fn run<T>(
     progress: &Arc<Progress>,
     interrupted: &str,
-    copy: impl Future<Output = Result<(), Failure>>,
-) -> Result<(), Failure> {
+    copy: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(THREADS).enable_all().build().context("start threads")?;
     let result = runtime.block_on(async {

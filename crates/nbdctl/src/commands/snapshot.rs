@@ -218,7 +218,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Clone(args) => {
             // Otherwise `snapshot clone vol1 monday` would copy the present content to `monday`.
             split(&args.source)?;
-            args.run(context)
+            args.run(context, api_flags)
         }
         Command::Rollback(args) => args.run(context),
     }

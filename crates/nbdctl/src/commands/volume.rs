@@ -279,7 +279,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let context = CommandContext::new(api_flags)?;
     match args.command {
         Command::Create(args) => create::run(context, args),
-        Command::Clone(args) => args.run(context),
+        Command::Clone(args) => args.run(context, api_flags),
         Command::List { prefix, selector, sort, reverse, limit, source } => {
             let labels = selector.labels();
             if let Some(dir) = &source.data_dir {

@@ -130,6 +130,9 @@ fn an_unfinished_import_or_restore_is_not_mirrored() {
     let description = "--description=Do not use: nbdctl restore is still writing image 1";
     exits(&mut a.nbdctl(&["volume", "set", "db", description]), 0);
     a.refuses(&b, "a restore into db has not finished");
+    let description = "--description=Do not use: nbdctl volume clone is still copying snapshot 1";
+    exits(&mut a.nbdctl(&["volume", "set", "db", description]), 0);
+    a.refuses(&b, "a copy into db has not finished");
 }
 
 #[test]

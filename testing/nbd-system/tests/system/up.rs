@@ -1,6 +1,7 @@
 //! End-to-end tests of `nbdctl up`.
 
 mod backup;
+mod clone_copy;
 mod cluster_id;
 mod data_dir;
 mod file_modes;

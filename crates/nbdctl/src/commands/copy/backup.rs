@@ -14,12 +14,12 @@ use nbd_api::{DELETED_LABEL, Snapshot, Volume};
 use nbd_model::Schedule;
 use nbd_model::snapshot::KEEP_LABEL;
 
-use super::CopyFlags;
 use super::managed::{ManagedCluster, volume_url};
 use super::progress::Progress;
 use super::rate::RateLimit;
 use super::repository::{RepositoryFlags, parse_keep};
 use super::restore::UNFINISHED;
+use super::{CopyFlags, clone};
 use crate::api::{ApiFlags, ListScope, Url};
 use crate::commands::snapshot::url_of;
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
@@ -148,6 +148,8 @@ fn why_unfit(volume: &Volume) -> Option<&'static str> {
         Some(IS_STANDBY)
     } else if volume.labels.contains_key(DELETED_LABEL) && volume.size == EMPTIED_BYTES {
         Some("it was deleted, and only holds snapshots")
+    } else if volume.description.starts_with(clone::UNFINISHED) {
+        Some("it is an unfinished copy")
     } else {
         volume.description.starts_with(UNFINISHED).then_some("its restore is unfinished")
     }

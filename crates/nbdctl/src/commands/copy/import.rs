@@ -93,7 +93,7 @@ pub(super) struct Source {
     origin: String,
     /// What messages call the image.
     title: String,
-    /// The file, with its identity before the first read. A backup cannot change.
+    /// The file, with its identity before the first read. Backups and snapshots cannot change.
     file: Option<(PathBuf, Identity)>,
 }
 
@@ -102,6 +102,10 @@ impl Source {
         let (endpoint, format) = (Endpoint::Backup(Arc::clone(image)), RAW.to_owned());
         let (origin, title) = (image.id.to_string(), image.title.clone());
         Self { endpoint, format, origin, title, file: None }
+    }
+
+    pub(super) fn snapshot(endpoint: Endpoint, id: &str, title: String) -> Self {
+        Self { endpoint, format: RAW.to_owned(), origin: id.to_owned(), title, file: None }
     }
 }
 

@@ -1,10 +1,11 @@
-//! The snapshots that backups and mirrors copy.
+//! The snapshots that backups, mirrors and clones copy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use nbd_api::{Changes, CreateSnapshot, Labels, Snapshot, UpdateSnapshot};
+use nbd_proto::ExportName;
 
 use super::endpoint::Endpoint;
 use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name};
@@ -13,7 +14,7 @@ use crate::api::ListScope;
 use crate::commands::snapshot::{url_of, url_of_volume};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::output::check_complete;
-use crate::volume_ref::SnapshotQuery;
+use crate::volume_ref::{SnapshotQuery, VolumeRef};
 
 /// A name that no snapshot of any cluster has had: `PREFIX-ID`.
 pub(super) fn unique_name(prefix: &str) -> String {
@@ -93,15 +94,23 @@ impl ManagedCluster<'_> {
         Ok(self.retry(move |client| client.get(&url)).await?.parse()?)
     }
 
+    /// The snapshot that the NBD server has under this name.
+    pub(super) async fn find_snapshot(
+        &self,
+        export: &ExportName,
+    ) -> Result<Option<VolumeRef>, Failure> {
+        match SnapshotQuery::new(&self.flags.nbd, self.flags.certificates.as_ref(), export) {
+            Some(query) => query.find(self.flags.retry_for.get()).await,
+            None => Ok(None),
+        }
+    }
+
     /// Attaches a snapshot. Each connection checks that the name still has the snapshot's id.
     ///
     /// Other clusters have the same ids, so the snapshot needs a [`unique_name`].
     pub(super) async fn attach_snapshot(&self, snapshot: &Snapshot) -> Result<Endpoint, Failure> {
         let (flags, export) = (self.flags, export_name(&snapshot.export)?);
-        let found = match SnapshotQuery::new(&flags.nbd, flags.certificates.as_ref(), &export) {
-            Some(query) => query.find(flags.retry_for.get()).await?,
-            None => None,
-        };
+        let found = self.find_snapshot(&export).await?;
         // The NBD server describes a snapshot with its id in decimal digits.
         let id = u64::from_str_radix(&snapshot.id, 16).ok().map(|id| format!("snapshot {id}"));
         let Some(known) = found.filter(|found| Some(found.id()) == id.as_deref()) else {

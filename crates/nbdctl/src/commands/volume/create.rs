@@ -7,7 +7,8 @@ use super::grow::REPEATED_WITHIN;
 use super::limits::LimitFlags;
 use super::schedule::ScheduleFlag;
 use super::{key, note_insufficient_space, url};
-use crate::api::{ApiResponse, Url};
+use crate::api::{ApiFlags, ApiResponse, Url};
+use crate::commands::copy::{self, CloneFlags};
 use crate::failure::{CONFLICT, Failure};
 use crate::labels::Label;
 use crate::output::CommandContext;
@@ -40,6 +41,8 @@ pub(crate) struct CloneArgs {
     name: String,
     #[command(flatten)]
     flags: NewVolumeFlags,
+    #[command(flatten)]
+    copy_flags: Box<CloneFlags>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -74,29 +77,52 @@ pub(super) const CLONE_HELP: &str = "\
 Examples:
   nbdctl volume clone vol1@monday test1
   nbdctl volume clone vol1 test2 --label team=a     # the current content
+  nbdctl volume clone vol1@monday busy1 --copy      # in the shard of its own name
 
-A clone shares the data of its source, and needs space only for its own writes. If the name is in
-use, the exit code is 3. If the command gets no response, repeat it.";
+A clone shares the data and the shard of its source, and needs space only for its own writes. With
+--copy, it shares neither, and the data passes through this machine. If the name is in use, the exit
+code is 3. If the command gets no response, or is interrupted, repeat it.";
 
 impl CloneArgs {
-    pub(crate) fn run(self, context: CommandContext) -> Result<(), Failure> {
-        let Self { source, name, flags } = self;
-        run(context, Args { name, size_argument: None, size: None, from: Some(source), flags })
+    pub(crate) fn run(
+        self,
+        mut context: CommandContext,
+        api_flags: &ApiFlags,
+    ) -> Result<(), Failure> {
+        let Self { source, name, flags, copy_flags } = self;
+        if !copy_flags.copy {
+            let from = Some(source);
+            return run(context, Args { name, size_argument: None, size: None, from, flags });
+        }
+        let response = copy::clone(&source, &flags.request(name)?, *copy_flags, api_flags)?;
+        print_clone(&mut context, &response, "copied", &source)
+    }
+}
+
+impl NewVolumeFlags {
+    /// The request for an empty volume of the default size.
+    fn request(self, name: String) -> Result<CreateVolume, Failure> {
+        let Self { description, labels, schedule, limits, key: _ } = self;
+        let schedule = schedule.schedule()?.filter(|schedule| !schedule.is_none());
+        Ok(CreateVolume {
+            name,
+            size: None,
+            description,
+            labels: labels.into_iter().map(|label| (label.key, label.value)).collect(),
+            source: None,
+            snapshot_schedule: schedule.map(|schedule| schedule.to_string()),
+            iops_limit: limits.iops.filter(|limit| *limit > 0),
+            bandwidth_limit: limits.bandwidth.filter(|limit| *limit > 0),
+        })
     }
 }
 
 pub(super) fn run(context: CommandContext, args: Args) -> Result<(), Failure> {
-    let NewVolumeFlags { description, labels, schedule, limits, key } = args.flags;
-    let schedule = schedule.schedule()?.filter(|schedule| !schedule.is_none());
+    let (key, size) = (args.flags.key.clone(), args.size.or(args.size_argument));
     let request = CreateVolume {
-        name: args.name,
-        size: args.size.or(args.size_argument).map(ByteSize::bytes),
-        description,
-        labels: labels.into_iter().map(|label| (label.key, label.value)).collect(),
+        size: size.map(ByteSize::bytes),
         source: args.from,
-        snapshot_schedule: schedule.map(|schedule| schedule.to_string()),
-        iops_limit: limits.iops.filter(|limit| *limit > 0),
-        bandwidth_limit: limits.bandwidth.filter(|limit| *limit > 0),
+        ..args.flags.request(args.name)?
     };
     match request.source {
         Some(_) => clone(context, &request, key.as_deref()),
@@ -149,7 +175,16 @@ fn clone(
     let url = Url::new("/volumes");
     let response = once::post(&context.client, &url, request, key, REPEATED_WITHIN)?;
     let verb = if response.status == 200 { "was already cloned" } else { "cloned" };
-    context.out.print_response(&response, |_, volume: &Volume| {
+    print_clone(&mut context, &response, verb, source)
+}
+
+fn print_clone(
+    context: &mut CommandContext,
+    response: &ApiResponse,
+    verb: &str,
+    source: &str,
+) -> Result<(), Failure> {
+    context.out.print_response(response, |_, volume: &Volume| {
         let (name, size) = (human::name(&volume.name), human::size(volume.size));
         format!("{name} {verb} from {}: {size}, on shard {}\n", human::name(source), volume.shard)
     })

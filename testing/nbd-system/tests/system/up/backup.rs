@@ -125,6 +125,11 @@ impl Site {
         self.wait_detached();
     }
 
+    pub(super) fn content(&self, volume: &str) -> Vec<u8> {
+        let mut client = self.up.connect(volume);
+        client.read(0, usize::try_from(client.size()).unwrap()).unwrap()
+    }
+
     pub(super) fn wait_detached(&self) {
         wait_until("all clients to leave", || self.list().iter().all(|it| it["attached"] == 0));
     }

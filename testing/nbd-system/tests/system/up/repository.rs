@@ -79,11 +79,6 @@ impl Site {
         self.run(&format!("snapshot create db {name} --label cinderblock/backup={repository}"));
     }
 
-    fn content(&self, volume: &str) -> Vec<u8> {
-        let mut client = self.up.connect(volume);
-        client.read(0, usize::try_from(client.size()).unwrap()).unwrap()
-    }
-
     #[track_caller]
     fn assert_newest_backup(&self, data: &[u8]) {
         assert!(self.repo("export r db -", 0, "") == data, "the backup has other data");

@@ -8,7 +8,7 @@ use nbd_model::limits::VOLUME_BYTES_MIN;
 use super::site::Site;
 use crate::api::Url;
 use crate::commands::copy::managed::ManagedCluster;
-use crate::commands::copy::restore::UNFINISHED;
+use crate::commands::copy::{clone, restore};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::{human, shell, standby};
 
@@ -139,9 +139,12 @@ pub(super) fn check_source(volume: &Volume) -> Result<(), RoundError> {
         let message = format!("the claim of volume {:?} was deleted", volume.name);
         return Err(RoundError::Refused(Failure::new(NOT_FOUND, message)));
     }
-    if volume.description.starts_with(UNFINISHED) {
-        let message = format!("a restore into {} has not finished", human::name(&volume.name));
-        return Err(Failure::new(CONFLICT, message).hint("finish the restore first").into());
+    for (mark, what) in [(restore::UNFINISHED, "restore"), (clone::UNFINISHED, "copy")] {
+        if volume.description.starts_with(mark) {
+            let message = format!("a {what} into {} has not finished", human::name(&volume.name));
+            let hint = format!("finish the {what} first");
+            return Err(Failure::new(CONFLICT, message).hint(hint).into());
+        }
     }
     // During its own rounds, a standby has a mix of old and new data.
     if standby::source_of(volume).is_none() {

@@ -1,0 +1,250 @@
+//! `nbdctl volume clone --copy`: copies a snapshot into a new volume that shares no data with it.
+//!
+//! The new volume's description names the snapshot until the data is complete. A repeated command
+//! thus finds its own unfinished volume from any machine, and never mixes two snapshots.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use nbd_api::{CreateVolume, Labels, Snapshot, UpdateVolume, Volume};
+use nbd_model::LimitsChange;
+use nbd_model::limits::DESCRIPTION_BYTES_MAX;
+use nbd_model::snapshot::KEEP_LABEL;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::endpoint::Endpoint;
+use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name, volume_url};
+use super::progress::Progress;
+use super::remote::Remote;
+use super::{CopyFlags, RESUME_MESSAGE, claim, import, verify};
+use crate::api::{ApiFlags, ApiResponse, Url};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::nbd_address::NbdServer;
+use crate::volume_ref::VolumeRef;
+use crate::{human, shell};
+
+/// Starts the description of the new volume. The snapshot's id follows.
+pub(super) const UNFINISHED: &str = "Do not use: nbdctl volume clone is still copying ";
+
+/// `--copy` and its options. An ordinary clone must not depend on `NBDCTL_NBD`, which can hold a
+/// list for `nbdctl attach`. So only the copy reads that variable.
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("chosen_nbd", |arg| arg.env(None).requires("copy")))]
+#[command(mut_arg("verify", |arg| arg.requires("copy")))]
+#[command(mut_arg("restart", |arg| arg.requires("copy")))]
+#[command(mut_arg("retry_for", |arg| arg.requires("copy")))]
+#[command(mut_arg("quiet", |arg| arg.requires("copy")))]
+pub(crate) struct CloneFlags {
+    /// Copy all data, so that the clone needs neither its source nor the source's shard.
+    #[arg(long, conflicts_with = "key")]
+    pub(crate) copy: bool,
+
+    #[command(flatten)]
+    common: CopyFlags,
+}
+
+/// An attached snapshot.
+struct Original {
+    known: VolumeRef,
+    content: Endpoint,
+}
+
+struct CopiedClone<'a> {
+    cluster: ManagedCluster<'a>,
+    api_flags: &'a ApiFlags,
+    source: &'a str,
+    request: &'a CreateVolume,
+}
+
+/// Makes the volume of `request` from the snapshot or volume `source`. Returns the finished volume.
+pub(crate) fn run(
+    source: &str,
+    request: &CreateVolume,
+    CloneFlags { mut common, .. }: CloneFlags,
+    api_flags: &ApiFlags,
+) -> Result<ApiResponse, Failure> {
+    check_settings(request)?;
+    if let (None, Ok(text)) = (&common.chosen_nbd, std::env::var("NBDCTL_NBD")) {
+        let invalid = |why| Failure::usage(format!("invalid NBDCTL_NBD: {why}"));
+        common.chosen_nbd = Some(NbdServer::parse(&text).map_err(invalid)?);
+    }
+    let api_flags = &common.load_tls(api_flags)?;
+    let progress = &Arc::new(Progress::new(common.quiet));
+    let cluster = ManagedCluster::new(api_flags, &common, progress)?;
+    super::run(progress, RESUME_MESSAGE, CopiedClone { cluster, api_flags, source, request }.run())
+}
+
+/// The cluster sees these settings only after the copy, which can take hours.
+fn check_settings(request: &CreateVolume) -> Result<(), Failure> {
+    if request.description.len() > DESCRIPTION_BYTES_MAX {
+        return Err(Failure::usage(format!("--description exceeds {DESCRIPTION_BYTES_MAX} bytes")));
+    }
+    let limits = LimitsChange { iops: request.iops_limit, bandwidth: request.bandwidth_limit };
+    limits.check().map_err(|invalid| Failure::usage(invalid.to_string()))
+}
+
+impl CopiedClone<'_> {
+    async fn run(&self) -> Result<ApiResponse, Failure> {
+        let begun = self.cluster.details(&self.request.name).await?.map(|details| details.volume);
+        if begun.as_ref().is_some_and(|volume| !volume.description.starts_with(UNFINISHED)) {
+            let message = format!("volume {:?} already exists", self.request.name);
+            return Err(Failure::new(CONFLICT, message));
+        }
+        let temporary = match self.cluster.find_snapshot(&export_name(self.source)?).await? {
+            Some(_) => None,
+            None => Some(self.temporary_snapshot(begun.is_some()).await?),
+        };
+        let export = temporary.as_ref().map_or(self.source, |snapshot| &snapshot.export);
+        let copied = self.copy(export, begun).await;
+        if let Some(snapshot) = &temporary
+            && (copied.is_ok() || !self.may_be_unfinished().await)
+            && let Err(failure) = self.cluster.delete_snapshot(snapshot, true).await
+        {
+            let (name, why) = (human::name(&snapshot.export), failure.without_notes());
+            let warning = format!("warning: the temporary snapshot {name} stays: {why}");
+            self.cluster.progress.warn(&warning);
+        }
+        copied
+    }
+
+    /// The snapshot of the source volume. Its name lets a repeated command find it.
+    async fn temporary_snapshot(&self, is_begun: bool) -> Result<Snapshot, Failure> {
+        let Self { cluster, source, request, .. } = self;
+        if cluster.details(source).await?.is_none() {
+            return Err(self.missing());
+        }
+        let name = format!("clone-{:016x}", xxh3_64(request.name.as_bytes()));
+        match cluster.snapshots(source).await?.into_iter().find(|it| it.name == name) {
+            Some(earlier) if is_begun => return Ok(earlier),
+            None if is_begun => return Err(self.cannot_continue("from another snapshot")),
+            // The user has given up its copy, and expects the present content now.
+            Some(earlier) if !earlier.labels.contains_key(KEEP_LABEL) => {
+                cluster.delete_snapshot(&earlier, false).await?;
+            }
+            _ => {}
+        }
+        cluster.take_snapshot(source, &name, Labels::new()).await
+    }
+
+    /// Whether a repeated command may still need the temporary snapshot.
+    async fn may_be_unfinished(&self) -> bool {
+        let Ok(found) = self.cluster.details(&self.request.name).await else { return true };
+        found.is_some_and(|details| details.volume.description.starts_with(UNFINISHED))
+    }
+
+    async fn copy(&self, export: &str, begun: Option<Volume>) -> Result<ApiResponse, Failure> {
+        let original = self.attach(export).await?;
+        let description = format!("{UNFINISHED}{}", original.known.id());
+        match begun {
+            None => {
+                let volume = self.create(original.content.size(), description).await?;
+                // Attaching proves that the NBD server belongs to the same cluster.
+                drop(self.cluster.attach(&volume).await?);
+                self.fill(&original, &volume, false).await?;
+            }
+            Some(volume) if volume.description == description => {
+                self.resume(&original, &volume).await?;
+            }
+            Some(_) => return Err(self.cannot_continue("from another snapshot")),
+        }
+        self.finish().await
+    }
+
+    async fn attach(&self, export: &str) -> Result<Original, Failure> {
+        let (cluster, export) = (&self.cluster, export_name(export)?);
+        let known = cluster.find_snapshot(&export).await?.ok_or_else(|| cluster.mismatch())?;
+        let config = cluster.flags.remote_config(&export, Some(known.clone()));
+        let remote = Remote::open(config, Arc::clone(cluster.progress)).await?;
+        Ok(Original { known, content: Endpoint::Remote(Arc::new(remote)) })
+    }
+
+    /// A schedule would take snapshots of incomplete data, and limits would slow the copy.
+    async fn create(&self, size: u64, description: String) -> Result<Volume, Failure> {
+        let request = CreateVolume {
+            size: Some(size),
+            description,
+            source: None,
+            snapshot_schedule: None,
+            iops_limit: None,
+            bandwidth_limit: None,
+            ..self.request.clone()
+        };
+        let url = Url::new("/volumes");
+        let created =
+            self.cluster.call(Box::new(move |client| client.create(&url, &request, None)));
+        Ok(created.await?.parse()?)
+    }
+
+    /// Completes the data of a volume that an earlier run has begun.
+    async fn resume(&self, original: &Original, volume: &Volume) -> Result<(), Failure> {
+        self.require_detached().await?;
+        let content = self.cluster.attach(volume).await?;
+        if content.size() != original.content.size() {
+            return Err(self.cannot_continue("and was resized since"));
+        }
+        let is_claimed = claim::is_present(&content).await?;
+        if is_claimed || verify::is_zero(&content, 0, content.size()).await? {
+            return self.fill(original, volume, is_claimed).await;
+        }
+        match verify::is_equal(&original.content, &content, self.cluster.progress).await? {
+            true => Ok(()),
+            false => Err(self.cannot_continue("and another client has written to it")),
+        }
+    }
+
+    /// A run that is still attached could finish, and a client write, before this one starts over.
+    async fn require_detached(&self) -> Result<(), Failure> {
+        let (name, started_at) = (&self.request.name, Instant::now());
+        while self.cluster.details(name).await?.is_some_and(|it| it.attached.unwrap_or(0) > 0) {
+            if started_at.elapsed() >= DETACH_TIMEOUT {
+                let message = format!("the unfinished copy {} has clients", human::name(name));
+                return Err(Failure::new(CONFLICT, message)
+                    .hint("the command may still run elsewhere; see `nbdctl session list`"));
+            }
+            tokio::time::sleep(DETACH_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn fill(
+        &self,
+        Original { known, content }: &Original,
+        volume: &Volume,
+        overwrite: bool,
+    ) -> Result<(), Failure> {
+        let Self { cluster, api_flags, source, .. } = self;
+        let (file, name) = (PathBuf::from(source), export_name(&volume.name)?);
+        let args = import::Args::raw(file, name, overwrite, cluster.flags.clone());
+        let source = import::Source::snapshot(content.clone(), known.id(), human::name(source));
+        let (known, progress) = (Some(cluster.reference(volume)), Arc::clone(cluster.progress));
+        progress.next_copy();
+        Ok(import::write(&args, source, known, api_flags, progress).await?)
+    }
+
+    /// Gives the complete volume its real settings.
+    async fn finish(&self) -> Result<ApiResponse, Failure> {
+        let CreateVolume { name, description, snapshot_schedule, .. } = self.request.clone();
+        let update = UpdateVolume {
+            description: Some(description),
+            snapshot_schedule,
+            iops_limit: self.request.iops_limit,
+            bandwidth_limit: self.request.bandwidth_limit,
+            ..UpdateVolume::default()
+        };
+        let url = volume_url(&name);
+        self.cluster.retry(move |client| client.patch(&url, &update)).await
+    }
+
+    fn missing(&self) -> Failure {
+        Failure::new(NOT_FOUND, format!("there is no volume or snapshot {:?}", self.source))
+            .hint("`nbdctl volume list` and `nbdctl snapshot list` show all names")
+    }
+
+    fn cannot_continue(&self, how: &str) -> Failure {
+        let name = &self.request.name;
+        let remove = shell::nbdctl("volume rm", &[name]);
+        Failure::new(CONFLICT, format!("{} is an unfinished copy {how}", human::name(name)))
+            .hint(format!("choose another name, or delete it with `{remove}`"))
+    }
+}
