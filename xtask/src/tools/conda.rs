@@ -6,13 +6,14 @@ use std::process::Command;
 
 use crate::process;
 
-const PACKAGES: [&str; 6] = [
+const PACKAGES: [&str; 7] = [
     "kubernetes-server=1.34.3",
     "kubernetes-client=1.34.3",
     "kubernetes-helm=4.2.0",
     "etcd=3.4.16",
     "grpcurl=1.9.3",
     "garage=2.2.0",
+    "minio-server=2025.01.20.14.49.07",
 ];
 
 /// Installs the packages if they are missing, or prints why it cannot.

@@ -1,12 +1,14 @@
-//! Repositories on a real S3 server.
+//! Repositories on real S3 servers.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nbd_system::garage::{Garage, READER, SECRET, WRITER};
 use nbd_testkit::load::{Load, LoadOptions};
 use nbd_testkit::tools::{conda_tool, skip};
-use nbd_testkit::{noise, seed};
+use nbd_testkit::{ServerProcess, ServerSetup, free_port, noise, require_tools, seed, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::Value;
@@ -40,11 +42,7 @@ impl World {
 
     /// `nbdctl` for the cluster of `site`, with the access key `key`.
     fn command_at(&self, site: &Site, key: &str, line: &str) -> Command {
-        let line = line.replace("REPO", REPO);
-        let mut command = match line.strip_prefix("repo ") {
-            Some(line) => repo_in(&site.path(""), line),
-            None => site.copy_through(site.up.nbd, &line),
-        };
+        let mut command = command_in(site, line);
         command.envs(self.garage.variables(key)).env("NBDCTL_KEY_FILE", self.site.path("key"));
         command
     }
@@ -89,6 +87,22 @@ impl World {
     }
 }
 
+/// `nbdctl` in the directory of `site`, without settings for S3.
+fn command_in(site: &Site, line: &str) -> Command {
+    let line = line.replace("REPO", REPO);
+    match line.strip_prefix("repo ") {
+        Some(line) => repo_in(&site.path(""), line),
+        None => site.copy_through(site.up.nbd, &line),
+    }
+}
+
+#[track_caller]
+fn fails(command: &mut Command, code: i32, cause: &str) {
+    let (_, messages) = exits(command, code);
+    assert!(messages.contains(cause), "{messages}");
+    assert!(!messages.contains("GK") && !messages.contains(SECRET), "{messages}");
+}
+
 #[test]
 fn backups_under_writes_and_kills_equal_their_snapshots() {
     let Some(world) = World::start() else { return };
@@ -130,11 +144,6 @@ fn backups_under_writes_and_kills_equal_their_snapshots() {
 #[test]
 fn each_refusal_of_a_real_server_names_its_cause() {
     let Some(world) = World::start() else { return };
-    let fails = |command: &mut Command, code, cause: &str| {
-        let (_, messages) = exits(command, code);
-        assert!(messages.contains(cause), "{messages}");
-        assert!(!messages.contains("GK") && !messages.contains(SECRET), "{messages}");
-    };
     let list = || world.command(READER, "repo list REPO");
     fails(list().env("AWS_ACCESS_KEY_ID", READER.replace('2', "3")), 5, "credentials are wrong");
     fails(list().env("AWS_SECRET_ACCESS_KEY", "mistyped"), 5, "credentials are wrong");
@@ -147,13 +156,79 @@ fn each_refusal_of_a_real_server_names_its_cause() {
     world.garage.manage("bucket set-quotas backups --max-size 1MiB").unwrap();
     fails(&mut world.command(WRITER, "backup REPO"), 1, "is full");
     assert!(world.backups().is_empty());
+}
 
-    // Garage has no TLS, so a node's HTTPS port stands in for it.
-    let ca = https::strict_ca();
-    let cluster = https::cluster(&ca);
-    let mut secure = list();
-    fails(secure.env("AWS_ENDPOINT_URL", https::url(cluster.front(), "")), 5, "--ca-file");
-    fails(secure.env("NBDCTL_CA_FILE", "key"), 64, "PEM");
-    let ca_file = ca.directory(https::NODE).join("ca-cert.pem");
-    fails(secure.env("NBDCTL_CA_FILE", ca_file), 64, "the server answered: 404");
+/// Starts MinIO with a node's certificate and the bucket `backups`. Garage has no TLS.
+fn start_minio(program: PathBuf, home: &Path, certificates: &Path) -> ServerProcess {
+    for directory in ["data/backups", "certs"] {
+        fs::create_dir_all(home.join(directory)).unwrap();
+    }
+    for (ours, theirs) in [("server-cert.pem", "public.crt"), ("server-key.pem", "private.key")] {
+        fs::copy(certificates.join(ours), home.join("certs").join(theirs)).unwrap();
+    }
+    let (port, path) = (free_port(), home.to_str().unwrap());
+    let environment = [
+        ("HOME", path),
+        ("MINIO_ROOT_USER", WRITER),
+        ("MINIO_ROOT_PASSWORD", SECRET),
+        // The first two would connect to the makers of MinIO.
+        ("MINIO_UPDATE", "off"),
+        ("MINIO_CALLHOME_ENABLE", "off"),
+        ("MINIO_BROWSER", "off"),
+    ];
+    let mut server = ServerProcess::new(ServerSetup {
+        name: "minio".to_owned(),
+        nbd: 0,
+        http: port,
+        program,
+        arguments: vec![
+            "server".to_owned(),
+            format!("--address=127.0.0.1:{port}"),
+            format!("--certs-dir={path}/certs"),
+            format!("{path}/data"),
+        ],
+        environment: environment.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+        directory: home.to_owned(),
+    });
+    server.spawn();
+    let health = https::url(&server, "/minio/health/cluster");
+    wait_until("MinIO", || https::answer(https::curl(certificates).arg(&health)).0 == 200);
+    server
+}
+
+#[test]
+fn a_second_kind_of_server_keeps_backups_over_https() {
+    require_tools!["curl"];
+    let Some(program) = conda_tool("minio") else { return skip(file!(), "needs micromamba") };
+    let (site, ca) = (Site::with_snapshots("--shards=1"), https::strict_ca());
+    let certificates = ca.directory(https::NODE);
+    let server = start_minio(program, &site.path("minio"), &certificates);
+    let command = |line: &str| {
+        let mut command = command_in(&site, line);
+        command.env("AWS_ENDPOINT_URL", https::url(&server, "")).env("AWS_REGION", "us-east-1");
+        command.env("AWS_ACCESS_KEY_ID", WRITER).env("AWS_SECRET_ACCESS_KEY", SECRET);
+        command.env_remove("AWS_SESSION_TOKEN").env("NBDCTL_KEY_FILE", "key");
+        command.env("NBDCTL_CA_FILE", certificates.join("ca-cert.pem"));
+        command
+    };
+    let run = |line: &str| exits(&mut command(line), 0).0;
+    run("repo init REPO");
+    site.create("db", 64 * CHUNK, &[], &noise(1, 64 * CHUNK));
+    run("backup REPO");
+    site.up.connect("db").write(4096, &[7; 512]).unwrap();
+    run("backup REPO");
+    let backups: Value = serde_json::from_slice(&run("repo list REPO --json")).unwrap();
+    run(&format!("repo forget REPO db {}", backups[0]["id"].as_str().unwrap()));
+    run("repo check REPO --read-data=100%");
+    run("restore REPO db --as new");
+    assert!(site.content("new") == site.content("db"));
+
+    let list = || command("repo list REPO");
+    fails(list().env_remove("NBDCTL_CA_FILE"), 5, "--ca-file");
+    fails(list().env("NBDCTL_CA_FILE", "key"), 64, "PEM");
+    fails(list().env("AWS_SECRET_ACCESS_KEY", "mistyped"), 5, "credentials are wrong");
+    fails(&mut command("repo init s3://absent"), 2, "bucket does not exist");
+    let no_store = https::cluster(&ca);
+    let elsewhere = https::url(no_store.front(), "");
+    fails(list().env("AWS_ENDPOINT_URL", elsewhere), 64, "the server answered: 404");
 }
