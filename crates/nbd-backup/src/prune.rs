@@ -173,12 +173,17 @@ impl Prune<'_> {
         self.delete(unused.marks.into_iter().map(mark).collect()).await
     }
 
-    /// Marks those of `packs` that no deleted backup names, and returns them.
+    /// Marks those of `packs` that the manifest of a failed run may name, and returns them.
     ///
-    /// A failed run wrote them, and its manifest may still arrive. The marks keep later backups
-    /// from building on these packs, even if this prune stands still before it deletes them.
+    /// That manifest may still arrive. It names the run's own packs, and those of the newest
+    /// backup. The marks keep later backups from building on these packs, even if this prune stands
+    /// still before it deletes them.
     async fn mark_orphans(&self, section: u64, mut packs: BTreeSet<Id>) -> Result<BTreeSet<Id>> {
-        for place in indexes(&self.report.deleted, section).into_keys() {
+        let PruneOptions { forget, forget_all, .. } = self.options;
+        let newest = self.names.iter().rfind(|name| !name.partial);
+        let forgets_base = *forget_all || newest.is_some_and(|name| forget.contains(&name.id));
+        let superseded: &[Backup] = if forgets_base { &[] } else { &self.report.deleted };
+        for place in indexes(superseded, section).into_keys() {
             let index = catch_damage(self.volume.read_index(section, place).await)?;
             let named = index.unwrap_or_default().packs;
             packs.retain(|pack| !named.contains_key(pack));
@@ -186,10 +191,12 @@ impl Prune<'_> {
         if !packs.is_empty() {
             self.lock.confirm().await?;
         }
-        for pack in &packs {
-            let path = self.volume.mark_path(section, *pack, Mark::Orphan);
-            self.volume.store.put(&path, Bytes::new()).await?;
-        }
+        let mark = |pack: Id| async move {
+            let path = self.volume.mark_path(section, pack, Mark::Orphan);
+            self.volume.store.put(&path, Bytes::new()).await
+        };
+        let marks = stream::iter(packs.clone()).map(mark).buffer_unordered(SMALL_REQUESTS_MAX);
+        marks.try_collect::<()>().await?;
         Ok(packs)
     }
 

@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{assert_recovers, small_history};
 use crate::testing::{Fault, World};
-use crate::{Error, Id, Result};
+use crate::{Error, Id, PruneOptions, Result};
 
 /// A run has the lock after it has read the header, written its lock, and listed the locks.
 const LOCKED: usize = 3;
@@ -104,6 +104,37 @@ async fn no_backup_builds_on_a_late_manifest_whose_packs_a_paused_prune_will_del
             pruner.gate.resume();
             let _ = prune.await;
             world.restore(&report.backup).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_backup_builds_on_a_late_manifest_whose_base_a_paused_prune_has_forgotten() {
+    let start = World::new(4096).await;
+    start.volume.write(0, b"data");
+    let forget = vec![start.backup().await.unwrap().backup.id];
+    let options = PruneOptions { forget, ..PruneOptions::default() };
+    'backups: for backup_at in LOCKED.. {
+        for prune_at in LOCKED.. {
+            let world = start.fork();
+            let [late, pruner] = [backup_at, prune_at].map(|at| world.process(Fault::Pause, at));
+            let mut backup = pin!(late.backup());
+            let mut prune = pin!(pruner.prune_with(options.clone()));
+            if !late.gate.run_to_fault(&mut backup).await {
+                break 'backups;
+            }
+            world.store.pass_minutes(30);
+            if !pruner.gate.run_to_fault(&mut prune).await {
+                break;
+            }
+            late.gate.resume_and_kill();
+            let _ = backup.await;
+            world.store.pass_minutes(30);
+            let report = world.backup().await.unwrap();
+            pruner.gate.resume();
+            let _ = prune.await;
+            let restored = world.restore(&report.backup).await;
+            assert!(restored.is_ok(), "paused at {backup_at} and {prune_at}: {restored:?}");
         }
     }
 }
