@@ -1,6 +1,5 @@
 //! `nbdctl mirror` and `nbdctl volume promote`, between two real clusters.
 
-mod gate;
 mod long;
 mod site;
 
@@ -13,8 +12,8 @@ use nbd_testkit::process::{GroupGuard, Signal, send_signal};
 use nbd_testkit::{Fault, Network, wait_until};
 use serde_json::json;
 
-use self::gate::REQUEST;
 use self::site::{CHUNK, Site, mirrored};
+use crate::support::gate::REQUEST;
 use crate::tls::https::flag;
 use crate::up::support::{exits, wait};
 

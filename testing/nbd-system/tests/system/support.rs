@@ -2,6 +2,7 @@
 
 pub(crate) mod command;
 pub(crate) mod content;
+pub(crate) mod gate;
 pub(crate) mod map;
 pub(crate) mod mount;
 pub(crate) mod small_disk;

@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use super::gate::{CHANGE, RESPONSE};
 use super::site::{CHUNK, Site, mirrored};
+use crate::support::gate::{CHANGE, RESPONSE};
 
 /// Changes and shrinks the source, so that the next round has all steps. Returns the content
 /// before and after that.

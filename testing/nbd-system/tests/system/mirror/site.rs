@@ -7,7 +7,7 @@ use std::process::Command;
 use nbd_testkit::{Cluster, Snapshots, nbdctl, wait_until};
 use serde_json::{Value, json};
 
-use super::gate::Gate;
+use crate::support::gate::Gate;
 use crate::up::support::exits;
 
 pub(super) const CHUNK: u64 = 64 << 10;

@@ -143,11 +143,14 @@ impl Up {
 
     /// An `nbdctl` command that uses this cluster's control API.
     pub(crate) fn nbdctl(&self, arguments: &[&str]) -> Command {
-        let line = self.welcome.lines().find(|line| line.contains("/docs")).unwrap_or_default();
-        let api = line.trim().split("/docs").next().unwrap_or_default();
         let mut command = nbdctl();
-        command.arg(format!("--server={api}")).args(arguments);
+        command.arg(format!("--server={}", self.api_url())).args(arguments);
         command
+    }
+
+    pub(crate) fn api_url(&self) -> &str {
+        let line = self.welcome.lines().find(|line| line.contains("/docs")).unwrap_or_default();
+        line.trim().split("/docs").next().unwrap_or_default()
     }
 
     /// Sends a GET request to the load balancer.

@@ -22,6 +22,7 @@ use crate::commands::copy::managed::{
     DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name, volume_url,
 };
 use crate::commands::copy::progress::Progress;
+use crate::commands::copy::snapshots::unique_name;
 use crate::commands::copy::{claim, import, verify};
 use crate::commands::volume::rules::rules_line;
 use crate::failure::{CONFLICT, FAILED, Failure, UNAVAILABLE};
@@ -294,8 +295,10 @@ impl Restore<'_> {
             iops_limit: None,
             bandwidth_limit: None,
         };
-        let create = move |client: &Client| client.create(&Url::new("/volumes"), &request, None);
-        let volume: Volume = self.cluster.call(Box::new(create)).await?.parse()?;
+        // After a deletion, only this process still knows the volume's access rules and schedule.
+        let (url, key) = (Url::new("/volumes"), unique_name("nbdctl"));
+        let create = move |client: &Client| client.create(&url, &request, Some(&key));
+        let volume: Volume = self.cluster.retry(create).await?.parse()?;
         if rule_labels(&volume.labels).next().is_some() {
             self.progress.warn(&format!("note: restored the {}", rules_line(&volume)));
         }

@@ -4,9 +4,10 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 
 use nbd_testkit::process::{self, Signal, send_signal};
-use nbd_testkit::{noise, tools};
+use nbd_testkit::{nbdctl, noise, tools};
 
 use super::{CHUNK, start};
+use crate::support::gate::Gate;
 use crate::support::small_disk::SmallDisk;
 use crate::up::support::wait;
 
@@ -147,4 +148,25 @@ fn a_full_disk_leaves_no_backup() {
     shrink(0);
     site.report(&format!("backup {path}"));
     assert!(site.repo(&format!("export {path} db -"), 0, "") == data);
+}
+
+#[test]
+fn a_lost_request_after_the_deletion_costs_no_setting_of_the_volume() {
+    let data = noise(1, CHUNK);
+    let site = start(&data);
+    site.report("backup r");
+    site.run("snapshot purge db --force");
+    site.run("volume set db --description=changed");
+    site.run("volume grant db billing --read");
+    let labels = site.list()[0]["labels"].clone();
+    let port = site.up.api_url().rsplit(':').next().unwrap().parse().unwrap();
+    let gate = Gate::new(("127.0.0.1", port));
+    let mut restore = nbdctl();
+    restore.args(["restore", "r", "--overwrite"]).arg(format!("--nbd=127.0.0.1:{}", site.up.nbd));
+    restore.arg(format!("--server=127.0.0.1:{}", gate.port)).current_dir(site.path(""));
+    restore.env("XDG_STATE_HOME", site.path("state"));
+    let (code, errors) = gate.pause(&mut restore, "POST /api/v1/volumes ", 0).unwrap().lose();
+    assert_eq!(code, 0, "{errors}");
+    assert!(site.content("db") == data);
+    assert_eq!(site.list()[0]["labels"], labels);
 }

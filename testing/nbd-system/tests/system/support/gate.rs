@@ -9,21 +9,21 @@ use std::thread;
 use nbd_testkit::wait_until;
 
 /// Is in the first line of each request.
-pub(super) const REQUEST: &str = " /api/v1/";
+pub(crate) const REQUEST: &str = " /api/v1/";
 
 /// Is in the first line of each response.
-pub(super) const RESPONSE: &str = "HTTP/1.1 ";
+pub(crate) const RESPONSE: &str = "HTTP/1.1 ";
 
 /// Selects the requests that change something. `|` separates alternatives.
-pub(super) const CHANGE: &str = "POST /|PATCH /|DELETE /";
+pub(crate) const CHANGE: &str = "POST /|PATCH /|DELETE /";
 
-pub(super) struct Gate {
-    pub(super) port: u16,
+pub(crate) struct Gate {
+    pub(crate) port: u16,
     trap: Arc<Mutex<Option<Trap>>>,
 }
 
 /// A command whose message waits in the gate.
-pub(super) struct Paused {
+pub(crate) struct Paused {
     child: Child,
     release: mpsc::Sender<()>,
 }
@@ -35,7 +35,7 @@ struct Trap {
 }
 
 impl Gate {
-    pub(super) fn new(api: (&'static str, u16)) -> Self {
+    pub(crate) fn new(api: (&'static str, u16)) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let gate = Self { port: listener.local_addr().unwrap().port(), trap: Arc::default() };
         let trap = Arc::clone(&gate.trap);
@@ -58,7 +58,7 @@ impl Gate {
     /// Runs `command` up to a message with `text` in its first line, after `skip` such messages.
     /// Returns `None` if the command succeeds before that.
     #[track_caller]
-    pub(super) fn pause(
+    pub(crate) fn pause(
         &self,
         command: &mut Command,
         text: &'static str,
@@ -82,17 +82,27 @@ impl Gate {
 
 impl Paused {
     /// Delivers the message, and returns the command's exit code and standard error.
-    pub(super) fn finish(self) -> (i32, String) {
+    pub(crate) fn finish(self) -> (i32, String) {
         let _ = self.release.send(());
-        let output = self.child.wait_with_output().unwrap();
-        (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
+        result_of(self.child)
+    }
+
+    /// Like [`Self::finish`], but breaks the connection instead of delivering the message.
+    pub(crate) fn lose(self) -> (i32, String) {
+        drop(self.release);
+        result_of(self.child)
     }
 
     /// Kills the command, and drops the message.
-    pub(super) fn kill(mut self) {
+    pub(crate) fn kill(mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
+}
+
+fn result_of(child: Child) -> (i32, String) {
+    let output = child.wait_with_output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
 }
 
 fn forward(mut from: &TcpStream, mut to: &TcpStream, trap: &Mutex<Option<Trap>>) -> io::Result<()> {
