@@ -20,6 +20,11 @@ pub struct Parent {
     pub snapshot: Option<String>,
     /// Whether the volume is being flattened.
     pub flattening: bool,
+    /// The number of the volume's ancestors, including this one: at most 15. Null if the shard's
+    /// leader runs an earlier release.
+    #[serde(default)]
+    #[schema(example = 1)]
+    pub ancestors: Option<u32>,
 }
 
 /// A request to give a volume the content and the size of one of its snapshots.

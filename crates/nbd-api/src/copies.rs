@@ -20,6 +20,9 @@ pub const BACKUP_LABEL: &str = "cinderblock/backup";
 /// On the base snapshot of a mirror, in both clusters.
 pub const MIRROR_LABEL: &str = "cinderblock/mirror";
 
+/// Begins the writer IDs of mirrors: "mirror" in ASCII.
+pub const MIRROR_WRITER_PREFIX: &str = "6d6972726f72";
+
 /// On a volume that the CSI driver has emptied, and that stays only for its snapshots.
 pub const DELETED_LABEL: &str = "cinderblock/deleted";
 

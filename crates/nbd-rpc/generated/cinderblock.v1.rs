@@ -2263,6 +2263,9 @@ pub struct VolumeParent {
     /// Absent unless the volume is being flattened.
     #[prost(message, optional, tag = "4")]
     pub flatten: ::core::option::Option<Flatten>,
+    /// The number of the volume's ancestors, including this one. Earlier releases send 0.
+    #[prost(uint32, tag = "5")]
+    pub ancestors: u32,
 }
 /// A flatten that has not ended.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -181,6 +181,7 @@ pub(crate) fn volumes(store: &OfflineStore) -> Vec<ListedVolume> {
                 volume: reader.volume(parent.volume).map(|it| it.name.to_string()),
                 snapshot: (!parent.is_hidden).then(|| parent.name.to_string()),
                 flattening: info.flatten_next.is_some(),
+                ancestors: Some(reader.ancestor_count(info.id)),
             });
             let (attached, health) = (None, None);
             listed.push(ListedVolume { volume, allocated, attached, snapshots, parent, health });

@@ -4,7 +4,9 @@
 //! label alone makes no standby: it must also name the volume's branch. A rollback changes the
 //! branch and ends the writer's right in one log entry. That entry is the promotion.
 
-use nbd_api::{LAST_MIRROR_LABEL, STANDBY_OF_LABEL, Snapshot, Timestamp, UpdateVolume, Volume};
+use nbd_api::{
+    LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL, Snapshot, Timestamp, UpdateVolume, Volume,
+};
 
 /// On a standby, while a round is open: the writer IDs that may continue it, separated by spaces.
 pub(crate) const ROUND_LABEL: &str = "cinderblock/mirror-round";
@@ -43,6 +45,13 @@ pub(crate) fn content_time(snapshot: &Snapshot) -> Option<Timestamp> {
 /// The last complete one of `snapshots`, which are sorted oldest first.
 pub(crate) fn newest_complete(snapshots: &[Snapshot]) -> Option<&Snapshot> {
     snapshots.iter().rfind(|snapshot| content_time(snapshot).is_some())
+}
+
+/// Whether a mirror with the cluster of the standby's present source has taken `snapshot`.
+pub(crate) fn is_of_source(standby: &Volume, snapshot: &Snapshot) -> bool {
+    // An identity begins with the ID of its cluster.
+    let both = source_of(standby).zip(snapshot.labels.get(MIRROR_LABEL));
+    both.is_some_and(|(identity, cluster)| identity.starts_with(&format!("{cluster}-")))
 }
 
 /// The change that removes the labels of a former standby.

@@ -23,7 +23,7 @@ pub(super) const SOURCE_BYTES_MAX: usize = VOLUME_NAME_BYTES_MAX + 1 + SNAPSHOT_
 
 /// Converts a parent from gRPC to the API type. One of another project looks like a deleted one.
 pub(super) fn parent_view(caller: &Principal, parent: v1::VolumeParent) -> Parent {
-    let v1::VolumeParent { id, volume, snapshot, flatten } = parent;
+    let v1::VolumeParent { id, volume, snapshot, flatten, ancestors } = parent;
     let is_visible = caller.manages(&volume);
     let shown = |name: String| (is_visible && !name.is_empty()).then_some(name);
     Parent {
@@ -31,6 +31,7 @@ pub(super) fn parent_view(caller: &Principal, parent: v1::VolumeParent) -> Paren
         volume: shown(volume),
         snapshot: shown(snapshot),
         flattening: flatten.is_some(),
+        ancestors: (ancestors > 0).then_some(ancestors),
     }
 }
 

@@ -7,6 +7,7 @@ use axum::Json;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_access::{Labels, Permission, Principal};
+use nbd_api::copies::MIRROR_WRITER_PREFIX;
 use nbd_api::time::from_millis;
 use nbd_api::{
     CreateVolume, HealthStatus, ListedVolume, PREFIX, Page, ProblemType, ResizeVolume, TraceVolume,
@@ -574,7 +575,8 @@ fn parse_resize(mut fields: Fields) -> Result<ResizeVolume, ErrorResponse> {
 ///
 /// Added space reads as zeroes. Attached clients see the new size when they next attach. Shrinking
 /// requires `force` and destroys the data beyond the new size. The API never repeats a forced
-/// shrink that may have taken effect. After a 503, check the size before retrying.
+/// shrink that may have taken effect. After a 503, check the size before retrying. While a mirror
+/// holds the volume, a shrink needs `holder`.
 #[utoipa::path(
     post, path = "/volumes/{name}/resize", tag = "volumes", operation_id = "resizeVolume",
     params(
@@ -599,7 +601,16 @@ pub(super) async fn resize(
         let detail = format!("volume {name:?} keeps its size, because {holder:?} does not hold it");
         return Err(ErrorResponse::new(ProblemType::Conflict, detail));
     }
+    let writer = reply.holder.as_deref().and_then(|holder| holder.strip_prefix("writer "));
+    let is_in_round = writer.is_some_and(|id| id.starts_with(MIRROR_WRITER_PREFIX));
     let now = reply.volume.ok_or_else(|| incomplete(shard))?;
+    // The round would not notice the lost data if the volume grew again.
+    if is_in_round && size < now.size && params.one("holder").is_none() {
+        let detail = format!(
+            "volume {name:?} keeps its size, because a mirror holds it: resize its source instead"
+        );
+        return Err(ErrorResponse::new(ProblemType::Conflict, detail));
+    }
     let (cluster, now_ms) = (&api.cluster, now_ms());
     let request = |force| v1::ResizeVolumeRequest {
         target: None,

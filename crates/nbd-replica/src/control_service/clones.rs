@@ -248,6 +248,7 @@ impl ControlLeader<'_> {
             volume: owner.map(|owner| owner.name.to_string()).unwrap_or_default(),
             snapshot: if parent.is_hidden { String::new() } else { parent.name.to_string() },
             flatten: self.shard.hosting.flattens.view(&info),
+            ancestors: self.reader().ancestor_count(volume),
         })
     }
 

@@ -254,6 +254,14 @@ impl ShardReader {
         metadata.parent(metadata.volumes.get(volume)?.parent).cloned()
     }
 
+    /// The number of snapshots from which `volume` inherits: its parent, and those before it.
+    #[must_use]
+    pub fn ancestor_count(&self, volume: VolumeId) -> u32 {
+        let metadata = &self.shard.state.read().metadata;
+        let parent = metadata.volumes.get(volume).and_then(|volume| volume.parent);
+        u32::try_from(metadata.chain(parent).count()).unwrap_or(u32::MAX)
+    }
+
     /// The other volumes that need `snapshot`, oldest first. A flattened clone counts while its
     /// earlier snapshots exist. These volumes cause [`Rejection::HasClones`].
     #[must_use]

@@ -79,6 +79,20 @@ fn a_standby_follows_trims_resizes_and_rollbacks() {
     a.round(&b, &["--limit-rate=10MiB"]);
 }
 
+// Goal: a round that starts over needs no space for a second copy of the data.
+#[test]
+fn a_round_keeps_no_snapshot_of_the_interrupted_round() {
+    let (a, b) = mirrored();
+    b.api.delete_volume("db");
+    b.gate.pause(&mut a.mirror(&b, &[]), TAKE_SNAPSHOT, 1).unwrap().kill();
+    // This round has written all data again.
+    let mirror = b.gate.pause(&mut a.mirror(&b, &[]), TAKE_SNAPSHOT, 1).unwrap();
+    let snapshots = b.snapshots();
+    let (code, errors) = mirror.finish();
+    assert!(code == 0 && b.read("ro") == a.read("ro"), "{errors}");
+    assert!(snapshots.is_empty(), "the overwritten chunks were preserved for {snapshots:?}");
+}
+
 #[test]
 fn a_repeated_promotion_keeps_later_writes() {
     let (a, b) = mirrored();
@@ -101,6 +115,20 @@ fn a_repeated_promotion_keeps_later_writes() {
 }
 
 #[test]
+fn a_shrink_that_is_undone_during_a_round_leaves_no_gap() {
+    let (a, b) = mirrored();
+    let mirror = a.gate.pause(&mut a.mirror(&b, &[]), CHANGES, 0).unwrap();
+    for size in [8 * CHUNK, 16 * CHUNK] {
+        // The control API may refuse the shrink.
+        let body = json!({"size": size, "force": true}).to_string();
+        b.api.control().send("POST", "/api/v1/volumes/db/resize", &[], &body);
+    }
+    mirror.finish();
+    b.promote();
+    assert!(b.read("ro") == a.read("ro"), "the promoted standby differs from its source");
+}
+
+#[test]
 fn a_promotion_never_uses_an_unfinished_round() {
     let (a, b) = mirrored();
     b.api.delete_volume("db");
@@ -114,6 +142,20 @@ fn a_promotion_never_uses_an_unfinished_round() {
     b.gate.pause(&mut a.mirror(&b, &["--overwrite"]), TAKE_SNAPSHOT, 2).unwrap().kill();
     assert!(b.read("ro") != own);
     assert!(exits(&mut b.promotion(), 3).1.contains("volume rollback"));
+}
+
+#[test]
+fn a_promotion_never_uses_the_round_of_an_earlier_source() {
+    let ((_a, b), c) = (mirrored(), Site::start());
+    b.promote();
+    b.write(&[0], 7);
+    b.round(&c, &[]);
+    c.promote();
+    c.write(&[1], 8);
+    c.gate.pause(&mut c.mirror(&b, &["--overwrite"]), CHANGES, 0).unwrap().kill();
+    // The only complete snapshot has data that `c` never had.
+    assert!(exits(&mut b.promotion(), 3).1.contains("no complete copy"));
+    assert_eq!(b.read("ro")[0], 7);
 }
 
 #[test]
@@ -155,6 +197,23 @@ fn changes_to_a_standby_are_refused_or_kept() {
 }
 
 #[test]
+fn a_write_just_before_a_round_continues_is_refused() {
+    let (a, b) = mirrored();
+    a.gate.pause(&mut a.mirror(&b, &[]), CHANGES, 0).unwrap().kill();
+    wait_until("the end of the writer's connection", || {
+        let sessions = b.api.get("/sessions");
+        sessions["items"].as_array().unwrap().iter().all(|it| it["attachment"].is_null())
+    });
+    // This round has released the interrupted one, and has not attached yet.
+    let mirror = b.gate.pause(&mut a.mirror(&b, &[]), "PATCH /api/v1/volumes/db", 0).unwrap();
+    wait_until("the release", || b.api.get("/volumes/db")["holder"].is_null());
+    b.write(&[5], 7);
+    let own = b.read("ro");
+    let (code, errors) = mirror.finish();
+    assert!(code == 3 && b.read("ro") == own, "exit code {code}: {errors}");
+}
+
+#[test]
 fn a_round_keeps_out_other_mirrors_and_survives_a_reconnect() {
     let (a, b) = mirrored();
     a.write(&[1], 2);
@@ -180,6 +239,23 @@ fn a_round_never_continues_with_another_snapshot_of_the_same_name() {
     let (code, errors) = mirror.finish();
     assert!(code == 3 && errors.contains("another snapshot has its name"), "{errors}");
     assert!(b.read("ro") == old);
+}
+
+#[test]
+fn a_complete_round_can_be_promoted_after_many_rollbacks() {
+    let (a, b) = mirrored();
+    b.promote();
+    // With the promotion, the volume gets the maximum of 15 ancestors.
+    for number in 0..14 {
+        b.api.create("db", &format!("s{number}"));
+        b.api.roll_back("db", &format!("s{number}"));
+    }
+    let (_, errors) = exits(&mut a.mirror(&b, &["--overwrite"]), 3);
+    assert!(errors.contains("15 ancestors") && errors.contains("volume flatten db"), "{errors}");
+    assert_eq!(b.api.get("/volumes/db")["parent"]["ancestors"], 15);
+    b.api.flatten("db");
+    a.round(&b, &["--overwrite"]);
+    b.promote();
 }
 
 #[test]

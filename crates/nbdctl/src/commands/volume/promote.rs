@@ -59,7 +59,7 @@ pub(super) fn run(mut context: CommandContext, name: &str, yes: bool) -> Result<
 
 fn promote(client: &Client, name: &str, yes: bool) -> Result<Promotion, Failure> {
     let VolumeDetails { volume, parent, .. } = client.fetch(&url(name))?;
-    let (snapshots, shown) = (snapshots(client, name)?, human::name(name));
+    let (mut snapshots, shown) = (snapshots(client, name)?, human::name(name));
     if standby::source_of(&volume).is_none() {
         if volume.labels.contains_key(STANDBY_OF_LABEL) {
             client.patch(&url(name), &standby::remove_labels())?;
@@ -73,6 +73,8 @@ fn promote(client: &Client, name: &str, yes: bool) -> Result<Promotion, Failure>
             })?;
         return Ok(Promotion { snapshot, saved_as: None, repeated: true });
     }
+    // A volume keeps the snapshot of an earlier promotion, however old it gets.
+    snapshots.retain(|it| standby::is_of_source(&volume, it));
     let snapshot = standby::newest_complete(&snapshots).cloned().ok_or_else(|| {
         Failure::new(CONFLICT, format!("the standby {shown} has no complete copy"))
             .hint("let `nbdctl mirror` finish a round, or restore a backup")

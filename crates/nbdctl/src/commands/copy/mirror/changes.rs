@@ -1,4 +1,4 @@
-//! Copies and compares the changed ranges of snapshots, with one page of each list in memory.
+//! Copies and compares the changed ranges of snapshots, with a bounded part of each list in memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,6 +11,9 @@ use crate::commands::copy::endpoint::{Endpoint, Region};
 use crate::commands::copy::engine::{PIECE, Planner, RangeCopy};
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
+
+/// About how many ranges of the standby a round keeps in memory. Each takes 24 bytes.
+const READ_AHEAD_MAX: usize = 1 << 20;
 
 /// The ranges in which a snapshot may differ from another one, or else from zeroes.
 pub(super) struct ChangeList<'a> {
@@ -45,6 +48,16 @@ impl<'a> ChangeList<'a> {
             let page = self.site.cluster.changes(self.snapshot, self.since, from).await?;
             (self.page, self.next) = (page.ranges.into(), page.next);
         }
+    }
+
+    /// Fetches further pages. Returns whether the list no longer needs its snapshots.
+    async fn read_ahead(&mut self) -> Result<bool, Failure> {
+        while let Some(from) = self.next.filter(|_| self.page.len() < READ_AHEAD_MAX) {
+            let page = self.site.cluster.changes(self.snapshot, self.since, from).await?;
+            self.page.extend(page.ranges);
+            self.next = page.next;
+        }
+        Ok(self.next.is_none())
     }
 
     /// Whether any byte differs. The list can also name equal ranges, for example after a flatten.
@@ -84,10 +97,14 @@ impl<'a> ChangeList<'a> {
 }
 
 /// Copies each range of either list from the source's snapshot to `target`.
+///
+/// First deletes the standby's `temporary` snapshots if possible. They would preserve all that an
+/// interrupted round has written, so that the standby would need the space twice.
 pub(super) async fn copy(
     mut of_source: ChangeList<'_>,
     mut of_standby: ChangeList<'_>,
     target: &Endpoint,
+    temporary: &mut Vec<Snapshot>,
 ) -> Result<(), Failure> {
     let (cluster, size) = (of_source.site.cluster, of_source.snapshot.size);
     let source = cluster.attach_snapshot(of_source.snapshot).await?;
@@ -95,6 +112,11 @@ pub(super) async fn copy(
         let name = human::name(&of_source.snapshot.volume);
         let message = format!("an import into {name} has not finished");
         return Err(Failure::new(CONFLICT, message).hint("finish the import first"));
+    }
+    // A source that cannot list its changes fails the round before the long scan of the standby.
+    of_source.at(0).await?;
+    if of_standby.read_ahead().await? {
+        of_standby.site.delete(&std::mem::take(temporary)).await;
     }
     let mut copy = RangeCopy::new(target.clone(), Arc::clone(cluster.progress));
     cluster.progress.begin(size, 0);

@@ -2,8 +2,10 @@
 
 use std::cell::Cell;
 
-use nbd_api::{Cluster, CreateVolume, DELETED_LABEL, STANDBY_OF_LABEL, Timestamp, Volume};
-use nbd_model::limits::VOLUME_BYTES_MIN;
+use nbd_api::{
+    Cluster, CreateVolume, DELETED_LABEL, STANDBY_OF_LABEL, Timestamp, Volume, VolumeDetails,
+};
+use nbd_model::limits::{CHAIN_BRANCHES_MAX, VOLUME_BYTES_MIN};
 
 use super::site::Site;
 use crate::api::Url;
@@ -52,15 +54,16 @@ impl Mirror<'_> {
         // The standby comes first, so that a promotion ends the mirror while the source is down.
         let found = look_up(&self.to, self.name).await;
         let (to_id, existing) = found.map_err(|failure| self.blame_file(failure))?;
-        if let Some(volume) = &existing {
-            self.check_standby(volume, None)?;
+        if let Some(details) = &existing {
+            self.check_standby(&details.volume, None)?;
+            self.check_ancestors(details)?;
         }
         let (from_id, source) = look_up(&self.from, self.name).await?;
         if from_id == to_id {
             let failure = Failure::usage(format!("both clusters have the ID {to_id}"));
             return Err(RoundError::Refused(failure.hint("--to must name another cluster")));
         }
-        let source = source.ok_or_else(|| {
+        let source = source.map(|details| details.volume).ok_or_else(|| {
             let message = format!("there is no volume {:?}", self.name);
             RoundError::Refused(Failure::new(NOT_FOUND, message))
         })?;
@@ -69,7 +72,7 @@ impl Mirror<'_> {
         let created = source.created.map_or(0, Timestamp::as_millisecond);
         let identity = format!("{from_id}-{}-{created}", source.id);
         let standby = match existing {
-            Some(volume) => volume,
+            Some(details) => details.volume,
             None => self.create_standby(&source, &identity).await?,
         };
         self.check_standby(&standby, Some(&identity))?;
@@ -101,6 +104,18 @@ impl Mirror<'_> {
             Some(_) => "is the standby of another volume: the source may have been recreated",
         };
         Err(RoundError::Refused(self.conflict(what).hint(OVERWRITE_HINT)))
+    }
+
+    /// Refuses a volume that no rollback could promote. Each earlier promotion adds an ancestor.
+    fn check_ancestors(&self, standby: &VolumeDetails) -> Result<(), RoundError> {
+        let ancestors = standby.parent.as_ref().and_then(|it| it.ancestors).unwrap_or(0);
+        if (ancestors as usize) < CHAIN_BRANCHES_MAX - 1 {
+            return Ok(());
+        }
+        let flatten = shell::nbdctl("volume flatten", &[self.name]);
+        let failure =
+            self.conflict(&format!("has {ancestors} ancestors, too many for a promotion"));
+        Err(RoundError::Refused(failure.hint(format!("run `{flatten}` in that cluster first"))))
     }
 
     /// A conflict whose message begins with the standby.
@@ -160,8 +175,8 @@ pub(super) fn check_source(volume: &Volume) -> Result<(), RoundError> {
 async fn look_up(
     cluster: &ManagedCluster<'_>,
     name: &str,
-) -> Result<(String, Option<Volume>), Failure> {
-    let volume = cluster.details(name).await?.map(|details| details.volume);
+) -> Result<(String, Option<VolumeDetails>), Failure> {
+    let volume = cluster.details(name).await?;
     let id = cluster.retry(|client| {
         client.fetch::<Cluster>(&Url::new("/cluster"))?.id.ok_or_else(|| {
             let message = format!("the cluster at {} reports no ID", client.settings().server);

@@ -86,7 +86,7 @@ impl Round<'_> {
         }
         let of_source = ChangeList::new(source, &snapshot, source_base);
         let of_standby = ChangeList::new(standby, &current, standby_base);
-        changes::copy(of_source, of_standby, &self.writer.endpoint).await?;
+        changes::copy(of_source, of_standby, &self.writer.endpoint, self.temporary).await?;
 
         let time = self.close(&snapshot).await?;
         standby.delete(at_standby.iter().filter(is_needed)).await;

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use nbd_api::copies::MIRROR_WRITER_PREFIX;
 use nbd_api::{ResizeVolume, Session, Volume};
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_SIZE_MULTIPLE};
 
@@ -17,9 +18,6 @@ use crate::commands::copy::remote::{Remote, RemoteConfig};
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
 use crate::standby::ROUND_LABEL;
-
-/// Begins the writer IDs of mirrors: "mirror" in ASCII. A mirror ends the right of no other writer.
-const ID_PREFIX: &str = "6d6972726f72";
 
 /// Precedes the writer ID in the field `holder` of a volume.
 const HOLDER_PREFIX: &str = "writer ";
@@ -33,7 +31,7 @@ pub(super) struct Writer<'a> {
 }
 
 pub(super) fn new_id() -> String {
-    format!("{ID_PREFIX}{:020x}", rand::random::<u128>() >> 48)
+    format!("{MIRROR_WRITER_PREFIX}{:020x}", rand::random::<u128>() >> 48)
 }
 
 impl<'a> Writer<'a> {
@@ -41,10 +39,15 @@ impl<'a> Writer<'a> {
     pub(super) async fn attach(site: &'a Site<'a>, id: &'a str) -> Result<Self, Failure> {
         let started_at = Instant::now();
         loop {
-            let interrupted = release_interrupted(site).await?;
+            let mut interrupted = release_interrupted(site).await?;
             if let Some(last) = &interrupted {
                 // If this round fails right after its attach, it must not look like a stranger.
                 site.label(&[(ROUND_LABEL, Some(&format!("{last} {id}")))]).await?;
+                // That call can outlast an outage, and the volume was open to clients meanwhile.
+                interrupted = release_interrupted(site).await?;
+                if interrupted.is_none() {
+                    site.label(&[(ROUND_LABEL, None)]).await?;
+                }
             }
             match connect(site, id).await? {
                 Ok(_first) => {
@@ -106,15 +109,16 @@ pub(super) async fn wait_released(site: &Site<'_>, id: &str) -> Option<Volume> {
 
 /// Resumes and disconnects an interrupted mirror, which may still hold the volume. A fence would be
 /// simpler, but a late one could hit the client of a promoted volume.
+/// Other writers keep their right.
 ///
 /// Returns the ID of the last writer, if that belongs to the open round.
 async fn release_interrupted(site: &Site<'_>) -> Result<Option<String>, Failure> {
     let details = site.details().await?;
     let label = details.volume.labels.get(ROUND_LABEL).map_or("", String::as_str);
-    let mut of_round = label.split(' ').filter(|id| id.starts_with(ID_PREFIX));
+    let mut of_round = label.split(' ').filter(|id| id.starts_with(MIRROR_WRITER_PREFIX));
     if let Some(holder) = &details.holder {
         let id = holder.trim_start_matches(HOLDER_PREFIX);
-        if id.starts_with(ID_PREFIX) && !is_attached(site, id).await? {
+        if id.starts_with(MIRROR_WRITER_PREFIX) && !is_attached(site, id).await? {
             drop(resume(site, id).await?);
         }
         return Ok(of_round.find(|it| *it == id).map(str::to_owned));
