@@ -25,7 +25,7 @@ use crate::commands::copy::progress::Progress;
 use crate::commands::copy::snapshots::unique_name;
 use crate::commands::copy::{claim, import, verify};
 use crate::commands::volume::rules::rules_line;
-use crate::failure::{CONFLICT, FAILED, Failure, UNAVAILABLE};
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::{human, standby, volume_ref};
 
 /// Precedes the volume's own schedule in the description of an unfinished volume.
@@ -92,6 +92,28 @@ fn refuse_other_backup(saved: &SavedVolume, volume: &Volume) -> Result<(), Failu
 fn foreign_data() -> Failure {
     Failure::new(CONFLICT, "the volume holds data that is not from the backup, so it was kept")
         .hint("--overwrite replaces it")
+}
+
+fn changed_meanwhile() -> Failure {
+    Failure::new(CONFLICT, "somebody else has changed the volume during the restore")
+        .hint("repeat the command to compare the volume with the backup")
+}
+
+fn is_unchanged(then: &Volume, now: &Volume) -> bool {
+    now.id == then.id
+        && now.branch == then.branch
+        && now.created == then.created
+        && now.description == then.description
+}
+
+/// Deletes `volume`. The call can be repeated after a lost response.
+fn delete(client: &Client, volume: &Volume) -> Result<(), Failure> {
+    let url = volume_url(&volume.name);
+    let deleted = client.fetch(&url).and_then(|now| match is_unchanged(volume, &now) {
+        true => client.delete(&url).map(drop),
+        false => Err(changed_meanwhile()),
+    });
+    deleted.or_else(|failure| if failure.code() == NOT_FOUND { Ok(()) } else { Err(failure) })
 }
 
 fn still_attached() -> Failure {
@@ -236,9 +258,9 @@ impl Restore<'_> {
                 return self.overwrite(saved, &now.volume).await;
             }
             // Snapshots prevent the deletion, but it still closes the sessions of lost clients.
-            let url = volume_url(&volume.name);
-            match self.cluster.call(Box::new(move |client| client.delete(&url))).await {
-                Ok(_) => return self.create(saved, labels, own_schedule(&now.volume)).await,
+            let planned = volume.clone();
+            match self.cluster.retry(move |client| delete(client, &planned)).await {
+                Ok(()) => return self.create(saved, labels, own_schedule(&now.volume)).await,
                 Err(failure) if failure.code() != CONFLICT => return Err(failure),
                 Err(_) if started_at.elapsed() < DETACH_TIMEOUT => {
                     tokio::time::sleep(DETACH_INTERVAL).await;
@@ -412,16 +434,8 @@ impl Restore<'_> {
 
     /// Fails if the volume was replaced, rolled back or completed. The plan can be hours old.
     async fn unchanged(&self, then: &Volume) -> Result<VolumeDetails, Failure> {
-        let is_same = |VolumeDetails { volume: now, .. }: &VolumeDetails| {
-            now.id == then.id
-                && now.branch == then.branch
-                && now.created == then.created
-                && now.description == then.description
-        };
-        self.cluster.details(&then.name).await?.filter(is_same).ok_or_else(|| {
-            Failure::new(CONFLICT, "somebody else has changed the volume during the restore")
-                .hint("repeat the command to compare the volume with the backup")
-        })
+        let now = self.cluster.details(&then.name).await?;
+        now.filter(|now| is_unchanged(then, &now.volume)).ok_or_else(changed_meanwhile)
     }
 
     /// Fails unless the volume carries the claim of an import that no longer runs.

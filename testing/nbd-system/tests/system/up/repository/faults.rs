@@ -151,12 +151,11 @@ fn a_full_disk_leaves_no_backup() {
 }
 
 #[test]
-fn a_lost_request_after_the_deletion_costs_no_setting_of_the_volume() {
+fn a_lost_message_around_the_deletion_costs_no_setting_of_the_volume() {
     let data = noise(1, CHUNK);
     let site = start(&data);
     site.report("backup r");
     site.run("snapshot purge db --force");
-    site.run("volume set db --description=changed");
     site.run("volume grant db billing --read");
     let labels = site.list()[0]["labels"].clone();
     let port = site.up.api_url().rsplit(':').next().unwrap().parse().unwrap();
@@ -165,8 +164,11 @@ fn a_lost_request_after_the_deletion_costs_no_setting_of_the_volume() {
     restore.args(["restore", "r", "--overwrite"]).arg(format!("--nbd=127.0.0.1:{}", site.up.nbd));
     restore.arg(format!("--server=127.0.0.1:{}", gate.port)).current_dir(site.path(""));
     restore.env("XDG_STATE_HOME", site.path("state"));
-    let (code, errors) = gate.pause(&mut restore, "POST /api/v1/volumes ", 0).unwrap().lose();
-    assert_eq!(code, 0, "{errors}");
+    for message in ["DELETE /", "HTTP/1.1 204", "POST /api/v1/volumes ", "HTTP/1.1 201"] {
+        site.run("volume set db --description=changed");
+        let (code, errors) = gate.pause(&mut restore, message, 0).expect(message).lose();
+        assert_eq!(code, 0, "{message}: {errors}");
+        assert_eq!(site.list()[0]["labels"], labels, "{message}");
+    }
     assert!(site.content("db") == data);
-    assert_eq!(site.list()[0]["labels"], labels);
 }
