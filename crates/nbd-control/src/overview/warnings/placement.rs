@@ -76,7 +76,7 @@ fn large_family(overview: &Overview, reply: &v1::GetShardReply) -> Option<Health
         "volume {volume:?} with its snapshots and clones fills more than {FAMILY_PERCENT_MAX}% of \
          {node}"
     );
-    let advice = "they must fit on one node: delete snapshots or clones, replace clones with \
-                  `nbdctl volume clone --copy`, or add larger nodes";
+    let advice = "they must fit on one node: delete snapshots or clones, copy clones into other \
+                  shards with `nbdctl volume clone --copy`, or add larger nodes";
     Some(warning("family_large", Some(node), message, advice.to_owned()))
 }

@@ -10,9 +10,8 @@ mod source;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nbd_api::{DELETED_LABEL, Snapshot, Volume};
+use nbd_api::{DELETED_LABEL, Volume};
 use nbd_model::Schedule;
-use nbd_model::snapshot::KEEP_LABEL;
 
 use super::managed::{ManagedCluster, volume_url};
 use super::progress::Progress;
@@ -21,7 +20,6 @@ use super::repository::{RepositoryFlags, parse_keep};
 use super::restore::UNFINISHED;
 use super::{CopyFlags, clone};
 use crate::api::{ApiFlags, ListScope, Url};
-use crate::commands::snapshot::url_of;
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::labels::{self, Label};
 use crate::{human, output, standby};
@@ -166,19 +164,4 @@ fn skip(args: &Args, volume: &Volume, why: &str, progress: &Progress) -> Result<
 
 fn refusal(why: &str) -> Failure {
     Failure::new(CONFLICT, format!("cannot back up the volume: {why}"))
-}
-
-/// Deletes a snapshot of a backup, unless a user has run `nbdctl snapshot keep` on it.
-async fn release(
-    cluster: &ManagedCluster<'_>,
-    snapshot: &Snapshot,
-    force: bool,
-) -> Result<(), Failure> {
-    let url = url_of(snapshot);
-    match cluster.retry(move |client| client.fetch::<Snapshot>(&url)).await {
-        Ok(now) if now.labels.contains_key(KEEP_LABEL) => Ok(()),
-        Ok(now) => cluster.delete_snapshot(&now, force).await,
-        Err(failure) if failure.code() == NOT_FOUND => Ok(()),
-        Err(failure) => Err(failure),
-    }
 }

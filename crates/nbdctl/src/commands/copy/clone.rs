@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nbd_api::{CreateVolume, Labels, Snapshot, UpdateVolume, Volume};
-use nbd_model::LimitsChange;
 use nbd_model::limits::DESCRIPTION_BYTES_MAX;
-use nbd_model::snapshot::KEEP_LABEL;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::endpoint::Endpoint;
@@ -36,7 +34,7 @@ pub(super) const UNFINISHED: &str = "Do not use: nbdctl volume clone is still co
 #[command(mut_arg("retry_for", |arg| arg.requires("copy")))]
 #[command(mut_arg("quiet", |arg| arg.requires("copy")))]
 pub(crate) struct CloneFlags {
-    /// Copy all data, so that the clone needs neither its source nor the source's shard.
+    /// Copy all data, so that the clone needs no parent, and lives in the shard of its own name.
     #[arg(long, conflicts_with = "key")]
     pub(crate) copy: bool,
 
@@ -64,7 +62,10 @@ pub(crate) fn run(
     CloneFlags { mut common, .. }: CloneFlags,
     api_flags: &ApiFlags,
 ) -> Result<ApiResponse, Failure> {
-    check_settings(request)?;
+    // The cluster sees the description only after the copy, which can take hours.
+    if request.description.len() > DESCRIPTION_BYTES_MAX {
+        return Err(Failure::usage(format!("--description exceeds {DESCRIPTION_BYTES_MAX} bytes")));
+    }
     if let (None, Ok(text)) = (&common.chosen_nbd, std::env::var("NBDCTL_NBD")) {
         let invalid = |why| Failure::usage(format!("invalid NBDCTL_NBD: {why}"));
         common.chosen_nbd = Some(NbdServer::parse(&text).map_err(invalid)?);
@@ -75,19 +76,14 @@ pub(crate) fn run(
     super::run(progress, RESUME_MESSAGE, CopiedClone { cluster, api_flags, source, request }.run())
 }
 
-/// The cluster sees these settings only after the copy, which can take hours.
-fn check_settings(request: &CreateVolume) -> Result<(), Failure> {
-    if request.description.len() > DESCRIPTION_BYTES_MAX {
-        return Err(Failure::usage(format!("--description exceeds {DESCRIPTION_BYTES_MAX} bytes")));
-    }
-    let limits = LimitsChange { iops: request.iops_limit, bandwidth: request.bandwidth_limit };
-    limits.check().map_err(|invalid| Failure::usage(invalid.to_string()))
-}
-
 impl CopiedClone<'_> {
     async fn run(&self) -> Result<ApiResponse, Failure> {
         let begun = self.cluster.details(&self.request.name).await?.map(|details| details.volume);
         if begun.as_ref().is_some_and(|volume| !volume.description.starts_with(UNFINISHED)) {
+            // A run may have died between its last two steps.
+            if let Ok(Some(left)) = self.earlier_snapshot().await {
+                self.cluster.discard(&left, false).await;
+            }
             let message = format!("volume {:?} already exists", self.request.name);
             return Err(Failure::new(CONFLICT, message));
         }
@@ -99,32 +95,35 @@ impl CopiedClone<'_> {
         let copied = self.copy(export, begun).await;
         if let Some(snapshot) = &temporary
             && (copied.is_ok() || !self.may_be_unfinished().await)
-            && let Err(failure) = self.cluster.delete_snapshot(snapshot, true).await
         {
-            let (name, why) = (human::name(&snapshot.export), failure.without_notes());
-            let warning = format!("warning: the temporary snapshot {name} stays: {why}");
-            self.cluster.progress.warn(&warning);
+            self.cluster.discard(snapshot, true).await;
         }
         copied
     }
 
-    /// The snapshot of the source volume. Its name lets a repeated command find it.
+    /// The snapshot of the source volume.
     async fn temporary_snapshot(&self, is_begun: bool) -> Result<Snapshot, Failure> {
-        let Self { cluster, source, request, .. } = self;
-        if cluster.details(source).await?.is_none() {
+        if self.cluster.details(self.source).await?.is_none() {
             return Err(self.missing());
         }
-        let name = format!("clone-{:016x}", xxh3_64(request.name.as_bytes()));
-        match cluster.snapshots(source).await?.into_iter().find(|it| it.name == name) {
+        match self.earlier_snapshot().await? {
             Some(earlier) if is_begun => return Ok(earlier),
             None if is_begun => return Err(self.cannot_continue("from another snapshot")),
             // The user has given up its copy, and expects the present content now.
-            Some(earlier) if !earlier.labels.contains_key(KEEP_LABEL) => {
-                cluster.delete_snapshot(&earlier, false).await?;
-            }
-            _ => {}
+            Some(earlier) => self.cluster.release(&earlier, false).await?,
+            None => {}
         }
-        cluster.take_snapshot(source, &name, Labels::new()).await
+        self.cluster.take_snapshot(self.source, &self.snapshot_name(), Labels::new()).await
+    }
+
+    async fn earlier_snapshot(&self) -> Result<Option<Snapshot>, Failure> {
+        let (snapshots, name) = (self.cluster.snapshots(self.source).await?, self.snapshot_name());
+        Ok(snapshots.into_iter().find(|snapshot| snapshot.name == name))
+    }
+
+    /// A repeated command gets the same name.
+    fn snapshot_name(&self) -> String {
+        format!("clone-{:016x}", xxh3_64(self.request.name.as_bytes()))
     }
 
     /// Whether a repeated command may still need the temporary snapshot.
@@ -136,19 +135,21 @@ impl CopiedClone<'_> {
     async fn copy(&self, export: &str, begun: Option<Volume>) -> Result<ApiResponse, Failure> {
         let original = self.attach(export).await?;
         let description = format!("{UNFINISHED}{}", original.known.id());
-        match begun {
+        let volume = match begun {
             None => {
                 let volume = self.create(original.content.size(), description).await?;
                 // Attaching proves that the NBD server belongs to the same cluster.
                 drop(self.cluster.attach(&volume).await?);
                 self.fill(&original, &volume, false).await?;
+                volume
             }
             Some(volume) if volume.description == description => {
                 self.resume(&original, &volume).await?;
+                volume
             }
             Some(_) => return Err(self.cannot_continue("from another snapshot")),
-        }
-        self.finish().await
+        };
+        self.finish(volume).await
     }
 
     async fn attach(&self, export: &str) -> Result<Original, Failure> {
@@ -159,17 +160,11 @@ impl CopiedClone<'_> {
         Ok(Original { known, content: Endpoint::Remote(Arc::new(remote)) })
     }
 
-    /// A schedule would take snapshots of incomplete data, and limits would slow the copy.
+    /// Sends all settings but the schedule, so that the cluster refuses bad ones before the copy.
+    /// A schedule would take snapshots of incomplete data.
     async fn create(&self, size: u64, description: String) -> Result<Volume, Failure> {
-        let request = CreateVolume {
-            size: Some(size),
-            description,
-            source: None,
-            snapshot_schedule: None,
-            iops_limit: None,
-            bandwidth_limit: None,
-            ..self.request.clone()
-        };
+        let (size, request) = (Some(size), self.request.clone());
+        let request = CreateVolume { size, description, snapshot_schedule: None, ..request };
         let url = Url::new("/volumes");
         let created =
             self.cluster.call(Box::new(move |client| client.create(&url, &request, None)));
@@ -183,13 +178,14 @@ impl CopiedClone<'_> {
         if content.size() != original.content.size() {
             return Err(self.cannot_continue("and was resized since"));
         }
-        let is_claimed = claim::is_present(&content).await?;
-        if is_claimed || verify::is_zero(&content, 0, content.size()).await? {
-            return self.fill(original, volume, is_claimed).await;
-        }
-        match verify::is_equal(&original.content, &content, self.cluster.progress).await? {
-            true => Ok(()),
-            false => Err(self.cannot_continue("and another client has written to it")),
+        if claim::is_present(&content).await? {
+            self.fill(original, volume, true).await
+        } else if verify::is_equal(&original.content, &content, self.cluster.progress).await? {
+            Ok(())
+        } else if verify::is_zero(&content, 0, content.size()).await? {
+            self.fill(original, volume, false).await
+        } else {
+            Err(self.cannot_continue("and another client has written to it"))
         }
     }
 
@@ -214,6 +210,12 @@ impl CopiedClone<'_> {
         overwrite: bool,
     ) -> Result<(), Failure> {
         let Self { cluster, api_flags, source, .. } = self;
+        // Limits would slow the copy.
+        if volume.iops_limit.is_some() || volume.bandwidth_limit.is_some() {
+            let (iops_limit, bandwidth_limit) = (Some(0), Some(0));
+            let lift = UpdateVolume { iops_limit, bandwidth_limit, ..UpdateVolume::default() };
+            cluster.update(&volume.name, lift).await?;
+        }
         let (file, name) = (PathBuf::from(source), export_name(&volume.name)?);
         let args = import::Args::raw(file, name, overwrite, cluster.flags.clone());
         let source = import::Source::snapshot(content.clone(), known.id(), human::name(source));
@@ -222,15 +224,18 @@ impl CopiedClone<'_> {
         Ok(import::write(&args, source, known, api_flags, progress).await?)
     }
 
-    /// Gives the complete volume its real settings.
-    async fn finish(&self) -> Result<ApiResponse, Failure> {
-        let CreateVolume { name, description, snapshot_schedule, .. } = self.request.clone();
+    /// Gives the complete volume the settings of this run. An earlier run may have had others.
+    async fn finish(&self, begun: Volume) -> Result<ApiResponse, Failure> {
+        let CreateVolume { name, description, labels, snapshot_schedule, .. } =
+            self.request.clone();
+        let removed = begun.labels.into_keys().map(|label| (label, None));
+        let labels = labels.into_iter().map(|(label, value)| (label, Some(value)));
         let update = UpdateVolume {
             description: Some(description),
+            labels: removed.chain(labels).collect(),
             snapshot_schedule,
             iops_limit: self.request.iops_limit,
             bandwidth_limit: self.request.bandwidth_limit,
-            ..UpdateVolume::default()
         };
         let url = volume_url(&name);
         self.cluster.retry(move |client| client.patch(&url, &update)).await

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nbd_api::{Changes, CreateSnapshot, Labels, Snapshot, UpdateSnapshot};
+use nbd_model::snapshot::KEEP_LABEL;
 use nbd_proto::ExportName;
 
 use super::endpoint::Endpoint;
@@ -13,6 +14,7 @@ use super::remote::Remote;
 use crate::api::ListScope;
 use crate::commands::snapshot::{url_of, url_of_volume};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::human;
 use crate::output::check_complete;
 use crate::volume_ref::{SnapshotQuery, VolumeRef};
 
@@ -79,6 +81,25 @@ impl ManagedCluster<'_> {
                 }
                 _ => return Err(failure),
             }
+        }
+    }
+
+    /// Deletes a snapshot of a copy, unless a user has run `nbdctl snapshot keep` on it.
+    pub(super) async fn release(&self, snapshot: &Snapshot, force: bool) -> Result<(), Failure> {
+        let url = url_of(snapshot);
+        match self.retry(move |client| client.fetch::<Snapshot>(&url)).await {
+            Ok(now) if now.labels.contains_key(KEEP_LABEL) => Ok(()),
+            Ok(now) => self.delete_snapshot(&now, force).await,
+            Err(failure) if failure.code() == NOT_FOUND => Ok(()),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Like [`Self::release`], but only warns of a failure, which does not spoil the copy.
+    pub(super) async fn discard(&self, snapshot: &Snapshot, force: bool) {
+        if let Err(failure) = self.release(snapshot, force).await {
+            let (name, why) = (human::name(&snapshot.export), failure.without_notes());
+            self.progress.warn(&format!("warning: the temporary snapshot {name} stays: {why}"));
         }
     }
 

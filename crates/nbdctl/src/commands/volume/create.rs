@@ -80,8 +80,8 @@ Examples:
   nbdctl volume clone vol1@monday busy1 --copy      # in the shard of its own name
 
 A clone shares the data and the shard of its source, and needs space only for its own writes. With
---copy, it shares neither, and the data passes through this machine. If the name is in use, the exit
-code is 3. If the command gets no response, or is interrupted, repeat it.";
+--copy, the data passes through this machine, and the new name selects the shard. If the name is in
+use, the exit code is 3. If the command gets no response, or is interrupted, repeat it.";
 
 impl CloneArgs {
     pub(crate) fn run(

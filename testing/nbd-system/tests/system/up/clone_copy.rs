@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use nbd_model::snapshot::KEEP_LABEL;
 use nbd_testkit::noise;
 use serde_json::{Value, json};
 
@@ -62,7 +63,7 @@ fn a_copy_lives_in_its_own_shard_and_needs_no_source() {
 fn with_killed_copy() -> (Site, Vec<u8>) {
     let (site, data) = (Site::with_snapshots("--shards=1"), noise(1, 8 * MIB));
     site.create("db", data.len(), &[], &data);
-    site.interrupt("volume clone db copy --copy");
+    site.interrupt("volume clone db copy --copy --label=first=1 --iops=10");
     site.overwrite_start("db", 7);
     (site, data)
 }
@@ -75,17 +76,26 @@ fn a_killed_copy_is_completed_from_the_same_snapshot() {
     site.copy("backup r copy", 3, &["it is an unfinished copy"]);
     site.run("snapshot create db monday");
     site.copy("volume clone db@monday copy --copy", 3, &["from another snapshot", "volume rm"]);
-    site.copy("volume clone db copy --copy", 0, &[]);
+    site.copy("volume clone db copy --copy --label=second=2", 0, &[]);
     assert!(site.content("copy") == data);
-    assert_eq!((&site.show("copy")["description"], site.snapshots().len()), (&json!(""), 1));
+    let copy = site.show("copy");
+    assert_eq!((&copy["description"], &copy["labels"]), (&json!(""), &json!({"second": "2"})));
+    assert!(copy["iops_limit"].is_null() && site.snapshots().len() == 1);
 }
 
 #[test]
 fn another_machine_completes_a_killed_copy() {
     let (site, data) = with_killed_copy();
     fs::remove_dir_all(site.path("state")).unwrap();
+    let temporary = site.snapshots()[0]["export"].as_str().unwrap().to_owned();
+    site.run(&format!("snapshot keep {temporary}"));
     site.copy("volume clone db copy --copy", 0, &[]);
-    assert!(site.content("copy") == data && site.snapshots().is_empty());
+    assert!(site.content("copy") == data && site.snapshots().len() == 1);
+
+    // A run that is killed just before its end leaves its snapshot too.
+    site.run(&format!("snapshot label {temporary} --unlabel={KEEP_LABEL}"));
+    site.copy("volume clone db copy --copy", 3, &["already exists"]);
+    assert!(site.snapshots().is_empty());
 }
 
 #[test]
@@ -99,7 +109,8 @@ fn a_copy_that_was_given_up_leaves_no_old_content() {
 #[test]
 fn a_repeated_copy_overwrites_no_data_of_a_client() {
     let site = Site::with_snapshots("--shards=1");
-    site.create("db", MIB, &[], &noise(1, MIB));
+    // The copy of a blank volume has zeroes where its claim was.
+    site.run("volume create db --size=1MiB");
     site.run("snapshot create db monday");
     let id = u64::from_str_radix(site.snapshots()[0]["id"].as_str().unwrap(), 16).unwrap();
     let line = "volume clone db@monday copy --copy";

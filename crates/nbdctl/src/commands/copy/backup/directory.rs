@@ -12,7 +12,7 @@ use nbd_api::{BACKUP_LABEL, Cluster, Snapshot, Timestamp, Volume, VolumeDetails}
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Args, IS_STANDBY, release, selected, skip};
+use super::{Args, IS_STANDBY, selected, skip};
 use crate::api::{ApiFlags, Url};
 use crate::commands::copy::endpoint::Endpoint;
 use crate::commands::copy::export::{self, Source};
@@ -126,7 +126,7 @@ async fn save(
             () = progress.interrupt.raised() => Ok(None),
         };
         if let Ok(snapshot) = snapshot {
-            discard(cluster, &snapshot, true).await;
+            cluster.discard(&snapshot, true).await;
         }
         saved
     };
@@ -146,19 +146,11 @@ async fn take_temporary(
         let Some(label) = snapshot.labels.get(BACKUP_LABEL) else { continue };
         let is_abandoned = snapshot.sessions == 0 && snapshot.created.is_some_and(is_old);
         if *label == mark || label.starts_with(TEMPORARY) && is_abandoned {
-            discard(cluster, &snapshot, false).await;
+            cluster.discard(&snapshot, false).await;
         }
     }
     let labels = [(BACKUP_LABEL.to_owned(), mark)].into();
     cluster.take_snapshot(volume, &unique_name("backup"), labels).await
-}
-
-/// Deletes a temporary snapshot. The image is good even if that fails.
-async fn discard(cluster: &ManagedCluster<'_>, snapshot: &Snapshot, force: bool) {
-    if let Err(failure) = release(cluster, snapshot, force).await {
-        let (name, why) = (human::name(&snapshot.export), failure.without_notes());
-        cluster.progress.warn(&format!("warning: the temporary snapshot {name} stays: {why}"));
-    }
 }
 
 /// Writes the image of `volume`. `attached` counts the clients that can change `endpoint`.

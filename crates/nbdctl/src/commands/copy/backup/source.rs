@@ -5,7 +5,7 @@ use nbd_api::{BACKUP_LABEL, RangeKind};
 use nbd_backup::{ChangedRange, Changes, Id, Snapshot, Source, SourceError};
 use tokio::sync::Mutex;
 
-use super::{refusal, release, why_unfit};
+use super::{refusal, why_unfit};
 use crate::commands::copy::endpoint::Endpoint;
 use crate::commands::copy::engine::lock;
 use crate::commands::copy::managed::{ManagedCluster, export_name, volume_url};
@@ -81,7 +81,7 @@ impl Source for VolumeSource<'_> {
         self.require_fit().await?;
         let snapshot = self.cluster.take_snapshot(self.volume, name, labels).await?;
         if let Err(failure) = self.require_fit().await {
-            release(self.cluster, &snapshot, false).await?;
+            self.cluster.release(&snapshot, false).await?;
             return Err(failure.into());
         }
         Ok(self.introduce(snapshot))
@@ -89,7 +89,7 @@ impl Source for VolumeSource<'_> {
 
     async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<(), SourceError> {
         self.attached.lock().await.take_if(|(it, _)| it == snapshot);
-        let deleted = release(self.cluster, &self.look_up(snapshot)?, false).await;
+        let deleted = self.cluster.release(&self.look_up(snapshot)?, false).await;
         Ok(deleted.map_err(Failure::without_notes)?)
     }
 
