@@ -220,13 +220,15 @@ mod tests {
 
     // Cargo passes the levels of single packages from `release` on to `dist`.
     #[test]
-    fn shipped_programs_are_fully_optimized() {
+    fn shipped_programs_are_stripped_and_fully_optimized_for_requests() {
         let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
         let (release, dist) = (&manifest["profile"]["release"], &manifest["profile"]["dist"]);
         let full = toml::Value::Integer(3);
-        assert_eq!(dist["opt-level"], full);
-        assert_eq!(dist.get("package"), None);
-        for (name, settings) in release["package"].as_table().unwrap() {
+        assert_eq!(dist["lto"].as_str(), Some("fat"));
+        assert_eq!(dist["package"]["nbdctl"]["opt-level"], full);
+        assert_eq!(dist["package"]["nbdctl"]["strip"].as_str(), Some("symbols"));
+        let packages = [release, dist].map(|profile| profile["package"].as_table().unwrap());
+        for (name, settings) in packages.into_iter().flatten() {
             assert_eq!(settings.get("opt-level").unwrap_or(&full), &full, "{name}");
         }
     }
