@@ -54,6 +54,8 @@ pub struct GroupConfig {
     /// Whether the log may be an old copy. If so, the replica votes only once it has heard from all
     /// other voters, or a leader has confirmed the log. Default: false.
     pub is_copy: bool,
+    /// An empty log must not take the first entries of the group, and waits for a snapshot.
+    pub needs_first_resync: bool,
     /// Whether raft-rs draws each election timeout from `election_ticks..2 * election_ticks`, to
     /// avoid split votes. The generator is thread-local, so simulations disable jitter and give
     /// each replica a different `election_ticks_extra`. Default: true.
@@ -88,6 +90,7 @@ impl GroupConfig {
             read_mode: ReadMode::Lease,
             restarted: true,
             is_copy: false,
+            needs_first_resync: false,
             election_ticks_jitter: true,
             election_ticks_extra: 0,
             entry_bytes_max: ENTRY_BYTES_MAX,

@@ -475,7 +475,7 @@ impl Watcher {
         let mut client = self.links.client(None, &self.source.address)?;
         self.id_search.ensure().await.map_err(Box::new)?;
         let cluster = self.id_search.cluster().label(self.shard);
-        let target = v1::ShardTarget { cluster, shard: self.shard.0 };
+        let target = v1::ShardTarget { cluster, shard: self.shard.0, ..Default::default() };
         let request = forward_if(self.source.forwarded, v1::WatchRequest { target: Some(target) });
         let open = async {
             let mut stream = client.watch(request).await?.into_inner();

@@ -14,6 +14,7 @@ use std::time::Duration;
 use crate::cluster_id::ClusterId;
 use crate::ids::{NAME_BYTES_MAX, NodeName, ShardId, Term, Zone};
 use crate::limits::TERM_JUMP_MIN;
+use crate::lineage::ShardOrigin;
 use crate::members::ReplicaAddresses;
 
 /// Maximum number of nodes in the map. Each reports to one leader, and gets every new map.
@@ -53,6 +54,10 @@ pub struct ClusterMap {
     pub nodes: BTreeMap<NodeName, MapNode>,
     /// The nodes of each shard's voters and learners.
     pub shards: BTreeMap<ShardId, Vec<NodeName>>,
+    /// Those of `shards` that splits have created.
+    pub origins: BTreeMap<ShardId, ShardOrigin>,
+    /// No split has got this number or a higher one. 0 before the first split.
+    pub next_shard: u32,
     /// The cluster whose addresses the map has. A restored copy starts with its original's map.
     pub cluster: Option<ClusterId>,
     /// The settings of `cluster.toml`, for processes that have no such file.
@@ -109,6 +114,30 @@ pub struct NodeFlags {
 }
 
 impl ClusterMap {
+    /// The number of shards at the creation of the cluster.
+    #[must_use]
+    pub fn roots(&self) -> usize {
+        self.shards.keys().filter(|shard| !self.origins.contains_key(shard)).count()
+    }
+
+    /// Takes the number for the next split. A split that fails leaves a gap.
+    pub fn reserve_shard(&mut self) -> ShardId {
+        let unused = self.shards.keys().next_back().map_or(0, |last| last.0.saturating_add(1));
+        let shard = ShardId(self.next_shard.max(unused));
+        self.next_shard = shard.0.saturating_add(1);
+        shard
+    }
+
+    /// Lists the shard of a split, on the nodes of its parent. Does nothing if the shard is known.
+    pub fn add_split(&mut self, origin: ShardOrigin) {
+        if !self.shards.contains_key(&origin.shard) {
+            let nodes = self.shards.get(&origin.parent).cloned().unwrap_or_default();
+            self.shards.insert(origin.shard, nodes);
+            self.origins.insert(origin.shard, origin);
+            self.next_shard = self.next_shard.max(origin.shard.0.saturating_add(1));
+        }
+    }
+
     /// Takes a node out of the map, and keeps it from registering again by itself.
     pub fn remove_node(&mut self, name: &NodeName) {
         let Some(node) = self.nodes.remove(name) else { return };

@@ -57,6 +57,8 @@
 //! | 34 LimitVolume | 0 | yes | offset = now in ms | see `volume_limits` |
 //! | 35 SetMap | 0 | 0 | length = expected version | the cluster map |
 //! | 36 BeginMove | seq = reason | 0 | old replica, new replica | see `moves` |
+//! | 37 SplitShard | seq = 1 if it was lost | 0 | first hash, new shard | see `split` |
+//! | 38 FinishSplit | 0 | 0 | length = new shard | |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
@@ -71,6 +73,7 @@ mod moves;
 mod redirect;
 mod schedule;
 mod snapshot;
+mod split;
 mod typed;
 mod volume_limits;
 mod writer;
@@ -91,7 +94,7 @@ pub use self::catalogue::{
 };
 pub use self::identity::{encode_bar_node, encode_set_cluster_id};
 pub use self::kind::CommandKind;
-pub use self::level::{encode_set_format_level, needs_own_entry};
+pub use self::level::{encode_set_format_level, is_split, needs_own_entry};
 pub use self::map::encode_set_map;
 pub use self::moves::MoveOrder;
 pub use self::redirect::encode_redirect_step;
@@ -101,6 +104,7 @@ pub use self::snapshot::{
     encode_create_snapshot, encode_delete_snapshot, encode_delete_volume_with_snapshots,
     encode_update_snapshot,
 };
+pub use self::split::{SplitOrder, encode_finish_split};
 pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
 pub use self::volume_limits::encode_limit_volume;
 pub use self::writer::{

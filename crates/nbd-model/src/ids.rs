@@ -21,8 +21,8 @@ pub struct LogIndex(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Term(pub u64);
 
-/// The permanent id of a volume. The upper 32 bits are the shard, and the lower 32 bits count the
-/// shard's volumes. Never 0, and never reused.
+/// The permanent id of a volume. The upper 32 bits are the shard that has created it, and the lower
+/// 32 bits count that shard's volumes. Never 0, and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VolumeId(pub u64);
 
@@ -168,9 +168,9 @@ impl VolumeId {
         Self(self.0 + 1)
     }
 
-    /// The shard that the volume belongs to.
+    /// The shard that has created the id. A split may have given it to another shard since.
     #[must_use]
-    pub const fn shard(self) -> ShardId {
+    pub const fn creator(self) -> ShardId {
         ShardId((self.0 >> 32) as u32)
     }
 }

@@ -29,8 +29,8 @@ impl FormatLevel {
     /// snapshot 6.
     pub const DIRECT_WRITES: Self = Self(5);
 
-    /// Adds the limits of volumes, the cluster map and moves: `meta.redb` 8, shard snapshot 7, and
-    /// the commands from 34 on.
+    /// Adds the limits of volumes, the cluster map, moves and splits: `meta.redb` 8, shard
+    /// snapshot 7, and the commands from 34 on.
     pub const GROWTH: Self = Self(6);
 
     /// The highest level that this release supports.

@@ -13,6 +13,7 @@
 //! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
 //! - [`placement`][]: maps a volume name to its shard; [`shard_map`]: the nodes of each shard.
 //! - [`cluster_map`]: the nodes and shards of a cluster that grows; [`moves`]: why replicas move.
+//! - [`lineage`]: the splits of a shard, and what it owns; [`id_ranges`]: sets of ids.
 //! - [`redirect`]: the names of clones that live outside the shard of their name.
 //! - [`timeline`]: shows whether two replicas have the same history.
 //! - [`level`]: which formats a shard may use; [`limits`]: the sizes and limits of the format.
@@ -27,11 +28,13 @@ pub mod command;
 pub mod extent;
 #[cfg(test)]
 mod golden;
+pub mod id_ranges;
 pub mod ids;
 pub mod input;
 pub mod labels;
 pub mod level;
 pub mod limits;
+pub mod lineage;
 pub mod members;
 pub mod membership;
 pub mod moves;
@@ -72,16 +75,18 @@ pub use command::{
     encode_delete_snapshot, encode_delete_volume_with_snapshots, encode_update_snapshot,
 };
 pub use extent::{BlockStatus, Extent};
+pub use id_ranges::IdRanges;
 pub use ids::{
     ChunkIndex, ClusterName, Epoch, InvalidName, LogIndex, NodeName, Owner, ReplicaId, SessionId,
     ShardId, Term, VolumeId, Zone,
 };
 pub use level::{FormatLevel, UnsupportedLevel};
+pub use lineage::{HashRange, Lineage, ShardOrigin, Split};
 pub use members::{Formation, ReplicaAddresses, ReplicaInfo, ReplicaRegistration};
 pub use membership::{Membership, MembershipChange};
 pub use moves::{Move, MoveReason};
 pub use outcome::{KnownRollback, Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
-pub use placement::{DEFAULT_VOLUME_NAME, shard_of, volume_name};
+pub use placement::{DEFAULT_VOLUME_NAME, name_hash, shard_of, volume_name};
 pub use range::ByteRange;
 pub use redirect::{NameHolder, Redirect, RedirectStep};
 pub use retention::{Periods, TimeSlot};

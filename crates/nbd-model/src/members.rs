@@ -1,10 +1,13 @@
 //! The identities and addresses of a shard's replicas, and their encoding.
 
+use std::sync::Arc;
+
 use crate::cluster_id::ClusterId;
 use crate::ids::{NodeName, ReplicaId};
 use crate::input::Input;
 use crate::level::FormatLevel;
 use crate::limits::ADDRESS_BYTES_MAX;
+use crate::lineage::Lineage;
 use crate::membership::Membership;
 
 /// The addresses of a replica's node, each as `host:port`, or empty if there is none.
@@ -57,6 +60,8 @@ pub struct Formation {
     pub level: FormatLevel,
     /// The cluster ID in the shard's log, if there is one.
     pub cluster_id: Option<ClusterId>,
+    /// The splits so far. After one, a new replica must begin with a resync.
+    pub lineage: Arc<Lineage>,
 }
 
 impl ReplicaAddresses {

@@ -181,6 +181,8 @@ pub enum Outcome {
     ReplicaRegistered(Box<ReplicaInfo>),
     /// The holder of the name after a [`crate::RedirectStep`], whether the step changed it or not.
     NameHolder(NameHolder),
+    /// The shard was split.
+    ShardSplit,
     /// The counter's new value.
     Counter(i64),
     /// Nothing changed.
@@ -266,6 +268,21 @@ pub enum Rejection {
     /// The name leads to a clone in another shard.
     #[error("a clone in another shard has the name")]
     Redirected = 35,
+    /// A split has given the name or the id to another shard. The shard's lineage says to which.
+    #[error("a split has moved the volume or its name to another shard")]
+    Moved = 40,
+    /// The members or the range differ from the order, or they are about to change.
+    #[error("the shard has a learner, a move or another split: wait until that has ended")]
+    Busy = 41,
+    /// A pending clone or a running flatten prevents a split.
+    #[error("a volume of the shard is being cloned or flattened: wait until that has ended")]
+    Unsettled = 42,
+    /// A split would leave one of the two shards without a volume.
+    #[error(
+        "a split needs two families, and a volume with its snapshots and clones is only one: \
+         `nbdctl volume clone --copy` begins another"
+    )]
+    OneFamily = 43,
 }
 
 impl Rejection {
@@ -294,6 +311,10 @@ impl Rejection {
             30 => Self::LevelTooLow,
             31 => Self::ReservedName,
             35 => Self::Redirected,
+            40 => Self::Moved,
+            41 => Self::Busy,
+            42 => Self::Unsettled,
+            43 => Self::OneFamily,
             _ => return None,
         })
     }

@@ -9,15 +9,25 @@ pub mod protocol;
 
 use std::sync::Arc;
 
-use crate::ids::VolumeId;
+use crate::ids::{ShardId, VolumeId};
 
 /// A name, and the clone in another shard that has it or wants it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Redirect {
     /// The name of the clone.
     pub name: Arc<str>,
-    /// The id of the clone, which also tells its shard.
+    /// The id of the clone.
     pub volume: VolumeId,
+    /// The last known shard of the clone. After a split, that shard sends the caller on.
+    pub shard: ShardId,
+}
+
+impl Redirect {
+    /// The redirect to a clone in the shard that has created it.
+    #[must_use]
+    pub fn new(name: impl Into<Arc<str>>, volume: VolumeId) -> Self {
+        Self { name: name.into(), volume, shard: volume.creator() }
+    }
 }
 
 /// What a name means in one shard.

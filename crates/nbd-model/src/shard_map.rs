@@ -1,12 +1,13 @@
-//! The initial assignment of shards to nodes.
+//! The shards of a cluster, their nodes and their names.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use crate::ids::{NodeName, ShardId};
-use crate::placement::shard_of;
+use crate::lineage::ShardOrigin;
+use crate::placement::{name_hash, root_of};
 
-/// Maximum number of shards. The count is fixed at creation, so the limit is far above the 64 that
-/// are recommended for growth. A list of all shards still stays small.
+/// Maximum number of shards at creation. A list of all shards still stays small.
 pub const SHARDS_MAX: usize = 65_536;
 
 /// Maximum number of replicas in a shard. A group of 7 survives three failures. Each further
@@ -41,12 +42,17 @@ pub enum ShardMapError {
 }
 
 /// The nodes of each shard as configured when the cluster is created: 1 to [`SHARDS_MAX`] shards of
-/// 1 to [`REPLICAS_MAX`] distinct nodes. A node may hold replicas of several shards.
+/// 1 to [`REPLICAS_MAX`] distinct nodes. A node may hold replicas of several shards. Splits add shards,
+/// whose numbers can have gaps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardMap {
-    shards: Vec<Vec<NodeName>>,
-    /// `shards.len()`.
+    shards: BTreeMap<ShardId, Vec<NodeName>>,
+    /// The number of shards at creation.
     count: NonZeroU32,
+    /// The shards that splits have added.
+    origins: BTreeMap<ShardId, ShardOrigin>,
+    /// The same shards, by root and first hash.
+    by_hash: BTreeMap<(ShardId, u64), ShardId>,
 }
 
 impl ShardMap {
@@ -70,19 +76,42 @@ impl ShardMap {
                 }
             }
         }
-        Ok(Self { shards, count })
+        let shards = (0..).map(ShardId).zip(shards).collect();
+        Ok(Self { shards, count, origins: BTreeMap::new(), by_hash: BTreeMap::new() })
+    }
+
+    /// Adds the shard of a split, on the nodes of its parent. Does nothing if the shard is known.
+    pub fn add_split(&mut self, origin: ShardOrigin) {
+        if !self.shards.contains_key(&origin.shard) {
+            let nodes = self.nodes_of(origin.parent).unwrap_or_default().to_vec();
+            self.shards.insert(origin.shard, nodes);
+            self.origins.insert(origin.shard, origin);
+            self.by_hash.insert((origin.root, origin.first_hash), origin.shard);
+        }
+    }
+
+    /// The shards that splits have added, by id.
+    #[must_use]
+    pub const fn origins(&self) -> &BTreeMap<ShardId, ShardOrigin> {
+        &self.origins
+    }
+
+    /// The number of known shards that were split from `shard` itself.
+    #[must_use]
+    pub fn splits_of(&self, shard: ShardId) -> u32 {
+        self.origins.values().map(|origin| u32::from(origin.parent == shard)).sum()
     }
 
     /// The same shards on the nodes that host them now. Learners count, so no limit applies.
     #[must_use]
     pub fn moved_to(&self, nodes_of: impl Fn(ShardId) -> Vec<NodeName>) -> Self {
         Self {
-            shards: self.shards().map(|(shard, _)| nodes_of(shard)).collect(),
-            count: self.count,
+            shards: self.shards().map(|(shard, _)| (shard, nodes_of(shard))).collect(),
+            ..self.clone()
         }
     }
 
-    /// Number of shards.
+    /// Number of shards at creation, which splits do not change.
     #[must_use]
     pub const fn shard_count(&self) -> NonZeroU32 {
         self.count
@@ -90,13 +119,13 @@ impl ShardMap {
 
     /// Every shard with its nodes, by id.
     pub fn shards(&self) -> impl Iterator<Item = (ShardId, &[NodeName])> {
-        (0..).map(ShardId).zip(self.shards.iter().map(Vec::as_slice))
+        self.shards.iter().map(|(shard, nodes)| (*shard, nodes.as_slice()))
     }
 
     /// The nodes of a shard, in the order given; `None` if there is no such shard.
     #[must_use]
     pub fn nodes_of(&self, shard: ShardId) -> Option<&[NodeName]> {
-        self.shards.get(usize::try_from(shard.0).ok()?).map(Vec::as_slice)
+        self.shards.get(&shard).map(Vec::as_slice)
     }
 
     /// The shards that `node` hosts, ordered by id. Empty for an unknown node.
@@ -104,16 +133,19 @@ impl ShardMap {
         self.shards().filter(|(_, nodes)| nodes.contains(node)).map(|(shard, _)| shard)
     }
 
-    /// The shard that holds the volume of this name.
+    /// The shard that owns this name, or one that sends the caller on after an unknown split.
     #[must_use]
     pub fn shard_of(&self, export_name: &[u8]) -> ShardId {
-        shard_of(export_name, self.count)
+        let hash = name_hash(export_name);
+        let root = root_of(hash, self.count);
+        self.by_hash.range((root, 0)..=(root, hash)).next_back().map_or(root, |(_, shard)| *shard)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard_of;
 
     fn nodes(names: &[&str]) -> Vec<NodeName> {
         names.iter().map(|name| name.parse().unwrap()).collect()

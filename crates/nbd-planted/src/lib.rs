@@ -318,6 +318,22 @@ faults! {
         /// The requests that wait for the limit of a volume may take all memory.
         LimitStarves = "limit-starves",
     }
+
+    /// The faults of splits, with their names.
+    OF_SPLITS {
+        /// A node adds a replica of a new shard while its parent still has the rows there.
+        TwoOwners = "two-owners",
+        /// A split sends each volume where its own name goes, away from the chunks that it shares.
+        FamilySplit = "family-split",
+        /// A leader keeps its lease for reads after it has proposed a split.
+        ReadAfterSplit = "read-after-split",
+        /// Sessions reach the new shard without the results of their recent mutations.
+        WindowLeftBehind = "window-left-behind",
+        /// A shard serves resyncs and changes its members before the new shard has a majority.
+        ResyncPastSplit = "resync-past-split",
+        /// A recovered shard that has lost a split serves the range of the newer shard.
+        RecoveredOverlap = "recovered-overlap",
+    }
 }
 
 #[cfg(feature = "planted-faults")]

@@ -12,5 +12,6 @@ pub(crate) mod new_shard;
 pub(crate) mod obstacles;
 pub(crate) mod preferred_leader;
 pub(crate) mod restart_turns;
+pub(crate) mod splits;
 pub(crate) mod supersession;
 pub(crate) mod waker;

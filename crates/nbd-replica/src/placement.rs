@@ -3,11 +3,13 @@
 //! - `reporter`: each node tells the leader of shard 0 about its disk and its shards.
 //! - `service`: that leader receives the reports, and answers operators.
 //! - `driver`: it runs the planner, and sends the actions to the leaders of the shards.
+//! - `split`: it gives a split its number, and lists the new shard.
 //! - `wire`: the messages.
 
 mod driver;
 mod reporter;
 mod service;
+mod split;
 mod wire;
 
 use std::sync::Arc;

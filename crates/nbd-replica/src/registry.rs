@@ -11,7 +11,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use nbd_front::ByteBudget;
-use nbd_model::ShardId;
+use nbd_model::{ShardId, VolumeId};
 use nbd_store::ShardReader;
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -61,6 +61,16 @@ impl Replicas {
 
     pub(crate) fn reader(&self, shard: ShardId) -> Option<ShardReader> {
         Some(self.get(shard)?.group.reader().clone())
+    }
+
+    /// The replica that has the stored rows of `id`.
+    pub(crate) fn owner_of(&self, id: VolumeId) -> Option<ShardReader> {
+        let replicas = self.0.read();
+        replicas
+            .values()
+            .map(|it| it.group.reader())
+            .find(|reader| reader.owns_rows_of(id))
+            .cloned()
     }
 
     /// All replicas, in the order of their shards.

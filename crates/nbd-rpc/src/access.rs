@@ -25,7 +25,7 @@ use crate::{CallRefusal, RecentWarnings};
 
 /// The roles that may call a method, or all methods of a service. The first match counts. Only
 /// nodes may call what is not listed.
-pub const RULES: [(&str, &[Role]); 18] = [
+pub const RULES: [(&str, &[Role]); 20] = [
     ("RaftTransport", &[Node]),
     ("Chunks", &[Node]),
     ("Session", FRONT_ENDS),
@@ -40,6 +40,9 @@ pub const RULES: [(&str, &[Role]); 18] = [
     ("Admin/Promote", &[Node]),
     ("Admin/MayRestart", &[Node]),
     ("Admin/PrepareFormatLevel", &[Node]),
+    ("Admin/PrepareSplit", &[Node]),
+    // Only the planner has a number for the new shard.
+    ("Admin/Split", &[Node]),
     ("Admin", MANAGERS),
     ("Map/GetMap", &[Node, Balancer, Control, Admin]),
     ("Map/Register", &[Node]),

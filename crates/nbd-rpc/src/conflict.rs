@@ -29,7 +29,8 @@ mod tests {
     #[test]
     fn conflict_details_round_trip() {
         let kind = Conflict::Attached.into();
-        let detail = ConflictDetail { conflict: kind, volume: None, sessions: 3 };
+        let detail =
+            ConflictDetail { redirect_shard: None, conflict: kind, volume: None, sessions: 3 };
         let status = conflict(&detail, "attached by 3 clients");
         assert_eq!(conflict_of(&status), Some(detail));
         assert_eq!(conflict_of(&Status::failed_precondition("another cluster")), None);

@@ -59,7 +59,7 @@ pub use id_search::IdSearch;
 pub use inline::run_inline;
 pub use known_cluster::KnownCluster;
 pub use limits::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX};
-pub use not_begun::{not_begun, why_not_begun};
+pub use not_begun::{moved, moved_to, not_begun, origin_from_wire, why_not_begun};
 pub use outage::Outage;
 pub use repeats::RecentWarnings;
 pub use security::{Callee, NodeConnection, OwnRole, Security};

@@ -2,21 +2,50 @@
 //!
 //! The reason is a typed status detail, so callers do not depend on the message text.
 
+use nbd_model::{ShardId, ShardOrigin};
 use prost::Message as _;
 use tonic::{Code, Status};
 
-use crate::v1::{NotBegun, NotBegunDetail};
+use crate::v1::{self, NotBegun, NotBegunDetail};
 
 /// Builds the status of a call that was not begun. `text` is the human-readable message.
 #[must_use]
 pub fn not_begun(reason: NotBegun, text: impl Into<String>) -> Status {
     let code = match reason {
         NotBegun::ShardNotHosted => Code::NotFound,
-        NotBegun::OtherCluster => Code::FailedPrecondition,
+        NotBegun::OtherCluster | NotBegun::Moved => Code::FailedPrecondition,
         NotBegun::NoLeader | NotBegun::NotLeader | NotBegun::Unspecified => Code::Unavailable,
     };
-    let detail = NotBegunDetail { reason: reason.into() };
+    let detail = NotBegunDetail { reason: reason.into(), moved_to: None };
     Status::with_details(code, text, detail.encode_to_vec().into())
+}
+
+/// Builds the status that sends a caller on to the shard of a split.
+#[must_use]
+pub fn moved(to: ShardOrigin) -> Status {
+    let text = format!("shard {} was split: ask shard {}", to.parent, to.shard);
+    let detail = NotBegunDetail { reason: NotBegun::Moved.into(), moved_to: Some(to.into()) };
+    Status::with_details(Code::FailedPrecondition, text, detail.encode_to_vec().into())
+}
+
+/// The shard that a status of [`moved`] names.
+#[must_use]
+pub fn moved_to(status: &Status) -> Option<ShardOrigin> {
+    origin_from_wire(NotBegunDetail::decode(status.details()).ok()?.moved_to?)
+}
+
+/// Returns `None` if no split can have this result.
+#[must_use]
+pub fn origin_from_wire(wire: v1::ShardOrigin) -> Option<ShardOrigin> {
+    let [shard, parent, root] = [wire.shard, wire.parent, wire.root].map(ShardId);
+    Some(ShardOrigin { shard, parent, root, first_hash: wire.first_hash })
+        .filter(ShardOrigin::is_valid)
+}
+
+impl From<ShardOrigin> for v1::ShardOrigin {
+    fn from(ShardOrigin { shard, parent, root, first_hash }: ShardOrigin) -> Self {
+        Self { shard: shard.0, parent: parent.0, root: root.0, first_hash }
+    }
 }
 
 /// Returns why the call was not begun, or `None` if the call may have taken effect.

@@ -42,7 +42,7 @@ mod reload;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::num::NonZeroU32;
 use std::path::Path;
 
@@ -81,8 +81,8 @@ pub struct ClusterConfig {
     id: Option<ClusterId>,
     nodes: Vec<NodeConfig>,
     shards: ShardMap,
-    /// One list for each shard.
-    preferred_leaders: Vec<Vec<NodeName>>,
+    /// A shard without a list has none.
+    preferred_leaders: BTreeMap<ShardId, Vec<NodeName>>,
     volumes: VolumePolicy,
     origin: Origin,
 }
@@ -206,10 +206,10 @@ impl ClusterConfig {
         self.nodes.iter().find(|node| node.name == *name)
     }
 
-    /// The gRPC addresses of the configured nodes of each shard.
+    /// The gRPC addresses of the configured nodes of each shard that no split has created.
     #[must_use]
     pub fn grpc_addresses(&self) -> Vec<Vec<String>> {
-        self.shards.shards().map(|(shard, _)| self.grpc_addresses_of(shard)).collect()
+        (0..self.shard_count().get()).map(|shard| self.grpc_addresses_of(ShardId(shard))).collect()
     }
 
     /// The gRPC addresses of the configured nodes of `shard`.
@@ -219,7 +219,7 @@ impl ClusterConfig {
         self.replicas(shard).iter().filter_map(address).collect()
     }
 
-    /// The number of shards, which is fixed when the cluster is created.
+    /// The number of shards at the creation of the cluster. [`Self::shard_map`] has all shards.
     #[must_use]
     pub const fn shard_count(&self) -> NonZeroU32 {
         self.shards.shard_count()
@@ -241,7 +241,7 @@ impl ClusterConfig {
     /// The nodes that should lead `shard`, best first. Empty if any node may lead.
     #[must_use]
     pub fn preferred_leaders(&self, shard: ShardId) -> &[NodeName] {
-        self.preferred_leaders.get(shard.0 as usize).map_or(&[], Vec::as_slice)
+        self.preferred_leaders.get(&shard).map_or(&[], Vec::as_slice)
     }
 
     /// Takes the preferred leaders from `other`.
@@ -309,7 +309,11 @@ impl ClusterConfig {
                 }
             }
         }
-        Ok(Self { preferred_leaders, ..self })
+        let lists = self.shards.shards().map(|(shard, _)| shard).zip(preferred_leaders);
+        Ok(Self {
+            preferred_leaders: lists.filter(|(_, nodes)| !nodes.is_empty()).collect(),
+            ..self
+        })
     }
 
     fn checked(
@@ -323,7 +327,7 @@ impl ClusterConfig {
         let shards = ShardMap::new(shards).map_err(|error| origin.shard_map_error(error))?;
         check_replicas(origin, &nodes, &shards)?;
         check_volumes(origin, volumes)?;
-        let preferred_leaders = shards.shards().map(|_| Vec::new()).collect();
+        let preferred_leaders = BTreeMap::new();
         Ok(Self { name, id: None, nodes, shards, preferred_leaders, volumes, origin: Origin::File })
     }
 }

@@ -177,6 +177,8 @@ pub struct Actions<R> {
     pub has_lagging_follower: Option<bool>,
     /// A checkpoint is needed soon, even if nothing has changed since the last one.
     pub checkpoint_wanted: bool,
+    /// An applied entry has split the shard. Clients wait for a checkpoint that begins afterwards.
+    pub was_split: bool,
     /// A committed entry needs a later release. The replica has stopped, and so must its node.
     pub unknown_entry: Option<UnknownEntry>,
 }
@@ -200,6 +202,7 @@ impl<R> Default for Actions<R> {
             keep_above: None,
             has_lagging_follower: None,
             checkpoint_wanted: false,
+            was_split: false,
             unknown_entry: None,
         }
     }

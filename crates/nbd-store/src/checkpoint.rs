@@ -58,6 +58,7 @@ mod reset;
 mod restore;
 mod sources;
 mod spare;
+mod splits;
 mod versions;
 mod work;
 
@@ -167,6 +168,8 @@ pub struct Checkpointer {
     deleted: BTreeSet<ShardId>,
     /// The deleted shards that may have data or markers left.
     deleting: BTreeSet<ShardId>,
+    /// The shards that splits have created, until the caller takes them.
+    new_shards: Vec<ShardId>,
     /// Each shard's record as of the last durable transaction.
     records: BTreeMap<ShardId, ShardRecord>,
     /// Each shard's replicas as of the last durable transaction.
@@ -308,6 +311,7 @@ impl Checkpointer {
             directory: parts.directory,
             deleting: parts.deleted.clone(),
             deleted: parts.deleted,
+            new_shards: Vec::new(),
             references: parts.references,
             reclaims: parts.reclaims,
             receiving,
@@ -424,6 +428,7 @@ impl Checkpointer {
                     self.base.database().prepare(FormatLevel::SNAPSHOTS)?;
                 }
             }
+            self.prepare_new_shards(&freeze)?;
             self.store_commit_index(&freeze)?;
             self.reclaim_step()?;
             let stored = self.flush(&freeze, partly_damaged, pace, &mut report)?;
@@ -456,6 +461,7 @@ impl Checkpointer {
             }
             let active = std::mem::take(&mut state.active);
             let mut metadata = state.metadata.freeze();
+            metadata.include(&state.outgoing);
             let mut overlay = match state.frozen.take() {
                 None => active,
                 Some(left_over) => {
@@ -559,6 +565,7 @@ impl Checkpointer {
             self.sync_data()?;
             self.write_allocation_tables(&txn)?;
             let metadata = if is_last { Some(self.put_metadata(&txn, freeze)?) } else { None };
+            let new = if is_last { self.put_new_shards(&txn, freeze)? } else { Vec::new() };
             let queued = if is_last { self.queue_parents(&txn, freeze)? } else { BTreeMap::new() };
             if !is_last {
                 freeze.mark_partly_flushed();
@@ -568,6 +575,7 @@ impl Checkpointer {
                 self.records = records;
                 let members = freeze.shards.iter().map(|(s, f)| (s.id, &f.metadata.members));
                 self.members.extend(members.map(|(id, members)| (id, Arc::clone(members))));
+                self.adopt_new_shards(freeze, new)?;
                 self.publish(freeze, progress, true)?;
                 self.release_parents(freeze, queued);
                 return Ok(stored);

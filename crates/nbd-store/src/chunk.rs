@@ -13,6 +13,7 @@ pub(crate) mod counts;
 pub(crate) mod database;
 pub(crate) mod history;
 pub(crate) mod meta;
+pub(crate) mod owners;
 pub(crate) mod record;
 pub(crate) mod slots;
 mod unbacked;
@@ -23,7 +24,7 @@ use std::sync::{Arc, OnceLock};
 
 use nbd_log::io::DiskFile;
 use nbd_model::limits::to_usize;
-use nbd_model::{ChunkIndex, LogIndex, SnapshotInfo, VolumeId, VolumeInfo};
+use nbd_model::{ChunkIndex, IdRanges, LogIndex, ShardId, SnapshotInfo, VolumeId, VolumeInfo};
 use parking_lot::RwLock;
 use quick_cache::sync::Cache;
 
@@ -133,6 +134,21 @@ impl Base {
         &self.database
     }
 
+    /// The shard that owns the rows of `id` on this node.
+    pub(crate) fn shard_of(&self, id: VolumeId) -> ShardId {
+        self.database.owners().shard_of(id)
+    }
+
+    /// The ids whose rows `shard` owns on this node.
+    pub(crate) fn ids_of(&self, shard: ShardId) -> Arc<IdRanges> {
+        self.database.owners().ids_of(shard)
+    }
+
+    /// Whether `shard` has preserved versions.
+    pub(crate) fn has_versions(&self, shard: ShardId) -> bool {
+        self.preserved_counts.total(&self.ids_of(shard)) > 0
+    }
+
     pub(crate) fn data(&self) -> &dyn DiskFile {
         &*self.data
     }
@@ -182,12 +198,13 @@ impl Base {
     /// Like [`Self::load`], for a volume or a snapshot.
     pub(crate) fn load_in(
         &self,
+        shard: ShardId,
         target: Target,
         chunks: impl IntoIterator<Item = ChunkIndex>,
     ) -> Result<Vec<(ChunkIndex, Option<ChunkMeta>)>, MetadataError> {
         let Some(index) = target.index else { return self.load(target.branch, chunks) };
         let generation = *self.generation.read();
-        let reader = self.database.read_histories(target.id.shard())?;
+        let reader = self.database.read_histories(shard)?;
         let mut found = Vec::new();
         for chunk in chunks {
             let key = (target.branch, chunk);

@@ -124,6 +124,7 @@ pub fn recover(
     options.log_bytes_max = segments.max(SEGMENTS_MIN) * options.segment_bytes;
     let mut store = NodeStore::open(Arc::clone(disk), options)?;
     store.checkpointer.run()?;
+    store.shards.extend(store.checkpointer.take_new_shards());
     let mut fit = Vec::new();
     for recovered in std::mem::take(&mut store.shards) {
         let Some(confirmed) = shards.iter().find(|it| it.shard == recovered.shard) else {
@@ -141,7 +142,15 @@ pub fn recover(
         }
     }
     store.checkpointer.begin_recovery(&fit)?;
-    Ok(store.checkpointer.finish_recoveries()?)
+    store.checkpointer.finish_recoveries()?;
+    // The tail of a log can have a split, whose shard exists only now.
+    let new = store.checkpointer.take_new_shards().into_iter().map(|new| new.shard);
+    let new: Vec<_> = new.filter(|new| shards.iter().any(|it| it.shard == *new)).collect();
+    if !new.is_empty() {
+        store.checkpointer.begin_recovery(&new)?;
+        store.checkpointer.finish_recoveries()?;
+    }
+    Ok(())
 }
 
 /// Whether the record shows step 2 without step 4.

@@ -21,6 +21,7 @@
 //!                       4 barred nodes, oldest first, if there are any: | length u8 | name |
 //!                       5 the move, if there is one: | old u64 | reason u8 |
 //!                       6 the cluster map, if there is one; the tag repeats for each 65,535 bytes
+//!                       7 the lineage, unless it is empty; the tag repeats in the same way
 //! ```
 
 mod moves;
@@ -33,8 +34,8 @@ use nbd_model::limits::{BARRED_MAX, CORDONED_MAX, REPLICAS_KNOWN_MAX};
 use nbd_model::members::{decode_node, put_node_and_addresses, take_node_and_addresses};
 use nbd_model::tail::{put_field, take_field};
 use nbd_model::{
-    ClusterId, ClusterMap, FormatLevel, Formation, Membership, MembershipChange, Move, NodeName,
-    Rejection, ReplicaId, ReplicaInfo, ReplicaRegistration,
+    ClusterId, ClusterMap, FormatLevel, Formation, Lineage, Membership, MembershipChange, Move,
+    NodeName, Rejection, ReplicaId, ReplicaInfo, ReplicaRegistration,
 };
 
 const TAG_LEVEL: u8 = 1;
@@ -43,6 +44,7 @@ const TAG_ID_IN_ALL_SHARDS: u8 = 3;
 const TAG_BARRED: u8 = 4;
 const TAG_MOVE: u8 = 5;
 const TAG_MAP: u8 = 6;
+const TAG_LINEAGE: u8 = 7;
 
 /// The part of a shard's state that describes its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,6 +69,8 @@ pub(crate) struct Members {
     pub(crate) barred: Vec<NodeName>,
     /// Set only in shard 0. A formation lacks it, because a joining replica replays old versions.
     pub(crate) map: Option<Arc<ClusterMap>>,
+    /// A formation has it, because a replica of a shard that was split replays no earlier entry.
+    pub(crate) lineage: Arc<Lineage>,
 }
 
 impl Default for Members {
@@ -84,6 +88,7 @@ impl Default for Members {
             id_in_all_shards: false,
             barred: Vec::new(),
             map: None,
+            lineage: Arc::default(),
         }
     }
 }
@@ -100,6 +105,7 @@ impl Members {
             next_replica: formation.next_replica,
             level: formation.level,
             cluster_id: formation.cluster_id,
+            lineage: Arc::clone(&formation.lineage),
             ..Self::default()
         };
         let own_id_is_assigned = formation.replica.get() < formation.next_replica;
@@ -115,6 +121,7 @@ impl Members {
             next_replica: self.next_replica,
             level: self.level,
             cluster_id: self.cluster_id,
+            lineage: Arc::clone(&self.lineage),
         }
     }
 
@@ -326,6 +333,9 @@ impl Members {
             let map = map.encode().expect("a decoded map is within the limits");
             map.chunks(u16::MAX.into()).for_each(|piece| put_field(&mut out, TAG_MAP, piece));
         }
+        for piece in self.lineage.encode().chunks(u16::MAX.into()) {
+            put_field(&mut out, TAG_LINEAGE, piece);
+        }
         out
     }
 
@@ -377,16 +387,17 @@ impl Members {
             running_move: take_field(&mut rest, TAG_MOVE)
                 .and_then(|it| moves::decode(it, &replacements)),
             replacements,
-            map: take_map(&mut rest),
+            map: ClusterMap::decode(&take_pieces(&mut rest, TAG_MAP)).map(Arc::new),
+            lineage: Lineage::decode(&take_pieces(&mut rest, TAG_LINEAGE))?.into(),
         };
         // Encoding the result again detects duplicates and a wrong order.
         (rest.0.is_empty() && members.is_valid() && members.encode() == body).then_some(members)
     }
 }
 
-fn take_map(rest: &mut Input<'_>) -> Option<Arc<ClusterMap>> {
-    let pieces: Vec<_> = std::iter::from_fn(|| take_field(rest, TAG_MAP)).collect();
-    ClusterMap::decode(&pieces.concat()).map(Arc::new)
+/// Joins the values of a tag that repeats.
+fn take_pieces(rest: &mut Input<'_>, tag: u8) -> Vec<u8> {
+    std::iter::from_fn(|| take_field(rest, tag)).collect::<Vec<_>>().concat()
 }
 
 fn decode_barred(mut value: &[u8]) -> Option<Vec<NodeName>> {

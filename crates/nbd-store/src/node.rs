@@ -328,6 +328,7 @@ impl NodeStore {
                 partly_flushed: records[&id].hard_state.commit,
                 active: Overlay::default(),
                 frozen: None,
+                outgoing: Vec::new(),
                 pin: Pin::new(&gate),
                 level_max: options.level_max,
             };
@@ -466,10 +467,11 @@ impl LastCheckpoint {
         let base = Arc::new(Base::new(database, data, options.meta_cache_bytes)?);
         base.database().started();
         let records = contents.shards.iter().copied().collect();
+        let owners = base.database().owners();
         Ok(Self {
             base,
             records,
-            metadata: Metadata::by_shard(contents)?,
+            metadata: Metadata::by_shard(contents, |id| owners.shard_of(id))?,
             slots,
             reclaims,
             deleted,

@@ -26,6 +26,7 @@ use nbd_model::{
 };
 use parking_lot::Mutex;
 
+use crate::checkpoint::CheckpointError;
 use crate::identity::{DISCARD_ALL_FILE, DISCARD_LOG_FILE, IDENTITY_FILE, Identity};
 use crate::limits::DAMAGED_RANGES_MAX;
 use crate::node::{io_error, take_lock};
@@ -64,6 +65,9 @@ pub enum OfflineError {
     /// The log has no segment, so all writes after the last checkpoint would be missing.
     #[error("the directory {LOG_DIR}/ is missing or empty")]
     NoLog,
+    /// The log has a split that the node has not stored.
+    #[error("cannot replay the split of a shard")]
+    Split(#[source] CheckpointError),
     /// The store does not open.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -165,7 +169,7 @@ impl OfflineStore {
         }
         let shards = shards.into_iter().collect();
         let options = StoreOptions::for_inspection(identity, shards, level_max, decode_change);
-        let store = NodeStore::open_as_is(disk.clone(), options, crate::ShardChoice::Stored)?;
+        let mut store = NodeStore::open_as_is(disk.clone(), options, crate::ShardChoice::Stored)?;
         let unfinished = store.checkpointer.unfinished_recoveries();
         let shards = store.shards.into_iter().map(|recovered| {
             let mut shard = replay_tail(&*disk, recovered, limit, decode_change)?;
@@ -173,7 +177,15 @@ impl OfflineStore {
             shard.has_unfinished_recovery = unfinished.contains(&shard.shard);
             Ok(shard)
         });
-        let shards = shards.collect::<Result<_, OpenError>>()?;
+        let mut shards: Vec<OfflineShard> = shards.collect::<Result<_, OpenError>>()?;
+        if shards.iter().any(|shard| shard.reader.has_unstored_split()) {
+            // Only a checkpoint creates the shard that has the moved volumes.
+            store.checkpointer.run().map_err(OfflineError::Split)?;
+            for new in store.checkpointer.take_new_shards() {
+                shards.push(replay_tail(&*disk, new, limit, decode_change)?);
+            }
+            shards.sort_by_key(|shard| shard.shard);
+        }
         let assigned_id = store.assigned_id.read().unwrap_or_default();
         Ok(Self { identity: store.identity, shards, is_log_discarded, assigned_id, _lock: lock })
     }

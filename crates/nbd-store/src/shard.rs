@@ -26,6 +26,7 @@
 //! - [`ancestry`]: finds the content that a volume or snapshot inherits.
 //! - [`hole_space`]: the space that the trims of a clone need.
 //! - [`redirects`]: the names of clones that live outside the shard of their name.
+//! - [`families`]: the volumes that share chunks. [`split`]: gives some of them to a new shard.
 //! - [`plan`]: [`plan::ReadPlan`], which fetches and verifies without the lock.
 //! - [`list`]: volumes, page by page.
 //! - [`status`]: which ranges are holes or zeroes.
@@ -38,6 +39,7 @@
 mod ancestry;
 mod attached;
 mod branches;
+pub(crate) mod families;
 mod flattened;
 mod hole_space;
 mod layers;
@@ -49,6 +51,7 @@ pub(crate) mod reader;
 mod redirects;
 mod schedules;
 pub(crate) mod snapshot;
+pub(crate) mod split;
 pub(crate) mod state;
 pub(crate) mod status;
 pub(crate) mod stored;
@@ -161,7 +164,7 @@ impl ShardWriter {
         if state.active.closed_max() > 0 {
             self.shard.space.note_snapshots();
         }
-        if state.active.closed_max() >= LAYERS_CHECKPOINT {
+        if state.active.closed_max() >= LAYERS_CHECKPOINT || !state.outgoing.is_empty() {
             self.shard.dirty.set_many_layers(true);
         }
         drop(state);

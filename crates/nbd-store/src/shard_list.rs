@@ -28,7 +28,7 @@ impl NodeStore {
     /// # Errors
     /// The disk is full or fails. The store remains usable.
     pub fn record_shards(&self) -> Result<(), CheckpointError> {
-        self.checkpointer.record_shards(None)
+        self.checkpointer.record_shards(&[])
     }
 }
 

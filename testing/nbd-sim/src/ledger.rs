@@ -278,7 +278,7 @@ impl Ledger {
     /// The right of a volume once all committed entries are applied.
     #[must_use]
     pub fn right(&self, volume: VolumeId) -> WriteRight {
-        let shard = self.shards.get(&volume.shard());
+        let shard = self.shards.get(&volume.creator());
         shard.map_or(WriteRight::NONE, |shard| shard.model.right(volume))
     }
 
@@ -334,7 +334,7 @@ impl Ledger {
     }
 
     fn timeline(&self, id: VolumeId) -> Option<&Timeline> {
-        self.shards.get(&id.shard())?.model.timelines.get(&id)
+        self.shards.get(&id.creator())?.model.timelines.get(&id)
     }
 }
 
@@ -417,6 +417,8 @@ impl Model {
                 | CommandKind::CordonNode
                 | CommandKind::SetReplacement
                 | CommandKind::BeginMove
+                | CommandKind::SplitShard
+                | CommandKind::FinishSplit
                 | CommandKind::SetFormatLevel
                 | CommandKind::SetClusterId
                 | CommandKind::CopyInherited

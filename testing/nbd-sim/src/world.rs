@@ -565,6 +565,7 @@ mod tests {
                 next_replica: new.get() + 1,
                 level: nbd_model::FormatLevel::FIRST,
                 cluster_id: None,
+                lineage: Arc::default(),
             };
             let disk = &world.nodes[0].disk;
             disk.crash_at(disk.sync_points() + syncs);

@@ -176,7 +176,11 @@ impl Cluster {
     }
 
     fn target(&self, shard: ShardId) -> v1::ShardTarget {
-        v1::ShardTarget { cluster: self.id_search().cluster().label(shard), shard: shard.0 }
+        v1::ShardTarget {
+            cluster: self.id_search().cluster().label(shard),
+            shard: shard.0,
+            ..Default::default()
+        }
     }
 
     fn address(&self, shard: ShardId) -> v1::ShardAddress {

@@ -128,7 +128,12 @@ mod tests {
         let volume = v1::Volume { size: 4096, ..v1::Volume::default() };
         let detail = |conflict: v1::Conflict| {
             let (volume, sessions) = (Some(volume.clone()), 3);
-            let detail = v1::ConflictDetail { conflict: conflict.into(), volume, sessions };
+            let detail = v1::ConflictDetail {
+                redirect_shard: None,
+                conflict: conflict.into(),
+                volume,
+                sessions,
+            };
             let details = detail.encode_to_vec().into();
             let status = Status::with_details(Code::FailedPrecondition, "no", details);
             match CallError::from_status(&status, false) {

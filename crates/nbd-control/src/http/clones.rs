@@ -49,7 +49,7 @@ pub(super) async fn create(
             // the wanted name, so its shard creates nothing, and only checks the key.
             Err(missing) if missing.is_not_found() => {
                 let clone = redirects::holder(api, &name, deadline).await?.ok_or(missing)?;
-                Export { shard: clone.shard(), volume: clone.0, snapshot: None }
+                Export { shard: clone.creator(), volume: clone.0, snapshot: None }
             }
             // Such a clone takes a snapshot, which counts towards the owner's limit.
             Ok(Export { snapshot: None, .. }) if !api.caller.manages(&source_name) => {

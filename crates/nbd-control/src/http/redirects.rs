@@ -73,7 +73,7 @@ pub(super) async fn by_name<T, F: Future<Output = Result<T, CallError>>>(
     let home = api.cluster.shard_of(name);
     let answer = call(home).await;
     match referral(&answer) {
-        Some(clone) => Ok((clone.shard(), call(clone.shard()).await?)),
+        Some(clone) => Ok((clone.creator(), call(clone.creator()).await?)),
         None => Ok((home, answer?)),
     }
 }
@@ -89,7 +89,7 @@ pub(super) async fn create_at_home<T, F: Future<Output = Result<T, CallError>>>(
     let answer = create().await;
     let Some(volume) = referral(&answer) else { return answer };
     let leaders = Leaders { cluster: &api.cluster, deadline };
-    if protocol::release(&leaders, &Redirect { name: name.into(), volume }).await? {
+    if protocol::release(&leaders, &Redirect::new(name, volume)).await? {
         create().await
     } else {
         Err(name_taken(name))
@@ -127,7 +127,7 @@ pub(super) async fn create_clone(
     check_home_shard(&leaders, name).await?;
     let reply = create().await?;
     let volume = VolumeId(reply.volume.as_ref().ok_or_else(|| incomplete(shard))?.id);
-    match protocol::publish(&leaders, &Redirect { name: name.into(), volume }).await? {
+    match protocol::publish(&leaders, &Redirect::new(name, volume)).await? {
         Publication::Done => Ok(reply),
         Publication::NameTaken => Err(name_taken(name)),
         Publication::CloneGone => {
@@ -140,7 +140,7 @@ pub(super) async fn create_clone(
 /// Fails if the home shard is down or has a volume of this name. This only avoids a clone that
 /// would be discarded; the log decides about the name later.
 async fn check_home_shard(leaders: &Leaders<'_>, name: &str) -> Result<(), CallError> {
-    let wanted = [Redirect { name: name.into(), volume: VolumeId(0) }];
+    let wanted = [Redirect::new(name, VolumeId(0))];
     match leaders.look_up(leaders.home_of(name), &wanted).await?[..] {
         [NameHolder::Volume(_)] => Err(name_taken(name)),
         _ => Ok(()),
@@ -156,5 +156,5 @@ pub(super) async fn delete(
     deletion: impl Future<Output = Result<(), CallError>>,
 ) -> Result<(), CallError> {
     let leaders = Leaders { cluster: &api.cluster, deadline };
-    protocol::delete(&leaders, &Redirect { name: name.into(), volume }, deletion).await
+    protocol::delete(&leaders, &Redirect::new(name, volume), deletion).await
 }

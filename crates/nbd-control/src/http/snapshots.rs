@@ -50,7 +50,7 @@ fn view(caller: &Principal, mut snapshot: v1::VolumeSnapshot) -> Snapshot {
         export: format!("{}@{}", snapshot.volume_name, snapshot.name),
         name: snapshot.name,
         volume: snapshot.volume_name,
-        shard: VolumeId(snapshot.id).shard().0,
+        shard: VolumeId(snapshot.id).creator().0,
         size: snapshot.size,
         labels: snapshot.labels.into_iter().collect(),
         created: from_millis(snapshot.created_ms),
@@ -74,7 +74,7 @@ fn unknown(id: &str) -> ErrorResponse {
 /// Parses a snapshot's id: exactly 16 lowercase hexadecimal digits. The id contains its shard.
 fn parse_id(api: &Scope, text: &str) -> Result<(ShardId, u64), ErrorResponse> {
     let id = u64::from_str_radix(text, 16).ok().filter(|id| id_text(*id) == text);
-    let found = id.map(|id| (VolumeId(id).shard(), id));
+    let found = id.map(|id| (VolumeId(id).creator(), id));
     found.filter(|(shard, _)| shard.0 < api.shard_count()).ok_or_else(|| unknown(text))
 }
 

@@ -192,7 +192,8 @@ fn member(id: u64, node: &str, grpc: &str) -> v1::Member {
 
 fn refused(conflict: v1::Conflict, volume: Option<v1::Volume>) -> Status {
     let sessions = 2;
-    let detail = v1::ConflictDetail { conflict: conflict.into(), volume, sessions };
+    let detail =
+        v1::ConflictDetail { redirect_shard: None, conflict: conflict.into(), volume, sessions };
     let text = format!("refused: {}", conflict.as_str_name());
     Status::with_details(Code::FailedPrecondition, text, detail.encode_to_vec().into())
 }
@@ -795,6 +796,20 @@ impl Admin for Node {
         &self,
         _: Request<v1::CancelMoveRequest>,
     ) -> Result<GrpcResponse<v1::CancelMoveReply>, Status> {
+        unimplemented()
+    }
+
+    async fn split(
+        &self,
+        _: Request<v1::SplitRequest>,
+    ) -> Result<GrpcResponse<v1::SplitReply>, Status> {
+        unimplemented()
+    }
+
+    async fn prepare_split(
+        &self,
+        _: Request<v1::PrepareSplitRequest>,
+    ) -> Result<GrpcResponse<v1::PrepareSplitReply>, Status> {
         unimplemented()
     }
 

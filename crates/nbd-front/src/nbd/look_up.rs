@@ -45,7 +45,7 @@ pub(super) async fn look_up(
     }
     let stopped = |GroupStopped| ExportRefusal::Shutdown;
     let (shard, described) = match home.describe(name).await.map_err(stopped)? {
-        Described::Redirect(clone) => match front.shards.get(clone.shard()) {
+        Described::Redirect(clone) => match front.shards.get(clone.creator()) {
             Some(shard) => (shard.clone(), shard.describe(name).await.map_err(stopped)?),
             None if who.manages(name) => return Err(OTHER_SHARD),
             // This node cannot read the clone's rules, and must not reveal that it exists.
@@ -79,7 +79,7 @@ async fn search_clone(front: &Front, who: &Principal, name: &str) -> Lookup {
     while let Some(answer) = requests.join_next().await {
         if let Ok(Ok(Ok(Described::Volume(clone)))) = answer
             && is_visible(who, &clone)
-            && let Some(shard) = front.shards.get(clone.id.shard())
+            && let Some(shard) = front.shards.get(clone.id.creator())
         {
             return Lookup::Found(shard, clone);
         }

@@ -100,7 +100,7 @@ impl Takeover {
         let SessionSnapshot { id, epoch, next_seq, volume, negotiated, input } =
             SessionSnapshot::decode(snapshot)?;
         let [socket] = exactly(sockets)?;
-        let shard = self.front.shards.get(volume.shard()).ok_or(OfferError::OtherShard)?;
+        let shard = self.front.shards.get(volume.creator()).ok_or(OfferError::OtherShard)?;
         let stream = into_stream(socket)?;
         let peer = canonical(stream.peer_addr()?);
         // The snapshot does not record when the client connected.
@@ -118,7 +118,7 @@ impl Takeover {
     ) -> Result<PreparedConnection, OfferError> {
         let SplicedSnapshot { volume, export, at, unsent } = SplicedSnapshot::decode(snapshot)?;
         let [client, server] = exactly(sockets)?;
-        let shard = self.front.shards.get(volume.shard()).ok_or(OfferError::OtherShard)?;
+        let shard = self.front.shards.get(volume.creator()).ok_or(OfferError::OtherShard)?;
         let (stream, server) = (into_stream(client)?, into_stream(server)?);
         let peer = canonical(stream.peer_addr()?);
         let backend = Backend::taken_over(server, at, volume, &shard);

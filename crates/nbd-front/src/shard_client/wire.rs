@@ -14,7 +14,7 @@ use crate::local::{Described, SnapshotDescription, WriterReport, WriterState};
 use crate::route::{LeaderAddress, RunError};
 
 fn target(access: &ClusterAccess, shard: ShardId) -> v1::ShardTarget {
-    v1::ShardTarget { cluster: access.cluster.label(shard), shard: shard.0 }
+    v1::ShardTarget { cluster: access.cluster.label(shard), shard: shard.0, ..Default::default() }
 }
 
 /// Logs a failed call, whose outcome is unknown.

@@ -10,6 +10,7 @@
 //! names:      | name |, sorted; the next two lists refer to their positions
 //! shards:     | shard u32 | count u16 | positions u16 |
 //! preferred leaders: as shards
+//! Only after a split was ordered: | next shard u32 | count u16 | origins, as in `lineage` |
 //! A name or zone: | length u8 | text |
 //! ```
 
@@ -24,6 +25,7 @@ use crate::cluster_id::ClusterId;
 use crate::ids::{NodeName, ShardId, Zone};
 use crate::input::Input;
 use crate::limits::REPLICAS_KNOWN_MAX;
+use crate::lineage::ShardOrigin;
 use crate::members::{put_node_and_addresses, take_node_and_addresses};
 
 /// The position is the stored number.
@@ -63,6 +65,11 @@ impl ClusterMap {
         put_count(&mut out, names.len(), NAMES_MAX)?;
         names.iter().try_for_each(|name| put_name(&mut out, name.as_str()))?;
         lists.iter().try_for_each(|lists| put_lists(&mut out, lists, &names))?;
+        if self.next_shard != 0 {
+            out.extend(self.next_shard.to_le_bytes());
+            put_count(&mut out, self.origins.len(), MAP_SHARDS_MAX)?;
+            self.origins.values().for_each(|origin| origin.encode(&mut out));
+        }
         (out.len() <= MAP_BYTES_MAX).then_some(out)
     }
 
@@ -79,8 +86,26 @@ impl ClusterMap {
         let names: Vec<NodeName> = take_list(rest, NAMES_MAX, take_name)?;
         let (shards, preferred_leaders) = (take_lists(rest, &names)?, take_lists(rest, &names)?);
         let policy = MapPolicy { auto_create, default_size, preferred_leaders };
-        let map =
-            Self { version, placement, replace_after, nodes, shards, cluster, policy, removed };
+        let take_origin = |rest: &mut Input<'_>| {
+            let origin = ShardOrigin::decode(rest)?;
+            shards.contains_key(&origin.shard).then_some((origin.shard, origin))
+        };
+        let (next_shard, origins) = match rest.u32() {
+            Some(next) => (next, take_list(rest, MAP_SHARDS_MAX, take_origin)?),
+            None => Default::default(),
+        };
+        let map = Self {
+            version,
+            placement,
+            replace_after,
+            nodes,
+            shards,
+            origins,
+            next_shard,
+            cluster,
+            policy,
+            removed,
+        };
         // Encoding the result again detects duplicates, a wrong order and further bytes.
         (map.encode()? == bytes).then_some(map)
     }

@@ -17,6 +17,8 @@ fn sample() -> ClusterMap {
     let kept = MapNode { flags, ..node(0xa1, ["h:1", "h:2", "h:3"]) };
     let preferred_leaders = [(ShardId(3), vec![name("a")])].into();
     let mut map = ClusterMap {
+        origins: BTreeMap::new(),
+        next_shard: 0,
         version: 7,
         placement: Placement::Paused,
         replace_after: Duration::from_secs(2),

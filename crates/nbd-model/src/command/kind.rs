@@ -84,6 +84,10 @@ pub enum CommandKind {
     SetMap = 35,
     /// Begins the move of a replica to another node. Needs [`FormatLevel::GROWTH`].
     BeginMove = 36,
+    /// Gives a part of the shard to a new one. Needs [`FormatLevel::GROWTH`].
+    SplitShard = 37,
+    /// Records that the new shard of a split works. Needs [`FormatLevel::GROWTH`].
+    FinishSplit = 38,
 }
 
 impl CommandKind {
@@ -125,6 +129,8 @@ impl CommandKind {
             34 => Self::LimitVolume,
             35 => Self::SetMap,
             36 => Self::BeginMove,
+            37 => Self::SplitShard,
+            38 => Self::FinishSplit,
             _ => return None,
         })
     }
@@ -153,6 +159,7 @@ impl CommandKind {
                 | Self::NewVolume
                 | Self::RegisterReplica
                 | Self::BeginMove
+                | Self::SplitShard
                 | Self::UpdateVolume
                 | Self::UpdateSnapshot
                 | Self::ConfigureVolume

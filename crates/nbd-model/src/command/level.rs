@@ -28,6 +28,8 @@ pub fn encode_set_format_level(level: FormatLevel, prepared: &[ReplicaId]) -> By
 /// A snapshot is identified with a log index, so no change may have the same index. A clone and a
 /// rollback can take a snapshot too.
 ///
+/// The new shard of a split begins with the state at the end of an entry.
+///
 /// Several commands in one proposal get one reply. In a shared entry, their further outcomes would
 /// go to the proposers of other commands.
 #[must_use]
@@ -35,7 +37,14 @@ pub fn needs_own_entry(command: &[u8]) -> bool {
     let kind = command.get(KIND_OFFSET).copied().and_then(CommandKind::from_u8);
     let first_len = command.first_chunk().map(|len| u32::from_le_bytes(*len) as usize);
     kind.is_some_and(|kind| kind == CommandKind::SetFormatLevel || kind.may_take_snapshot())
+        || is_split(command)
         || first_len.is_some_and(|len| (COMMAND_HEADER_BYTES..command.len()).contains(&len))
+}
+
+/// Whether `data` begins with the command that splits a shard.
+#[must_use]
+pub fn is_split(data: &[u8]) -> bool {
+    data.get(KIND_OFFSET) == Some(&(CommandKind::SplitShard as u8))
 }
 
 /// Returns `None` if the body is malformed.

@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn the_commands_keep_their_bytes() {
-        let redirect = Redirect { name: "db".into(), volume: VOLUME };
+        let redirect = Redirect::new("db", VOLUME);
         for (step, title) in [
             (RedirectStep::Set, "set_redirect"),
             (RedirectStep::Remove, "remove_redirect"),
@@ -67,7 +67,7 @@ mod tests {
     #[test]
     fn invalid_names_are_refused() {
         for name in ["", &"x".repeat(VOLUME_NAME_BYTES_MAX + 1)] {
-            let redirect = Redirect { name: name.into(), volume: VOLUME };
+            let redirect = Redirect::new(name, VOLUME);
             let encoded = encode_redirect_step(RedirectStep::Set, &redirect);
             assert_eq!(encoded, Err(CommandError::BadName));
             assert_eq!(decode(RedirectStep::Set, VOLUME, name.as_bytes()), None);

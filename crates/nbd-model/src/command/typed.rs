@@ -5,13 +5,13 @@ use std::sync::Arc;
 use super::branch::{FlattenStep, Rollback, decode_rollback, decode_step};
 use super::level::decode_prepared;
 use super::moves::MoveOrder;
-use super::redirect;
 use super::snapshot::{CreateSnapshotBody, UpdateSnapshotBody};
 use super::writer::{WriterClaim, decode_claim};
 use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody};
+use super::{SplitOrder, redirect};
 use crate::cluster_id::ClusterId;
 use crate::cluster_map::ClusterMap;
-use crate::ids::{Epoch, NodeName, Owner, ReplicaId, SessionId, VolumeId};
+use crate::ids::{Epoch, NodeName, Owner, ReplicaId, SessionId, ShardId, VolumeId};
 use crate::level::FormatLevel;
 use crate::members::{ReplicaRegistration, decode_node, decode_registration};
 use crate::range::ByteRange;
@@ -159,6 +159,13 @@ pub enum Command<'a> {
     },
     /// Begins the move of a replica to another node.
     BeginMove(MoveOrder),
+    /// Gives a part of the shard to a new one.
+    SplitShard(SplitOrder),
+    /// Records that the new shard of a split works.
+    FinishSplit {
+        /// The new shard.
+        shard: ShardId,
+    },
     /// Cordons or uncordons a node.
     CordonNode {
         /// The name of the node.
@@ -370,6 +377,10 @@ impl DecodedCommand {
                 registration: decode_registration(body)?,
             },
             CommandKind::BeginMove => Command::BeginMove(MoveOrder::decode(&self.header, body)?),
+            CommandKind::SplitShard => Command::SplitShard(SplitOrder::decode(&self.header, body)?),
+            CommandKind::FinishSplit => {
+                Command::FinishSplit { shard: ShardId(length.try_into().ok()?) }
+            }
             CommandKind::CordonNode => {
                 Command::CordonNode { node: decode_node(body)?, cordoned: length != 0 }
             }

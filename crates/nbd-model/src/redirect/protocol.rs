@@ -93,7 +93,7 @@ async fn take<S: Shards>(
     clone: &Redirect,
 ) -> Result<NameHolder, S::Error> {
     let is_for_home = step.is_for_home_shard();
-    let shard = if is_for_home { shards.home_of(&clone.name) } else { clone.volume.shard() };
+    let shard = if is_for_home { shards.home_of(&clone.name) } else { clone.shard };
     shards.commit(shard, step, clone).await
 }
 
@@ -122,7 +122,7 @@ async fn claim_name<S: Shards>(shards: &S, clone: &Redirect) -> Result<bool, S::
     let mut holder = take(shards, RedirectStep::Set, clone).await?;
     if let NameHolder::Redirect(volume) = holder
         && volume != clone.volume
-        && release(shards, &Redirect { volume, ..clone.clone() }).await?
+        && release(shards, &Redirect::new(clone.name.clone(), volume)).await?
     {
         holder = take(shards, RedirectStep::Set, clone).await?;
     }
@@ -140,7 +140,7 @@ pub async fn delete<S: Shards>(
     volume: &Redirect,
     deletion: impl Future<Output = Result<(), S::Error>>,
 ) -> Result<(), S::Error> {
-    if shards.home_of(&volume.name) == volume.volume.shard() {
+    if shards.home_of(&volume.name) == volume.shard {
         return deletion.await;
     }
     if is_planted(Fault::RedirectFirst) {
@@ -156,7 +156,7 @@ pub async fn delete<S: Shards>(
 /// # Errors
 /// A call failed.
 pub async fn release<S: Shards>(shards: &S, redirect: &Redirect) -> Result<bool, S::Error> {
-    let released = release_all(shards, redirect.volume.shard(), slice::from_ref(redirect)).await?;
+    let released = release_all(shards, redirect.shard, slice::from_ref(redirect)).await?;
     Ok(released > 0)
 }
 
@@ -208,7 +208,7 @@ pub async fn settle<S: Shards>(
 /// Stores the redirect of a visible clone again. Only a forced recovery of a shard can lose it.
 async fn restore<S: Shards>(shards: &S, clone: &Redirect) -> Result<Settlement, S::Error> {
     // Usually the redirect is missing only because the clone was deleted a moment ago.
-    let holders = shards.look_up(clone.volume.shard(), slice::from_ref(clone)).await?;
+    let holders = shards.look_up(clone.shard, slice::from_ref(clone)).await?;
     if holders != [NameHolder::Volume(clone.volume)] {
         return Ok(Settlement::Unchanged);
     }

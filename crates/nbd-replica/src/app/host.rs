@@ -5,17 +5,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use metrics::counter;
-use nbd_model::ShardId;
 use nbd_model::cluster_map::NODE_REPLICAS_MAX;
+use nbd_model::{ShardId, ShardOrigin};
 use nbd_planted::{Fault, is_planted};
-use nbd_store::FormError;
+use nbd_store::{FormError, RecoveredShard};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::Status;
 use tracing::{info, warn};
 
-use super::shards::ShardStarter;
+use super::shards::{Birth, ShardStarter};
 use crate::disk::checkpoint_thread::JobError;
+use crate::group::handle::GroupHandle;
 use crate::members::formation::only_joins;
 use crate::members::invitation::HostOrder;
 
@@ -49,6 +50,49 @@ impl ShardStarter {
         }
     }
 
+    /// Starts the replicas that splits create, until the shutdown begins.
+    pub(super) async fn start_new_shards(
+        self,
+        mut shards: mpsc::UnboundedReceiver<RecoveredShard>,
+    ) {
+        loop {
+            let new = tokio::select! {
+            biased;
+            () = self.shutdown.started() => return,
+            () = self.stop_groups.cancelled() => return,
+            new = shards.recv() => new,
+            };
+            let Some(new) = new else { return };
+            let parent = new.reader.lineage().origin().map(|origin| origin.parent);
+            let parent = parent.and_then(|parent| self.services.replicas().get(parent));
+            // After an ended or a lost split, the replica needs the checks of a restart.
+            let running = |parent: &GroupHandle| {
+                parent.reader().lineage().running_split().map(|split| split.origin.shard)
+            };
+            let birth = match parent.filter(|parent| running(&parent.group) == Some(new.shard)) {
+                Some(parent) => Birth::Split { has_led: parent.group.route().borrow().serving },
+                None => Birth::Earlier,
+            };
+            info!(shard = %new.shard, reason = "a split has created it", "replica added");
+            counter!("replicas_added_total").increment(1);
+            self.start(vec![new], birth);
+        }
+    }
+
+    fn awaits_split(&self, shard: ShardId) -> bool {
+        let origin = self.config.live.current().shard_map().origins().get(&shard).copied();
+        let is_ancestor = |group: &GroupHandle, origin: ShardOrigin| {
+            let reader = group.reader();
+            let has_range = reader.lineage().hashes(group.shard()).overlaps(&origin.into());
+            group.shard() != shard
+                && reader.formation().is_some()
+                && (has_range || reader.has_unstored_split())
+        };
+        origin.is_some_and(|origin| {
+            self.services.replicas().groups().iter().any(|it| is_ancestor(it, origin))
+        }) && !is_planted(Fault::TwoOwners)
+    }
+
     async fn invite(&self, shard: ShardId, contacts: Vec<String>) -> Result<(), Status> {
         let replicas = self.services.replicas();
         if replicas.get(shard).is_none() {
@@ -80,6 +124,10 @@ impl ShardStarter {
             }
         }
         for shard in listed {
+            // A replica here may be about to create the shard itself.
+            if self.awaits_split(shard) {
+                continue;
+            }
             if !seen.contains_key(&shard)
                 && let Err(refusal) = self.add(shard, "the map lists one").await
             {
@@ -96,16 +144,21 @@ impl ShardStarter {
                 "node {node} has its limit of {NODE_REPLICAS_MAX} replicas: choose another node"
             )));
         }
-        let added = self.space.checkpoints.add(shard).await.map_err(|error| match error {
-            JobError::Refused(FormError::Occupied) => self.still_deleting(shard),
-            JobError::Stopped => Status::unavailable(format!("node {node} is stopping")),
-            JobError::Refused(error) => Status::failed_precondition(format!(
-                "node {node} cannot add shard {shard}: {error}"
-            )),
-        })?;
+        let origin = self.config.live.current().shard_map().origins().get(&shard).copied();
+        let added =
+            self.space.checkpoints.add(shard, origin).await.map_err(|error| match error {
+                JobError::Refused(FormError::Occupied) => self.still_deleting(shard),
+                JobError::Refused(error @ FormError::Overlaps(_)) => Status::unavailable(format!(
+                    "node {node} cannot add shard {shard} yet: {error}"
+                )),
+                JobError::Stopped => Status::unavailable(format!("node {node} is stopping")),
+                JobError::Refused(error) => Status::failed_precondition(format!(
+                    "node {node} cannot add shard {shard}: {error}"
+                )),
+            })?;
         info!(%shard, reason, "replica added");
         counter!("replicas_added_total").increment(1);
-        self.start(vec![added]);
+        self.start(vec![added], Birth::Earlier);
         Ok(())
     }
 

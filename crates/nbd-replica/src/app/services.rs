@@ -49,6 +49,7 @@ use crate::members::join::{GivenUpRecord, MemberWatch, RemovedShards};
 use crate::members::membership_controller::MembershipController;
 use crate::members::obstacles::Obstacles;
 use crate::members::preferred_leader::PreferredLeader;
+use crate::members::splits::SplitKeeper;
 use crate::members::supersession::SupersessionWatch;
 use crate::placement::{PlannerService, Reporter};
 use crate::registry::{HostedReplica, Replicas};
@@ -320,6 +321,10 @@ impl Services {
             IdKeeper { group: group.clone(), search, obstacles: self.obstacles(), failure };
         self.spawn_until_stop(keeper.run());
         self.spawn_until_stop(gauges::watch(group.clone()));
+        let (identity, peers) = (Arc::clone(&self.identity), Arc::clone(&self.admin_peers));
+        let splits =
+            SplitKeeper { group: group.clone(), identity, peers, addresses: self.addresses() };
+        self.spawn_until_stop(splits.run());
         let watch = MemberWatch {
             group: group.clone(),
             identity: Arc::clone(&self.identity),

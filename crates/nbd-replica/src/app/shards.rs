@@ -43,6 +43,15 @@ use crate::sessions::leader_search;
 /// Delay between attempts to empty or delete a shard on a full disk.
 const RESET_PAUSE: Duration = Duration::from_secs(1);
 
+/// How a replica has come to exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Birth {
+    /// It is not formed yet, or its group may have run without it.
+    Earlier,
+    /// A split has created it just now. So it has promised nothing, and its clients are waiting.
+    Split { has_led: bool },
+}
+
 /// Starts the node's shards.
 #[derive(Clone)]
 pub(super) struct ShardStarter {
@@ -69,13 +78,13 @@ pub(super) struct ShardStarter {
 
 impl ShardStarter {
     /// Registers replicas, and starts their tasks. A group starts as soon as its shard is formed.
-    pub(super) fn start(&self, shards: Vec<RecoveredShard>) {
+    pub(super) fn start(&self, shards: Vec<RecoveredShard>, birth: Birth) {
         let mut groups = Vec::new();
         for shard in shards {
             let own = Self { services: self.services.for_replica(), ..self.clone() };
             let (replica, mailbox, resync) = own.register(&shard);
             groups.push(async move {
-                own.run(shard, &replica, mailbox, resync).await;
+                own.run((shard, birth), &replica, mailbox, resync).await;
                 if replica.group.ended().is_cancelled() {
                     own.shutdown.token().run_until_cancelled(own.delete(&replica)).await;
                 }
@@ -139,13 +148,13 @@ impl ShardStarter {
     /// the replica and readmits the node, a new replica continues.
     async fn run(
         &self,
-        recovered: RecoveredShard,
+        (recovered, mut birth): (RecoveredShard, Birth),
         replica: &HostedReplica,
         mailbox: GroupMailbox,
         resync: ResyncHandle,
     ) {
         let (shard, handle) = (recovered.shard, &replica.group);
-        let was_formed = recovered.formation.is_some();
+        let was_formed = recovered.formation.is_some() && birth == Birth::Earlier;
         let Config { live, node, .. } = &self.config;
         let formed = tokio::select! {
             formed = self.services.form(replica) => formed,
@@ -171,7 +180,10 @@ impl ShardStarter {
             let is_copy = was_formed && handle.standing().is_unchecked_copy();
             let parts = self.parts(recovered, &formation, was_formed, is_copy, resync.clone());
             let parts = match parts {
-                Ok(parts) => parts,
+                Ok(parts) => GroupParts {
+                    inherits_leadership: birth == Birth::Split { has_led: true },
+                    ..parts
+                },
                 Err(error) => {
                     error!(%shard, %error, "cannot start the group");
                     self.failure.set(format!("{error}"));
@@ -181,7 +193,7 @@ impl ShardStarter {
             if let Some(renewal) = GroupTask::new(parts, handle.clone(), mailbox).run().await {
                 next = self.renew(shard, renewal).await;
                 handle.standing().forget_conflicts();
-                was_formed = false;
+                (was_formed, birth) = (false, Birth::Earlier);
             }
         }
     }
@@ -236,8 +248,10 @@ impl ShardStarter {
             match reset {
                 Ok(recovered) => break recovered,
                 Err(JobError::Stopped) => return None,
-                Err(JobError::Refused(FormError::Store(CheckpointError::NoSpace))) => {
-                    warn!(%shard, retry_in = ?RESET_PAUSE, "no space to empty the shard");
+                Err(JobError::Refused(
+                    error @ (FormError::Store(CheckpointError::NoSpace) | FormError::Overlaps(_)),
+                )) => {
+                    warn!(%shard, %error, retry_in = ?RESET_PAUSE, "cannot empty the shard yet");
                     tokio::select! {
                         () = tokio::time::sleep(RESET_PAUSE) => {}
                         () = self.shutdown.started() => return None,
@@ -302,6 +316,7 @@ impl ShardStarter {
             tick: RAFT_TICK,
             tick_epoch: self.tick_epoch,
             sole_voter,
+            inherits_leadership: false,
             abandon: self.abandon.clone(),
             tracer: self.tracer.clone(),
             space: self.space.clone(),

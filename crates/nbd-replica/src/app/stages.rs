@@ -24,7 +24,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
 use super::services::{DirectoryIdentity, GrpcParts, Services};
-use super::shards::ShardStarter;
+use super::shards::{Birth, ShardStarter};
 use super::starting::StartupServer;
 use super::{Replica, StartError, readiness, rebuild};
 use crate::config::Config;
@@ -229,7 +229,9 @@ impl<'a> NodeContext<'a> {
             // Keep the recovered entries until the group sets its own retention.
             segments.retain(shard.shard, shard.raft.compacted.0);
         }
+        let (new_shards, split_off) = mpsc::unbounded_channel();
         let checkpoint_thread = CheckpointThread {
+            new_shards,
             checkpointer,
             segments,
             space: Arc::clone(&space),
@@ -287,7 +289,8 @@ impl<'a> NodeContext<'a> {
             groups: TaskTracker::new(),
             stop_groups: CancellationToken::new(),
         };
-        starter.start(shards);
+        starter.start(shards, Birth::Earlier);
+        shutdown.spawn(starter.clone().start_new_shards(split_off));
         Ok(RunningGroups { starter, log_thread, checkpoint_thread, lock })
     }
 

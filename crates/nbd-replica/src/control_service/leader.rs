@@ -76,7 +76,10 @@ pub(super) fn refused(
     text: &str,
 ) -> Status {
     let volume = volume.map(wire::volume);
-    conflict(&v1::ConflictDetail { conflict: kind.into(), volume, sessions }, text)
+    conflict(
+        &v1::ConflictDetail { redirect_shard: None, conflict: kind.into(), volume, sessions },
+        text,
+    )
 }
 
 /// The name of a volume, for an error.

@@ -34,12 +34,11 @@ impl ControlLeader<'_> {
             || Status::invalid_argument(format!("step is {}: must be 1 to 4", request.step));
         let step = step_of(request).ok_or_else(unknown)?;
         check::name(&request.name)?;
-        let redirect =
-            Redirect { name: request.name.as_str().into(), volume: check::volume(request.volume)? };
+        let redirect = Redirect::new(request.name.as_str(), check::volume(request.volume)?);
         self.require_snapshots().await?;
         let shard = self.shard.group.shard();
         if step == RedirectStep::Set {
-            let (other, count) = (redirect.volume.shard(), self.shard.hosting.shard_count);
+            let (other, count) = (redirect.volume.creator(), self.shard.hosting.shard_count);
             if other.0 >= count.get() {
                 let text =
                     format!("volume is in shard {other}, but the cluster has {count} shards");
@@ -61,7 +60,7 @@ impl ControlLeader<'_> {
             }
             Outcome::Rejected(Rejection::BadCommand) => Err(Status::invalid_argument(format!(
                 "shard {shard} cannot take this step for a clone in shard {}",
-                redirect.volume.shard()
+                redirect.volume.creator()
             ))),
             other => Err(unexpected(&other)),
         }
@@ -88,8 +87,8 @@ impl ControlLeader<'_> {
 
     /// Tells the caller to which clone the name leads, if it has a redirect.
     pub(super) fn redirected(&self, name: &str) -> Option<Status> {
-        let id = self.reader().redirect(name)?;
-        let text = format!("the name belongs to a clone in shard {}", id.shard());
+        let id = self.reader().redirect(name)?.volume;
+        let text = format!("the name belongs to a clone in shard {}", id.creator());
         Some(refused(v1::Conflict::Redirected, Some(&VolumeInfo::new(id, name, 0, "")), 0, &text))
     }
 }

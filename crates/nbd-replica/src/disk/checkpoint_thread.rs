@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use nbd_log::log::SegmentPool;
 use nbd_model::limits::BLOCKS_PER_CHUNK;
-use nbd_model::{FormatLevel, Formation, LogIndex, NodeName, ShardId};
+use nbd_model::{FormatLevel, Formation, LogIndex, NodeName, ShardId, ShardOrigin};
 use nbd_service::workers::{Wakeup, Worker, pause};
 use nbd_shard::resync::SourceChunks;
 use nbd_shard::{Checkpointed, InstallPlan};
@@ -80,7 +80,7 @@ type JobReply<T, E> = oneshot::Sender<Result<T, E>>;
 enum StoreOperation {
     Form(ShardId, Box<Formation>, JobReply<(), FormError>),
     Reset(ShardId, Box<Formation>, JobReply<Box<RecoveredShard>, FormError>),
-    Add(ShardId, JobReply<RecoveredShard, FormError>),
+    Add(ShardId, Option<ShardOrigin>, JobReply<RecoveredShard, FormError>),
     Delete(ShardId, JobReply<(), FormError>),
     Prepare(FormatLevel, JobReply<(), FormError>),
     WriteChunks(ShardId, SourceIndexes, Vec<ChunkHistory>, JobReply<(), ReceiveError>),
@@ -172,7 +172,7 @@ impl CheckpointHandle {
     }
 
     /// Requests a checkpoint that begins after this call. Returns the number of the request.
-    fn request_another(&self) -> u64 {
+    pub(crate) fn request_another(&self) -> u64 {
         let mut pending = self.shared.pending.lock();
         pending.requested += 1;
         self.shared.wake.notify();
@@ -231,9 +231,13 @@ impl CheckpointHandle {
             .map(|shard| *shard)
     }
 
-    /// Durably adds an unformed shard.
-    pub(crate) async fn add(&self, shard: ShardId) -> Result<RecoveredShard, JobError<FormError>> {
-        self.run(|reply| StoreOperation::Add(shard, reply)).await
+    /// Durably adds an unformed shard. Only a root has no `origin`.
+    pub(crate) async fn add(
+        &self,
+        shard: ShardId,
+        origin: Option<ShardOrigin>,
+    ) -> Result<RecoveredShard, JobError<FormError>> {
+        self.run(|reply| StoreOperation::Add(shard, origin, reply)).await
     }
 
     /// Durably gives up a shard whose replica has stopped. The thread frees its space later.
@@ -361,6 +365,8 @@ pub(crate) struct CheckpointThread {
     pub(crate) handle: CheckpointHandle,
     /// The repair queue, for damaged chunks that a checkpoint finds.
     pub(crate) damaged: mpsc::Sender<ChunkKey>,
+    /// Takes the replicas that splits create. A node has too few replicas to fill it.
+    pub(crate) new_shards: mpsc::UnboundedSender<RecoveredShard>,
     pub(crate) failure: Failure,
 }
 
@@ -382,9 +388,10 @@ struct BlockedCheckpoint {
 }
 
 impl BlockedCheckpoint {
-    /// A repair may name the chunk by one of its snapshots, so the volume need not match.
-    fn note_restored(&mut self, (id, chunk): ChunkKey) {
-        self.chunks.retain(|(volume, at)| (volume.shard(), *at) != (id.shard(), chunk));
+    /// A repair may name the chunk by one of its snapshots, so the volume need not match. An early
+    /// retry only finds the same damage again.
+    fn note_restored(&mut self, (_, chunk): ChunkKey) {
+        self.chunks.retain(|(_, at)| *at != chunk);
     }
 
     fn should_retry(&self) -> bool {
@@ -589,8 +596,11 @@ impl CheckpointThread {
                 let done = store.reset(shard, &formation).map(Box::new);
                 self.send_shard_result(done, reply, "emptying a shard");
             }
-            StoreOperation::Add(shard, reply) => {
-                let done = store.add_shard(shard);
+            StoreOperation::Add(shard, origin, reply) => {
+                let done = match origin {
+                    Some(origin) => store.add_split_shard(origin),
+                    None => store.add_shard(shard),
+                };
                 self.send_shard_result(done, reply, "adding a shard");
             }
             StoreOperation::Delete(shard, reply) => {
@@ -698,7 +708,8 @@ impl CheckpointThread {
             since.is_some_and(|since| since.elapsed() >= RESTORE_MAX) || self.log_needs_space();
         let policy =
             if is_late { PartialDamagePolicy::Accept } else { PartialDamagePolicy::Refuse };
-        let is_urgent = since.is_some() || self.should_free_space();
+        let is_splitting = self.replicas.groups().iter().any(|it| it.reader().has_unstored_split());
+        let is_urgent = since.is_some() || is_splitting || self.should_free_space();
         // Until the checkpoint ends, each new block of the log can claim a whole chunk.
         let claims = self.checkpointer.dirty_log_bytes() * BLOCKS_PER_CHUNK as u64;
         let must_hurry =
@@ -714,6 +725,10 @@ impl CheckpointThread {
         let lacked_space = self.space.checkpoint_lacks_space();
         match self.checkpointer.run_with_policy(policy, &mut pace) {
             Ok(report) => {
+                for shard in self.checkpointer.take_new_shards() {
+                    // If the node is stopping, its next start finds the replica.
+                    let _ = self.new_shards.send(shard);
+                }
                 metrics.finished(started.elapsed(), &report);
                 debug!(?report, elapsed = ?started.elapsed(), "checkpoint finished");
                 self.announce();

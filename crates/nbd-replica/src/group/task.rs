@@ -83,6 +83,8 @@ pub(crate) struct GroupParts {
     pub(crate) tick: Duration,
     /// The instant from which all groups of the node count their ticks.
     pub(crate) tick_epoch: tokio::time::Instant,
+    /// Whether a split has just created the group, and this node has led its parent.
+    pub(crate) inherits_leadership: bool,
     /// Whether this group has no other voter, and so may elect itself at once.
     pub(crate) sole_voter: bool,
     /// Cancelled when shutdown stops waiting for in-flight requests.
@@ -177,54 +179,68 @@ impl GroupTask {
             // Spans must end when their work does.
             let awaits_log = self.parts.replica.awaits_log() || self.trace.is_active();
             tokio::select! {
-                biased;
-                _ = &mut failed => break false,
-                () = &mut abandoned => break false,
-                // Ticks come before the queues, so that a busy queue cannot delay heartbeats.
-                due = ticks.next() => {
-                    if self.handle.ended().is_cancelled() {
-                        self.renewal = None;
-                        break true;
-                    }
-                    self.parts.replica.limit_uncommitted((self.parts.uncommitted_bytes_max)());
-                    self.log_late_tick(due.into_std(), due.elapsed());
-                    self.take_persisted();
-                    if self.disk_reads.is_stalled(self.handle.disk_reads()) {
-                        self.step(ReplicaEvent::ReadsStalled);
-                    }
-                    self.step(ReplicaEvent::Tick);
-                    self.space.tick(|| self.parts.replica.status(), &self.handle);
-                    let throttle = self.handle.write_throttle();
-                    throttle.tick(Instant::now(), || self.parts.replica.status());
-                    if self.trace.is_active() {
-                        self.trace.expire();
-                    }
-                }
-                Some(persisted) = self.persisted.recv(), if awaits_log => {
-                    self.step(ReplicaEvent::Persisted(persisted));
-                }
-                count = self.mailbox.control.recv_many(&mut events, BATCH_EVENTS_MAX) => {
-                    if count == 0 {
-                        break false;
-                    }
-                    self.take_persisted();
-                    for control in events.drain(..) {
-                        self.on_control(control);
-                    }
-                }
-                count = self.mailbox.requests.recv_many(&mut batch, BATCH_REQUESTS_MAX),
-                    if accepting => {
-                    if count == 0 {
-                        break false;
-                    }
-                    self.take_persisted();
-                    self.on_requests(&mut batch);
-                }
-            }
+                            biased;
+                            _ = &mut failed => break false,
+                            () = &mut abandoned => break false,
+                            // Ticks come before the queues, so that a busy queue cannot delay heartbeats.
+                            due = ticks.next() => {
+                                if self.handle.ended().is_cancelled() {
+                                    self.renewal = None;
+                                    break true;
+                                }
+                                self.parts.replica.limit_uncommitted((self.parts.uncommitted_bytes_max)());
+                                self.log_late_tick(due.into_std(), due.elapsed());
+                                self.take_persisted();
+                                if self.disk_reads.is_stalled(self.handle.disk_reads()) {
+                                    self.step(ReplicaEvent::ReadsStalled);
+                                }
+                                self.step(ReplicaEvent::Tick);
+            self.campaign_as_heir();
+                                self.space.tick(|| self.parts.replica.status(), &self.handle);
+                                let throttle = self.handle.write_throttle();
+                                throttle.tick(Instant::now(), || self.parts.replica.status());
+                                if self.trace.is_active() {
+                                    self.trace.expire();
+                                }
+                            }
+                            Some(persisted) = self.persisted.recv(), if awaits_log => {
+                                self.step(ReplicaEvent::Persisted(persisted));
+                            }
+                            count = self.mailbox.control.recv_many(&mut events, BATCH_EVENTS_MAX) => {
+                                if count == 0 {
+                                    break false;
+                                }
+                                self.take_persisted();
+                                for control in events.drain(..) {
+                                    self.on_control(control);
+                                }
+                            }
+                            count = self.mailbox.requests.recv_many(&mut batch, BATCH_REQUESTS_MAX),
+                                if accepting => {
+                                if count == 0 {
+                                    break false;
+                                }
+                                self.take_persisted();
+                                self.on_requests(&mut batch);
+                            }
+                        }
         };
         self.mailbox.lease.0.store(0, Ordering::Release);
         self.handle.write_throttle().clear();
         if ends_replica { self.end_replica().await } else { None }
+    }
+
+    /// Asks for votes at each tick until the new shard has had a leader. The other voters start at
+    /// any moment, and clients must not wait for an election timeout.
+    fn campaign_as_heir(&mut self) {
+        if self.parts.inherits_leadership {
+            let summary = self.parts.replica.summary();
+            self.parts.inherits_leadership =
+                summary.term == self.parts.reader.applied_term() && summary.leader.is_none();
+            if self.parts.inherits_leadership {
+                self.step(ReplicaEvent::Campaign);
+            }
+        }
     }
 
     /// Steps the results of log writes that did not wake the task.
@@ -465,6 +481,9 @@ impl GroupTask {
         }
         if actions.checkpoint_wanted {
             self.parts.log.request_checkpoint();
+        }
+        if actions.was_split {
+            self.parts.space.checkpoints.request_another();
         }
         if let Some(offer) = actions.snapshot_offered {
             self.begin_resync(offer);

@@ -79,7 +79,7 @@ pub(crate) async fn run(shard: HostedShard) {
             }
             let (paused, too_large) = (BTreeMap::new(), BTreeMap::new());
             Flattener { shard: &shard, paused, too_large, unflushed_slots: 0 }.lead().await;
-            shard.hosting.flattens.retain(shard.group.shard(), &[]);
+            shard.hosting.flattens.retain(shard.group.reader(), &[]);
         }
     };
     stopping.run_until_cancelled(each_term).await;
@@ -97,7 +97,7 @@ impl Flattener<'_> {
             self.paused.retain(|_, until| *until > Instant::now());
             self.begin_automatic().await;
             let mut volumes = self.reader().flattening();
-            self.shard.hosting.flattens.retain(self.shard.group.shard(), &volumes);
+            self.shard.hosting.flattens.retain(self.shard.group.reader(), &volumes);
             volumes.retain(|volume| !self.paused.contains_key(&volume.id));
             if volumes.is_empty() {
                 let pause = if self.paused.is_empty() { POLL } else { RETRY_PAUSE };

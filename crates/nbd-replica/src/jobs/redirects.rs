@@ -106,7 +106,7 @@ impl RedirectKeeper {
     fn next_redirects(&mut self) -> BTreeMap<ShardId, Vec<Redirect>> {
         let page = self.reader().redirects_after(&self.last_name, NAMES_MAX);
         self.last_name = page.get(NAMES_MAX - 1).map(|last| last.name.clone()).unwrap_or_default();
-        by_shard(page, |redirect| redirect.volume.shard())
+        by_shard(page, |redirect| redirect.volume.creator())
     }
 
     /// Compares clones with what their home shard knows.

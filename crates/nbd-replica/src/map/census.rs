@@ -23,7 +23,7 @@ impl Census {
     /// Fails if a shard has no leader, or lacks the format level of the map.
     pub(super) async fn take(identity: &NodeIdentity, live: &LiveCluster) -> Result<Self, Status> {
         let (peers, mut shards) = (AdminPeers::new(identity.cluster.security()), BTreeMap::new());
-        for shard in (0..live.current().shard_count().get()).map(ShardId) {
+        for (shard, _) in live.current().shard_map().shards() {
             let mut answer = Err(Status::unavailable("none of its nodes is known"));
             for grpc in live.current().grpc_addresses_of(shard) {
                 answer = ask(identity, &peers, shard, &grpc).await;

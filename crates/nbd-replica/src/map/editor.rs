@@ -23,6 +23,9 @@ use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
 use crate::registry::Replicas;
 
+/// More splits than any lost entries can have ordered.
+const SHARD_NUMBERS_SKIPPED: u32 = 10_000;
+
 /// Every node has one, also without a replica of shard 0. Clones share state.
 #[derive(Debug, Clone)]
 pub(crate) struct MapEditor {
@@ -96,9 +99,13 @@ impl MapEditor {
             Some(newest) => ClusterMap::clone(&newest),
             None => self.first_map(&group).await?,
         };
+        let version_min = ClusterMap::first_version_in(term);
+        if (1..version_min).contains(&map.version) {
+            // The lost entries may have given numbers to splits.
+            map.next_shard = map.reserve_shard().0.saturating_add(SHARD_NUMBERS_SKIPPED);
+        }
         change(&mut map)?;
         self.forget_retired_nodes(&mut map);
-        let version_min = ClusterMap::first_version_in(term);
         if stored.as_deref() != Some(&map) || map.version < version_min {
             map.version = map.version.saturating_add(1).max(version_min);
             commit(&group, stored.map_or(0, |old| old.version), &map).await?;

@@ -11,6 +11,7 @@ mod leader;
 mod moves;
 mod replacement;
 mod rules;
+mod split;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +50,7 @@ pub(crate) use self::leader::{AdminLeader, find_leader, not_leader};
 #[cfg(test)]
 pub(crate) use self::rules::tests::status_at;
 pub(crate) use self::rules::{avoided, best_transfer_target, can_take_over, has_caught_up};
+pub(crate) use self::split::PREPARE_MAX;
 
 /// Timeout of a forwarded call.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
@@ -409,6 +411,29 @@ impl Admin for AdminService {
             leader.cancel_move(replica_id(message.replica)?).await?;
             v1::CancelMoveReply {}
         })
+    }
+
+    async fn split(
+        &self,
+        request: Request<v1::SplitRequest>,
+    ) -> Result<Response<v1::SplitReply>, Status> {
+        let mut message = request.into_inner();
+        // A forwarded call would end before the checkpoints do.
+        let AdminCallTarget::Local(leader) = self.call_target(message.to.take()).await? else {
+            return Err(not_leader());
+        };
+        let created = self.split_shard(&leader, &message).await?.map(Into::into);
+        Ok(Response::new(v1::SplitReply { created }))
+    }
+
+    async fn prepare_split(
+        &self,
+        request: Request<v1::PrepareSplitRequest>,
+    ) -> Result<Response<v1::PrepareSplitReply>, Status> {
+        let v1::PrepareSplitRequest { to, run_checkpoint } = request.into_inner();
+        self.shard(&to.ok_or(CallRefusal::Malformed("no address"))?)?;
+        self.prepare_for_split(run_checkpoint).await?;
+        Ok(Response::new(v1::PrepareSplitReply {}))
     }
 
     async fn transfer_leadership(

@@ -19,12 +19,13 @@
 //! voted with a directory that was wiped since.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_map::MapFollower;
 use nbd_model::{
-    FormatLevel, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo,
-    ReplicaRegistration, ShardId,
+    FormatLevel, Formation, Lineage, Membership, NodeName, ReplicaAddresses, ReplicaId,
+    ReplicaInfo, ReplicaRegistration, ShardId,
 };
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::error::CallRefusal;
@@ -186,6 +187,7 @@ pub(crate) fn record_to_wire(formation: &Formation) -> v1::FormationRecord {
         next_replica: formation.next_replica,
         format_level: formation.level.get(),
         cluster_id: id_to_wire(formation.cluster_id),
+        lineage: formation.lineage.encode().into(),
     }
 }
 
@@ -205,6 +207,9 @@ pub(crate) fn record_from_wire(
         next_replica: record.next_replica,
         level: FormatLevel::reported(record.format_level),
         cluster_id: parse_id(&record.cluster_id)?,
+        lineage: Lineage::decode(&record.lineage)
+            .ok_or(CallRefusal::Malformed("a malformed lineage"))?
+            .into(),
     })
 }
 
@@ -262,7 +267,15 @@ fn decide(
     let membership = Membership::of_voters(replicas.iter().map(|replica| replica.id));
     // Founders decide independently, so only the log can agree on a higher level.
     let (replica, level, cluster_id) = (my_id, FormatLevel::FIRST, None);
-    let formation = Formation { replica, membership, replicas, next_replica, level, cluster_id };
+    let formation = Formation {
+        replica,
+        membership,
+        replicas,
+        next_replica,
+        level,
+        cluster_id,
+        lineage: Arc::default(),
+    };
     FormationDecision::Form(formation)
 }
 
@@ -288,8 +301,8 @@ pub(crate) enum FormationError {
 /// Forms the shards of a node.
 #[derive(Debug, Clone)]
 pub(crate) struct ShardFormer {
-    pub(crate) identity: std::sync::Arc<NodeIdentity>,
-    pub(crate) peers: std::sync::Arc<AdminPeers>,
+    pub(crate) identity: Arc<NodeIdentity>,
+    pub(crate) peers: Arc<AdminPeers>,
     pub(crate) live: LiveCluster,
     pub(crate) invitation: Invitation,
     pub(crate) checkpoints: CheckpointHandle,
@@ -321,7 +334,13 @@ impl ShardFormer {
             let file = self.assigned_id.clone();
             run_blocking(move || file.write(id)).await.map_err(FormationError::AssignedId)?;
         }
-        self.checkpoints.form(shard, formation.clone()).await?;
+        while let Err(error) = self.checkpoints.form(shard, formation.clone()).await {
+            if !matches!(error, JobError::Refused(FormError::Overlaps(_))) {
+                return Err(error.into());
+            }
+            info!(%shard, %error, "cannot join the group yet");
+            tokio::time::sleep(RETRY_MAX).await;
+        }
         let (replica, members) = (formation.replica, formation.replicas.len());
         info!(%shard, %replica, members, "shard formed");
         Ok(formation)

@@ -11,6 +11,7 @@ use nbd_placement::REPORT_INTERVAL;
 use nbd_rpc::identity::directory_to_bytes;
 use nbd_rpc::v1::planner_client::PlannerClient;
 use nbd_rpc::{v1, with_timeout};
+use nbd_service::workers::run_blocking;
 use tokio::time::Instant;
 use tonic::Status;
 use tracing::{debug, warn};
@@ -79,6 +80,8 @@ impl Reporter {
             let (group, members) = (&replica.group, replica.group.reader().membership());
             let route = group.route().borrow().clone();
             (group.shard(), route.term, route.serving).hash(&mut hasher);
+            let lineage = group.reader().lineage();
+            (lineage.splits().len(), lineage.running_split().is_some()).hash(&mut hasher);
             (members.voters(), members.learners(), group.reader().cordoned()).hash(&mut hasher);
         }
         hasher.finish()
@@ -145,6 +148,12 @@ impl Reporter {
                 is_outpaced: group.write_throttle().is_outpaced(new),
             })
         };
+        let copy = reader.clone();
+        let can_split = self.service.live.follows_map()
+            && run_blocking(move || {
+                copy.check_settled().is_ok() && copy.stored().split_point().is_some()
+            })
+            .await;
         let cluster = self.service.live.current();
         let preferred = cluster.preferred_leaders(group.shard()).iter();
         Some(v1::LedShard {
@@ -155,6 +164,9 @@ impl Reporter {
             moves: replacements.into_iter().filter_map(running).collect(),
             cordoned: reader.cordoned().iter().map(ToString::to_string).collect(),
             preferred_leaders: preferred.map(ToString::to_string).collect(),
+            splits: formation.lineage.splits().iter().map(|split| split.origin.into()).collect(),
+            is_splitting: formation.lineage.running_split().is_some(),
+            can_split,
             ..v1::LedShard::default()
         })
     }

@@ -1,6 +1,6 @@
 //! The gRPC service [`Planner`].
 
-use nbd_model::{ClusterMap, NodeName};
+use nbd_model::{ClusterMap, NodeName, ShardId};
 use nbd_rpc::identity::{directory_to_bytes, node_name};
 use nbd_rpc::v1::planner_client::PlannerClient;
 use nbd_rpc::v1::planner_server::Planner;
@@ -30,6 +30,8 @@ impl Planner for PlannerService {
         }
         report.led.retain(|led| map.shards.contains_key(&led.shard));
         self.lock().await?.report(self.now(), report);
+        let splits = message.led.iter().flat_map(|led| &led.splits).copied();
+        self.list_splits(&splits.filter_map(nbd_rpc::origin_from_wire).collect::<Vec<_>>()).await?;
         Ok(Response::new(v1::ReportReply {}))
     }
 
@@ -47,6 +49,20 @@ impl Planner for PlannerService {
         let map = self.map()?;
         let (planner, plan) = self.plan(&map).await?;
         Ok(Response::new(wire::plan(&map, &planner, self.now(), &plan)))
+    }
+
+    async fn split_shard(
+        &self,
+        request: Request<v1::SplitShardRequest>,
+    ) -> Result<Response<v1::SplitShardReply>, Status> {
+        let v1::SplitShardRequest { to, shard } = request.into_inner();
+        if !self.editor.is_local(to.as_ref())? {
+            // A repeated call would split again, so the caller must find the leader itself.
+            return Err(not_leader());
+        }
+        let created = self.split_now(ShardId(shard)).await?;
+        info!(shard, new = %created.shard, "an operator has split a shard");
+        Ok(Response::new(v1::SplitShardReply { created: Some(created.into()) }))
     }
 
     async fn remove_node(

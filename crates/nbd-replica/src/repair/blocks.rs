@@ -123,10 +123,10 @@ impl Repairer {
         volume: VolumeId,
         damaged: &[DamagedBlock],
     ) -> Result<Vec<Bytes>, BlockFetchError> {
-        let shard = volume.shard();
-        let Some(reader) = &self.parts.replicas.reader(shard) else {
-            return Err(BlockFetchError::AllDamaged);
+        let Some(reader) = &self.parts.replicas.owner_of(volume) else {
+            return Err(BlockFetchError::Unavailable);
         };
+        let shard = reader.shard();
         // A usable copy must include all changes up to this entry.
         let applied = reader.applied();
         let (chunks, wanted) = locate(reader, volume, damaged).await;
@@ -229,7 +229,7 @@ impl Repairer {
     /// Restores a damaged chunk and its preserved versions from other replicas. The key of a
     /// snapshot restores only what that snapshot reads. Returns whether all is intact afterwards.
     pub(crate) async fn repair(&self, chunk: ChunkKey) -> bool {
-        let Some(reader) = &self.parts.replicas.reader(chunk.0.shard()) else { return false };
+        let Some(reader) = &self.parts.replicas.owner_of(chunk.0) else { return false };
         let mut is_intact = self.repair_version(reader, chunk).await;
         for snapshot in histories::snapshots_reading(reader, chunk).await {
             is_intact &= self.repair_version(reader, (snapshot, chunk.1)).await;
@@ -314,7 +314,8 @@ impl Repairer {
     /// Replaces the local chunk with a peer's copy. The peer's checkpoint must have covered `upto`
     /// before the copy was read.
     pub(crate) async fn restore(&self, upto: LogIndex, image: ChunkImage) -> bool {
-        let (shard, blocks) = (image.volume.shard(), u64::from(image.present.count_ones()));
+        let Some(owner) = self.parts.replicas.owner_of(image.volume) else { return false };
+        let (shard, blocks) = (owner.shard(), u64::from(image.present.count_ones()));
         match self.parts.checkpoints.restore(shard, upto, image).await {
             Ok(restored) => {
                 if restored {

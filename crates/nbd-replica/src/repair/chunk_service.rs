@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_model::{ChunkIndex, LogIndex, ReplicaId, ShardId, VolumeId};
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::KnownCluster;
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{check_replica, replica_id};
@@ -221,6 +222,14 @@ impl Chunks for ChunkService {
         let at_least = LogIndex(at_least).max(call.reader.last_flatten());
         let snapshot = self.recent_snapshot(&call, at_least, fresh).await?;
         let AdmittedCall { reader, group, from, permit, .. } = call;
+        // The resync would delete the moved rows, which the new shard may need for its majority.
+        if since != u64::MAX
+            && reader.lineage().running_split().is_some()
+            && !is_planted(Fault::ResyncPastSplit)
+        {
+            return Err(Status::unavailable("the shard is being split: ask again"));
+        }
+
         // With `since` at its maximum, the caller only waits for a checkpoint and copies nothing.
         let copied_to = (since != u64::MAX).then_some(group);
         if let Some(group) = &copied_to {

@@ -261,7 +261,9 @@ impl HostedShard {
     /// Looks up a volume by name. The result is never stale.
     pub(crate) async fn describe(&self, name: &str) -> Result<Described, RunError> {
         let reader = self.group.reader();
-        let elsewhere = || reader.redirect(name).map_or(Described::Unknown, Described::Redirect);
+        let elsewhere = || {
+            reader.redirect(name).map_or(Described::Unknown, |to| Described::Redirect(to.volume))
+        };
         self.read_as_leader(|| {
             reader.volume_by_name(name).map(Box::new).map_or_else(elsewhere, Described::Volume)
         })

@@ -109,6 +109,7 @@ fn not_leader(shard: &HostedShard) -> v1::NotLeader {
     // Never redirect to this replica, which may lead but does not serve yet.
     let leader = route.leader.as_ref().filter(|leader| !leader.local);
     v1::NotLeader {
+        moved_to: None,
         term: route.term.0,
         node: leader.map(|leader| leader.node.to_string()).unwrap_or_default(),
         grpc: leader.map(|leader| leader.grpc.clone()).unwrap_or_default(),
@@ -207,7 +208,7 @@ impl Session for SessionService {
             Ok(Described::Unknown) => Reply::Unknown(v1::Empty {}),
             Err(error) => Reply::NotLeader(redirect(shard, &error)?),
         };
-        Ok(Response::new(v1::DescribeReply { result: Some(result) }))
+        Ok(Response::new(v1::DescribeReply { result: Some(result), redirect_shard: None }))
     }
 
     async fn describe_snapshot(

@@ -1,9 +1,11 @@
 //! The configuration that is in effect. A [reload](super::Reloader) or a new map can replace it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use nbd_model::{ClusterId, ClusterMap};
+use nbd_model::cluster_map::MAP_SHARDS_MAX;
+use nbd_model::{ClusterId, ClusterMap, ShardId, ShardOrigin};
 use tokio::sync::watch;
 
 use super::ClusterConfig;
@@ -26,7 +28,9 @@ pub type IdSource = Box<dyn Fn() -> Option<ClusterId> + Send + Sync>;
 struct State {
     file: Arc<ClusterConfig>,
     map: Option<Arc<ClusterMap>>,
-    /// Follows from `file` and `map`.
+    /// The splits that shards have reported to this process. The map lists them a little later.
+    splits: BTreeMap<ShardId, ShardOrigin>,
+    /// Follows from `file`, `map` and `splits`.
     config: Arc<ClusterConfig>,
     /// The registration of such a node ends manual placement.
     is_joining_node: bool,
@@ -42,7 +46,11 @@ impl State {
     /// Updates the configuration in effect, and returns whether it has changed.
     fn combine(&mut self) -> bool {
         let map = self.map.as_ref().filter(|_| self.follows_map() || self.file.has_joined());
-        let new = map.map_or_else(|| Arc::clone(&self.file), |map| self.file.overlaid(map).into());
+        let mut new =
+            map.map_or_else(|| Arc::clone(&self.file), |map| self.file.overlaid(map).into());
+        if !self.splits.is_empty() {
+            new = Arc::unwrap_or_clone(new).with_splits(self.splits.values().copied()).into();
+        }
         std::mem::replace(&mut self.config, new) != self.config
     }
 }
@@ -61,6 +69,7 @@ impl LiveCluster {
         let (state, seen) = watch::channel(State {
             file: Arc::clone(&config),
             map: None,
+            splits: BTreeMap::new(),
             config,
             is_joining_node: false,
             reload_error: None,
@@ -125,6 +134,16 @@ impl LiveCluster {
             is_newest && state.combine()
         });
         self.maps.send_if_modified(|()| is_newest)
+    }
+
+    /// Adds the shard of a split, which its parent has named. Callers thus reach it although the
+    /// map is stale, or shard 0 is down.
+    pub fn learn_split(&self, origin: ShardOrigin) {
+        self.state.send_if_modified(|state| {
+            let is_new = state.config.shard_map().nodes_of(origin.shard).is_none()
+                && state.splits.len() < MAP_SHARDS_MAX;
+            is_new && state.splits.insert(origin.shard, origin).is_none() && state.combine()
+        });
     }
 
     /// Waits for a map that is newer than `version`. Cancel safe.

@@ -1,8 +1,10 @@
 //! Combines the configuration with the cluster map. Pure: no I/O.
 
+use std::collections::BTreeMap;
+
 use nbd_model::{
     ClusterId, ClusterMap, ClusterName, MapNode, MapPolicy, NodeName, ReplicaAddresses, ShardId,
-    ShardMap,
+    ShardMap, ShardOrigin,
 };
 
 use super::{ClusterConfig, NodeAddresses, NodeConfig, VolumePolicy};
@@ -29,8 +31,8 @@ impl ClusterConfig {
             name,
             id: map.cluster,
             nodes: Vec::new(),
-            shards: ShardMap::new(vec![vec![any_node]; map.shards.len()]).ok()?,
-            preferred_leaders: Vec::new(),
+            shards: ShardMap::new(vec![vec![any_node]; map.roots()]).ok()?,
+            preferred_leaders: BTreeMap::new(),
             volumes: VolumePolicy::default(),
             origin: Origin::Join,
         };
@@ -61,7 +63,9 @@ impl ClusterConfig {
                 || Some(NodeConfig::new(name.clone(), NodeAddresses::parse(&node.addresses)?));
             listed.cloned().or_else(mapped)
         };
-        let shards = self.shards.moved_to(|shard| {
+        let mut shards = self.shards.clone();
+        map.origins.values().for_each(|origin| shards.add_split(*origin));
+        let shards = shards.moved_to(|shard| {
             let nodes = map.shards.get(&shard).into_iter().flatten();
             nodes.filter(|name| map.nodes.contains_key(name)).cloned().collect()
         });
@@ -70,29 +74,40 @@ impl ClusterConfig {
             _ => (self.policy(), Origin::Overlay { digest: self.digest() }),
         };
         let preferred = |(shard, nodes): (ShardId, &[NodeName])| {
-            let preferred = policy.preferred_leaders.get(&shard).into_iter().flatten();
-            preferred.filter(|name| nodes.contains(name)).cloned().collect()
+            let root = map.origins.get(&shard).map_or(shard, |origin| origin.root);
+            let preferred = policy.preferred_leaders.get(&root).into_iter().flatten();
+            let preferred: Vec<_> =
+                preferred.filter(|name| nodes.contains(name)).cloned().collect();
+            (!preferred.is_empty()).then_some((shard, preferred))
         };
         let default_size = ByteSize::new(policy.default_size);
         Self {
             name: self.name.clone(),
             id: self.id,
             nodes: map.nodes.iter().filter_map(node).collect(),
-            preferred_leaders: shards.shards().map(preferred).collect(),
+            preferred_leaders: shards.shards().filter_map(preferred).collect(),
             shards,
             volumes: VolumePolicy { auto_create: policy.auto_create, default_size },
             origin,
         }
     }
 
+    /// Adds the shards of splits that the map lacks. They run on the nodes of their parents.
+    pub(super) fn with_splits(mut self, origins: impl Iterator<Item = ShardOrigin>) -> Self {
+        if self.origin == Origin::File {
+            self.origin = Origin::Overlay { digest: self.digest() };
+        }
+        origins.for_each(|origin| self.shards.add_split(origin));
+        self
+    }
+
     /// The settings that the map passes on to processes with `--join`.
     #[must_use]
     pub fn policy(&self) -> MapPolicy {
-        let lists = (0..).map(ShardId).zip(self.preferred_leaders.iter().cloned());
         MapPolicy {
             auto_create: self.volumes.auto_create,
             default_size: self.volumes.default_size.bytes(),
-            preferred_leaders: lists.filter(|(_, nodes)| !nodes.is_empty()).collect(),
+            preferred_leaders: self.preferred_leaders.clone(),
         }
     }
 

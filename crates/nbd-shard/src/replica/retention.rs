@@ -68,6 +68,7 @@ impl<R> ShardReplica<R> {
             // A follower that needs this entry, or one before it, gets a snapshot instead.
             above = above.max(self.unreadable);
         }
+        above = above.max(self.compacted_min(status.compacted, actions));
         if above <= status.compacted {
             return;
         }

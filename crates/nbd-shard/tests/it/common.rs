@@ -87,6 +87,7 @@ fn formation(at: usize, replicas: usize) -> Formation {
         next_replica: replicas as u64 + 1,
         level: FormatLevel::FIRST,
         cluster_id: None,
+        lineage: Arc::default(),
     }
 }
 

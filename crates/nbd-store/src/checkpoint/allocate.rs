@@ -46,7 +46,11 @@ impl Checkpointer {
             // transactions.
             WorkItem::Remove { volume, chunks, index } => {
                 let mut max = progress.changes_max.saturating_sub(progress.changes);
-                if self.references[&volume.shard()].references.newest(*volume).is_some() {
+                if self.references[&self.base.shard_of(*volume)]
+                    .references
+                    .newest(*volume)
+                    .is_some()
+                {
                     // Preserving a chunk changes two tables.
                     max /= 2;
                 }

@@ -142,7 +142,7 @@ impl Batch {
                 written.corrupt_blocks += 1;
                 let (volume, chunk) = *key;
                 if !job.fragments.is_empty() {
-                    written.partly_damaged_shards.insert(volume.shard());
+                    written.partly_damaged_shards.insert(base.shard_of(volume));
                 }
                 let damaged = DamagedChunk { volume, chunk, last_index: meta.last_index };
                 if !written.damaged.contains(&damaged) {

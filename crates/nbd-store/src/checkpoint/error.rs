@@ -4,7 +4,7 @@ use std::io;
 
 use nbd_log::io::is_out_of_space;
 use nbd_log::log::LogReadError;
-use nbd_model::{ChunkIndex, LogIndex, UnsupportedLevel, VolumeId};
+use nbd_model::{ChunkIndex, LogIndex, ShardId, UnsupportedLevel, VolumeId};
 
 use crate::chunk::database::MetadataError;
 use crate::transfer::DamagedChunk;
@@ -94,6 +94,9 @@ pub enum FormError {
     /// The shard exists, or its deletion is not finished.
     #[error("this node still has data of the shard")]
     Occupied,
+    /// Another replica on this node has not stored the split that separates it from this shard.
+    #[error("this node's replica of shard {0} still has the volumes from before a split")]
+    Overlaps(ShardId),
     /// The formation is inconsistent or too large.
     #[error("the formation is inconsistent or names too many replicas")]
     Invalid,

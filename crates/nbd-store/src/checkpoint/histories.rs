@@ -69,7 +69,7 @@ impl Checkpointer {
         histories: &[ChunkHistory],
     ) -> Result<(), ReceiveError> {
         if let Some(bad) =
-            histories.iter().find(|it| it.volume.shard() != shard || !it.is_consistent())
+            histories.iter().find(|it| !self.owns(shard, it.volume) || !it.is_consistent())
         {
             return Err(ReceiveError::BadChunk { volume: bad.volume, chunk: bad.chunk });
         }

@@ -4,7 +4,7 @@
 //!   1 mark     one transaction: "this shard is deleted"; a start continues from here
 //!   2 empty    one transaction: no replica, no volumes, and a log floor above all its records
 //!   3 free     the chunks with their versions, in bounded steps between checkpoints
-//!   4 tidy     the marker files, and the file `shards`
+//!   4 tidy     the claim of ids, the marker files, and the file `shards`
 //! ```
 //!
 //! The empty shard stays in memory, so that old readers remain valid. A later replica reuses it.
@@ -60,7 +60,7 @@ impl Checkpointer {
         let metadata = self.attempt(|this| {
             this.changes_max()?;
             // The file may list too much, but must never lack a shard with data.
-            this.record_shards(Some(shard))?;
+            this.record_shards(&[shard])?;
             let txn = this.base.database().write()?;
             database::put_shard(&txn, shard, &record)?;
             database::put_members(&txn, shard, &Members::default())?;
@@ -128,37 +128,41 @@ impl Checkpointer {
         if first.is_some() && self.remove_some_histories(shard, (None, None), |_| true)?.1 {
             return Ok(());
         }
+        self.give_up_claim(shard)?;
         markers::remove(&*self.disk, |of| of == shard).map_err(data_error)?;
-        self.record_shards(None)?;
+        self.record_shards(&[])?;
         self.deleting.remove(&shard);
         Ok(())
     }
 
     /// Brings the file `shards` up to date.
-    pub(crate) fn record_shards(&self, added: Option<ShardId>) -> Result<(), CheckpointError> {
+    pub(crate) fn record_shards(&self, added: &[ShardId]) -> Result<(), CheckpointError> {
         let hosted = self.records.keys().copied().filter(|shard| !self.deleted.contains(shard));
-        let shards: BTreeSet<_> = hosted.chain(added).collect();
+        let shards: BTreeSet<_> = hosted.chain(added.iter().copied()).collect();
         let has_checksum = self.base.database().is_prepared(FormatLevel::GROWTH)?;
         shard_list::write(&*self.disk, self.directory, &shards, has_checksum).map_err(data_error)
     }
 
     /// The record of a shard for which nothing in the present log counts.
-    fn empty_record(&self) -> ShardRecord {
+    pub(super) fn empty_record(&self) -> ShardRecord {
         ShardRecord { log_floor: self.segments.next_position(), ..ShardRecord::empty() }
     }
 
-    fn insert_shard(&mut self, id: ShardId, metadata: Metadata) -> Arc<Shard> {
+    pub(super) fn insert_shard(&mut self, id: ShardId, metadata: Metadata) -> Arc<Shard> {
         self.members.insert(id, Arc::clone(&metadata.members));
         self.references.insert(id, metadata.known_references());
+        let mut timeline = Timeline::default();
+        timeline.end_at(metadata.applied, metadata.applied_term);
         let state = ShardState {
             shard: id,
-            replica: None,
-            timeline: Timeline::default(),
+            replica: self.records[&id].replica,
+            timeline,
             sources: SourceIndexes::default(),
             partly_flushed: metadata.applied,
             metadata,
             active: Overlay::default(),
             frozen: None,
+            outgoing: Vec::new(),
             pin: Pin::new(&self.gate),
             level_max: self.level_max,
         };

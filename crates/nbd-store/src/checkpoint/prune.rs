@@ -7,7 +7,7 @@
 use nbd_model::{ChunkIndex, ShardId, VolumeId};
 
 use super::{CheckpointError, Checkpointer, ReceiveError};
-use crate::chunk::database::shard_volumes;
+
 use crate::chunk::history::KnownReferences;
 use crate::chunk::meta::ChunkKey;
 use crate::limits::RECLAIM_VERSIONS_MAX;
@@ -34,7 +34,7 @@ impl PruneScan {
         first: Option<VolumeId>,
     ) -> Result<Self, ReceiveError> {
         let metadata = snapshot::decode(shard, snapshot).ok_or(ReceiveError::BadSnapshot)?;
-        let next = (first.unwrap_or_else(|| *shard_volumes(shard).start()), ChunkIndex(0));
+        let next = (first.unwrap_or(VolumeId(0)), ChunkIndex(0));
         Ok(Self { shard, known: metadata.known_references(), next })
     }
 }
@@ -56,10 +56,10 @@ impl Checkpointer {
     /// Returns the chunk at which the scan continues.
     fn prune_some(&mut self, scan: &PruneScan) -> Result<Option<ChunkKey>, CheckpointError> {
         let reader = self.base.database().read_histories(scan.shard)?;
-        let last = (*shard_volumes(scan.shard).end(), ChunkIndex(u64::MAX));
+
         let (max, mut unneeded, mut next) = (self.changes_max()?, Vec::new(), None);
         let mut changed = Vec::new();
-        for (seen, row) in reader.versions(scan.next, last)?.enumerate() {
+        for (seen, row) in reader.shard_versions(scan.shard, scan.next).enumerate() {
             let (key, version) = row?;
             if seen == RECLAIM_VERSIONS_MAX || unneeded.len() == max {
                 next = Some(key);

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use nbd_log::io::AlignedBuf;
 use nbd_log::log::{HardState, LogPosition};
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
-use nbd_model::{FormatLevel, Formation, LogIndex, ShardId};
+use nbd_model::{FormatLevel, Formation, IdRanges, LogIndex, ShardId, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use redb::WriteTransaction;
 
@@ -93,6 +93,12 @@ impl ResyncState {
         }
     }
 
+    /// Forgets the chunks that a split has given away. The installation would remove them.
+    pub(super) fn forget(&mut self, ids: &IdRanges) {
+        self.created.retain(|(id, _), _| !ids.contains(*id));
+        self.damaged.retain(|(id, _), _| !ids.contains(*id));
+    }
+
     /// Records that the keys in `(after, next]` were compared with the manifest, and that the
     /// chunks that the source lacks were removed.
     fn checked(&mut self, after: Option<ChunkKey>, next: Option<ChunkKey>) {
@@ -160,6 +166,7 @@ impl Checkpointer {
             }
         }
         self.prepare(formation.level)?;
+        self.claim(shard, &formation.lineage)?;
         let record = ShardRecord { replica: Some(formation.replica), ..self.records[&shard] };
         self.attempt(|this| {
             let txn = this.base.database().write()?;
@@ -195,11 +202,11 @@ impl Checkpointer {
         let source = source.into();
         self.reject_stale_source(shard, source.upto)?;
         if let Some(bad) =
-            images.iter().find(|it| it.volume.shard() != shard || !it.is_consistent())
+            images.iter().find(|it| !self.owns(shard, it.volume) || !it.is_consistent())
         {
             return Err(ReceiveError::BadChunk { volume: bad.volume, chunk: bad.chunk });
         }
-        if self.base.preserved_counts().of_shard(shard) > 0 {
+        if self.base.has_versions(shard) {
             let histories: Vec<_> = images.into_iter().map(ChunkHistory::from).collect();
             return self.write_histories(shard, source, &histories);
         }
@@ -280,7 +287,8 @@ impl Checkpointer {
     ) -> Result<(), ReceiveError> {
         let source = source.into();
         self.reject_stale_source(shard, source.upto)?;
-        if let Some(&(volume, chunk)) = chunks.iter().find(|(volume, _)| volume.shard() != shard) {
+        if let Some(&(volume, chunk)) = chunks.iter().find(|(volume, _)| !self.owns(shard, *volume))
+        {
             return Err(ReceiveError::BadChunk { volume, chunk });
         }
         // The old log may recreate these chunks. Track that, so that `install` removes them again.
@@ -288,7 +296,7 @@ impl Checkpointer {
         let mut left = chunks;
         while !left.is_empty() {
             let removed = self.attempt_from(shard, source, |this| {
-                let has_versions = this.base.preserved_counts().of_shard(shard) > 0;
+                let has_versions = this.base.has_versions(shard);
                 let max = if has_versions { this.histories_max()? } else { this.changes_max()? };
                 let some = &left[..left.len().min(max)];
                 this.remove_histories(some)?;
@@ -307,7 +315,7 @@ impl Checkpointer {
         keys: (Option<ChunkKey>, Option<ChunkKey>),
         is_absent: impl Fn(ChunkKey) -> bool,
     ) -> Result<(u64, bool), CheckpointError> {
-        if self.base.preserved_counts().of_shard(shard) > 0 {
+        if self.base.has_versions(shard) {
             return self.remove_some_histories(shard, keys, is_absent);
         }
         let (max, mut found) = (self.changes_max()?, 0);
@@ -319,10 +327,16 @@ impl Checkpointer {
         let txn = self.base.database().write()?;
         let mut changed = Vec::new();
         let mut table = database::chunk_table(&txn)?;
-        database::remove_absent(&mut table, shard, keys, is_next, |key, stored| {
-            self.slots.retire(stored.slot);
-            changed.push((key, None));
-        })?;
+        database::remove_absent(
+            &mut table,
+            self.base.ids_of(shard),
+            keys,
+            is_next,
+            |key, stored| {
+                self.slots.retire(stored.slot);
+                changed.push((key, None));
+            },
+        )?;
         self.close(table);
         let removed = changed.len();
         self.commit_chunks(txn, changed)?;
@@ -390,7 +404,7 @@ impl Checkpointer {
         image: &ChunkImage,
     ) -> Result<bool, ReceiveError> {
         let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
-        check_image(shard, image)?;
+        self.check_image(shard, image)?;
         let found = target.state.read().stored_target(image.volume);
         if let Target { branch, index: Some(index), .. } = found {
             return Ok(self.attempt(|this| this.repair_version(branch, index, image))?);
@@ -428,9 +442,29 @@ impl Checkpointer {
             .map(Arc::clone)
     }
 
+    /// Whether a peer's chunk of `id` may be stored for `shard`. The state no longer has the
+    /// snapshots of an id that an applied split has given away.
+    pub(super) fn owns(&self, shard: ShardId, id: VolumeId) -> bool {
+        let has_moved = |it: Arc<Shard>| it.state.read().metadata.members.lineage.moved_id(id);
+        self.base.shard_of(id) == shard && self.find(shard).and_then(has_moved).is_none()
+    }
+
+    /// Rejects an image that is damaged or belongs to another shard. Data from peers is untrusted.
+    pub(super) fn check_image(
+        &self,
+        shard: ShardId,
+        image: &ChunkImage,
+    ) -> Result<(), ReceiveError> {
+        let ChunkImage { volume, chunk, .. } = *image;
+        let is_valid = self.owns(shard, volume) && image.is_intact();
+        is_valid.then_some(()).ok_or(ReceiveError::BadChunk { volume, chunk })
+    }
+
     /// Tracks a newly allocated chunk if its shard is receiving a resync.
     pub(super) fn track_created(&mut self, key: ChunkKey) {
-        if let Some(receiving) = self.receiving.get_mut(&key.0.shard()) {
+        if !self.receiving.is_empty()
+            && let Some(receiving) = self.receiving.get_mut(&self.base.shard_of(key.0))
+        {
             receiving.note(key, Former::Missing);
         }
     }
@@ -438,7 +472,8 @@ impl Checkpointer {
     /// Tracks a chunk that gets content, if the row `old` had none.
     pub(super) fn track_filled(&mut self, key: ChunkKey, old: Option<ChunkMeta>) {
         if old.is_none_or(|old| old.is_hole())
-            && let Some(receiving) = self.receiving.get_mut(&key.0.shard())
+            && !self.receiving.is_empty()
+            && let Some(receiving) = self.receiving.get_mut(&self.base.shard_of(key.0))
         {
             receiving.note(key, old.map_or(Former::Missing, |_| Former::HoleRow));
         }
@@ -552,6 +587,23 @@ impl Checkpointer {
         Ok(changed)
     }
 
+    /// Replaces all rows of `shard` except its chunks.
+    pub(super) fn replace_state(
+        &self,
+        txn: &WriteTransaction,
+        shard: ShardId,
+        record: &ShardRecord,
+        metadata: &Metadata,
+    ) -> Result<(), MetadataError> {
+        let ids = self.base.ids_of(shard);
+        database::put_shard(txn, shard, record)?;
+        database::put_members(txn, shard, &metadata.members)?;
+        database::replace_volumes(txn, &ids, &metadata.volumes)?;
+        snapshots::replace_snapshots(txn, &ids, &metadata.snapshots)?;
+        database::replace_sessions(txn, shard, &metadata.sessions)?;
+        database::redirects::replace_redirects(txn, shard, &metadata.redirects)
+    }
+
     pub(super) fn try_install(
         &mut self,
         target: &Shard,
@@ -568,13 +620,9 @@ impl Checkpointer {
         if is_new_replica {
             database::sources::remove_sources(&txn, shard)?;
         }
-        database::put_shard(&txn, shard, &record)?;
-        database::put_members(&txn, shard, &metadata.members)?;
-        database::replace_volumes(&txn, shard, &metadata.volumes)?;
-        snapshots::replace_snapshots(&txn, shard, &metadata.snapshots)?;
+        let ids = self.base.ids_of(shard);
+        self.replace_state(&txn, shard, &record, &metadata)?;
         let queued = self.queue_all(&txn, shard)?;
-        database::replace_sessions(&txn, shard, &metadata.sessions)?;
-        database::redirects::replace_redirects(&txn, shard, &metadata.redirects)?;
         self.write_allocation_tables(&txn)?;
         txn.commit().map_err(MetadataError::from)?;
         let retired = self.allocation_committed();
@@ -589,6 +637,7 @@ impl Checkpointer {
         let frozen = state.frozen.take();
         let active = std::mem::take(&mut state.active);
         state.metadata = metadata;
+        state.outgoing.clear();
         if is_new_replica {
             state.sources = SourceIndexes::default();
             state.partly_flushed = LogIndex::ZERO;
@@ -596,7 +645,7 @@ impl Checkpointer {
         }
         state.timeline.end_at(record.applied, record.applied_term);
         // Update the cache before unlocking, because the overlays may have hidden stale entries.
-        self.base.evict_snapshots(|(id, _)| id.shard() == shard);
+        self.base.evict_snapshots(|(id, _)| ids.contains(*id));
         self.base.update_cache(changed, None);
         drop(state);
         let frozen = frozen.as_ref().map_or(0, |frozen| frozen.overlay.pending_chunks());
@@ -616,11 +665,4 @@ fn put_chunk_row(
     database::put_chunk(table, key, Some(&meta))?;
     progress.changed.push((key, Some(meta)));
     Ok(())
-}
-
-/// Rejects an image that is damaged or belongs to another shard. Data from peers is untrusted.
-pub(super) fn check_image(shard: ShardId, image: &ChunkImage) -> Result<(), ReceiveError> {
-    let ChunkImage { volume, chunk, .. } = *image;
-    let is_valid = volume.shard() == shard && image.is_intact();
-    is_valid.then_some(()).ok_or(ReceiveError::BadChunk { volume, chunk })
 }

@@ -2,6 +2,7 @@
 //! A restored copy changes its terms in the same way.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use nbd_log::log::HardState;
 use nbd_model::{Membership, ShardId, Term, WriteRight};
@@ -101,9 +102,10 @@ impl Checkpointer {
             members.replicas.retain(|id, _| *id == replica);
             members.replacements.clear();
             members.running_move = None;
+            // The shard must be able to get new members, whatever has become of the new shard.
+            Arc::make_mut(&mut members.lineage).finish_split();
         }
-        let metadata = Metadata::by_shard(contents)?.remove(&shard);
-        let metadata = metadata.expect("the shard was added above");
+        let metadata = Metadata::of_shard(shard, contents)?;
         // New replicas must start from a snapshot, because no entry has these changes.
         let log_floor = self.segments.next_position();
         let record = self.record_of(shard, &metadata, old.hard_state, log_floor);

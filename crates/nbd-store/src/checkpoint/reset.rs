@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use nbd_log::log::HardState;
-use nbd_model::{Formation, LogIndex, ReplicaId, ShardId, Term};
+use nbd_model::{Formation, LogIndex, ReplicaId, ShardId};
 
 use super::{CheckpointError, Checkpointer, FormError};
 use crate::chunk::database::DatabaseContents;
@@ -44,6 +44,7 @@ impl Checkpointer {
                 return Err(FormError::AlreadyFormed);
             }
             self.prepare(formation.level)?;
+            self.claim(shard, &formation.lineage)?;
             self.install_empty_state(&target, formation.replica, members)?;
         } else if applied != LogIndex::ZERO {
             return Err(FormError::AlreadyFormed);
@@ -52,14 +53,15 @@ impl Checkpointer {
         Ok(self.without_entries(target))
     }
 
-    /// Describes a shard whose log is empty.
+    /// Describes a shard whose log has no entry after its checkpoint.
     pub(super) fn without_entries(&self, target: Arc<Shard>) -> RecoveredShard {
         let (shard, reader) = (target.id, ShardReader::new(Arc::clone(&target)));
+        let ShardRecord { hard_state, applied, applied_term, .. } = self.records[&shard];
         let raft = RaftRecovered {
-            hard_state: self.records[&shard].hard_state,
+            hard_state,
             membership: reader.membership(),
-            applied: LogIndex::ZERO,
-            compacted: (LogIndex::ZERO, Term::ZERO),
+            applied,
+            compacted: (applied, applied_term),
             terms: Vec::new(),
             kept: Vec::new(),
             tail: Vec::new(),
@@ -105,5 +107,5 @@ pub(super) fn empty_metadata(
         members: vec![(shard, members)],
         ..DatabaseContents::default()
     };
-    Ok(Metadata::by_shard(contents)?.remove(&shard).expect("the shard was added above"))
+    Ok(Metadata::of_shard(shard, contents)?)
 }

@@ -4,7 +4,6 @@ use std::cell::Cell;
 
 use nbd_model::{LogIndex, ShardId};
 
-use super::receive::check_image;
 use super::{Checkpointer, ReceiveError};
 use crate::chunk::history::Version;
 use crate::chunk::meta::Slot;
@@ -35,7 +34,7 @@ impl Checkpointer {
         upto: LogIndex,
         image: &ChunkImage,
     ) -> Result<bool, ReceiveError> {
-        check_image(shard, image)?;
+        self.check_image(shard, image)?;
         let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
         // Reject a copy that is ahead of this replica. A reader could see the copy's new data, and
         // then older data when the missing entries are applied.

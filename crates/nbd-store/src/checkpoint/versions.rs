@@ -84,10 +84,16 @@ impl Checkpointer {
     ) -> Result<(Vec<(ChunkKey, Version)>, ReclaimChanges), MetadataError> {
         let (mut unneeded, mut changes, mut scanned) = (Vec::new(), ReclaimChanges::new(), 0);
         for (&branch, progress) in &self.reclaims {
-            let Some(known) = self.references.get(&branch.shard()) else {
+            let shard = self.base.shard_of(branch);
+            let Some(known) = self.references.get(&shard) else {
+                // A deleted shard has given up its claim together with its last version.
+                if self.base.preserved_counts().of(branch) == 0 {
+                    changes.insert(branch, None);
+                    continue;
+                }
                 return Err(MetadataError::Damaged { table: "reclaim" });
             };
-            let reader = self.base.database().read_histories(branch.shard())?;
+            let reader = self.base.database().read_histories(shard)?;
             for row in reader.versions((branch, progress.next), (branch, LAST_CHUNK))? {
                 let (key, version) = row?;
                 if scanned >= RECLAIM_VERSIONS_MAX || unneeded.len() + changes.len() >= changes_max
@@ -159,7 +165,7 @@ impl Checkpointer {
     /// Lets reclaim free the deleted parents. Older read plans must be dropped.
     pub(super) fn release_parents(&mut self, freeze: &Freeze, queued: ReclaimChanges) {
         for parent in freeze.shards.iter().flat_map(|(_, it)| &it.metadata.deleted_parents) {
-            let known = self.references.get_mut(&parent.branch.shard());
+            let known = self.references.get_mut(&self.base.shard_of(parent.branch));
             if let Some((known, index)) = known.zip(parent.index) {
                 known.references.remove(parent.branch, index);
             }
@@ -206,7 +212,8 @@ impl Checkpointer {
             snapshots::put_reclaim(txn, branch, Some(ReclaimProgress::START))?;
             Ok((branch, Some(ReclaimProgress::START)))
         };
-        self.base.preserved_counts().volumes_of(shard).into_iter().map(queue).collect()
+        let branches = self.base.preserved_counts().volumes_in(&self.base.ids_of(shard));
+        branches.into_iter().map(queue).collect()
     }
 
     /// Updates the queue in memory after a commit.
@@ -227,7 +234,7 @@ impl Checkpointer {
         stored: &ChunkMeta,
         change: LogIndex,
     ) -> Option<Version> {
-        self.references[&branch.shard()].references.preserve(branch, stored, change)
+        self.references[&self.base.shard_of(branch)].references.preserve(branch, stored, change)
     }
 
     /// Takes the slot from the current version that entry `change` replaces. Hands the slot over to
@@ -279,8 +286,8 @@ impl Checkpointer {
     ) -> Result<bool, CheckpointError> {
         let key = (branch, image.chunk);
         let fits = |stored: &ChunkMeta| stored.last_index < index && image.is_copy_of(stored);
-        let found =
-            self.base.database().read_histories(branch.shard())?.next_version(key, index)?;
+        let shard = self.base.shard_of(branch);
+        let found = self.base.database().read_histories(shard)?.next_version(key, index)?;
         let Some(old) = found else {
             // The snapshot shares the current version.
             let images = [ChunkImage { volume: branch, ..image.clone() }];

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nbd_model::{ShardId, VolumeId};
+use nbd_model::{IdRanges, VolumeId};
 use parking_lot::RwLock;
 
 use super::database::CountChanges;
@@ -21,16 +21,16 @@ impl Counts {
         self.0.read().get(&volume).copied().unwrap_or(0)
     }
 
-    /// The number of rows of all volumes of `shard`.
-    pub(crate) fn of_shard(&self, shard: ShardId) -> u64 {
-        let volumes = VolumeId::new(shard, 0)..=VolumeId::new(shard, u32::MAX);
-        self.0.read().range(volumes).map(|(_, count)| count).sum()
+    /// The number of rows of all these volumes.
+    pub(crate) fn total(&self, ids: &IdRanges) -> u64 {
+        let counts = self.0.read();
+        ids.ranges().iter().flat_map(|ids| counts.range(ids.clone())).map(|(_, count)| count).sum()
     }
 
-    /// The volumes of `shard` that have rows.
-    pub(crate) fn volumes_of(&self, shard: ShardId) -> Vec<VolumeId> {
-        let volumes = VolumeId::new(shard, 0)..=VolumeId::new(shard, u32::MAX);
-        self.0.read().range(volumes).map(|(volume, _)| *volume).collect()
+    /// Those of the volumes that have rows.
+    pub(crate) fn volumes_in(&self, ids: &IdRanges) -> Vec<VolumeId> {
+        let counts = self.0.read();
+        ids.ranges().iter().flat_map(|ids| counts.range(ids.clone())).map(|(id, _)| *id).collect()
     }
 
     /// The counts that result from `changes`.

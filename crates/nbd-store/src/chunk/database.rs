@@ -12,12 +12,13 @@
 //! | `slots` | region u32 | see [`super::slots`] |
 //! | `unbacked` | region u32 | see [`super::unbacked`]; created when space is first returned |
 //!
-//! [`snapshots`] has the tables that only a store with snapshots contains. [`redirects`],
+//! [`snapshots`] has the tables that only a store with snapshots contains. `claims`, [`redirects`],
 //! [`deleted`], [`sources`] and [`timelines`] have one more each.
 //!
 //! Commits have two phases and include redb's allocator state ("quick repair"). This costs one more
 //! sync per commit, but avoids a scan of the whole file after a crash.
 
+mod claims;
 pub(crate) mod deleted;
 pub(crate) mod format;
 pub(crate) mod redirects;
@@ -32,9 +33,10 @@ use std::sync::Arc;
 
 use nbd_log::io::{Disk, DiskFile, OpenMode};
 use nbd_model::{
-    ChunkIndex, FormatLevel, LogIndex, Redirect, SessionId, ShardId, UnsupportedLevel, VolumeId,
-    VolumeInfo,
+    ChunkIndex, FormatLevel, IdRanges, LogIndex, Redirect, SessionId, ShardId, UnsupportedLevel,
+    VolumeId, VolumeInfo,
 };
+use parking_lot::RwLock;
 use redb::{
     Builder, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, Table,
     TableDefinition, WriteTransaction,
@@ -42,6 +44,7 @@ use redb::{
 
 use super::backend::Backend;
 use super::meta::{CHUNK_META_BYTES, ChunkKey, ChunkMeta, Slot};
+use super::owners::Owners;
 use super::record::{SEAL_BYTES, ShardRecord, decode_volume, encode_volume, seal, unseal};
 use super::slots::{REGION_BYTES, SlotMap};
 use crate::limits::META_DB_CACHE_BYTES;
@@ -155,11 +158,12 @@ impl From<io::Error> for MetadataError {
     }
 }
 
-pub(crate) struct Database(redb::Database, Backend);
+pub(crate) struct Database(redb::Database, Backend, RwLock<Arc<Owners>>);
 
 /// A read transaction.
 pub(crate) struct ChunkReader {
     chunks: ReadOnlyTable<(u64, u64), &'static [u8; CHUNK_META_BYTES]>,
+    owners: Arc<Owners>,
 }
 
 /// The contents of the database, except chunks and allocation tables.
@@ -173,9 +177,9 @@ pub(crate) struct DatabaseContents {
     pub(crate) redirects: Vec<(ShardId, Redirect)>,
 }
 
-/// Ids that volumes of a shard may have.
-pub(crate) const fn shard_volumes(shard: ShardId) -> RangeInclusive<VolumeId> {
-    VolumeId::new(shard, 0)..=VolumeId::new(shard, u32::MAX)
+/// The keys of `ids` in a table that is indexed by id.
+fn id_keys(ids: &IdRanges) -> impl Iterator<Item = RangeInclusive<u64>> {
+    ids.ranges().iter().map(|ids| ids.start().0..=ids.end().0)
 }
 
 fn decode_shard(shard: ShardId, value: &[u8]) -> Result<ShardRecord, MetadataError> {
@@ -211,6 +215,7 @@ impl Database {
         }
         let this = Self::open_file(disk.open(DATABASE_FILE, OpenMode::Existing)?)?;
         this.check_format(level_max)?;
+        this.load_claims()?;
         Ok(this)
     }
 
@@ -230,7 +235,7 @@ impl Database {
         let mut builder = Builder::new();
         builder.set_cache_size(META_DB_CACHE_BYTES);
         let backend = Backend::new(file);
-        Ok(Self(builder.create_with_backend(backend.clone())?, backend))
+        Ok(Self(builder.create_with_backend(backend.clone())?, backend, RwLock::default()))
     }
 
     /// Makes writes fail on a full disk instead of waiting.
@@ -264,7 +269,11 @@ impl Database {
     /// A view of the newest durable transaction.
     pub(crate) fn read(&self) -> Result<ChunkReader, MetadataError> {
         let txn: ReadTransaction = self.0.begin_read()?;
-        Ok(ChunkReader { chunks: txn.open_table(CHUNKS)? })
+        self.chunk_reader(&txn)
+    }
+
+    fn chunk_reader(&self, txn: &ReadTransaction) -> Result<ChunkReader, MetadataError> {
+        Ok(ChunkReader { chunks: txn.open_table(CHUNKS)?, owners: self.owners() })
     }
 
     /// Begins a write transaction.
@@ -281,8 +290,7 @@ impl Database {
     ) -> Result<DatabaseContents, MetadataError> {
         let txn = self.0.begin_read()?;
         let (first, last) = only.map_or((0, u32::MAX), |shard| (shard.0, shard.0));
-        let volumes =
-            shard_volumes(ShardId(first)).start().0..=shard_volumes(ShardId(last)).end().0;
+
         let mut contents = DatabaseContents::default();
         for row in txn.open_table(SHARDS)?.range(first..=last)? {
             let (key, value) = row?;
@@ -297,14 +305,22 @@ impl Database {
                 .ok_or(MetadataError::Damaged { table: "members" })?;
             contents.members.push((shard, members));
         }
-        contents.snapshots = snapshots::read_snapshots(&txn, volumes.clone())?;
-        for row in txn.open_table(VOLUMES)?.range(volumes)? {
-            let (key, value) = row?;
-            let id = VolumeId(key.value());
-            let info = unseal(&id.0.to_le_bytes(), value.value())
-                .and_then(|body| decode_volume(id, body))
-                .ok_or(MetadataError::Damaged { table: "volumes" })?;
-            contents.volumes.push(info);
+        // The lineage is of the same transaction, so a split cannot come between it and the rows.
+        let ids: Vec<_> = match (only, contents.members.first()) {
+            (Some(shard), Some((_, members))) => id_keys(&members.lineage.ids(shard)).collect(),
+            _ => vec![0..=u64::MAX],
+        };
+        let volumes = txn.open_table(VOLUMES)?;
+        for ids in ids {
+            contents.snapshots.extend(snapshots::read_snapshots(&txn, ids.clone())?);
+            for row in volumes.range(ids)? {
+                let (key, value) = row?;
+                let id = VolumeId(key.value());
+                let info = unseal(&id.0.to_le_bytes(), value.value())
+                    .and_then(|body| decode_volume(id, body))
+                    .ok_or(MetadataError::Damaged { table: "volumes" })?;
+                contents.volumes.push(info);
+            }
         }
         contents.redirects = redirects::read_redirects(&txn, &(first..=last))?;
         for row in txn.open_table(SESSIONS)?.range((first, 0)..=(last, u128::MAX))? {
@@ -329,7 +345,8 @@ impl Database {
         &self,
         shard: ShardId,
     ) -> Result<(LogIndex, ChunkReader), MetadataError> {
-        read_shard(&self.0.begin_read()?, shard)
+        let txn = self.0.begin_read()?;
+        Ok((checkpointed(&txn, shard)?, self.chunk_reader(&txn)?))
     }
 
     /// The allocator for a data file of `slots` slots.
@@ -356,15 +373,12 @@ impl Database {
     }
 }
 
-fn read_shard(
-    txn: &ReadTransaction,
-    shard: ShardId,
-) -> Result<(LogIndex, ChunkReader), MetadataError> {
+fn checkpointed(txn: &ReadTransaction, shard: ShardId) -> Result<LogIndex, MetadataError> {
     let record = match txn.open_table(SHARDS)?.get(shard.0)? {
         Some(value) => decode_shard(shard, value.value())?,
         None => return Err(MetadataError::Damaged { table: "shards" }),
     };
-    Ok((record.applied, ChunkReader { chunks: txn.open_table(CHUNKS)? }))
+    Ok(record.applied)
 }
 
 fn read_counts(
@@ -430,33 +444,48 @@ impl ChunkReader {
         &self,
         shard: ShardId,
         after: Option<ChunkKey>,
-    ) -> Result<impl Iterator<Item = Result<(ChunkKey, ChunkMeta), MetadataError>>, MetadataError>
-    {
-        let bounds = shard_keys(shard, after, None);
-        let rows =
-            is_forward(&bounds).then(|| self.chunks.range::<(u64, u64)>(bounds)).transpose()?;
-        Ok(rows.into_iter().flatten().map(|row| {
+    ) -> impl Iterator<Item = Result<(ChunkKey, ChunkMeta), MetadataError>> {
+        let ranges = shard_keys(self.owners.ids_of(shard), after, None);
+        let rows = ranges.flat_map(|bounds| rows_or_error(self.chunks.range::<(u64, u64)>(bounds)));
+        rows.map(|row| {
             let (key, value) = row?;
             let (volume, chunk) = key.value();
             let key = (VolumeId(volume), ChunkIndex(chunk));
             Ok((key, decode_chunk(key, value.value())?))
-        }))
+        })
     }
 }
 
 /// A range of rows in the table of chunks.
 type RowBounds = (Bound<(u64, u64)>, Bound<(u64, u64)>);
 
-/// The shard's chunk keys in `(after, through]`. `None` means unbounded.
-fn shard_keys(shard: ShardId, after: Option<ChunkKey>, through: Option<ChunkKey>) -> RowBounds {
-    let (volumes, key) = (shard_volumes(shard), |(volume, chunk): ChunkKey| (volume.0, chunk.0));
-    let first = (volumes.start().0, 0);
-    let last = (volumes.end().0, u64::MAX);
-    let start = match after.map(key) {
-        Some(after) if after >= first => Bound::Excluded(after),
-        _ => Bound::Included(first),
-    };
-    (start, Bound::Included(through.map_or(last, key).min(last)))
+/// The chunk keys of `ids` in `(after, through]`, ascending. `None` means unbounded.
+fn shard_keys(
+    ids: Arc<IdRanges>,
+    after: Option<ChunkKey>,
+    through: Option<ChunkKey>,
+) -> impl Iterator<Item = RowBounds> {
+    let key = |(volume, chunk): ChunkKey| (volume.0, chunk.0);
+    let left = ids.ranges_from(after.map_or(VolumeId(0), |(volume, _)| volume)).len();
+    let bounds = (ids.ranges().len() - left..).map_while(move |at| {
+        let range = ids.ranges().get(at)?;
+        let (first, last) = ((range.start().0, 0), (range.end().0, u64::MAX));
+        let start = match after.map(key) {
+            Some(after) if after >= first => Bound::Excluded(after),
+            _ => Bound::Included(first),
+        };
+        let end = through.map_or(last, key).min(last);
+        (first <= end).then_some((start, Bound::Included(end)))
+    });
+    bounds.filter(is_forward)
+}
+
+/// The rows of a range, or else the error that has prevented reading it.
+fn rows_or_error<T, E>(
+    rows: Result<impl Iterator<Item = Result<T, E>>, E>,
+) -> impl Iterator<Item = Result<T, E>> {
+    let (rows, error) = rows.map_or_else(|error| (None, Some(error)), |rows| (Some(rows), None));
+    rows.into_iter().flatten().chain(error.map(Err))
 }
 
 /// Whether the bounds can contain a key. redb rejects a reversed range.
@@ -525,26 +554,24 @@ pub(crate) fn remove_chunks(
     Ok(last.filter(|_| count == max).map(ChunkIndex::next))
 }
 
-/// Removes the shard's chunks in `(after, through]` that `is_absent` selects, and calls `removed`
+/// Removes the chunks of `ids` in `(after, through]` that `is_absent` selects, and calls `removed`
 /// for each.
 pub(crate) fn remove_absent(
     table: &mut ChunkTable<'_>,
-    shard: ShardId,
+    ids: Arc<IdRanges>,
     (after, through): (Option<ChunkKey>, Option<ChunkKey>),
     mut is_absent: impl FnMut(ChunkKey) -> bool,
     mut removed: impl FnMut(ChunkKey, ChunkMeta),
 ) -> Result<(), MetadataError> {
-    let bounds = shard_keys(shard, after, through);
-    if !is_forward(&bounds) {
-        return Ok(());
-    }
     let key = |(volume, chunk): (u64, u64)| (VolumeId(volume), ChunkIndex(chunk));
     let ChunkTable { rows, counts } = table;
-    for row in rows.extract_from_if::<(u64, u64), _>(bounds, |at, _| is_absent(key(at)))? {
-        let (at, value) = row?;
-        let key = key(at.value());
-        removed(key, decode_chunk(key, value.value())?);
-        *counts.entry(key.0).or_default() -= i64::from(ChunkMeta::has_slot(value.value()));
+    for bounds in shard_keys(ids, after, through) {
+        for row in rows.extract_from_if::<(u64, u64), _>(bounds, |at, _| is_absent(key(at)))? {
+            let (at, value) = row?;
+            let key = key(at.value());
+            removed(key, decode_chunk(key, value.value())?);
+            *counts.entry(key.0).or_default() -= i64::from(ChunkMeta::has_slot(value.value()));
+        }
     }
     Ok(())
 }
@@ -604,15 +631,14 @@ pub(crate) fn put_volumes(
     Ok(())
 }
 
-/// Replaces all volumes of `shard`.
+/// Replaces the volumes with these ids.
 pub(crate) fn replace_volumes(
     txn: &WriteTransaction,
-    shard: ShardId,
+    ids: &IdRanges,
     volumes: &Volumes,
 ) -> Result<(), MetadataError> {
-    let ids = shard_volumes(shard);
     let mut table = txn.open_table(VOLUMES)?;
-    table.retain_in(ids.start().0..=ids.end().0, |_, _| false)?;
+    id_keys(ids).try_for_each(|keys| table.retain_in(keys, |_, _| false))?;
     volumes.iter().try_for_each(|info| put_volume(&mut table, info))
 }
 
@@ -745,7 +771,14 @@ mod tests {
         put_chunk(&mut table, (a, ChunkIndex(3)), Some(&chunk_in_slot(1))).unwrap();
         put_chunk(&mut table, (b, ChunkIndex(3)), Some(&chunk_in_slot(2))).unwrap();
         let only_a = |(volume, _): ChunkKey| volume == a;
-        remove_absent(&mut table, SHARD, (None, None), only_a, |_, _| ()).unwrap();
+        remove_absent(
+            &mut table,
+            IdRanges::created_by(SHARD).into(),
+            (None, None),
+            only_a,
+            |_, _| (),
+        )
+        .unwrap();
         assert_eq!(table.close(), [(a, 0), (b, 1)].into());
     }
 

@@ -66,6 +66,10 @@ impl References {
         Arc::make_mut(&mut self.0).insert((branch, index));
     }
 
+    pub(crate) fn extend(&mut self, other: &Self) {
+        Arc::make_mut(&mut self.0).extend(other.0.iter());
+    }
+
     pub(crate) fn remove(&mut self, branch: VolumeId, index: LogIndex) {
         Arc::make_mut(&mut self.0).remove(&(branch, index));
     }

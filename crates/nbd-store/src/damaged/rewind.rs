@@ -86,11 +86,11 @@ impl RowsAhead {
         applied: LogIndex,
     ) -> Result<Self, MetadataError> {
         let mut ahead = Self::default();
-        for row in reader.current.shard_chunks(shard, None)? {
+        for row in reader.current.shard_chunks(shard, None) {
             let (key, meta) = row?;
             ahead.chunks.extend((meta.last_index > applied).then_some(key));
         }
-        for row in reader.shard_versions(shard)? {
+        for row in reader.shard_versions(shard, snapshots::FIRST_CHUNK) {
             let (key, version) = row?;
             if version.until > applied {
                 ahead.chunks.insert(key);

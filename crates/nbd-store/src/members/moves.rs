@@ -9,7 +9,7 @@ use nbd_planted::{Fault, is_planted};
 use super::Members;
 
 impl Members {
-    /// Rejects the order if the members have changed since, or if another replacement runs.
+    /// Rejects the order if the members have changed since, or if a replacement or split runs.
     pub(crate) fn begin_move(&mut self, order: MoveOrder) -> Result<(), Rejection> {
         let MoveOrder { step, members, target } = order;
         let known = self.replicas.values().find(|info| info.directory == target.directory);
@@ -17,7 +17,9 @@ impl Members {
             && known.is_none_or(|info| !self.membership.contains(info.id));
         // The new replica starts with members that include itself, and may replay this entry.
         let is_replayed = known.is_some_and(|info| info.id == step.new);
-        let is_in_turn = (is_current || is_replayed) && self.replacements.is_empty()
+        let is_in_turn = (is_current || is_replayed)
+            && self.replacements.is_empty()
+            && self.lineage.running_split().is_none()
             || is_planted(Fault::StaleOrder);
         let has_ids = self.membership.contains(step.old)
             && (is_replayed || step.new.get() >= self.next_replica);

@@ -13,12 +13,13 @@ use std::ops::Range;
 use nbd_model::limits::BLOCKS_PER_CHUNK;
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 
+use super::Shard;
 use super::layers::Overlays;
 use super::plan::{BlockSource, ReadError};
 use super::state::ShardState;
+use crate::chunk::Target;
 use crate::chunk::history::Version;
 use crate::chunk::meta::ChunkMeta;
-use crate::chunk::{Base, Target};
 use crate::overlay::Overlay;
 
 /// What a read needs from the ancestors of its target. Valid while the read holds its pin.
@@ -130,12 +131,12 @@ impl Ancestry {
 
 /// The stored chunk of `target` itself, from the cache if possible; may block.
 pub(super) fn stored_chunk(
-    base: &Base,
+    shard: &Shard,
     target: Target,
     chunk: ChunkIndex,
 ) -> Result<Option<ChunkMeta>, ReadError> {
-    match base.cached_in(target, chunk) {
+    match shard.base.cached_in(target, chunk) {
         Some(meta) => Ok(meta),
-        None => Ok(base.load_in(target, [chunk])?.pop().and_then(|(_, meta)| meta)),
+        None => Ok(shard.base.load_in(shard.id, target, [chunk])?.pop().and_then(|(_, meta)| meta)),
     }
 }

@@ -40,7 +40,7 @@ impl ShardState {
             Err(_) if self.metadata.volumes.by_name(body.name).is_some() => 0,
             Err(rejection) => return Outcome::Rejected(rejection),
         };
-        let clone = match self.metadata.create_volume(self.shard, size, body) {
+        let clone = match self.metadata.create_volume(self.shard, size, body, needs_redirect) {
             Outcome::VolumeCreated(clone) => clone,
             other => return other,
         };

@@ -7,9 +7,9 @@ use super::snapshot;
 use crate::transfer::ShardSnapshot;
 
 impl ShardReader {
-    /// The stored chunks show the end of no later flatten. After a start, this is the index of the
-    /// checkpoint, because the store does not record older flattens. A resync raises it to the
-    /// snapshot of its source, so it can exceed the applied index.
+    /// The stored chunks show no later split, and the end of no later flatten. After a start, this
+    /// is the index of the checkpoint, because the store does not record older flattens. A resync
+    /// raises it to the snapshot of its source, so it can exceed the applied index.
     #[must_use]
     pub fn last_flatten(&self) -> LogIndex {
         let state = self.shard.state.read();

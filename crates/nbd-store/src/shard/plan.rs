@@ -267,7 +267,7 @@ impl ReadPlan {
         let base = &self.shard.base;
         let stored = |target, chunk| match mode {
             FetchMode::Cached => Ok(base.cached_in(target, chunk)),
-            _ => stored_chunk(base, target, chunk).map(Some),
+            _ => stored_chunk(&self.shard, target, chunk).map(Some),
         };
         let mut chunk = ChunkIndex(self.offset / CHUNK_BYTES);
         let mut first = to_usize(self.offset % CHUNK_BYTES / BLOCK_BYTES);
@@ -408,7 +408,7 @@ impl ReadPlan {
         let mut chunks: Vec<_> =
             unresolved.iter().map(|(block, _)| ChunkIndex(block / per_chunk)).collect();
         chunks.dedup();
-        let metas = self.shard.base.load_in(self.target, chunks)?;
+        let metas = self.shard.base.load_in(self.shard.id, self.target, chunks)?;
         let mut metas = metas.into_iter().peekable();
         for (block, source) in unresolved {
             while metas.next_if(|(chunk, _)| chunk.0 < block / per_chunk).is_some() {}

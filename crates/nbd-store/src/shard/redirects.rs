@@ -13,7 +13,10 @@ impl Metadata {
         match self.volumes.by_name(name) {
             Some(volume) if volume.needs_redirect => NameHolder::Pending(volume.id),
             Some(volume) => NameHolder::Volume(volume.id),
-            None => self.redirects.get(name).map_or(NameHolder::Nobody, NameHolder::Redirect),
+            None => self
+                .redirects
+                .get(name)
+                .map_or(NameHolder::Nobody, |to| NameHolder::Redirect(to.volume)),
         }
     }
 }
@@ -28,7 +31,11 @@ impl ShardState {
         name: &str,
         volume: VolumeId,
     ) -> Outcome {
-        if step.is_for_home_shard() == (volume.shard() == self.shard) {
+        let is_for_home = step.is_for_home_shard();
+        if is_for_home && !self.metadata.may_own_name(self.shard, name) {
+            return Outcome::Rejected(Rejection::Moved);
+        }
+        if is_for_home == self.metadata.members.lineage.owns_id(self.shard, volume) {
             return Outcome::Rejected(Rejection::BadCommand);
         }
         let metadata = &mut self.metadata;
@@ -37,7 +44,7 @@ impl ShardState {
                 if metadata.redirects.len() >= REDIRECTS_MAX {
                     return Outcome::Rejected(Rejection::LimitReached);
                 }
-                metadata.redirects.insert(name, volume);
+                metadata.redirects.insert(Redirect::new(name, volume));
             }
             (RedirectStep::Remove, NameHolder::Redirect(id)) if id == volume => {
                 metadata.redirects.remove(name);
@@ -65,8 +72,8 @@ impl ShardReader {
 
     /// The clone in another shard to which the name leads.
     #[must_use]
-    pub fn redirect(&self, name: &str) -> Option<VolumeId> {
-        self.shard.state.read().metadata.redirects.get(name)
+    pub fn redirect(&self, name: &str) -> Option<Redirect> {
+        self.shard.state.read().metadata.redirects.get(name).cloned()
     }
 
     /// At most `limit` redirects whose names follow `after`, in order.
@@ -81,6 +88,7 @@ impl ShardReader {
     pub fn names_after(&self, after: VolumeId, limit: usize) -> Vec<Redirect> {
         let state = self.shard.state.read();
         let volumes = state.metadata.volumes.created_after(after).take(limit);
-        volumes.map(|volume| Redirect { name: volume.name.clone(), volume: volume.id }).collect()
+        let shard = self.shard.id;
+        volumes.map(|it| Redirect { name: it.name.clone(), volume: it.id, shard }).collect()
     }
 }

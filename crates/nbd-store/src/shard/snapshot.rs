@@ -95,7 +95,7 @@ pub(crate) fn encode(contents: &DatabaseContents) -> Option<ShardSnapshot> {
         out.extend(count(contents.redirects.len()));
     }
     for (_, redirect) in &contents.redirects {
-        for part in [redirect.name.as_bytes(), &encode_redirect(redirect.volume)] {
+        for part in [redirect.name.as_bytes(), &encode_redirect(redirect)] {
             out.extend(count(part.len()));
             out.extend(part);
         }
@@ -139,7 +139,7 @@ pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadat
         let id = VolumeId(rest.u64()?);
         let len = rest.u32()? as usize;
         let info = decode_volume(id, rest.take(len)?)?;
-        contents.volumes.push(is_valid_volume(shard, &record, &info).then_some(info)?);
+        contents.volumes.push(is_valid_volume(&info).then_some(info)?);
     }
     for _ in 0..sessions {
         let id = SessionId(rest.u128()?);
@@ -155,7 +155,7 @@ pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadat
         let mut part = || rest.u32().and_then(|len| rest.take(len as usize));
         contents.redirects.push((shard, decode_redirect(part()?, part()?)?));
     }
-    let metadata = Metadata::by_shard(contents).ok()?.remove(&shard)?;
+    let metadata = Metadata::of_shard(shard, contents).ok()?;
     let is_consistent = metadata.applied == snapshot.applied
         && metadata.applied_term == snapshot.applied_term
         && metadata.members.membership == snapshot.membership
@@ -164,7 +164,7 @@ pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadat
         && metadata
             .volumes
             .iter()
-            .all(|it| is_valid_branch(&metadata, it.id, it.branch, it.parent))
+            .all(|it| is_valid_branch(shard, &metadata, it.id, it.branch, it.parent))
         && (metadata.redirects.is_empty() || level >= FormatLevel::SNAPSHOTS)
         && metadata.sessions.len() == sessions;
     (rest.0.is_empty() && is_consistent).then_some(metadata)
@@ -179,36 +179,40 @@ fn optional_count(rest: &mut Input<'_>, max: usize) -> Option<usize> {
     (count <= max && !rest.0.is_empty()).then_some(count)
 }
 
-/// Whether the shard could have created such a volume.
-fn is_valid_volume(shard: ShardId, record: &ShardRecord, info: &VolumeInfo) -> bool {
-    let numbers = VolumeId::new(shard, 1)..=VolumeId::new(shard, record.volumes_created);
-    numbers.contains(&info.id)
-        && is_volume_size(info.size)
+/// Whether the shard owns `id`, and a shard has assigned it.
+fn is_valid_id(shard: ShardId, metadata: &Metadata, id: VolumeId) -> bool {
+    let assigned = VolumeId::new(id.creator(), 1)..=VolumeId::new(shard, metadata.volumes_created);
+    assigned.contains(&id) && metadata.members.lineage.owns_id(shard, id)
+}
+
+/// Whether a shard could have created such a volume.
+fn is_valid_volume(info: &VolumeInfo) -> bool {
+    is_volume_size(info.size)
         && !info.name.is_empty()
         && info.flatten_next.is_none_or(|next| next.0 < CHUNKS_PER_VOLUME_MAX)
 }
 
 /// Whether the shard could have taken such a snapshot of a volume.
 fn is_valid_snapshot(shard: ShardId, metadata: &Metadata, info: &SnapshotInfo) -> bool {
-    let numbers = VolumeId::new(shard, 1)..=VolumeId::new(shard, metadata.volumes_created);
-    numbers.contains(&info.id)
+    is_valid_id(shard, metadata, info.id)
         && metadata.volumes.get(info.id).is_none()
         && (info.is_hidden || metadata.volumes.get(info.volume).is_some())
-        && numbers.contains(&info.volume)
-        && is_valid_branch(metadata, info.volume, info.branch, info.parent)
+        && is_valid_branch(shard, metadata, info.volume, info.branch, info.parent)
         && info.index <= metadata.applied
         && is_volume_size(info.size)
 }
 
 /// Whether `volume` could have had this branch and parent. Reads rely on a chain that ends.
 fn is_valid_branch(
+    shard: ShardId,
     metadata: &Metadata,
     volume: VolumeId,
     branch: VolumeId,
     parent: Option<VolumeId>,
 ) -> bool {
     let is_older = metadata.parent(parent).is_some_and(|parent| parent.branch < branch);
-    (volume..=VolumeId::new(volume.shard(), metadata.volumes_created)).contains(&branch)
+    volume <= branch
+        && [volume, branch].into_iter().all(|id| is_valid_id(shard, metadata, id))
         && (parent.is_none() || is_older)
         && metadata.chain(parent).nth(CHAIN_BRANCHES_MAX - 1).is_none()
 }

@@ -10,14 +10,15 @@ use nbd_model::limits::{
 };
 use nbd_model::outcome::shared_labels;
 use nbd_model::{
-    Access, ByteRange, Command, Epoch, FormatLevel, Labels, LogIndex, Mutation, MutationKind,
-    Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term, Timeline, VolumeId, VolumeInfo,
-    VolumeResize, decode_all,
+    Access, ByteRange, Command, CommandKind, Epoch, FormatLevel, Labels, LogIndex, Mutation,
+    MutationKind, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term, Timeline,
+    VolumeId, VolumeInfo, VolumeResize, decode_all,
 };
 use nbd_planted::{Fault, is_planted};
 
 use super::EntryContent;
 use super::pins::Pin;
+use super::split::Outgoing;
 use crate::chunk::database::{DatabaseContents, MetadataError};
 use crate::chunk::history::{KnownReferences, References};
 use crate::chunk::record::ShardRecord;
@@ -68,6 +69,8 @@ pub(crate) struct FrozenMetadata {
     pub(crate) deleted_parents: Vec<Target>,
     pub(crate) sessions: SessionChanges,
     pub(crate) redirects: RedirectChanges,
+    /// The new shards that the checkpoint creates.
+    pub(crate) outgoing: Vec<Arc<Outgoing>>,
     pub(crate) members: Arc<Members>,
 }
 
@@ -95,6 +98,8 @@ pub(crate) struct ShardState {
     pub(crate) active: Overlay,
     /// The older changes, from a freeze until its checkpoint is durable.
     pub(crate) frozen: Option<Arc<FrozenState>>,
+    /// The shards of the applied splits that no checkpoint has created yet, oldest first.
+    pub(crate) outgoing: Vec<Arc<Outgoing>>,
     /// The pin that new read plans take.
     pub(crate) pin: Arc<Pin>,
     /// The highest format level that this program supports.
@@ -102,6 +107,12 @@ pub(crate) struct ShardState {
 }
 
 impl FrozenMetadata {
+    /// Adds the new shards. The frozen overlay has the last changes to their volumes.
+    pub(crate) fn include(&mut self, outgoing: &[Arc<Outgoing>]) {
+        outgoing.iter().for_each(|new| self.references.extend(new.metadata.snapshots.references()));
+        self.outgoing = outgoing.to_vec();
+    }
+
     /// Merges the changes of an older freeze whose checkpoint failed. Newer changes win.
     pub(crate) fn merge_older(&mut self, older: Self) {
         for (id, volume) in older.volumes {
@@ -136,13 +147,22 @@ impl ShardState {
                     if decoded.as_ref().is_ok_and(|it| !it.header.is_allowed_at(level)) {
                         return Outcome::Rejected(Rejection::LevelTooLow);
                     }
-                    // No change may have the index of a snapshot.
+                    // No change may have the index of a snapshot or a split.
                     let decoded = decoded.ok().filter(|it| {
-                        !it.header.kind.may_take_snapshot() || decode_all(data).count() == 1
+                        let kind = it.header.kind;
+                        (!kind.may_take_snapshot() && kind != CommandKind::SplitShard)
+                            || decode_all(data).count() == 1
                     });
-                    match decoded.and_then(|decoded| decoded.parse(data)) {
-                        Some(command) => self.execute(base, index, command, position),
-                        None => Outcome::Rejected(Rejection::BadCommand),
+                    let Some((header, command)) =
+                        decoded.and_then(|it| Some((it.header, it.parse(data)?)))
+                    else {
+                        return Outcome::Rejected(Rejection::BadCommand);
+                    };
+                    match self.execute(base, (index, term), command, position) {
+                        Outcome::Rejected(_) if self.metadata.has_given_away(&header) => {
+                            Outcome::Rejected(Rejection::Moved)
+                        }
+                        outcome => outcome,
                     }
                 }));
             }
@@ -160,7 +180,7 @@ impl ShardState {
     fn execute(
         &mut self,
         base: &Base,
-        index: LogIndex,
+        (index, term): (LogIndex, Term),
         command: Command<'_>,
         position: LogPosition,
     ) -> Outcome {
@@ -179,7 +199,9 @@ impl ShardState {
             }
             Command::CloseSession { session, epoch } => metadata.close_session(session, epoch),
             Command::EndSessions { owner } => metadata.end_sessions(owner),
-            Command::CreateVolume { size, body } => metadata.create_volume(self.shard, size, body),
+            Command::CreateVolume { size, body } => {
+                metadata.create_volume(self.shard, size, body, false)
+            }
             Command::UpdateVolume { volume, now_ms, body } => {
                 metadata.update_volume(volume, now_ms, body)
             }
@@ -225,6 +247,10 @@ impl ShardState {
             Command::BeginMove(order) => {
                 done_or_rejected(Arc::make_mut(&mut metadata.members).begin_move(order))
             }
+            Command::SplitShard(order) => self
+                .split((index, term), &order)
+                .map_or_else(Outcome::Rejected, |()| Outcome::ShardSplit),
+            Command::FinishSplit { shard } => metadata.finish_split(shard),
             Command::CordonNode { node, cordoned } => {
                 done_or_rejected(Arc::make_mut(&mut metadata.members).cordon(node, cordoned))
             }
@@ -439,21 +465,36 @@ impl Metadata {
             deleted_parents: Vec::new(),
             sessions: self.sessions.take_changes(),
             redirects: self.redirects.take_changes(),
+            outgoing: Vec::new(),
             members: Arc::clone(&self.members),
         }
     }
 
     /// Completes a freeze: finds the parents that the changes in `overlay` need.
     pub(crate) fn prepare_flush(&self, overlay: &mut Overlay, frozen: &mut FrozenMetadata) {
-        let target = |parent| self.parent(parent).map(Target::snapshot);
-        let live = |branch| self.volumes.by_branch(branch).map(|volume| target(volume.parent));
-        let recorded = |child: Target| target(self.parent(Some(child.id))?.parent);
+        let all = || std::iter::once(self).chain(frozen.outgoing.iter().map(|new| &new.metadata));
+        let snapshot = |id| all().find_map(|it| it.parent(id));
+        let target = |parent| snapshot(parent).map(Target::snapshot);
+        let live =
+            |branch| all().find_map(|it| it.volumes.by_branch(branch)).map(|it| target(it.parent));
+        let recorded = |child: Target| target(snapshot(Some(child.id))?.parent);
         frozen.deleted_parents = overlay.prepare_flush(&mut frozen.references, live, recorded);
+    }
+
+    /// The metadata in the contents of one shard.
+    pub(crate) fn of_shard(
+        shard: ShardId,
+        contents: DatabaseContents,
+    ) -> Result<Self, MetadataError> {
+        Self::by_shard(contents, |_| shard)?
+            .remove(&shard)
+            .ok_or(MetadataError::Damaged { table: "shards" })
     }
 
     /// Groups the database's contents by shard.
     pub(crate) fn by_shard(
         contents: DatabaseContents,
+        shard_of: impl Fn(VolumeId) -> ShardId,
     ) -> Result<BTreeMap<ShardId, Self>, MetadataError> {
         let DatabaseContents { shards, members, volumes, snapshots, sessions, redirects } =
             contents;
@@ -465,13 +506,14 @@ impl Metadata {
             metadata.members = Arc::new(members);
         }
         for volume in volumes {
-            let metadata = all.get_mut(&volume.id.shard()).ok_or_else(stray("volumes"))?;
+            let metadata = all.get_mut(&shard_of(volume.id)).ok_or_else(stray("volumes"))?;
             if !metadata.volumes.load(volume) {
                 return Err(MetadataError::Damaged { table: "volumes" });
             }
         }
         for snapshot in snapshots {
-            let metadata = all.get_mut(&snapshot.info.id.shard()).ok_or_else(stray("snapshots"))?;
+            let metadata =
+                all.get_mut(&shard_of(snapshot.info.id)).ok_or_else(stray("snapshots"))?;
             if !metadata.snapshots.load(snapshot) {
                 return Err(MetadataError::Damaged { table: "snapshots" });
             }
@@ -485,7 +527,8 @@ impl Metadata {
         for (shard, redirect) in redirects {
             let metadata = all.get_mut(&shard).ok_or_else(stray("redirects"))?;
             let is_taken = metadata.volumes.by_name(&redirect.name).is_some();
-            if is_taken || redirect.volume.shard() == shard || !metadata.redirects.load(redirect) {
+            let is_own = metadata.members.lineage.owns_id(shard, redirect.volume);
+            if is_taken || is_own || !metadata.redirects.load(redirect) {
                 return Err(MetadataError::Damaged { table: "redirects" });
             }
         }
@@ -545,6 +588,7 @@ impl Metadata {
         shard: ShardId,
         size: u64,
         body: CreateVolumeBody<'_>,
+        needs_redirect: bool,
     ) -> Outcome {
         let CreateVolumeBody { name, description, labels, now_ms, key, fingerprint } = body;
         if let Some(volume) = self.volumes.by_name(name) {
@@ -555,6 +599,9 @@ impl Metadata {
             } else {
                 Outcome::Rejected(Rejection::KeyReused)
             };
+        }
+        if !needs_redirect && !self.may_own_name(shard, name) {
+            return Outcome::Rejected(Rejection::Moved);
         }
         if self.redirects.get(name).is_some() {
             return Outcome::Rejected(Rejection::Redirected);

@@ -156,7 +156,7 @@ impl Scan<'_> {
                 known = std::array::from_fn(|block| known[block].or(below[block]));
             }
             if known.contains(&None) {
-                stored = stored_chunk(&self.shard.base, target, chunk)?;
+                stored = stored_chunk(self.shard, target, chunk)?;
             }
             if stored.is_some() || !known.contains(&None) {
                 break;

@@ -230,9 +230,9 @@ impl ShardReader {
     /// The sum of [`Self::preserved_bytes`] over all volumes, including deleted ones.
     #[must_use]
     pub fn preserved_total(&self) -> u64 {
-        let (base, id) = (&self.shard.base, self.shard.id);
-        let holes = base.preserved_holes().of_shard(id);
-        base.preserved_counts().of_shard(id).saturating_sub(holes) * CHUNK_BYTES
+        let (base, ids) = (&self.shard.base, self.shard.base.ids_of(self.shard.id));
+        let holes = base.preserved_holes().total(&ids);
+        base.preserved_counts().total(&ids).saturating_sub(holes) * CHUNK_BYTES
     }
 
     /// Whether a snapshot was deleted since the last checkpoint began. Its slots are reclaimed only

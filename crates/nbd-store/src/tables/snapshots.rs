@@ -322,14 +322,22 @@ impl Snapshots {
     }
 
     pub(crate) fn remove(&mut self, id: VolumeId) {
+        let Some(SnapshotRecord { info, .. }) = self.take(id) else { return };
+        self.changes.rows.insert(id, None);
+        self.changes.released.insert(info.branch);
+    }
+
+    /// Takes a snapshot out for another shard. Its row and its versions stay.
+    pub(crate) fn take(&mut self, id: VolumeId) -> Option<SnapshotRecord> {
+        let record = self.record(id)?.clone();
         self.hide(id);
-        let Some(SnapshotRecord { info, .. }) = self.by_id.remove(&id) else { return };
+        let SnapshotRecord { info, .. } = self.by_id.remove(&id)?;
         self.hidden.remove(&(info.volume, id));
         info.parent.inspect(|parent| _ = self.children.remove(&(*parent, id)));
         self.by_index.remove(&(info.branch, info.index));
         self.references.remove(info.branch, info.index);
-        self.changes.rows.insert(id, None);
-        self.changes.released.insert(info.branch);
+        self.changes.rows.remove(&id);
+        Some(record)
     }
 
     /// Whether a branch has lost a reference since the last freeze.

@@ -52,6 +52,7 @@ fn formation(replica: u64) -> Formation {
         next_replica: 4,
         level: FormatLevel::FIRST,
         cluster_id: None,
+        lineage: std::sync::Arc::default(),
     }
 }
 

@@ -42,6 +42,7 @@ fn formation(replica: u64) -> Formation {
         next_replica: replica + 1,
         level: FormatLevel::FIRST,
         cluster_id: None,
+        lineage: Arc::default(),
     }
 }
 

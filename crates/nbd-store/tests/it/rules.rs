@@ -406,7 +406,7 @@ fn volumes_and_counters() {
     }
     let created = node.propose(create("näme/ 2", 64 << 40)).unwrap();
     let Outcome::VolumeCreated(info) = &created[0] else { panic!("{created:?}") };
-    assert!(info.id > volume && info.id.shard() == SHARD);
+    assert!(info.id > volume && info.id.creator() == SHARD);
     let again = node.propose(create("näme/ 2", 4096)).unwrap();
     assert_eq!(again, [Outcome::VolumeExists(info.clone())]);
     assert_eq!(node.propose(encode_add_counter(5)).unwrap(), [Outcome::Counter(5)]);

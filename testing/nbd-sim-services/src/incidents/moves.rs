@@ -131,7 +131,11 @@ impl World {
     fn create_in_wrong_shard(&mut self) -> anyhow::Result<()> {
         self.make_leader(1, 3)?;
         let request = v1::CreateVolumeRequest {
-            target: Some(v1::ShardTarget { cluster: CLUSTER.into(), shard: 1 }),
+            target: Some(v1::ShardTarget {
+                cluster: CLUSTER.into(),
+                shard: 1,
+                ..Default::default()
+            }),
             name: name_in_shard("stray", &self.scenario, 0),
             size: 1 << 20,
             ..Default::default()

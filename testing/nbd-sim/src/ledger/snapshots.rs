@@ -28,13 +28,13 @@ impl Ledger {
     /// The volume of an existing snapshot.
     #[must_use]
     pub fn volume_of(&self, snapshot: VolumeId) -> Option<VolumeId> {
-        Some(self.shards.get(&snapshot.shard())?.model.snapshots.get(&snapshot)?.volume)
+        Some(self.shards.get(&snapshot.creator())?.model.snapshots.get(&snapshot)?.volume)
     }
 
     /// The number of clones and rollbacks through which a volume or snapshot got its content.
     #[must_use]
     pub fn generation(&self, id: VolumeId) -> usize {
-        self.shards.get(&id.shard()).map_or(0, |shard| shard.model.generation(id))
+        self.shards.get(&id.creator()).map_or(0, |shard| shard.model.generation(id))
     }
 }
 

@@ -102,7 +102,7 @@ impl World {
     pub(super) fn on_restored(&mut self, id: VolumeId, mut content: Vec<Value>) {
         let known = self.volumes.iter().position(|volume| volume.id == Some(id));
         let volume = known.unwrap_or_else(|| {
-            let clone = Volume::new(id.shard(), String::new());
+            let clone = Volume::new(id.creator(), String::new());
             self.volumes.push(Volume { id: Some(id), is_clone: true, ..clone });
             self.volumes.len() - 1
         });

@@ -81,12 +81,12 @@ impl World {
         let Some(id) = at.id else { return };
         at.busy = true;
         let (front, command) = (self.profile.nodes, self.deletion_of(id));
-        self.add_task(front, id.shard(), command, TaskKind::DeleteVolume(volume));
+        self.add_task(front, id.creator(), command, TaskKind::DeleteVolume(volume));
     }
 
     /// The most forceful command that the shard's level has for deleting a volume.
     pub(super) fn deletion_of(&self, id: VolumeId) -> Bytes {
-        if self.level_of(id.shard()) >= Some(FormatLevel::SNAPSHOTS) {
+        if self.level_of(id.creator()) >= Some(FormatLevel::SNAPSHOTS) {
             encode_delete_volume_when_unused(id, true)
         } else {
             encode_delete_volume(id, true)

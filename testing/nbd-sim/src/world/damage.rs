@@ -15,7 +15,7 @@ impl World {
     pub(super) fn repair(&mut self, n: usize, damaged: &[DamagedChunk]) {
         for chunk in damaged {
             self.check_damage_is_expected(n, chunk);
-            let shard = chunk.volume.shard();
+            let shard = chunk.volume.creator();
             self.repair_chunk(n, shard, chunk.volume, chunk.chunk);
         }
     }
@@ -89,7 +89,7 @@ impl World {
     fn may_be_lost(&self, (volume, chunk): ChunkKey) -> bool {
         // Snapshots and clones read chunks that are stored under other ids.
         let may_share = |of: VolumeId| {
-            of == volume || self.profile.snapshots.is_some() && of.shard() == volume.shard()
+            of == volume || self.profile.snapshots.is_some() && of.creator() == volume.creator()
         };
         self.profile.flips_everywhere
             || self.copied_damaged.iter().any(|(of, at)| *at == chunk && may_share(*of))

@@ -212,6 +212,7 @@ impl World {
             next_replica: self.profile.nodes as u64 + 1,
             level: self.profile.first_level(),
             cluster_id: None,
+            lineage: Arc::default(),
         };
         self.form_as(node, shard, &formation, false);
     }

@@ -784,6 +784,7 @@ impl World {
             next_replica: info.id.get() + 1,
             level: self.level_of(shard).unwrap_or_else(|| self.profile.first_level()),
             cluster_id: None,
+            lineage: std::sync::Arc::default(),
         };
         self.count("replicas joined");
         self.form_as(n, shard, &formation, false);

@@ -43,7 +43,7 @@ impl World {
         let session = SessionId(rng.random());
         if !is_busy || rng.chance(300_000) {
             let command = encode_hold_right(right.session, volume, is_busy && !right.is_held);
-            self.add_task(front, volume.shard(), command, TaskKind::HoldRight);
+            self.add_task(front, volume.creator(), command, TaskKind::HoldRight);
         }
         let is_refused = right.is_held && (writer.is_none() || writer != right.writer);
         if is_refused && is_planted(Fault::FrontEndDecides) {
@@ -55,7 +55,7 @@ impl World {
             let claim = WriterClaim { session, volume, owner, writer, resumes, replaces };
             let pending = self.begin_claim(client, session);
             let command = encode_open_writer(&claim);
-            self.add_task(front, volume.shard(), command, TaskKind::Claim(pending));
+            self.add_task(front, volume.creator(), command, TaskKind::Claim(pending));
         }
         is_single
     }
@@ -99,7 +99,7 @@ impl World {
     /// The right as a leader knows it now. It may change before the front end's command arrives.
     fn look_up_right(&self, volume: usize) -> Option<(VolumeId, WriteRight)> {
         let id = self.volumes[volume].id?;
-        let reader = self.reader(self.leader_of(id.shard())?, id.shard())?;
+        let reader = self.reader(self.leader_of(id.creator())?, id.creator())?;
         Some((id, reader.volume(id)?.right))
     }
 

@@ -161,7 +161,8 @@ fn requests_of_a_volume_are_traced_when_asked_for() {
     let (leader, follower) = (cluster.wait_leader(), cluster.followers()[0]);
     let (host, port) = cluster.at(follower).grpc_address();
     let ask = async {
-        let target = Some(v1::ShardTarget { cluster: "test".to_owned(), shard: 0 });
+        let target =
+            Some(v1::ShardTarget { cluster: "test".to_owned(), shard: 0, ..Default::default() });
         let (name, requests) = ("traced".to_owned(), 3);
         let message = v1::TraceVolumeRequest { target, name, requests };
         let mut request = tonic::Request::new(message);

@@ -48,7 +48,7 @@ impl Leaders {
     }
 
     fn target(&self, shard: ShardId) -> v1::ShardTarget {
-        v1::ShardTarget { cluster: self.cluster.label(shard), shard: shard.0 }
+        v1::ShardTarget { cluster: self.cluster.label(shard), shard: shard.0, ..Default::default() }
     }
 
     /// Tries the configured nodes of `shard` in turn. Each forwards the call to its leader.

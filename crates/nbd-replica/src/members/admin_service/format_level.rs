@@ -120,7 +120,7 @@ impl AdminService {
         }
     }
 
-    fn client_of(&self, member: &ReplicaInfo) -> Result<AdminClient<Channel>, Status> {
+    pub(super) fn client_of(&self, member: &ReplicaInfo) -> Result<AdminClient<Channel>, Status> {
         let client = self.parts.peers.client(Some(&member.node), &member.addresses.grpc);
         client.map_err(|error| Status::internal(error.to_string()))
     }

@@ -68,7 +68,7 @@ impl AdminService {
             );
             return Err(Status::invalid_argument(text));
         }
-        if shard.0 >= live.current().shard_count().get() {
+        if live.current().shard_map().nodes_of(shard).is_none() {
             return Err(Status::invalid_argument(format!("the cluster has no shard {shard}")));
         }
         if let (Some(replica), Some(leader)) = (self.parts.shards.get(shard), contacts.first()) {

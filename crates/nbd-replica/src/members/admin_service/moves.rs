@@ -36,6 +36,8 @@ enum Refusal {
     Stale,
     #[error("a replica of the shard is moving: wait, or cancel it with `nbdctl operation cancel`")]
     Busy,
+    #[error("the shard is being split: wait until the new shard has a leader")]
+    Splitting,
     #[error(
         "node {0} is not in the cluster, is being removed, or is cordoned: choose another node"
     )]
@@ -124,6 +126,7 @@ impl AdminService {
         let (node, members, reader) =
             (node_name(node)?, leader.member_infos(), leader.group.reader());
         let is_member = members.iter().any(|info| info.node == node);
+        leader.check_not_splitting()?;
         if reader.running_move().is_some() || !is_member && !reader.replacements().is_empty() {
             return Err(Refusal::Busy.into());
         }
@@ -136,10 +139,14 @@ impl AdminService {
 }
 
 impl AdminLeader {
-    fn member_infos(&self) -> Vec<ReplicaInfo> {
+    pub(super) fn member_infos(&self) -> Vec<ReplicaInfo> {
         let Some(mut group) = self.group.reader().formation() else { return Vec::new() };
         group.replicas.retain(|info| group.membership.contains(info.id));
         group.replicas
+    }
+
+    fn check_not_splitting(&self) -> Result<(), Refusal> {
+        self.group.reader().lineage().running_split().map_or(Ok(()), |_| Err(Refusal::Splitting))
     }
 
     /// Returns the member `old`, if the shard has the `expected` members and is free for a move.
@@ -154,6 +161,7 @@ impl AdminLeader {
             if !self.group.reader().replacements().is_empty() {
                 return Err(Refusal::Busy.into());
             }
+            self.check_not_splitting()?;
             let is_expected = |id: ReplicaId| expected.contains(&id.get());
             if members.all().count() != expected.len() || !members.all().all(is_expected) {
                 return Err(Refusal::Stale.into());

@@ -164,6 +164,7 @@ mod tests {
             next_replica: 9,
             level: FormatLevel::FIRST,
             cluster_id: None,
+            lineage: std::sync::Arc::default(),
         };
         let plans: Vec<_> = plans.iter().map(|&(old, new)| (id(old), id(new))).collect();
         let (last, earlier) = plans.split_last().unwrap();

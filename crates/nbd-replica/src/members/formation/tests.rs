@@ -25,6 +25,7 @@ fn formed(replica: u64, directories: &[(u64, u128)]) -> Formation {
         next_replica,
         level: FormatLevel::FIRST,
         cluster_id: None,
+        lineage: Arc::default(),
     }
 }
 
@@ -197,6 +198,7 @@ mod loopback {
             let meter = UsageMeter { space: Arc::clone(&space), capacity: None };
             let checkpoints = CheckpointHandle::new();
             let checkpointing = CheckpointThread {
+                new_shards: tokio::sync::mpsc::unbounded_channel().0,
                 checkpointer,
                 segments,
                 space,

@@ -113,6 +113,7 @@ impl Node {
             next_replica: 4,
             level: FormatLevel::FIRST,
             cluster_id: None,
+            lineage: Arc::default(),
         };
         checkpointer.form(SHARD, &formation).unwrap();
         let (checkpoints, failure) = (CheckpointHandle::new(), Failure::default());
@@ -120,6 +121,7 @@ impl Node {
         let (group, keeper, mailbox) = handle::mailbox(shard.reader.clone(), u64::MAX);
         let replicas = Replicas::only(HostedReplica::idle(group, &space));
         let checkpointing = CheckpointThread {
+            new_shards: mpsc::unbounded_channel().0,
             checkpointer,
             segments,
             space,

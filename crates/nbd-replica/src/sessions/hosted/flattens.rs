@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use nbd_model::limits::CHUNK_BYTES;
-use nbd_model::{ShardId, VolumeId, VolumeInfo};
+use nbd_model::{VolumeId, VolumeInfo};
 use nbd_rpc::v1::{self, FlattenWait};
+use nbd_store::ShardReader;
 use parking_lot::Mutex;
 
 use crate::group::throttle::Throttle;
@@ -79,12 +80,12 @@ impl Flattens {
         self.change(volume, |progress| std::mem::replace(&mut progress.wait, wait) != wait)
     }
 
-    /// Forgets the flattens of `shard` that are not in `running`.
-    pub(crate) fn retain(&self, shard: ShardId, running: &[VolumeInfo]) {
+    /// Forgets the flattens of the shard that are not in `running`.
+    pub(crate) fn retain(&self, shard: &ShardReader, running: &[VolumeInfo]) {
         let running: BTreeSet<_> = running.iter().map(|volume| volume.branch).collect();
         self.progress
             .lock()
-            .retain(|branch, _| branch.shard() != shard || running.contains(branch));
+            .retain(|branch, _| !shard.owns_rows_of(*branch) || running.contains(branch));
     }
 
     fn change<T>(&self, volume: &VolumeInfo, change: impl FnOnce(&mut Progress) -> T) -> T {

@@ -289,7 +289,7 @@ async fn another_cluster_or_shard_is_refused_and_damage_is_found() {
     let links = NodeChannels::default();
     let mut client = links.client(None, &leader.address).unwrap();
     let describe = |cluster: &str, shard| v1::DescribeRequest {
-        target: Some(v1::ShardTarget { cluster: cluster.to_owned(), shard }),
+        target: Some(v1::ShardTarget { cluster: cluster.to_owned(), shard, ..Default::default() }),
         name: "vol".to_owned(),
     };
     let refused = client.describe(describe("other", 0)).await.unwrap_err();
@@ -298,7 +298,8 @@ async fn another_cluster_or_shard_is_refused_and_damage_is_found() {
     let refused = client.describe(describe("demo", 7)).await.unwrap_err();
     assert_eq!(refused.code(), Code::NotFound, "{refused}");
     let trim = encode_trim(SessionId(1), Epoch(1), 1, leader.volume, 0, 4096);
-    let target = Some(v1::ShardTarget { cluster: "demo".to_owned(), shard: 0 });
+    let target =
+        Some(v1::ShardTarget { cluster: "demo".to_owned(), shard: 0, ..Default::default() });
     let run = v1::RunRequest { target: target.clone(), command: trim };
     assert_eq!(client.run(run).await.unwrap_err().code(), Code::InvalidArgument);
 

@@ -27,6 +27,10 @@ const fn rejection_to_wire(rejection: Rejection) -> v1::CommandRejection {
         | Rejection::HasSnapshots
         | Rejection::HasClones
         | Rejection::ChainTooLong
+        | Rejection::Moved
+        | Rejection::Busy
+        | Rejection::Unsettled
+        | Rejection::OneFamily
         | Rejection::FlattenMoved => v1::CommandRejection::BadCommand,
         Rejection::LevelTooLow | Rejection::ReservedName => v1::CommandRejection::BadCommand,
         Rejection::KeyReused => v1::CommandRejection::KeyReused,

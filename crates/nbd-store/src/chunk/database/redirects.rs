@@ -4,7 +4,7 @@
 
 use std::ops::{Bound, RangeInclusive};
 
-use nbd_model::{Redirect, ShardId, VolumeId};
+use nbd_model::{Redirect, ShardId};
 use redb::{ReadTransaction, Table, TableDefinition, TableHandle as _, WriteTransaction};
 
 use super::MetadataError;
@@ -56,9 +56,9 @@ pub(crate) fn put_redirects(
         return Ok(());
     }
     let mut table = txn.open_table(REDIRECTS)?;
-    for (name, volume) in changes {
-        match volume {
-            Some(volume) => put_redirect(&mut table, shard, name, *volume)?,
+    for (name, redirect) in changes {
+        match redirect {
+            Some(redirect) => put_redirect(&mut table, shard, redirect)?,
             None => _ = table.remove((shard.0, name.as_bytes()))?,
         }
     }
@@ -76,16 +76,16 @@ pub(crate) fn replace_redirects(
     }
     let mut table = txn.open_table(REDIRECTS)?;
     table.retain_in::<RedirectKey, _>(keys_of(&(shard.0..=shard.0)), |_, _| false)?;
-    redirects.after("").try_for_each(|it| put_redirect(&mut table, shard, &it.name, it.volume))
+    redirects.after("").try_for_each(|it| put_redirect(&mut table, shard, &it))
 }
 
 fn put_redirect(
     table: &mut Table<'_, RedirectKey, &'static [u8]>,
     shard: ShardId,
-    name: &str,
-    volume: VolumeId,
+    redirect: &Redirect,
 ) -> Result<(), MetadataError> {
-    let value = seal(&sealed_key(shard, name.as_bytes()), encode_redirect(volume));
+    let name = &redirect.name;
+    let value = seal(&sealed_key(shard, name.as_bytes()), encode_redirect(redirect));
     table.insert((shard.0, name.as_bytes()), &*value)?;
     Ok(())
 }

@@ -12,15 +12,15 @@
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range, RangeInclusive};
 
-use nbd_model::{ChunkIndex, LogIndex, ShardId, VolumeId};
+use nbd_model::{ChunkIndex, IdRanges, LogIndex, ShardId, VolumeId};
 use redb::{
     Key, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableTable, Table,
     TableDefinition, Value, WriteTransaction,
 };
 
 use super::{
-    ChunkReader, CountChanges, Database, MetadataError, put_counts_in, read_counts, read_shard,
-    shard_volumes,
+    ChunkReader, CountChanges, Database, MetadataError, checkpointed, id_keys, put_counts_in,
+    read_counts, rows_or_error,
 };
 use crate::chunk::history::{self, Version};
 use crate::chunk::meta::{CHUNK_META_BYTES, ChunkKey, ChunkMeta};
@@ -35,6 +35,9 @@ const PRESERVED: TableDefinition<VersionKey, VersionValue> = TableDefinition::ne
 const PRESERVED_COUNTS: TableDefinition<u64, &[u8]> = TableDefinition::new("preserved_counts");
 const PRESERVED_HOLES: TableDefinition<u64, &[u8]> = TableDefinition::new("preserved_holes");
 const RECLAIM: TableDefinition<u64, &[u8]> = TableDefinition::new("reclaim");
+
+/// No chunk has a lower key.
+pub(crate) const FIRST_CHUNK: ChunkKey = (VolumeId(0), ChunkIndex(0));
 
 /// How far reclaim has scanned the versions of a branch. Only this node's own; never sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +114,7 @@ impl Database {
     /// A view of the newest durable transaction, with preserved versions.
     pub(crate) fn read_histories(&self, shard: ShardId) -> Result<HistoryReader, MetadataError> {
         let txn = self.0.begin_read()?;
-        let (applied, current) = read_shard(&txn, shard)?;
+        let (applied, current) = (checkpointed(&txn, shard)?, self.chunk_reader(&txn)?);
         Ok(HistoryReader { applied, current, preserved: open_if_present(&txn, PRESERVED)? })
     }
 
@@ -188,14 +191,17 @@ impl HistoryReader {
         }))
     }
 
-    /// All preserved versions of a shard, in order.
+    /// The preserved versions of a shard from the chunk `from` on, in order.
     pub(crate) fn shard_versions(
         &self,
         shard: ShardId,
-    ) -> Result<impl Iterator<Item = Result<(ChunkKey, Version), MetadataError>>, MetadataError>
-    {
-        let (first, last) = shard_volumes(shard).into_inner();
-        self.versions((first, ChunkIndex(0)), (last, ChunkIndex(u64::MAX)))
+        from: ChunkKey,
+    ) -> impl Iterator<Item = Result<(ChunkKey, Version), MetadataError>> {
+        let ranges = self.current.owners.ids_of(shard).ranges_from(from.0).to_vec();
+        ranges.into_iter().flat_map(move |ids| {
+            let first = from.max((*ids.start(), ChunkIndex(0)));
+            rows_or_error(self.versions(first, (*ids.end(), ChunkIndex(u64::MAX))))
+        })
     }
 
     /// The preserved versions of one chunk, oldest first.
@@ -209,10 +215,18 @@ impl HistoryReader {
         shard: ShardId,
         after: Option<ChunkKey>,
     ) -> Result<Option<ChunkKey>, MetadataError> {
-        let first = (*shard_volumes(shard).start(), ChunkIndex(0));
+        let ids = self.current.owners.ids_of(shard);
         let from = after.map(|(branch, chunk)| (branch, ChunkIndex(chunk.0.saturating_add(1))));
-        let next = self.next_history(from.map_or(first, |from| from.max(first)))?;
-        Ok(next.filter(|(branch, _)| branch.shard() == shard))
+        let mut from = from.unwrap_or(FIRST_CHUNK);
+        while let Some(range) = ids.ranges_from(from.0).first()
+            && let Some(next) = self.next_history(from.max((*range.start(), ChunkIndex(0))))?
+        {
+            if range.contains(&next.0) {
+                return Ok(Some(next));
+            }
+            from = next;
+        }
+        Ok(None)
     }
 
     /// The first chunk at or after `from` that has any version. It may belong to a later branch or
@@ -338,19 +352,18 @@ pub(crate) fn release_snapshot(txn: &WriteTransaction, id: VolumeId) -> Result<(
     put_snapshot(&mut table, &SnapshotRecord { is_released: true, ..record })
 }
 
-/// Replaces all snapshots of `shard`.
+/// Replaces the snapshots with these ids.
 pub(crate) fn replace_snapshots(
     txn: &WriteTransaction,
-    shard: ShardId,
+    ids: &IdRanges,
     snapshots: &Snapshots,
 ) -> Result<(), MetadataError> {
     use redb::TableHandle as _;
     if snapshots.is_empty() && !txn.list_tables()?.any(|table| table.name() == SNAPSHOTS.name()) {
         return Ok(());
     }
-    let ids = shard_volumes(shard);
     let mut table = txn.open_table(SNAPSHOTS)?;
-    table.retain_in(ids.start().0..=ids.end().0, |_, _| false)?;
+    id_keys(ids).try_for_each(|keys| table.retain_in(keys, |_, _| false))?;
     snapshots.records().try_for_each(|record| put_snapshot(&mut table, record))
 }
 

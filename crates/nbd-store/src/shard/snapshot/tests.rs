@@ -130,7 +130,7 @@ fn redirects_travel_and_are_validated() {
     let received = |level, rows: &[(&str, u32)]| {
         let row = |&(name, shard): &(&str, u32)| {
             let volume = VolumeId::new(ShardId(shard), 1);
-            (SHARD, nbd_model::Redirect { name: name.into(), volume })
+            (SHARD, nbd_model::Redirect::new(name, volume))
         };
         let mut contents =
             DatabaseContents { redirects: rows.iter().map(row).collect(), ..contents() };

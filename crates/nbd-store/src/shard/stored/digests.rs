@@ -126,7 +126,8 @@ impl StoredShard<'_> {
 
     fn cut_range(&self, branch: VolumeId, chunks: Range<ChunkIndex>) -> Option<Range<ChunkIndex>> {
         let end = ChunkIndex(chunks.end.0.min(chunks.start.0.saturating_add(DIGEST_CHUNKS)));
-        (branch.shard() == self.shard.id && chunks.start < end).then_some(chunks.start..end)
+        (self.shard.base.shard_of(branch) == self.shard.id && chunks.start < end)
+            .then_some(chunks.start..end)
     }
 
     fn digests_at(

@@ -1,12 +1,9 @@
-//! Families: a volume with its snapshots and all their clones. They share chunks, so a family must
-//! fit on one node.
+//! The sizes of families. A family must fit on one node, and a split divides a shard between them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nbd_model::VolumeId;
-
 use super::StoredShard;
+use crate::shard::families::Family;
 use crate::shard::plan::ReadError;
 
 impl StoredShard<'_> {
@@ -15,17 +12,40 @@ impl StoredShard<'_> {
     /// # Errors
     /// A failure of the database.
     pub fn largest_family(&self) -> Result<Option<(Arc<str>, u64)>, ReadError> {
-        let mut families = BTreeMap::new();
-        for volume in self.reader.volumes() {
-            let bytes = self.allocated_bytes(volume.id)? + self.snapshot_space(volume.id)?.bytes;
-            let origin = self.origin_of(volume.parent).unwrap_or(volume.id);
-            families.entry(origin).or_insert((volume.name, 0)).1 += bytes;
+        let mut sizes = Vec::new();
+        for Family { name, volumes, .. } in self.families() {
+            let mut bytes = 0;
+            for volume in volumes {
+                bytes += self.allocated_bytes(volume)? + self.snapshot_space(volume)?.bytes;
+            }
+            sizes.push((name, bytes));
         }
-        Ok(families.into_values().max_by_key(|(_, bytes)| *bytes))
+        Ok(sizes.into_iter().max_by_key(|(_, bytes)| *bytes))
     }
 
-    /// The volume from which the snapshot `parent` descends. It may be deleted.
-    fn origin_of(&self, parent: Option<VolumeId>) -> Option<VolumeId> {
-        self.shard.state.read().metadata.chain(parent).last().map(|snapshot| snapshot.volume)
+    /// The first hash of the split that divides the checkpointed bytes most evenly. `None` if no
+    /// split leaves a family on each side. Takes a while with many volumes.
+    #[must_use]
+    pub fn split_point(&self) -> Option<u64> {
+        let (base, range) = (&self.shard.base, self.reader.lineage().hashes(self.shard.id));
+        let weigh = |family: Family| {
+            let rows = |id: &_| base.counts().of(*id) + base.preserved_counts().of(*id);
+            // Empty volumes count a little, so that they are divided too.
+            (family.hash_in(range), 1 + family.ids.iter().map(rows).sum::<u64>())
+        };
+        let mut families: Vec<_> = self.families().into_iter().map(weigh).collect();
+        families.sort_unstable();
+        let (total, mut below) = (families.iter().map(|(_, weight)| weight).sum::<u64>(), 0);
+        let gaps = families.array_windows().filter_map(|&[(lower, weight), (upper, _)]| {
+            below += weight;
+            // The middle of the gap shares the future names between both sides.
+            (lower < upper).then(|| (below.abs_diff(total - below), lower.midpoint(upper) + 1))
+        });
+        gaps.min().map(|(_, hash)| hash)
+    }
+
+    fn families(&self) -> Vec<Family> {
+        let kinship = self.shard.state.read().metadata.kinship();
+        kinship.families()
     }
 }

@@ -13,7 +13,7 @@ use super::StoredShard;
 use super::source::{AsOf, ChunkView, image_of};
 use crate::chunk::Target;
 use crate::chunk::database::MetadataError;
-use crate::chunk::database::snapshots::HistoryReader;
+use crate::chunk::database::snapshots::{FIRST_CHUNK, HistoryReader};
 use crate::chunk::history::Version;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::PAGE_CHUNKS_MAX;
@@ -215,10 +215,10 @@ impl StoredShard<'_> {
     pub(crate) fn newest_stored_change(&self) -> Result<LogIndex, ReadError> {
         let reader = self.shard.base.database().read_histories(self.shard.id)?;
         let mut newest = LogIndex::ZERO;
-        for row in reader.current.shard_chunks(self.shard.id, None)? {
+        for row in reader.current.shard_chunks(self.shard.id, None) {
             newest = newest.max(row?.1.last_index);
         }
-        for row in reader.shard_versions(self.shard.id)? {
+        for row in reader.shard_versions(self.shard.id, FIRST_CHUNK) {
             newest = newest.max(row?.1.until);
         }
         Ok(newest)

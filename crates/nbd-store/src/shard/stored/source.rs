@@ -124,7 +124,7 @@ impl StoredShard<'_> {
             return Ok(self.manifest_of_histories(&histories, since, after, max)?);
         }
         let mut page = ManifestPage::empty(histories.applied);
-        for (seen, row) in histories.current.shard_chunks(self.shard.id, after)?.enumerate() {
+        for (seen, row) in histories.current.shard_chunks(self.shard.id, after).enumerate() {
             if seen == PAGE_CHUNKS_MAX || page.chunks.len() >= max.max(1) {
                 return Ok(page);
             }
@@ -261,9 +261,9 @@ impl StoredShard<'_> {
     pub fn scrub(&self, after: Option<ChunkKey>, max: usize) -> Result<ScrubPage, ReadError> {
         let (mut page, mut keys) = (ScrubPage::default(), Vec::new());
         let max = max.clamp(1, PAGE_CHUNKS_MAX);
-        if self.shard.base.preserved_counts().of_shard(self.shard.id) == 0 {
+        if !self.shard.base.has_versions(self.shard.id) {
             let reader = self.shard.base.database().read()?;
-            for row in reader.shard_chunks(self.shard.id, after)?.take(max) {
+            for row in reader.shard_chunks(self.shard.id, after).take(max) {
                 keys.push(row?.0);
             }
             page.next = keys.last().copied().filter(|_| keys.len() == max);
@@ -286,7 +286,7 @@ impl StoredShard<'_> {
     }
 
     pub(super) fn is_valid_key(&self, volume: VolumeId, chunk: ChunkIndex) -> bool {
-        volume.shard() == self.shard.id && chunk.0 < CHUNKS_PER_VOLUME_MAX
+        self.shard.base.shard_of(volume) == self.shard.id && chunk.0 < CHUNKS_PER_VOLUME_MAX
     }
 
     fn chunk_meta(&self, (volume, chunk): ChunkKey) -> Result<Option<ChunkMeta>, MetadataError> {
@@ -352,7 +352,12 @@ impl StoredShard<'_> {
             let changed = changed.max();
             (Arc::clone(&state.pin), target, sources, changed, ancestry)
         };
-        let stored = self.shard.base.load_in(target, [chunk])?.pop().and_then(|(_, meta)| meta);
+        let stored = self
+            .shard
+            .base
+            .load_in(self.shard.id, target, [chunk])?
+            .pop()
+            .and_then(|(_, meta)| meta);
         let Some(last_index) = stored.map(|meta| meta.last_index).max(changed) else {
             return Ok(None);
         };

@@ -53,7 +53,7 @@ fn clone_command(reader: &ShardReader, key: u128, needs_redirect: bool) -> Bytes
 }
 
 fn step(step: RedirectStep, name: &str, volume: VolumeId) -> Bytes {
-    encode_redirect_step(step, &Redirect { name: name.into(), volume }).unwrap()
+    encode_redirect_step(step, &Redirect::new(name, volume)).unwrap()
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn redirects_survive_checkpoints_and_travel_in_a_resync() {
         let node = open_shard(disk, SHARD);
         assert_eq!(names(&node, "", 10), ["a", "c", "d"]);
         assert_eq!(names(&node, "a", 1), ["c"]);
-        assert_eq!(node.reader.redirect("d"), Some(clone));
+        assert_eq!(node.reader.redirect("d"), Some(Redirect::new("d", clone)));
     }
 }
 

@@ -161,7 +161,7 @@ fn the_planted_faults_of_the_reserve_are_found() {
 #[test]
 fn a_recall_frees_the_slots_of_a_retained_log_after_its_readers() {
     let mut store = Store::new();
-    store.node.segments.retain(store.volume.shard(), nbd_model::LogIndex::ZERO);
+    store.node.segments.retain(store.volume.creator(), nbd_model::LogIndex::ZERO);
     store.write(0, 8 * CHUNK);
     store.change(Op::Trim { offset: 0, len: SIZE as u64 }).unwrap();
     let pin = store.node.log_reader.pin();

@@ -143,7 +143,7 @@ fn missing(store: &OfflineStore, dir: &Path, name: &str) -> Failure {
     }
     let volume = SnapshotName::parse(name).map_or(name, |name| name.volume);
     if let Some(clone) = store.shards.iter().find_map(|it| it.reader.redirect(volume)) {
-        let shard = clone.shard();
+        let shard = clone.shard;
         return Failure::new(NOT_FOUND, format!("there is no volume {volume:?} in {dir}"))
             .hint(format!("the name leads to a clone in shard {shard}: use a node of that shard"));
     }

@@ -60,14 +60,14 @@ fn call<T>(
         let channel = nbd_rpc::Channels::default().to(None, &format!("{host}:{port}")).unwrap();
         calls(
             ControlClient::new(channel),
-            Some(v1::ShardTarget { cluster: "test".to_owned(), shard }),
+            Some(v1::ShardTarget { cluster: "test".to_owned(), shard, ..Default::default() }),
         )
         .await
     })
 }
 
 fn set_redirect(cluster: &Cluster, name: &str, volume: VolumeId) {
-    let request = step_request(RedirectStep::Set, &Redirect { name: name.into(), volume });
+    let request = step_request(RedirectStep::Set, &Redirect::new(name, volume));
     call(cluster, HOME, async |mut client, target| {
         client.step_redirect(v1::StepRedirectRequest { target, ..request }).await.unwrap();
     });

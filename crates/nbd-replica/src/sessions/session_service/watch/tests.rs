@@ -117,7 +117,7 @@ async fn watch(
     cluster: &str,
     shard: u32,
 ) -> Result<Streaming<v1::ShardView>, Status> {
-    let target = Some(v1::ShardTarget { cluster: cluster.to_owned(), shard });
+    let target = Some(v1::ShardTarget { cluster: cluster.to_owned(), shard, ..Default::default() });
     Ok(client.watch(v1::WatchRequest { target }).await?.into_inner())
 }
 
@@ -206,7 +206,8 @@ async fn watchers_are_limited_and_release_their_permits() {
         addresses: None,
     };
     let service = SessionService { shared: Arc::new(shared) };
-    let target = Some(v1::ShardTarget { cluster: "demo".to_owned(), shard: 0 });
+    let target =
+        Some(v1::ShardTarget { cluster: "demo".to_owned(), shard: 0, ..Default::default() });
     let request = || Request::new(v1::WatchRequest { target: target.clone() });
     let first = service.watch(request()).await.unwrap();
     let second = service.watch(request()).await;

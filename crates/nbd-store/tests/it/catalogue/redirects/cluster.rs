@@ -150,7 +150,7 @@ impl Cluster {
 
     /// The volume that a client finds under [`NAME`].
     pub(super) fn find(&self) -> Option<VolumeId> {
-        let shard = self.reader(HOME).redirect(NAME).map_or(HOME, VolumeId::shard);
+        let shard = self.reader(HOME).redirect(NAME).map_or(HOME, |to| to.shard);
         self.reader(shard).volume_by_name(NAME).map(|volume| volume.id)
     }
 
@@ -160,7 +160,7 @@ impl Cluster {
         if let Outcome::VolumeCreated(clone) | Outcome::VolumeRepeated(clone) =
             self.call(shard, command).await?
         {
-            let redirect = Redirect { name: clone.name, volume: clone.id };
+            let redirect = Redirect::new(clone.name, clone.id);
             if protocol::publish(self, &redirect).await? == Publication::Done {
                 self.state.borrow_mut().acknowledged.insert(clone.id);
             }
@@ -184,9 +184,9 @@ impl Cluster {
         let Some(volume) = self.find() else { return Ok(()) };
         let deletion = async {
             self.state.borrow_mut().deleted.insert(volume);
-            self.call(volume.shard(), encode_delete_volume(volume, false)).await.map(drop)
+            self.call(volume.creator(), encode_delete_volume(volume, false)).await.map(drop)
         };
-        protocol::delete(self, &Redirect { name: NAME.into(), volume }, deletion).await
+        protocol::delete(self, &Redirect::new(NAME, volume), deletion).await
     }
 
     /// One round of the leader of `shard`. An impatient leader does not wait for creators.
@@ -195,7 +195,7 @@ impl Cluster {
         shard: ShardId,
         is_impatient: bool,
     ) -> Result<(), NoAnswer> {
-        let redirect = |volume| Redirect { name: NAME.into(), volume };
+        let redirect = |volume| Redirect::new(NAME, volume);
         let (clone, state) = match self.reader(shard).name_holder(NAME) {
             NameHolder::Redirect(id) => {
                 return protocol::release(self, &redirect(id)).await.map(drop);
@@ -231,7 +231,7 @@ impl Cluster {
         let mut expected = [NameHolder::Nobody; 3];
         if let Some(id) = self.find() {
             expected[HOME.0 as usize] = NameHolder::Redirect(id);
-            expected[id.shard().0 as usize] = NameHolder::Volume(id);
+            expected[id.creator().0 as usize] = NameHolder::Volume(id);
         }
         assert_eq!(self.holders(), expected);
         self.check_name()

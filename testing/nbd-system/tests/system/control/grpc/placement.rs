@@ -19,7 +19,8 @@ async fn a_volume_of_another_shard_is_refused() {
     let name = names.find(|name| shard_of(name.as_bytes(), two) == ShardId(1)).unwrap();
     let (host, port) = cluster.at(0).grpc_address();
     let channel = nbd_rpc::channel(&format!("{host}:{port}")).unwrap().connect_lazy();
-    let target = Some(v1::ShardTarget { cluster: "test".to_owned(), shard: 0 });
+    let target =
+        Some(v1::ShardTarget { cluster: "test".to_owned(), shard: 0, ..Default::default() });
 
     let command = command::encode_create_volume(&name, 1 << 20, "").unwrap();
     let request = v1::RunRequest { target: target.clone(), command };

@@ -51,7 +51,7 @@ pub(crate) fn assert_disconnected(client: &mut NbdClient) {
 /// Shard 0 of the cluster.
 #[expect(clippy::unnecessary_wraps, reason = "the message field is an `Option`")]
 pub(crate) fn target() -> Option<v1::ShardTarget> {
-    Some(v1::ShardTarget { cluster: "test".to_owned(), shard: 0 })
+    Some(v1::ShardTarget { cluster: "test".to_owned(), shard: 0, ..Default::default() })
 }
 
 /// A blocking gRPC client for one node.

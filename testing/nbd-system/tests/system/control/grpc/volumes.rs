@@ -252,13 +252,13 @@ fn errors_name_the_invalid_field() {
     assert!(refused.unwrap_err().message().contains("limit is 1001: must be 1 to 1000"));
     let short = caller.end(&[1; 15]).unwrap_err();
     assert!(short.message().contains("session has 15 bytes"), "{short:?}");
-    let elsewhere = v1::ShardTarget { cluster: "other".to_owned(), shard: 0 };
+    let elsewhere = v1::ShardTarget { cluster: "other".to_owned(), shard: 0, ..Default::default() };
     let request = v1::GetShardRequest { target: Some(elsewhere), ..Default::default() };
     let refused = caller.once(|mut client| async move { client.get_shard(request).await });
     let status = refused.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
     assert_eq!(conflict_of(&status), None, "a wrong cluster is not a conflict");
-    let unknown = v1::ShardTarget { cluster: "test".to_owned(), shard: 7 };
+    let unknown = v1::ShardTarget { cluster: "test".to_owned(), shard: 7, ..Default::default() };
     let request = v1::GetShardRequest { target: Some(unknown), ..Default::default() };
     let refused = caller.once(|mut client| async move { client.get_shard(request).await });
     assert_eq!(refused.unwrap_err().code(), Code::NotFound);

@@ -1,0 +1,96 @@
+//! The leader's task that ends a split, and that repeats a split which a recovery has lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nbd_model::command::{SplitOrder, encode_finish_split};
+use nbd_model::{Outcome, ShardOrigin, Split};
+use nbd_planted::{Fault, is_planted};
+use nbd_rpc::{v1, with_timeout};
+use nbd_service::LiveCluster;
+use nbd_store::ShardReader;
+use tracing::{info, warn};
+
+use super::formation::{AdminPeers, NodeIdentity};
+use crate::group::handle::GroupHandle;
+use crate::group::peers::Addresses;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Long enough for an election in the new shard.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+
+pub(crate) struct SplitKeeper {
+    pub(crate) group: GroupHandle,
+    pub(crate) identity: Arc<NodeIdentity>,
+    pub(crate) peers: Arc<AdminPeers>,
+    pub(crate) addresses: Addresses,
+}
+
+/// The oldest split that the map knows, and the replica does not. A leader that has applied its
+/// whole log lacks one only after lost writes. It must then serve nothing.
+pub(crate) fn missing_split(live: &LiveCluster, reader: &ShardReader) -> Option<ShardOrigin> {
+    let map = live.map().filter(|map| !map.origins.is_empty())?;
+    let (shard, hashes) = (reader.shard(), reader.lineage().hashes(reader.shard()));
+    let is_missing = |new: &ShardOrigin| new.parent == shard && hashes.overlaps(&(*new).into());
+    map.origins.values().copied().find(is_missing).filter(|_| !is_planted(Fault::RecoveredOverlap))
+}
+
+impl SplitKeeper {
+    /// Runs until it is dropped.
+    pub(crate) async fn run(self) {
+        let mut route = self.group.route();
+        while route.wait_for(|route| route.serving).await.is_ok() {
+            if let Some(split) = self.group.reader().lineage().running_split() {
+                self.finish(split).await;
+            }
+            if let Some(origin) = missing_split(self.addresses.cluster(), self.group.reader()) {
+                self.repeat(origin).await;
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Until the map lists the new shard, callers look for it on the nodes of this one.
+    async fn finish(&self, split: &Split) {
+        let (live, new) = (self.addresses.cluster(), split.origin.shard);
+        if !live.map().is_some_and(|map| map.origins.contains_key(&new)) {
+            return;
+        }
+        for grpc in live.current().grpc_addresses_of(new) {
+            let Ok(mut client) = self.peers.client(None, &grpc) else { continue };
+            let request = v1::MembersRequest { to: self.identity.address(new) };
+            let reply = client.members(with_timeout(CALL_TIMEOUT, request)).await;
+            if reply.is_ok_and(|reply| reply.get_ref().committed > split.index.0) {
+                if self.group.run(encode_finish_split(new)).await.is_ok() {
+                    info!(shard = %self.group.shard(), %new, "split finished");
+                }
+                return;
+            }
+        }
+    }
+
+    async fn repeat(&self, origin: ShardOrigin) {
+        let (shard, reader) = (self.group.shard(), self.group.reader());
+        // The log rejects the order if this leader was only slow to apply the real split.
+        let hashes = reader.lineage().hashes(shard);
+        if self.group.barrier().await.is_err() {
+            return;
+        }
+        let order = SplitOrder {
+            shard: origin.shard,
+            first_hash: origin.first_hash,
+            last_hash: hashes.last,
+            roots: self.addresses.cluster().current().shard_count(),
+            members: Vec::new(),
+            was_lost: true,
+        };
+        if matches!(self.group.run(order.encode()).await, Ok(Outcome::ShardSplit)) {
+            warn!(
+                %shard, new = %origin.shard,
+                "the shard has lost a split, and gives the same volumes away again: this node keeps \
+                 their old data for `nbdctl export --data-dir` (docs/RECOVERY.md)"
+            );
+        }
+    }
+}
