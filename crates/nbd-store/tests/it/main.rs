@@ -25,3 +25,4 @@ mod returns;
 mod rules;
 mod shards;
 mod space;
+mod splits;

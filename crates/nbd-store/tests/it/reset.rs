@@ -26,7 +26,7 @@ fn id(id: u64) -> ReplicaId {
 }
 
 /// A group of three, of which this node has replica `replica`.
-fn formation(replica: u64) -> Formation {
+pub(crate) fn formation(replica: u64) -> Formation {
     let info = |n: u64| ReplicaInfo {
         id: id(n),
         node: format!("node-{n}").parse().unwrap(),

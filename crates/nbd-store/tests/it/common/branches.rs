@@ -207,12 +207,24 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) fn new(seed: u64) -> Self {
         let disk = MemoryDisk::new(seed);
-        let mut node = open(&disk);
+        let node = open(&disk);
+        Self::on(disk, node)
+    }
+
+    /// Begins with a node that has applied one entry.
+    pub(crate) fn on(disk: MemoryDisk, mut node: Node) -> Self {
         node.propose(encode_create_volume("v", SIZE as u64, "").unwrap()).unwrap();
         let last_id = node.reader.volume_by_name("v").unwrap().id;
         let volumes = [(last_id, Model::new(SIZE))].into();
         let expected = Expected { volumes, snapshots: BTreeMap::new(), last_id };
         Self { disk, node, expected, log: Vec::new() }
+    }
+
+    /// Begins another family.
+    pub(crate) fn add_volume(&mut self, name: &str) {
+        let id = self.expected.next_id();
+        self.expected.volumes.insert(id, Model::new(SIZE));
+        self.propose(encode_create_volume(name, SIZE as u64, "").unwrap()).unwrap();
     }
 
     /// A store that has run the steps.
@@ -232,7 +244,7 @@ impl Store {
         nth(&self.expected.snapshots, n).unwrap()
     }
 
-    fn propose(&mut self, entry: Bytes) -> Result<(), Failure> {
+    pub(crate) fn propose(&mut self, entry: Bytes) -> Result<(), Failure> {
         self.log.push(entry.clone());
         let outcomes = self.node.propose(entry)?;
         assert!(!outcomes.iter().any(|it| matches!(it, Outcome::Rejected(_))), "{outcomes:?}");

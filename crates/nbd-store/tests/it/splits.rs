@@ -1,0 +1,339 @@
+//! A split gives families and names to a new shard, and each row has one shard at all times.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU32;
+
+use bytes::Bytes;
+use nbd_log::io::{CrashStyle, MemoryDisk};
+use nbd_model::command::{SplitOrder, encode_finish_split};
+use nbd_model::{
+    FormatLevel, Formation, LogIndex, Outcome, Rejection, ShardId, VolumeId, encode_create_volume,
+    encode_flatten_volume,
+};
+use nbd_store::{
+    EntryContent, FormError, NodeStore, RecoveredShard, ShardChoice, ShardReader, SourceIndexes,
+    StoreOptions, Supersession,
+};
+
+use crate::common::branches::{Expected, Step, Store, resync, whole, workload};
+use crate::common::{CHUNK, CloneDisk as _, Node, Op, SESSION, SHARD, open_session, options};
+use crate::reset::formation;
+
+/// A quarter of all names belongs to [`SHARD`]. The others act like those of clones.
+const ROOTS: NonZeroU32 = NonZeroU32::new(4).unwrap();
+const NEW: ShardId = ShardId(7);
+
+/// The names of this shard.
+fn names() -> impl Iterator<Item = String> {
+    let all = (0..).map(|number| format!("volume-{number}"));
+    all.filter(|name| nbd_model::shard_of(name.as_bytes(), ROOTS) == SHARD)
+}
+
+fn formed() -> Formation {
+    Formation { level: FormatLevel::GROWTH, ..formation(3) }
+}
+
+fn empty(seed: u64) -> Store {
+    let disk = MemoryDisk::new(seed);
+    let mut node = Node::open(&disk).unwrap();
+    node.checkpointer.form(SHARD, &formed()).unwrap();
+    node.propose(Bytes::new()).unwrap();
+    Store::on(disk, node)
+}
+
+/// Several families, whose last changes no checkpoint has stored.
+fn filled(seed: u64) -> Store {
+    let mut store = empty(seed);
+    names().take(4).for_each(|name| store.add_volume(&name));
+    let steps = workload(seed, 60);
+    store.run(&steps[..steps.len() - 1]);
+    for (at, id) in Vec::from_iter(store.expected.volumes.keys().copied()).into_iter().enumerate() {
+        if store.node.reader.volume(id).unwrap().flatten_next.is_some() {
+            store.run(&[Step::Flatten(at)]);
+        }
+    }
+    names().skip(4).take(2).for_each(|name| store.add_volume(&name));
+    store.run(&Vec::from_iter((0..store.expected.volumes.len()).map(|at| whole(at, 1, seed + 5))));
+    store
+}
+
+fn order(reader: &ShardReader, shard: ShardId) -> SplitOrder {
+    SplitOrder {
+        shard,
+        first_hash: reader.stored().split_point().unwrap(),
+        last_hash: reader.lineage().hashes(reader.shard()).last,
+        roots: ROOTS,
+        members: reader.membership().all().collect(),
+        was_lost: false,
+    }
+}
+
+fn split(store: &mut Store) {
+    store.propose(order(&store.node.reader, NEW).encode()).unwrap();
+    assert!(store.node.reader.has_unstored_split());
+}
+
+fn outcome(node: &mut Node, command: Bytes) -> Outcome {
+    node.propose(command).unwrap().remove(0)
+}
+
+/// Opens all shards, applies their whole logs, and stores the result.
+fn restart(disk: &MemoryDisk) -> NodeStore {
+    let options = StoreOptions { shards: Vec::new(), ..options() };
+    let mut store = NodeStore::open_with(disk.dyn_disk(), options, ShardChoice::Stored).unwrap();
+    for shard in &mut store.shards {
+        for entry in std::mem::take(&mut shard.raft.tail) {
+            let content = EntryContent::Command(&entry.data);
+            shard.writer.apply(entry.index, entry.term, content, entry.position).unwrap();
+        }
+    }
+    store.checkpointer.run().unwrap();
+    store.shards.extend(store.checkpointer.take_new_shards());
+    while store.checkpointer.is_deleting() || store.checkpointer.has_reclaimable() {
+        store.checkpointer.continue_deletion().unwrap();
+        store.checkpointer.reclaim().unwrap();
+    }
+    store
+}
+
+fn read(reader: &ShardReader, id: VolumeId, len: usize) -> Option<Vec<u8>> {
+    let mut bytes = vec![0xee; len];
+    reader.resolve(id, 0, len as u64).ok()?.read_blocking(&mut bytes).unwrap();
+    Some(bytes)
+}
+
+/// Each volume and snapshot is whole in one shard, and each row and slot belongs to one.
+fn check(store: &NodeStore, expected: &Expected, seed: u64) {
+    let readers = || store.shards.iter().map(|shard| &shard.reader);
+    let snapshots = expected.snapshots.iter().map(|(id, (_, model))| (id, model));
+    for (id, model) in expected.volumes.iter().chain(snapshots) {
+        let found: Vec<_> = readers().filter_map(|it| read(it, *id, model.bytes.len())).collect();
+        assert!(found == [model.bytes.clone()], "seed {seed}: {id} is in {} shards", found.len());
+    }
+    for reader in readers() {
+        let rows = reader.stored().manifest(LogIndex::ZERO, None, usize::MAX).unwrap().present;
+        let lineage = reader.lineage();
+        assert!(rows.iter().all(|run| lineage.owns_id(reader.shard(), run.volume)), "seed {seed}");
+        for volume in reader.volumes() {
+            let is_home =
+                |it: &&ShardReader| it.lineage().hashes(it.shard()).contains(&volume.name, ROOTS);
+            let home = readers().find(is_home).filter(|home| home.shard() != reader.shard());
+            let found = home.map(|home| home.redirect(&volume.name).map(|to| to.volume));
+            assert!(found.is_none_or(|to| to == Some(volume.id)), "seed {seed}: {}", volume.name);
+        }
+    }
+    let counted: u64 = readers().map(|reader| reader.stored().allocated_total().unwrap()).sum();
+    assert_eq!(counted / CHUNK as u64, store.checkpointer.used_slots(), "seed {seed}");
+}
+
+#[test]
+fn each_family_is_whole_in_one_shard() {
+    for seed in 0..40 {
+        let mut store = filled(seed);
+        split(&mut store);
+        let (index, term) = (store.node.index, store.node.term);
+        store.node.propose(encode_finish_split(NEW)).unwrap();
+        // A follower can apply several splits before its next checkpoint.
+        let splits_again = store.node.reader.stored().split_point().is_some() && seed % 2 == 0;
+        if splits_again {
+            let again = order(&store.node.reader, ShardId(9)).encode();
+            assert_eq!(outcome(&mut store.node, again), Outcome::ShardSplit);
+        }
+        store.run(&[Step::Checkpoint]);
+        let new = store.node.checkpointer.take_new_shards();
+        assert_eq!(new.len(), 1 + usize::from(splits_again));
+        assert_eq!((new[0].raft.compacted, new[0].raft.applied), ((index, term), index));
+        assert_eq!(new[0].formation.as_ref().unwrap().membership, formed().membership);
+        check(&restart(&store.disk.after_crash(seed)), &store.expected, seed);
+    }
+}
+
+#[test]
+fn a_crash_at_any_moment_of_the_checkpoint_loses_no_row() {
+    for seed in 0..4 {
+        let mut store = filled(seed);
+        split(&mut store);
+        for syncs in 0.. {
+            let (disk, mut node) = Node::open_failing_copy(&store.disk, syncs);
+            let is_done = node.checkpoint().is_ok();
+            let restarted = restart(&disk.after_crash(syncs));
+            assert_eq!(restarted.shards.len(), 2);
+            check(&restarted, &store.expected, seed);
+            if is_done {
+                assert!(syncs > 3, "the checkpoint has several steps");
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_mutation_takes_effect_once_across_a_split() {
+    let mut store = filled(1);
+    let order = order(&store.node.reader, NEW);
+    let mut probe = Node::open(&store.disk.after_crash_as(CrashStyle::Kept, 0)).unwrap();
+    probe.propose(order.encode()).unwrap();
+    let mut ids = store.expected.volumes.keys().copied();
+    let volume = ids.find(|id| probe.reader.volume(*id).is_none()).unwrap();
+
+    let write = |seq, fill| Op::Write { offset: 0, len: 512, fill }.encode(seq, volume);
+    for command in [open_session(volume), write(1, 1), write(2, 2), order.encode()] {
+        store.node.propose(command).unwrap();
+    }
+    let moved = Outcome::Rejected(Rejection::Moved);
+    assert_eq!(outcome(&mut store.node, write(3, 3)), moved);
+    assert_eq!(outcome(&mut store.node, open_session(volume)), moved);
+    assert_eq!(store.node.reader.session(SESSION), None);
+    store.run(&[Step::Checkpoint]);
+
+    let RecoveredShard { writer, reader, .. } = store.node.checkpointer.take_new_shards().remove(0);
+    (store.node.index, store.node.writer, store.node.reader) = (reader.applied(), writer, reader);
+    for (command, fill) in [(write(1, 1), 2), (write(3, 3), 3)] {
+        assert_eq!(outcome(&mut store.node, command), Outcome::Done);
+        assert_eq!(store.node.read(volume, 0, 512).unwrap(), crate::common::pattern(fill, 0, 512));
+    }
+}
+
+#[test]
+fn the_log_creates_only_names_that_it_still_owns() {
+    let mut store = filled(2);
+    split(&mut store);
+    let (lineage, mut outcomes) = (store.node.reader.lineage(), BTreeSet::new());
+    for name in names().skip(6).take(40).chain(["of-another-root".to_owned()]) {
+        let is_own = lineage.hashes(SHARD).contains(&name, ROOTS);
+        let created = outcome(&mut store.node, encode_create_volume(&name, 4096, "").unwrap());
+        assert_eq!(created != Outcome::Rejected(Rejection::Moved), is_own, "{name}");
+        outcomes.insert(is_own);
+    }
+    assert_eq!(outcomes.len(), 2);
+}
+
+#[test]
+fn the_log_rejects_a_split_that_is_stale_or_impossible() {
+    let mut store = empty(3);
+    store.run(&[whole(0, 0, 1), Step::CloneVolume(0)]);
+    assert_eq!(store.node.reader.stored().split_point(), None);
+    names().take(5).for_each(|name| store.add_volume(&name));
+    let (good, clone) = (order(&store.node.reader, NEW), store.volume(1));
+    let mut check = |order: SplitOrder, rejection| {
+        assert_eq!(outcome(&mut store.node, order.encode()), Outcome::Rejected(rejection));
+    };
+    check(SplitOrder { first_hash: 1, ..good.clone() }, Rejection::OneFamily);
+    check(SplitOrder { last_hash: 5, ..good.clone() }, Rejection::Busy);
+    check(SplitOrder { members: good.members[1..].to_vec(), ..good.clone() }, Rejection::Busy);
+    check(SplitOrder { shard: SHARD, ..good.clone() }, Rejection::BadCommand);
+
+    store.node.propose(encode_flatten_volume(clone)).unwrap();
+    assert_eq!(outcome(&mut store.node, good.encode()), Outcome::Rejected(Rejection::Unsettled));
+    store.run(&[Step::Flatten(1)]);
+    split(&mut store);
+    let second = order(&store.node.reader, ShardId(8));
+    for order in [good, second] {
+        assert_eq!(outcome(&mut store.node, order.encode()), Outcome::Rejected(Rejection::Busy));
+    }
+}
+
+/// Only the volumes and snapshots that `reader` has.
+fn part_of(expected: &Expected, reader: &ShardReader) -> Expected {
+    let mut part = expected.clone();
+    part.volumes.retain(|id, _| reader.lineage().owns_id(reader.shard(), *id));
+    part.snapshots.retain(|id, _| reader.lineage().owns_id(reader.shard(), *id));
+    part
+}
+
+#[test]
+fn a_resync_past_the_split_leaves_no_moved_row() {
+    for seed in 0..20 {
+        let (mut source, mut receiver) = (filled(seed), empty(seed + 1));
+        receiver.follow(&source, LogIndex(source.node.index.0 - seed));
+        split(&mut source);
+        source.run(&[Step::Checkpoint]);
+        resync(&mut source, &mut receiver, |_| ());
+        let restarted = restart(&receiver.disk.after_crash(seed));
+        assert_eq!(restarted.shards.len(), 1);
+        check(&restarted, &part_of(&source.expected, &source.node.reader), seed);
+    }
+}
+
+#[test]
+fn a_log_that_takes_over_from_such_a_resync_creates_no_shard_with_missing_chunks() {
+    let (mut source, mut receiver) = (filled(4), empty(5));
+    receiver.follow(&source, source.node.index);
+    receiver.run(&[Step::Checkpoint]);
+    split(&mut source);
+    source.run(&[Step::Checkpoint]);
+    let page = source.node.reader.stored().manifest(LogIndex::ZERO, None, usize::MAX).unwrap();
+    let lineage = source.node.reader.lineage();
+    let rows = receiver.node.reader.stored().manifest(LogIndex::ZERO, None, usize::MAX).unwrap();
+    let moved = rows.present.iter().find(|run| lineage.moved_id(run.volume).is_some()).unwrap();
+    let (upto, next) = (SourceIndexes::from(source.node.index), Some((moved.volume, moved.start)));
+    let store = &mut receiver.node.checkpointer;
+    assert_eq!(store.remove_absent(SHARD, upto, None, next, &page.present).unwrap(), 1);
+
+    receiver.follow(&source, source.node.index);
+    receiver.run(&[Step::Checkpoint]);
+    assert!(receiver.node.checkpointer.take_new_shards().is_empty());
+    let origin = lineage.splits()[0].origin;
+    assert!(matches!(receiver.node.checkpointer.add_split_shard(origin), Err(FormError::Occupied)));
+    let mut restarted = restart(&receiver.disk.after_crash(1));
+    check(&restarted, &part_of(&source.expected, &source.node.reader), 4);
+    restarted.checkpointer.add_split_shard(origin).unwrap();
+}
+
+#[test]
+fn a_node_hosts_the_new_shard_only_beside_a_parent_that_has_stored_the_split() {
+    let (mut source, mut node) = (filled(6), empty(7));
+    split(&mut source);
+    source.run(&[Step::Checkpoint]);
+    let new = source.node.checkpointer.take_new_shards().remove(0);
+    let joining = new.formation.unwrap();
+    let origin = joining.lineage.origin().unwrap();
+
+    node.follow(&source, source.node.index);
+    let store = &mut node.node.checkpointer;
+    assert!(matches!(store.add_split_shard(origin), Err(FormError::Overlaps(SHARD))));
+    store.add_shard(NEW).unwrap();
+    assert!(matches!(store.form(NEW, &joining), Err(FormError::Overlaps(SHARD))));
+}
+
+#[test]
+fn a_joining_replica_owns_its_ids_until_its_last_row_is_deleted() {
+    let mut source = filled(8);
+    split(&mut source);
+    let source_store = restart(&source.disk.after_crash_as(CrashStyle::Kept, 0));
+    let from = &source_store.shards[1].reader;
+    let snapshot = from.stored().snapshot().unwrap();
+
+    let disk = MemoryDisk::new(9);
+    let mut store = restart(&disk).checkpointer;
+    store.add_split_shard(from.lineage().origin().unwrap()).unwrap();
+    store.form(NEW, &from.formation().unwrap()).unwrap();
+    for chunk in from.stored().manifest(LogIndex::ZERO, None, usize::MAX).unwrap().chunks {
+        let history = from.stored().read_for_resync((chunk.volume, chunk.chunk)).unwrap();
+        store.write_fetched(NEW, snapshot.applied, vec![history]).unwrap();
+    }
+    store.install(NEW, &snapshot, Default::default()).unwrap();
+    let disk = disk.after_crash(1);
+    let mut store = restart(&disk);
+    check(&store, &part_of(&source.expected, from), 8);
+
+    store.checkpointer.delete_shard(NEW).unwrap();
+    store.checkpointer.add_shard(SHARD).unwrap();
+    let before_split = store.checkpointer.form(SHARD, &formed());
+    assert!(matches!(before_split, Err(FormError::Overlaps(NEW))), "{before_split:?}");
+    let mut store = restart(&disk.after_crash(2));
+    assert_eq!(store.checkpointer.used_slots(), 0);
+    store.checkpointer.form(SHARD, &formed()).unwrap();
+}
+
+#[test]
+fn a_lost_split_keeps_its_data_in_a_replica_that_never_serves() {
+    let mut store = filled(10);
+    let lost = SplitOrder { was_lost: true, members: Vec::new(), ..order(&store.node.reader, NEW) };
+    assert_eq!(outcome(&mut store.node, lost.encode()), Outcome::ShardSplit);
+    assert_eq!(store.node.reader.lineage().running_split(), None);
+    let restarted = restart(&store.disk.after_crash_as(CrashStyle::Kept, 0));
+    check(&restarted, &store.expected, 10);
+    let marker = restarted.rejoin_markers.superseded().get(NEW, formed().replica).unwrap();
+    assert_eq!(marker, Some(Supersession::Recovered));
+}
