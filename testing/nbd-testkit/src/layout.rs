@@ -18,6 +18,7 @@ pub struct Layout(pub Vec<ShardLayout>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardLayout {
+    pub number: u64,
     pub leader: String,
     pub voters: BTreeSet<String>,
     pub learners: BTreeSet<String>,
@@ -36,7 +37,8 @@ impl Layout {
                 chosen.filter_map(|member| Some(member["node"].as_str()?.to_owned())).collect()
             };
             let leader = shard["leader"].as_str()?.to_owned();
-            Some(ShardLayout { leader, voters: nodes(false), learners: nodes(true) })
+            let number = shard["shard"].as_u64()?;
+            Some(ShardLayout { number, leader, voters: nodes(false), learners: nodes(true) })
         };
         shards.iter().map(shard).collect::<Option<_>>().map(Self).ok_or_else(|| list.to_string())
     }

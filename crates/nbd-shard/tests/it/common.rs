@@ -224,16 +224,22 @@ impl Cluster {
         let mut cluster = Self::new(voters + 1, MIB);
         let membership = Membership::new((0..voters).map(id), [id(voters)]).unwrap();
         for at in 0..=voters {
-            let disk = MemoryDisk::new(at as u64);
-            let mut store = NodeStore::open(Arc::new(disk.clone()), options(at)).unwrap();
-            let formed = Formation { membership: membership.clone(), ..formation(at, voters + 1) };
-            store.checkpointer.form(SHARD, &formed).unwrap();
-            drop(store);
-            cluster.restore(at, disk);
+            cluster.form_anew(at, |formation| formation.membership = membership.clone());
         }
         cluster.run(40);
         assert_eq!(cluster.leader(), Some(0));
         cluster
+    }
+
+    /// Gives a replica an empty disk, and a formation that `change` has adapted.
+    pub(crate) fn form_anew(&mut self, at: usize, change: impl FnOnce(&mut Formation)) {
+        let disk = MemoryDisk::new(at as u64);
+        let mut store = NodeStore::open(Arc::new(disk.clone()), options(at)).unwrap();
+        let mut formed = formation(at, self.nodes.len());
+        change(&mut formed);
+        store.checkpointer.form(SHARD, &formed).unwrap();
+        drop(store);
+        self.restore(at, disk);
     }
 
     pub(crate) fn leader(&self) -> Option<usize> {

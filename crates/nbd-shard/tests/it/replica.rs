@@ -5,6 +5,7 @@ mod damaged_entry;
 mod disk;
 mod log_results;
 mod outdated;
+mod splits;
 
 use std::ops::RangeInclusive;
 

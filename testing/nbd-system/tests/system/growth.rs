@@ -4,3 +4,4 @@ mod commands;
 mod hosting;
 mod join;
 mod moves;
+mod splits;

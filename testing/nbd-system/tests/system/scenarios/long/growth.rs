@@ -1,25 +1,32 @@
-//! A cluster of an earlier release grows to nine nodes, heals, and loses its founders. Clients
-//! write through a load balancer with the original file, and check every reply.
+//! A cluster of an earlier release grows from one shard to nine nodes, heals, and loses its
+//! founders. Clients write through a load balancer with the original file, and check every
+//! reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use nbd_system::upgrade::Release;
 use nbd_testkit::load::{Load, LoadOptions};
 use nbd_testkit::{
-    Cluster, Layout, NodeProcess, ServerProcess, Snapshots, binary, name_in_shard, noise, seed,
+    Cluster, Layout, NodeProcess, ServerProcess, ShardLayout, Snapshots, binary, noise, poll, seed,
     wait_for,
 };
+use serde_json::Value;
 
-const SHARDS: u32 = 6;
+/// The number of shards after all splits.
+const SHARDS: usize = 6;
+
+const LOADS: usize = 6;
 
 /// The letter is the zone. The first three nodes are the founders.
 const NODES: [&str; 9] = ["a1", "b1", "c1", "a2", "b2", "c2", "a3", "b3", "c3"];
 
-const VOLUME_BYTES: usize = 512 << 10;
+/// Together, the volumes are just large enough for the planner to split them once.
+const VOLUME_BYTES: usize = 1792 << 10;
 
 /// Makes the fill of a node independent of the other files on this machine.
 const CAPACITY: &str = "--capacity=1GiB";
@@ -30,7 +37,6 @@ const OUTAGE: Duration = Duration::from_secs(25);
 struct Scenario {
     control: ServerProcess,
     cluster: Cluster,
-    /// One for each shard.
     loads: Vec<Load>,
 }
 
@@ -51,6 +57,7 @@ fn a_cluster_grows_heals_and_outlives_its_founders() {
     let started = Instant::now();
     for (name, step) in [
         ("upgrade", Scenario::upgrade as fn(&mut Scenario)),
+        ("split", Scenario::split),
         ("grow", Scenario::grow),
         ("lose a node", Scenario::lose_a_node),
         ("stop a zone", Scenario::stop_a_zone),
@@ -106,7 +113,7 @@ impl Scenario {
     fn start(programs: &Path) -> Self {
         let mut cluster = Cluster::builder()
             .program(&programs.join("nbd-replica"))
-            .shards(&[&NODES[..3]; SHARDS as usize])
+            .shards(&[&NODES[..3]])
             // With a small log, new replicas copy chunks, as those of real shards do.
             .argument("--log-segment-bytes=4MiB")
             .argument("--log-bytes-max=32MiB")
@@ -114,13 +121,13 @@ impl Scenario {
             .argument("--log-retention-bytes=1MiB")
             .start();
         cluster.put_balancer_in_front();
-        let load = |shard| {
-            let (volume, seed) = (name_in_shard("load", shard, SHARDS), seed());
+        let load = |number| {
+            let (volume, seed) = (format!("load-{number}"), seed());
             let options = LoadOptions { volume, seed, threads: 2, pace: 10, ..Default::default() };
             // The load begins on a release whose trims keep partly covered blocks.
             Load::start(&[cluster.front().target()], LoadOptions { aligns_trims: true, ..options })
         };
-        Self { loads: (0..SHARDS).map(load).collect(), control: cluster.control(), cluster }
+        Self { loads: (0..LOADS).map(load).collect(), control: cluster.control(), cluster }
     }
 
     fn upgrade(&mut self) {
@@ -135,6 +142,33 @@ impl Scenario {
         self.cluster.wait_for_map();
         for name in &NODES[..3] {
             self.nbdctl(&format!("node set {name} --zone {}", zone(name)));
+        }
+    }
+
+    fn split(&mut self) {
+        self.nbdctl("cluster set --placement auto");
+        self.rest(|layout| layout.0.len() == 2);
+
+        // The leader dies between its entry and the end of the split.
+        let leader = self.layout().0.remove(1).leader;
+        let mut order = self.command("shard split 1").stderr(Stdio::null()).spawn().unwrap();
+        let splits = |node: &NodeProcess| node.stderr().matches("shard split shard=1").count();
+        let logged = poll(OUTAGE, Duration::from_millis(1), || {
+            let node = self.node(&leader);
+            (splits(node) > 0).then_some(()).ok_or_else(|| node.tail())
+        });
+        logged.unwrap();
+        self.node(&leader).kill_9();
+        order.wait().unwrap();
+        self.expect_answers();
+        self.node(&leader).start();
+
+        for count in 3..SHARDS {
+            self.rest(|layout| layout.0.len() == count);
+            let shards = self.control.get("/api/v1/shards").json();
+            let shards = shards["items"].as_array().unwrap().iter();
+            let largest = shards.max_by_key(|shard| shard["allocated"].as_u64().unwrap()).unwrap();
+            self.nbdctl(&format!("shard split {}", largest["shard"]));
         }
     }
 
@@ -187,19 +221,25 @@ impl Scenario {
 
     fn stop_shard_0(&mut self) {
         let layout = self.layout();
+        let volumes = self.control.get("/api/v1/volumes").json();
         let stopped: Vec<_> = layout.0[0].voters.iter().take(2).map(String::as_str).collect();
         stopped.iter().for_each(|name| self.node(name).kill_9());
         let mut balancer = self.cluster.prepare_balancer(&[&self.cluster.join_flag()]);
         balancer.spawn();
-        let has_majority = |shard: &u32| {
-            !stopped.iter().all(|name| layout.0[*shard as usize].voters.contains(*name))
-        };
-        let serving: Vec<_> = (0..SHARDS).filter(has_majority).collect();
+        let has_majority =
+            |shard: &&ShardLayout| !stopped.iter().all(|name| shard.voters.contains(*name));
+        let serving: Vec<_> = layout.0.iter().filter(has_majority).map(|it| it.number).collect();
         assert!(serving.len() >= 4, "{layout:?}");
-        for shard in serving {
-            self.loads[shard as usize].expect_answers(5);
-            let volume = name_in_shard("load", shard, SHARDS);
-            let attach = || balancer.connect(&volume).map_err(|error| error.to_string());
+        let is_served = |volume: &&Value| serving.iter().any(|shard| volume["shard"] == *shard);
+        for volume in volumes["items"].as_array().unwrap().iter().filter(is_served) {
+            // The name of a clone may belong to a shard that is down.
+            let volume = volume["name"].as_str().unwrap();
+            match volume.split_once('-').unwrap() {
+                ("clone", _) => continue,
+                ("load", number) => self.loads[number.parse::<usize>().unwrap()].expect_answers(5),
+                _ => {}
+            }
+            let attach = || balancer.connect(volume).map_err(|error| error.to_string());
             wait_for("a new load balancer", attach).read(0, 4096).unwrap();
         }
         self.start_all(&stopped);
@@ -234,7 +274,7 @@ impl Scenario {
             for found in self.cluster.nodes().iter().filter_map(NodeProcess::digests).flatten() {
                 *copies.entry((found.shard, found.digest)).or_insert(0) += 1;
             }
-            let are_equal = copies.values().eq(&[3; SHARDS as usize]);
+            let are_equal = copies.values().eq(&[3; SHARDS]);
             are_equal.then_some(()).ok_or_else(|| format!("{copies:?}"))
         });
     }
@@ -248,10 +288,15 @@ impl Scenario {
         names.iter().for_each(|name| self.node(name).wait_ready());
     }
 
-    fn nbdctl(&self, arguments: &str) {
+    fn command(&self, arguments: &str) -> Command {
         let url = format!("http://127.0.0.1:{}", self.control.http_address().1);
         let mut command = nbd_testkit::nbdctl();
-        let output = command.env("NBDCTL_SERVER", url).args(arguments.split(' ')).output().unwrap();
+        command.env("NBDCTL_SERVER", url).args(arguments.split(' '));
+        command
+    }
+
+    fn nbdctl(&self, arguments: &str) {
+        let output = self.command(arguments).output().unwrap();
         assert!(output.status.success(), "nbdctl {arguments}: {output:?}");
     }
 
