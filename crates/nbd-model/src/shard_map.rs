@@ -42,8 +42,8 @@ pub enum ShardMapError {
 }
 
 /// The nodes of each shard as configured when the cluster is created: 1 to [`SHARDS_MAX`] shards of
-/// 1 to [`REPLICAS_MAX`] distinct nodes. A node may hold replicas of several shards. Splits add shards,
-/// whose numbers can have gaps.
+/// 1 to [`REPLICAS_MAX`] distinct nodes. A node may hold replicas of several shards. Splits add
+/// shards, whose numbers can have gaps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardMap {
     shards: BTreeMap<ShardId, Vec<NodeName>>,

@@ -57,10 +57,10 @@ impl ShardStarter {
     ) {
         loop {
             let new = tokio::select! {
-            biased;
-            () = self.shutdown.started() => return,
-            () = self.stop_groups.cancelled() => return,
-            new = shards.recv() => new,
+                biased;
+                () = self.shutdown.started() => return,
+                () = self.stop_groups.cancelled() => return,
+                new = shards.recv() => new,
             };
             let Some(new) = new else { return };
             let parent = new.reader.lineage().origin().map(|origin| origin.parent);

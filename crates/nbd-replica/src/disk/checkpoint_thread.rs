@@ -12,7 +12,7 @@
 //! Jobs such as [`CheckpointHandle::write_chunks`] run in order between checkpoints. At most
 //! [`JOBS_PER_BATCH`] jobs run before a checkpoint that is due.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tracing::{debug, info, warn};
 
+use super::blocked_checkpoint::BlockedCheckpoint;
 use crate::disk::failure::Failure;
 use crate::disk::pacer::Pacer;
 use crate::disk::prefill::{Prefiller, STEP_INTERVAL};
@@ -50,9 +51,6 @@ const NO_SPACE_WAIT: Duration = Duration::from_secs(1);
 /// Longest time that checkpoints wait for chunks to be restored from other replicas. Restoring
 /// takes seconds if any replica has a good copy.
 const RESTORE_MAX: Duration = Duration::from_secs(30);
-
-/// Delay before retrying a checkpoint whose damaged chunks are still not restored.
-const RESTORE_POLL: Duration = Duration::from_secs(5);
 
 /// Capacity of the job queue. A job holds up to 8 MiB, and one long history of a chunk at most.
 /// Callers wait while the queue is full.
@@ -375,28 +373,6 @@ struct WorkBatch {
     requested: u64,
     stop: bool,
     jobs: Vec<Job>,
-}
-
-/// A checkpoint that waits until damaged chunks are restored from other replicas.
-///
-/// These chunks have damaged blocks that were partly overwritten. The new bytes exist only in the
-/// log, so freeing the log would lose acknowledged data on this replica.
-struct BlockedCheckpoint {
-    since: Instant,
-    tried: Instant,
-    chunks: HashSet<ChunkKey>,
-}
-
-impl BlockedCheckpoint {
-    /// A repair may name the chunk by one of its snapshots, so the volume need not match. An early
-    /// retry only finds the same damage again.
-    fn note_restored(&mut self, (_, chunk): ChunkKey) {
-        self.chunks.retain(|(_, at)| *at != chunk);
-    }
-
-    fn should_retry(&self) -> bool {
-        self.chunks.is_empty() || self.tried.elapsed() >= RESTORE_POLL
-    }
 }
 
 enum CheckpointResult {
@@ -768,9 +744,7 @@ impl CheckpointThread {
     ) -> BlockedCheckpoint {
         info!(chunks = chunks.len(), "a checkpoint waits for damaged chunks to be restored");
         self.queue_repairs(chunks);
-        let now = Instant::now();
-        let chunks = chunks.iter().map(|damaged| (damaged.volume, damaged.chunk)).collect();
-        BlockedCheckpoint { since: since.unwrap_or(now), tried: now, chunks }
+        BlockedCheckpoint::new(chunks, since)
     }
 
     fn queue_repairs(&self, damaged: &[DamagedChunk]) {

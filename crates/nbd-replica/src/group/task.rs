@@ -179,51 +179,51 @@ impl GroupTask {
             // Spans must end when their work does.
             let awaits_log = self.parts.replica.awaits_log() || self.trace.is_active();
             tokio::select! {
-                            biased;
-                            _ = &mut failed => break false,
-                            () = &mut abandoned => break false,
-                            // Ticks come before the queues, so that a busy queue cannot delay heartbeats.
-                            due = ticks.next() => {
-                                if self.handle.ended().is_cancelled() {
-                                    self.renewal = None;
-                                    break true;
-                                }
-                                self.parts.replica.limit_uncommitted((self.parts.uncommitted_bytes_max)());
-                                self.log_late_tick(due.into_std(), due.elapsed());
-                                self.take_persisted();
-                                if self.disk_reads.is_stalled(self.handle.disk_reads()) {
-                                    self.step(ReplicaEvent::ReadsStalled);
-                                }
-                                self.step(ReplicaEvent::Tick);
-            self.campaign_as_heir();
-                                self.space.tick(|| self.parts.replica.status(), &self.handle);
-                                let throttle = self.handle.write_throttle();
-                                throttle.tick(Instant::now(), || self.parts.replica.status());
-                                if self.trace.is_active() {
-                                    self.trace.expire();
-                                }
-                            }
-                            Some(persisted) = self.persisted.recv(), if awaits_log => {
-                                self.step(ReplicaEvent::Persisted(persisted));
-                            }
-                            count = self.mailbox.control.recv_many(&mut events, BATCH_EVENTS_MAX) => {
-                                if count == 0 {
-                                    break false;
-                                }
-                                self.take_persisted();
-                                for control in events.drain(..) {
-                                    self.on_control(control);
-                                }
-                            }
-                            count = self.mailbox.requests.recv_many(&mut batch, BATCH_REQUESTS_MAX),
-                                if accepting => {
-                                if count == 0 {
-                                    break false;
-                                }
-                                self.take_persisted();
-                                self.on_requests(&mut batch);
-                            }
-                        }
+                biased;
+                _ = &mut failed => break false,
+                () = &mut abandoned => break false,
+                // Ticks come before the queues, so that a busy queue cannot delay heartbeats.
+                due = ticks.next() => {
+                    if self.handle.ended().is_cancelled() {
+                        self.renewal = None;
+                        break true;
+                    }
+                    self.parts.replica.limit_uncommitted((self.parts.uncommitted_bytes_max)());
+                    self.log_late_tick(due.into_std(), due.elapsed());
+                    self.take_persisted();
+                    if self.disk_reads.is_stalled(self.handle.disk_reads()) {
+                        self.step(ReplicaEvent::ReadsStalled);
+                    }
+                    self.step(ReplicaEvent::Tick);
+                    self.campaign_as_heir();
+                    self.space.tick(|| self.parts.replica.status(), &self.handle);
+                    let throttle = self.handle.write_throttle();
+                    throttle.tick(Instant::now(), || self.parts.replica.status());
+                    if self.trace.is_active() {
+                        self.trace.expire();
+                    }
+                }
+                Some(persisted) = self.persisted.recv(), if awaits_log => {
+                    self.step(ReplicaEvent::Persisted(persisted));
+                }
+                count = self.mailbox.control.recv_many(&mut events, BATCH_EVENTS_MAX) => {
+                    if count == 0 {
+                        break false;
+                    }
+                    self.take_persisted();
+                    for control in events.drain(..) {
+                        self.on_control(control);
+                    }
+                }
+                count = self.mailbox.requests.recv_many(&mut batch, BATCH_REQUESTS_MAX),
+                    if accepting => {
+                    if count == 0 {
+                        break false;
+                    }
+                    self.take_persisted();
+                    self.on_requests(&mut batch);
+                }
+            }
         };
         self.mailbox.lease.0.store(0, Ordering::Release);
         self.handle.write_throttle().clear();

@@ -88,8 +88,8 @@ impl SplitKeeper {
         if matches!(self.group.run(order.encode()).await, Ok(Outcome::ShardSplit)) {
             warn!(
                 %shard, new = %origin.shard,
-                "the shard has lost a split, and gives the same volumes away again: this node keeps \
-                 their old data for `nbdctl export --data-dir` (docs/RECOVERY.md)"
+                "the shard has lost a split, and gives the same volumes away again: this node \
+                 keeps their old data for `nbdctl export --data-dir` (docs/RECOVERY.md)"
             );
         }
     }

@@ -1,7 +1,7 @@
 //! The redirects of a shard, and the format of their records.
 //!
 //! ```text
-//! key: the name    body: | volume u64 |, then the tagged tail: 1 shard u32, unless it has created the id
+//! key: the name    body: | volume u64 |, then the tagged tail: 1 shard u32, if not the creator
 //! ```
 
 use std::collections::BTreeMap;
