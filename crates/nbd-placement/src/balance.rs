@@ -89,7 +89,9 @@ impl<'a> View<'a> {
         let target = &self.nodes[to];
         let suitable = replicas.iter().copied().filter(|(shard, old)| {
             let shard = &self.shards[*shard];
+            // A shard that overshoots would pass a part of itself on after its split.
             !shard.is_busy
+                && (!shard.awaits_split || shard.bytes <= target.below_fair_part)
                 && goal.is_served(&self.nodes[old.node], target, shard.bytes, scale)
                 && self.fit(shard, old.node, to) == Fit::Now
         });

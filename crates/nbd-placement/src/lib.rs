@@ -15,12 +15,13 @@ mod obstacle;
 mod plan;
 mod planner;
 mod report;
+mod split;
 mod targets;
 mod view;
 
 pub use limits::REPORT_INTERVAL;
 pub use obstacle::{Blocker, Obstacle};
-pub use plan::{Action, CancelReason, Plan, RunningMove};
+pub use plan::{Action, CancelReason, Plan, RunningMove, RunningSplit, SplitReason};
 pub use planner::Planner;
 pub use report::{MemberReport, MoveReport, NodeReport, ReplicaReport, ShardReport};
 pub use targets::zone_allows;

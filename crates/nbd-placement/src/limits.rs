@@ -31,6 +31,7 @@ pub(crate) const FAILURES_REPORTED: u32 = 4;
 pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(600);
 
 /// The pause of a stalled move's target, or of an outpaced move's shard. Such causes tend to last.
+/// It is also the longest pause between refused splits, each of which can load three disks.
 pub(crate) const REST: Duration = Duration::from_secs(3600);
 
 /// Each transfer of leadership pauses the clients of a shard, so transfers are this far apart.
@@ -62,3 +63,11 @@ pub(crate) const TINY_POINTS: (f64, f64) = (0.1, 2.0);
 
 /// Write rates are compared in steps of this size, since smaller differences hardly slow a copy.
 pub(crate) const WRITE_RATE_STEP: u64 = 50;
+
+/// A node should have this many replicas, and none above this part of its disk. With fewer or
+/// larger ones, a single move changes its fill too much.
+pub(crate) const NODE_PARTS: usize = 8;
+
+/// A smaller shard is never split. It moves in about a second, and each further replica costs CPU
+/// time for ever, because shards never merge.
+pub(crate) const SPLIT_BYTES_MIN: u64 = 64 << 20;

@@ -8,6 +8,7 @@ use nbd_model::{MoveReason, NodeName, ReplicaId, Term};
 use crate::limits::{
     DELAY_MAX, FAILURES_KEPT_FOR, REPORT_INTERVAL, SILENT_AFTER, TRANSFER_INTERVAL,
 };
+use crate::plan::SplitReason;
 use crate::report::{NodeReport, ShardReport};
 
 #[derive(Debug, Default)]
@@ -37,6 +38,20 @@ pub(crate) struct ShardMemory {
     pub backoff: Backoff,
     pub rests_until: Duration,
     pub keeps_leader_until: Duration,
+    /// The split that no report shows yet. It counts until `splits_until`.
+    pub split: Option<SplitOrder>,
+    /// The last split occupies its nodes until then at most, so that a stuck one blocks no other.
+    pub splits_until: Duration,
+    /// The pause after the last refused split. Zero after a successful one.
+    pub split_pause: Duration,
+    pub stays_whole_until: Duration,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SplitOrder {
+    pub reason: SplitReason,
+    /// The order may have timed out, so the next reports can still show the split.
+    pub has_failed: bool,
 }
 
 #[derive(Debug)]
@@ -102,6 +117,10 @@ impl ShardMemory {
             backoff: Backoff::default(),
             rests_until: Duration::ZERO,
             keeps_leader_until: Duration::ZERO,
+            split: None,
+            splits_until: if report.is_splitting { now + DELAY_MAX } else { Duration::ZERO },
+            split_pause: Duration::ZERO,
+            stays_whole_until: Duration::ZERO,
         }
     }
 
@@ -117,6 +136,10 @@ impl ShardMemory {
         let is_older = (report.term, report.applied) < (self.report.term, self.report.applied);
         if is_older && silence <= DELAY_MAX {
             return None;
+        }
+        if report.splits.len() != self.report.splits.len() {
+            (self.split, self.splits_until) = (None, now + DELAY_MAX);
+            (self.split_pause, self.stays_whole_until) = Default::default();
         }
         if self.report != *report || self.leader != *leader {
             (self.leader, self.report) = (leader.clone(), report.clone());

@@ -20,6 +20,8 @@ pub enum Obstacle {
          or see `nbdctl recover --help` if they are lost"
     )]
     NoMajority { shard: ShardId },
+    #[error("shard {shard} is new, and has not reported yet: wait a few seconds")]
+    NewShard { shard: ShardId },
     #[error(
         "the move of shard {shard} to node {to} makes no progress, and the planner may not cancel \
          it: read the logs of that node and of the shard's leader"
@@ -79,6 +81,7 @@ impl Obstacle {
             Self::Starting => "starting",
             Self::ManySilent { .. } => "many_silent",
             Self::NoMajority { .. } => "no_majority",
+            Self::NewShard { .. } => "new_shard",
             Self::Stalled { .. } => "stalled",
             Self::OrdersFail { .. } => "orders_fail",
             Self::Blocked { by, .. } => match by {
@@ -101,6 +104,7 @@ impl Obstacle {
         match self {
             Self::Starting | Self::ManySilent { .. } | Self::OrdersFail { .. } => None,
             Self::NoMajority { shard }
+            | Self::NewShard { shard }
             | Self::Stalled { shard, .. }
             | Self::Blocked { shard, .. } => Some(*shard),
         }
@@ -111,7 +115,7 @@ impl Obstacle {
     pub const fn needs_operator(&self) -> bool {
         use Blocker::{Degraded, MayReturn, NodeBusy, OldReplica, ShardBusy};
         match self {
-            Self::Starting => false,
+            Self::Starting | Self::NewShard { .. } => false,
             Self::Blocked { by, .. } => !matches!(
                 by,
                 OldReplica { .. }

@@ -11,6 +11,8 @@ pub struct Plan {
     pub actions: Vec<Action>,
     /// Also has the orders that no report shows yet.
     pub running: Vec<RunningMove>,
+    /// Also has the orders that no report shows yet.
+    pub splitting: Vec<RunningSplit>,
     pub obstacles: Vec<Obstacle>,
 }
 
@@ -36,6 +38,15 @@ pub enum Action {
         to: NodeName,
         reason: CancelReason,
     },
+    /// Gives about half of the shard's `bytes` to a new shard on the same nodes.
+    Split {
+        shard: ShardId,
+        /// All voters, sorted. The order is stale if the shard has other members.
+        members: Vec<ReplicaId>,
+        leader: NodeName,
+        reason: SplitReason,
+        bytes: u64,
+    },
     /// Makes `replica`, on the node `to`, the leader.
     Transfer { shard: ShardId, replica: ReplicaId, from: NodeName, to: NodeName },
     /// Takes a leaving node without members out of the map.
@@ -51,6 +62,36 @@ pub struct RunningMove {
     pub reason: Option<MoveReason>,
     /// The size of a complete replica.
     pub bytes: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunningSplit {
+    pub shard: ShardId,
+    pub leader: NodeName,
+    /// `None` once the shard has applied the split, and only waits for the new shard.
+    pub reason: Option<SplitReason>,
+    pub bytes: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SplitReason {
+    /// The shard takes too much of its smallest node.
+    LargeShard,
+    /// The cluster has too few replicas for its nodes.
+    FewShards,
+}
+
+impl SplitReason {
+    pub const ALL: [Self; 2] = [Self::LargeShard, Self::FewShards];
+
+    /// The word for logs, metrics and the control API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::LargeShard => "large_shard",
+            Self::FewShards => "few_shards",
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use nbd_model::{ClusterMap, NodeName, ShardId};
 
-use crate::limits::{REPORT_INTERVAL, REST, SILENT_AFTER, TRANSFER_INTERVAL};
-use crate::memory::{Backoff, NodeMemory, Order, ShardMemory, Transfer};
+use crate::limits::{DELAY_MAX, REPORT_INTERVAL, REST, SILENT_AFTER, TRANSFER_INTERVAL};
+use crate::memory::{Backoff, NodeMemory, Order, ShardMemory, SplitOrder, Transfer};
 use crate::obstacle::Obstacle;
 use crate::plan::{Action, CancelReason, Plan};
 use crate::report::{NodeReport, ShardReport};
@@ -18,9 +18,11 @@ pub struct Planner {
     pub(crate) started_at: Duration,
     pub(crate) nodes: BTreeMap<NodeName, NodeMemory>,
     pub(crate) shards: BTreeMap<ShardId, ShardMemory>,
+    /// When the planner learned of each shard of the map that has not reported yet.
+    listed_at: BTreeMap<ShardId, Duration>,
     /// When too many nodes were last silent. They return one by one, so the waits begin again.
     pub(crate) outage_at: Duration,
-    /// When a plan last had no moves.
+    /// When a plan last had no moves or splits.
     idle_at: Duration,
     has_planned: bool,
 }
@@ -32,6 +34,7 @@ impl Planner {
             started_at: now,
             nodes: BTreeMap::new(),
             shards: BTreeMap::new(),
+            listed_at: BTreeMap::new(),
             outage_at: now,
             idle_at: now,
             has_planned: false,
@@ -72,9 +75,11 @@ impl Planner {
         if halt.is_none() {
             view.repair();
             view.evacuate();
+            view.split();
             view.balance_data();
         }
-        let is_idle = view.plan.actions.is_empty() && view.plan.running.is_empty();
+        let Plan { actions, running, splitting, .. } = &view.plan;
+        let is_idle = actions.is_empty() && running.is_empty() && splitting.is_empty();
         // Moves change leaders too, and a shard's next transfer would have to wait long.
         if halt.is_none() && (is_idle || now.saturating_sub(self.idle_at) > TRANSFER_INTERVAL) {
             view.balance_leaders();
@@ -118,6 +123,11 @@ impl Planner {
                     _ => {}
                 }
             }
+            Action::Split { shard, reason, .. } => {
+                let Some(shard) = self.shards.get_mut(shard) else { return };
+                shard.split = Some(SplitOrder { reason: *reason, has_failed: false });
+                shard.splits_until = now + DELAY_MAX;
+            }
             Action::Transfer { shard, to, .. } => {
                 let Some(shard) = self.shards.get_mut(shard) else { return };
                 let term = shard.report.term;
@@ -145,6 +155,14 @@ impl Planner {
                     target.backoff.fail(now);
                 }
             }
+            Action::Split { shard, .. } => {
+                let Some(shard) = self.shards.get_mut(shard) else { return };
+                let Some(order) = &mut shard.split else { return };
+                (order.has_failed, shard.splits_until) = (true, now + SILENT_AFTER);
+                // The first pause ends with the order, so one refusal lets no large shard move.
+                shard.split_pause = (shard.split_pause * 2).clamp(SILENT_AFTER, REST);
+                shard.stays_whole_until = now + shard.split_pause;
+            }
             Action::Transfer { shard, .. } => {
                 let Some(shard) = self.shards.get_mut(shard) else { return };
                 if let Some(transfer) = &mut shard.transfer {
@@ -171,7 +189,7 @@ impl Planner {
         let is_unknown = |shard| !self.shards.contains_key(shard);
         let unknown = map.shards.iter().find(|(id, nodes)| is_unknown(*id) && nodes.contains(node));
         if let Some((&shard, _)) = unknown {
-            return Err(Obstacle::NoMajority { shard });
+            return Err(self.unreported(now, shard));
         }
         view.nodes[index].is_leaving = true;
         let mut blocked = view.try_removals();
@@ -202,7 +220,16 @@ impl Planner {
         self.shards.get(&shard).map(|shard| (&shard.leader, &shard.report))
     }
 
-    /// Begins the wait for each new node of the map, and drops what the map no longer has.
+    /// Why a shard of the map has no report.
+    pub(crate) fn unreported(&self, now: Duration, shard: ShardId) -> Obstacle {
+        if self.listed_at.get(&shard).is_none_or(|at| now.saturating_sub(*at) <= SILENT_AFTER) {
+            Obstacle::NewShard { shard }
+        } else {
+            Obstacle::NoMajority { shard }
+        }
+    }
+
+    /// Begins the wait for each new node and shard of the map, and drops what it no longer has.
     fn follow(&mut self, now: Duration, map: &ClusterMap) {
         let heard_at = if self.has_planned { now } else { self.started_at };
         self.has_planned = true;
@@ -211,6 +238,9 @@ impl Planner {
                 self.nodes.insert(name.clone(), NodeMemory { heard_at, ..NodeMemory::default() });
             }
         }
+        let unreported = map.shards.keys().filter(|id| !self.shards.contains_key(id));
+        let listed_at = |id: &ShardId| (*id, self.listed_at.get(id).copied().unwrap_or(heard_at));
+        self.listed_at = unreported.map(listed_at).collect();
         let is_recent = |heard_at| now.saturating_sub(heard_at) <= SILENT_AFTER;
         self.shards.retain(|id, shard| is_recent(shard.heard_at) || map.shards.contains_key(id));
         self.nodes.retain(|name, node| {

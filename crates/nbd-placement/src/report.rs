@@ -40,6 +40,12 @@ pub struct ShardReport {
     /// All nodes that this shard knows as cordoned, also those without a member.
     pub cordoned: Vec<NodeName>,
     pub preferred_leaders: Vec<NodeName>,
+    /// The shards that were split from this one, oldest first.
+    pub splits: Vec<ShardId>,
+    /// The last split has not ended, so `bytes` may still include the new shard.
+    pub is_splitting: bool,
+    /// The shard has several families, and no learner, split, pending clone or flatten.
+    pub can_split: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

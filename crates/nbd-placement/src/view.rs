@@ -3,17 +3,17 @@
 //! Nodes and shards refer to each other by index. Bytes are floating-point numbers, so no report
 //! can overflow a sum.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use nbd_model::{ClusterMap, MoveReason, NodeName, ReplicaId, ShardId, Zone};
+use nbd_model::{ClusterMap, MoveReason, NodeName, ReplicaId, ShardId, ShardOrigin, Zone};
 use nbd_planted::{Fault, is_planted};
 
 use crate::cancel::Preemptible;
 use crate::limits::{DELAY_MAX, FAILURES_REPORTED, SHARD_BACKOFF_MAX, SILENT_AFTER};
 use crate::memory::{Backoff, ShardMemory};
 use crate::obstacle::{Blocker, Obstacle};
-use crate::plan::{Action, Plan, RunningMove};
+use crate::plan::{Action, Plan, RunningMove, RunningSplit};
 use crate::planner::Planner;
 use crate::report::MemberReport;
 
@@ -43,6 +43,10 @@ pub(crate) struct Node<'a> {
     pub is_resting: bool,
     /// An urgent move waits for the node, so balancing must not occupy it.
     pub is_wanted: bool,
+    /// A split is running or planned on the node.
+    pub is_splitting: bool,
+    /// The node reports a shard that the map lacks. Any of its other shards may be the parent.
+    has_unlisted: bool,
     pub backoff: Backoff,
     /// 0 until the node has reported.
     pub capacity: f64,
@@ -50,6 +54,8 @@ pub(crate) struct Node<'a> {
     pub peak: Usage,
     /// The usage when the old replicas are deleted too.
     pub settled: Usage,
+    /// The bytes that the node lacks of its fair part. Only known while a split is due.
+    pub below_fair_part: f64,
     pub receives: usize,
     pub sends: usize,
 }
@@ -76,6 +82,24 @@ pub(crate) struct Shard<'a> {
     pub has_majority: bool,
     /// A change is running or planned, or has just failed.
     pub is_busy: bool,
+    /// The shard is a part of a split, and some reports may be older than that split.
+    pub is_unsound: bool,
+    /// The shard's split adds a shard that the map lacks.
+    pub adds_shard: bool,
+    /// The shard should split, as soon as its nodes are free.
+    pub awaits_split: bool,
+}
+
+/// The nodes that report a replica of each shard, with its bytes.
+type Stored = BTreeMap<ShardId, Vec<(usize, f64)>>;
+
+/// The splits of the map that some reports do not show yet.
+#[derive(Default)]
+struct LateReports {
+    /// The shards whose own report lacks a split.
+    outdated: BTreeSet<ShardId>,
+    /// Both parts of each such split.
+    parts: BTreeSet<ShardId>,
 }
 
 #[derive(Clone, Copy)]
@@ -97,15 +121,19 @@ impl<'a> View<'a> {
             zone_numbers: BTreeMap::new(),
             indexes: BTreeMap::new(),
         };
-        let mut stored: BTreeMap<ShardId, Vec<(usize, f64)>> = BTreeMap::new();
+        let mut stored = Stored::new();
         for name in map.nodes.keys() {
             let node = view.add_node(name);
             for replica in planner.node(name).iter().flat_map(|report| &report.replicas) {
                 stored.entry(replica.shard).or_default().push((node, replica.bytes as f64));
             }
         }
+        for (_, replicas) in stored.iter().filter(|(id, _)| !map.shards.contains_key(id)) {
+            replicas.iter().for_each(|(node, _)| view.nodes[*node].has_unlisted = true);
+        }
+        let late = view.late_reports(&stored);
         for memory in map.shards.keys().filter_map(|id| planner.shards.get(id)) {
-            view.add_shard(memory, &stored.remove(&memory.report.shard).unwrap_or_default());
+            view.add_shard(memory, &stored.remove(&memory.report.shard).unwrap_or_default(), &late);
         }
         let largest = view.shards.iter().map(|shard| shard.bytes).fold(0.0, f64::max);
         // A shard without a report may have a move, which continues when it has a leader again.
@@ -154,7 +182,7 @@ impl<'a> View<'a> {
             && self.nodes[member.node].silent_for.is_none()
     }
 
-    /// Whether balancing may touch the shard.
+    /// Whether balancing or a split may touch the shard.
     pub(crate) fn is_steady(&self, shard: &Shard<'_>) -> bool {
         // A new leader of shard 0 would begin the wait for each silent node again.
         let is_awaited = |obstacle: &Obstacle| {
@@ -162,6 +190,7 @@ impl<'a> View<'a> {
         };
         shard.has_majority
             && !shard.is_busy
+            && !shard.is_unsound
             && !(shard.id == ShardId(0) && self.plan.obstacles.iter().any(is_awaited))
             && shard.members.iter().all(|member| self.is_healthy(*member))
     }
@@ -202,9 +231,9 @@ impl<'a> View<'a> {
     pub(crate) fn finish(mut self, halt: Option<Obstacle>) -> Plan {
         if !self.is_starting() {
             let unknown = self.map.shards.keys().filter(|id| !self.planner.shards.contains_key(id));
+            self.plan.obstacles.extend(unknown.map(|id| self.planner.unreported(self.now, *id)));
             let lost = self.shards.iter().filter(|shard| !shard.has_majority);
-            let shards = unknown.copied().chain(lost.map(|shard| shard.id));
-            self.plan.obstacles.extend(shards.map(|shard| Obstacle::NoMajority { shard }));
+            self.plan.obstacles.extend(lost.map(|shard| Obstacle::NoMajority { shard: shard.id }));
         }
         self.plan.obstacles.extend(halt);
         for node in &self.nodes {
@@ -235,10 +264,13 @@ impl<'a> View<'a> {
                 is_cordoned: false,
                 is_resting: memory.is_some_and(|memory| self.now < memory.rests_until),
                 is_wanted: false,
+                is_splitting: false,
+                has_unlisted: false,
                 backoff: memory.map(|memory| memory.backoff).unwrap_or_default(),
                 capacity: capacity as f64,
                 peak: usage,
                 settled: Usage { bytes: usage.bytes - freeing, ..usage },
+                below_fair_part: 0.0,
                 receives: 0,
                 sends: 0,
             });
@@ -246,8 +278,33 @@ impl<'a> View<'a> {
         })
     }
 
+    fn late_reports(&self, stored: &Stored) -> LateReports {
+        let mut late = LateReports::default();
+        let nodes = |shard| self.map.shards.get(shard).map_or(&[][..], Vec::as_slice);
+        for ShardOrigin { shard: new, parent, .. } in self.map.origins.values() {
+            let memory = self.planner.shards.get(parent);
+            let is_outdated = memory.is_some_and(|memory| !memory.report.splits.contains(new));
+            // A parent that has gone silent must not hold the new shard back for ever.
+            let is_running = memory.is_some_and(|ShardMemory { report, heard_at, .. }| {
+                self.now.saturating_sub(*heard_at) <= DELAY_MAX
+                    && (is_outdated || report.is_splitting && report.splits.last() == Some(new))
+            });
+            // Until its next checkpoint, a node counts the new shard as a part of the parent.
+            let holders = stored.get(new).map_or(&[][..], Vec::as_slice);
+            let lags = |name: &NodeName| {
+                holders.iter().all(|(node, _)| self.nodes[*node].name != name)
+                    && nodes(parent).contains(name)
+            };
+            if is_running || nodes(new).iter().any(lags) {
+                late.parts.extend([parent, new]);
+            }
+            late.outdated.extend(is_outdated.then_some(parent));
+        }
+        late
+    }
+
     /// `stored` has the bytes of the shard on each node that reports a replica.
-    fn add_shard(&mut self, memory: &'a ShardMemory, stored: &[(usize, f64)]) {
+    fn add_shard(&mut self, memory: &'a ShardMemory, stored: &[(usize, f64)], late: &LateReports) {
         let report = &memory.report;
         for name in &report.cordoned {
             if let Some(node) = self.index_of(name) {
@@ -271,10 +328,14 @@ impl<'a> View<'a> {
             has_majority: false,
             is_busy: memory.backoff.is_pausing(self.now, SHARD_BACKOFF_MAX)
                 || memory.transfer.as_ref().is_some_and(|transfer| !transfer.has_failed),
+            is_unsound: late.parts.contains(&report.shard),
+            adds_shard: false,
+            awaits_split: false,
         };
         shard.has_majority =
             self.now.saturating_sub(memory.heard_at) <= SILENT_AFTER && shard.margin() > 0;
         self.add_copies(&mut shard);
+        self.add_split(&mut shard, late.outdated.contains(&report.shard));
 
         // A node's report can be older or newer than the shard's. So each replica counts with what
         // that report lacks of its complete size.
@@ -283,12 +344,40 @@ impl<'a> View<'a> {
             let (node, missing) = (&mut self.nodes[index], (shard.bytes - has).max(0.0));
             node.peak.add(missing);
             if shard.homes.contains(&index) {
-                node.settled.add(missing);
+                // A split moves no bytes, but reports from both sides of it count some twice.
+                let is_complete = (shard.is_unsound || node.has_unlisted)
+                    && shard.members.iter().any(|m| m.node == index && m.report.is_voter);
+                node.settled.add(if is_complete { 0.0 } else { missing });
             } else {
                 node.settled.bytes -= has;
             }
         }
         self.shards.push(shard);
+    }
+
+    /// Counts the split of `shard`. `is_outdated` says that only the map shows it.
+    fn add_split(&mut self, shard: &mut Shard<'a>, is_outdated: bool) {
+        let ShardMemory { report, leader, split, splits_until, .. } = shard.memory;
+        let is_recent = self.now < *splits_until;
+        let order = split.filter(|_| is_recent && !is_outdated);
+        let is_unlisted = report.splits.last().is_some_and(|id| !self.map.shards.contains_key(id));
+        let is_applied = report.is_splitting || is_outdated || is_unlisted;
+        let reason = order.filter(|order| !order.has_failed).map(|order| order.reason);
+        if is_applied || reason.is_some() {
+            let (leader, bytes) = (leader.clone(), report.bytes);
+            self.plan.splitting.push(RunningSplit { shard: shard.id, leader, reason, bytes });
+        }
+        // The leader refuses a split while it misses a member, so a repair need not wait for that.
+        let is_whole = report.members.iter().all(|member| member.silent_for.is_none());
+        shard.is_busy |= is_applied || reason.is_some() && is_whole;
+        shard.adds_shard = order.is_some() || is_unlisted;
+        shard.is_unsound |= is_applied || order.is_some();
+        if is_applied || shard.is_unsound && is_recent {
+            for member in &shard.members {
+                self.nodes[member.node].is_splitting |= is_recent;
+                self.nodes[member.node].peak.replicas += 1;
+            }
+        }
     }
 
     /// Counts the moves, orders and learners of `shard`.

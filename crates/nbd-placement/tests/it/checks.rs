@@ -3,17 +3,24 @@
 use std::time::Duration;
 
 use nbd_model::{MoveReason, ShardId};
-use nbd_placement::Action;
+use nbd_placement::{Action, SplitReason};
 
-use crate::world::{Shard, World, index};
+use crate::world::{Order, Shard, World, index};
 
 impl World {
     pub(crate) fn check(&self, action: &Action) {
         match action {
-            Action::Move { shard: id, members, from, to, reason, .. } => {
+            Action::Move { shard: id, members, from, to, reason, bytes, .. } => {
                 let shard = self.check_quorums(*id);
                 assert!(self.awaited().all(|(other, _)| other != *id), "one move: {action:?}");
                 assert!(!self.map.nodes[to].is_leaving, "leaving target: {action:?}");
+                // The leader of a shard with a silent member refuses the split.
+                let is_silent = self.nodes[index(from)].heard_at < self.now;
+                assert!(is_silent || !self.awaits_split(*id), "one change: {action:?}");
+                self.check_no_split(shard, action);
+                if *reason == MoveReason::Balance {
+                    self.check_size(shard, *bytes, action);
+                }
                 if !shard.has(members) {
                     return assert!(self.is_lossy, "one move: wrong members in {action:?}");
                 }
@@ -29,8 +36,20 @@ impl World {
                     self.check_copies(shard, to);
                 }
             }
+            Action::Split { shard: id, members, reason, bytes, .. } => {
+                let shard = self.check_quorums(*id);
+                assert!(self.awaited().all(|(other, _)| other != *id), "one change: {action:?}");
+                self.check_no_split(shard, action);
+                if !shard.has(members) || shard.splits.len() != self.listed_splits(*id) {
+                    return assert!(self.is_lossy, "one change: stale {action:?}");
+                }
+                assert!(shard.can_split(), "one change: impossible {action:?}");
+                assert_eq!(*bytes, shard.bytes, "old report: {action:?}");
+                self.check_split(shard, *reason, action);
+            }
             Action::Transfer { shard, .. } => {
-                self.check_quorums(*shard);
+                assert!(!self.awaits_split(*shard), "one change: {action:?}");
+                self.check_no_split(self.check_quorums(*shard), action);
                 let start = self.now.saturating_sub(Duration::from_secs(600));
                 let is_repeat = (self.history.iter().rev())
                     .take_while(|(at, _)| *at > start.max(self.planner_since))
@@ -62,11 +81,63 @@ impl World {
     /// The shards and targets of the moves that the planner has ordered and waits for.
     fn awaited(&self) -> impl Iterator<Item = (ShardId, usize)> {
         self.orders.iter().filter_map(|order| match order {
-            (_, Action::Move { shard, to, members, .. }, true) => {
+            Order { action: Action::Move { shard, to, members, .. }, is_awaited: true, .. } => {
                 self.shards[shard.0 as usize].has(members).then(|| (*shard, index(to)))
             }
             _ => None,
         })
+    }
+
+    /// The shards whose splits the planner has ordered and waits for.
+    fn awaited_splits(&self) -> impl Iterator<Item = ShardId> {
+        self.orders.iter().filter_map(|order| match order {
+            Order { action: Action::Split { shard, .. }, is_awaited: true, .. } => {
+                // An earlier order that has timed out may have overtaken this one.
+                (self.shards[shard.0 as usize].splits.len() == order.splits_known).then_some(*shard)
+            }
+            _ => None,
+        })
+    }
+
+    fn awaits_split(&self, id: ShardId) -> bool {
+        self.awaited_splits().any(|other| other == id)
+    }
+
+    /// A split whose order has timed out, or came from the previous planner, is in no report yet.
+    fn may_be_unknown_split(&self, shard: &Shard) -> bool {
+        shard.is_split_unanswered && self.now <= shard.split_at + self.lag()
+    }
+
+    fn check_no_split(&self, shard: &Shard, action: &Action) {
+        assert!(!shard.is_splitting || self.may_be_unknown_split(shard), "one change: {action:?}");
+    }
+
+    fn check_size(&self, shard: &Shard, bytes: u64, action: &Action) {
+        assert!(bytes == shard.bytes || self.may_be_unknown_split(shard), "old report: {action:?}");
+    }
+
+    fn check_split(&self, shard: &Shard, reason: SplitReason, action: &Action) {
+        let nodes = shard.nodes();
+        let mut others = self.awaited_splits().map(|id| &self.shards[id.0 as usize]);
+        // A repair may have changed the members of a shard whose split will be refused.
+        let is_shared = |other: &Shard| {
+            other.running_since + self.lag() < self.now
+                && other.nodes().iter().any(|node| nodes.contains(node))
+        };
+        assert!(!others.any(is_shared), "a node has two splits: {action:?}");
+        let hosted = |node| {
+            self.shards.iter().filter(|it| it.members.iter().any(|m| m.node == node)).count()
+        };
+        assert!(nodes.iter().all(|node| hosted(*node) < 64), "space: too many replicas {action:?}");
+        let unknown = self.shards.iter().filter(|it| self.may_be_unknown_split(it)).count();
+        let shards = self.shards.len() + self.awaited_splits().count() - unknown;
+        let is_needed = match reason {
+            SplitReason::FewShards => 3 * shards < 8 * self.map.nodes.len(),
+            SplitReason::LargeShard => {
+                nodes.iter().any(|n| 8 * shard.bytes > self.nodes[*n].capacity)
+            }
+        };
+        assert!(is_needed && shard.bytes >= 64 << 20, "needless split: {action:?}");
     }
 
     fn check_majority(&self, id: ShardId) {

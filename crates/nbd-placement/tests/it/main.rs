@@ -5,4 +5,5 @@
 mod checks;
 mod rules;
 mod simulation;
+mod splits;
 mod world;

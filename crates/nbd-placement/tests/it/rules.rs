@@ -8,7 +8,7 @@ use nbd_placement::{Action, zone_allows};
 use crate::world::{GIB, HOT, World, name};
 
 /// One node of 1,000 GiB for each entry of `zones`, and shards of 10 GiB.
-fn cluster(zones: &[usize], shards: &[[usize; 3]]) -> World {
+pub(crate) fn cluster(zones: &[usize], shards: &[[usize; 3]]) -> World {
     let mut world = World::new(0);
     for &zone in zones {
         world.join(zone, 1000 * GIB);
@@ -20,7 +20,7 @@ fn cluster(zones: &[usize], shards: &[[usize; 3]]) -> World {
 }
 
 /// Runs the cluster, and describes all actions except transfers.
-fn run(world: &mut World, seconds: u64) -> Vec<String> {
+pub(crate) fn run(world: &mut World, seconds: u64) -> Vec<String> {
     let first = world.history.len();
     world.run(seconds);
     let actions = world.history[first..].iter().filter_map(|(_, action)| match action {
@@ -28,17 +28,18 @@ fn run(world: &mut World, seconds: u64) -> Vec<String> {
             Some(format!("{} {shard} {from}>{to}", reason.as_str()))
         }
         Action::Cancel { shard, reason, .. } => Some(format!("{} {shard}", reason.as_str())),
+        Action::Split { shard, reason, .. } => Some(format!("{} {shard}", reason.as_str())),
         Action::Forget { node } => Some(format!("forget {node}")),
         Action::Transfer { .. } => None,
     });
     actions.collect()
 }
 
-fn obstacles(world: &World) -> Vec<&'static str> {
+pub(crate) fn obstacles(world: &World) -> Vec<&'static str> {
     world.plan.obstacles.iter().map(|obstacle| obstacle.kind()).collect()
 }
 
-const NOTHING: [&str; 0] = [];
+pub(crate) const NOTHING: [&str; 0] = [];
 
 /// Shard 0 moves slowly from node 2 to node 3. Shard 1 has more writes.
 fn balancing() -> World {

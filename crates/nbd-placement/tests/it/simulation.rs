@@ -1,4 +1,5 @@
 //! A cluster with unequal disks, zones and shards grows to 100 nodes, and then suffers faults.
+//! With an odd seed, it begins with 3 nodes and 1 shard.
 //!
 //! `CINDERBLOCK_SEED` is one seed, or a range such as `0..200`.
 
@@ -6,12 +7,13 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use nbd_model::MoveReason;
+use nbd_model::{MoveReason, Placement};
 use nbd_placement::Action;
 use nbd_planted::{Fault, plant};
 use rand::RngExt;
+use rand::rngs::StdRng;
 
-use crate::world::{GIB, HOT, World, index};
+use crate::world::{GIB, HOT, Node, Shard, World, index};
 
 struct Simulation {
     world: World,
@@ -30,11 +32,20 @@ struct Figures {
     repair_delay: Duration,
 }
 
+/// No family grows beyond an eighth of the smallest disk.
+const FAMILY_MAX: u64 = 125 * GIB;
+
+/// Most families are small, and most bytes are in the large ones.
+fn new_family(rng: &mut StdRng) -> u64 {
+    let scale = GIB >> 3 << rng.random_range(0..9);
+    rng.random_range(scale..2 * scale)
+}
+
 impl Simulation {
     fn new(seed: u64) -> Self {
         let mut world = World::new(seed);
         world.map.replace_after = Duration::from_secs(120);
-        let (founders, shards) = if seed.is_multiple_of(2) { (3, 64) } else { (12, 256) };
+        let (founders, shards) = [(12, 256), (3, 1), (3, 64), (3, 1)][(seed % 4) as usize];
         let zones = [3, 4, 6, 1000][world.rng.random_range(0..4)];
         for node in 0..founders {
             world.join(node % zones, 2000 * GIB);
@@ -43,7 +54,17 @@ impl Simulation {
             let nodes = [0, 1, 2].map(|offset| (shard + offset) % founders);
             let bytes = world.rng.random_range(4 * GIB..32 * GIB);
             let writes = world.rng.random_range(0..40u64).pow(2);
-            world.add_shard(&nodes, bytes).writes = writes;
+            // The 64 shards have one family each, so that they stay few.
+            let count = [(1, 100), (256, 1)].iter().find(|it| it.0 == shards).map_or(0, |it| it.1);
+            let families: Vec<_> = (0..count).map(|_| new_family(&mut world.rng)).collect();
+            let bytes = if families.is_empty() { bytes } else { families.iter().sum() };
+            let shard = world.add_shard(&nodes, bytes);
+            (shard.writes, shard.families) = (writes, families);
+        }
+        // As after an upgrade, the first join finds one shard that was never split.
+        if seed % 4 == 3 {
+            world.map.placement = Placement::Manual;
+            return Self { world, zones, figures: Figures::default() };
         }
         world.settle();
         Self { world, zones, figures: Figures::default() }
@@ -77,13 +98,21 @@ impl Simulation {
             let (start, first) = (self.world.now, self.world.nodes.len());
             let count = self.world.rng.random_range(1..=first / 4 + 1).min(size - first);
             let joined: Vec<_> = (0..count).map(|_| self.add_node()).collect();
-            self.world.settle();
-            let moves = self.moves(start);
-            let first_move = moves.first().map_or(Duration::ZERO, |(at, ..)| *at);
-            assert!(first_move.as_secs() <= 30, "the first move came after {first_move:?}");
-            self.figures.first_move = self.figures.first_move.max(first_move);
+            let world = &mut self.world;
+            (world.map.placement, world.moved_bytes) = (Placement::Auto, 0);
+            if world.shards.iter().any(Shard::can_split) && world.rng.random_bool(0.3) {
+                world.is_lossy = true;
+                world.run(200);
+                world.calm_down();
+                world.settle();
+            } else {
+                world.settle();
+                let first_move = self.moves(start).first().map_or(Duration::ZERO, |(at, ..)| *at);
+                assert!(first_move.as_secs() <= 30, "the first move came after {first_move:?}");
+                self.figures.first_move = self.figures.first_move.max(first_move);
+            }
 
-            let moved = moves.iter().map(|(.., bytes)| *bytes as f64).sum::<f64>();
+            let moved = self.world.moved_bytes as f64;
             let fair = joined.iter().map(|node| self.fair_part(*node)).sum::<f64>();
             // A fair part can be smaller than one shard.
             let shard = self.world.shards.iter().map(|shard| shard.bytes).max().unwrap() as f64;
@@ -106,19 +135,30 @@ impl Simulation {
         data * nodes[node].capacity as f64 * (0..3).map(level).fold(0.0, f64::max).min(1.0 / own)
     }
 
-    /// Shards grow unevenly, up to an eighth of the smallest disk.
+    /// Families grow unevenly, and new ones appear.
     fn write_data(&mut self) {
         let world = &mut self.world;
         if world.nodes.iter().all(|node| node.fill() < 60.0) {
-            for shard in &mut world.shards {
-                let grown = shard.bytes / 100 * world.rng.random_range(90..140);
-                shard.bytes = grown.min(125 * GIB);
-            }
+            world.shards.iter_mut().for_each(|shard| write(shard, &mut world.rng));
             world.settle();
         }
     }
 
+    /// Only a lack of families or the limit of a node may leave a split undone.
+    fn check_splits(&self) {
+        let World { nodes, shards, map, .. } = &self.world;
+        for (number, shard) in shards.iter().enumerate().filter(|(_, shard)| shard.can_split()) {
+            let homes = shard.members.iter().map(|member| &nodes[member.node]);
+            if homes.clone().all(|node| node.replicas.len() < 64) {
+                assert!(3 * shards.len() >= 8 * map.nodes.len(), "{} shards", shards.len());
+                let smallest = homes.map(|node| node.capacity).min().unwrap();
+                assert!(8 * shard.bytes <= smallest, "shard {number} is too large");
+            }
+        }
+    }
+
     fn check_balance(&mut self) {
+        self.check_splits();
         let (world, listed) = (&self.world, self.world.listed());
         let leaderships: Vec<_> = (0..world.nodes.len()).map(|n| world.leaderships(n)).collect();
         for &number in &listed {
@@ -198,9 +238,13 @@ impl Simulation {
         self.world.settle();
     }
 
-    /// Other programs nearly fill most disks, so that space limits the moves.
+    /// Other programs nearly fill most disks, so that space limits the moves. Splits are due too.
     fn chaos(&mut self, steps: usize) {
         let world = &mut self.world;
+        for shard in world.shards.iter_mut().filter(|shard| shard.can_split()) {
+            write(shard, &mut world.rng);
+        }
+        world.step();
         for node in &mut world.nodes {
             let used = node.capacity / 100 * world.rng.random_range(72..92);
             node.other_bytes = used.saturating_sub(node.used());
@@ -253,14 +297,35 @@ impl Simulation {
     }
 }
 
+fn write(shard: &mut Shard, rng: &mut StdRng) {
+    if shard.families.is_empty() {
+        shard.bytes = FAMILY_MAX.min(shard.bytes / 100 * rng.random_range(90..140));
+        return;
+    }
+    for family in &mut shard.families {
+        *family = FAMILY_MAX.min(*family / 100 * rng.random_range(90..120));
+    }
+    for _ in 0..rng.random_range(0..=2 + shard.families.len() / 8) {
+        shard.families.insert(rng.random_range(0..=shard.families.len()), new_family(rng));
+    }
+    shard.bytes = shard.families.iter().sum();
+}
+
 fn simulate(seed: u64, chaos_steps: usize) -> Figures {
     println!("CINDERBLOCK_SEED={seed}");
     let mut simulation = Simulation::new(seed);
     simulation.grow(30);
     simulation.false_alarms();
     simulation.grow(100);
+    let World { nodes, shards, .. } = &simulation.world;
+    let replicas = nodes.iter().map(|node| node.replicas.len());
+    let (fewest, most) = (replicas.clone().min().unwrap(), replicas.max().unwrap());
+    let fill = nodes.iter().map(Node::fill).sum::<f64>() / nodes.len() as f64;
+    println!("{} shards, {fewest} to {most} replicas on a node, fill {fill:.0} %", shards.len());
     simulation.lose_node();
+    let before = simulation.world.shards.len();
     simulation.chaos(chaos_steps);
+    println!("{} splits under faults", simulation.world.shards.len() - before);
     let Figures { first_move, above_zone, leader_gap, joins, repair_delay } = &simulation.figures;
     let worst = joins.iter().map(|(moved, fair)| moved / fair).fold(0.0, f64::max);
     let (moved, fair) = joins.iter().fold((0.0, 0.0), |sum, join| (sum.0 + join.0, sum.1 + join.1));
@@ -284,7 +349,7 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 
 #[test]
 fn a_cluster_grows_to_100_nodes_and_heals() {
-    (0..2).for_each(|seed| assert!(simulate(seed, 200).leader_gap <= 2));
+    (2..4).for_each(|seed| assert!(simulate(seed, 200).leader_gap <= 2));
 }
 
 #[test]

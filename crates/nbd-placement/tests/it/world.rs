@@ -1,6 +1,7 @@
 //! A model of nodes, disks, shards and copies around the real planner.
 //!
-//! A modelled shard rejects stale orders, and checks nothing else. So it hides no wrong decision.
+//! A modelled shard rejects stale orders and impossible splits, and checks nothing else. So it
+//! hides no wrong decision.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use nbd_model::cluster_map::REPLACE_AFTER_DEFAULT;
 use nbd_model::{
     ClusterMap, LogIndex, MapNode, MoveReason, NodeName, Placement, ReplicaAddresses, ReplicaId,
-    ShardId, Term,
+    ShardId, ShardOrigin, Term,
 };
 use nbd_placement::{
     Action, MemberReport, MoveReport, NodeReport, Plan, Planner, REPORT_INTERVAL, ReplicaReport,
@@ -35,11 +36,22 @@ pub(crate) struct World {
     pub copied_per_step: u64,
     pub plan: Plan,
     pub history: Vec<(Duration, Action)>,
-    /// Each order on its way, with its arrival, and whether the current planner waits for it.
-    pub orders: Vec<(Duration, Action, bool)>,
+    /// The size of all moves that have begun.
+    pub moved_bytes: u64,
+    pub orders: Vec<Order>,
     reports: Vec<(Duration, NodeReport)>,
     is_calming: bool,
     last_id: u64,
+}
+
+/// An order on its way.
+pub(crate) struct Order {
+    pub arrival: Duration,
+    pub action: Action,
+    /// The current planner waits for the answer.
+    pub is_awaited: bool,
+    /// For a split, the earlier ones that the map had.
+    pub splits_known: usize,
 }
 
 #[derive(Default)]
@@ -57,6 +69,8 @@ pub(crate) struct Node {
     /// Copies to the node make no progress.
     pub is_stuck: bool,
     pub refuses: bool,
+    /// The node runs no checkpoint, so it does not create the shard of a split.
+    pub is_slow: bool,
     pub is_cordoned: bool,
     pub heard_at: Duration,
 }
@@ -72,6 +86,15 @@ pub(crate) struct Shard {
     /// When the shard got or lost its leader.
     pub leader_since: Duration,
     pub preferred: Vec<NodeName>,
+    /// The proportions of the families, in the order of their hashes.
+    pub families: Vec<u64>,
+    pub splits: Vec<usize>,
+    pub is_splitting: bool,
+    pub split_at: Duration,
+    /// The planner got no answer to the last split.
+    pub is_split_unanswered: bool,
+    /// The nodes that still store the last split's new shard as a part of this one.
+    undivided: Vec<usize>,
     term: u64,
     applied: u64,
 }
@@ -110,6 +133,7 @@ impl World {
             copied_per_step: 100 * GIB,
             plan: Plan::default(),
             history: Vec::new(),
+            moved_bytes: 0,
             orders: Vec::new(),
             reports: Vec::new(),
             is_calming: false,
@@ -165,7 +189,7 @@ impl World {
     pub(crate) fn change_planner(&mut self) {
         (self.planner, self.planner_since) = (Planner::new(self.now), self.now);
         self.nodes.iter_mut().for_each(|node| node.heard_at = node.heard_at.max(self.now));
-        self.orders.iter_mut().for_each(|(_, _, is_awaited)| *is_awaited = false);
+        self.orders.iter_mut().for_each(|order| order.is_awaited = false);
     }
 
     /// Ends the losses. The checks stay lenient until all late messages and retries are over.
@@ -195,6 +219,7 @@ impl World {
             self.step();
             let is_idle = self.plan.actions.is_empty()
                 && self.plan.running.is_empty()
+                && self.plan.splitting.is_empty()
                 && self.reports.is_empty()
                 && self.orders.is_empty();
             idle_steps = if is_idle { idle_steps + 1 } else { 0 };
@@ -210,7 +235,9 @@ impl World {
     pub(crate) fn step(&mut self) {
         self.now += REPORT_INTERVAL;
         self.deliver_orders();
+        (0..self.shards.len()).for_each(|shard| self.divide(shard));
         (0..self.shards.len()).for_each(|shard| self.advance(shard));
+        (0..self.shards.len()).for_each(|shard| self.finish_split(shard));
         self.delete_replicas();
         self.send_reports();
         self.plan = self.planner.plan(self.now, &self.map);
@@ -223,8 +250,14 @@ impl World {
                 self.planner.failed(self.now, &action);
             }
             if !times_out || self.happens(0.5) {
-                let arrival = self.arrival();
-                self.orders.push((arrival, action, !times_out));
+                let (mut arrival, mut splits_known) = (self.arrival(), 0);
+                if let Action::Split { shard, .. } = action {
+                    splits_known = self.listed_splits(shard);
+                    if !times_out && self.happens(0.2) {
+                        arrival = self.now + REPORT_INTERVAL * self.rng.random_range(2..=8);
+                    }
+                }
+                self.orders.push(Order { arrival, action, is_awaited: !times_out, splits_known });
             }
         }
     }
@@ -239,21 +272,24 @@ impl World {
     }
 
     fn deliver_orders(&mut self) {
-        let due: Vec<_> = self.orders.extract_if(.., |(at, ..)| *at <= self.now).collect();
-        for (_, action, is_awaited) in due {
-            if self.obey(action.clone()).is_none() && is_awaited {
-                self.planner.failed(self.now, &action);
+        let due: Vec<_> = self.orders.extract_if(.., |order| order.arrival <= self.now).collect();
+        for order in due {
+            if self.obey(&order).is_none() && order.is_awaited {
+                self.planner.failed(self.now, &order.action);
             }
         }
     }
 
     /// `None` is a refusal.
-    fn obey(&mut self, action: Action) -> Option<()> {
-        match action {
+    fn obey(&mut self, order: &Order) -> Option<()> {
+        match order.action.clone() {
             Action::Move { shard, members, old, from, to, reason, .. } => {
                 let (shard, target) = (shard.0 as usize, &self.nodes[index(&to)]);
                 let hosts = target.is_up() && !target.refuses && self.map.nodes.contains_key(&to);
-                self.shards[shard].leader.filter(|_| hosts && self.shards[shard].has(&members))?;
+                let is_current =
+                    self.shards[shard].has(&members) && !self.shards[shard].is_splitting;
+                self.shards[shard].leader.filter(|_| hosts && is_current)?;
+                self.moved_bytes += self.shards[shard].bytes;
                 assert!(self.shards[shard].running.is_none(), "one move: shard {shard} has two");
                 let (new, reason) = (self.add_member(shard, index(&to), false), Some(reason));
                 let running = MoveReport { old, new, from, to, reason, is_outpaced: false };
@@ -266,6 +302,22 @@ impl World {
                 shard.running.take_if(|running| running.new == new)?;
                 shard.members.retain(|member| member.id != new);
             }
+            Action::Split { shard: id, members, .. } => {
+                let (number, is_overloaded) = (id.0 as usize, self.happens(0.15));
+                let shard = &self.shards[number];
+                let is_ready = |node: &usize| {
+                    let is_divided = !shard.undivided.contains(node);
+                    is_divided && self.nodes[*node].runs(number) && !self.nodes[*node].refuses
+                };
+                let is_current = shard.has(&members) && shard.splits.len() == order.splits_known;
+                let is_possible = shard.can_split() && shard.nodes().iter().all(is_ready);
+                shard.leader.filter(|_| is_current && is_possible && !is_overloaded)?;
+                self.split(number);
+                self.shards[number].is_split_unanswered = !order.is_awaited;
+                if order.is_awaited {
+                    self.list_split(number);
+                }
+            }
             Action::Transfer { shard, replica, .. } => {
                 let shard = &mut self.shards[shard.0 as usize];
                 let node = shard.leader.and_then(|_| shard.node_of(replica))?;
@@ -276,18 +328,78 @@ impl World {
         Some(())
     }
 
+    /// Applies the entry of a split, at the median of the bytes.
+    pub(crate) fn split(&mut self, number: usize) {
+        let new = self.shards.len();
+        let old = &mut self.shards[number];
+        let total: u64 = old.families.iter().sum();
+        let above = |first: usize| old.families[first..].iter().sum::<u64>();
+        let first =
+            (1..old.families.len()).min_by_key(|it| total.abs_diff(2 * above(*it))).unwrap();
+        let part = |whole| u128::from(whole) * u128::from(above(first)) / u128::from(total);
+        let [bytes, writes] = [old.bytes, old.writes].map(|it| u64::try_from(part(it)).unwrap());
+        (old.bytes, old.writes) = (old.bytes - bytes, old.writes - writes);
+        (old.is_splitting, old.split_at) = (true, self.now);
+        old.undivided = old.nodes();
+        old.applied += 1;
+        old.splits.push(new);
+        let shard = Shard {
+            bytes,
+            writes,
+            members: old.members.clone(),
+            leader_since: self.now,
+            preferred: old.preferred.clone(),
+            families: old.families.split_off(first),
+            ..Shard::default()
+        };
+        self.shards.push(shard);
+    }
+
+    /// Enters the last split of a shard into the map.
+    pub(crate) fn list_split(&mut self, number: usize) {
+        let shard = shard_id(*self.shards[number].splits.last().unwrap());
+        let (parent, root) = (shard_id(number), ShardId(0));
+        self.map.add_split(ShardOrigin { shard, parent, root, first_hash: 1 });
+    }
+
+    pub(crate) fn listed_splits(&self, shard: ShardId) -> usize {
+        self.map.origins.values().filter(|origin| origin.parent == shard).count()
+    }
+
+    /// Runs the checkpoints that create the new shard of a split.
+    fn divide(&mut self, number: usize) {
+        for node in std::mem::take(&mut self.shards[number].undivided) {
+            if !self.nodes[node].is_up() || self.nodes[node].is_slow || self.happens(0.3) {
+                self.shards[number].undivided.push(node);
+                continue;
+            }
+            for part in [number, *self.shards[number].splits.last().unwrap()] {
+                self.nodes[node].replicas.insert(part, self.shards[part].bytes);
+            }
+        }
+    }
+
+    fn finish_split(&mut self, number: usize) {
+        let shard = &self.shards[number];
+        let Some(&new) = shard.splits.last().filter(|_| shard.is_splitting) else { return };
+        let are_led = shard.leader.is_some() && self.shards[new].leader.is_some();
+        if are_led && self.map.shards.contains_key(&shard_id(new)) && !self.happens(0.3) {
+            self.shards[number].is_splitting = false;
+        }
+    }
+
     fn advance(&mut self, number: usize) {
         let shard = &mut self.shards[number];
         shard.applied += 1;
         let voters = shard.members.iter().filter(|member| member.is_voter).map(|voter| voter.node);
-        let live: Vec<_> = voters.clone().filter(|node| self.nodes[*node].is_up()).collect();
+        let live: Vec<_> = voters.clone().filter(|node| self.nodes[*node].runs(number)).collect();
         if live.len() * 2 <= voters.count() {
             return shard.elect(None, self.now);
         }
         if shard.leader.is_none_or(|leader| !live.contains(&leader)) {
             shard.elect(Some(live[self.rng.random_range(0..live.len())]), self.now);
         }
-        for node in live {
+        for node in live.into_iter().filter(|node| !shard.undivided.contains(node)) {
             self.nodes[node].replicas.insert(number, shard.bytes);
         }
         let Some(running) = &mut shard.running else { return };
@@ -335,7 +447,13 @@ impl World {
         }
         let due: Vec<_> = self.reports.extract_if(.., |(at, _)| *at <= self.now).collect();
         // Late reports come after the current ones.
-        for (_, report) in due.into_iter().rev() {
+        for (_, mut report) in due.into_iter().rev() {
+            report.led.retain(|led| self.map.shards.contains_key(&led.shard));
+            for led in report.led.iter().filter(|led| led.is_splitting) {
+                if led.splits.len() == self.shards[led.shard.0 as usize].splits.len() {
+                    self.list_split(led.shard.0 as usize);
+                }
+            }
             self.nodes[index(&report.node)].heard_at = self.now;
             self.planner.report(self.now, report);
         }
@@ -351,11 +469,11 @@ impl World {
             capacity_bytes: node.capacity,
             free_bytes: node.capacity.saturating_sub(node.used()),
             replicas: node.replicas.iter().map(replica).collect(),
-            led: led.map(|shard| self.shard_report(*shard, cordoned)).collect(),
+            led: led.map(|shard| self.shard_report(*shard, number, cordoned)).collect(),
         }
     }
 
-    fn shard_report(&self, number: usize, cordoned: &[NodeName]) -> ShardReport {
+    fn shard_report(&self, number: usize, leader: usize, cordoned: &[NodeName]) -> ShardReport {
         let shard = &self.shards[number];
         let member = |&Member { id, node, is_voter }| {
             let down_since = self.nodes[node].down_since;
@@ -363,7 +481,7 @@ impl World {
                 replica: id,
                 node: name(node),
                 is_voter,
-                has_caught_up: is_voter && down_since.is_none(),
+                has_caught_up: is_voter && self.nodes[node].runs(number),
                 silent_for: down_since.map(|since| self.now - since.max(shard.leader_since)),
             }
         };
@@ -371,12 +489,19 @@ impl World {
             shard: shard_id(number),
             term: Term(shard.term),
             applied: LogIndex(shard.applied),
-            bytes: shard.bytes,
+            bytes: if shard.undivided.contains(&leader) {
+                self.nodes[leader].replicas[&number]
+            } else {
+                shard.bytes
+            },
             writes_per_second: shard.writes,
             members: shard.members.iter().map(member).collect(),
             moves: shard.running.iter().cloned().collect(),
             cordoned: cordoned.to_vec(),
             preferred_leaders: shard.preferred.clone(),
+            splits: shard.splits.iter().copied().map(shard_id).collect(),
+            is_splitting: shard.is_splitting,
+            can_split: shard.can_split(),
         }
     }
 }
@@ -384,6 +509,10 @@ impl World {
 impl Node {
     pub(crate) fn is_up(&self) -> bool {
         self.down_since.is_none()
+    }
+
+    fn runs(&self, shard: usize) -> bool {
+        self.is_up() && self.replicas.contains_key(&shard)
     }
 
     pub(crate) fn used(&self) -> u64 {
@@ -402,6 +531,13 @@ impl Shard {
 
     pub(crate) fn nodes(&self) -> Vec<usize> {
         self.members.iter().map(|member| member.node).collect()
+    }
+
+    pub(crate) fn can_split(&self) -> bool {
+        self.families.len() > 1
+            && !self.is_splitting
+            && self.members.iter().all(|it| it.is_voter)
+            && self.running.is_none()
     }
 
     pub(crate) fn elect(&mut self, leader: Option<usize>, now: Duration) {

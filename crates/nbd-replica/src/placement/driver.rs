@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use nbd_model::{ClusterMap, MoveReason, NodeName, Placement, ReplicaId, ShardId};
-use nbd_placement::{Action, Obstacle};
+use nbd_placement::{Action, Obstacle, SplitReason};
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::{v1, with_timeout};
 use nbd_service::tasks::TaskSet;
@@ -38,6 +38,9 @@ pub(crate) fn describe_metrics() {
     for reason in MoveReason::ALL.map(MoveReason::as_str) {
         counter!("placement_actions_total", "action" => "move", "reason" => reason).increment(0);
     }
+    for reason in SplitReason::ALL.map(SplitReason::as_str) {
+        counter!("placement_actions_total", "action" => "split", "reason" => reason).increment(0);
+    }
     counter!("placement_failures_total").increment(0);
     gauge!("placement_obstacles").set(0);
 }
@@ -45,9 +48,9 @@ pub(crate) fn describe_metrics() {
 impl PlannerService {
     /// Runs until it is dropped.
     pub(crate) async fn drive(self) {
-        let mut logged = BTreeSet::new();
+        let (mut logged, mut splits) = (BTreeSet::new(), TaskSet::new());
         loop {
-            let (obstacles, pause) = self.round().await.unwrap_or_else(|status| {
+            let (obstacles, pause) = self.round(&mut splits).await.unwrap_or_else(|status| {
                 if self.editor.leading().is_some() {
                     debug!(reason = status.message(), "cannot plan");
                 }
@@ -59,12 +62,15 @@ impl PlannerService {
             for obstacle in obstacles.iter().filter(|obstacle| logged.insert(obstacle.kind())) {
                 warn!(reason = %obstacle, "the planner is blocked: see `nbdctl cluster plan`");
             }
-            tokio::time::sleep(pause).await;
+            let next = Instant::now() + pause;
+            while let Ok(Some(_)) = tokio::time::timeout_at(next, splits.join_next()).await {}
+            tokio::time::sleep_until(next).await;
         }
     }
 
-    /// Returns the obstacles that need an operator, and the pause until the next round.
-    async fn round(&self) -> Result<(Vec<Obstacle>, Duration), Status> {
+    /// Returns the obstacles that need an operator, and the pause until the next round. Splits
+    /// outlast the round, because they can take so long that they would delay repairs.
+    async fn round(&self, splits: &mut TaskSet<()>) -> Result<(Vec<Obstacle>, Duration), Status> {
         self.follow_members().await?;
         if !self.live.follows_map() {
             return Ok((Vec::new(), PAUSE));
@@ -78,7 +84,9 @@ impl PlannerService {
         for action in plan.actions {
             if map.placement == Placement::Auto || matches!(action, Action::Cancel { .. }) {
                 planner.started(self.now(), &action);
-                orders.spawn(self.clone().carry_out(action, map.version));
+                let is_split = matches!(action, Action::Split { .. });
+                let tasks = if is_split { &mut *splits } else { &mut orders };
+                tasks.spawn(self.clone().carry_out(action, map.version));
             }
         }
         drop(planner);
@@ -116,7 +124,9 @@ impl PlannerService {
         let outcome =
             if result.is_ok() { "the planner has acted" } else { "a planned action failed" };
         let reason = shown.as_ref().map_or("removal", |shown| &shown.reason).to_owned();
-        if let Some(v1::PlannedAction { shard, from, to, bytes, .. }) = shown {
+        if let Action::Split { shard, leader, bytes, .. } = &action {
+            info!(action = name, reason, shard = shard.0, %leader, bytes, error, "{outcome}");
+        } else if let Some(v1::PlannedAction { shard, from, to, bytes, .. }) = shown {
             info!(action = name, reason, shard, from, to, bytes, error, "{outcome}");
         } else if let Action::Forget { node } = &action {
             info!(action = name, reason, %node, error, "{outcome}");
@@ -147,6 +157,9 @@ impl PlannerService {
             }
             Action::Cancel { shard, new, .. } => {
                 self.cancel(self.leader_of(*shard).await?, *shard, *new).await
+            }
+            Action::Split { shard, members, leader, .. } => {
+                self.split(*shard, leader, members).await.map(drop)
             }
             Action::Transfer { shard, replica, .. } => {
                 let (to, replica) = (self.identity.address(*shard), replica.get());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use nbd_model::{ClusterMap, LogIndex, MapNode, MoveReason, NodeName, Placement, ShardId, Term};
 use nbd_placement::{
     Action, MemberReport, MoveReport, NodeReport, Obstacle, Plan, Planner, ReplicaReport,
-    RunningMove, ShardReport,
+    RunningMove, RunningSplit, ShardReport, SplitReason,
 };
 use nbd_rpc::identity::{node_name, replica_id};
 use nbd_rpc::v1::planned_action::Kind;
@@ -38,6 +38,9 @@ fn shard(led: &v1::LedShard) -> Result<ShardReport, CallRefusal> {
         moves: led.moves.iter().map(running_move).collect::<Result<_, _>>()?,
         cordoned: names(&led.cordoned)?,
         preferred_leaders: names(&led.preferred_leaders)?,
+        splits: led.splits.iter().map(|origin| ShardId(origin.shard)).collect(),
+        is_splitting: led.is_splitting,
+        can_split: led.can_split,
     })
 }
 
@@ -80,6 +83,15 @@ pub(super) fn plan(map: &ClusterMap, planner: &Planner, now: Duration, plan: &Pl
         bytes: step.bytes,
         is_running: true,
     };
+    let splitting = |split: &RunningSplit| v1::PlannedAction {
+        kind: Kind::Split.into(),
+        shard: split.shard.0,
+        from: split.leader.to_string(),
+        to: split.leader.to_string(),
+        reason: split.reason.map_or("finishing", SplitReason::as_str).to_owned(),
+        bytes: split.bytes,
+        is_running: true,
+    };
     let obstacle = |obstacle: &Obstacle| v1::PlanObstacle {
         kind: obstacle.kind().to_owned(),
         shard: obstacle.shard().map(|shard| shard.0),
@@ -91,13 +103,13 @@ pub(super) fn plan(map: &ClusterMap, planner: &Planner, now: Duration, plan: &Pl
         Placement::Auto => v1::Placement::Auto,
         Placement::Paused => v1::Placement::Paused,
     };
-    let next = plan.actions.iter().filter_map(action);
+    let begun = plan.running.iter().map(running).chain(plan.splitting.iter().map(splitting));
     v1::Plan {
         map_version: map.version,
         placement: placement.into(),
         replace_after_ms: millis(map.replace_after),
         nodes: map.nodes.iter().map(node).collect(),
-        actions: plan.running.iter().map(running).chain(next).collect(),
+        actions: begun.chain(plan.actions.iter().filter_map(action)).collect(),
         obstacles: plan.obstacles.iter().map(obstacle).collect(),
     }
 }
@@ -110,6 +122,9 @@ pub(super) fn action(action: &Action) -> Option<v1::PlannedAction> {
         }
         Action::Cancel { shard, from, to, reason, .. } => {
             (Kind::Cancel, shard, from, to, reason.as_str(), 0)
+        }
+        Action::Split { shard, leader, reason, bytes, .. } => {
+            (Kind::Split, shard, leader, leader, reason.as_str(), *bytes)
         }
         Action::Transfer { shard, from, to, .. } => (Kind::Transfer, shard, from, to, "balance", 0),
         Action::Forget { .. } => return None,
@@ -129,6 +144,7 @@ pub(super) const fn action_name(action: &Action) -> &'static str {
     match action {
         Action::Move { .. } => "move",
         Action::Cancel { .. } => "cancel",
+        Action::Split { .. } => "split",
         Action::Transfer { .. } => "transfer",
         Action::Forget { .. } => "forget",
     }
