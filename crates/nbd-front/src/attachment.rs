@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU32;
 use std::time::Instant;
 
 use bytes::Bytes;
-use nbd_model::{Extent, Outcome, Rejection};
+use nbd_model::{Extent, Outcome, Rejection, ShardOrigin};
 use nbd_relay::{Grant, RequestFailure, Run};
 use nbd_service::trace::Span;
 use nbd_session::QueryId;
@@ -48,6 +48,8 @@ pub(crate) enum AttachError {
     Rejected(Rejection),
     /// The replica does not lead or did not respond.
     Unavailable,
+    /// A split has given the session to this shard.
+    Moved(ShardOrigin),
     Stopped,
 }
 
@@ -107,8 +109,8 @@ pub enum AttachmentEvent {
     /// Final event: an operator ended the session, or its volume was deleted. The session cannot be
     /// resumed. Unanswered mutations may have taken effect, but cannot do so later.
     Ended,
-    /// Final event: the replica no longer leads or is unreachable. Unanswered mutations may or may
-    /// not take effect.
+    /// Final event: the replica no longer leads or is unreachable, or a split has moved the volume.
+    /// Unanswered mutations may or may not take effect.
     Lost,
 }
 

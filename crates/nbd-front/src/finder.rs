@@ -14,12 +14,14 @@
 //!
 //! A watcher opens a stream, forwards each view, and reopens the stream when it is lost. `routes`
 //! derives the route from the views. `detour` leads the route through another node while the leader
-//! is unreachable.
+//! is unreachable. `temporary` has the routes to shards that a node reaches without a replica.
 
 mod detour;
 mod routes;
+mod temporary;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +33,7 @@ use nbd_rpc::{
     is_refusal, reason, v1, why_not_begun,
 };
 use nbd_service::{ClusterConfig, LiveCluster, tasks};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -44,6 +47,7 @@ use crate::shard_client::{NodeChannels, sleep_until};
 use crate::time::Backoff;
 
 pub use routes::{ConfiguredNode, MemberAddress, Routes, View};
+pub(crate) use temporary::TemporaryRoutes;
 
 /// Initial delay before a failed stream is reopened. The delay doubles up to [`BACKOFF_MAX`], and
 /// jitter shortens it by up to half.
@@ -51,6 +55,13 @@ pub const BACKOFF_MIN: Duration = Duration::from_millis(20);
 
 /// Maximum delay between attempts. Bounds how late a restarted node is noticed.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// How long a new watcher expects that its node lacks the shard. After a split, each node needs a
+/// checkpoint to create the new replica.
+const CREATION_MAX: Duration = Duration::from_secs(5);
+
+/// Replaces the backoff in that time, because clients wait for the new shard.
+const CREATION_POLL: Duration = Duration::from_millis(40);
 
 /// Timeout for a node to accept a stream and send its first view. A healthy node needs
 /// milliseconds. HTTP/2 pings detect a frozen node sooner than this.
@@ -63,12 +74,20 @@ const EVENTS_MAX: usize = 64;
 pub type Observer = Box<dyn FnMut(&ShardStatus, bool) + Send>;
 
 /// Tracks the routes to all shards of a cluster.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Finder {
-    /// Indexed by shard number.
-    shards: Vec<ShardFinder>,
+    shards: Arc<Mutex<BTreeMap<ShardId, ShardFinder>>>,
+    live: LiveCluster,
+    observer: Arc<dyn Fn(ShardId) -> Observer + Send + Sync>,
     links: NodeChannels,
     id_search: IdSearch,
+    stop: CancellationToken,
+}
+
+impl fmt::Debug for Finder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Finder").field("shards", &self.shards).finish_non_exhaustive()
+    }
 }
 
 /// Tracks the route to one shard.
@@ -99,13 +118,13 @@ pub struct ShardStatus {
 }
 
 impl Finder {
-    /// Starts leader discovery, and follows reloads of `live`. Cancel `stop` only after the last
-    /// session has ended, because closing a session needs a leader. `observer` creates each shard's
-    /// [`Observer`].
+    /// Starts leader discovery, and follows the nodes and the splits of `live`. Cancel `stop` only
+    /// after the last session has ended, because closing a session needs a leader. `observer`
+    /// creates each shard's [`Observer`].
     pub fn start(
         live: &LiveCluster,
         security: Security,
-        observer: impl Fn(ShardId) -> Observer,
+        observer: impl Fn(ShardId) -> Observer + Send + Sync + 'static,
         stop: &CancellationToken,
     ) -> Self {
         // Use separate connections, so that leader changes never queue behind session traffic.
@@ -120,13 +139,21 @@ impl Finder {
         let id_search =
             IdSearch::following(known, Box::new(move || nodes.current().grpc_addresses()));
         tasks::spawn(stop.clone().run_until_cancelled_owned(id_search.clone().follow()));
-        let shards = cluster.shard_map().shards().map(|(shard, _)| {
-            let (nodes, links) = (configured_nodes(&cluster, shard), links.clone());
-            let (task, finder) = ShardTask::new(&id_search, shard, nodes, links, observer(shard));
-            tasks::spawn(task.run(Some(live.clone()), stop.clone()));
-            finder
-        });
-        Self { shards: shards.collect(), links, id_search }
+        let (shards, observer) = (Arc::default(), Arc::new(observer));
+        let finder =
+            Self { shards, live: live.clone(), observer, links, id_search, stop: stop.clone() };
+        finder.start_all(&cluster);
+        let (following, mut live) = (finder.clone(), live.clone());
+        tasks::spawn(stop.clone().run_until_cancelled_owned(async move {
+            loop {
+                following.start_all(&*live.changed().await);
+            }
+        }));
+        finder
+    }
+
+    fn start_all(&self, cluster: &ClusterConfig) {
+        cluster.shard_map().shards().for_each(|(shard, _)| drop(self.shard(shard)));
     }
 
     /// The connections over which the nodes report their leaders.
@@ -144,28 +171,39 @@ impl Finder {
     /// Watches the route to the shard's leader. `None` for an unknown shard.
     #[must_use]
     pub fn route(&self, shard: ShardId) -> Option<watch::Receiver<Route>> {
-        Some(self.shard(shard)?.route.clone())
+        Some(self.shard(shard)?.route)
     }
 
     /// Watches the shard's NBD servers, listed best first. `None` for an unknown shard.
     #[must_use]
     pub fn servers(&self, shard: ShardId) -> Option<watch::Receiver<Vec<NbdAddress>>> {
-        Some(self.shard(shard)?.servers.clone())
+        Some(self.shard(shard)?.servers)
     }
 
     /// Watches the shard's discovery status. `None` for an unknown shard.
     #[must_use]
     pub fn status(&self, shard: ShardId) -> Option<watch::Receiver<ShardStatus>> {
-        Some(self.shard(shard)?.status.clone())
+        Some(self.shard(shard)?.status)
     }
 
-    /// Watches the discovery status of every shard, in shard order.
+    /// Watches the discovery status of every shard that is known now, in shard order.
     pub fn statuses(&self) -> impl Iterator<Item = watch::Receiver<ShardStatus>> {
-        self.shards.iter().map(|shard| shard.status.clone())
+        let all: Vec<_> = self.shards.lock().values().map(|shard| shard.status.clone()).collect();
+        all.into_iter()
     }
 
-    fn shard(&self, shard: ShardId) -> Option<&ShardFinder> {
-        self.shards.get(usize::try_from(shard.0).ok()?)
+    /// Starts the shard's task if necessary, because the caller may have learned of a split first.
+    fn shard(&self, shard: ShardId) -> Option<ShardFinder> {
+        let cluster = self.live.current();
+        cluster.shard_map().nodes_of(shard)?;
+        let start = || {
+            let (nodes, links) = (configured_nodes(&cluster, shard), self.links.clone());
+            let observer = (self.observer)(shard);
+            let (task, finder) = ShardTask::new(&self.id_search, shard, nodes, links, observer);
+            tasks::spawn(task.run(Some(self.live.clone()), self.stop.clone()));
+            finder
+        };
+        Some(self.shards.lock().entry(shard).or_insert_with(start).clone())
     }
 }
 
@@ -434,7 +472,7 @@ impl Watcher {
     async fn run(self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut outage = Outage::default();
-        let mut has_served = false;
+        let (mut has_served, began) = (false, Instant::now());
         loop {
             let mut views = 0_u64;
             let Err(error) = self.follow(&mut views).await;
@@ -446,6 +484,12 @@ impl Watcher {
                 backoff.reset();
                 outage = Outage::default();
             }
+            let is_absent = matches!(&error, WatchError::Status(status)
+                if why_not_begun(status) == Some(v1::NotBegun::ShardNotHosted));
+            if is_absent && !has_served && began.elapsed() < CREATION_MAX {
+                tokio::time::sleep(CREATION_POLL).await;
+                continue;
+            }
             let why = error.to_string();
             if let WatchError::Status(status) = &error
                 && why_not_begun(status) == Some(v1::NotBegun::OtherCluster)
@@ -454,8 +498,6 @@ impl Watcher {
             }
             if outage.is_news(&why, error.is_refusal()) {
                 let (shard, address) = (self.shard, &self.source.address);
-                let is_absent = matches!(&error, WatchError::Status(status)
-                    if why_not_begun(status) == Some(v1::NotBegun::ShardNotHosted));
                 if has_served && is_absent {
                     debug!(%shard, address, "the node's replica has moved away");
                 } else if self.source.forwarded {

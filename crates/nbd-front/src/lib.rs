@@ -13,10 +13,10 @@
 //!  group task or Finder ──────────────────── Route (watch) ─┘
 //! ```
 //!
-//! To serve NBD, create one [`ClusterAccess`] and a [`ShardClient`] per shard, build a [`Front`],
-//! and run a [`Listener`]. The caller supplies each shard's leader over a watch channel of
-//! [`Route`]s. A node gets routes from the shard's group, a load balancer from a [`Finder`]. A load
-//! balancer may instead [splice](Front::splicing) clients to the NBD servers of replicas.
+//! To serve NBD, build a [`Front`], give it [shards](ServedShards), and run a [`Listener`]. Each
+//! shard's [`ShardClient`] learns the leader from a watch channel of [`Route`]s. A node gets routes
+//! from the shard's group, a load balancer from a [`Finder`]. A load balancer may instead
+//! [splice](Front::splicing) clients to the NBD servers of replicas.
 //!
 //! - `nbd`: connections, handshake, requests and replies.
 //! - `shard_client`: sends requests to a shard's leader. `route`: the leader's location.
@@ -57,12 +57,12 @@ pub use buffer_pool::{BufferPool, PooledBuffer, SharedBufferPool};
 pub use finder::{Finder, ShardFinder, ShardStatus};
 pub use local::{
     AttachRequest, BoxFuture, Described, LocalAttachment, LocalReplica, SnapshotDescription,
-    WriterReport, WriterState,
+    Subject, WriterReport, WriterState,
 };
 pub use nbd::{
     ConnectionLimit, Front, HandOffController, Listener, MalformedSnapshot, Offer, OfferError,
     OfferKind, PreparedConnection, SESSION_SNAPSHOT_BYTES_MAX, SPLICED_SNAPSHOT_BYTES_MAX,
-    ServedShards, Takeover,
+    Takeover,
 };
 pub use nbd_rpc::{IdSearch, KnownCluster, ShardCountCheck};
 pub use output::Output;
@@ -70,8 +70,8 @@ pub use relay_stream::{ReceiveStatus, RelayStream};
 pub use route::{GroupStopped, LeaderAddress, NbdAddress, Route, RunError};
 pub use sessions::Sessions;
 pub use shard_client::{
-    ClientInfo, ClusterAccess, NodeChannels, SessionClient, SessionError, SessionEvent,
-    ShardClient, Signal, end_earlier_sessions, prepare_failovers,
+    ClientInfo, ClusterAccess, NodeChannels, ServedShards, SessionClient, SessionError,
+    SessionEvent, ShardClient, Signal, end_earlier_sessions,
 };
 pub use time::unix_time_ms;
 pub use volumes::{InvalidDefaultSize, check_default_size};

@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nbd_model::{Epoch, FormatLevel, Outcome, SessionId, VolumeId, VolumeInfo};
+use nbd_model::{Epoch, FormatLevel, Outcome, SessionId, ShardId, VolumeId, VolumeInfo};
 use nbd_relay::{Caller, Credit};
 use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
@@ -32,12 +32,24 @@ pub struct AttachRequest {
     pub caller: Caller,
 }
 
+/// What a call is about. If a split has taken that away, the leader answers [`RunError::Moved`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Subject {
+    /// The name or the id in the call itself.
+    Named,
+    /// This volume or snapshot, whichever shard owns its name.
+    Volume(VolumeId),
+    /// The whole shard, without what its first `splits_known` splits have taken.
+    Shard { splits_known: u32 },
+}
+
 /// What a shard knows about the name of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Described {
     Volume(Box<VolumeInfo>),
-    /// The name leads to this clone in another shard. The clone may be pending, or deleted already.
-    Redirect(VolumeId),
+    /// The name leads to this volume, which was last seen in this other shard. The volume may be a
+    /// pending clone, or deleted already.
+    Redirect(VolumeId, ShardId),
     Unknown,
 }
 
@@ -47,7 +59,7 @@ impl Described {
     pub fn volume(self) -> Option<Box<VolumeInfo>> {
         match self {
             Self::Volume(volume) => Some(volume),
-            Self::Redirect(_) | Self::Unknown => None,
+            Self::Redirect(..) | Self::Unknown => None,
         }
     }
 }
@@ -88,10 +100,14 @@ pub struct WriterReport {
 /// leader. The replica returns an error if it has lost leadership since.
 pub trait LocalReplica: fmt::Debug + Send + Sync {
     /// Proposes a command and waits for its outcome.
-    fn run(&self, command: Bytes) -> BoxFuture<'_, Result<Outcome, RunError>>;
+    fn run(&self, command: Bytes, subject: Subject) -> BoxFuture<'_, Result<Outcome, RunError>>;
 
     /// Looks up the current state of a volume by name.
-    fn describe<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Described, RunError>>;
+    fn describe<'a>(
+        &'a self,
+        name: &'a str,
+        subject: Subject,
+    ) -> BoxFuture<'a, Result<Described, RunError>>;
 
     /// Whether the replica knows that no volume has or can get `@` in its name. Unlike the other
     /// methods, this one also works in a replica that does not lead.
@@ -105,7 +121,7 @@ pub trait LocalReplica: fmt::Debug + Send + Sync {
     ) -> BoxFuture<'a, Result<Option<SnapshotDescription>, RunError>>;
 
     /// Lists the shard's current volumes, oldest first.
-    fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>>;
+    fn volumes(&self, subject: Subject) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>>;
 
     /// Looks up the format level, and the last single writer of `volume`.
     fn writer(&self, volume: VolumeId) -> BoxFuture<'_, Result<WriterState, RunError>>;

@@ -4,7 +4,7 @@
 //! - [`attach`]: runs the handshake and opens the session.
 //! - [`start_tls`]: the TLS handshake within it.
 //! - [`exports`]: lists, finds and creates volumes, and finds their snapshots.
-//! - [`look_up`]: finds the shard of a volume by its name. [`served`]: the shards to look in.
+//! - [`look_up`]: finds the shard of a volume by its name.
 //! - [`export_name`]: the suffixes `@ro` and `@single`. [`open`]: opens their sessions.
 //! - [`rules`]: what the client of another project may do with a volume.
 //! - [`connection`]: the transmission phase, one task per connection.
@@ -25,14 +25,12 @@ mod listener;
 mod look_up;
 mod open;
 mod rules;
-mod served;
 mod splice;
 mod start_tls;
 mod takeover;
 mod trace;
 
 use std::collections::HashMap;
-use std::num::NonZeroU32;
 
 use nbd_model::ShardId;
 use nbd_net::splice::Pipes;
@@ -40,13 +38,11 @@ use nbd_rpc::ShardCountCheck;
 use nbd_service::trace::Tracer;
 use nbd_service::{LiveCluster, Shutdown};
 use nbd_tls::Tls;
-use tokio::sync::watch;
 
-use self::splice::Splicing;
+use crate::finder::Finder;
 use crate::metrics::NbdMetrics;
-use crate::route::NbdAddress;
 use crate::sessions::Sessions;
-use crate::shard_client::ShardClient;
+use crate::shard_client::{ServedShards, ShardClient};
 
 pub use connection_limit::ConnectionLimit;
 pub use handover::{
@@ -54,17 +50,15 @@ pub use handover::{
     SPLICED_SNAPSHOT_BYTES_MAX,
 };
 pub use listener::Listener;
-pub use served::ServedShards;
 pub use takeover::{OfferError, PreparedConnection, Takeover};
 
 /// State shared by all connections of a process.
 #[derive(Debug)]
 pub struct Front {
-    pub(crate) shard_count: NonZeroU32,
     /// Set in a load balancer, which must have the same number of shards as the nodes.
     pub(crate) shard_count_check: Option<ShardCountCheck>,
     pub(crate) shards: ServedShards,
-    /// Read only during handshakes, for the policy on missing volumes.
+    /// Read only during handshakes, for the shards of names and the policy on missing volumes.
     pub(crate) cluster: LiveCluster,
     pub(crate) shutdown: Shutdown,
     pub(crate) handover: HandOffController,
@@ -76,7 +70,7 @@ pub struct Front {
     /// Pipes for spliced connections, including those taken over from another process.
     pub(crate) pipes: Pipes,
     /// Set in `splice` mode, which forwards bytes to a replica without decoding requests.
-    pub(crate) splicing: Option<Splicing>,
+    pub(crate) splicing: Option<Finder>,
 }
 
 impl Front {
@@ -92,9 +86,8 @@ impl Front {
     ) -> Self {
         let handover = HandOffController::new(&shutdown);
         Self {
-            shard_count: cluster.current().shard_count(),
             shard_count_check: None,
-            shards: ServedShards::new(shards, request_bytes_max),
+            shards: ServedShards::new(cluster.clone(), shards, request_bytes_max),
             cluster,
             shutdown,
             handover,
@@ -108,11 +101,11 @@ impl Front {
     }
 
     /// Enables `splice` mode: attaches each client to a replica and forwards its bytes within the
-    /// kernel. `servers` tracks each shard's NBD servers, best first. A client is disconnected when
+    /// kernel. `finder` tracks each shard's NBD servers, best first. A client is disconnected when
     /// its replica is lost.
     #[must_use]
-    pub fn splicing(self, servers: HashMap<ShardId, watch::Receiver<Vec<NbdAddress>>>) -> Self {
-        Self { splicing: Some(Splicing::new(servers)), ..self }
+    pub fn splicing(self, finder: Finder) -> Self {
+        Self { splicing: Some(finder), ..self }
     }
 
     /// Refuses new clients while `check` finds that the nodes have another number of shards.
@@ -133,7 +126,7 @@ impl Front {
         Self { tracer, ..self }
     }
 
-    /// The handle with which a node adds and removes shards.
+    /// The handle with which the process adds and removes shards.
     #[must_use]
     pub fn shards(&self) -> ServedShards {
         self.shards.clone()

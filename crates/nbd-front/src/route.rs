@@ -1,6 +1,6 @@
 //! Where a shard's leader is, and why it may not answer.
 
-use nbd_model::{NodeName, ReplicaId, Term};
+use nbd_model::{NodeName, ReplicaId, ShardOrigin, Term};
 use nbd_rpc::Callee;
 
 /// Where a shard's leader is, as far as this process knows.
@@ -78,6 +78,9 @@ pub enum RunError {
     /// The command may or may not have taken effect.
     #[error("leadership was lost meanwhile")]
     Lost,
+    /// Nothing changed: a split has given the subject of the call to this shard.
+    #[error("a split has moved the volume or its name to shard {}", .0.shard)]
+    Moved(ShardOrigin),
     #[error(transparent)]
     Stopped(#[from] GroupStopped),
 }

@@ -9,7 +9,7 @@ mod http;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use nbd_access::Principal;
@@ -45,6 +45,7 @@ pub(crate) struct SessionDetails {
     pub(crate) certificate: Option<Principal>,
     /// The volume's name, even if the client asked for the empty name.
     pub(crate) export: String,
+    /// The first shard. [`Meter::shard`] follows splits.
     pub(crate) shard: ShardId,
     pub(crate) volume: VolumeId,
     /// The id in the shard's log. `None` in `splice` mode, where only the replica knows the id.
@@ -69,6 +70,7 @@ impl From<&LeaderAddress> for BackendAddress {
 #[derive(Debug)]
 struct Record {
     details: SessionDetails,
+    shard: AtomicU32,
     since: Instant,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
@@ -93,6 +95,7 @@ impl Sessions {
     ) -> Meter {
         let since = Instant::now();
         let record = Arc::new(Record {
+            shard: AtomicU32::new(details.shard.0),
             details,
             since,
             received_bytes: AtomicU64::new(0),
@@ -158,6 +161,24 @@ impl Meter {
         self.metrics.sent_bytes.increment(bytes);
     }
 
+    pub(crate) fn shard(&self) -> ShardId {
+        ShardId(self.record.shard.load(Ordering::Relaxed))
+    }
+
+    /// Lists and counts the session in another shard from now on.
+    pub(crate) fn move_to(&mut self, shard: ShardId, metrics: &Arc<ShardMetrics>) {
+        self.record.shard.store(shard.0, Ordering::Relaxed);
+        self.leave_gauges();
+        self.metrics = Arc::clone(metrics);
+        metrics.sessions.increment(1.0);
+        metrics.requests_pending.increment(float(self.pending as u64));
+    }
+
+    fn leave_gauges(&self) {
+        self.metrics.sessions.decrement(1.0);
+        self.metrics.requests_pending.decrement(float(self.pending as u64));
+    }
+
     /// Records the session's back end, or `None` while it waits for a leader.
     pub(crate) fn attached(&self, at: Option<BackendAddress>) {
         let mut backend = self.record.backend.lock();
@@ -170,8 +191,7 @@ impl Meter {
 impl Drop for Meter {
     fn drop(&mut self) {
         self.sessions.records.lock().remove(&self.record.details.connection);
-        self.metrics.sessions.decrement(1.0);
-        self.metrics.requests_pending.decrement(float(self.pending as u64));
+        self.leave_gauges();
     }
 }
 

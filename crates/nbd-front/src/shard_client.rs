@@ -9,6 +9,7 @@
 //! - [`ShardClient`]: commands and lookups that need no session.
 //! - [`session`]: [`SessionClient`], which keeps a session attached across leader changes.
 //! - [`remote`]: attachments over relays ([`nbd_relay`]). A [`LocalReplica`] provides local ones.
+//! - [`served`]: the clients of all shards. [`splits`]: follows a volume to another one.
 //! - [`spare_relays`]: relays that are opened during an election.
 //! - [`status`]: a session's current leader, failovers and stalls.
 //! - [`wire`]: the gRPC calls. [`links`]: their connections.
@@ -19,8 +20,10 @@
 
 mod links;
 mod remote;
+mod served;
 mod session;
 mod spare_relays;
+mod splits;
 mod status;
 mod wire;
 
@@ -30,7 +33,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_access::Principal;
-use nbd_model::{FormatLevel, Outcome, Owner, ShardId, VolumeId, VolumeInfo, command};
+use nbd_model::{FormatLevel, Outcome, Owner, ShardId, ShardOrigin, VolumeId, VolumeInfo, command};
 use nbd_relay::Caller;
 use nbd_service::Shutdown;
 use tokio::sync::watch;
@@ -39,14 +42,16 @@ use tracing::info;
 
 use self::spare_relays::SpareRelays;
 use crate::finder::ShardStatus;
-use crate::local::{Described, LocalReplica, SnapshotDescription, WriterReport, WriterState};
+use crate::local::{
+    Described, LocalReplica, SnapshotDescription, Subject, WriterReport, WriterState,
+};
 use crate::metrics::ShardMetrics;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
 use crate::time::{Backoff, unix_time_ms};
 
 pub use links::NodeChannels;
+pub use served::ServedShards;
 pub use session::{SessionClient, SessionError, SessionEvent, Signal};
-pub use spare_relays::prepare_failovers;
 
 /// Timeout for one attempt to reach a leader. A healthy leader answers within milliseconds, and a
 /// leader without a majority steps down well before the timeout.
@@ -98,7 +103,7 @@ impl ClientInfo {
     }
 }
 
-/// The client of one shard. Cheap to clone.
+/// The client of one shard. Its calls follow their subject through splits. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ShardClient {
     shard: ShardId,
@@ -110,6 +115,8 @@ pub struct ShardClient {
     access: Arc<ClusterAccess>,
     metrics: Arc<ShardMetrics>,
     spare_relays: Arc<SpareRelays>,
+    /// The table that has handed this client out. Without it, no split can be followed.
+    served: Option<ServedShards>,
 }
 
 impl ShardClient {
@@ -123,13 +130,8 @@ impl ShardClient {
         access: Arc<ClusterAccess>,
     ) -> Self {
         let metrics = Arc::new(ShardMetrics::new(shard));
-        Self { shard, route, replica, status: None, access, metrics, spare_relays: Arc::default() }
-    }
-
-    /// Lets a process without a replica use what the shard's nodes have reported.
-    #[must_use]
-    pub fn informed_by(self, status: watch::Receiver<ShardStatus>) -> Self {
-        Self { status: Some(status), ..self }
+        let spare_relays = Arc::default();
+        Self { shard, route, replica, status: None, access, metrics, spare_relays, served: None }
     }
 
     /// Whether the shard is known to have no volume with `@` in its name. Needs no leader.
@@ -157,27 +159,54 @@ impl ShardClient {
     /// # Errors
     /// The process is stopping.
     pub async fn run(&self, command: &Bytes) -> Result<Outcome, GroupStopped> {
-        self.at_leader(|leader| async move {
-            match self.replica_at(&leader) {
-                Some(replica) => replica.run(command.clone()).await,
-                None => wire::run(&self.access, self.shard, &leader, command.clone()).await,
+        Ok(self.run_at_owner(command, Subject::Named).await?.1)
+    }
+
+    /// Like [`Self::run`], and also returns the shard that has run the command.
+    pub(crate) async fn run_at_owner(
+        &self,
+        command: &Bytes,
+        subject: Subject,
+    ) -> Result<(Self, Outcome), GroupStopped> {
+        self.at_owner(|shard, leader| async move {
+            match shard.replica_at(&leader) {
+                Some(replica) => replica.run(command.clone(), subject).await,
+                None => wire::run(&shard, &leader, command.clone(), subject).await,
             }
         })
         .await
     }
 
-    /// Looks up the current state of a volume by name. Waits indefinitely for a leader.
+    /// Looks up the current state of a volume by name, in the shard that owns `subject`. Also
+    /// returns that shard. Waits indefinitely for a leader.
     ///
     /// # Errors
     /// The process is stopping.
-    pub async fn describe(&self, name: &str) -> Result<Described, GroupStopped> {
-        self.at_leader(|leader| async move {
-            match self.replica_at(&leader) {
-                Some(replica) => replica.describe(name).await,
-                None => wire::describe(&self.access, self.shard, &leader, name).await,
-            }
-        })
-        .await
+    pub async fn describe(
+        &self,
+        name: &str,
+        subject: Subject,
+    ) -> Result<(Self, Described), GroupStopped> {
+        self.at_owner(|shard, leader| async move { shard.describe_at(leader, name, subject).await })
+            .await
+    }
+
+    /// Looks for a volume in this shard alone. Afterwards, the process knows the shards to which
+    /// this one may have given the volume.
+    pub(crate) async fn search(&self, name: &str) -> Result<Described, GroupStopped> {
+        self.knowing_splits(|subject, leader| self.describe_at(leader, name, subject)).await
+    }
+
+    async fn describe_at(
+        &self,
+        leader: LeaderAddress,
+        name: &str,
+        subject: Subject,
+    ) -> Result<Described, RunError> {
+        match self.replica_at(&leader) {
+            Some(replica) => replica.describe(name, subject).await,
+            None => wire::describe(self, &leader, name, subject).await,
+        }
     }
 
     /// See [`LocalReplica::describe_snapshot`]. Waits indefinitely for a leader.
@@ -186,26 +215,24 @@ impl ShardClient {
         volume: VolumeId,
         name: &str,
     ) -> Result<Option<SnapshotDescription>, GroupStopped> {
-        self.at_leader(|leader| async move {
-            match self.replica_at(&leader) {
+        let answer = self.at_owner(|shard, leader| async move {
+            match shard.replica_at(&leader) {
                 Some(replica) => replica.describe_snapshot(volume, name).await,
-                None => {
-                    wire::describe_snapshot(&self.access, self.shard, &leader, volume, name).await
-                }
+                None => wire::describe_snapshot(&shard, &leader, volume, name).await,
             }
-        })
-        .await
+        });
+        Ok(answer.await?.1)
     }
 
     /// See [`LocalReplica::writer`]. Waits indefinitely for a leader.
     pub(crate) async fn writer(&self, volume: VolumeId) -> Result<WriterState, GroupStopped> {
-        self.at_leader(|leader| async move {
-            match self.replica_at(&leader) {
+        let answer = self.at_owner(|shard, leader| async move {
+            match shard.replica_at(&leader) {
                 Some(replica) => replica.writer(volume).await,
-                None => wire::writer(&self.access, self.shard, &leader, volume).await,
+                None => wire::writer(&shard, &leader, volume).await,
             }
-        })
-        .await
+        });
+        Ok(answer.await?.1)
     }
 
     /// See [`LocalReplica::report_writer`]. Waits indefinitely for a leader.
@@ -213,16 +240,19 @@ impl ShardClient {
         &self,
         report: WriterReport,
     ) -> Result<Option<Duration>, GroupStopped> {
-        self.at_leader(|leader| async move {
-            match self.replica_at(&leader) {
+        let answer = self.at_owner(|shard, leader| async move {
+            match shard.replica_at(&leader) {
                 Some(replica) => replica.report_writer(report).await,
-                None => wire::report_writer(&self.access, self.shard, &leader, report).await,
+                None => wire::report_writer(&shard, &leader, report).await,
             }
-        })
-        .await
+        });
+        Ok(answer.await?.1)
     }
 
     /// Lists the shard's volumes, oldest first. Waits indefinitely for a leader.
+    ///
+    /// Afterwards, the process knows all shards that were split from this one. A volume that has
+    /// moved meanwhile can be in both lists.
     ///
     /// # Errors
     /// The process is stopping.
@@ -231,14 +261,14 @@ impl ShardClient {
         loop {
             let after = volumes.last().map_or(VolumeId(0), |volume| volume.id);
             let (page, last) = self
-                .at_leader(|leader| async move {
+                .knowing_splits(|subject, leader| async move {
                     if let Some(replica) = self.replica_at(&leader) {
                         // A local leader needs no paging.
-                        let mut all = replica.volumes().await?;
+                        let mut all = replica.volumes(subject).await?;
                         all.retain(|volume| volume.id > after);
                         return Ok((all, true));
                     }
-                    let page = wire::list(&self.access, self.shard, &leader, after).await?;
+                    let page = wire::list(self, &leader, after, subject).await?;
                     let last = page.is_empty();
                     Ok((page, last))
                 })
@@ -263,8 +293,8 @@ impl ShardClient {
         self.replica.as_deref().filter(|_| leader.local)
     }
 
-    /// Retries `call` at the current leader until it succeeds.
-    async fn at_leader<T, F, Fut>(&self, call: F) -> Result<T, GroupStopped>
+    /// Retries `call` at the current leader until it succeeds, or names the shard of a split.
+    async fn at_leader<T, F, Fut>(&self, call: F) -> Result<Result<T, ShardOrigin>, GroupStopped>
     where
         F: Fn(LeaderAddress) -> Fut,
         Fut: Future<Output = Result<T, RunError>>,
@@ -277,11 +307,10 @@ impl ShardClient {
                 None => None,
                 Some(leader) => tokio::select! {
                     result = timeout(ATTEMPT_MAX, call(leader.clone())) => match result {
-                        Ok(Ok(answer)) => return Ok(answer),
+                        Ok(Ok(answer)) => return Ok(Ok(answer)),
+                        Ok(Err(RunError::Moved(to))) if self.learn(to) => return Ok(Err(to)),
                         Ok(Err(RunError::Stopped(_))) => return Err(GroupStopped),
-                        Ok(Err(RunError::NotLeader | RunError::Lost)) | Err(_) => {
-                            Some(backoff.next_deadline())
-                        }
+                        Ok(Err(_)) | Err(_) => Some(backoff.next_deadline()),
                     },
                     moved = leader_changed(&mut route, &leader) => {
                         moved?;

@@ -20,20 +20,20 @@
 //! Stopping has two steps. [`LoadBalancer::drain`] waits for clients to disconnect, and
 //! [`LoadBalancer::stop`] closes the remaining connections.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::{
-    ClusterAccess, ConnectionLimit, Finder, Front, NodeChannels, ShardClient, ShardCountCheck,
-    Takeover, prepare_failovers,
+    ClusterAccess, ConnectionLimit, Finder, Front, NodeChannels, ShardCountCheck, Takeover,
 };
 use nbd_map::MapFollower;
 use nbd_model::Owner;
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::{OwnRole, Security};
 use nbd_service::listen::ListenError;
-use nbd_service::tasks::{self, BoxFuture};
+use nbd_service::tasks::BoxFuture;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::{LiveCluster, Readiness, ReadyLatch, Shutdown, health, trace};
@@ -272,27 +272,12 @@ fn front(config: &Config, finder: &Finder, shutdown: &Shutdown) -> Front {
         links: NodeChannels::new(finder.id_search().cluster().security()),
         shutdown: shutdown.clone(),
     });
-    let shards = config.cluster.shard_map().shards().filter_map(|(shard, _)| {
-        let client = ShardClient::new(shard, finder.route(shard)?, None, Arc::clone(&access))
-            .informed_by(finder.status(shard)?);
-        if access.cluster.security().has_tls() {
-            tasks::spawn(prepare_failovers(&client, finder.status(shard)?));
-        }
-        Some((shard, client))
-    });
-    let front = Front::new(
-        config.live.clone(),
-        shards.collect(),
-        config.request_bytes_max.bytes(),
-        shutdown.clone(),
-    );
+    let bytes_max = config.request_bytes_max.bytes();
+    let front = Front::new(config.live.clone(), HashMap::new(), bytes_max, shutdown.clone());
+    front.shards().serve_all(finder.clone(), access);
     match config.mode {
         Mode::Replay => front,
-        Mode::Splice => {
-            let shards = config.cluster.shard_map().shards();
-            let servers = shards.filter_map(|(shard, _)| Some((shard, finder.servers(shard)?)));
-            front.splicing(servers.collect())
-        }
+        Mode::Splice => front.splicing(finder.clone()),
     }
 }
 

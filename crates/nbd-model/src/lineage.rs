@@ -77,6 +77,23 @@ pub struct Lineage {
 }
 
 impl ShardOrigin {
+    /// The length of [`Self::to_bytes`].
+    pub const BYTES: usize = 20;
+
+    /// The encoding, for messages.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.encode(&mut out);
+        out
+    }
+
+    /// Returns `None` unless `bytes` begin with a valid origin.
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        Self::decode(&mut Input(bytes))
+    }
+
     /// Whether a split can have this result.
     #[must_use]
     pub fn is_valid(&self) -> bool {

@@ -8,7 +8,7 @@ use nbd_model::checksum::{Crc32c, crc32c, crc32c_concat};
 use nbd_model::limits::READ_BYTES_MAX;
 use nbd_model::{
     BlockStatus, CommandHeader, CommandKind, Epoch, Extent, FormatLevel, Owner, Rejection,
-    SessionId, VolumeId, decode_all, is_intact,
+    SessionId, ShardOrigin, VolumeId, decode_all, is_intact,
 };
 use nbd_session::{Query, QueryId};
 
@@ -57,6 +57,7 @@ const EXTENT_ZERO: u32 = 2;
 const ATTACHED: u8 = 0;
 const NOT_LEADER: u8 = 1;
 const LOST: u8 = 2;
+const MOVED: u8 = 3;
 const REJECTED: u8 = 16;
 
 /// Opens a session with epoch 1, or resumes it with a higher one.
@@ -107,6 +108,8 @@ pub enum AttachReply {
     Lost,
     /// The log refused to open the session.
     Rejected(Rejection),
+    /// A split has given the volume and its sessions to this shard.
+    Moved(ShardOrigin),
 }
 
 /// Why a request failed outside the log. A mutation that fails this way was not proposed.
@@ -325,6 +328,7 @@ impl AttachReply {
             Self::Attached => ATTACHED,
             Self::NotLeader => NOT_LEADER,
             Self::Lost => LOST,
+            Self::Moved(_) => MOVED,
             Self::Rejected(rejection) => REJECTED + rejection as u8,
         }
     }
@@ -573,6 +577,12 @@ impl FromLeader {
                 Err(_) => return broken("the sample count is out of range"),
             },
             (Kind::AttachReply, 0) => Self::AttachReply(AttachReply::from_code(code)?),
+            (Kind::AttachReply, ShardOrigin::BYTES) if code == MOVED => {
+                let Some(to) = ShardOrigin::from_bytes(&body) else {
+                    return broken("no split can create this shard");
+                };
+                Self::AttachReply(AttachReply::Moved(to))
+            }
             (Kind::Applied, 0) => {
                 let result = if code == 0 { Ok(()) } else { Err(rejection(code)?) };
                 Self::Applied { seq, result }
@@ -607,6 +617,9 @@ impl FromLeader {
                 credit.put(out, Kind::Granted, micros.into());
             }
             Self::Sample { requests } => put(out, Kind::Sample, 0, u64::from(requests), &[]),
+            Self::AttachReply(AttachReply::Moved(to)) => {
+                put(out, Kind::AttachReply, MOVED, 0, &to.to_bytes());
+            }
             Self::AttachReply(reply) => put(out, Kind::AttachReply, reply.code(), 0, &[]),
             Self::Applied { seq, result } => {
                 let code = result.map_or_else(|rejection| rejection as u8, |()| 0);

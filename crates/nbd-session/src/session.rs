@@ -73,8 +73,8 @@ pub enum MutationResult<T> {
     Ignored,
     /// The mutation is complete. Holds its token and outcome.
     Answered(T, Outcome),
-    /// The attachment's epoch is stale. The session is now detached, and the mutation stays
-    /// pending.
+    /// The attachment's epoch is stale, or a split has moved the session. The session is now
+    /// detached, and the mutation stays pending.
     Detached,
     /// The log has ended the session, which is now [`AttachmentState::Gone`].
     Gone,
@@ -380,7 +380,7 @@ impl<T> ClientSession<T> {
         }
         let current = self.attachment == AttachmentState::Attached(epoch);
         match outcome {
-            Outcome::Rejected(Rejection::StaleEpoch) if current => {
+            Outcome::Rejected(Rejection::StaleEpoch | Rejection::Moved) if current => {
                 self.attachment = AttachmentState::Detached;
                 return MutationResult::Detached;
             }

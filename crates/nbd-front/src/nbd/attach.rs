@@ -319,13 +319,12 @@ async fn resolve(
     let mut target = exports::target(front, &opened.who, name).await?;
     handshake.offer_multi_conn(!target.is_single());
     let (shard, found) = exports::find(front, &opened.who, &target).await?;
-    let shard = &shard;
     if let Some(export) = &found {
         let wanted = if export.is_snapshot { Access::ReadOnly } else { target.access };
         target.access = rules::allowed_access(export.permission(&opened.who), wanted)?;
     }
     let id = found.as_ref().map(|export| export.id);
-    let last_session = open::last_session(shard, &target, id).await?;
+    let last_session = open::last_session(&shard, &target, id).await?;
     let described = opened.described.take().filter(|(volume, _)| volume == target.volume);
     let replaces = described.map_or(last_session, |(_, session)| session);
     if purpose == ResolvePurpose::Describe {
@@ -335,10 +334,11 @@ async fn resolve(
     if target.is_single() && !socket_end::ask_kernel(socket).is_ok_and(|end| end.is_empty()) {
         return Err(ExportRefusal::Platform("the client has closed the connection"));
     }
-    let export = match found {
-        Some(export) => export,
-        None => exports::create(front, shard, target.volume).await?.into(),
+    let (shard, export) = match found {
+        Some(export) => (shard, export),
+        None => exports::create(front, &shard, target.volume).await?,
     };
+    let shard = &shard;
     let mut info = export_info(front, &target, Some(&export))?;
     let wants_branch = target.wants_branch && !export.is_snapshot;
     // Close a session left over from an earlier attempt on this connection.
@@ -347,9 +347,9 @@ async fn resolve(
     }
     let volume = export.id;
     // Only this process sees the client's handshake and machine, on which a writer's right depends.
-    if let (Some(splicing), Access::Shared) = (&front.splicing, target.access) {
+    if let (Some(finder), Access::Shared) = (&front.splicing, target.access) {
         let agreement = handshake.agreement();
-        opened.backend = Some(splice::attach(splicing, shard, volume, &info, agreement).await?);
+        opened.backend = Some(splice::attach(finder, shard, volume, &info, agreement).await?);
     } else {
         let request = OpenRequest { shard, volume, target, client: &opened.client, replaces };
         open::open(&request, &mut opened.session).await?;

@@ -36,6 +36,7 @@ mod presence;
 mod read;
 mod size;
 mod slow_client;
+mod splits;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -403,6 +404,7 @@ impl Connection {
             epoch: self.client.epoch(),
             next_seq: self.client.next_seq(),
             volume: self.client.volume(),
+            origin: self.client.shard().origin(),
             negotiated: self.negotiated.clone(),
             input: self.input.clone().freeze(),
         };
@@ -448,6 +450,7 @@ impl Connection {
         if status.changes() != self.metered_changes {
             self.metered_changes = status.changes();
             self.meter.attached(status.leader().map(BackendAddress::from));
+            self.follow_shard();
         }
     }
 

@@ -10,7 +10,6 @@ use nbd_model::{
     VolumeId, VolumeInfo, command,
 };
 use nbd_proto::{ExportInfo, ExportName, ExportRefusal};
-use nbd_service::tasks::TaskSet;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
@@ -18,6 +17,7 @@ use super::Front;
 use super::export_name::Target;
 use super::look_up::{Lookup, OTHER_SHARD, is_visible, look_up};
 use crate::limits::{EXACT_NAME_MAX, LIST_MAX};
+use crate::local::Subject;
 use crate::route::GroupStopped;
 use crate::shard_client::ShardClient;
 use crate::time::unix_time_ms;
@@ -100,12 +100,11 @@ pub(super) async fn list(
     if let Err(refusal) = check_shard_count(front) {
         return (Vec::new(), Some(refusal));
     }
-    let mut requests = TaskSet::new();
-    for shard in front.shards.all() {
-        requests.spawn(async move { (shard.id(), timeout(LIST_MAX, shard.volumes()).await) });
-    }
+    let ask =
+        |shard: ShardClient| async move { (shard.id(), timeout(LIST_MAX, shard.volumes()).await) };
+    let mut answers = front.shards.ask_all(ask);
     let (mut exports, mut refusal) = (Vec::new(), None);
-    while let Some(Ok((shard, answer))) = requests.join_next().await {
+    while let Some((shard, answer)) = answers.next().await {
         let Ok(Ok(volumes)) = answer else {
             warn!(%shard, "shard did not list its exports");
             refusal = Some(ExportRefusal::Platform("exports of a shard are missing"));
@@ -117,6 +116,8 @@ pub(super) async fn list(
         }));
     }
     exports.sort_by(|(a, _), (b, _)| a.as_str().cmp(b.as_str()));
+    // Both shards of a split may have listed a volume.
+    exports.dedup_by(|(a, _), (b, _)| a == b);
     (exports, refusal)
 }
 
@@ -241,11 +242,12 @@ fn may_create(front: &Front, who: &Principal, target: &Target<'_>) -> bool {
 }
 
 /// Creates a volume of the default size, or returns the one that another client has just created.
+/// Also returns its shard, which a split may have changed.
 pub(super) async fn create(
     front: &Front,
     shard: &ShardClient,
     name: &str,
-) -> Result<VolumeInfo, ExportRefusal> {
+) -> Result<(ShardClient, Export), ExportRefusal> {
     if let Some(check) = &front.shard_count_check {
         // The nodes may have started after the last round of questions.
         check.ask().await.map_err(|_| OTHER_SHARD_COUNT)?;
@@ -254,12 +256,16 @@ pub(super) async fn create(
     let (labels, now_ms) = (Labels::new(), unix_time_ms());
     let new = NewVolume { name, size, description: "", labels: &labels, key: None, now_ms };
     let command = command::encode_new_volume(&new).map_err(|_| ExportRefusal::Unknown)?;
-    match shard.run(&command).await.map_err(|GroupStopped| ExportRefusal::Shutdown)? {
+    let created = shard.run_at_owner(&command, Subject::Named).await;
+    let (shard, outcome) = created.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
+    match outcome {
         Outcome::VolumeCreated(volume) => {
             info!(volume = %volume.name, size = volume.size, "created a volume");
-            Ok(*volume)
+            Ok((shard, (*volume).into()))
         }
-        Outcome::VolumeExists(volume) | Outcome::VolumeRepeated(volume) => Ok(*volume),
+        Outcome::VolumeExists(volume) | Outcome::VolumeRepeated(volume) => {
+            Ok((shard, (*volume).into()))
+        }
         Outcome::Rejected(Rejection::Redirected) => Err(NAME_IN_USE),
         Outcome::Rejected(Rejection::UnknownVolume) => Err(JUST_RECOVERED),
         other => {

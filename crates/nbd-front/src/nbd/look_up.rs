@@ -1,17 +1,16 @@
 //! Finds the shard of a volume by the volume's name.
 //!
-//! A name hashes to its home shard. Only a clone can live in another shard, and the home shard then
-//! answers with a redirect; see [`nbd_model::redirect`].
+//! A name hashes to its home shard. A volume lives in the shard of its family. If that is another
+//! one, the home shard answers with a redirect; see [`nbd_model::redirect`].
 
 use nbd_access::{Permission, Principal};
-use nbd_model::{VolumeInfo, shard_of};
+use nbd_model::{ShardId, VolumeId, VolumeInfo};
 use nbd_proto::ExportRefusal;
-use nbd_service::tasks::TaskSet;
 use tokio::time::timeout;
 
 use super::Front;
 use crate::limits::CLONE_SEARCH_MAX;
-use crate::local::Described;
+use crate::local::{Described, Subject};
 use crate::route::GroupStopped;
 use crate::shard_client::ShardClient;
 
@@ -36,7 +35,8 @@ pub(super) async fn look_up(
     who: &Principal,
     name: &str,
 ) -> Result<Lookup, ExportRefusal> {
-    let Some(home) = front.shards.get(shard_of(name.as_bytes(), front.shard_count)) else {
+    let home = front.cluster.current().shard_map().shard_of(name.as_bytes());
+    let Some(home) = front.shards.get(home) else {
         return Ok(search_clone(front, who, name).await);
     };
     // Such a name usually means a volume of another shard, which must not depend on this one.
@@ -44,22 +44,58 @@ pub(super) async fn look_up(
         return Ok(Lookup::Free(home));
     }
     let stopped = |GroupStopped| ExportRefusal::Shutdown;
-    let (shard, described) = match home.describe(name).await.map_err(stopped)? {
-        Described::Redirect(clone) => match front.shards.get(clone.creator()) {
-            Some(shard) => (shard.clone(), shard.describe(name).await.map_err(stopped)?),
-            None if who.manages(name) => return Err(OTHER_SHARD),
-            // This node cannot read the clone's rules, and must not reveal that it exists.
-            None => return Ok(Lookup::NotHosted),
-        },
+    let (home, described) = home.describe(name, Subject::Named).await.map_err(stopped)?;
+    let (shard, described) = match described {
+        Described::Redirect(id, to) => {
+            learn_shard(front, &home, (name, id), to).await.map_err(stopped)?;
+            match front.shards.get(to) {
+                Some(shard) => shard.describe(name, Subject::Volume(id)).await.map_err(stopped)?,
+                None => return search_moved_clone(front, who, name).await,
+            }
+        }
         described => (home.clone(), described),
     };
-    let hosts_all_shards = || front.shards.all().len() >= front.shard_count.get() as usize;
     Ok(match described.volume().filter(|volume| is_visible(who, volume)) {
         Some(volume) => Lookup::Found(shard, volume),
-        None if who.manages(name) || hosts_all_shards() => Lookup::Free(home),
+        None if who.manages(name) || front.shards.is_complete() => Lookup::Free(home),
         // The name must look like a shared clone in another shard, whose device must not give up.
         None => Lookup::NotHosted,
     })
+}
+
+/// Waits until the process knows the shard `to`, to which a redirect of `home` leads.
+async fn learn_shard(
+    front: &Front,
+    home: &ShardClient,
+    (name, id): (&str, VolumeId),
+    to: ShardId,
+) -> Result<(), GroupStopped> {
+    let mut live = front.cluster.clone();
+    let is_known = || front.cluster.current().shard_map().nodes_of(to).is_some();
+    if !is_known() {
+        // If the home shard has given the volume away itself, its answer saves the wait for the map.
+        home.describe(name, Subject::Volume(id)).await?;
+    }
+    while !is_known() {
+        live.changed().await;
+    }
+    Ok(())
+}
+
+/// For a redirect to a shard that this node does not host. A split of that shard may have passed
+/// the volume on to one that it hosts.
+async fn search_moved_clone(
+    front: &Front,
+    who: &Principal,
+    name: &str,
+) -> Result<Lookup, ExportRefusal> {
+    let has_splits = !front.cluster.current().shard_map().origins().is_empty();
+    let found = if has_splits { search_clone(front, who, name).await } else { Lookup::NotHosted };
+    match found {
+        Lookup::NotHosted if who.manages(name) => Err(OTHER_SHARD),
+        // This node cannot read the clone's rules, and must not reveal to others that it exists.
+        found => Ok(found),
+    }
 }
 
 pub(super) fn is_visible(who: &Principal, volume: &VolumeInfo) -> bool {
@@ -71,15 +107,13 @@ pub(super) fn is_visible(who: &Principal, volume: &VolumeInfo) -> bool {
 ///
 /// A clone is visible only while it has its name, so the home shard need not confirm the result.
 async fn search_clone(front: &Front, who: &Principal, name: &str) -> Lookup {
-    let mut requests = TaskSet::new();
-    for shard in front.shards.all() {
+    let mut answers = front.shards.ask_all(|shard| {
         let name = name.to_owned();
-        requests.spawn(async move { timeout(CLONE_SEARCH_MAX, shard.describe(&name)).await });
-    }
-    while let Some(answer) = requests.join_next().await {
-        if let Ok(Ok(Ok(Described::Volume(clone)))) = answer
+        async move { (timeout(CLONE_SEARCH_MAX, shard.search(&name)).await, shard) }
+    });
+    while let Some((answer, shard)) = answers.next().await {
+        if let Ok(Ok(Described::Volume(clone))) = answer
             && is_visible(who, &clone)
-            && let Some(shard) = front.shards.get(clone.id.creator())
         {
             return Lookup::Found(shard, clone);
         }

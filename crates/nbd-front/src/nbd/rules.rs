@@ -11,6 +11,7 @@ use nbd_model::Access;
 use nbd_proto::ExportRefusal;
 
 use super::exports::Export;
+use crate::local::Subject;
 use crate::route::GroupStopped;
 use crate::shard_client::ShardClient;
 
@@ -46,8 +47,8 @@ pub(super) async fn confirm(
     if who.manages(&export.volume) {
         return Ok(());
     }
-    let now = shard.describe(&export.volume).await;
-    let now = now.map_err(|GroupStopped| ExportRefusal::Shutdown)?.volume();
+    let now = shard.describe(&export.volume, Subject::Volume(export.id)).await;
+    let now = now.map_err(|GroupStopped| ExportRefusal::Shutdown)?.1.volume();
     let permission = now.map_or(Permission::None, |now| who.permission(&now.name, &now.labels));
     if allowed_access(permission, access)? == access { Ok(()) } else { Err(RULES_CHANGED) }
 }

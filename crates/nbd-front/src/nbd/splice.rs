@@ -19,7 +19,6 @@
 
 mod backend;
 
-use std::collections::HashMap;
 use std::net::Shutdown;
 use std::sync::Arc;
 
@@ -28,7 +27,6 @@ use nbd_net::splice::{ByteCounters, Unsent, forward_until};
 use nbd_proto::{ExportInfo, ExportRefusal, ReplyStyle};
 use socket2::SockRef;
 use tokio::net::TcpStream;
-use tokio::sync::watch;
 use tracing::info;
 
 use self::backend::ExportParameters;
@@ -36,17 +34,11 @@ use super::Front;
 use super::connection_limit::ConnectionOrigin;
 use super::handover::hand_off::{HandOff, HandOffResult};
 use super::handover::spliced::SplicedSnapshot;
+use crate::finder::Finder;
 use crate::metrics::ShardMetrics;
 use crate::route::NbdAddress;
 use crate::sessions::{BackendAddress, ForwardingMode, Meter, SessionDetails};
 use crate::shard_client::ShardClient;
-
-/// State shared by all spliced connections.
-#[derive(Debug)]
-pub(crate) struct Splicing {
-    /// Each shard's NBD servers, best first.
-    servers: HashMap<ShardId, watch::Receiver<Vec<NbdAddress>>>,
-}
 
 /// A replica that has agreed to serve a client.
 #[derive(Debug)]
@@ -58,26 +50,20 @@ pub(super) struct Backend {
     metrics: Arc<ShardMetrics>,
 }
 
-impl Splicing {
-    pub(crate) fn new(servers: HashMap<ShardId, watch::Receiver<Vec<NbdAddress>>>) -> Self {
-        Self { servers }
-    }
-}
-
 /// Connects to a replica that accepts `agreement`: the reply style and the id of `base:allocation`,
 /// if selected.
 pub(super) async fn attach(
-    splicing: &Splicing,
+    finder: &Finder,
     client: &ShardClient,
     volume: VolumeId,
     export: &ExportInfo,
     agreement: (ReplyStyle, Option<u32>),
 ) -> Result<Backend, ExportRefusal> {
     let shard = client.id();
-    let servers = splicing.servers.get(&shard).ok_or(ExportRefusal::Unknown)?;
+    let servers = finder.servers(shard).ok_or(ExportRefusal::Unknown)?;
     let (replies, allocation_context) = agreement;
     let wanted = ExportParameters { export, replies, allocation_context };
-    let (stream, at) = backend::find(servers.clone(), &wanted).await?;
+    let (stream, at) = backend::find(servers, &wanted).await?;
     Ok(Backend { stream, at, shard, volume, metrics: Arc::clone(client.metrics()) })
 }
 

@@ -97,10 +97,14 @@ impl Takeover {
         snapshot: &[u8],
         sockets: Vec<OwnedFd>,
     ) -> Result<PreparedConnection, OfferError> {
-        let SessionSnapshot { id, epoch, next_seq, volume, negotiated, input } =
+        let SessionSnapshot { id, epoch, next_seq, volume, origin, negotiated, input } =
             SessionSnapshot::decode(snapshot)?;
         let [socket] = exactly(sockets)?;
-        let shard = self.front.shards.get(volume.creator()).ok_or(OfferError::OtherShard)?;
+        if let Some(origin) = origin {
+            self.front.cluster.learn_split(origin);
+        }
+        let shard = origin.map_or(volume.creator(), |origin| origin.shard);
+        let shard = self.front.shards.get(shard).ok_or(OfferError::OtherShard)?;
         let stream = into_stream(socket)?;
         let peer = canonical(stream.peer_addr()?);
         // The snapshot does not record when the client connected.
@@ -118,7 +122,12 @@ impl Takeover {
     ) -> Result<PreparedConnection, OfferError> {
         let SplicedSnapshot { volume, export, at, unsent } = SplicedSnapshot::decode(snapshot)?;
         let [client, server] = exactly(sockets)?;
-        let shard = self.front.shards.get(volume.creator()).ok_or(OfferError::OtherShard)?;
+        // The shard only labels the connection, so a guess will do. Most families follow a name.
+        let cluster = self.front.cluster.current();
+        let (map, creator) = (cluster.shard_map(), volume.creator());
+        let is_whole = map.nodes_of(creator).is_some() && map.splits_of(creator) == 0;
+        let shard = if is_whole { creator } else { map.shard_of(export.as_bytes()) };
+        let shard = self.front.shards.get(shard).ok_or(OfferError::OtherShard)?;
         let (stream, server) = (into_stream(client)?, into_stream(server)?);
         let peer = canonical(stream.peer_addr()?);
         let backend = Backend::taken_over(server, at, volume, &shard);

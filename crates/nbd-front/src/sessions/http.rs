@@ -143,7 +143,7 @@ impl Entry {
             tls: details.certificate.is_some(),
             certificate: details.certificate.as_ref().map(Principal::to_string),
             export: (!hides_names && !is_member).then(|| details.export.clone()),
-            shard: details.shard.0,
+            shard: record.shard.load(Ordering::Relaxed),
             volume: details.volume.0,
             session: details.session.map(|session| format!("{:032x}", session.0)),
             mode,

@@ -113,6 +113,7 @@ pub(super) async fn attach(
         (FromLeader::AttachReply(AttachReply::Rejected(rejection)), _) => {
             Err(AttachError::Rejected(rejection))
         }
+        (FromLeader::AttachReply(AttachReply::Moved(to)), _) => Err(AttachError::Moved(to)),
         (FromLeader::End { reason }, _) => Err(failed(RelayError::Ended(reason))),
         _ => Err(AttachError::Unavailable),
     }

@@ -8,6 +8,7 @@
 mod access;
 mod credit;
 mod event;
+mod splits;
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -39,7 +40,7 @@ use crate::attachment::{
     AttachError, AttachmentEvent, BudgetShare, QueryData, ReadBuffer, ReadData,
 };
 use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, NOTIFICATIONS_MAX, REQUESTS_IN_FLIGHT_MAX};
-use crate::local::{AttachRequest, LocalAttachment, LocalReplica};
+use crate::local::{AttachRequest, LocalAttachment, LocalReplica, Subject};
 use crate::metrics::StalledSession;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
 use crate::time::Backoff;
@@ -150,7 +151,7 @@ pub struct SessionClient {
     may_be_single: bool,
     /// The client has sent `NBD_CMD_DISC`, so it will not come back.
     has_left: bool,
-    _relay_demand: Demand,
+    relay_demand: Demand,
 }
 
 impl SessionClient {
@@ -176,7 +177,7 @@ impl SessionClient {
             stalled: None,
             may_be_single: false,
             has_left: false,
-            _relay_demand: demand,
+            relay_demand: demand,
         }
     }
 
@@ -410,7 +411,7 @@ impl SessionClient {
         }
         let command = encode_close_session(self.session.id(), epoch);
         let report = self.writer_report().filter(|report| report.has_left);
-        let Self { shard, state, .. } = self;
+        let Self { shard, state, volume, .. } = self;
         drop(state);
         let shutdown = shard.access.shutdown.clone();
         let stopping = shutdown.started();
@@ -423,7 +424,8 @@ impl SessionClient {
                 tokio::time::sleep(CLOSE_STOPPING_MAX).await;
             };
             let close = async {
-                let outcome = shard.run(&command).await?;
+                let (shard, outcome) =
+                    shard.run_at_owner(&command, Subject::Volume(volume)).await?;
                 // The close comes first, so that no delayed report can renew the right.
                 if let Some(report) = report {
                     shard.report_writer(report).await?;
@@ -441,7 +443,7 @@ impl SessionClient {
     fn attempt(&mut self) {
         // Abandon the previous attachment, even if there is no new leader.
         self.detach();
-        let leader = self.route.borrow_and_update().usable().cloned();
+        let leader = self.current_route().usable().cloned();
         let Some(leader) = leader else {
             self.state = State::Waiting { until: None };
             return;
@@ -474,7 +476,8 @@ impl SessionClient {
         let rejection = match result {
             Ok(opened) => return self.opened(epoch, opened).await,
             Err(AttachError::Stopped) => check_open(&self.route).map(|()| None)?,
-            Err(AttachError::Unavailable) => None,
+            Err(AttachError::Moved(to)) if self.follow_split(to) => return Ok(()),
+            Err(AttachError::Unavailable | AttachError::Moved(_)) => None,
             Err(AttachError::Rejected(rejection)) => Some(rejection),
         };
         self.session.attach_failed(epoch, rejection);
@@ -559,7 +562,7 @@ impl SessionClient {
 
     /// Handles a route update, and reattaches if the leader changed.
     fn rerouted(&mut self) {
-        let now = self.route.borrow_and_update().clone();
+        let now = self.current_route();
         let is_same_leader = match &self.state {
             State::Waiting { .. } => {
                 self.backoff.reset();
@@ -757,7 +760,7 @@ async fn attach_local(
 ) -> Result<NewAttachment, AttachError> {
     let AttachRequest { session, epoch, volume, .. } = attaching;
     let command = nbd_model::encode_open_session(session, epoch, volume, shard.access.owner);
-    match replica.run(command).await {
+    match replica.run(command, Subject::Named).await {
         Ok(Outcome::SessionOpened | Outcome::SessionReplaced) => {
             let (sender, answers) = mpsc::channel(LOCAL_ANSWERS_MAX);
             Ok(NewAttachment::Local(replica.attach(attaching, sender), answers))
@@ -765,6 +768,7 @@ async fn attach_local(
         Ok(Outcome::Rejected(rejection)) => Err(AttachError::Rejected(rejection)),
         Ok(other) => panic!("{other:?} is not an outcome of opening a session"),
         Err(RunError::NotLeader | RunError::Lost) => Err(AttachError::Unavailable),
+        Err(RunError::Moved(to)) => Err(AttachError::Moved(to)),
         Err(RunError::Stopped(_)) => Err(AttachError::Stopped),
     }
 }

@@ -96,8 +96,7 @@ impl SpareRelays {
 
 /// Opens spare relays whenever `status` reports that the shard has lost its leader. Ends when the
 /// discovery of leaders ends.
-#[must_use]
-pub fn prepare_failovers(
+pub(super) fn prepare_failovers(
     shard: &ShardClient,
     mut status: watch::Receiver<ShardStatus>,
 ) -> BoxFuture<'static, ()> {

@@ -5,16 +5,32 @@ use std::time::Duration;
 use bytes::Bytes;
 use nbd_model::outcome::shared_labels;
 use nbd_model::{FormatLevel, Outcome, Rejection, SessionId, ShardId, VolumeId, VolumeInfo};
-use nbd_rpc::{forward_if, reason, v1};
+use nbd_rpc::v1::session_client::SessionClient;
+use nbd_rpc::{forward_if, origin_from_wire, reason, v1};
 use tonic::Code;
+use tonic::transport::Channel;
 use tracing::debug;
 
-use super::ClusterAccess;
-use crate::local::{Described, SnapshotDescription, WriterReport, WriterState};
+use super::ShardClient;
+use crate::local::{Described, SnapshotDescription, Subject, WriterReport, WriterState};
 use crate::route::{LeaderAddress, RunError};
 
-fn target(access: &ClusterAccess, shard: ShardId) -> v1::ShardTarget {
-    v1::ShardTarget { cluster: access.cluster.label(shard), shard: shard.0, ..Default::default() }
+fn target(shard: &ShardClient, subject: Subject) -> v1::ShardTarget {
+    let (volume, splits_known) = match subject {
+        Subject::Named => (0, None),
+        Subject::Volume(volume) => (volume.0, None),
+        Subject::Shard { splits_known } => (0, Some(splits_known)),
+    };
+    let cluster = shard.access.cluster.label(shard.shard);
+    v1::ShardTarget { cluster, shard: shard.shard.0, volume, splits_known }
+}
+
+fn connect(shard: &ShardClient, at: &LeaderAddress) -> Result<SessionClient<Channel>, RunError> {
+    shard.access.links.client(at.callee(), &at.grpc).map_err(|_| RunError::NotLeader)
+}
+
+fn elsewhere(reply: &v1::NotLeader) -> RunError {
+    reply.moved_to.and_then(origin_from_wire).map_or(RunError::NotLeader, RunError::Moved)
 }
 
 /// Logs a failed call, whose outcome is unknown.
@@ -24,57 +40,57 @@ fn failed_call(leader: &LeaderAddress, status: &tonic::Status) -> RunError {
 }
 
 pub(super) async fn run(
-    access: &ClusterAccess,
-    shard: ShardId,
+    shard: &ShardClient,
     leader: &LeaderAddress,
     command: Bytes,
+    subject: Subject,
 ) -> Result<Outcome, RunError> {
     use v1::run_reply::Result as Reply;
-    let mut client =
-        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
-    let request = v1::RunRequest { target: Some(target(access, shard)), command };
+    let mut client = connect(shard, leader)?;
+    let request = v1::RunRequest { target: Some(target(shard, subject)), command };
     let request = forward_if(leader.forwarded, request);
     let reply = client.run(request).await.map_err(|status| failed_call(leader, &status))?;
     match reply.into_inner().result {
         Some(Reply::Outcome(outcome)) => outcome_from(outcome).ok_or(RunError::Lost),
-        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        Some(Reply::NotLeader(reply)) => Err(elsewhere(&reply)),
         Some(Reply::Lost(_)) | None => Err(RunError::Lost),
     }
 }
 
 pub(super) async fn describe(
-    access: &ClusterAccess,
-    shard: ShardId,
+    shard: &ShardClient,
     leader: &LeaderAddress,
     name: &str,
+    subject: Subject,
 ) -> Result<Described, RunError> {
     use v1::describe_reply::Result as Reply;
-    let mut client =
-        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
-    let target = Some(target(access, shard));
+    let mut client = connect(shard, leader)?;
+    let target = Some(target(shard, subject));
     let request = v1::DescribeRequest { target, name: name.to_owned() };
     let request = forward_if(leader.forwarded, request);
     let reply = client.describe(request).await.map_err(|status| failed_call(leader, &status))?;
-    match reply.into_inner().result {
+    let v1::DescribeReply { result, redirect_shard } = reply.into_inner();
+    match result {
         Some(Reply::Volume(volume)) => Ok(Described::Volume(volume_from(volume).into())),
-        Some(Reply::Redirect(clone)) => Ok(Described::Redirect(VolumeId(clone))),
+        Some(Reply::Redirect(id)) => {
+            let id = VolumeId(id);
+            Ok(Described::Redirect(id, redirect_shard.map_or(id.creator(), ShardId)))
+        }
         Some(Reply::Unknown(_)) => Ok(Described::Unknown),
-        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        Some(Reply::NotLeader(reply)) => Err(elsewhere(&reply)),
         None => Err(RunError::Lost),
     }
 }
 
 pub(super) async fn describe_snapshot(
-    access: &ClusterAccess,
-    shard: ShardId,
+    shard: &ShardClient,
     leader: &LeaderAddress,
     volume: VolumeId,
     name: &str,
 ) -> Result<Option<SnapshotDescription>, RunError> {
     use v1::describe_snapshot_reply::Result as Reply;
-    let mut client =
-        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
-    let target = Some(target(access, shard));
+    let mut client = connect(shard, leader)?;
+    let target = Some(target(shard, Subject::Named));
     let request = v1::DescribeSnapshotRequest { target, volume: volume.0, name: name.to_owned() };
     let reply = match client.describe_snapshot(forward_if(leader.forwarded, request)).await {
         Ok(reply) => reply.into_inner(),
@@ -87,21 +103,20 @@ pub(super) async fn describe_snapshot(
             Ok(Some(SnapshotDescription { id: VolumeId(id), size }))
         }
         Some(Reply::Unknown(_)) => Ok(None),
-        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        Some(Reply::NotLeader(reply)) => Err(elsewhere(&reply)),
         None => Err(RunError::Lost),
     }
 }
 
 pub(super) async fn list(
-    access: &ClusterAccess,
-    shard: ShardId,
+    shard: &ShardClient,
     leader: &LeaderAddress,
     after: VolumeId,
+    subject: Subject,
 ) -> Result<Vec<VolumeInfo>, RunError> {
     use v1::list_reply::Result as Reply;
-    let mut client =
-        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
-    let request = v1::ListRequest { target: Some(target(access, shard)), after: after.0 };
+    let mut client = connect(shard, leader)?;
+    let request = v1::ListRequest { target: Some(target(shard, subject)), after: after.0 };
     let request = forward_if(leader.forwarded, request);
     let reply = client.list(request).await.map_err(|status| failed_call(leader, &status))?;
     match reply.into_inner().result {
@@ -109,21 +124,20 @@ pub(super) async fn list(
         Some(Reply::Page(page)) if page.volumes.iter().all(|volume| volume.id > after.0) => {
             Ok(page.volumes.into_iter().map(volume_from).collect())
         }
-        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        Some(Reply::NotLeader(reply)) => Err(elsewhere(&reply)),
         Some(Reply::Page(_)) | None => Err(RunError::Lost),
     }
 }
 
 pub(super) async fn writer(
-    access: &ClusterAccess,
-    shard: ShardId,
+    shard: &ShardClient,
     leader: &LeaderAddress,
     volume: VolumeId,
 ) -> Result<WriterState, RunError> {
     use v1::get_writer_reply::Result as Reply;
-    let mut client =
-        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
-    let request = v1::GetWriterRequest { target: Some(target(access, shard)), volume: volume.0 };
+    let mut client = connect(shard, leader)?;
+    let request =
+        v1::GetWriterRequest { target: Some(target(shard, Subject::Named)), volume: volume.0 };
     let reply = match client.get_writer(forward_if(leader.forwarded, request)).await {
         Ok(reply) => reply.into_inner(),
         // A member of an earlier release keeps its shard below the level of single writers.
@@ -142,22 +156,20 @@ pub(super) async fn writer(
             let branch = (state.branch != 0).then_some(VolumeId(state.branch));
             Ok(WriterState { level, last_session, absent_holder, branch })
         }
-        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        Some(Reply::NotLeader(reply)) => Err(elsewhere(&reply)),
         None => Err(RunError::Lost),
     }
 }
 
 pub(super) async fn report_writer(
-    access: &ClusterAccess,
-    shard: ShardId,
+    shard: &ShardClient,
     leader: &LeaderAddress,
     report: WriterReport,
 ) -> Result<Option<Duration>, RunError> {
     use v1::report_writer_reply::Result as Reply;
-    let mut client =
-        access.links.client(leader.callee(), &leader.grpc).map_err(|_| RunError::NotLeader)?;
+    let mut client = connect(shard, leader)?;
     let request = v1::ReportWriterRequest {
-        target: Some(target(access, shard)),
+        target: Some(target(shard, Subject::Named)),
         volume: report.volume.0,
         session: report.session.0.to_be_bytes().to_vec().into(),
         has_left: report.has_left,
@@ -171,7 +183,7 @@ pub(super) async fn report_writer(
     match reply.result {
         Some(Reply::NextInMs(ms)) => Ok(Some(Duration::from_millis(ms))),
         Some(Reply::Done(_)) => Ok(None),
-        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        Some(Reply::NotLeader(reply)) => Err(elsewhere(&reply)),
         None => Err(RunError::Lost),
     }
 }

@@ -1,4 +1,4 @@
-use nbd_model::{encode_add_counter, encode_trim, encode_write};
+use nbd_model::{ShardId, encode_add_counter, encode_trim, encode_write};
 use proptest::prelude::*;
 
 use super::*;
@@ -13,6 +13,16 @@ fn wire(put: impl FnOnce(&mut BytesMut) -> Option<Bytes>) -> Vec<u8> {
     let mut out = BytesMut::new();
     let tail = put(&mut out);
     [&out[..], tail.as_deref().unwrap_or_default()].concat()
+}
+
+fn split_of_shard_1(new: u32) -> ShardOrigin {
+    ShardOrigin { shard: ShardId(new), parent: ShardId(1), root: ShardId(0), first_hash: 1 << 63 }
+}
+
+#[test]
+fn a_move_that_could_send_the_caller_in_a_circle_is_refused() {
+    let reply = FromLeader::AttachReply(AttachReply::Moved(split_of_shard_1(1)));
+    FromLeader::decode(frame(&wire(|out| reply.put(out)))).unwrap_err();
 }
 
 fn owner() -> Owner {
@@ -177,6 +187,7 @@ fn leader_messages_round_trip() {
         FromLeader::AttachReply(AttachReply::Attached),
         FromLeader::AttachReply(AttachReply::NotLeader),
         FromLeader::AttachReply(AttachReply::Lost),
+        FromLeader::AttachReply(AttachReply::Moved(split_of_shard_1(4))),
         FromLeader::AttachReply(AttachReply::Rejected(Rejection::StaleEpoch)),
         FromLeader::Applied { seq: 1, result: Ok(()) },
         FromLeader::Applied { seq: 2, result: Err(Rejection::PastEnd) },

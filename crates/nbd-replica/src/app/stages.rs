@@ -289,6 +289,8 @@ impl<'a> NodeContext<'a> {
             groups: TaskTracker::new(),
             stop_groups: CancellationToken::new(),
         };
+        let (access, stop) = (Arc::clone(&starter.access), starter.stop_groups.clone());
+        starter.served.follow_splits(config.node.clone(), access, stop);
         starter.start(shards, Birth::Earlier);
         shutdown.spawn(starter.clone().start_new_shards(split_off));
         Ok(RunningGroups { starter, log_thread, checkpoint_thread, lock })

@@ -52,6 +52,7 @@ pub(super) fn run_error(error: &RunError) -> Status {
     match error {
         RunError::NotLeader => not_leader(),
         RunError::Lost => Status::unavailable("leadership was lost meanwhile: ask again"),
+        RunError::Moved(to) => nbd_rpc::moved(*to),
         RunError::Stopped(_) => Status::unavailable("the node is stopping"),
     }
 }

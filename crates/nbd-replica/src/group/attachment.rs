@@ -156,12 +156,12 @@ impl Attachment {
         }
     }
 
-    /// Notifies the front end that the session has ended. Returns `false` if it was notified
-    /// before.
-    pub(crate) fn end(&self) -> bool {
+    /// Notifies the front end that the session has ended, or has moved to another shard. Returns
+    /// `false` if it was notified before.
+    pub(crate) fn end(&self, has_moved: bool) -> bool {
         let is_first = !self.is_ended.swap(true, Ordering::Relaxed);
         if is_first {
-            self.notify(AttachmentEvent::Ended);
+            self.notify(if has_moved { AttachmentEvent::Lost } else { AttachmentEvent::Ended });
         }
         is_first
     }

@@ -7,6 +7,7 @@
 //! - [`credit`]: enforces the limits of volumes.
 //! - [`read`]: reads under the leader's lease or after a barrier.
 //! - [`space`]: reserves disk space for mutations.
+//! - [`splits`]: what the leader refuses after a split.
 //! - [`trim`]: zeroes the partly covered blocks of a trim.
 //! - [`snapshot_command`]: proposes the commands that take snapshots.
 //! - [`recovered`]: pauses the creation of volumes by attaches after a recovery.
@@ -25,6 +26,7 @@ pub(crate) mod read;
 mod recovered;
 mod snapshot_command;
 mod space;
+mod splits;
 mod trim;
 mod writers;
 
@@ -37,20 +39,17 @@ use bytes::Bytes;
 use metrics::{Counter, counter};
 use nbd_front::{
     AttachRequest, AttachmentEvent, BoxFuture, ClusterAccess, Described, LeaderAddress,
-    LocalAttachment, LocalReplica, RunError, ShardClient, SnapshotDescription, WriterReport,
-    WriterState,
+    LocalAttachment, LocalReplica, RunError, ShardClient, SnapshotDescription, Subject,
+    WriterReport, WriterState,
 };
 use nbd_model::{
-    Command, FormatLevel, Outcome, Rejection, ShardId, VolumeId, VolumeInfo, decode_all,
-    is_new_volume_name, shard_of,
+    Command, FormatLevel, Outcome, Rejection, VolumeId, VolumeInfo, decode_all, is_new_volume_name,
 };
-use nbd_planted::{Fault, is_planted};
-use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
+use nbd_service::{LiveCluster, Shutdown};
 use tokio::sync::{RwLock, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
 
 use crate::config::{Config, ReadModeArg};
 use crate::fairness::Admission;
@@ -64,13 +63,15 @@ pub(crate) use flattens::Flattens;
 pub(crate) use local_attachment::{HostedAttachment, query_span_name};
 pub(crate) use read::{BlockFetch, BlockFetchError, BlockRepair};
 pub(crate) use space::SpaceReservations;
+pub(crate) use splits::WrongShard;
 pub(crate) use writers::SilentWriters;
 
 /// The services that all hosted shards of a node share.
 #[derive(Debug)]
 pub(crate) struct HostingContext {
-    /// The number of shards in the whole cluster.
+    /// The number of shards at the creation of the cluster.
     pub(crate) shard_count: NonZeroU32,
+    live: LiveCluster,
     /// When this node began to serve.
     pub(crate) started: Instant,
     /// All reads may use the lease, and not only those of exclusive sessions.
@@ -96,6 +97,7 @@ impl HostingContext {
     ) -> Self {
         Self {
             shard_count: config.cluster.shard_count(),
+            live: config.live.clone(),
             started: Instant::now(),
             shares_lease: config.tuning.read_mode != ReadModeArg::Exclusive,
             reservations,
@@ -149,18 +151,6 @@ pub(crate) struct HostedShard {
     pub(crate) hosting: Arc<HostingContext>,
 }
 
-/// A caller wants to create a volume in a shard to which its name does not belong.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the volume belongs to shard {home} of {shard_count}, and not to shard {asked}: give all \
-     processes the original list of shards"
-)]
-pub(crate) struct WrongShard {
-    home: ShardId,
-    asked: ShardId,
-    shard_count: NonZeroU32,
-}
-
 impl HostedShard {
     pub(crate) fn new(group: GroupHandle, hosting: Arc<HostingContext>, config: &Config) -> Self {
         Self {
@@ -175,19 +165,6 @@ impl HostedShard {
         }
     }
 
-    /// Checks that a new volume belongs to this shard. The log cannot decide this, because the
-    /// number of shards is not replicated.
-    pub(crate) fn admit_volume(&self, name: &str) -> Result<(), WrongShard> {
-        let (asked, shard_count) = (self.group.shard(), self.hosting.shard_count);
-        let home = shard_of(name.as_bytes(), shard_count);
-        if home == asked || is_planted(Fault::StaleMapCreates) {
-            return Ok(());
-        }
-        let error = WrongShard { home, asked, shard_count };
-        warn!(name, %error, "refused to create a volume");
-        Err(error)
-    }
-
     /// Whether `name` would create a volume that the shard's level does not allow. The log cannot
     /// decide this, because a joining replica replays old entries at the newest level.
     pub(crate) async fn is_reserved_name(&self, name: &str) -> Result<bool, RunError> {
@@ -199,17 +176,46 @@ impl HostedShard {
 
     /// Proposes a command of a front end. A refusal is an outcome, because front ends retry after
     /// an error.
-    pub(crate) async fn run(&self, command: Bytes) -> Result<Outcome, RunError> {
-        let parsed = decode_all(&command).next().and_then(|decoded| decoded.ok()?.parse(&command));
+    pub(crate) async fn run(&self, command: Bytes, subject: Subject) -> Result<Outcome, RunError> {
+        if self.lacks_split() {
+            return Err(RunError::NotLeader);
+        }
+        let first = decode_all(&command).next().and_then(Result::ok);
+        let subject = match (subject, &first) {
+            (Subject::Named, Some(first)) => Subject::Volume(first.header.volume),
+            _ => subject,
+        };
+        let parsed = first.and_then(|first| first.parse(&command));
+        self.check_not_moved(subject)?;
+        let mut new_name = None;
+        if let Some(Command::CreateVolume { body, .. }) = &parsed {
+            match self.admit_volume(body.name) {
+                Ok(()) => new_name = Some(body.name),
+                Err(WrongShard::Moved(to)) => return Err(RunError::Moved(to)),
+                Err(WrongShard::Foreign { .. }) => {
+                    return Ok(Outcome::Rejected(Rejection::BadCommand));
+                }
+            }
+        }
+        let outcome = self.run_admitted(command.clone(), parsed).await?;
+        if matches!(outcome, Outcome::Rejected(_)) {
+            self.check_not_moved(subject)?;
+            new_name.map_or(Ok(()), |name| self.check_name_not_moved(name))?;
+        }
+        Ok(outcome)
+    }
+
+    async fn run_admitted(
+        &self,
+        command: Bytes,
+        parsed: Option<Command<'_>>,
+    ) -> Result<Outcome, RunError> {
         let has_writers = || self.group.reader().format_level() >= FormatLevel::WRITERS;
         // A front end of an earlier release takes the name of a snapshot for a new volume.
         let may_hide_snapshot =
             |name: &str| !is_new_volume_name(name, self.group.reader().format_level());
         let refused = Ok(Outcome::Rejected(Rejection::BadCommand));
         match parsed {
-            Some(Command::CreateVolume { body, .. }) if self.admit_volume(body.name).is_err() => {
-                return refused;
-            }
             Some(Command::CreateVolume { body, .. }) if may_hide_snapshot(body.name) => {
                 return refused;
             }
@@ -248,6 +254,10 @@ impl HostedShard {
 
     /// Reads in-memory state linearizably: under the lease, or else after a barrier.
     pub(crate) async fn read_as_leader<T>(&self, read: impl Fn() -> T) -> Result<T, RunError> {
+        // Check first, because the repeated split can end this state during the read.
+        if self.lacks_split() {
+            return Err(RunError::NotLeader);
+        }
         if let Some(permit) = self.read_permit(false) {
             let found = read();
             if permit.is_valid() {
@@ -258,16 +268,36 @@ impl HostedShard {
         Ok(read())
     }
 
+    /// Like [`Self::read_as_leader`], but fails if a split has taken `subject` away.
+    pub(crate) async fn read_about<T>(
+        &self,
+        subject: Subject,
+        read: impl Fn() -> T,
+    ) -> Result<T, RunError> {
+        let found = self.read_as_leader(read).await?;
+        self.check_not_moved(subject)?;
+        Ok(found)
+    }
+
     /// Looks up a volume by name. The result is never stale.
-    pub(crate) async fn describe(&self, name: &str) -> Result<Described, RunError> {
+    pub(crate) async fn describe(
+        &self,
+        name: &str,
+        subject: Subject,
+    ) -> Result<Described, RunError> {
         let reader = self.group.reader();
         let elsewhere = || {
-            reader.redirect(name).map_or(Described::Unknown, |to| Described::Redirect(to.volume))
+            let redirect = reader.redirect(name);
+            redirect.map_or(Described::Unknown, |to| Described::Redirect(to.volume, to.shard))
         };
-        self.read_as_leader(|| {
-            reader.volume_by_name(name).map(Box::new).map_or_else(elsewhere, Described::Volume)
-        })
-        .await
+        let read =
+            || reader.volume_by_name(name).map(Box::new).map_or_else(elsewhere, Described::Volume);
+        let found = self.read_about(subject, read).await?;
+        // A volume stays with its family, even if its name has moved.
+        if subject == Subject::Named && found == Described::Unknown {
+            self.check_name_not_moved(name)?;
+        }
+        Ok(found)
     }
 
     /// Looks up a snapshot of `volume` by name. The result is never stale.
@@ -276,23 +306,28 @@ impl HostedShard {
         volume: VolumeId,
         name: &str,
     ) -> Result<Option<SnapshotDescription>, RunError> {
-        let found = self.read_as_leader(|| self.group.reader().snapshot_by_name(volume, name));
+        let read = || self.group.reader().snapshot_by_name(volume, name);
+        let found = self.read_about(Subject::Volume(volume), read);
         Ok(found.await?.map(|info| SnapshotDescription { id: info.id, size: info.size }))
     }
 
     /// Lists the shard's volumes, oldest first. The result is never stale.
-    pub(crate) async fn volumes(&self) -> Result<Vec<VolumeInfo>, RunError> {
-        self.read_as_leader(|| self.group.reader().volumes()).await
+    pub(crate) async fn volumes(&self, subject: Subject) -> Result<Vec<VolumeInfo>, RunError> {
+        self.read_about(subject, || self.group.reader().volumes()).await
     }
 }
 
 impl LocalReplica for HostedShard {
-    fn run(&self, command: Bytes) -> BoxFuture<'_, Result<Outcome, RunError>> {
-        Box::pin(self.run(command))
+    fn run(&self, command: Bytes, subject: Subject) -> BoxFuture<'_, Result<Outcome, RunError>> {
+        Box::pin(self.run(command, subject))
     }
 
-    fn describe<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Described, RunError>> {
-        Box::pin(self.describe(name))
+    fn describe<'a>(
+        &'a self,
+        name: &'a str,
+        subject: Subject,
+    ) -> BoxFuture<'a, Result<Described, RunError>> {
+        Box::pin(self.describe(name, subject))
     }
 
     fn excludes_at_names(&self) -> bool {
@@ -307,8 +342,8 @@ impl LocalReplica for HostedShard {
         Box::pin(self.describe_snapshot(volume, name))
     }
 
-    fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {
-        Box::pin(self.volumes())
+    fn volumes(&self, subject: Subject) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {
+        Box::pin(self.volumes(subject))
     }
 
     fn writer(&self, volume: VolumeId) -> BoxFuture<'_, Result<WriterState, RunError>> {

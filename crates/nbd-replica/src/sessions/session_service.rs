@@ -11,7 +11,7 @@ mod wire;
 
 use std::sync::Arc;
 
-use nbd_front::{Described, NodeChannels, RunError, SnapshotDescription, WriterReport};
+use nbd_front::{Described, NodeChannels, RunError, SnapshotDescription, Subject, WriterReport};
 use nbd_model::{CommandKind, SessionId, ShardId, VolumeId, VolumeInfo, decode_all};
 use nbd_rpc::v1::session_client::SessionClient;
 use nbd_rpc::v1::session_server::{Session, SessionServer};
@@ -98,6 +98,14 @@ impl Shared {
     }
 }
 
+fn subject(target: Option<&v1::ShardTarget>) -> Subject {
+    match target.map(|target| (target.volume, target.splits_known)) {
+        Some((_, Some(splits_known))) => Subject::Shard { splits_known },
+        Some((volume @ 1.., None)) => Subject::Volume(VolumeId(volume)),
+        _ => Subject::Named,
+    }
+}
+
 fn forward_failed(status: &Status) -> Status {
     Status::unavailable(format!("cannot forward the call: {}", nbd_rpc::reason(status)))
 }
@@ -124,6 +132,9 @@ fn stopping() -> Status {
 fn redirect(shard: &HostedShard, error: &RunError) -> Result<v1::NotLeader, Status> {
     match error {
         RunError::NotLeader | RunError::Lost => Ok(not_leader(shard)),
+        RunError::Moved(to) => {
+            Ok(v1::NotLeader { moved_to: Some((*to).into()), ..v1::NotLeader::default() })
+        }
         RunError::Stopped(_) => Err(stopping()),
     }
 }
@@ -176,14 +187,13 @@ impl Session for SessionService {
         }
         check_run(&request.command)?;
         let result = if shard.group.route().borrow().serving {
-            match shard.run(request.command).await {
+            match shard.run(request.command, subject(request.target.as_ref())).await {
                 Ok(outcome) => wire::outcome_to_wire(&outcome).map_or_else(
                     || Err(Status::internal("the outcome has no gRPC encoding")),
                     |outcome| Ok(Reply::Outcome(outcome)),
                 )?,
-                Err(RunError::NotLeader) => Reply::NotLeader(not_leader(shard)),
                 Err(RunError::Lost) => Reply::Lost(v1::Empty {}),
-                Err(RunError::Stopped(_)) => return Err(stopping()),
+                Err(error) => Reply::NotLeader(redirect(shard, &error)?),
             }
         } else {
             Reply::NotLeader(not_leader(shard))
@@ -202,13 +212,17 @@ impl Session for SessionService {
         if let Some(mut leader) = leader {
             return leader.describe(request).await.map_err(|status| forward_failed(&status));
         }
-        let result = match shard.describe(&request.name).await {
+        let mut redirect_shard = None;
+        let result = match shard.describe(&request.name, subject(request.target.as_ref())).await {
             Ok(Described::Volume(volume)) => Reply::Volume(wire::volume_to_wire(&volume)),
-            Ok(Described::Redirect(clone)) => Reply::Redirect(clone.0),
+            Ok(Described::Redirect(id, to)) => {
+                redirect_shard = (to != id.creator()).then_some(to.0);
+                Reply::Redirect(id.0)
+            }
             Ok(Described::Unknown) => Reply::Unknown(v1::Empty {}),
             Err(error) => Reply::NotLeader(redirect(shard, &error)?),
         };
-        Ok(Response::new(v1::DescribeReply { result: Some(result), redirect_shard: None }))
+        Ok(Response::new(v1::DescribeReply { result: Some(result), redirect_shard }))
     }
 
     async fn describe_snapshot(
@@ -246,7 +260,7 @@ impl Session for SessionService {
         }
         let after = VolumeId(request.after);
         let read = || shard.group.reader().volumes_after(after, PAGE_VOLUMES_MAX).0;
-        let result = match shard.read_as_leader(read).await {
+        let result = match shard.read_about(subject(request.target.as_ref()), read).await {
             Ok(volumes) => Reply::Page(page(&volumes)),
             Err(error) => Reply::NotLeader(redirect(shard, &error)?),
         };

@@ -151,13 +151,15 @@ fn an_attempt_that_was_given_up_attaches_nothing() {
 }
 
 #[test]
-fn a_stale_epoch_detaches_and_keeps_the_mutation() {
-    let mut session = ClientSession::new(ID);
-    let (epoch, _) = attach(&mut session);
-    let (seq, _) = submit(&mut session, 'a');
-    assert_eq!(session.mutation_answered(epoch, seq, STALE), MutationResult::Detached);
-    let (_, resend) = attach(&mut session);
-    assert_eq!(resend.mutations.len(), 1);
+fn a_stale_epoch_or_a_split_detaches_and_keeps_the_mutation() {
+    for outcome in [STALE, Outcome::Rejected(Rejection::Moved)] {
+        let mut session = ClientSession::new(ID);
+        let (epoch, _) = attach(&mut session);
+        let (seq, _) = submit(&mut session, 'a');
+        assert_eq!(session.mutation_answered(epoch, seq, outcome), MutationResult::Detached);
+        let (_, resend) = attach(&mut session);
+        assert_eq!(resend.mutations.len(), 1);
+    }
 }
 
 #[test]

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Connection, ConnectionError, Stage};
 use crate::limits::SIZE_LOOKUP_INTERVAL_MIN;
-use crate::local::BoxFuture;
+use crate::local::{BoxFuture, Subject};
 use crate::route::GroupStopped;
 
 /// A lookup of the volume's size. Yields `None` if the volume no longer exists.
@@ -43,7 +43,7 @@ impl Connection {
             if let Some(until) = delayed_until {
                 sleep_until(until).await;
             }
-            let found = shard.describe(name.as_str()).await?.volume();
+            let found = shard.describe(name.as_str(), Subject::Volume(volume)).await?.1.volume();
             // Another volume may have the name by now.
             Ok(found.filter(|found| found.id == volume).map(|found| found.size))
         })

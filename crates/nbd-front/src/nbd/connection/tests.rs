@@ -29,7 +29,8 @@ use super::super::connection_limit::ConnectionOrigin;
 use super::*;
 use crate::attachment::{AttachmentEvent, BudgetShare, ReservedMutation};
 use crate::local::{
-    AttachRequest, BoxFuture, Described, LocalAttachment, LocalReplica, WriterReport, WriterState,
+    AttachRequest, BoxFuture, Described, LocalAttachment, LocalReplica, Subject, WriterReport,
+    WriterState,
 };
 use crate::route::{LeaderAddress, Route, RunError};
 use crate::shard_client::{ClientInfo, ClusterAccess, NodeChannels, ShardClient};
@@ -100,11 +101,15 @@ impl Leader {
 }
 
 impl LocalReplica for Leader {
-    fn run(&self, _: Bytes) -> BoxFuture<'_, Result<Outcome, RunError>> {
+    fn run(&self, _: Bytes, _: Subject) -> BoxFuture<'_, Result<Outcome, RunError>> {
         Box::pin(async { Ok(Outcome::SessionOpened) })
     }
 
-    fn describe<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Described, RunError>> {
+    fn describe<'a>(
+        &'a self,
+        name: &'a str,
+        _: Subject,
+    ) -> BoxFuture<'a, Result<Described, RunError>> {
         self.lookups.fetch_add(1, Ordering::Relaxed);
         let size = self.size.load(Ordering::Relaxed);
         let labels = self.labels.lock()[self.attachments.load(Ordering::Relaxed).min(1)].clone();
@@ -127,7 +132,7 @@ impl LocalReplica for Leader {
         Box::pin(async { Ok(None) })
     }
 
-    fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {
+    fn volumes(&self, _: Subject) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 

@@ -11,15 +11,19 @@
 //! +------------------+--------------------+--------------+-------------+---------------
 //! ```
 //! Little-endian. `replies` is the reply style: 0 for simple, 1 for structured, 2 for extended.
+//! If a split has created the session's shard, `replies` has its top bit set, and the shard's
+//! origin follows the name.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
-use nbd_model::{Epoch, SessionId, VolumeId};
+use nbd_model::{Epoch, SessionId, ShardOrigin, VolumeId};
 use nbd_proto::limits::{EXPORT_BYTES_MAX, EXPORT_NAME_BYTES_MAX};
 use nbd_proto::{ExportInfo, ExportName, Negotiated, ReplyStyle};
 
 /// Maximum undecoded input in a snapshot, enough for several socket reads. A connection with more
 /// must decode some input before its hand-off.
 pub(crate) const UNREAD_BYTES_MAX: usize = 256 << 10;
+
+const HAS_ORIGIN: u8 = 0x80;
 
 /// A session between two requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +34,9 @@ pub(crate) struct SessionSnapshot {
     /// The first unused sequence number.
     pub(crate) next_seq: u64,
     pub(crate) volume: VolumeId,
+    /// The session's shard, which the successor may not know yet. `None` for a shard that no split
+    /// has created: such a shard has only volumes that it has created itself.
+    pub(crate) origin: Option<ShardOrigin>,
     /// The result of the handshake. The export's description is no longer needed and is not sent.
     pub(crate) negotiated: Negotiated,
     /// Bytes received but not decoded yet.
@@ -58,15 +65,17 @@ impl SessionSnapshot {
         out.put_u64_le(self.volume.0);
         out.put_u64_le(export.size);
         out.put_u8(export.read_only.into());
-        out.put_u8(match replies {
+        let style = match replies {
             ReplyStyle::Simple => 0,
             ReplyStyle::Structured => 1,
             ReplyStyle::Extended => 2,
-        });
+        };
+        out.put_u8(if self.origin.is_some() { style | HAS_ORIGIN } else { style });
         out.put_u8(allocation_context.is_some().into());
         out.put_u32_le(allocation_context.unwrap_or_default());
         out.put_u16_le(u16::try_from(name.len()).expect("at most 4096 bytes"));
         out.put_slice(name);
+        out.extend(self.origin.iter().flat_map(ShardOrigin::to_bytes));
         out.put_slice(&self.input);
         out.freeze()
     }
@@ -78,7 +87,8 @@ impl SessionSnapshot {
         let volume = VolumeId(from.try_get_u64_le()?);
         let size = from.try_get_u64_le()?;
         let read_only = flag(from.try_get_u8()?)?;
-        let replies = match from.try_get_u8()? {
+        let style = from.try_get_u8()?;
+        let replies = match style & !HAS_ORIGIN {
             0 => ReplyStyle::Simple,
             1 => ReplyStyle::Structured,
             2 => ReplyStyle::Extended,
@@ -88,10 +98,16 @@ impl SessionSnapshot {
         let context = from.try_get_u32_le()?;
         let allocation_context = has_context.then_some(context);
         let name_len = usize::from(from.try_get_u16_le()?);
-        let (name, input) =
+        let (name, mut input) =
             from.split_at_checked(name_len).ok_or(MalformedSnapshot("truncated export name"))?;
         let name =
             ExportName::from_bytes(name).map_err(|_| MalformedSnapshot("invalid export name"))?;
+        let mut origin = None;
+        if style & HAS_ORIGIN != 0 {
+            let invalid = MalformedSnapshot("invalid shard");
+            origin = Some(ShardOrigin::from_bytes(input).ok_or(invalid)?);
+            input.advance(ShardOrigin::BYTES);
+        }
         let is_possible = id != SessionId::NONE
             && epoch >= Epoch::FIRST
             && next_seq >= 1
@@ -104,7 +120,7 @@ impl SessionSnapshot {
         let export = ExportInfo { name, description: String::new(), size, read_only };
         let negotiated = Negotiated { export, replies, allocation_context };
         let input = Bytes::copy_from_slice(input);
-        Ok(Self { id, epoch, next_seq, volume, negotiated, input })
+        Ok(Self { id, epoch, next_seq, volume, origin, negotiated, input })
     }
 }
 
@@ -117,10 +133,13 @@ const fn flag(byte: u8) -> Result<bool, MalformedSnapshot> {
 }
 
 /// Maximum size of an encoded session snapshot.
-pub const SESSION_SNAPSHOT_BYTES_MAX: usize = 53 + EXPORT_NAME_BYTES_MAX + UNREAD_BYTES_MAX;
+pub const SESSION_SNAPSHOT_BYTES_MAX: usize =
+    53 + EXPORT_NAME_BYTES_MAX + ShardOrigin::BYTES + UNREAD_BYTES_MAX;
 
 #[cfg(test)]
 mod tests {
+    use nbd_model::ShardId;
+
     use super::*;
 
     fn snapshot() -> SessionSnapshot {
@@ -135,6 +154,7 @@ mod tests {
             epoch: Epoch(3),
             next_seq: 9,
             volume: VolumeId(1 << 32 | 2),
+            origin: None,
             negotiated: Negotiated {
                 export,
                 replies: ReplyStyle::Extended,
@@ -165,6 +185,8 @@ mod tests {
         sent.negotiated.allocation_context = None;
         sent.negotiated.export.read_only = true;
         sent.negotiated.export.name = "n".repeat(EXPORT_NAME_BYTES_MAX).parse().unwrap();
+        let [shard, parent, root] = [4, 1, 1].map(ShardId);
+        sent.origin = Some(ShardOrigin { shard, parent, root, first_hash: 7 });
         sent.input = vec![1; UNREAD_BYTES_MAX].into();
         let bytes = sent.encode();
         assert_eq!(bytes.len(), SESSION_SNAPSHOT_BYTES_MAX);
@@ -184,6 +206,7 @@ mod tests {
         };
         with(44, 2).unwrap_err();
         with(45, 3).unwrap_err();
+        with(45, 2 | HAS_ORIGIN).unwrap_err();
         with(45, 0).unwrap_err();
         with(43, 0xff).unwrap_err();
         with(16, 0).unwrap_err();

@@ -5,7 +5,7 @@ use nbd_model::{Epoch, Outcome};
 use nbd_session::ClientSession;
 
 use super::{SessionClient, SessionError};
-use crate::local::WriterReport;
+use crate::local::{Subject, WriterReport};
 
 impl SessionClient {
     /// Like [`Self::open`], but `command` creates the session of a reader or a single writer.
@@ -18,7 +18,9 @@ impl SessionClient {
         // attachment would create the session of a shared writer.
         self.session = ClientSession::resumed(self.id(), Epoch::FIRST, self.next_seq());
         (self.may_create, self.may_be_single) = (false, is_single);
-        if let Outcome::Rejected(rejection) = self.shard.run(command).await? {
+        let (shard, outcome) = self.shard.run_at_owner(command, Subject::Named).await?;
+        self.use_shard(shard);
+        if let Outcome::Rejected(rejection) = outcome {
             return Err(SessionError::Ended(rejection));
         }
         self.open().await

@@ -239,16 +239,6 @@ pub(crate) struct AttachmentGuard {
     pub(super) attachment: Arc<Attachment>,
 }
 
-impl AttachmentGuard {
-    /// Notifies the front end if the session is already closed. Call this after
-    /// [`Attachments::register`]. [`end_attachments`] handles sessions that close later.
-    pub(super) fn end_if_closed(&self, is_open: bool) {
-        if !is_open {
-            self.attachment.end();
-        }
-    }
-}
-
 impl Drop for AttachmentGuard {
     fn drop(&mut self) {
         let mut registry = self.attachments.registry.lock();
@@ -261,6 +251,17 @@ impl Drop for AttachmentGuard {
         }
         registry.draining.push(Arc::clone(&self.attachment));
         registry.collect_drained();
+    }
+}
+
+impl HostedShard {
+    /// Notifies the front end of a session that this shard has been seen not to have.
+    pub(super) fn end_attachment(&self, attachment: &Attachment) {
+        let has_moved = self.has_given_away(attachment.volume);
+        if attachment.end(has_moved) && !has_moved {
+            let (session, client) = (attachment.session, &attachment.caller.client);
+            info!(shard = %self.group.shard(), %session, client, "attachment ended");
+        }
     }
 }
 
@@ -277,10 +278,7 @@ pub(crate) async fn end_attachments(shard: HostedShard) {
         let all = shard.attached.all();
         let closed = shard.group.reader().not_open(all.iter().map(|attachment| attachment.session));
         for attachment in all.iter().filter(|attachment| closed.contains(&attachment.session)) {
-            if attachment.end() {
-                let (session, client) = (attachment.session, &attachment.caller.client);
-                info!(shard = %shard.group.shard(), %session, client, "attachment ended");
-            }
+            shard.end_attachment(attachment);
         }
         all.iter().for_each(|attachment| shard.review_credit(attachment));
         shard.attached.buckets.forget_full();
@@ -382,16 +380,18 @@ mod tests {
         assert!(!totals.volumes.contains_key(&VolumeId(volumes)), "it was deleted");
     }
 
-    #[tokio::test]
-    async fn the_end_of_a_session_is_reported_once() {
-        let attachments = Attachments::default();
-        let (answers, mut received) = mpsc::channel(2);
-        let guard = attachments.register(attaching(1, 1, 1), answers);
-        guard.end_if_closed(true);
-        assert!(received.try_recv().is_err());
-        guard.end_if_closed(false);
-        guard.end_if_closed(false);
-        assert!(matches!(received.try_recv(), Ok(AttachmentEvent::Ended)));
-        assert!(received.try_recv().is_err());
+    #[test]
+    fn the_end_of_a_session_is_reported_once_and_a_move_is_no_end() {
+        for has_moved in [false, true] {
+            let (answers, mut received) = mpsc::channel(2);
+            let guard = Attachments::default().register(attaching(1, 1, 1), answers);
+            assert!(guard.attachment.end(has_moved) && !guard.attachment.end(false));
+            match received.try_recv().unwrap() {
+                AttachmentEvent::Lost => assert!(has_moved),
+                AttachmentEvent::Ended => assert!(!has_moved),
+                other => panic!("{other:?}"),
+            }
+            assert!(received.try_recv().is_err());
+        }
     }
 }

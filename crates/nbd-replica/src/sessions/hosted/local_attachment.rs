@@ -51,7 +51,10 @@ impl HostedAttachment {
         let reader = shard.group.reader();
         let (branch, is_exclusive) = (reader.session_branch(session), reader.is_exclusive(session));
         let target = ReadTarget { id: volume, branch, is_exclusive };
-        guard.end_if_closed(target.branch.is_some());
+        // `end_attachments` handles the sessions that close after the registration.
+        if branch.is_none() {
+            shard.end_attachment(&guard.attachment);
+        }
         shard.review_credit(&guard.attachment);
         let entrance =
             shard.hosting.admission.entrance(shard.group.shard(), volume, answers.clone());
@@ -142,8 +145,9 @@ impl HostedAttachment {
     ) {
         let (reservations, answers) =
             (self.shard.hosting.reservations.clone(), self.answers.clone());
-        let group = self.shard.group.clone();
+        let shard = self.shard.clone();
         self.shard.hosting.shutdown.spawn(async move {
+            let group = &shard.group;
             if is_throttled {
                 group.write_throttle().acquire(written_bytes(&header)).await;
             }
@@ -161,6 +165,7 @@ impl HostedAttachment {
                 Ok(reservation) => {
                     AttachmentEvent::Reserved(ReservedMutation { reservation, ..mutation })
                 }
+                Err(_) if shard.has_given_away(header.volume) => AttachmentEvent::Lost,
                 Err(failed) => {
                     if let Some(span) = &mut mutation.trace {
                         span.error(failed.reason());

@@ -56,7 +56,7 @@ pub(crate) trait BlockRepair: fmt::Debug + Send + Sync {
 pub(crate) enum QueryError {
     /// The query has failed permanently.
     Failed(RequestFailure),
-    /// This replica has lost leadership.
+    /// This replica has lost leadership, or a split has moved the volume.
     Lost,
 }
 
@@ -147,6 +147,9 @@ impl LocalQuery {
                 }
                 Err(error) => Err(self.failed(&error)),
             };
+            if answer.is_err() && self.shard.has_given_away(self.target.id) {
+                return Err(QueryError::Lost);
+            }
             if permit.is_some_and(|permit| !permit.is_valid()) {
                 // The lease has expired, so both the data and any error may be stale.
                 continue;
@@ -220,6 +223,16 @@ impl LocalQuery {
     }
 
     fn read_store(&self) -> Result<LocalResult, ReadError> {
+        let result = self.read_unchecked();
+        // The new shard may have changed the blocks during a slow read, so they only seem damaged.
+        if self.shard.has_given_away(self.target.id) {
+            Err(ReadError::UnknownVolume)
+        } else {
+            result
+        }
+    }
+
+    fn read_unchecked(&self) -> Result<LocalResult, ReadError> {
         let reader = self.shard.group.reader();
         let _pending = self.shard.group.disk_reads().begin();
         match self.query {

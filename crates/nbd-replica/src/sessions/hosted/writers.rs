@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_front::{RunError, WriterReport, WriterState};
+use nbd_front::{RunError, Subject, WriterReport, WriterState};
 use nbd_model::{
     Access, FormatLevel, Outcome, SessionId, VolumeId, WriteRight, WriterClaim,
     encode_close_session, encode_hold_right,
@@ -74,7 +74,7 @@ impl HostedShard {
         let is_absent = |right: &WriteRight| {
             self.writers.is_silent(right.session) || !self.attached.contains(right.session)
         };
-        self.read_as_leader(|| WriterState {
+        self.read_about(Subject::Volume(volume), || WriterState {
             level: reader.format_level(),
             last_session: self.right(volume).session,
             absent_holder: reader.held_right(volume).filter(is_absent).map(WriteRight::holder),
@@ -88,6 +88,12 @@ impl HostedShard {
         &self,
         report: WriterReport,
     ) -> Result<Option<Duration>, RunError> {
+        let next = self.take_report(report).await?;
+        self.check_not_moved(Subject::Volume(report.volume))?;
+        Ok(next)
+    }
+
+    async fn take_report(&self, report: WriterReport) -> Result<Option<Duration>, RunError> {
         let WriterReport { volume, session, has_left } = report;
         let right = self.read_as_leader(|| self.right(volume)).await?;
         // This check also keeps the command out of a shard below its format level.

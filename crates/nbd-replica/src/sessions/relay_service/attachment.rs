@@ -16,7 +16,7 @@ use nbd_front::limits::{
 };
 use nbd_front::{
     AttachRequest, AttachmentEvent, BufferPool, ByteBudget, BytePermit, GroupStopped,
-    LocalAttachment as _, ReceiveStatus, RelayStream, RunError,
+    LocalAttachment as _, ReceiveStatus, RelayStream, RunError, Subject,
 };
 use nbd_model::command::COMMAND_HEADER_BYTES;
 use nbd_model::{CommandHeader, Epoch, Outcome, SessionId, ShardId, encode_open_session};
@@ -65,7 +65,7 @@ const COPIED_READ_BYTES_MAX: u64 = 16 << 10;
 const OWN_BUFFER_BYTES_MAX: usize = 32 << 10;
 
 fn lost() -> RelayEnd {
-    RelayEnd::closed("this replica does not lead the shard any more")
+    RelayEnd::closed("this replica does not lead the volume's shard any more")
 }
 
 fn stopping() -> RelayEnd {
@@ -155,12 +155,13 @@ async fn open(shard: &HostedShard, hello: &Hello) -> Result<AttachReply, RelayEn
         return Ok(AttachReply::NotLeader);
     }
     let Hello { session, epoch, volume, owner, .. } = *hello;
-    match shard.group.run(encode_open_session(session, epoch, volume, owner)).await {
+    match shard.run(encode_open_session(session, epoch, volume, owner), Subject::Named).await {
         Ok(Outcome::SessionOpened | Outcome::SessionReplaced) => Ok(AttachReply::Attached),
         Ok(Outcome::Rejected(rejection)) => Ok(AttachReply::Rejected(rejection)),
         Ok(other) => unreachable!("{other:?} is not an outcome of opening a session"),
         Err(RunError::NotLeader) => Ok(AttachReply::NotLeader),
         Err(RunError::Lost) => Ok(AttachReply::Lost),
+        Err(RunError::Moved(to)) => Ok(AttachReply::Moved(to)),
         Err(RunError::Stopped(stopped)) => Err(stopped.into()),
     }
 }

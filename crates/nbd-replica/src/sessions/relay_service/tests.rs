@@ -12,6 +12,7 @@ use std::time::Duration;
 use nbd_front::limits::SLOW_CLIENT_TIMEOUT;
 use nbd_front::{
     AttachRequest, AttachmentEvent, LocalReplica as _, NodeChannels, SessionError, SessionEvent,
+    Subject,
 };
 use nbd_model::{
     BlockStatus, Epoch, Extent, Outcome, Rejection, SessionId, encode_close_session, encode_trim,
@@ -68,7 +69,7 @@ async fn a_process_without_replicas_is_served_like_a_node_that_follows() {
     let leader = Leader::start().await;
     let (shard, route) = without_replica(&leader);
     route.send_replace(route_to(&leader.address, 1));
-    let found = shard.describe("vol").await.unwrap().volume().unwrap();
+    let found = shard.describe("vol", Subject::Named).await.unwrap().1.volume().unwrap();
     let mut client = Client::open(&shard, found.id).await;
     let bytes = pattern(1, 2 << 20);
     let mutations = client.write(3, 4096, &bytes).await;
@@ -259,12 +260,18 @@ async fn volumes_and_commands_are_reached_through_the_leader() {
     let shard = follower.shard.clone();
     let add = nbd_model::encode_add_counter(5);
     // A call made without a leader is answered once there is one.
-    let asked = tokio::spawn(async move { shard.describe("vol").await });
+    let asked =
+        tokio::spawn(
+            async move { shard.describe("vol", Subject::Named).await.map(|found| found.1) },
+        );
     tokio::time::sleep(Duration::from_millis(50)).await;
     follower.route.send_replace(route_to(&leader.address, 1));
     let found = asked.await.unwrap().unwrap().volume().unwrap();
     assert_eq!((found.id, &*found.name, found.size), (leader.volume, "vol", 256 << 20));
-    assert_eq!(follower.shard.describe("none").await, Ok(nbd_front::Described::Unknown));
+    assert_eq!(
+        follower.shard.describe("none", Subject::Named).await.unwrap().1,
+        nbd_front::Described::Unknown
+    );
     let long = "d".repeat(4000);
     for number in 0..400 {
         let name = format!("vol{number}");

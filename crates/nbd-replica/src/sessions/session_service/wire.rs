@@ -22,7 +22,7 @@ const fn rejection_to_wire(rejection: Rejection) -> v1::CommandRejection {
         Rejection::UnknownVolume => v1::CommandRejection::UnknownVolume,
         Rejection::PastEnd => v1::CommandRejection::PastEnd,
         Rejection::LimitReached => v1::CommandRejection::LimitReached,
-        // No command of a session deletes a volume.
+        // No command of a session deletes a volume, and a move has its own reply.
         Rejection::BadCommand
         | Rejection::HasSnapshots
         | Rejection::HasClones

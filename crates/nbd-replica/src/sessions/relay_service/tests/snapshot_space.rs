@@ -282,7 +282,8 @@ async fn no_snapshot_is_proposed_below_its_level() {
     let leader = Leader::start_at(FormatLevel::WRITERS).await;
     // This program would stop at the entry.
     assert_eq!(take(&leader, "s").await, Outcome::Rejected(Rejection::LevelTooLow));
-    let created = leader.hosted.run(encode_create_volume("a@b", 4096, "").unwrap()).await;
+    let create = encode_create_volume("a@b", 4096, "").unwrap();
+    let created = leader.hosted.run(create, nbd_front::Subject::Named).await;
     assert!(matches!(created, Ok(Outcome::VolumeCreated(_))));
     leader.stop().await;
 }

@@ -42,7 +42,15 @@ async fn a_shard_excludes_names_with_an_at_sign_once_the_last_one_is_deleted() {
     leader.shard.run(&command::encode_create_volume("vol@ro", 8192, "").unwrap()).await.unwrap();
     leader.raise_to(FormatLevel::SNAPSHOTS).await;
     assert!(!reader.excludes_at_names());
-    let volume = leader.shard.describe("vol@ro").await.unwrap().volume().unwrap().id;
+    let volume = leader
+        .shard
+        .describe("vol@ro", nbd_front::Subject::Named)
+        .await
+        .unwrap()
+        .1
+        .volume()
+        .unwrap()
+        .id;
     leader.hosted.group.run(command::encode_delete_volume(volume, false)).await.unwrap();
     assert!(reader.excludes_at_names());
     drop(reader);
