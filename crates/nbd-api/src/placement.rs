@@ -78,14 +78,14 @@ impl Plan {
 /// One step of the planner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedAction {
-    /// `move` for a replica, `cancel` for a running move, or `transfer` for a leadership. Later
-    /// versions can add kinds.
+    /// `move` for a replica, `cancel` for a running move, `transfer` for a leadership, or `split`
+    /// for a shard. Later versions can add kinds.
     pub kind: String,
     /// The shard's number.
     pub shard: u32,
     /// The node that gives up the replica or the leadership.
     pub from: String,
-    /// The node that takes over.
+    /// The node that takes over. Empty for a split.
     pub to: String,
     /// One word, such as `repair`, `zone`, `removal`, `full`, `balance` or `operator`.
     pub reason: String,

@@ -5,11 +5,14 @@ use utoipa::ToSchema;
 
 use crate::{HealthStatus, IoCounts};
 
-/// One of a fixed number of partitions of the cluster. A volume's name determines its shard.
+/// A partition of the cluster's volumes. A split divides it into two.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Shard {
-    /// The shard's number, starting at 0.
+    /// The shard's number, starting at 0. The numbers can have gaps.
     pub shard: u32,
+    /// The shard whose split has created this one. Absent for the shards of a new cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<u32>,
     /// Whether the shard serves I/O with full redundancy.
     pub health: HealthStatus,
     /// Why the shard is unhealthy. Absent if it is healthy.

@@ -15,6 +15,7 @@ const SNAPSHOT: &str = "/console/volumes/snapshots/create";
 const DELETE_SNAPSHOT: &str = "/console/volumes/snapshots/delete";
 const END: &str = "/console/clients/end";
 const REPLACE: &str = "/console/shards/replace";
+const SPLIT: &str = "/console/shards/split";
 const DRAIN: &str = "/console/nodes/drain";
 const UNCORDON: &str = "/console/nodes/uncordon";
 const ZONE: &str = "/console/nodes/zone";
@@ -35,6 +36,7 @@ pub enum Action {
     DeleteSnapshot { volume: String, name: String, id: String },
     EndSession { id: String, shard: String },
     ReplaceReplica { shard: String, replica: String },
+    SplitShard { shard: String },
     DrainNode { node: String },
     UncordonNode { node: String },
     SetZone { node: String },
@@ -45,7 +47,7 @@ pub enum Action {
 
 impl Action {
     /// The paths of all actions.
-    pub const PATHS: [&str; 14] = [
+    pub const PATHS: [&str; 15] = [
         CREATE,
         GROW,
         LIMIT,
@@ -54,6 +56,7 @@ impl Action {
         DELETE_SNAPSHOT,
         END,
         REPLACE,
+        SPLIT,
         DRAIN,
         UNCORDON,
         ZONE,
@@ -76,6 +79,7 @@ impl Action {
             }
             END => Self::EndSession { id: get("id")?, shard: get("shard")? },
             REPLACE => Self::ReplaceReplica { shard: get("shard")?, replica: get("replica")? },
+            SPLIT => Self::SplitShard { shard: get("shard")? },
             DRAIN => Self::DrainNode { node: get("node")? },
             UNCORDON => Self::UncordonNode { node: get("node")? },
             ZONE => Self::SetZone { node: get("node")? },
@@ -98,6 +102,7 @@ impl Action {
             Self::DeleteSnapshot { volume, name, id } => delete_snapshot_link(volume, name, id),
             Self::EndSession { id, shard } => end_link(id, shard),
             Self::ReplaceReplica { shard, replica } => replace_link(shard, replica),
+            Self::SplitShard { shard } => split_link(shard),
             Self::DrainNode { node } => drain_link(node),
             Self::UncordonNode { node } => uncordon_link(node),
             Self::SetZone { node } => zone_link(node),
@@ -119,6 +124,7 @@ impl Action {
             Self::DeleteSnapshot { volume, .. } => (link::volume(volume), "snapshot-deleted"),
             Self::EndSession { .. } => (link::CLIENTS.to_owned(), "ended"),
             Self::ReplaceReplica { .. } => (link::OPERATIONS.to_owned(), "replacing"),
+            Self::SplitShard { .. } => (link::SHARDS.to_owned(), "split"),
             Self::DrainNode { .. } => (link::NODES.to_owned(), "draining"),
             Self::UncordonNode { .. } => (link::NODES.to_owned(), "uncordoned"),
             Self::SetZone { .. } => (link::NODES.to_owned(), "zone-set"),
@@ -142,6 +148,7 @@ impl Action {
             "snapshot-deleted" => "The snapshot was deleted.",
             "ended" => "The session was ended.",
             "replacing" => "The replacement has started. It leaves this list when it is complete.",
+            "split" => "The shard was split. The new shard is the last in this list.",
             "draining" => "The node is cordoned, and its shards are moving to other leaders.",
             "uncordoned" => "The node may lead shards again.",
             "zone-set" => "The node has its new zone.",
@@ -165,7 +172,7 @@ impl Action {
             }
             Self::CreateVolume => link::VOLUMES.to_owned(),
             Self::EndSession { .. } => link::CLIENTS.to_owned(),
-            Self::ReplaceReplica { .. } => link::SHARDS.to_owned(),
+            Self::ReplaceReplica { .. } | Self::SplitShard { .. } => link::SHARDS.to_owned(),
             Self::DrainNode { .. }
             | Self::UncordonNode { .. }
             | Self::SetZone { .. }
@@ -214,6 +221,7 @@ impl Action {
             Self::ReplaceReplica { shard, replica } => {
                 Command::new("shard replace", &[shard, replica, or(&values.node, "NODE")])
             }
+            Self::SplitShard { shard } => Command::new("shard split", &[shard]),
             Self::DrainNode { node } => Command::new("node drain", &[node]),
             Self::UncordonNode { node } => Command::new("node uncordon", &[node]),
             Self::SetZone { node } => {
@@ -258,6 +266,10 @@ pub(crate) fn end_link(id: &str, shard: impl ToString) -> String {
 
 pub(crate) fn replace_link(shard: impl ToString, replica: impl ToString) -> String {
     link::with(REPLACE, &[("shard", &shard.to_string()), ("replica", &replica.to_string())])
+}
+
+pub(crate) fn split_link(shard: impl ToString) -> String {
+    link::with(SPLIT, &[("shard", &shard.to_string())])
 }
 
 pub(crate) fn drain_link(node: &str) -> String {

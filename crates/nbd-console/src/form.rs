@@ -103,6 +103,7 @@ impl FormPage {
             Action::DeleteSnapshot { .. } => "Delete snapshot",
             Action::EndSession { .. } => "End session",
             Action::ReplaceReplica { .. } => "Replace replica",
+            Action::SplitShard { .. } => "Split shard",
             Action::DrainNode { .. } => "Drain node",
             Action::UncordonNode { .. } => "Uncordon node",
             Action::SetZone { .. } => "Set zone",
@@ -124,6 +125,7 @@ impl FormPage {
             Action::DrainNode { node }
             | Action::UncordonNode { node }
             | Action::RemoveNode { node } => node.short(),
+            Action::SplitShard { shard } => shard.short(),
             Action::SetZone { node } => format!("of {}", node.short()),
             Action::SetPlacement => return self.verb().to_owned(),
             Action::ReplaceReplica { shard, replica } => {

@@ -8,12 +8,14 @@
 //! - [`error`]: classifies failed calls.
 //! - [`id`]: keeps calls away from other clusters.
 //! - [`map`]: the cluster map, as far as this process knows it.
+//! - [`splits`]: routes that survive the split of a shard.
 
 pub(crate) mod calls;
 pub(crate) mod error;
 mod id;
 pub(crate) mod map;
 pub(crate) mod retry;
+mod splits;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,8 +26,10 @@ use nbd_model::ShardId;
 use nbd_rpc::{Channels, IdSearch, KnownCluster, Security, ShardCountCheck, v1};
 use nbd_service::{ClusterConfig, LiveCluster};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 pub(crate) use self::error::{CallError, Conflict};
+pub(crate) use self::splits::{AllShards, Route};
 
 /// A client for all shards, with a cache of their addresses. Clones share their state.
 #[derive(Debug, Clone)]
@@ -42,6 +46,8 @@ struct Inner {
     id_search: IdSearch,
     /// A leaf lock, never held across I/O.
     discovered: Mutex<HashMap<ShardId, ShardContacts>>,
+    /// When this process learned of each shard that a split has created. A leaf lock.
+    known_since: Mutex<HashMap<ShardId, Instant>>,
 }
 
 /// The addresses discovered from a shard's replies.
@@ -64,7 +70,9 @@ impl Cluster {
         live.set_id_source(Box::new(move || in_use.id()));
         let id_search =
             IdSearch::following(known, Box::new(move || nodes.current().grpc_addresses()));
-        let inner = Inner { live, deadline, channels, shard_count, id_search, discovered };
+        let known_since = Mutex::default();
+        let inner =
+            Inner { live, deadline, channels, shard_count, id_search, discovered, known_since };
         Self { inner: Arc::new(inner) }
     }
 
@@ -101,6 +109,8 @@ impl Cluster {
             let config = live.changed().await;
             self.inner.shard_count.set_nodes(config.grpc_addresses());
             self.inner.discovered.lock().clear();
+            // The age of a new shard counts from now, and not from the next request.
+            self.new_shards();
         }
     }
 
@@ -108,12 +118,7 @@ impl Cluster {
         self.inner.deadline
     }
 
-    /// Every shard's number.
-    pub(crate) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
-        (0..self.config().shard_count().get()).map(ShardId)
-    }
-
-    /// The shard that holds the volume of this name.
+    /// The shard that owns this name, as far as this process knows.
     pub(crate) fn shard_of(&self, volume: &str) -> ShardId {
         self.config().shard_map().shard_of(volume.as_bytes())
     }

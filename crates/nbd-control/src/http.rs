@@ -128,10 +128,6 @@ impl Api {
     fn list_deadline(&self) -> Duration {
         self.cluster.deadline().min(LIST_DEADLINE)
     }
-
-    fn shard_count(&self) -> u32 {
-        self.cluster.config().shard_count().get()
-    }
 }
 
 /// The deadline of an HTTP request, shared by all its gRPC calls.
@@ -178,6 +174,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(shards::list))
         .routes(routes!(shards::get))
         .routes(routes!(shards::transfer))
+        .routes(routes!(shards::split))
         .routes(routes!(shards::add_member))
         .routes(routes!(shards::remove_member))
         .routes(routes!(shards::replace_member))

@@ -155,11 +155,21 @@ pub(crate) const FAMILY_PERCENT_MAX: u64 = 25;
 /// A shard with fewer voters stops when it loses one.
 pub(crate) const SAFE_VOTERS_MIN: usize = 3;
 
+/// How long the request for a split may take. The voters first run checkpoints.
+pub(crate) const SPLIT_DEADLINE: Duration = Duration::from_secs(28);
+
+/// A new shard has a leader and all its replicas within this time after its split.
+pub(crate) const SHARD_START_MAX: Duration = Duration::from_secs(5);
+
+/// A split that has not ended after this time needs an operator.
+pub(crate) const SPLIT_OVERDUE: Duration = Duration::from_secs(30);
+
 /// Maximum value of `requests` in a trace request.
 pub const TRACED_MAX: u32 = 1000;
 
 const _: () = assert!(ATTEMPT_TIMEOUT.as_millis() > HEDGE_DELAY.as_millis());
 const _: () = assert!(STREAM_KEEPALIVE.as_secs() < nbd_service::http::HTTP_IDLE_TIMEOUT.as_secs());
+const _: () = assert!(SPLIT_DEADLINE.as_secs() < nbd_service::http::HTTP_IDLE_TIMEOUT.as_secs());
 // The console shows a lost majority within 3 s, also if the lost nodes are silent.
 const _: () = assert!(
     nbd_console::REFRESH_INTERVAL.as_millis()

@@ -4,6 +4,7 @@ mod balancers;
 mod health;
 mod majority;
 pub(crate) mod placement;
+mod splits;
 mod upgrade;
 mod warnings;
 
@@ -17,7 +18,7 @@ use nbd_api::{
     ClusterHealth, HealthStatus, Member, MemberRole, Node, NodeShard, NodeState, Plan, Resync,
     Shard, ShardHealth,
 };
-use nbd_model::{ClusterMap, ShardId};
+use nbd_model::{ClusterMap, ShardId, ShardOrigin};
 use nbd_rpc::v1;
 use nbd_rpc::v1::status_reply::Role;
 use nbd_service::panics::contained;
@@ -38,6 +39,10 @@ pub(crate) struct Overview {
     pub(crate) nodes: BTreeMap<String, NodeView>,
     /// The nodes that should vote in each queried shard.
     pub(crate) configured: BTreeMap<ShardId, Vec<String>>,
+    /// Whether all shards were queried.
+    pub(crate) is_whole: bool,
+    /// See [`Cluster::new_shards`].
+    pub(crate) new_shards: BTreeMap<ShardId, (ShardOrigin, Duration)>,
     pub(crate) map: Option<Arc<ClusterMap>>,
     /// `None` unless the planner was asked, and has answered.
     pub(crate) plan: Option<Plan>,
@@ -104,6 +109,20 @@ impl Overview {
             async move { (shard, cluster.shard(shard, time).await) }
         })
         .await;
+        let is_whole = replies.len() == cluster.shards().ids().len();
+        Self { is_whole, ..Self::of_replies(cluster, replies) }
+    }
+
+    /// Like [`of_shards`](Self::of_shards), and also finds the shards of unknown splits.
+    pub(crate) async fn of_all_shards(cluster: &Cluster, time: Duration) -> Self {
+        let replies = cluster.ask_all(|cluster, to| async move { cluster.shard(to, time).await });
+        Self { is_whole: true, ..Self::of_replies(cluster, replies.await) }
+    }
+
+    fn of_replies(
+        cluster: &Cluster,
+        replies: Vec<(ShardId, Result<v1::GetShardReply, CallError>)>,
+    ) -> Self {
         let shards: BTreeMap<_, _> = replies.into_iter().collect();
         let config = cluster.config();
         let follows_map = cluster.followed_map().is_some();
@@ -113,7 +132,8 @@ impl Overview {
         });
         let configured = configured.collect();
         let own_configuration = OwnConfiguration::of(cluster);
-        Self { shards, configured, map: cluster.map(), own_configuration, ..Self::default() }
+        let (map, new_shards) = (cluster.map(), cluster.new_shards());
+        Self { shards, configured, new_shards, map, own_configuration, ..Self::default() }
     }
 
     /// Queries the shards and then their nodes.
@@ -160,7 +180,9 @@ impl Overview {
 
     /// Queries all shards and nodes.
     pub(crate) async fn of_all(cluster: &Cluster, time: Duration) -> Self {
-        Self::of(cluster, cluster.shards(), time).await
+        let mut overview = Self::of_all_shards(cluster, time).await;
+        overview.ask_nodes(cluster).await;
+        overview
     }
 
     /// The gRPC address of each node of the queried shards.
@@ -178,7 +200,7 @@ impl Overview {
             }
         }
         // An overview of all shards also includes the nodes without replicas.
-        if self.shards.len() == config.shard_count().get() as usize {
+        if self.is_whole {
             for node in config.nodes() {
                 let grpc = || node.addresses.grpc.to_string();
                 addresses.entry(node.name.to_string()).or_insert_with(grpc);
@@ -233,9 +255,10 @@ impl Overview {
         let at = reply.members.clone().unwrap_or_default();
         let members: Vec<_> =
             at.members.iter().map(|member| self.member(shard, at.leader, member)).collect();
-        let reason = self.degraded_reason(shard, &members);
+        let reason = self.degraded_reason(shard, &members).filter(|_| !self.is_starting(shard));
         Shard {
             shard: shard.0,
+            parent: self.new_shards.get(&shard).map(|(origin, _)| origin.parent.0),
             health: if reason.is_some() { HealthStatus::Degraded } else { HealthStatus::Ok },
             reason,
             leader: leader(reply),
@@ -274,6 +297,7 @@ impl Overview {
     pub(crate) fn health(&self) -> ClusterHealth {
         let down_nodes = |shard| self.down_nodes(shard).into_iter().map(str::to_owned).collect();
         let shards = self.shards.iter().map(|(shard, reply)| match reply {
+            _ if self.is_starting(*shard) => splits::starting(*shard),
             Ok(reply) => {
                 let Shard { shard, health, reason, members, .. } = self.view(*shard, reply);
                 let spare = majority::spare_voters(&members);
@@ -311,7 +335,8 @@ impl Overview {
             .shards
             .iter()
             .map(|(shard, reply)| {
-                let reason = reply.as_ref().err().map(ToString::to_string);
+                let error = reply.as_ref().err().filter(|_| !self.is_starting(*shard));
+                let reason = error.map(ToString::to_string);
                 let down = reason.is_some();
                 let status = if down { HealthStatus::Down } else { HealthStatus::Ok };
                 ShardHealth {

@@ -12,7 +12,7 @@ use nbd_model::ShardId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cluster::CallError;
+use crate::cluster::{CallError, Cluster, Route};
 use crate::overview::fan_out;
 
 /// Maximum cursor length: the longest volume name after escaping, plus a margin.
@@ -39,6 +39,8 @@ pub(crate) struct Merged<T> {
     pub(crate) items: Vec<T>,
     /// Whether more items follow this page.
     pub(crate) more: bool,
+    /// The number of shards in the list.
+    pub(crate) asked: usize,
     /// Unreachable shards, whose items are missing.
     pub(crate) missing: Vec<u32>,
 }
@@ -54,13 +56,38 @@ struct ShardBuffer<T, P> {
     after: Option<P>,
 }
 
-/// Returns the first `limit` items after the key `after`, merged from all shards in key order.
+/// Like [`merge`], for the shard `only` or for all shards. A split makes the page of all shards
+/// start over, and the cursors of earlier pages stay valid.
+pub(crate) async fn merge_shards<T, P, C>(
+    cluster: &Cluster,
+    only: Option<ShardId>,
+    limit: usize,
+    after: Option<P>,
+    sort_key: impl Fn(&T) -> P,
+    fetch: impl Fn(Route, Option<P>, u32) -> C,
+) -> Result<Merged<T>, CallError>
+where
+    T: Send + 'static,
+    P: Ord + Clone + Send + 'static,
+    C: Future<Output = Result<(Vec<T>, bool), CallError>> + Send + 'static,
+{
+    let fetch = &fetch;
+    let page = cluster.with_all_shards(|all| {
+        let shards = only.map_or_else(|| all.ids(), |shard| vec![shard]);
+        merge(shards, limit, after.clone(), &sort_key, move |shard, after, limit| {
+            fetch(only.map_or_else(|| all.route(shard), Route::from), after, limit)
+        })
+    });
+    page.await
+}
+
+/// Returns the first `limit` items after the key `after`, merged from `shards` in key order.
 ///
 /// `fetch(shard, after, limit)` returns a shard's next items in order, and whether more follow.
 ///
 /// # Errors
 /// A shard rejects the request. Unreachable shards are only listed in `missing`.
-pub(crate) async fn merge<T, P, C>(
+async fn merge<T, P, C>(
     shards: Vec<ShardId>,
     limit: usize,
     after: Option<P>,
@@ -116,7 +143,7 @@ where
         }
     }
     let more = !sources.iter().all(ShardBuffer::is_exhausted);
-    Ok(Merged { items, more, missing: missing.into_iter().collect() })
+    Ok(Merged { items, more, asked: sources.len(), missing: missing.into_iter().collect() })
 }
 
 impl<T, P> ShardBuffer<T, P> {

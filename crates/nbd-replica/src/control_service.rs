@@ -4,13 +4,15 @@
 //! once, and mark it with [`FORWARDED_KEY`].
 //!
 //! This file routes the calls. [`leader`], [`snapshots`], [`clones`] and [`writers`] execute them,
-//! [`check`] validates their arguments, and [`wire`] converts their results.
+//! [`check`] validates their arguments, and [`wire`] converts their results. [`moved`] sends a
+//! caller on after a split.
 
 mod changes;
 mod check;
 mod clones;
 mod leader;
 mod limits;
+mod moved;
 mod redirects;
 mod snapshots;
 mod wire;
@@ -35,6 +37,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use self::leader::ControlLeader;
+use self::moved::Subject;
 use crate::balancer_reports::BalancerReports;
 use crate::diagnostics::Diagnostics;
 use crate::disk::usage::UsageMeter;
@@ -42,6 +45,7 @@ use crate::members::admin_service::{AdminService, find_leader};
 use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
 use crate::members::new_shard::RAISE_MAX;
+use crate::members::splits::missing_split;
 use crate::registry::{HostedReplica, Replicas};
 use crate::sessions::hosted::HostedShard;
 
@@ -110,6 +114,10 @@ impl ControlService {
         let shard = self.parts.shards.get(id).ok_or(CallRefusal::Shard(id))?;
         let leader = find_leader(&shard.hosted.group).await?;
         if leader.local {
+            if missing_split(&self.parts.cluster, shard.hosted.group.reader()).is_some() {
+                let text = format!("shard {id} has yet to apply a split: ask again");
+                return Err(not_begun(NotBegun::NoLeader, text));
+            }
             return Ok(ControlCallTarget::Local(shard));
         }
         let (node, grpc) = (&leader.node, &leader.grpc);
@@ -136,11 +144,11 @@ impl ControlService {
         Some(span.with("rpc.system", "grpc").with("rpc.method", method))
     }
 
-    fn leader<'a>(&self, shard: &'a HostedReplica) -> ControlLeader<'a> {
-        let ControlParts { admin, diagnostics, identity, incarnation, .. } = &*self.parts;
+    fn leader<'a>(&'a self, shard: &'a HostedReplica) -> ControlLeader<'a> {
+        let ControlParts { admin, diagnostics, identity, incarnation, cluster, .. } = &*self.parts;
         let is_young = admin.is_new_node() && diagnostics.serving_since.elapsed() < RAISE_MAX;
         let rising_to = is_young.then_some(identity.level_max);
-        ControlLeader { shard: &shard.hosted, incarnation: *incarnation, rising_to }
+        ControlLeader { shard: &shard.hosted, cluster, incarnation: *incarnation, rising_to }
     }
 }
 
@@ -172,19 +180,23 @@ fn forwarded_reply<T>(answer: Result<Response<T>, Status>) -> Result<Response<T>
     })
 }
 
-/// Executes a call if this replica leads, and forwards it to the leader otherwise.
+/// Executes a call if this replica leads, and forwards it to the leader otherwise. `$subject` is
+/// the [`Subject`] of the call.
 macro_rules! at_leader {
-    ($self:ident, $request:ident, $method:ident, |$leader:ident, $message:ident, $shard:ident|
-     $here:expr) => {{
+    ($self:ident, $request:ident, $method:ident, $subject:expr,
+     |$leader:ident, $message:ident, $shard:ident| $here:expr) => {{
         let (metadata, _, $message) = $request.into_parts();
         let mut span = $self.span(&metadata, stringify!($method));
         let answered: Result<_, Status> = async {
             match $self.call_target($message.target.as_ref(), &metadata).await? {
                 ControlCallTarget::Local($shard) => {
                     let $leader = $self.leader(&$shard);
+                    let subject = $subject.within($message.target.as_ref());
                     let answer = async { Ok::<_, Status>($here) };
                     let answered = tokio::time::timeout(REPLY_TIMEOUT, answer).await;
-                    Ok(Response::new(answered.map_err(|_| majority_timeout())??))
+                    let result = answered.map_err(|_| majority_timeout())?;
+                    let reader = $leader.reader();
+                    subject.check(reader.shard(), &reader.lineage(), result).map(Response::new)
                 }
                 ControlCallTarget::Remote(mut client) => forwarded_reply(
                     client.$method(forwarded_request($message, span.as_ref())).await,
@@ -205,7 +217,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::CreateVolumeRequest>,
     ) -> Result<Response<v1::CreateVolumeReply>, Status> {
-        at_leader!(self, request, create_volume, |leader, message, _shard| {
+        let subject = Subject::change().name(&request.get_ref().name);
+        at_leader!(self, request, create_volume, subject, |leader, message, _shard| {
             leader.create(message).await?
         })
     }
@@ -214,7 +227,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::CloneVolumeRequest>,
     ) -> Result<Response<v1::CreateVolumeReply>, Status> {
-        at_leader!(self, request, clone_volume, |leader, message, _shard| {
+        let subject = clones::subject(request.get_ref());
+        at_leader!(self, request, clone_volume, subject, |leader, message, _shard| {
             leader.clone_volume(&message).await?
         })
     }
@@ -223,7 +237,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::RollbackVolumeRequest>,
     ) -> Result<Response<v1::RollbackVolumeReply>, Status> {
-        at_leader!(self, request, rollback_volume, |leader, message, _shard| {
+        let subject = Subject::change().id(request.get_ref().volume);
+        at_leader!(self, request, rollback_volume, subject, |leader, message, _shard| {
             leader.rollback_volume(&message).await?
         })
     }
@@ -232,7 +247,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::FlattenVolumeRequest>,
     ) -> Result<Response<v1::FlattenVolumeReply>, Status> {
-        at_leader!(self, request, flatten_volume, |leader, message, _shard| {
+        let subject = Subject::change().id(request.get_ref().volume);
+        at_leader!(self, request, flatten_volume, subject, |leader, message, _shard| {
             leader.flatten_volume(&message).await?
         })
     }
@@ -241,7 +257,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::GetVolumeRequest>,
     ) -> Result<Response<v1::GetVolumeReply>, Status> {
-        at_leader!(self, request, get_volume, |leader, message, _shard| {
+        let subject = Subject::read().name(&request.get_ref().name);
+        at_leader!(self, request, get_volume, subject, |leader, message, _shard| {
             leader.get(message).await?
         })
     }
@@ -250,7 +267,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ListVolumesRequest>,
     ) -> Result<Response<v1::ListVolumesReply>, Status> {
-        at_leader!(self, request, list_volumes, |leader, message, _shard| {
+        let subject = Subject::read();
+        at_leader!(self, request, list_volumes, subject, |leader, message, _shard| {
             leader.list(message).await?
         })
     }
@@ -259,7 +277,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::UpdateVolumeRequest>,
     ) -> Result<Response<v1::UpdateVolumeReply>, Status> {
-        at_leader!(self, request, update_volume, |leader, message, _shard| {
+        let subject = Subject::change().id(request.get_ref().volume);
+        at_leader!(self, request, update_volume, subject, |leader, message, _shard| {
             leader.update(message).await?
         })
     }
@@ -268,7 +287,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ResizeVolumeRequest>,
     ) -> Result<Response<v1::ResizeVolumeReply>, Status> {
-        at_leader!(self, request, resize_volume, |leader, message, _shard| {
+        let subject = Subject::change().id(request.get_ref().volume);
+        at_leader!(self, request, resize_volume, subject, |leader, message, _shard| {
             leader.resize(message).await?
         })
     }
@@ -277,7 +297,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::DeleteVolumeRequest>,
     ) -> Result<Response<v1::DeleteVolumeReply>, Status> {
-        at_leader!(self, request, delete_volume, |leader, message, _shard| {
+        let subject = Subject::change().id(request.get_ref().volume);
+        at_leader!(self, request, delete_volume, subject, |leader, message, _shard| {
             leader.delete(&message).await?
         })
     }
@@ -286,7 +307,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ConfigureVolumeRequest>,
     ) -> Result<Response<v1::ConfigureVolumeReply>, Status> {
-        at_leader!(self, request, configure_volume, |leader, message, _shard| {
+        let subject = Subject::change().id(request.get_ref().volume);
+        at_leader!(self, request, configure_volume, subject, |leader, message, _shard| {
             leader.configure_volume(&message).await?
         })
     }
@@ -295,7 +317,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::LimitVolumeRequest>,
     ) -> Result<Response<v1::LimitVolumeReply>, Status> {
-        at_leader!(self, request, limit_volume, |leader, message, _shard| {
+        let subject = Subject::change().id(request.get_ref().volume());
+        at_leader!(self, request, limit_volume, subject, |leader, message, _shard| {
             leader.limit_volume(&message).await?
         })
     }
@@ -304,7 +327,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::CreateSnapshotRequest>,
     ) -> Result<Response<v1::CreateSnapshotReply>, Status> {
-        at_leader!(self, request, create_snapshot, |leader, message, _shard| {
+        let subject = Subject::change().id(request.get_ref().volume);
+        at_leader!(self, request, create_snapshot, subject, |leader, message, _shard| {
             leader.create_snapshot(message).await?
         })
     }
@@ -313,7 +337,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::GetSnapshotRequest>,
     ) -> Result<Response<v1::GetSnapshotReply>, Status> {
-        at_leader!(self, request, get_snapshot, |leader, message, _shard| {
+        let subject = Subject::read().id(request.get_ref().snapshot);
+        at_leader!(self, request, get_snapshot, subject, |leader, message, _shard| {
             leader.get_snapshot(&message).await?
         })
     }
@@ -322,7 +347,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ListSnapshotsRequest>,
     ) -> Result<Response<v1::ListSnapshotsReply>, Status> {
-        at_leader!(self, request, list_snapshots, |leader, message, _shard| {
+        let subject = Subject::read().id(request.get_ref().volume);
+        at_leader!(self, request, list_snapshots, subject, |leader, message, _shard| {
             leader.list_snapshots(message).await?
         })
     }
@@ -331,7 +357,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ListChangesRequest>,
     ) -> Result<Response<v1::ListChangesReply>, Status> {
-        at_leader!(self, request, list_changes, |leader, message, _shard| {
+        let subject = Subject::read().id(request.get_ref().snapshot);
+        at_leader!(self, request, list_changes, subject, |leader, message, _shard| {
             leader.list_changes(&message).await?
         })
     }
@@ -340,7 +367,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::UpdateSnapshotRequest>,
     ) -> Result<Response<v1::UpdateSnapshotReply>, Status> {
-        at_leader!(self, request, update_snapshot, |leader, message, _shard| {
+        let subject = Subject::change().id(request.get_ref().snapshot);
+        at_leader!(self, request, update_snapshot, subject, |leader, message, _shard| {
             leader.update_snapshot(message).await?
         })
     }
@@ -349,7 +377,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::DeleteSnapshotRequest>,
     ) -> Result<Response<v1::DeleteSnapshotReply>, Status> {
-        at_leader!(self, request, delete_snapshot, |leader, message, _shard| {
+        let subject = Subject::change().id(request.get_ref().snapshot);
+        at_leader!(self, request, delete_snapshot, subject, |leader, message, _shard| {
             leader.delete_snapshot(&message).await?
         })
     }
@@ -358,7 +387,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::LookUpNamesRequest>,
     ) -> Result<Response<v1::LookUpNamesReply>, Status> {
-        at_leader!(self, request, look_up_names, |leader, message, _shard| {
+        let subject = Subject::read();
+        at_leader!(self, request, look_up_names, subject, |leader, message, _shard| {
             leader.look_up_names(&message).await?
         })
     }
@@ -367,7 +397,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::StepRedirectRequest>,
     ) -> Result<Response<v1::StepRedirectReply>, Status> {
-        at_leader!(self, request, step_redirect, |leader, message, _shard| {
+        let subject = redirects::subject(request.get_ref());
+        at_leader!(self, request, step_redirect, subject, |leader, message, _shard| {
             leader.step_redirect(&message).await?
         })
     }
@@ -376,7 +407,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ListSessionsRequest>,
     ) -> Result<Response<v1::ListSessionsReply>, Status> {
-        at_leader!(self, request, list_sessions, |leader, message, _shard| {
+        let subject = Subject::read().id(request.get_ref().volume);
+        at_leader!(self, request, list_sessions, subject, |leader, message, _shard| {
             leader.sessions(&message).await?
         })
     }
@@ -385,7 +417,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::EndSessionRequest>,
     ) -> Result<Response<v1::EndSessionReply>, Status> {
-        at_leader!(self, request, end_session, |leader, message, _shard| {
+        let subject = Subject::change();
+        at_leader!(self, request, end_session, subject, |leader, message, _shard| {
             leader.end(&message).await?;
             v1::EndSessionReply {}
         })
@@ -395,7 +428,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::FenceVolumeRequest>,
     ) -> Result<Response<v1::FenceVolumeReply>, Status> {
-        at_leader!(self, request, fence_volume, |leader, message, _shard| {
+        let subject = Subject::change().id(request.get_ref().volume);
+        at_leader!(self, request, fence_volume, subject, |leader, message, _shard| {
             leader.fence(&message).await?
         })
     }
@@ -404,7 +438,8 @@ impl Control for ControlService {
         &self,
         request: Request<v1::TraceVolumeRequest>,
     ) -> Result<Response<v1::TraceVolumeReply>, Status> {
-        at_leader!(self, request, trace_volume, |leader, message, _shard| {
+        let subject = Subject::read().name(&request.get_ref().name);
+        at_leader!(self, request, trace_volume, subject, |leader, message, _shard| {
             leader.trace(&message).await?
         })
     }
@@ -413,16 +448,18 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ActivityRequest>,
     ) -> Result<Response<v1::ActivityReply>, Status> {
-        at_leader!(self, request, activity, |leader, message, _shard| leader
-            .activity(message)
-            .await?)
+        let subject = Subject::read().name(&request.get_ref().only_volume);
+        at_leader!(self, request, activity, subject, |leader, message, _shard| {
+            leader.activity(message).await?
+        })
     }
 
     async fn get_shard(
         &self,
         request: Request<v1::GetShardRequest>,
     ) -> Result<Response<v1::GetShardReply>, Status> {
-        at_leader!(self, request, get_shard, |leader, message, _shard| {
+        let subject = Subject::read();
+        at_leader!(self, request, get_shard, subject, |leader, message, _shard| {
             let mut reply = leader.shard(&self.parts.admin, self.parts.identity.level_max).await?;
             if message.with_largest_family {
                 reply.largest_family = leader.largest_family().await?;
@@ -435,7 +472,9 @@ impl Control for ControlService {
         &self,
         request: Request<v1::CordonNodeRequest>,
     ) -> Result<Response<v1::CordonNodeReply>, Status> {
-        at_leader!(self, request, cordon_node, |leader, message, shard| {
+        // The new shard of an unknown split may lack the change, and a repetition does no harm.
+        let subject = Subject::read();
+        at_leader!(self, request, cordon_node, subject, |leader, message, shard| {
             leader.cordon(&node_name(&message.node)?, message.cordoned).await?;
             shard.controller.wake();
             v1::CordonNodeReply {}

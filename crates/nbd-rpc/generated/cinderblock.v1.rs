@@ -2487,7 +2487,7 @@ impl FlattenWait {
 /// What a name means in one shard. No field is set if the shard does not know the name.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NameHolder {
-    #[prost(oneof = "name_holder::Holder", tags = "1, 2, 3")]
+    #[prost(oneof = "name_holder::Holder", tags = "1, 2, 3, 4")]
     pub holder: ::core::option::Option<name_holder::Holder>,
 }
 /// Nested message and enum types in `NameHolder`.
@@ -2503,6 +2503,9 @@ pub mod name_holder {
         /// The id of a clone in another shard. The clone may be pending, or deleted already.
         #[prost(uint64, tag = "3")]
         Redirect(u64),
+        /// Only in a look-up: a split has given the name, or the id in `volumes`, to this shard.
+        #[prost(message, tag = "4")]
+        MovedTo(super::ShardOrigin),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2512,6 +2515,11 @@ pub struct LookUpNamesRequest {
     /// At most 256 names of volumes.
     #[prost(string, repeated, tag = "2")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For each name, the id of the volume that should be in this shard. 0 asks the name's home shard.
+    /// Earlier releases send none, and would take a moved volume for a deleted one. A shard that took
+    /// part in a split therefore refuses them.
+    #[prost(uint64, repeated, tag = "3")]
+    pub volumes: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LookUpNamesReply {
@@ -3601,6 +3609,9 @@ pub struct GetShardReply {
     /// One element for each kind of copy that a volume has.
     #[prost(message, repeated, tag = "32")]
     pub copies: ::prost::alloc::vec::Vec<CopyAges>,
+    /// The new shard of a split that has not ended.
+    #[prost(uint32, optional, tag = "33")]
+    pub splitting_into: ::core::option::Option<u32>,
 }
 /// A volume with its snapshots and all their clones.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3917,7 +3928,8 @@ pub mod control_client {
     ///    calls can be retried, but a delayed attempt can take effect later. A resize guards against this
     ///    with its expected size. For other calls, the operator checks the state before acting.
     ///
-    /// If a call was not started, the status details are a `NotBegunDetail` with the reason.
+    /// If a call was not started, the status details are a `NotBegunDetail` with the reason. After a
+    /// split, they name the shard that has received the call's name or id.
     #[derive(Debug, Clone)]
     pub struct ControlClient<T = Channel>(Client<T>);
     impl ControlClient {
@@ -4332,7 +4344,8 @@ pub mod control_server {
     ///    calls can be retried, but a delayed attempt can take effect later. A resize guards against this
     ///    with its expected size. For other calls, the operator checks the state before acting.
     ///
-    /// If a call was not started, the status details are a `NotBegunDetail` with the reason.
+    /// If a call was not started, the status details are a `NotBegunDetail` with the reason. After a
+    /// split, they name the shard that has received the call's name or id.
     #[tonic::async_trait]
     pub trait Control: Send + Sync + 'static {
         /// Creates a volume. A retry with the same key gets the same reply and creates nothing. Fails with

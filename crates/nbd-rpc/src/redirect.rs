@@ -1,9 +1,10 @@
 //! Converts the types of [`nbd_model::redirect`] to gRPC messages and back.
 
+use nbd_model::redirect::{Answer, Side};
 use nbd_model::{NameHolder, Redirect, RedirectStep, VolumeId};
 
-use crate::v1;
 use crate::v1::name_holder::Holder;
+use crate::{origin_from_wire, v1};
 
 /// Maximum number of names in one `LookUpNames` call. Even the longest names fill only 1 MiB.
 pub const NAMES_MAX: usize = 256;
@@ -20,28 +21,48 @@ impl From<NameHolder> for v1::NameHolder {
     }
 }
 
-impl From<v1::NameHolder> for NameHolder {
-    fn from(wire: v1::NameHolder) -> Self {
-        match wire.holder {
-            None => Self::Nobody,
-            Some(Holder::Volume(id)) => Self::Volume(VolumeId(id)),
-            Some(Holder::Pending(id)) => Self::Pending(VolumeId(id)),
-            Some(Holder::Redirect(id)) => Self::Redirect(VolumeId(id)),
+impl From<Answer> for v1::NameHolder {
+    fn from(answer: Answer) -> Self {
+        match answer {
+            Answer::Holder(holder) => holder.into(),
+            Answer::Moved(to) => Self { holder: Some(Holder::MovedTo(to.into())) },
         }
     }
 }
 
-/// Builds the request that looks up the names of `redirects`. The caller sets the target.
+/// Returns `None` if the answer names an impossible split.
 #[must_use]
-pub fn look_up_request(redirects: &[Redirect]) -> v1::LookUpNamesRequest {
-    let names = redirects.iter().map(|redirect| redirect.name.to_string()).collect();
-    v1::LookUpNamesRequest { target: None, names }
+pub fn answer_of(wire: v1::NameHolder) -> Option<Answer> {
+    Some(Answer::Holder(match wire.holder {
+        None => NameHolder::Nobody,
+        Some(Holder::Volume(id)) => NameHolder::Volume(VolumeId(id)),
+        Some(Holder::Pending(id)) => NameHolder::Pending(VolumeId(id)),
+        Some(Holder::Redirect(id)) => NameHolder::Redirect(VolumeId(id)),
+        Some(Holder::MovedTo(to)) => return origin_from_wire(to).map(Answer::Moved),
+    }))
 }
 
-/// The holders in a reply. Returns `None` unless there is one for each of the `asked` names.
+/// Builds the request that looks up the names of `redirects`. The caller sets the target.
 #[must_use]
-pub fn holders_of(reply: v1::LookUpNamesReply, asked: usize) -> Option<Vec<NameHolder>> {
-    (reply.holders.len() == asked).then(|| reply.holders.into_iter().map(Into::into).collect())
+pub fn look_up_request(side: Side, redirects: &[Redirect]) -> v1::LookUpNamesRequest {
+    let id = |redirect: &Redirect| if side == Side::Home { 0 } else { redirect.volume.0 };
+    let (names, volumes) = redirects.iter().map(|it| (it.name.to_string(), id(it))).unzip();
+    v1::LookUpNamesRequest { target: None, names, volumes }
+}
+
+/// What a look-up asks about each name.
+pub fn questions_of(request: &v1::LookUpNamesRequest) -> impl Iterator<Item = (Side, Redirect)> {
+    let ids = request.volumes.iter().copied().chain(std::iter::repeat(0));
+    request.names.iter().zip(ids).map(|(name, id)| {
+        let side = if id == 0 { Side::Home } else { Side::Volume };
+        (side, Redirect::new(name.as_str(), VolumeId(id)))
+    })
+}
+
+/// The answers in a reply. Returns `None` unless there is one for each of the `asked` names.
+#[must_use]
+pub fn answers_of(reply: v1::LookUpNamesReply, asked: usize) -> Option<Vec<Answer>> {
+    (reply.holders.len() == asked).then(|| reply.holders.into_iter().map(answer_of).collect())?
 }
 
 /// Builds the request for a step. The caller sets the target.

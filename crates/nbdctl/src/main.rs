@@ -78,7 +78,7 @@ enum Command {
     /// Show the clients of volumes, and disconnect clients.
     #[command(after_help = session::HELP, alias = "sessions")]
     Session(session::Args),
-    /// Show the shards, and change which nodes hold and lead them.
+    /// Show and split the shards, and change which nodes hold and lead them.
     #[command(after_help = shard::HELP, alias = "shards")]
     Shard(shard::Args),
     /// Show the nodes, and take nodes out of use for maintenance.

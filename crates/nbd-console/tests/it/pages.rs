@@ -251,6 +251,7 @@ fn each_form_shows_its_command() {
             "nbdctl snapshot rm 'a b@a b'",
             "nbdctl session end 'a b' --shard 'a b'",
             "nbdctl shard replace 'a b' 'a b' 'a b'",
+            "nbdctl shard split 'a b'",
             "nbdctl node drain 'a b'",
             "nbdctl node uncordon 'a b'",
             "nbdctl node set 'a b' --zone 'a b'",

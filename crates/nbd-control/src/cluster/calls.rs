@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 
 use super::error::require_upgrade;
 use super::retry::RetryPolicy;
-use super::{CallError, Cluster};
+use super::{CallError, Cluster, Route};
 use crate::limits::{DIAGNOSTICS_DEADLINE, NODE_DEADLINE};
 
 fn control(channel: Channel) -> ControlClient<Channel> {
@@ -67,87 +67,109 @@ impl CallSpan {
     }
 }
 
+/// The result of a call: its reply, with or without the shard that has answered.
+trait FromReply<T> {
+    fn from_reply(answer: (ShardId, T)) -> Self;
+}
+
+impl<T> FromReply<T> for T {
+    fn from_reply((_, reply): (ShardId, T)) -> Self {
+        reply
+    }
+}
+
+impl<T> FromReply<T> for (ShardId, T) {
+    fn from_reply(answer: Self) -> Self {
+        answer
+    }
+}
+
 /// Generates methods that send `message` to a shard through one of the gRPC services. Each
 /// entry starts with its [`RetryPolicy`]. `on_error` converts the status of each failed attempt.
 macro_rules! calls {
     ($service:ident, $client:ident, $field:ident, $address:ident, $on_error:ident: $(
-        $(#[$doc:meta])* $policy:ident $name:ident($request:ident) -> $reply:ident;
+        $(#[$doc:meta])* $policy:ident $name:ident($request:ident) -> $reply:ty;
     )*) => {
         impl Cluster {$(
             $(#[$doc])*
             pub(crate) async fn $name(
                 &self,
-                shard: ShardId,
+                route: impl Into<Route>,
                 time: Duration,
-                mut message: v1::$request,
-            ) -> Result<v1::$reply, CallError> {
-                let time = self.ensure_id(shard, time).await?;
-                message.$field = Some(self.$address(shard));
+                message: v1::$request,
+            ) -> Result<$reply, CallError> {
+                let route = route.into();
+                let time = self.ensure_id(route.shard, time).await?;
                 let name = concat!(stringify!($service), "/", stringify!($name));
-                let traced = CallSpan::begin(name, shard);
-                let answer = self.call_shard(RetryPolicy::$policy, shard, time, |channel, left| {
-                    let request = traced.request(left, message.clone());
+                let traced = CallSpan::begin(name, route.shard);
+                let policy = RetryPolicy::$policy;
+                let answer = self.call_shard(policy, route, time, |route, channel, left| {
+                    let mut message = message.clone();
+                    message.$field = Some(self.$address(route));
+                    let request = traced.request(left, message);
                     async move {
                         let reply = $client(channel).$name(request).await.map_err($on_error)?;
                         Ok(reply.into_inner())
                     }
                 })
                 .await;
-                traced.end(answer)
+                traced.end(answer).map(FromReply::from_reply)
             }
         )*}
     };
 }
 
 calls! { Control, control, target, target, identity:
-    Idempotent create_volume(CreateVolumeRequest) -> CreateVolumeReply;
-    ReadOnly get_volume(GetVolumeRequest) -> GetVolumeReply;
-    ReadOnly list_volumes(ListVolumesRequest) -> ListVolumesReply;
-    Idempotent update_volume(UpdateVolumeRequest) -> UpdateVolumeReply;
-    Idempotent resize_volume(ResizeVolumeRequest) -> ResizeVolumeReply;
-    Idempotent delete_volume(DeleteVolumeRequest) -> DeleteVolumeReply;
-    ReadOnly list_sessions(ListSessionsRequest) -> ListSessionsReply;
-    Idempotent end_session(EndSessionRequest) -> EndSessionReply;
-    Idempotent trace_volume(TraceVolumeRequest) -> TraceVolumeReply;
-    ReadOnly activity(ActivityRequest) -> ActivityReply;
-    ReadOnly get_shard(GetShardRequest) -> GetShardReply;
-    Idempotent cordon_node(CordonNodeRequest) -> CordonNodeReply;
+    Idempotent create_volume(CreateVolumeRequest) -> (ShardId, v1::CreateVolumeReply);
+    ReadOnly get_volume(GetVolumeRequest) -> (ShardId, v1::GetVolumeReply);
+    ReadOnly list_volumes(ListVolumesRequest) -> v1::ListVolumesReply;
+    Idempotent update_volume(UpdateVolumeRequest) -> v1::UpdateVolumeReply;
+    Idempotent resize_volume(ResizeVolumeRequest) -> v1::ResizeVolumeReply;
+    Idempotent delete_volume(DeleteVolumeRequest) -> v1::DeleteVolumeReply;
+    ReadOnly list_sessions(ListSessionsRequest) -> (ShardId, v1::ListSessionsReply);
+    Idempotent end_session(EndSessionRequest) -> v1::EndSessionReply;
+    Idempotent trace_volume(TraceVolumeRequest) -> v1::TraceVolumeReply;
+    ReadOnly activity(ActivityRequest) -> v1::ActivityReply;
+    ReadOnly get_shard(GetShardRequest) -> v1::GetShardReply;
+    Idempotent cordon_node(CordonNodeRequest) -> v1::CordonNodeReply;
 }
 
 calls! { Control, control, target, target, require_upgrade:
-    Idempotent clone_volume(CloneVolumeRequest) -> CreateVolumeReply;
-    Idempotent rollback_volume(RollbackVolumeRequest) -> RollbackVolumeReply;
-    Idempotent flatten_volume(FlattenVolumeRequest) -> FlattenVolumeReply;
-    Idempotent configure_volume(ConfigureVolumeRequest) -> ConfigureVolumeReply;
-    Idempotent limit_volume(LimitVolumeRequest) -> LimitVolumeReply;
-    Idempotent create_snapshot(CreateSnapshotRequest) -> CreateSnapshotReply;
-    ReadOnly get_snapshot(GetSnapshotRequest) -> GetSnapshotReply;
-    ReadOnly list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
-    ReadOnly list_changes(ListChangesRequest) -> ListChangesReply;
-    Idempotent update_snapshot(UpdateSnapshotRequest) -> UpdateSnapshotReply;
-    Idempotent delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotReply;
-    ReadOnly look_up_names(LookUpNamesRequest) -> LookUpNamesReply;
-    Idempotent step_redirect(StepRedirectRequest) -> StepRedirectReply;
+    Idempotent clone_volume(CloneVolumeRequest) -> v1::CreateVolumeReply;
+    Idempotent rollback_volume(RollbackVolumeRequest) -> v1::RollbackVolumeReply;
+    Idempotent flatten_volume(FlattenVolumeRequest) -> v1::FlattenVolumeReply;
+    Idempotent configure_volume(ConfigureVolumeRequest) -> v1::ConfigureVolumeReply;
+    Idempotent limit_volume(LimitVolumeRequest) -> v1::LimitVolumeReply;
+    Idempotent create_snapshot(CreateSnapshotRequest) -> (ShardId, v1::CreateSnapshotReply);
+    ReadOnly get_snapshot(GetSnapshotRequest) -> (ShardId, v1::GetSnapshotReply);
+    ReadOnly list_snapshots(ListSnapshotsRequest) -> (ShardId, v1::ListSnapshotsReply);
+    ReadOnly list_changes(ListChangesRequest) -> v1::ListChangesReply;
+    Idempotent update_snapshot(UpdateSnapshotRequest) -> (ShardId, v1::UpdateSnapshotReply);
+    Idempotent delete_snapshot(DeleteSnapshotRequest) -> v1::DeleteSnapshotReply;
+    ReadOnly look_up_names(LookUpNamesRequest) -> (ShardId, v1::LookUpNamesReply);
+    Idempotent step_redirect(StepRedirectRequest) -> v1::StepRedirectReply;
     /// A delayed duplicate could fence the next writer.
-    AtMostOnce fence_volume(FenceVolumeRequest) -> FenceVolumeReply;
+    AtMostOnce fence_volume(FenceVolumeRequest) -> v1::FenceVolumeReply;
 }
 
 calls! { Admin, admin, to, address, identity:
-    Idempotent add_replica(AddReplicaRequest) -> AddReplicaReply;
-    Idempotent remove_replica(RemoveReplicaRequest) -> RemoveReplicaReply;
-    Idempotent replace_replica(ReplaceReplicaRequest) -> ReplaceReplicaReply;
-    Idempotent transfer_leadership(TransferLeadershipRequest) -> TransferLeadershipReply;
-    Idempotent raise_format_level(RaiseFormatLevelRequest) -> RaiseFormatLevelReply;
+    Idempotent add_replica(AddReplicaRequest) -> v1::AddReplicaReply;
+    Idempotent remove_replica(RemoveReplicaRequest) -> v1::RemoveReplicaReply;
+    Idempotent replace_replica(ReplaceReplicaRequest) -> v1::ReplaceReplicaReply;
+    Idempotent transfer_leadership(TransferLeadershipRequest) -> v1::TransferLeadershipReply;
+    Idempotent raise_format_level(RaiseFormatLevelRequest) -> v1::RaiseFormatLevelReply;
 }
 
 calls! { Map, map, to, address, require_upgrade:
-    Idempotent set_cluster(SetClusterRequest) -> MapChanged;
-    Idempotent set_node(SetNodeRequest) -> MapChanged;
+    Idempotent set_cluster(SetClusterRequest) -> v1::MapChanged;
+    Idempotent set_node(SetNodeRequest) -> v1::MapChanged;
 }
 
 calls! { Planner, planner, to, address, require_upgrade:
-    ReadOnly get_plan(GetPlanRequest) -> Plan;
-    Idempotent remove_node(RemoveNodeRequest) -> MapChanged;
+    ReadOnly get_plan(GetPlanRequest) -> v1::Plan;
+    Idempotent remove_node(RemoveNodeRequest) -> v1::MapChanged;
+    /// A duplicate would split the shard again.
+    Lengthy split_shard(SplitShardRequest) -> v1::SplitShardReply;
 }
 
 impl Cluster {
@@ -157,16 +179,18 @@ impl Cluster {
         &self,
         shard: ShardId,
         time: Duration,
-        mut message: v1::ResizeVolumeRequest,
+        message: v1::ResizeVolumeRequest,
     ) -> Result<v1::ResizeVolumeReply, CallError> {
         let time = self.ensure_id(shard, time).await?;
-        message.target = Some(self.target(shard));
         let traced = CallSpan::begin("Control/resize_volume", shard);
-        let answer = self.call_shard(RetryPolicy::AtMostOnce, shard, time, |channel, left| {
-            let request = traced.request(left, message.clone());
-            async move { Ok(control(channel).resize_volume(request).await?.into_inner()) }
-        });
-        let answer = answer.await;
+        let answer =
+            self.call_shard(RetryPolicy::AtMostOnce, shard.into(), time, |to, channel, left| {
+                let target = Some(self.target(to));
+                let request =
+                    traced.request(left, v1::ResizeVolumeRequest { target, ..message.clone() });
+                async move { Ok(control(channel).resize_volume(request).await?.into_inner()) }
+            });
+        let answer = answer.await.map(|(_, reply)| reply);
         traced.end(answer)
     }
 
@@ -175,15 +199,16 @@ impl Cluster {
         self.inner.channels.to(Some(&name), grpc).map_err(|error| error.to_string())
     }
 
-    fn target(&self, shard: ShardId) -> v1::ShardTarget {
+    fn target(&self, route: &Route) -> v1::ShardTarget {
         v1::ShardTarget {
-            cluster: self.id_search().cluster().label(shard),
-            shard: shard.0,
-            ..Default::default()
+            cluster: self.id_search().cluster().label(route.shard),
+            shard: route.shard.0,
+            volume: route.volume.map_or(0, |volume| volume.0),
+            splits_known: route.splits_known,
         }
     }
 
-    fn address(&self, shard: ShardId) -> v1::ShardAddress {
+    fn address(&self, &Route { shard, .. }: &Route) -> v1::ShardAddress {
         let cluster = self.id_search().cluster().label(shard);
         v1::ShardAddress { cluster, shard: shard.0, forwarded: false }
     }
@@ -191,10 +216,12 @@ impl Cluster {
     /// Fetches the shard's status and caches the addresses of its members.
     pub(crate) async fn shard(
         &self,
-        shard: ShardId,
+        route: impl Into<Route>,
         time: Duration,
     ) -> Result<v1::GetShardReply, CallError> {
-        let reply = self.get_shard(shard, time, v1::GetShardRequest::default()).await?;
+        let route = route.into();
+        let shard = route.shard;
+        let reply = self.get_shard(route, time, v1::GetShardRequest::default()).await?;
         match &reply.members {
             Some(members) => self.update_contacts(shard, members),
             None => {

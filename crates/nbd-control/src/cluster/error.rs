@@ -1,7 +1,7 @@
 //! Classifies failed gRPC calls.
 
-use nbd_model::{ShardId, VolumeId};
-use nbd_rpc::{v1, why_not_begun};
+use nbd_model::{Redirect, ShardId, ShardOrigin, VolumeId};
+use nbd_rpc::{moved_to, v1, why_not_begun};
 use prost::Message as _;
 use tonic::{Code, Status};
 
@@ -18,18 +18,21 @@ pub(crate) enum CallError {
     /// The current state does not allow the call.
     #[error("{message}")]
     Conflict { message: String, conflict: Conflict },
+    /// The call had no effect, because of a split. `repeated` is as in [`Self::NotFound`].
+    #[error("shard {shard} was split: try again")]
+    Split { shard: ShardId, origin: ShardOrigin, repeated: bool },
     /// A value is out of bounds.
     #[error("{message}")]
     Invalid { message: String },
 }
 
 /// How a call conflicts with the current state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Conflict {
     VolumeExists,
     KeyReused,
     /// The name leads to this clone in another shard.
-    Redirected(VolumeId),
+    Redirected(Redirect),
     /// Holds the number of sessions.
     Attached(u32),
     /// Holds the volume's current size.
@@ -48,6 +51,9 @@ pub(crate) enum Conflict {
 impl CallError {
     /// Converts `status` into a final error. Returns `None` if another attempt may succeed.
     pub(crate) fn from_status(status: &Status, repeated: bool) -> Option<Self> {
+        if let Some(origin) = moved_to(status) {
+            return Some(Self::Split { shard: origin.parent, origin, repeated });
+        }
         // If the call was not begun, the status is about the contact and not about the resource.
         if why_not_begun(status).is_some() {
             return None;
@@ -85,9 +91,11 @@ fn conflict(status: &Status) -> Conflict {
         v1::Conflict::Unspecified | v1::Conflict::Changed => Conflict::Other,
         v1::Conflict::VolumeExists => Conflict::VolumeExists,
         v1::Conflict::KeyReused => Conflict::KeyReused,
-        v1::Conflict::Redirected => {
-            detail.volume.map_or(Conflict::Other, |clone| Conflict::Redirected(VolumeId(clone.id)))
-        }
+        v1::Conflict::Redirected => detail.volume.map_or(Conflict::Other, |clone| {
+            let redirect = Redirect::new(clone.name, VolumeId(clone.id));
+            let shard = detail.redirect_shard.map_or(redirect.shard, ShardId);
+            Conflict::Redirected(Redirect { shard, ..redirect })
+        }),
         v1::Conflict::Attached => Conflict::Attached(detail.sessions),
         v1::Conflict::Shrinks => Conflict::Shrinks(detail.volume.map_or(0, |volume| volume.size)),
         v1::Conflict::LimitReached => Conflict::LimitReached,

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::Cluster;
 use super::error::CallError;
+use super::{Cluster, Route};
 use crate::limits::{ATTEMPT_TIMEOUT, HEDGE_DELAY, RETRY_DELAY};
 
 /// A node that runs holds a call while it waits for a leader, so a timeout has two causes.
@@ -31,6 +31,8 @@ pub(crate) enum RetryPolicy {
     /// Only the API client may decide to retry. The call ends after the first attempt that may have
     /// taken effect.
     AtMostOnce,
+    /// Like `AtMostOnce`, and the attempt may take all the time of the call.
+    Lengthy,
 }
 
 /// The state of all attempts of one call.
@@ -54,20 +56,48 @@ struct Attempts<T> {
 }
 
 impl Cluster {
-    /// Tries the shard's contacts in turn until one replies. Retries during elections, for at most
-    /// `within`. The call may reach the shard more than once, except with
-    /// [`RetryPolicy::AtMostOnce`].
-    ///
-    /// Each attempt carries its timeout, and the contact abandons the call when the timeout
-    /// expires. A command that was already proposed to the log may still take effect.
+    /// Sends a call along `route`, also to the shards of splits. Returns the shard that has
+    /// answered. A new shard needs a moment to start, which counts like an election.
     ///
     /// # Errors
     /// See [`CallError`].
     pub(crate) async fn call_shard<T, F, C>(
         &self,
         policy: RetryPolicy,
-        shard: ShardId,
+        mut route: Route,
         within: Duration,
+        call: F,
+    ) -> Result<(ShardId, T), CallError>
+    where
+        T: Send + 'static,
+        F: Fn(&Route, Channel, Duration) -> C,
+        C: Future<Output = Result<T, Status>> + Send + 'static,
+    {
+        let (deadline, mut uncertain) = (Instant::now() + within, false);
+        loop {
+            let call = |channel, left| call(&route, channel, left);
+            match self.call_contacts(policy, route.shard, deadline, uncertain, call).await {
+                Err(split @ CallError::Split { origin, repeated, .. }) => {
+                    self.learn_split(origin);
+                    (route, uncertain) = (route.after(origin).ok_or(split)?, repeated);
+                }
+                answer => return Ok((route.shard, answer?)),
+            }
+        }
+    }
+
+    /// Tries the shard's contacts in turn until one replies. Retries during elections, until the
+    /// `deadline`. The `policy` says whether the call may reach the shard more than once. With
+    /// `uncertain`, the call may have taken effect before a split.
+    ///
+    /// Each attempt carries its timeout, and the contact abandons the call when the timeout
+    /// expires. A command that was already proposed to the log may still take effect.
+    async fn call_contacts<T, F, C>(
+        &self,
+        policy: RetryPolicy,
+        shard: ShardId,
+        deadline: Instant,
+        uncertain: bool,
         call: F,
     ) -> Result<T, CallError>
     where
@@ -76,11 +106,14 @@ impl Cluster {
         C: Future<Output = Result<T, Status>> + Send + 'static,
     {
         self.shard_count_check().check().map_err(|error| unavailable(shard, error.to_string()))?;
-        let deadline = Instant::now() + within;
-        let mut attempts = Attempts::new(self.contacts(shard), self.config());
+        let attempt_max =
+            if policy == RetryPolicy::Lengthy { Duration::MAX } else { ATTEMPT_TIMEOUT };
+        let is_once = matches!(policy, RetryPolicy::AtMostOnce | RetryPolicy::Lengthy);
+        let mut attempts =
+            Attempts { uncertain, ..Attempts::new(self.contacts(shard), self.config()) };
         loop {
             let now = Instant::now();
-            let left = deadline.saturating_duration_since(now).min(ATTEMPT_TIMEOUT);
+            let left = deadline.saturating_duration_since(now).min(attempt_max);
             let sequential = policy != RetryPolicy::ReadOnly;
             let held = attempts.not_before.filter(|until| *until > now);
             if held.is_none() && !(sequential && attempts.has_busy()) {
@@ -123,7 +156,7 @@ impl Cluster {
                     }
                     let may_have_applied = may_have_applied(&status);
                     attempts.uncertain |= may_have_applied;
-                    if may_have_applied && policy == RetryPolicy::AtMostOnce {
+                    if may_have_applied && is_once {
                         let mut message = attempts.describe();
                         message.push_str(". The change may have been done: check before retrying");
                         return Err(unavailable(shard, message));

@@ -8,7 +8,6 @@ use axum::extract::State;
 use nbd_api::{
     Activity, ClusterActivity, IoCounts, Page, RecentIo, RecentRequests, VolumeActivity,
 };
-use nbd_model::ShardId;
 use nbd_rpc::latency::Histogram;
 use nbd_rpc::v1;
 
@@ -18,8 +17,8 @@ use super::scope::Scope;
 use super::sessions::counts;
 use super::snapshots::usage;
 use super::{Api, require_any_shard};
-use crate::cluster::{CallError, Cluster};
-use crate::overview::{fan_out, members};
+use crate::cluster::{CallError, Cluster, Route};
+use crate::overview::members;
 
 /// Show a shard's I/O activity
 ///
@@ -36,8 +35,8 @@ pub(super) async fn get(
     params: Params,
 ) -> Result<Json<Activity>, ErrorResponse> {
     params.none()?;
-    let shard = input::shard(&shard, api.shard_count())?;
-    Ok(Json(of_shard(&api.cluster, shard, api.cluster.deadline()).await?))
+    let shard = input::shard(&shard, &api.cluster.shards())?;
+    Ok(Json(of_shard(api.cluster.clone(), shard.into(), api.cluster.deadline()).await?))
 }
 
 /// List the I/O activity of all shards
@@ -51,10 +50,7 @@ pub(super) async fn list(
 ) -> Result<Json<Page<Activity>>, ErrorResponse> {
     params.none()?;
     let time = api.list_deadline();
-    let replies = fan_out(api.cluster.shards(), |shard| {
-        let cluster = api.cluster.clone();
-        async move { (shard, of_shard(&cluster, shard, time).await) }
-    });
+    let replies = api.cluster.ask_all(|cluster, route| of_shard(cluster, route, time));
     let (mut items, mut missing_shards) = (Vec::new(), Vec::new());
     for (shard, answer) in replies.await {
         match answer {
@@ -63,7 +59,7 @@ pub(super) async fn list(
             Err(error) => return Err(error.into()),
         }
     }
-    require_any_shard(api.cluster.shards().count(), &missing_shards)?;
+    require_any_shard(items.len() + missing_shards.len(), &missing_shards)?;
     Ok(Json(Page { items, next: None, missing_shards }))
 }
 
@@ -87,10 +83,9 @@ pub(super) async fn of_cluster(
     api: &Api,
     time: Duration,
 ) -> Result<ClusterActivity, ErrorResponse> {
-    let replies = fan_out(api.cluster.shards(), |shard| {
-        let cluster = api.cluster.clone();
+    let replies = api.cluster.ask_all(|cluster, route| {
         let request = v1::ActivityRequest { without_volumes: true, ..Default::default() };
-        async move { (shard, cluster.activity(shard, time, request).await) }
+        async move { cluster.activity(route, time, request).await }
     });
     let (mut answers, mut missing_shards) = (Vec::new(), Vec::new());
     for (shard, answer) in replies.await {
@@ -100,7 +95,7 @@ pub(super) async fn of_cluster(
             Err(error) => return Err(error.into()),
         }
     }
-    require_any_shard(api.cluster.shards().count(), &missing_shards)?;
+    require_any_shard(answers.len() + missing_shards.len(), &missing_shards)?;
     Ok(sum(&answers, missing_shards))
 }
 
@@ -108,8 +103,8 @@ pub(super) async fn of_cluster(
 pub(super) async fn of_volume(api: &Scope, name: &str) -> Result<ClusterActivity, ErrorResponse> {
     super::volumes::check_managed(api, name)?;
     let request = v1::ActivityRequest { only_volume: name.to_owned(), ..Default::default() };
-    let ask = |shard| api.cluster.activity(shard, api.list_deadline(), request.clone());
-    let (_, reply) = super::redirects::by_name(api, name, ask).await?;
+    let ask = |route| api.cluster.activity(route, api.list_deadline(), request.clone());
+    let reply = super::redirects::by_name(api, name, ask).await?;
     // An earlier release lists all volumes. A volume without I/O is not listed.
     let volume = reply.volumes.into_iter().find(|volume| volume.name == name).unwrap_or_default();
     Ok(ClusterActivity {
@@ -120,12 +115,9 @@ pub(super) async fn of_volume(api: &Scope, name: &str) -> Result<ClusterActivity
     })
 }
 
-async fn of_shard(
-    cluster: &Cluster,
-    shard: ShardId,
-    time: Duration,
-) -> Result<Activity, CallError> {
-    let reply = cluster.activity(shard, time, v1::ActivityRequest::default()).await?;
+async fn of_shard(cluster: Cluster, route: Route, time: Duration) -> Result<Activity, CallError> {
+    let shard = route.shard;
+    let reply = cluster.activity(route, time, v1::ActivityRequest::default()).await?;
     let status = cluster.shard(shard, time).await?;
     let live = members(&status).filter(|member| member.active);
     let volumes = reply.volumes.into_iter().map(|volume| VolumeActivity {

@@ -8,7 +8,8 @@ use nbd_rpc::v1;
 use super::input::{Params, Segments};
 use super::problem::ErrorResponse;
 use super::scope::Scope;
-use super::snapshots::own_id;
+use super::snapshots::{find, own_id};
+use crate::cluster::CallError;
 
 /// List the changed ranges of a snapshot
 ///
@@ -38,17 +39,20 @@ pub(super) async fn list(
     })?;
     let (shard, snapshot) = own_id(&api, &id).await?;
     let since = match params.one("since") {
-        Some(since) => Some(own_id(&api, since).await?),
+        Some(since) => Some(own_id(&api, since).await?.1),
         None => None,
     };
-    if since.is_some_and(|(other, _)| other != shard) {
+    let request = v1::ListChangesRequest { target: None, snapshot, since, from };
+    let reply = api.cluster.list_changes(shard, api.cluster.deadline(), request).await;
+    // After a split, the ids do not tell whether two snapshots are in one shard.
+    if let (Err(CallError::NotFound { .. }), Some(since)) = (&reply, params.one("since"))
+        && find(&api, &id).await?.0 != find(&api, since).await?.0
+    {
         return Err(ErrorResponse::conflict(
             "the snapshots are in different shards: compare snapshots of one volume or its clones",
         ));
     }
-    let since = since.map(|(_, id)| id);
-    let request = v1::ListChangesRequest { target: None, snapshot, since, from };
-    let reply = api.cluster.list_changes(shard, api.cluster.deadline(), request).await?;
+    let reply = reply?;
     let ranges =
         reply.ranges.into_iter().map(|v1::ChangedRange { offset, length, is_zero }| ChangedRange {
             offset,

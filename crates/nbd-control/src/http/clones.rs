@@ -15,7 +15,8 @@ use super::input::{Body, Fields, Params, Segments};
 use super::problem::ErrorResponse;
 use super::scope::Scope;
 use super::volumes::{find, id_of, id_text, incomplete, view};
-use super::{now_ms, percent_encode, redirects, with_location};
+use super::{Deadline, now_ms, percent_encode, redirects, with_location};
+use crate::cluster::CallError;
 use crate::operations::flatten;
 
 /// The maximum length of `VOLUME@SNAPSHOT`.
@@ -42,41 +43,54 @@ pub(super) async fn create(
     new: v1::CreateVolumeRequest,
 ) -> Result<(ShardId, v1::CreateVolumeReply), ErrorResponse> {
     let v1::CreateVolumeRequest { name, description, labels, key, now_ms, .. } = new;
-    let deadline = api.deadline();
-    let Export { shard, volume, snapshot } =
-        match export_name::resolve(api, &source_name, Permission::Read, deadline).await {
-            // A retry must find its clone, which stands in for the deleted source. The clone has
-            // the wanted name, so its shard creates nothing, and only checks the key.
-            Err(missing) if missing.is_not_found() => {
-                let clone = redirects::holder(api, &name, deadline).await?.ok_or(missing)?;
-                Export { shard: clone.creator(), volume: clone.0, snapshot: None }
-            }
-            // Such a clone takes a snapshot, which counts towards the owner's limit.
-            Ok(Export { snapshot: None, .. }) if !api.caller.manages(&source_name) => {
-                let detail = format!(
-                    "{source_name:?} belongs to another project: ask its owner for a snapshot, and \
-                     clone VOLUME@SNAPSHOT"
-                );
-                return Err(ErrorResponse::new(ProblemType::Forbidden, detail));
-            }
-            found => found?,
-        };
-    if snapshot.as_deref() == Some("") {
-        return Err(ErrorResponse::invalid("/source", "has no snapshot name after the @"));
-    }
-    let request = v1::CloneVolumeRequest {
-        target: None,
-        source: volume,
-        snapshot: snapshot.unwrap_or_default(),
+    let mut request = v1::CloneVolumeRequest {
         source_name,
-        needs_redirect: api.cluster.shard_of(&name) != shard,
         name,
         description,
         labels,
         key,
         now_ms,
+        ..Default::default()
     };
-    Ok((shard, redirects::create_clone(api, shard, &request, deadline).await?))
+    let deadline = api.deadline();
+    loop {
+        let Export { shard, volume, snapshot } = find_source(api, &request, deadline).await?;
+        if snapshot.as_deref() == Some("") {
+            return Err(ErrorResponse::invalid("/source", "has no snapshot name after the @"));
+        }
+        (request.source, request.snapshot) = (volume, snapshot.unwrap_or_default());
+        let route = api.cluster.shards().route(shard);
+        request.needs_redirect = api.cluster.shard_of(&request.name) != shard;
+        match redirects::create_clone(api, route, &request, deadline).await {
+            // The source or the name has moved, so the need for a redirect may have changed.
+            Err(CallError::Split { .. }) if !deadline.left().is_zero() => {}
+            created => return Ok((shard, created?)),
+        }
+    }
+}
+
+async fn find_source(
+    api: &Scope,
+    v1::CloneVolumeRequest { source_name, name, .. }: &v1::CloneVolumeRequest,
+    deadline: Deadline,
+) -> Result<Export, ErrorResponse> {
+    match export_name::resolve(api, source_name, Permission::Read, deadline).await {
+        // A retry must find its clone, which stands in for the deleted source. The clone has the
+        // wanted name, so its shard creates nothing, and only checks the key.
+        Err(missing) if missing.is_not_found() => {
+            let (shard, volume) = redirects::holder(api, name, deadline).await?.ok_or(missing)?;
+            Ok(Export { shard, volume, snapshot: None })
+        }
+        // Such a clone takes a snapshot, which counts towards the owner's limit.
+        Ok(Export { snapshot: None, .. }) if !api.caller.manages(source_name) => {
+            let detail = format!(
+                "{source_name:?} belongs to another project: ask its owner for a snapshot, and \
+                 clone VOLUME@SNAPSHOT"
+            );
+            Err(ErrorResponse::new(ProblemType::Forbidden, detail))
+        }
+        found => found,
+    }
 }
 
 /// Validates the body of a rollback request.

@@ -211,6 +211,7 @@ fn shard() -> Shard {
     };
     Shard {
         shard: 0,
+        parent: None,
         health: HealthStatus::Ok,
         reason: None,
         leader: Some("nbd-1-1".to_owned()),
@@ -498,6 +499,7 @@ pub(super) fn examples() -> Vec<Example> {
         example("listShards").gets(&page(shard())),
         shards("getShard").gets(&shard()),
         shards("transferLeadership").sends(&transfer).gets(&shard()),
+        shards("splitShard").gets(&Shard { shard: 1, parent: Some(0), ..shard() }),
         shards("addMember").sends(&add).gets(&adding()),
         shards("removeMember").with("replica", 3),
         shards("replaceMember").with("replica", 2).sends(&replace).gets(&replacing),

@@ -15,6 +15,7 @@ use serde_json::{Map, Value};
 pub(crate) use self::fields::Fields;
 use super::guard::AuditBody;
 use super::problem::ErrorResponse;
+use crate::cluster::AllShards;
 use crate::limits::{ANONYMOUS_BODY_BYTES_MAX, BODY_BYTES_MAX};
 
 /// Decoded path segments. A segment that cannot be decoded results in 404.
@@ -33,11 +34,11 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Segment
 }
 
 /// Parses a shard number from a path segment.
-pub(crate) fn shard(text: &str, count: u32) -> Result<ShardId, ErrorResponse> {
+pub(crate) fn shard(text: &str, all: &AllShards) -> Result<ShardId, ErrorResponse> {
     // Reject `+1` and `01`, so that each resource has only one URL.
     let number = text.parse().ok().filter(|number: &u32| number.to_string() == text);
-    let shard = number.filter(|number| *number < count).map(ShardId);
-    let message = || format!("there is no shard {text:?}: shards are numbered 0 to {}", count - 1);
+    let shard = number.map(ShardId).filter(|shard| all.contains(*shard));
+    let message = || format!("there is no shard {text:?}: see `nbdctl shard list`");
     shard.ok_or_else(|| ErrorResponse::not_found(message()))
 }
 
@@ -132,11 +133,11 @@ impl Params {
     }
 
     /// The validated `shard` parameter.
-    pub(crate) fn shard(&self, count: u32) -> Result<Option<ShardId>, ErrorResponse> {
+    pub(crate) fn shard(&self, all: &AllShards) -> Result<Option<ShardId>, ErrorResponse> {
         let Some(text) = self.one("shard") else { return Ok(None) };
-        let shard = text.parse().ok().filter(|number| *number < count).map(ShardId);
-        let detail = || format!("must be a number from 0 to {}", count - 1);
-        shard.map(Some).ok_or_else(|| ErrorResponse::malformed("shard", detail()))
+        let shard = text.parse().ok().map(ShardId).filter(|shard| all.contains(*shard));
+        let detail = "must be the number of a shard";
+        shard.map(Some).ok_or_else(|| ErrorResponse::malformed("shard", detail))
     }
 }
 

@@ -16,7 +16,7 @@ use super::problem::ErrorResponse;
 use super::{Api, percent_encode, with_location};
 use crate::cluster::CallError;
 use crate::operations::OperationId;
-use crate::overview::{Overview, fan_out};
+use crate::overview::Overview;
 
 pub(super) fn unknown(node: &str) -> ErrorResponse {
     ErrorResponse::not_found(format!("there is no node {node:?}"))
@@ -77,7 +77,7 @@ pub(super) async fn diagnostics(
     let grpc = match cluster.configured_address(&node) {
         Some(grpc) => grpc,
         None => {
-            let shards = Overview::of_shards(cluster, cluster.shards(), api.list_deadline()).await;
+            let shards = Overview::of_all_shards(cluster, api.list_deadline()).await;
             shards.addresses(cluster).remove(&node).ok_or_else(|| unknown(&node))?
         }
     };
@@ -124,16 +124,14 @@ async fn set_cordon(api: &Api, node: &str) -> Result<(), ErrorResponse> {
     if !before.nodes.contains_key(node) {
         return Err(unknown(node));
     }
-    let mut shards = before.shards_of(node);
-    if shards.is_empty() {
-        shards = api.cluster.shards().collect();
-    } else if before.followed_map().is_some() {
-        // Any shard may move to the node. One that is down elsewhere must not prevent a drain.
-        shards.extend(before.answering().map(|(shard, _)| shard));
-        shards.sort();
-        shards.dedup();
-    }
-    record_cordon(api, shards, node, true).await
+    let hosted = before.shards_of(node);
+    // Any shard may move to the node. One that is down elsewhere must not prevent a drain.
+    let may_come = |reply: &Result<_, _>| reply.is_ok() && before.followed_map().is_some();
+    let others = before
+        .shards
+        .iter()
+        .filter(|(shard, reply)| !hosted.is_empty() && !hosted.contains(shard) && !may_come(reply));
+    record_cordon(api, &Vec::from_iter(others.map(|(shard, _)| *shard)), node, true).await
 }
 
 /// Uncordons the node in all shards, because a shard keeps the cordon of a node that has left it.
@@ -145,28 +143,34 @@ pub(super) async fn clear_cordon(api: &Api, node: &str) -> Result<(), ErrorRespo
     if !before.nodes.contains_key(node) && !may_be_cordoned {
         return Err(unknown(node));
     }
-    record_cordon(api, api.cluster.shards().collect(), node, false).await
+    record_cordon(api, &[], node, false).await
 }
 
-/// Records in the log of each of the `shards` whether the node is cordoned.
+/// Records in the log of each shard whether the node is cordoned, except in the `skipped` ones.
 async fn record_cordon(
     api: &Api,
-    shards: Vec<ShardId>,
+    skipped: &[ShardId],
     node: &str,
     cordoned: bool,
 ) -> Result<(), ErrorResponse> {
     let time = api.cluster.deadline();
-    let replies = fan_out(shards, |shard: ShardId| {
-        let node = node.to_owned();
+    let replies = api.cluster.ask_all(|cluster, route| {
+        let (node, is_skipped) = (node.to_owned(), skipped.contains(&route.shard));
         let request = v1::CordonNodeRequest { target: None, node, cordoned };
-        let cluster = api.cluster.clone();
-        async move { (shard, cluster.cordon_node(shard, time, request).await) }
+        async move {
+            if is_skipped {
+                Ok(())
+            } else {
+                cluster.cordon_node(route, time, request).await.map(drop)
+            }
+        }
     });
     let mut done = Vec::new();
     let mut failed = None;
     for (shard, answer) in replies.await {
         match answer {
-            Ok(_) => done.push(shard.to_string()),
+            Ok(()) if skipped.contains(&shard) => {}
+            Ok(()) => done.push(shard.to_string()),
             Err(error) => failed = failed.or(Some(error)),
         }
     }

@@ -38,7 +38,7 @@ pub(super) async fn fetch_operation(
         return Err(unknown());
     }
     let overview = match parsed.shard() {
-        Some(shard) if shard.0 >= api.shard_count() => return Err(unknown()),
+        Some(shard) if !api.cluster.shards().contains(shard) => return Err(unknown()),
         Some(shard) => Overview::of(&api.cluster, [shard], api.cluster.deadline()).await,
         None => Overview::with_plan(&api.cluster, api.list_deadline()).await,
     };

@@ -163,7 +163,7 @@ impl From<CallError> for ErrorResponse {
     fn from(error: CallError) -> Self {
         let detail = error.to_string();
         let kind = match error {
-            CallError::Unavailable { .. } => ProblemType::Unavailable,
+            CallError::Unavailable { .. } | CallError::Split { .. } => ProblemType::Unavailable,
             CallError::NotFound { .. } => ProblemType::NotFound,
             CallError::Invalid { .. } => ProblemType::Invalid,
             CallError::Conflict { conflict, .. } => match conflict {

@@ -4,12 +4,13 @@
 //! shard, the name's home shard. A volume in its home shard needs no additional call.
 
 use nbd_model::redirect::protocol::{self, Publication, Shards};
+use nbd_model::redirect::{Answer, Side};
 use nbd_model::{NameHolder, Redirect, RedirectStep, ShardId, VolumeId};
-use nbd_rpc::redirect::{holders_of, look_up_request, step_request};
+use nbd_rpc::redirect::{answer_of, answers_of, look_up_request, step_request};
 use nbd_rpc::v1;
 
 use super::{Api, Deadline};
-use crate::cluster::{CallError, Cluster, Conflict};
+use crate::cluster::{CallError, Cluster, Conflict, Route};
 
 /// The leaders of all shards, for the duration of one request.
 struct Leaders<'a> {
@@ -27,11 +28,19 @@ impl Shards for Leaders<'_> {
     async fn look_up(
         &self,
         shard: ShardId,
+        side: Side,
         redirects: &[Redirect],
-    ) -> Result<Vec<NameHolder>, CallError> {
-        let request = look_up_request(redirects);
-        let reply = self.cluster.look_up_names(shard, self.deadline.left(), request).await?;
-        holders_of(reply, redirects.len()).ok_or_else(|| incomplete(shard))
+    ) -> Result<Vec<Answer>, CallError> {
+        self.cluster.discover(shard, self.deadline.left()).await?;
+        let request = look_up_request(side, redirects);
+        let (_, reply) = self.cluster.look_up_names(shard, self.deadline.left(), request).await?;
+        let answers = answers_of(reply, redirects.len()).ok_or_else(|| incomplete(shard))?;
+        for answer in &answers {
+            if let Answer::Moved(origin) = answer {
+                self.cluster.learn_split(*origin);
+            }
+        }
+        Ok(answers)
     }
 
     async fn commit(
@@ -39,10 +48,10 @@ impl Shards for Leaders<'_> {
         shard: ShardId,
         step: RedirectStep,
         redirect: &Redirect,
-    ) -> Result<NameHolder, CallError> {
+    ) -> Result<Answer, CallError> {
         let request = step_request(step, redirect);
         let reply = self.cluster.step_redirect(shard, self.deadline.left(), request).await?;
-        reply.holder.map(Into::into).ok_or_else(|| incomplete(shard))
+        reply.holder.and_then(answer_of).ok_or_else(|| incomplete(shard))
     }
 }
 
@@ -56,26 +65,23 @@ fn name_taken(name: &str) -> CallError {
 }
 
 /// The clone to which the home shard has referred a call.
-fn referral<T>(answer: &Result<T, CallError>) -> Option<VolumeId> {
+fn referral<T>(answer: &Result<T, CallError>) -> Option<Redirect> {
     match answer {
-        Err(CallError::Conflict { conflict: Conflict::Redirected(volume), .. }) => Some(*volume),
+        Err(CallError::Conflict { conflict: Conflict::Redirected(to), .. }) => Some(to.clone()),
         _ => None,
     }
 }
 
-/// Sends `call` to the home shard of `name`, and follows a redirect. Also returns the shard that
-/// has answered.
+/// Sends `call` to the home shard of `name`, and follows a redirect.
 pub(super) async fn by_name<T, F: Future<Output = Result<T, CallError>>>(
     api: &Api,
     name: &str,
-    call: impl Fn(ShardId) -> F,
-) -> Result<(ShardId, T), CallError> {
-    let home = api.cluster.shard_of(name);
-    let answer = call(home).await;
-    match referral(&answer) {
-        Some(clone) => Ok((clone.creator(), call(clone.creator()).await?)),
-        None => Ok((home, answer?)),
-    }
+    call: impl Fn(Route) -> F,
+) -> Result<T, CallError> {
+    let answer = call(api.cluster.shard_of(name).into()).await;
+    let Some(redirect) = referral(&answer) else { return answer };
+    api.cluster.discover(redirect.shard, api.list_deadline()).await?;
+    call(Route::from(&redirect)).await
 }
 
 /// Runs `create`, which creates the volume `name` in its home shard. The redirect of a deleted
@@ -87,39 +93,45 @@ pub(super) async fn create_at_home<T, F: Future<Output = Result<T, CallError>>>(
     create: impl Fn() -> F,
 ) -> Result<T, CallError> {
     let answer = create().await;
-    let Some(volume) = referral(&answer) else { return answer };
+    let Some(redirect) = referral(&answer) else { return answer };
     let leaders = Leaders { cluster: &api.cluster, deadline };
-    if protocol::release(&leaders, &Redirect::new(name, volume)).await? {
+    if protocol::release(&leaders, &redirect).await? {
         create().await
     } else {
         Err(name_taken(name))
     }
 }
 
-/// The volume that has `name`, or the clone for which the name is reserved.
+/// The volume that has `name`, or the clone for which the name is reserved, with its shard.
 pub(super) async fn holder(
     api: &Api,
     name: &str,
     deadline: Deadline,
-) -> Result<Option<VolumeId>, CallError> {
+) -> Result<Option<(ShardId, u64)>, CallError> {
     let request = v1::GetVolumeRequest { target: None, name: name.to_owned() };
     match api.cluster.get_volume(api.cluster.shard_of(name), deadline.left(), request).await {
-        Ok(reply) => Ok(reply.volume.map(|volume| VolumeId(volume.id))),
+        Ok((shard, reply)) => Ok(reply.volume.map(|volume| (shard, volume.id))),
         Err(CallError::NotFound { .. }) => Ok(None),
-        Err(CallError::Conflict { conflict: Conflict::Redirected(clone), .. }) => Ok(Some(clone)),
+        Err(CallError::Conflict { conflict: Conflict::Redirected(clone), .. }) => {
+            // The redirect may name an earlier shard. An empty look-up finds the present one.
+            api.cluster.discover(clone.shard, deadline.left()).await?;
+            let request = v1::LookUpNamesRequest::default();
+            let (shard, _) = api.cluster.look_up_names(&clone, deadline.left(), request).await?;
+            Ok(Some((shard, clone.volume.0)))
+        }
         Err(error) => Err(error),
     }
 }
 
-/// Creates a clone in `shard`, whichever shard its name belongs to.
+/// Creates a clone at the end of `route`, whichever shard its name belongs to.
 pub(super) async fn create_clone(
     api: &Api,
-    shard: ShardId,
+    route: Route,
     request: &v1::CloneVolumeRequest,
     deadline: Deadline,
 ) -> Result<v1::CreateVolumeReply, CallError> {
-    let name = request.name.as_str();
-    let create = || api.cluster.clone_volume(shard, deadline.left(), request.clone());
+    let (name, shard) = (request.name.as_str(), route.shard);
+    let create = || api.cluster.clone_volume(route.clone(), deadline.left(), request.clone());
     if !request.needs_redirect {
         return create_at_home(api, name, deadline, create).await;
     }
@@ -127,7 +139,7 @@ pub(super) async fn create_clone(
     check_home_shard(&leaders, name).await?;
     let reply = create().await?;
     let volume = VolumeId(reply.volume.as_ref().ok_or_else(|| incomplete(shard))?.id);
-    match protocol::publish(&leaders, &Redirect::new(name, volume)).await? {
+    match protocol::publish(&leaders, &Redirect { name: name.into(), volume, shard }).await? {
         Publication::Done => Ok(reply),
         Publication::NameTaken => Err(name_taken(name)),
         Publication::CloneGone => {
@@ -141,7 +153,7 @@ pub(super) async fn create_clone(
 /// would be discarded; the log decides about the name later.
 async fn check_home_shard(leaders: &Leaders<'_>, name: &str) -> Result<(), CallError> {
     let wanted = [Redirect::new(name, VolumeId(0))];
-    match leaders.look_up(leaders.home_of(name), &wanted).await?[..] {
+    match protocol::holders(leaders, leaders.home_of(name), Side::Home, &wanted).await?[..] {
         [NameHolder::Volume(_)] => Err(name_taken(name)),
         _ => Ok(()),
     }
@@ -150,11 +162,10 @@ async fn check_home_shard(leaders: &Leaders<'_>, name: &str) -> Result<(), CallE
 /// Runs `deletion`, which deletes `volume`, and frees the volume's name.
 pub(super) async fn delete(
     api: &Api,
-    name: &str,
-    volume: VolumeId,
+    volume: &Redirect,
     deadline: Deadline,
     deletion: impl Future<Output = Result<(), CallError>>,
 ) -> Result<(), CallError> {
     let leaders = Leaders { cluster: &api.cluster, deadline };
-    protocol::delete(&leaders, &Redirect::new(name, volume), deletion).await
+    protocol::delete(&leaders, volume, deletion).await
 }

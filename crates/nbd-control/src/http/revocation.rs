@@ -9,13 +9,13 @@
 use std::collections::HashSet;
 
 use nbd_access::{Labels, Permission, Principal, Rule};
-use nbd_model::ShardId;
+use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::v1;
 use tokio::time::{Instant, sleep};
 
 use super::scope::Scope;
 use super::sessions::id_of_bytes;
-use crate::cluster::CallError;
+use crate::cluster::{CallError, Route};
 use crate::limits::{PAGE_MAX, REATTACH_POLL, REATTACH_WAIT};
 
 /// The changed rules that may allow less than before.
@@ -91,7 +91,7 @@ async fn sessions_of(
     loop {
         let after = sessions.last().map(|last| last.id.clone()).unwrap_or_default();
         let request = v1::ListSessionsRequest { target: None, volume, after, limit: PAGE_MAX };
-        let page = api.cluster.list_sessions(shard, deadline.left(), request).await?;
+        let (_, page) = api.cluster.list_sessions(shard, deadline.left(), request).await?;
         sessions.extend(page.sessions);
         if !page.more {
             return Ok(sessions);
@@ -103,7 +103,8 @@ async fn end(api: &Scope, shard: ShardId, session: &v1::SessionView) -> Result<(
     // A detached session may be the owner's, whose device fails if another writer gets in first.
     let keeps_right = session.attachment.is_none();
     let request = v1::EndSessionRequest { target: None, session: session.id.clone(), keeps_right };
-    match api.cluster.end_session(shard, api.cluster.deadline(), request).await {
+    let route = Route::from(shard).following(VolumeId(session.volume));
+    match api.cluster.end_session(route, api.cluster.deadline(), request).await {
         Ok(_) | Err(CallError::NotFound { .. }) => {}
         Err(error) => return Err(error),
     }

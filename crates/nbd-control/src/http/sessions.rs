@@ -1,5 +1,6 @@
 //! Handlers for `/sessions`, and for the fence that ends a single writer.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Json;
@@ -18,10 +19,10 @@ use super::scope::Scope;
 use super::snapshots::id_of_export;
 use super::volumes::id_of;
 use super::{Deadline, require_any_shard};
-use crate::cluster::CallError;
+use crate::cluster::{CallError, Route};
 use crate::limits::PAGE_MAX;
 use crate::overview::fan_out;
-use crate::paging::{cursor, merge};
+use crate::paging::{cursor, merge_shards};
 
 /// The content of a cursor: the id of the last session on the previous page.
 #[derive(Debug, Serialize, Deserialize)]
@@ -94,41 +95,42 @@ fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
 pub(super) async fn list(api: Scope, params: Params) -> Result<Json<Page<Session>>, ErrorResponse> {
     params.only(&["volume", "shard", "limit", "cursor"], &[])?;
     let limit = params.limit()?;
-    let wanted = params.shard(api.shard_count())?;
+    let wanted = params.shard(&api.cluster.shards())?;
     let after = params.cursor::<Cursor>()?.map(|cursor| {
         parse_id(&cursor.session).ok_or_else(|| {
             ErrorResponse::malformed("cursor", "is not a valid cursor for this list")
         })
     });
     let after = after.transpose()?;
-    let (mut shards, mut volume) = (api.cluster.shards().collect::<Vec<_>>(), 0);
+    let (mut only, mut volume) = (wanted, 0);
     if let Some(name) = params.one("volume") {
         let (shard, id) = id_of_export(&api, name, api.deadline()).await?;
-        (shards, volume) = (vec![shard], id);
-    }
-    if let Some(wanted) = wanted {
-        shards.retain(|shard| *shard == wanted);
+        if wanted.is_some_and(|wanted| wanted != shard) {
+            return Ok(Json(Page { items: Vec::new(), next: None, missing_shards: Vec::new() }));
+        }
+        (only, volume) = (Some(shard), id);
     }
     // If the request selects one shard, an unreachable shard is an error instead of a partial list.
-    let single_shard = shards.len() == 1 && (wanted.is_some() || params.one("volume").is_some());
+    let single_shard = only.is_some();
     let time = if single_shard { api.cluster.deadline() } else { api.list_deadline() };
-    let page = merge(
-        shards.clone(),
+    let page = merge_shards(
+        &api.cluster,
+        only,
         limit as usize,
         after,
         |(_, session): &(ShardId, v1::SessionView)| id_of_bytes(&session.id),
-        |shard, after, limit| {
+        |route, after, limit| {
             let after = after.map(|after: u128| after.to_be_bytes().to_vec().into());
             let after = after.unwrap_or_default();
             let request = v1::ListSessionsRequest { target: None, volume, after, limit };
-            fetch_own(api.clone(), shard, time, request)
+            fetch_own(api.clone(), route, time, request)
         },
     )
     .await?;
     if single_shard && let Some(shard) = page.missing.first() {
         return Err(ErrorResponse::unavailable(format!("shard {shard} does not answer")));
     }
-    require_any_shard(shards.len(), &page.missing)?;
+    require_any_shard(page.asked, &page.missing)?;
     let leaders = leaders(&api, &page.items).await;
     let last = page.items.last().filter(|_| page.more);
     let next = last
@@ -143,13 +145,14 @@ pub(super) async fn list(api: Scope, params: Params) -> Result<Json<Page<Session
 /// Fetches the next sessions of the caller's volumes, and whether more may follow.
 async fn fetch_own(
     api: Scope,
-    shard: ShardId,
+    route: Route,
     time: Duration,
     mut request: v1::ListSessionsRequest,
 ) -> Result<(Vec<(ShardId, v1::SessionView)>, bool), CallError> {
     let deadline = Deadline(Instant::now() + time);
     loop {
-        let page = api.cluster.list_sessions(shard, deadline.left(), request.clone()).await?;
+        let (shard, page) =
+            api.cluster.list_sessions(route.clone(), deadline.left(), request.clone()).await?;
         let last = page.sessions.last().filter(|_| page.more).map(|last| last.id.clone());
         let own = page.sessions.into_iter().filter(|session| api.caller.manages(&session.name));
         let own = Vec::from_iter(own.map(|session| (shard, session)));
@@ -161,19 +164,20 @@ async fn fetch_own(
 }
 
 /// Ends a session in one shard. One on a volume of another project looks like a missing one.
-async fn end_own(api: Scope, shard: ShardId, id: u128) -> Result<(), CallError> {
+async fn end_own(api: Scope, route: Route, id: u128) -> Result<(), CallError> {
     let deadline = api.deadline();
     if api.caller.project.is_some() {
         let after = id.saturating_sub(1).to_be_bytes().to_vec().into();
         let request = v1::ListSessionsRequest { target: None, volume: 0, after, limit: 1 };
-        let next = api.cluster.list_sessions(shard, deadline.left(), request).await?.sessions;
-        if !next.iter().any(|it| id_of_bytes(&it.id) == id && api.caller.manages(&it.name)) {
+        let (_, next) = api.cluster.list_sessions(route.clone(), deadline.left(), request).await?;
+        if !next.sessions.iter().any(|it| id_of_bytes(&it.id) == id && api.caller.manages(&it.name))
+        {
             return Err(CallError::NotFound { message: String::new(), repeated: false });
         }
     }
     let session = id.to_be_bytes().to_vec().into();
     let request = v1::EndSessionRequest { target: None, session, keeps_right: false };
-    api.cluster.end_session(shard, deadline.left(), request).await.map(drop)
+    api.cluster.end_session(route, deadline.left(), request).await.map(drop)
 }
 
 /// Fetches the leader's node for each shard that has an attached session in `sessions`.
@@ -211,29 +215,33 @@ pub(super) async fn end(
 ) -> Result<StatusCode, ErrorResponse> {
     params.only(&["shard"], &[])?;
     let unknown = || ErrorResponse::not_found(format!("there is no session {id:?}"));
-    let shards = match params.shard(api.shard_count())? {
-        Some(shard) => vec![shard],
-        None => api.cluster.shards().collect(),
-    };
+    let given = params.shard(&api.cluster.shards())?;
     let session = parse_id(&id).ok_or_else(unknown)?;
-    let replies = fan_out(shards, |shard| end_own(api.clone(), shard, session));
-    let mut unavailable = None;
-    let mut maybe_ended = false;
-    for answer in replies.await {
-        match answer {
-            Ok(()) => return Ok(StatusCode::NO_CONTENT),
-            // After a retry, "not found" can mean that an earlier attempt ended the session.
-            Err(CallError::NotFound { repeated, .. }) => maybe_ended |= repeated,
-            Err(error @ CallError::Unavailable { .. }) => unavailable = Some(error),
-            Err(error) => return Err(error.into()),
+    // After a retry, "not found" can mean that an earlier attempt ended the session.
+    let (api, maybe_ended) = (&api, &AtomicBool::new(false));
+    let search = api.cluster.with_all_shards(|all| async move {
+        let mut shards = all.ids();
+        // A split may have moved the session since the caller has listed it.
+        shards.retain(|shard| given.is_none_or(|given| all.descends_from(*shard, given)));
+        let mut failure = None;
+        for answer in fan_out(shards, |it| end_own(api.clone(), all.route(it), session)).await {
+            match answer {
+                Ok(()) => return Ok(true),
+                Err(CallError::NotFound { repeated, .. }) => {
+                    maybe_ended.fetch_or(repeated, Ordering::Relaxed);
+                }
+                Err(split @ CallError::Split { repeated, .. }) => {
+                    maybe_ended.fetch_or(repeated, Ordering::Relaxed);
+                    failure = Some(split);
+                }
+                Err(error @ CallError::Unavailable { .. }) => failure = failure.or(Some(error)),
+                Err(error) => return Err(error),
+            }
         }
-    }
-    match unavailable {
-        Some(error) => Err(error.into()),
-        // The session is gone, as requested. Whether it ever existed is unknown.
-        None if maybe_ended => Ok(StatusCode::NO_CONTENT),
-        None => Err(unknown()),
-    }
+        // The session may be gone as requested. Whether it ever existed is then unknown.
+        failure.map_or(Ok(maybe_ended.load(Ordering::Relaxed)), Err)
+    });
+    if search.await? { Ok(StatusCode::NO_CONTENT) } else { Err(unknown()) }
 }
 
 /// Fence a volume's single writer

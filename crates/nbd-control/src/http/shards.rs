@@ -16,8 +16,11 @@ use tokio::time::Instant;
 
 use super::input::{self, Body, Fields, OptionalBody, Params, Segments};
 use super::problem::ErrorResponse;
+use super::volumes::incomplete;
 use super::{Api, Deadline, require_any_shard, with_location};
+use crate::cluster::map::MAP_SHARD;
 use crate::cluster::{CallError, Cluster};
+use crate::limits::{NODE_DEADLINE, SHARD_START_MAX, SPLIT_DEADLINE};
 use crate::operations::OperationId;
 use crate::overview::{Overview, leader, members, node_of};
 
@@ -72,7 +75,7 @@ pub(super) async fn get(
     params: Params,
 ) -> Result<Json<Shard>, ErrorResponse> {
     params.none()?;
-    view(&api, input::shard(&shard, api.shard_count())?, api.deadline()).await
+    view(&api, input::shard(&shard, &api.cluster.shards())?, api.deadline()).await
 }
 
 /// Takes the optional `node` field from a request body.
@@ -104,7 +107,7 @@ pub(super) async fn transfer(
     OptionalBody(mut fields): OptionalBody,
 ) -> Result<Json<Shard>, ErrorResponse> {
     params.none()?;
-    let shard = input::shard(&shard, api.shard_count())?;
+    let shard = input::shard(&shard, &api.cluster.shards())?;
     let node = node_name(&mut fields);
     fields.finish()?;
     let deadline = api.deadline();
@@ -141,6 +144,41 @@ pub(super) async fn transfer(
     }
     let detail = format!("replica {replica} was asked to lead, and has not taken over yet");
     Err(ErrorResponse::unavailable(detail))
+}
+
+/// Split a shard
+///
+/// Gives about half of the shard's bytes to a new shard on the same nodes, and copies nothing. A
+/// volume stays together with its snapshots and clones. Clients of the moved volumes pause for a
+/// moment. Shards never merge. Fails if placement is manual, or if the shard cannot be split now.
+/// A repeated request splits the shard again: after a 503, list the shards first.
+#[utoipa::path(
+    post, path = "/shards/{shard}/split", tag = "shards", operation_id = "splitShard",
+    params(("shard" = u32, Path, description = "The shard's number.")),
+    responses((status = 201, description = "The new shard, which has a leader.", body = Shard,
+        headers(("Location" = String, description = "The new shard's URL."))))
+)]
+pub(super) async fn split(
+    State(api): State<Arc<Api>>,
+    Segments(shard): Segments<String>,
+    params: Params,
+) -> Result<Response, ErrorResponse> {
+    params.none()?;
+    let shard = input::shard(&shard, &api.cluster.shards())?;
+    // The view of the new shard also asks its nodes.
+    let deadline = Deadline(Instant::now() + SPLIT_DEADLINE.saturating_sub(NODE_DEADLINE));
+    // This finds the leader, so that the only attempt does not go to a silent node.
+    api.cluster.shard(MAP_SHARD, api.cluster.deadline()).await?;
+    let request = v1::SplitShardRequest { to: None, shard: shard.0 };
+    let time = deadline.left().saturating_sub(SHARD_START_MAX);
+    let created = api.cluster.split_shard(MAP_SHARD, time, request).await?.created;
+    let origin =
+        created.and_then(nbd_rpc::origin_from_wire).ok_or_else(|| incomplete(MAP_SHARD))?;
+    api.cluster.learn_split(origin);
+    let new = origin.shard;
+    let done = format!("shard {shard} was split into shard {new}, so do not repeat the request");
+    let Json(view) = view(&api, new, deadline).await.map_err(|error| error.after(&done))?;
+    Ok(with_location(StatusCode::CREATED, format!("{PREFIX}/shards/{new}"), view))
 }
 
 /// Chooses a transfer target among the live voters. Prefers nodes that are not cordoned, and then
@@ -190,7 +228,7 @@ async fn address_of(
     if let Some(address) = given.or_else(|| cluster.configured_address(node.as_str())) {
         return Ok(address);
     }
-    let overview = Overview::of_shards(cluster, cluster.shards(), api.list_deadline()).await;
+    let overview = Overview::of_all_shards(cluster, api.list_deadline()).await;
     let listed = overview.addresses(cluster).remove(node.as_str());
     Ok(listed.unwrap_or_else(|| format!("{node}:{GRPC_PORT}")))
 }
@@ -251,7 +289,7 @@ pub(super) async fn add_member(
     Body(mut fields): Body,
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
-    let shard = input::shard(&shard, api.shard_count())?;
+    let shard = input::shard(&shard, &api.cluster.shards())?;
     let new = new_member(&mut fields);
     fields.finish()?;
     let Some((node, grpc)) = new else {
@@ -299,7 +337,7 @@ pub(super) async fn remove_member(
     params: Params,
 ) -> Result<StatusCode, ErrorResponse> {
     params.none()?;
-    let shard = input::shard(&shard, api.shard_count())?;
+    let shard = input::shard(&shard, &api.cluster.shards())?;
     let deadline = api.deadline();
     let replica = known_member(&api, shard, &replica, deadline).await?;
     remove(&api.cluster, shard, replica, None, deadline.left()).await?;
@@ -345,7 +383,7 @@ pub(super) async fn replace_member(
     Body(mut fields): Body,
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
-    let shard = input::shard(&shard, api.shard_count())?;
+    let shard = input::shard(&shard, &api.cluster.shards())?;
     let new = new_member(&mut fields);
     fields.finish()?;
     let Some((node, grpc)) = new else {

@@ -20,8 +20,8 @@ use super::problem::ErrorResponse;
 use super::scope::Scope;
 use super::volumes::{id_of, id_text, incomplete, labels_of, split_labels};
 use super::{Deadline, now_ms, require_any_shard, with_location};
-use crate::cluster::{CallError, Cluster, Conflict};
-use crate::paging::{cursor, merge};
+use crate::cluster::{CallError, Cluster, Conflict, Route};
+use crate::paging::{cursor, merge_shards};
 
 /// A position in a list of snapshots, and the content of a cursor. Ids grow with time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ struct Position {
 }
 
 impl Position {
-    fn of(snapshot: &v1::VolumeSnapshot) -> Self {
+    fn of((_, snapshot): &Found) -> Self {
         Self { volume: snapshot.volume_name.clone(), snapshot: snapshot.id }
     }
 }
@@ -43,14 +43,17 @@ impl From<Position> for v1::SnapshotPosition {
     }
 }
 
-fn view(caller: &Principal, mut snapshot: v1::VolumeSnapshot) -> Snapshot {
+/// A snapshot, and the shard that has it now.
+pub(super) type Found = (ShardId, v1::VolumeSnapshot);
+
+fn view(caller: &Principal, (shard, mut snapshot): Found) -> Snapshot {
     snapshot.clones.retain(|clone| caller.manages(clone));
     Snapshot {
         id: id_text(snapshot.id),
         export: format!("{}@{}", snapshot.volume_name, snapshot.name),
         name: snapshot.name,
         volume: snapshot.volume_name,
-        shard: VolumeId(snapshot.id).creator().0,
+        shard: shard.0,
         size: snapshot.size,
         labels: snapshot.labels.into_iter().collect(),
         created: from_millis(snapshot.created_ms),
@@ -71,11 +74,16 @@ fn unknown(id: &str) -> ErrorResponse {
     ErrorResponse::not_found(format!("there is no snapshot with the id {id:?}"))
 }
 
-/// Parses a snapshot's id: exactly 16 lowercase hexadecimal digits. The id contains its shard.
-fn parse_id(api: &Scope, text: &str) -> Result<(ShardId, u64), ErrorResponse> {
+/// Parses a snapshot's id: exactly 16 lowercase hexadecimal digits. The id contains the shard at
+/// which its look-up starts.
+async fn parse_id(api: &Scope, text: &str) -> Result<(ShardId, u64), ErrorResponse> {
     let id = u64::from_str_radix(text, 16).ok().filter(|id| id_text(*id) == text);
-    let found = id.map(|id| (VolumeId(id).creator(), id));
-    found.filter(|(shard, _)| shard.0 < api.shard_count()).ok_or_else(|| unknown(text))
+    let id = VolumeId(id.ok_or_else(|| unknown(text))?);
+    match api.cluster.discover(id.creator(), api.list_deadline()).await {
+        Ok(()) => Ok((id.creator(), id.0)),
+        Err(CallError::NotFound { .. }) => Err(unknown(text)),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Accepts `error` if it only says that the shard is too old to have snapshots. A read then finds
@@ -100,14 +108,16 @@ async fn confirm_old_level(
 /// Fetches one page of a shard's snapshots, and whether more follow.
 async fn fetch(
     cluster: Cluster,
-    shard: ShardId,
+    route: Route,
     time: Duration,
     request: v1::ListSnapshotsRequest,
-) -> Result<(Vec<v1::VolumeSnapshot>, bool), CallError> {
-    match cluster.list_snapshots(shard, time, request).await {
-        Ok(reply) => Ok((reply.snapshots, reply.more)),
+) -> Result<(Vec<Found>, bool), CallError> {
+    match cluster.list_snapshots(route.clone(), time, request).await {
+        Ok((shard, reply)) => {
+            Ok((reply.snapshots.into_iter().map(|it| (shard, it)).collect(), reply.more))
+        }
         Err(error) => {
-            confirm_old_level(&cluster, shard, time, error).await?;
+            confirm_old_level(&cluster, route.shard, time, error).await?;
             Ok((Vec::new(), false))
         }
     }
@@ -116,12 +126,13 @@ async fn fetch(
 /// Like [`fetch`], but the list ends with the last volume of the caller's project.
 async fn fetch_own(
     api: Scope,
-    shard: ShardId,
+    route: Route,
     time: Duration,
     request: v1::ListSnapshotsRequest,
-) -> Result<(Vec<v1::VolumeSnapshot>, bool), CallError> {
-    let is_own = |snapshot: &v1::VolumeSnapshot| api.caller.manages(&snapshot.volume_name);
-    let (mut found, mut more) = fetch(api.cluster.clone(), shard, time, request.clone()).await?;
+) -> Result<(Vec<Found>, bool), CallError> {
+    let is_own = |(_, snapshot): &Found| api.caller.manages(&snapshot.volume_name);
+    let (mut found, mut more) =
+        fetch(api.cluster.clone(), route.clone(), time, request.clone()).await?;
     found.retain(is_own);
     // The leader's `more` would reveal that a snapshot of another project matches the filters.
     if more
@@ -130,24 +141,24 @@ async fn fetch_own(
     {
         let after = Some(Position::of(last).into());
         let next = v1::ListSnapshotsRequest { after, limit: 1, ..request };
-        more = fetch(api.cluster.clone(), shard, time, next).await?.0.iter().any(is_own);
+        more = fetch(api.cluster.clone(), route, time, next).await?.0.iter().any(is_own);
     }
     Ok((found, more))
 }
 
 /// Finds a snapshot by its id. One of another project looks like a missing one.
-async fn find(api: &Scope, id: &str) -> Result<v1::VolumeSnapshot, ErrorResponse> {
-    let (shard, snapshot) = parse_id(api, id)?;
+pub(super) async fn find(api: &Scope, id: &str) -> Result<Found, ErrorResponse> {
+    let (shard, snapshot) = parse_id(api, id).await?;
     let (request, deadline) = (v1::GetSnapshotRequest { target: None, snapshot }, api.deadline());
     let found = match api.cluster.get_snapshot(shard, deadline.left(), request).await {
-        Ok(reply) => Some(reply.snapshot.ok_or_else(|| incomplete(shard))?),
+        Ok((shard, reply)) => Some((shard, reply.snapshot.ok_or_else(|| incomplete(shard))?)),
         Err(CallError::NotFound { .. }) => None,
         Err(error) => {
             confirm_old_level(&api.cluster, shard, deadline.left(), error).await?;
             None
         }
     };
-    found.filter(|it| api.caller.manages(&it.volume_name)).ok_or_else(|| unknown(id))
+    found.filter(|(_, it)| api.caller.manages(&it.volume_name)).ok_or_else(|| unknown(id))
 }
 
 /// Parses the id of a snapshot that must belong to the caller.
@@ -155,7 +166,7 @@ pub(super) async fn own_id(api: &Scope, id: &str) -> Result<(ShardId, u64), Erro
     if api.caller.project.is_some() {
         find(api, id).await?;
     }
-    parse_id(api, id)
+    parse_id(api, id).await
 }
 
 /// Finds the id of a volume, or of the snapshot `VOLUME@NAME`.
@@ -172,8 +183,8 @@ pub(super) async fn id_of_export(
         return Err(missing());
     }
     let request = v1::ListSnapshotsRequest { volume, name, limit: 1, ..Default::default() };
-    let (found, _) = fetch(api.cluster.clone(), shard, deadline.left(), request).await?;
-    found.first().map(|snapshot| (shard, snapshot.id)).ok_or_else(missing)
+    let (found, _) = fetch(api.cluster.clone(), shard.into(), deadline.left(), request).await?;
+    found.first().map(|(shard, snapshot)| (*shard, snapshot.id)).ok_or_else(missing)
 }
 
 /// Lists one page of the snapshots of the volume with this name, or of all volumes.
@@ -188,12 +199,12 @@ async fn page(
     if name.is_some_and(|name| !is_snapshot_name(name)) {
         return Err(ErrorResponse::malformed("snapshot", SNAPSHOT_NAME_RULE));
     }
-    let (shards, id, time) = match volume {
-        None => (api.cluster.shards().collect(), 0, api.list_deadline()),
+    let (only, id, time) = match volume {
+        None => (None, 0, api.list_deadline()),
         Some(volume) => {
             let deadline = api.deadline();
             let (shard, id) = id_of(api, volume, deadline).await?;
-            (vec![shard], id, deadline.left())
+            (Some(shard), id, deadline.left())
         }
     };
     let Some(labels) = labels else {
@@ -201,16 +212,22 @@ async fn page(
     };
     let name = name.unwrap_or_default().to_owned();
     let request = v1::ListSnapshotsRequest { volume: id, name, labels, ..Default::default() };
-    let asked = shards.len();
     let start = api.caller.project.as_ref().map(|it| Position { volume: it.prefix(), snapshot: 0 });
     let after = start.max(after);
-    let page = merge(shards, limit as usize, after, Position::of, |shard, after, limit| {
-        let after = after.map(Into::into);
-        let request = v1::ListSnapshotsRequest { after, limit, ..request.clone() };
-        fetch_own(api.clone(), shard, time, request)
-    })
+    let page = merge_shards(
+        &api.cluster,
+        only,
+        limit as usize,
+        after,
+        Position::of,
+        |route, after, limit| {
+            let after = after.map(Into::into);
+            let request = v1::ListSnapshotsRequest { after, limit, ..request.clone() };
+            fetch_own(api.clone(), route, time, request)
+        },
+    )
     .await?;
-    require_any_shard(asked, &page.missing)?;
+    require_any_shard(page.asked, &page.missing)?;
     let next = page.items.last().filter(|_| page.more).map(|last| cursor(&Position::of(last)));
     let items = page.items.into_iter().map(|it| view(&api.caller, it)).collect();
     Ok(Page { items, next, missing_shards: page.missing })
@@ -303,8 +320,8 @@ pub(super) async fn create(
         key: key.or_random(),
         now_ms: now_ms(),
     };
-    let reply = api.cluster.create_snapshot(shard, deadline.left(), request).await?;
-    let snapshot = view(&api.caller, reply.snapshot.ok_or_else(|| incomplete(shard))?);
+    let (shard, reply) = api.cluster.create_snapshot(shard, deadline.left(), request).await?;
+    let snapshot = view(&api.caller, (shard, reply.snapshot.ok_or_else(|| incomplete(shard))?));
     let status = key.creation_status(reply.repeated);
     Ok(with_location(status, format!("{PREFIX}/snapshots/{}", snapshot.id), snapshot))
 }
@@ -345,8 +362,9 @@ pub(super) async fn update(
     fields.finish()?;
     let (shard, snapshot) = own_id(&api, &id).await?;
     let request = v1::UpdateSnapshotRequest { target: None, snapshot, set_labels, remove_labels };
-    let reply = api.cluster.update_snapshot(shard, api.cluster.deadline(), request).await?;
-    Ok(Json(view(&api.caller, reply.snapshot.ok_or_else(|| incomplete(shard))?)))
+    let (shard, reply) =
+        api.cluster.update_snapshot(shard, api.cluster.deadline(), request).await?;
+    Ok(Json(view(&api.caller, (shard, reply.snapshot.ok_or_else(|| incomplete(shard))?))))
 }
 
 /// Delete a snapshot

@@ -59,7 +59,7 @@ pub(super) fn view(api: &Api, overview: &Overview) -> Cluster {
         id_advice: None,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         health: overview.health().status,
-        shards: api.shard_count(),
+        shards: count(overview.shards.len()),
         nodes: count(overview.nodes.len()),
         nodes_up: count(up),
         volumes: 0,
@@ -114,8 +114,7 @@ pub(super) async fn cluster_health(
 /// Returns 200 if every shard has a reachable leader, and otherwise 503 with details for each
 /// shard. Nodes are not checked, because one failed replica does not make the cluster unavailable.
 pub(super) async fn health(State(api): State<Arc<Api>>) -> (StatusCode, Json<ClusterHealth>) {
-    let shards = api.cluster.shards();
-    let overview = Overview::of_shards(&api.cluster, shards, api.list_deadline()).await;
+    let overview = Overview::of_all_shards(&api.cluster, api.list_deadline()).await;
     let health = overview.leaders();
     let status = match health.status {
         HealthStatus::Down => StatusCode::SERVICE_UNAVAILABLE,

@@ -8,7 +8,6 @@ use axum::Json;
 use axum::extract::State;
 use nbd_api::time::from_millis;
 use nbd_api::{PlainClient, PlainConnections, ProcessKind, TlsProcess, TlsSettings, TlsStatus};
-use nbd_model::ShardId;
 use nbd_rpc::v1;
 use tokio::time::Instant;
 
@@ -16,8 +15,8 @@ use super::Api;
 use super::input::Params;
 use super::problem::ErrorResponse;
 use super::sessions::id_of_bytes;
-use crate::cluster::{CallError, Cluster};
-use crate::overview::{Overview, fan_out};
+use crate::cluster::{CallError, Cluster, Route};
+use crate::overview::Overview;
 
 /// The most plain clients in an answer, and the sessions that one call asks a shard for.
 const CLIENTS_MAX: u32 = 1000;
@@ -36,10 +35,7 @@ pub(super) async fn get(
 ) -> Result<Json<TlsStatus>, ErrorResponse> {
     params.none()?;
     let (cluster, time) = (&api.cluster, api.list_deadline());
-    let clients = fan_out(cluster.shards(), |shard| {
-        let cluster = cluster.clone();
-        async move { (shard, plain_clients(&cluster, shard, time).await) }
-    });
+    let clients = cluster.ask_all(|cluster, route| plain_clients(cluster, route, time));
     let (overview, clients) = tokio::join!(Overview::of_all(cluster, time), clients);
     let mut status = processes(&overview, cluster.id_search().cluster().security().status());
     for (shard, clients) in clients {
@@ -103,15 +99,15 @@ fn add(
 
 /// Reads the sessions of a shard, until it has found more than [`CLIENTS_MAX`] plain clients.
 async fn plain_clients(
-    cluster: &Cluster,
-    shard: ShardId,
+    cluster: Cluster,
+    route: Route,
     time: Duration,
 ) -> Result<Vec<PlainClient>, CallError> {
     let (deadline, mut clients) = (Instant::now() + time, Vec::new());
     let mut request = v1::ListSessionsRequest { limit: CLIENTS_MAX, ..Default::default() };
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        let page = cluster.list_sessions(shard, left, request.clone()).await?;
+        let (_, page) = cluster.list_sessions(route.clone(), left, request.clone()).await?;
         let last = page.sessions.last().filter(|_| page.more).map(|last| last.id.clone());
         clients.extend(page.sessions.into_iter().filter_map(plain_client));
         match last {

@@ -71,6 +71,13 @@ pub(super) async fn raise(
         });
         replies.await.into_iter().try_for_each(|reply| reply.map(drop))?;
         upgrade.level = level;
+        if level > FormatLevel::GROWTH.get() {
+            // A split just before the raise has left its new shard at the old level.
+            let now = inspect(&api).await?;
+            if now.shards.len() > upgrade.shards.len() {
+                upgrade = now;
+            }
+        }
         if level == FormatLevel::CLUSTER_ID.get() {
             api.cluster.await_id(deadline.left()).await;
         }

@@ -15,7 +15,7 @@ use nbd_api::{
 };
 use nbd_model::labels::is_label_name;
 use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
-use nbd_model::{LimitsChange, ShardId, VolumeId};
+use nbd_model::{LimitsChange, Redirect, ShardId, VolumeId};
 use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,7 @@ use super::{
 use crate::cluster::{CallError, Conflict};
 use crate::limits::{OVERVIEW_DEADLINE, TRACED_MAX};
 use crate::overview::Overview;
-use crate::paging::{cursor, merge};
+use crate::paging::{cursor, merge_shards};
 
 /// Converts a volume from gRPC to the API type.
 pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
@@ -245,24 +245,26 @@ pub(super) async fn list(
         descending: sort.descending,
         ..v1::ListVolumesRequest::default()
     };
-    let page = merge(
-        api.cluster.shards().collect(),
+    let page = merge_shards(
+        &api.cluster,
+        None,
         limit as usize,
         after.map(|cursor| DirectedKey::new(cursor.after, sort.descending)),
         |(_, volume, _)| DirectedKey::new(sort.sort_key(volume), sort.descending),
-        |shard, after: Option<DirectedKey>, limit| {
+        |route, after: Option<DirectedKey>, limit| {
             let (cluster, time) = (api.cluster.clone(), api.list_deadline());
             let after = after.map(DirectedKey::position);
             let request = v1::ListVolumesRequest { after, limit, ..request.clone() };
             async move {
-                let reply = cluster.list_volumes(shard, time, request).await?;
+                let shard = route.shard;
+                let reply = cluster.list_volumes(route, time, request).await?;
                 let more = reply.more;
                 Ok((listed(shard, reply), more))
             }
         },
     )
     .await?;
-    require_any_shard(api.cluster.shards().count(), &page.missing)?;
+    require_any_shard(page.asked, &page.missing)?;
     let last = page.items.last().filter(|_| page.more);
     let next = last
         .map(|(_, last, _)| cursor(&Cursor { sort: text.to_owned(), after: sort.sort_key(last) }));
@@ -372,7 +374,7 @@ pub(super) async fn create(
         None => {
             let (shard, deadline) = (api.cluster.shard_of(&request.name), api.deadline());
             let create = || api.cluster.create_volume(shard, deadline.left(), request.clone());
-            (shard, redirects::create_at_home(&api, &request.name, deadline, create).await?)
+            redirects::create_at_home(&api, &request.name, deadline, create).await?
         }
     };
     let mut volume = reply.volume.ok_or_else(|| incomplete(shard))?;
@@ -442,7 +444,7 @@ pub(super) async fn find_with(
         api.caller.permission(name, &labels) >= needed
     };
     let request = v1::GetVolumeRequest { target: None, name: name.to_owned() };
-    let ask = |shard| api.cluster.get_volume(shard, deadline.left(), request.clone());
+    let ask = |route| api.cluster.get_volume(route, deadline.left(), request.clone());
     match redirects::by_name(api, name, ask).await {
         Ok((shard, reply)) if is_allowed(&reply) => Ok((shard, reply)),
         Ok(_) | Err(CallError::NotFound { .. } | CallError::Invalid { .. }) => Err(unknown(name)),
@@ -672,8 +674,8 @@ pub(super) async fn trace(
     check_managed(&api, &name)?;
     let request = v1::TraceVolumeRequest { target: None, name, requests };
     let deadline = api.deadline();
-    let ask = |shard| api.cluster.trace_volume(shard, deadline.left(), request.clone());
-    let (_, reply) = match redirects::by_name(&api, &request.name, ask).await {
+    let ask = |route| api.cluster.trace_volume(route, deadline.left(), request.clone());
+    let reply = match redirects::by_name(&api, &request.name, ask).await {
         Err(CallError::NotFound { .. }) => return Err(unknown(&request.name)),
         answer => answer?,
     };
@@ -721,7 +723,7 @@ pub(super) async fn delete_by_id(
     request: v1::DeleteVolumeRequest,
     deadline: Deadline,
 ) -> Result<(), ErrorResponse> {
-    let volume = VolumeId(request.volume);
+    let volume = Redirect { name: name.into(), volume: VolumeId(request.volume), shard };
     let deletion = async {
         match api.cluster.delete_volume(shard, deadline.left(), request).await {
             // Ids are never reused, so "not found" after a retry means that the volume was deleted.
@@ -729,7 +731,7 @@ pub(super) async fn delete_by_id(
             Err(error) => Err(error),
         }
     };
-    let deleted = redirects::delete(api, name, volume, deadline, deletion).await;
+    let deleted = redirects::delete(api, &volume, deadline, deletion).await;
     deleted.map_err(|error| api.deletion_error(error))
 }
 

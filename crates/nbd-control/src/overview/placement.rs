@@ -104,7 +104,8 @@ fn action(action: v1::PlannedAction) -> PlannedAction {
         Kind::Move => "move",
         Kind::Cancel => "cancel",
         Kind::Transfer => "transfer",
-        Kind::Split | Kind::Unspecified => "other",
+        Kind::Split => "split",
+        Kind::Unspecified => "other",
     };
     let v1::PlannedAction { shard, from, to, reason, bytes, is_running: running, .. } = action;
     PlannedAction { kind: kind.to_owned(), shard, from, to, reason, bytes, running }

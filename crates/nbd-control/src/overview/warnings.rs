@@ -30,6 +30,7 @@ impl Overview {
         warnings.extend(balancers::warnings(self));
         warnings.extend(links::warnings(self));
         warnings.extend(disks::warnings(self));
+        warnings.extend(placement::stuck_splits(self));
         warnings.extend(placement::warnings(self));
         warnings.extend(certificates::warnings(self));
         warnings.extend(projects::warnings(self));

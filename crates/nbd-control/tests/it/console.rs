@@ -256,6 +256,12 @@ fn forms_change_sessions_nodes_and_replicas() {
     assert!(running.contains(cancel), "{running}");
     assert!(change(&fixture, cancel, "").contains("No operation is running."));
 
+    for name in ["one", "two"] {
+        fixture.post("/api/v1/volumes", &format!(r#"{{"name": "{name}"}}"#));
+    }
+    fixture.world.lock().next_shard = Some(1);
+    assert!(change(&fixture, "/console/shards/split?shard=0", "").contains("split from shard 0"));
+
     let id = 7_u128.to_be_bytes().to_vec().into();
     let session = v1::SessionView { id, name: "v".to_owned(), ..Default::default() };
     fixture.world.lock().shards.get_mut(&0).unwrap().sessions.insert(7, session);

@@ -40,6 +40,7 @@ const OPERATIONS: &[&str] = &[
     "POST /api/v1/shards/{shard}/members",
     "DELETE /api/v1/shards/{shard}/members/{replica}",
     "POST /api/v1/shards/{shard}/members/{replica}/replace",
+    "POST /api/v1/shards/{shard}/split",
     "POST /api/v1/shards/{shard}/transfer",
     "GET /api/v1/snapshots",
     "DELETE /api/v1/snapshots/{id}",

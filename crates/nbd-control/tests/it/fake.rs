@@ -1,5 +1,7 @@
 //! A scriptable fake cluster with in-process gRPC servers and in-memory state.
 
+mod splits;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use nbd_control::{Args, Config, ControlApi};
 use nbd_model::ShardId;
 use nbd_rpc::v1::admin_server::{Admin, AdminServer};
 use nbd_rpc::v1::control_server::{Control, ControlServer};
+use nbd_rpc::v1::planner_server::PlannerServer;
 use nbd_rpc::{CallRefusal, incoming, server, v1};
 use nbd_service::ClusterConfig;
 use nbd_testkit::http::{self, Response};
@@ -55,6 +58,9 @@ pub(crate) struct Shard {
     pub(crate) sessions: BTreeMap<u128, v1::SessionView>,
     pub(crate) replacements: Vec<v1::Replacement>,
     next_replica: u64,
+    lineage: nbd_model::Lineage,
+    /// The names of volumes that a split has moved without their names.
+    redirects: BTreeMap<String, u64>,
 }
 
 /// State shared by all fake nodes.
@@ -66,6 +72,8 @@ pub(crate) struct ClusterState {
     pub(crate) clocks: BTreeMap<String, u64>,
     /// Whether the nodes lack the call for diagnostics, like an earlier release.
     pub(crate) lacks_diagnostics: bool,
+    /// The number of the next new shard. With `None`, the nodes lack the planner.
+    pub(crate) next_shard: Option<u32>,
     /// Calls that arrived, by node.
     pub(crate) calls: BTreeMap<String, usize>,
 }
@@ -103,6 +111,7 @@ impl Fixture {
             let node = Node { name: name.to_owned(), world: Arc::clone(&world) };
             let serve = server()
                 .add_service(ControlServer::new(node.clone()))
+                .add_service(PlannerServer::new(node.clone()))
                 .add_service(AdminServer::new(node))
                 .serve_with_incoming(incoming(listener));
             let guard = runtime.enter();
@@ -202,9 +211,11 @@ impl Node {
     /// Runs `act` on the shard as a leader would, unless the mode injects a failure.
     async fn at<T>(
         &self,
-        shard: u32,
+        to: v1::ShardTarget,
         act: impl FnOnce(&mut Shard) -> Result<T, Status>,
     ) -> Result<GrpcResponse<T>, Status> {
+        let shard = to.shard;
+        let act = |shard: &mut Shard| shard.check_target(&to).and_then(|()| act(shard));
         let mode = {
             let mut world = self.world.lock();
             *world.calls.entry(self.name.clone()).or_default() += 1;
@@ -236,17 +247,19 @@ impl Node {
     }
 }
 
-fn target(target: Option<v1::ShardTarget>) -> Result<u32, Status> {
+fn target(target: Option<v1::ShardTarget>) -> Result<v1::ShardTarget, Status> {
     let target = target.ok_or_else(|| Status::invalid_argument("no target"))?;
     assert_eq!(target.cluster, "test");
-    Ok(target.shard)
+    Ok(target)
 }
 
-fn address(to: Option<v1::ShardAddress>) -> Result<u32, Status> {
-    Ok(to.ok_or_else(|| Status::invalid_argument("no address"))?.shard)
+fn address(to: Option<v1::ShardAddress>) -> Result<v1::ShardTarget, Status> {
+    let shard = to.ok_or_else(|| Status::invalid_argument("no address"))?.shard;
+    Ok(v1::ShardTarget { shard, ..Default::default() })
 }
 
 fn by_id(shard: &mut Shard, id: u64) -> Result<&mut v1::Volume, Status> {
+    shard.check_id(id)?;
     let found = shard.volumes.values_mut().find(|volume| volume.id == id);
     found.ok_or_else(|| Status::not_found("no such volume"))
 }
@@ -259,8 +272,10 @@ impl Control for Node {
     ) -> Result<GrpcResponse<v1::CreateVolumeReply>, Status> {
         let v1::CreateVolumeRequest { target: to, name, size, description, labels, key, now_ms } =
             request.into_inner();
-        let home = target(to)?;
-        self.at(home, |shard| {
+        let to = target(to)?;
+        let home = to.shard;
+        self.at(to, |shard| {
+            shard.check_name(&name)?;
             assert!(!key.is_empty(), "every creation can be repeated");
             if let Some(volume) = shard.volumes.get(&name) {
                 return match shard.keys.get(&name) {
@@ -326,7 +341,12 @@ impl Control for Node {
         request: Request<v1::GetVolumeRequest>,
     ) -> Result<GrpcResponse<v1::GetVolumeReply>, Status> {
         let v1::GetVolumeRequest { target: to, name } = request.into_inner();
-        self.at(target(to)?, |shard| {
+        let to = target(to)?;
+        let is_redirected = to.volume != 0;
+        self.at(to, |shard| {
+            if !is_redirected {
+                shard.check_name(&name)?;
+            }
             let volume = shard.volumes.get(&name).cloned();
             let volume = Some(volume.ok_or_else(|| Status::not_found("no such volume"))?);
             Ok(v1::GetVolumeReply {
@@ -576,6 +596,7 @@ impl Control for Node {
             Ok(v1::GetShardReply {
                 flattens: Vec::new(),
                 largest_family: None,
+                splitting_into: None,
                 uses_projects: false,
                 copies: Vec::new(),
                 overdue_schedules: Vec::new(),
@@ -639,7 +660,7 @@ impl Control for Node {
                 disk_free_bytes: 1 << 39,
                 writable_bytes: 1 << 38,
                 shards: Vec::new(),
-                shard_count: u32::try_from(self.world.lock().shards.len()).unwrap(),
+                shard_count: self.world.lock().roots().get(),
                 ..Default::default()
             })),
             Mode::Hang => std::future::pending().await,
@@ -654,7 +675,12 @@ fn unimplemented<T>() -> Result<GrpcResponse<T>, Status> {
 }
 
 impl Node {
-    async fn add(&self, shard: u32, node: String, old: Option<u64>) -> Result<u64, Status> {
+    async fn add(
+        &self,
+        shard: v1::ShardTarget,
+        node: String,
+        old: Option<u64>,
+    ) -> Result<u64, Status> {
         let at = self.at(shard, |shard| {
             if !node.starts_with('n') {
                 return Err(Status::failed_precondition(format!("cannot reach node {node}")));

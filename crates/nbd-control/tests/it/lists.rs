@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::fake::Fixture;
 
 /// All names of a list, page by page.
-fn names(fixture: &Fixture, query: &str, limit: usize) -> Vec<String> {
+pub(crate) fn names(fixture: &Fixture, query: &str, limit: usize) -> Vec<String> {
     let (mut names, mut cursor) = (Vec::new(), String::new());
     loop {
         let page = fixture.get(&format!("/api/v1/volumes?limit={limit}&{query}{cursor}"));

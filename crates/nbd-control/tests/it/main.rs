@@ -14,5 +14,6 @@ mod placement;
 mod problems;
 mod schemathesis;
 mod snapshots;
+mod splits;
 mod volumes;
 mod warnings;

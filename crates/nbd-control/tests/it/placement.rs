@@ -15,6 +15,7 @@ fn bad_values_are_refused_first_and_old_nodes_get_a_remedy() {
         ("GET", "cluster/plan", "", 409, "nbdctl cluster upgrade"),
         ("PATCH", "cluster", r#"{"placement": "auto"}"#, 409, "nbdctl cluster upgrade"),
         ("PATCH", "nodes/a", r#"{"zone": "rack-a"}"#, 409, "nbdctl cluster upgrade"),
+        ("POST", "shards/0/split", "", 409, "nbdctl cluster upgrade"),
         ("DELETE", "nodes/a", "", 409, "nbdctl cluster upgrade"),
     ] {
         let answer = fixture.send(method, &format!("/api/v1/{path}"), &[], body);

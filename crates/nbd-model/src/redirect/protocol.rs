@@ -19,13 +19,17 @@
 //! The log of the clone's shard decides between a confirmation and a discard. A clock only decides
 //! when a leader stops waiting for a creator.
 //!
+//! A split can move the name or the clone between any two steps. The old shard then knows nothing
+//! about them, which must not count as "gone". It names the new shard, and the call goes there.
+//!
 //! The control API and the leaders run this code, and reach the shards through [`Shards`].
 
+use std::collections::BTreeMap;
 use std::slice;
 
 use nbd_planted::{Fault, is_planted};
 
-use super::{NameHolder, Redirect, RedirectStep};
+use super::{Answer, NameHolder, Redirect, RedirectStep, Side};
 use crate::ids::ShardId;
 
 /// Calls to the leaders of all shards. A call that fails may still take effect later.
@@ -33,15 +37,17 @@ pub trait Shards {
     /// Why a call failed.
     type Error;
 
-    /// The shard to which the name hashes.
+    /// The shard to which the name hashes, or one that had the name before a split.
     fn home_of(&self, name: &str) -> ShardId;
 
-    /// Returns the holder of each redirect's name in `shard`. The result must not be stale.
+    /// Asks `shard` about each redirect's name, as by [`Side::answer`]. The result must not be
+    /// stale.
     fn look_up(
         &self,
         shard: ShardId,
+        side: Side,
         redirects: &[Redirect],
-    ) -> impl Future<Output = Result<Vec<NameHolder>, Self::Error>>;
+    ) -> impl Future<Output = Result<Vec<Answer>, Self::Error>>;
 
     /// Commits a step in `shard`, and returns its outcome.
     fn commit(
@@ -49,7 +55,7 @@ pub trait Shards {
         shard: ShardId,
         step: RedirectStep,
         redirect: &Redirect,
-    ) -> impl Future<Output = Result<NameHolder, Self::Error>>;
+    ) -> impl Future<Output = Result<Answer, Self::Error>>;
 }
 
 /// The result of [`publish`].
@@ -93,8 +99,39 @@ async fn take<S: Shards>(
     clone: &Redirect,
 ) -> Result<NameHolder, S::Error> {
     let is_for_home = step.is_for_home_shard();
-    let shard = if is_for_home { shards.home_of(&clone.name) } else { clone.shard };
-    shards.commit(shard, step, clone).await
+    let mut shard = if is_for_home { shards.home_of(&clone.name) } else { clone.shard };
+    loop {
+        match shards.commit(shard, step, clone).await? {
+            Answer::Holder(holder) => return Ok(holder),
+            Answer::Moved(to) => shard = to.shard,
+        }
+    }
+}
+
+/// Returns the holder of each redirect's name at one `side`. The search starts at `shard`, and
+/// follows its splits.
+///
+/// # Errors
+/// A call failed.
+pub async fn holders<S: Shards>(
+    shards: &S,
+    shard: ShardId,
+    side: Side,
+    redirects: &[Redirect],
+) -> Result<Vec<NameHolder>, S::Error> {
+    let mut found = BTreeMap::new();
+    let mut open = BTreeMap::from([(shard, Vec::from_iter(0..redirects.len()))]);
+    while let Some((shard, indices)) = open.pop_first() {
+        let asked: Vec<_> = indices.iter().map(|index| redirects[*index].clone()).collect();
+        for (index, answer) in indices.into_iter().zip(shards.look_up(shard, side, &asked).await?) {
+            match answer {
+                Answer::Holder(holder) => _ = found.insert(index, holder),
+                Answer::Moved(to) => open.entry(to.shard).or_default().push(index),
+            }
+        }
+    }
+    assert_eq!(found.len(), redirects.len(), "a look-up has one answer for each name");
+    Ok(found.into_values().collect())
 }
 
 /// Gives a pending clone its name. A creator may report success only after [`Publication::Done`].
@@ -129,8 +166,8 @@ async fn claim_name<S: Shards>(shards: &S, clone: &Redirect) -> Result<bool, S::
     Ok(holder == NameHolder::Redirect(clone.volume))
 }
 
-/// Runs `deletion`, which deletes `volume` in its own shard. Then removes its redirect, if it has
-/// one.
+/// Runs `deletion`, which deletes `volume`. Then removes its redirect, if it has one.
+/// `volume.shard` is where the volume was found.
 ///
 /// # Errors
 /// The error of `deletion`. A redirect that stays behind is no error, because the leader of the
@@ -169,7 +206,7 @@ pub async fn release_all<S: Shards>(
     shard: ShardId,
     redirects: &[Redirect],
 ) -> Result<usize, S::Error> {
-    let holders = shards.look_up(shard, redirects).await?;
+    let holders = holders(shards, shard, Side::Volume, redirects).await?;
     let mut released = 0;
     for (redirect, holder) in redirects.iter().zip(holders) {
         let id = redirect.volume;
@@ -192,7 +229,9 @@ pub async fn settle<S: Shards>(
     state: CloneState,
     at_home: NameHolder,
 ) -> Result<Settlement, S::Error> {
-    let has_name = at_home == NameHolder::Redirect(clone.volume);
+    // A split may have moved a volume together with its name.
+    let has_name =
+        matches!(at_home, NameHolder::Redirect(id) | NameHolder::Volume(id) if id == clone.volume);
     let step = match (state, has_name) {
         (CloneState::Pending | CloneState::Overdue, true) => RedirectStep::Confirm,
         (CloneState::Overdue, false) => RedirectStep::Discard,
@@ -208,7 +247,7 @@ pub async fn settle<S: Shards>(
 /// Stores the redirect of a visible clone again. Only a forced recovery of a shard can lose it.
 async fn restore<S: Shards>(shards: &S, clone: &Redirect) -> Result<Settlement, S::Error> {
     // Usually the redirect is missing only because the clone was deleted a moment ago.
-    let holders = shards.look_up(clone.shard, slice::from_ref(clone)).await?;
+    let holders = holders(shards, clone.shard, Side::Volume, slice::from_ref(clone)).await?;
     if holders != [NameHolder::Volume(clone.volume)] {
         return Ok(Settlement::Unchanged);
     }

@@ -12,6 +12,7 @@ use tracing::info;
 use super::leader::{
     ControlLeader, count, encode_error, refused, run_error, unexpected, unknown_volume,
 };
+use super::moved::Subject;
 use super::snapshots::choose_name;
 use super::{check, wire};
 use crate::jobs::flatten::{Shortfall, check_room};
@@ -33,6 +34,12 @@ fn chain_too_long() -> Status {
          volume flatten` on the source's volume, and use a new snapshot of it"
     );
     refused(v1::Conflict::LimitReached, None, 0, &text)
+}
+
+/// A clone needs its source in this shard, and also its name unless it gets a redirect.
+pub(super) fn subject(request: &v1::CloneVolumeRequest) -> Subject {
+    let name = if request.needs_redirect { "" } else { &request.name };
+    Subject::change().id(request.source).name(name)
 }
 
 /// Finds the id of the volume or snapshot to clone.

@@ -8,6 +8,7 @@ use nbd_model::{
     VolumeId, VolumeInfo, WriteRight,
 };
 use nbd_rpc::{conflict, v1};
+use nbd_service::LiveCluster;
 use nbd_service::workers::run_blocking;
 use nbd_store::{ListQuery, ReadError, ReservationKind, ShardReader};
 use prost::Message as _;
@@ -15,6 +16,7 @@ use tonic::Status;
 use tracing::info;
 
 use super::check::{self, InvalidArgument};
+use super::moved::not_mine;
 use super::snapshots::{snapshot_use, with_snapshots};
 use super::wire;
 use crate::copy_ages;
@@ -42,6 +44,7 @@ const QUOTED_CHARS_MAX: usize = 40;
 #[derive(Debug)]
 pub(super) struct ControlLeader<'a> {
     pub(super) shard: &'a HostedShard,
+    pub(super) cluster: &'a LiveCluster,
     /// Identifies this run of the process.
     pub(super) incarnation: u64,
     /// The format level that the shard may still reach by itself, because it is new.
@@ -62,7 +65,10 @@ pub(super) fn unknown_volume() -> Status {
 }
 
 pub(super) fn unexpected(outcome: &Outcome) -> Status {
-    Status::internal(format!("unexpected outcome of a command: {outcome:?}"))
+    match outcome {
+        Outcome::Rejected(Rejection::Moved) => not_mine(),
+        _ => Status::internal(format!("unexpected outcome of a command: {outcome:?}")),
+    }
 }
 
 /// Converts an encoder error. Validated arguments should never cause one.
@@ -96,6 +102,10 @@ pub(super) fn count(count: usize) -> u32 {
 impl ControlLeader<'_> {
     pub(super) fn reader(&self) -> &ShardReader {
         self.shard.group.reader()
+    }
+
+    pub(super) fn has_moved(&self, id: VolumeId) -> bool {
+        self.reader().lineage().moved_id(id).is_some()
     }
 
     pub(super) async fn run(&self, command: Bytes) -> Result<Outcome, Status> {
@@ -232,10 +242,10 @@ impl ControlLeader<'_> {
             .await?;
         let (info, sessions) = found.ok_or_else(|| self.not_here(&request.name))?;
         let id = info.id;
-        let allocated = self.allocated(move |reader| reader.stored().allocated_bytes(id)).await?;
+        let allocated = self.allocated(move |reader| reader.stored().allocated_bytes(id)).await;
         let attached = Some(self.shard.attached.count_of(id));
         let snapshots = Some(self.read_blocking(move |reader| snapshot_use(reader, id)).await);
-        Ok(v1::GetVolumeReply {
+        let reply = allocated.map(|allocated| v1::GetVolumeReply {
             volume: Some(wire::volume(&info)),
             allocated,
             parent: self.parent(id),
@@ -244,7 +254,9 @@ impl ControlLeader<'_> {
             sessions,
             attached,
             snapshots,
-        })
+        });
+        // A split may have taken the volume meanwhile, and left its name here.
+        if self.has_moved(id) { Err(self.not_here(&request.name)) } else { reply }
     }
 
     pub(super) async fn list(
@@ -569,6 +581,7 @@ impl ControlLeader<'_> {
             overdue_schedules: self.overdue_schedules(),
             copies,
             largest_family: None,
+            splitting_into: reader.lineage().running_split().map(|split| split.origin.shard.0),
             uses_projects: reader.has_access_rules() || self.shard.attached.has_project_client(),
             volumes: reader.volume_count() as u64,
             provisioned: reader.provisioned_bytes(),

@@ -2,13 +2,22 @@
 
 use nbd_model::command::encode_redirect_step;
 use nbd_model::limits::REDIRECTS_MAX;
-use nbd_model::{Outcome, Redirect, RedirectStep, Rejection, VolumeInfo, shard_of};
-use nbd_rpc::redirect::{NAMES_MAX, step_of};
-use nbd_rpc::v1;
+use nbd_model::{Outcome, Redirect, RedirectStep, Rejection, ShardId};
+use nbd_rpc::redirect::{NAMES_MAX, questions_of, step_of};
+use nbd_rpc::{conflict, v1};
 use tonic::Status;
 
 use super::check;
 use super::leader::{ControlLeader, encode_error, refused, unexpected, unknown_volume};
+use super::moved::{Subject, not_mine};
+
+/// A step goes to the owner of the name, or to that of the id.
+pub(super) fn subject(request: &v1::StepRedirectRequest) -> Subject {
+    match step_of(request).is_some_and(RedirectStep::is_for_home_shard) {
+        true => Subject::change().name(&request.name),
+        false => Subject::change().id(request.volume),
+    }
+}
 
 impl ControlLeader<'_> {
     pub(super) async fn look_up_names(
@@ -21,9 +30,18 @@ impl ControlLeader<'_> {
             return Err(Status::invalid_argument(text));
         }
         let holders = self.read_as_leader(|reader| {
-            names.iter().map(|name| reader.name_holder(name).into()).collect()
+            names.iter().map(|name| reader.name_holder(name)).collect::<Vec<_>>()
         });
-        Ok(v1::LookUpNamesReply { holders: holders.await? })
+        let (holders, lineage) = (holders.await?, self.reader().lineage());
+        let shard = self.shard.group.shard();
+        if request.volumes.len() != names.len() && !lineage.is_empty() {
+            let text = format!("shard {shard} took part in a split: upgrade the control API");
+            return Err(refused(v1::Conflict::UpgradeRequired, None, 0, &text));
+        }
+        let answers = questions_of(request).zip(holders).map(|((side, redirect), holder)| {
+            side.answer(shard, &lineage, &redirect, holder).map(Into::into).ok_or_else(not_mine)
+        });
+        Ok(v1::LookUpNamesReply { holders: answers.collect::<Result<_, _>>()? })
     }
 
     pub(super) async fn step_redirect(
@@ -38,12 +56,7 @@ impl ControlLeader<'_> {
         self.require_snapshots().await?;
         let shard = self.shard.group.shard();
         if step == RedirectStep::Set {
-            let (other, count) = (redirect.volume.creator(), self.shard.hosting.shard_count);
-            if other.0 >= count.get() {
-                let text =
-                    format!("volume is in shard {other}, but the cluster has {count} shards");
-                return Err(Status::invalid_argument(text));
-            }
+            self.check_shard_exists(redirect.volume.creator())?;
             let admitted = self.shard.admit_volume(&redirect.name);
             admitted.map_err(|error| Status::failed_precondition(error.to_string()))?;
         }
@@ -66,9 +79,23 @@ impl ControlLeader<'_> {
         }
     }
 
+    /// Refuses a redirect that no shard could ever release.
+    fn check_shard_exists(&self, shard: ShardId) -> Result<(), Status> {
+        let config = self.cluster.current();
+        if config.shard_map().nodes_of(shard).is_some() {
+            return Ok(());
+        }
+        let count = config.shard_map().shards().count();
+        let text = format!("volume is in shard {shard}, but the cluster has {count} shards");
+        // The map of this node may lack a split for a moment.
+        let may_be_new = self.cluster.map().is_some_and(|map| map.placement.follows_map());
+        Err(if may_be_new { Status::unavailable(text) } else { Status::invalid_argument(text) })
+    }
+
     /// Checks the name of a pending clone. No other shard could confirm a name of this shard.
     pub(super) fn check_foreign_name(&self, name: &str) -> Result<(), Status> {
-        if shard_of(name.as_bytes(), self.shard.hosting.shard_count) != self.shard.group.shard() {
+        let hashes = self.reader().lineage().hashes(self.shard.group.shard());
+        if !hashes.contains(name, self.shard.hosting.shard_count) {
             return Ok(());
         }
         Err(Status::invalid_argument("needs_redirect is set, but the name belongs to this shard"))
@@ -87,8 +114,13 @@ impl ControlLeader<'_> {
 
     /// Tells the caller to which clone the name leads, if it has a redirect.
     pub(super) fn redirected(&self, name: &str) -> Option<Status> {
-        let id = self.reader().redirect(name)?.volume;
-        let text = format!("the name belongs to a clone in shard {}", id.creator());
-        Some(refused(v1::Conflict::Redirected, Some(&VolumeInfo::new(id, name, 0, "")), 0, &text))
+        let Redirect { volume, shard, .. } = self.reader().redirect(name)?;
+        let detail = v1::ConflictDetail {
+            conflict: v1::Conflict::Redirected.into(),
+            volume: Some(v1::Volume { id: volume.0, name: name.to_owned(), ..Default::default() }),
+            redirect_shard: (shard != volume.creator()).then_some(shard.0),
+            sessions: 0,
+        };
+        Some(conflict(&detail, format!("the name belongs to a clone in shard {shard}")))
     }
 }

@@ -17,6 +17,7 @@ use super::leader::{
     ControlLeader, PAGE_BYTES_MAX, count, encode_error, quote, refused, run_error, unexpected,
     unknown_volume,
 };
+use super::moved::split_meanwhile;
 use super::wire;
 
 /// Number of volumes that a list of snapshots copies from the shard's table at once.
@@ -207,7 +208,9 @@ impl ControlLeader<'_> {
     }
 
     fn snapshot_view(&self, info: &SnapshotInfo) -> Result<v1::VolumeSnapshot, Status> {
-        let volume = self.reader().volume(info.volume).ok_or_else(unknown_snapshot)?;
+        // After a change, a refusal would claim that the call had no effect.
+        let gone = || if self.has_moved(info.id) { split_meanwhile() } else { unknown_snapshot() };
+        let volume = self.reader().volume(info.volume).ok_or_else(gone)?;
         Ok(view(self.reader(), &volume, info))
     }
 

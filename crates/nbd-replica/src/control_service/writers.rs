@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use nbd_model::{VolumeId, WriteRight, encode_fence};
+use nbd_model::{Outcome, Rejection, VolumeId, WriteRight, encode_fence};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1;
 use tokio::time::{Instant, sleep};
@@ -11,6 +11,7 @@ use tracing::info;
 
 use super::check;
 use super::leader::{ControlLeader, refused, unknown_volume};
+use super::moved::{not_mine, split_meanwhile};
 
 /// How long a refusal waits for a writer without a connection. After a clean disconnect, its front
 /// end needs two log entries to free the volume.
@@ -52,6 +53,9 @@ impl ControlLeader<'_> {
         let found = self.read_as_leader(|reader| reader.volume(volume)).await?;
         let right = found.ok_or_else(unknown_volume)?.right;
         let fenced = right.writer.is_some() || self.reader().session(right.session).is_some();
+        if self.has_moved(volume) {
+            return Err(not_mine());
+        }
         if fenced {
             self.end_right(volume, right).await?;
             info!(volume = volume.0, holder = right.holder(), "fenced a single writer");
@@ -63,8 +67,13 @@ impl ControlLeader<'_> {
     /// Follows the writer of `right` to its next session, if it resumes meanwhile.
     async fn end_right(&self, volume: VolumeId, mut right: WriteRight) -> Result<(), Status> {
         loop {
-            self.run(encode_fence(right.session, volume)).await?;
+            let outcome = self.run(encode_fence(right.session, volume)).await?;
             let now = self.shard.right(volume);
+            if self.has_moved(volume) {
+                // Only the new shard can tell whether the writer has resumed.
+                let was_late = outcome == Outcome::Rejected(Rejection::Moved);
+                return Err(if was_late { not_mine() } else { split_meanwhile() });
+            }
             if now.writer.is_none() || now.writer != right.writer {
                 return Ok(());
             }

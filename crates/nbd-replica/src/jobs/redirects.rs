@@ -1,5 +1,6 @@
 //! The leader's task that cleans up after a process that stopped while it created or deleted a
-//! clone. It concerns only clones whose names belong to another shard.
+//! clone. It concerns only volumes whose names belong to another shard. After a split, any volume
+//! can be such a "clone".
 //!
 //! Each round checks one page of the shard's volumes, and one page of its redirects. A shard
 //! without such clones and redirects calls no other shard. [`protocol`] has the decisions, and
@@ -11,6 +12,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_model::redirect::Side;
 use nbd_model::redirect::protocol::{self, CloneState, Settlement, Shards as _};
 use nbd_model::{FormatLevel, NameHolder, Redirect, ShardId, VolumeId};
 use nbd_rpc::KnownCluster;
@@ -21,6 +23,7 @@ use tracing::{debug, info, warn};
 
 use self::leaders::{CallFailed, Leaders};
 use crate::group::peers::Addresses;
+use crate::members::splits::missing_split;
 use crate::sessions::hosted::HostedShard;
 
 /// The pause between two rounds.
@@ -56,17 +59,25 @@ impl RedirectKeeper {
         }
     }
 
-    /// Never returns, unless the cluster has a single shard.
+    /// Runs until it is dropped.
     pub(crate) async fn run(mut self) {
-        while self.shard.hosting.shard_count.get() > 1 {
+        loop {
             sleep(ROUND_PAUSE).await;
             let leads = self.shard.group.route().borrow().serving;
-            if leads && self.reader().format_level() >= FormatLevel::SNAPSHOTS {
+            if leads && self.may_have_work() {
                 self.round().await;
             } else {
                 self.pending_since.clear();
             }
         }
+    }
+
+    fn may_have_work(&self) -> bool {
+        let reader = self.reader();
+        let is_alone = self.shard.hosting.shard_count.get() == 1 && reader.lineage().is_empty();
+        !is_alone
+            && reader.format_level() >= FormatLevel::SNAPSHOTS
+            && missing_split(self.leaders.live(), reader).is_none()
     }
 
     fn reader(&self) -> &ShardReader {
@@ -95,25 +106,25 @@ impl RedirectKeeper {
 
     /// The volumes on the next page whose names belong to other shards, by that shard.
     fn next_clones(&mut self) -> BTreeMap<ShardId, Vec<Redirect>> {
-        let page = self.reader().names_after(self.last_volume, NAMES_MAX);
+        let mut page = self.reader().names_after(self.last_volume, NAMES_MAX);
         self.last_volume = page.get(NAMES_MAX - 1).map_or(VolumeId(0), |last| last.volume);
-        let mut clones = by_shard(page, |volume| self.leaders.home_of(&volume.name));
-        clones.remove(&self.shard.group.shard());
-        clones
+        let own = self.reader().lineage().hashes(self.shard.group.shard());
+        page.retain(|volume| !own.contains(&volume.name, self.shard.hosting.shard_count));
+        by_shard(page, |volume| self.leaders.home_of(&volume.name))
     }
 
     /// The next page of redirects, by the shard to which they lead.
     fn next_redirects(&mut self) -> BTreeMap<ShardId, Vec<Redirect>> {
         let page = self.reader().redirects_after(&self.last_name, NAMES_MAX);
         self.last_name = page.get(NAMES_MAX - 1).map(|last| last.name.clone()).unwrap_or_default();
-        by_shard(page, |redirect| redirect.volume.creator())
+        by_shard(page, |redirect| redirect.shard)
     }
 
     /// Compares clones with what their home shard knows.
     async fn settle(&mut self, home: ShardId, clones: Vec<Redirect>) -> Result<(), CallFailed> {
         let with_state = |clone| Some((self.state_of(&clone)?, clone));
         let (states, clones): (Vec<_>, Vec<_>) = clones.into_iter().filter_map(with_state).unzip();
-        let holders = self.leaders.look_up(home, &clones).await?;
+        let holders = protocol::holders(&self.leaders, home, Side::Home, &clones).await?;
         for ((clone, state), at_home) in clones.iter().zip(states).zip(holders) {
             let (volume, name) = (clone.volume.0, &*clone.name);
             match protocol::settle(&self.leaders, clone, state, at_home).await? {

@@ -1,4 +1,4 @@
-//! `nbdctl shard`: shows shards, and changes their replicas and leaders.
+//! `nbdctl shard`: shows and splits shards, and changes their replicas and leaders.
 
 use clap::Subcommand;
 use nbd_api::{
@@ -8,7 +8,7 @@ use nbd_service::HostPort;
 
 use crate::api::{ApiFlags, ListScope, Url};
 use crate::commands::operation;
-use crate::failure::{CONFLICT, Failure};
+use crate::failure::{CONFLICT, Failure, UNAVAILABLE};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, Style, terminal};
 
@@ -92,13 +92,20 @@ enum Command {
         #[arg(long)]
         wait: bool,
     },
+    /// Give about half of a shard's data to a new shard on the same nodes. Nothing is copied.
+    #[command(after_help = SPLIT_HELP)]
+    Split {
+        /// The number of the shard.
+        shard: u32,
+    },
 }
 
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl shard list
   nbdctl shard show 0
-  nbdctl shard replace 0 2 nbd-1-4 --wait";
+  nbdctl shard replace 0 2 nbd-1-4 --wait
+  nbdctl shard split 0";
 
 const ADD_HELP: &str = "\
 Examples:
@@ -110,6 +117,15 @@ Examples:
   nbdctl shard replace 0 2 nbd-1-4 --wait
   nbdctl shard replace 0 2 nbd-1-4 --grpc 10.0.0.4:7400
   nbdctl operation cancel replace-0-2-4";
+
+const SPLIT_HELP: &str = "\
+A volume stays together with its snapshots and clones. Clients of the moved volumes pause for a
+moment. Shards never merge, and a repeated command splits again.
+
+If placement is manual, or the shard cannot be split now, the exit code is 3.
+
+Example:
+  nbdctl shard split 0";
 
 fn url(shard: u32) -> Url {
     Url::new("/shards").then(shard)
@@ -150,6 +166,24 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             let response = context.client.post(&url, &ReplaceMember { node, grpc })?;
             operation::report_started(&mut context, &response, wait)
         }
+        Command::Split { shard } => {
+            let response = context.client.post_empty(&url(shard).then("split"));
+            let response = response.map_err(warn_of_second_split)?;
+            context.out.print_response(&response, |_, new: &Shard| {
+                let volumes = human::counted(new.volumes, "volume");
+                format!("shard {shard} split: the new shard {} has {volumes}\n", new.shard)
+            })
+        }
+    }
+}
+
+/// The usual advice is to try again, but the first request may have taken effect.
+fn warn_of_second_split(failure: Failure) -> Failure {
+    match failure.code() {
+        UNAVAILABLE => {
+            failure.hint("look for a new shard in `nbdctl shard list` before you try again")
+        }
+        _ => failure,
     }
 }
 
@@ -222,6 +256,7 @@ fn details(out: &Output, shard: &Shard) -> String {
     let writable = shard.writable.map_or_else(Cell::none, |bytes| human::amount(bytes).into());
     let details = out.details(&[
         ("Shard", vec![Cell::number(shard.shard.into())]),
+        ("Split from", shard.parent.iter().map(|parent| Cell::number((*parent).into())).collect()),
         ("Health", vec![health(shard.health)]),
         ("Reason", reason.collect()),
         ("Leader", vec![optional(shard.leader.as_deref())]),

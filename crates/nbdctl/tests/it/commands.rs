@@ -280,6 +280,17 @@ fn sessions_end() {
 }
 
 #[test]
+fn a_split_names_the_new_shard_and_is_sent_once() {
+    let fake = FakeApi::start();
+    run_against(&fake, &["shard", "split", "1"]).fails(4, &["`nbdctl shard list` before"]);
+    assert!(only_request(&fake).line.ends_with("/shards/1/split"));
+    let text = run_against(&fake, &["shard", "split", "0"]).succeeds();
+    assert_eq!(text, "shard 0 split: the new shard 2 has 1 volume\n");
+    let text = run_against(&fake, &["shard", "split", "0", "--output=json"]).succeeds();
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&text).unwrap()["parent"], 0);
+}
+
+#[test]
 fn shards_are_changed() {
     let fake = FakeApi::start();
     let text = run_against(&fake, &["shard", "transfer", "0", "nbd-1-2"]).succeeds();

@@ -279,6 +279,12 @@ impl FakeState {
                 }
                 ok(shard)
             }
+            ["POST", "", "shards", "0", "split"] => {
+                let mut new = shard(2, true);
+                (new["parent"], new["volumes"]) = (json!(0), json!(1));
+                created(StatusCode::CREATED, new)
+            }
+            ["POST", "", "shards", "1", "split"] => refuse("unavailable", 503, "no answer in time"),
             ["POST", "", "shards", "0", "members"] => {
                 created(StatusCode::ACCEPTED, operation("add-0-4", "running", 0))
             }

@@ -111,6 +111,7 @@ fn help_has_examples() {
         "shard add",
         "shard remove",
         "shard replace",
+        "shard split",
         "node",
         "node list",
         "node show",

@@ -119,7 +119,7 @@ async fn add_subject(api: &Scope, page: &mut FormPage) -> Result<(), ErrorRespon
         }
         Action::DeleteVolume { name, id } => page.volume = Some(volume(api, name, Some(id)).await?),
         Action::ReplaceReplica { shard, .. } => {
-            let shard = input::shard(shard, api.shard_count())?;
+            let shard = input::shard(shard, &api.cluster.shards())?;
             let status = api.cluster.shard(shard, api.list_deadline()).await?;
             let config = api.cluster.config();
             let candidates = match api.cluster.followed_map() {
@@ -137,6 +137,7 @@ async fn add_subject(api: &Scope, page: &mut FormPage) -> Result<(), ErrorRespon
         }
         Action::CreateVolume
         | Action::EndSession { .. }
+        | Action::SplitShard { .. }
         | Action::UncordonNode { .. }
         | Action::SetZone { .. }
         | Action::RemoveNode { .. }
@@ -225,6 +226,7 @@ async fn run(api: &Scope, action: Action, values: &FormValues) -> Result<(), Err
             let body = Body(Fields::new(Map::from_iter([node])));
             shards::replace_member(state, Segments((shard, replica)), none, body).await.map(drop)
         }
+        Action::SplitShard { shard } => shards::split(state, Segments(shard), none).await.map(drop),
         Action::DrainNode { node } => nodes::drain(state, Segments(node), none).await.map(drop),
         Action::UncordonNode { node } => nodes::clear_cordon(api, &node).await,
         Action::SetZone { node } => {

@@ -115,10 +115,10 @@ pub(super) async fn shards(
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
-    let pages = (api.shard_count() as usize).div_ceil(PAGE_ROWS);
+    let mut overview = survey(&api).await;
+    let pages = overview.shards.keys().last().map_or(0, |last| last.0 as usize / PAGE_ROWS) + 1;
     let page = given.one("page").unwrap_or("0").parse().ok().filter(|page| *page < pages);
     let page: usize = page.ok_or_else(|| ErrorResponse::not_found("there is no such page"))?;
-    let mut overview = survey(&api).await;
     let frame = with_health(frame, &api, &overview);
     overview.shards.retain(|shard, _| shard.0 as usize / PAGE_ROWS == page);
     let (health, shards) = (overview.health().shards, answering(&overview));

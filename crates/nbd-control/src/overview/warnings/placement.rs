@@ -31,6 +31,24 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     warnings
 }
 
+/// A split ends once the new shard has committed an entry, and the map lists it.
+pub(super) fn stuck_splits(overview: &Overview) -> impl Iterator<Item = HealthWarning> {
+    overview.overdue_splits().map(|(shard, new)| {
+        let message = format!(
+            "the split of shard {shard} into shard {new} does not end, so no replica of shard \
+             {shard} can move"
+        );
+        let advice = match overview.shards.get(&new) {
+            Some(Ok(_)) => "the map must list the new shard: give shard 0 a majority".to_owned(),
+            _ => format!(
+                "shard {new} needs a majority: start the nodes of shard {shard}, and free space on \
+                 their disks"
+            ),
+        };
+        warning("split_stuck", None, message, advice)
+    })
+}
+
 /// One warning for each kind of obstacle, because one dead node can block many shards alike.
 fn blocked(overview: &Overview) -> Vec<HealthWarning> {
     let mut blockers: Vec<&PlanObstacle> = overview.blockers().collect();

@@ -5,10 +5,12 @@ use std::time::Duration;
 use nbd_front::RunError;
 use nbd_model::command::encode_redirect_step;
 use nbd_model::redirect::protocol::Shards;
-use nbd_model::{CommandError, NameHolder, Outcome, Redirect, RedirectStep, ShardId, shard_of};
-use nbd_rpc::redirect::{holders_of, look_up_request, step_request};
+use nbd_model::redirect::{Answer, Side};
+use nbd_model::{CommandError, Outcome, Redirect, RedirectStep, Rejection, ShardId, ShardOrigin};
+use nbd_rpc::redirect::{answer_of, answers_of, look_up_request, step_request};
 use nbd_rpc::v1::control_client::ControlClient;
-use nbd_rpc::{Channels, KnownCluster, reason, v1, with_timeout};
+use nbd_rpc::{Channels, KnownCluster, moved_to, reason, v1, with_timeout};
+use nbd_service::LiveCluster;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -28,6 +30,8 @@ pub(super) enum CallFailed {
     Command(#[from] CommandError),
     #[error("no node of the shard answers: {0}")]
     Unreachable(String),
+    #[error("the shard was split")]
+    Moved(ShardOrigin),
     #[error("the answer is incomplete or unexpected")]
     BadAnswer,
 }
@@ -47,6 +51,17 @@ impl Leaders {
         Self { own, cluster, addresses, channels }
     }
 
+    pub(super) fn live(&self) -> &LiveCluster {
+        self.addresses.cluster()
+    }
+
+    /// The next call goes to the shard of a split, which the map may lack.
+    fn learn(&self, answer: &Answer) {
+        if let Answer::Moved(origin) = answer {
+            self.live().learn_split(*origin);
+        }
+    }
+
     fn target(&self, shard: ShardId) -> v1::ShardTarget {
         v1::ShardTarget { cluster: self.cluster.label(shard), shard: shard.0, ..Default::default() }
     }
@@ -57,14 +72,17 @@ impl Leaders {
         shard: ShardId,
         call: impl Fn(ControlClient<Channel>) -> F,
     ) -> Result<T, CallFailed> {
-        let config = self.addresses.cluster().current();
+        let config = self.live().current();
         let mut last_error = "none is configured".to_owned();
         for node in config.replicas(shard) {
             let Some(addresses) = self.addresses.of(node) else { continue };
             let Ok(channel) = self.channels.to(Some(node), &addresses.grpc) else { continue };
             last_error = match timeout(CALL_TIMEOUT, call(ControlClient::new(channel))).await {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
-                Ok(Err(status)) => format!("{node}: {}", reason(&status)),
+                Ok(Err(status)) => match moved_to(&status) {
+                    Some(origin) => return Err(CallFailed::Moved(origin)),
+                    None => format!("{node}: {}", reason(&status)),
+                },
                 Err(elapsed) => format!("{node}: {elapsed}"),
             };
         }
@@ -76,26 +94,32 @@ impl Shards for Leaders {
     type Error = CallFailed;
 
     fn home_of(&self, name: &str) -> ShardId {
-        shard_of(name.as_bytes(), self.own.hosting.shard_count)
+        self.live().current().shard_map().shard_of(name.as_bytes())
     }
 
     async fn look_up(
         &self,
         shard: ShardId,
+        side: Side,
         redirects: &[Redirect],
-    ) -> Result<Vec<NameHolder>, CallFailed> {
-        if shard == self.own.group.shard() {
+    ) -> Result<Vec<Answer>, CallFailed> {
+        let answers = if shard == self.own.group.shard() {
             let reader = self.own.group.reader();
-            let read = || redirects.iter().map(|it| reader.name_holder(&it.name)).collect();
-            return Ok(self.own.read_as_leader(read).await?);
-        }
-        let target = Some(self.target(shard));
-        let message = v1::LookUpNamesRequest { target, ..look_up_request(redirects) };
-        let reply = self.call(shard, |mut client| {
-            let request = with_timeout(CALL_TIMEOUT, message.clone());
-            async move { client.look_up_names(request).await }
-        });
-        holders_of(reply.await?, redirects.len()).ok_or(CallFailed::BadAnswer)
+            let read = || Vec::from_iter(redirects.iter().map(|it| reader.name_holder(&it.name)));
+            let (holders, lineage) = (self.own.read_as_leader(read).await?, reader.lineage());
+            let answer = |(redirect, holder)| side.answer(shard, &lineage, redirect, holder);
+            redirects.iter().zip(holders).map(answer).collect()
+        } else {
+            let target = Some(self.target(shard));
+            let message = v1::LookUpNamesRequest { target, ..look_up_request(side, redirects) };
+            let reply = self.call(shard, |mut client| {
+                let request = with_timeout(CALL_TIMEOUT, message.clone());
+                async move { client.look_up_names(request).await }
+            });
+            answers_of(reply.await?, redirects.len())
+        };
+        answers.iter().flatten().for_each(|answer| self.learn(answer));
+        answers.ok_or(CallFailed::BadAnswer)
     }
 
     async fn commit(
@@ -103,19 +127,28 @@ impl Shards for Leaders {
         shard: ShardId,
         step: RedirectStep,
         redirect: &Redirect,
-    ) -> Result<NameHolder, CallFailed> {
-        if shard == self.own.group.shard() {
-            return match self.own.group.run(encode_redirect_step(step, redirect)?).await? {
-                Outcome::NameHolder(holder) => Ok(holder),
-                _ => Err(CallFailed::BadAnswer),
-            };
-        }
-        let target = Some(self.target(shard));
-        let message = v1::StepRedirectRequest { target, ..step_request(step, redirect) };
-        let reply = self.call(shard, |mut client| {
-            let request = with_timeout(CALL_TIMEOUT, message.clone());
-            async move { client.step_redirect(request).await }
-        });
-        reply.await?.holder.map(Into::into).ok_or(CallFailed::BadAnswer)
+    ) -> Result<Answer, CallFailed> {
+        let answer = if shard == self.own.group.shard() {
+            match self.own.group.run(encode_redirect_step(step, redirect)?).await? {
+                Outcome::NameHolder(holder) => Some(Answer::Holder(holder)),
+                Outcome::Rejected(Rejection::Moved) => {
+                    let lineage = self.own.group.reader().lineage();
+                    step.side().moved(&lineage, redirect).map(Answer::Moved)
+                }
+                _ => None,
+            }
+        } else {
+            let target = Some(self.target(shard));
+            let message = v1::StepRedirectRequest { target, ..step_request(step, redirect) };
+            let reply = self.call(shard, |mut client| {
+                let request = with_timeout(CALL_TIMEOUT, message.clone());
+                async move { client.step_redirect(request).await }
+            });
+            match reply.await {
+                Err(CallFailed::Moved(origin)) => Some(Answer::Moved(origin)),
+                reply => reply?.holder.and_then(answer_of),
+            }
+        };
+        answer.inspect(|answer| self.learn(answer)).ok_or(CallFailed::BadAnswer)
     }
 }

@@ -19,7 +19,8 @@ use self::cluster::{Cluster, Process};
 use super::{propose, rejected};
 use crate::common::{Node, SHARD, options};
 
-const NAME: &str = "clone";
+/// Among three shards, it hashes to [`HOME`], and below the name `source`.
+const NAME: &str = "clone-2";
 const HOME: ShardId = ShardId(0);
 const OTHER: ShardId = ShardId(1);
 
@@ -27,7 +28,7 @@ const OTHER: ShardId = ShardId(1);
 fn open_shard(disk: &MemoryDisk, shard: ShardId) -> Node {
     let mut node =
         Node::open_with(disk, StoreOptions { shards: vec![shard], ..options() }).unwrap();
-    while node.reader.format_level() < FormatLevel::SNAPSHOTS {
+    while node.reader.format_level() < FormatLevel::GROWTH {
         let raise = encode_set_format_level(node.reader.format_level().next(), &[]);
         assert_eq!(propose(&mut node, raise), Outcome::Done);
     }
@@ -175,6 +176,59 @@ fn stop_at_each_step() -> Result<(), String> {
 #[test]
 fn a_creator_or_deleter_may_stop_after_any_step() {
     stop_at_each_step().unwrap();
+}
+
+/// Runs `work` for each number of steps, splits the shards at the names, and lets `work` finish.
+/// The splits leave out a shard with a pending clone.
+fn split_at_each_step(
+    prepare: impl Fn(&Cluster),
+    work: impl Fn(&Cluster) -> Process<'_>,
+    splits: &[(ShardId, &str)],
+    keeps_volume: bool,
+) {
+    for steps in 0.. {
+        let cluster = Cluster::new();
+        prepare(&cluster);
+        let mut process = work(&cluster);
+        let is_unfinished = (0..steps).all(|_| process.step());
+        for (shard, name) in splits {
+            cluster.split(*shard, name);
+        }
+        while is_unfinished && process.step() {
+            cluster.check_name().unwrap();
+        }
+        cluster.check_clean_up().unwrap();
+        assert_eq!(cluster.find().is_some(), keeps_volume, "{splits:?} after {steps} steps");
+        assert_eq!(cluster.acknowledged(), 1, "{splits:?} after {steps} steps");
+        if !is_unfinished {
+            return;
+        }
+    }
+}
+
+#[test]
+fn a_split_between_any_two_steps_costs_no_clone_its_name() {
+    // The name moves, and the clone moves.
+    let splits = &[(HOME, NAME), (OTHER, "source")];
+    let create = |cluster: &Cluster| Process::new(cluster.create_clone(OTHER, 1)).finish();
+    split_at_each_step(|_| {}, |it| Process::new(it.create_clone(OTHER, 1)), splits, true);
+    split_at_each_step(create, |it| Process::new(it.delete()), splits, false);
+    split_at_each_step(create, |it| Process::new(it.clean_up(HOME, true)), splits, true);
+    split_at_each_step(create, |it| Process::new(it.clean_up(OTHER, true)), splits, true);
+}
+
+#[test]
+fn the_redirect_of_a_split_lasts_as_long_as_its_volume() {
+    let separate = |cluster: &Cluster| {
+        cluster.create_clone_at_home();
+        cluster.split(HOME, "source");
+        assert!(matches!(cluster.holders()[0], NameHolder::Redirect(_)));
+    };
+    // The volume moves a second time, so the shard in its redirect is stale.
+    let splits = &[(ShardId(3), "source"), (HOME, NAME)];
+    split_at_each_step(separate, |it| Process::new(it.clean_up(HOME, true)), splits, true);
+    split_at_each_step(separate, |it| Process::new(it.clean_up(ShardId(3), true)), splits, true);
+    split_at_each_step(separate, |it| Process::new(it.delete()), splits, false);
 }
 
 #[test]

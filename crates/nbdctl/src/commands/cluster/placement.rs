@@ -6,6 +6,7 @@ use nbd_api::{ClusterSettings, Placement, Plan, PlannedAction, UpdateCluster};
 use nbd_service::HumanDuration;
 
 use crate::api::{ApiFlags, Url};
+use crate::commands::shard::optional;
 use crate::failure::Failure;
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output};
@@ -92,7 +93,9 @@ fn action_table(out: &Output, plan: &Plan) -> String {
     let row = |action: &PlannedAction| {
         let PlannedAction { shard, kind, from, to, reason, bytes, .. } = action;
         let mut row = vec![Cell::number((*shard).into())];
-        row.extend([kind, from, to, reason].map(|text| Cell::from(human::visible(text))));
+        // A split has no target.
+        let cell = |text: &String| optional(Some(text.as_str()).filter(|text| !text.is_empty()));
+        row.extend([kind, from, to, reason].map(cell));
         row.extend([Cell::from(plan.state_of(action)), human::amount(*bytes).into()]);
         row
     };

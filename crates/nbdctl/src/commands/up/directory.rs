@@ -116,13 +116,15 @@ impl Directory {
         Ok(one.map_or(Contents::Nothing, Contents::OneNode))
     }
 
-    /// Whether the node stores more than one shard.
+    /// Whether the node stores more than one shard, not counting those that splits have created.
     fn has_several_shards(&self, node: &NodeName) -> anyhow::Result<bool> {
         let path = Self::of_node(&self.path, node);
         let unusable = || format!("cannot use the data directory {}", path.display());
         let disk = FileDisk::open(&path).with_context(unusable)?;
         let shards = stored_shards(&disk).with_context(unusable)?;
-        Ok(shards.is_some_and(|shards| shards.len() > 1))
+        let splits =
+            crate::data_dir::followed_map(&path).map(|map| map.origins).unwrap_or_default();
+        Ok(shards.iter().flatten().filter(|shard| !splits.contains_key(shard)).count() > 1)
     }
 
     /// Reads the identity in a node's directory, if any. Fails if the directory holds unrelated

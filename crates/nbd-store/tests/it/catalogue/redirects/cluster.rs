@@ -6,24 +6,28 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
+use std::num::NonZeroU32;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use nbd_log::io::MemoryDisk;
-use nbd_model::command::encode_redirect_step;
+use nbd_log::io::{CrashStyle, MemoryDisk};
+use nbd_model::command::{SplitOrder, encode_redirect_step};
 use nbd_model::redirect::protocol::{self, CloneState, Publication, Shards};
+use nbd_model::redirect::{Answer, Side};
 use nbd_model::{
     NameHolder, Outcome, Redirect, RedirectStep, Rejection, ShardId, VolumeId,
-    encode_create_volume, encode_delete_volume,
+    encode_create_volume, encode_delete_volume, name_hash,
 };
-use nbd_store::ShardReader;
+use nbd_store::{NodeStore, RecoveredShard, ShardReader, StoreOptions};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::{HOME, NAME, clone_command, open_shard};
 use crate::catalogue::propose;
-use crate::common::Node;
+use crate::common::{CloneDisk as _, Node, options};
+
+const ROOTS: NonZeroU32 = NonZeroU32::new(3).unwrap();
 
 /// A call has timed out, or its shard has no leader.
 #[derive(Debug)]
@@ -55,7 +59,32 @@ async fn pause() {
     .await;
 }
 
-/// The shards 0 to 2. All names belong to [`HOME`], and the other two hold a volume `source`.
+/// Opens `shard` on a disk that also holds the `others`.
+fn open_among(disk: &MemoryDisk, shard: ShardId, others: &[ShardId]) -> Node {
+    let options = StoreOptions { shards: [others, &[shard]].concat(), ..options() };
+    let NodeStore { log, log_reader, segments, checkpointer, shards, space, lock, .. } =
+        NodeStore::open(disk.dyn_disk(), options).unwrap();
+    let RecoveredShard { writer, reader, raft, .. } =
+        shards.into_iter().find(|it| it.reader.shard() == shard).unwrap();
+    Node {
+        log,
+        log_reader,
+        segments,
+        checkpointer,
+        writer,
+        reader,
+        space,
+        index: raft.applied,
+        term: nbd_model::Term(raft.hard_state.term.0 + 1),
+        raft,
+        last_position: nbd_log::log::LogPosition(0),
+        positions: std::collections::BTreeMap::new(),
+        lock,
+    }
+}
+
+/// The shards 0 to 2, each with a volume `source`, and the shards of their splits. [`NAME`] begins
+/// in [`HOME`], and no process ever learns of a split.
 pub(super) struct Cluster {
     state: RefCell<State>,
 }
@@ -104,8 +133,59 @@ impl Cluster {
     }
 
     /// What [`NAME`] means in each shard.
-    pub(super) fn holders(&self) -> [NameHolder; 3] {
-        [0, 1, 2].map(|shard| self.reader(ShardId(shard)).name_holder(NAME))
+    pub(super) fn holders(&self) -> Vec<NameHolder> {
+        self.readers().iter().map(|reader| reader.name_holder(NAME)).collect()
+    }
+
+    fn readers(&self) -> Vec<ShardReader> {
+        self.state.borrow().shards.iter().map(|(_, node)| node.reader.clone()).collect()
+    }
+
+    /// The shard that is this side of the redirect now.
+    fn owner(&self, side: Side, redirect: &Redirect) -> ShardId {
+        let mut shard = if side == Side::Home { HOME } else { redirect.shard };
+        while let Some(to) = side.moved(&self.reader(shard).lineage(), redirect) {
+            shard = to.shard;
+        }
+        shard
+    }
+
+    fn home(&self) -> ShardId {
+        self.owner(Side::Home, &Redirect::new(NAME, VolumeId(0)))
+    }
+
+    /// Gives the hashes from just below that of `name` to a new shard, unless a clone is pending.
+    pub(super) fn split(&self, parent: ShardId, name: &str) {
+        let (lineage, hash) = (self.reader(parent).lineage(), name_hash(name.as_bytes()));
+        let range = lineage.hashes(parent);
+        let first_hash = hash - (hash - range.first) / 4;
+        // Each side needs a family.
+        for is_upper in [false, true] {
+            let mut names = (0..100_000).map(|number| format!("filler-{number}"));
+            let filler = names.find(|name| {
+                range.contains(name, ROOTS)
+                    && (name_hash(name.as_bytes()) >= first_hash) == is_upper
+            });
+            self.apply(parent, encode_create_volume(&filler.unwrap(), 4096, "").unwrap());
+        }
+        let shard = ShardId(self.readers().len().try_into().unwrap());
+        let (last_hash, members) = (range.last, Vec::new());
+        let order =
+            SplitOrder { shard, first_hash, last_hash, roots: ROOTS, members, was_lost: false };
+        match self.apply(parent, order.encode()) {
+            Outcome::Rejected(Rejection::Unsettled) => return,
+            outcome => assert_eq!(outcome, Outcome::ShardSplit),
+        }
+        self.apply(parent, nbd_model::command::encode_finish_split(shard));
+        let shards = &mut self.state.borrow_mut().shards;
+        let (disk, node) = &mut shards[parent.0 as usize];
+        node.checkpoint().unwrap();
+        // A test node drives one shard, so the new one continues on a copy of the disk.
+        let copy = disk.after_crash_as(CrashStyle::Kept, 0);
+        let stored = nbd_store::stored_shards(&copy).unwrap().unwrap();
+        let node =
+            open_among(&copy, shard, &Vec::from_iter(stored.into_iter().filter(|it| *it != shard)));
+        shards.push((copy, node));
     }
 
     pub(super) fn apply(&self, shard: ShardId, command: Bytes) -> Outcome {
@@ -148,17 +228,41 @@ impl Cluster {
         if self.is_lost() { Err(NoAnswer) } else { Ok(outcome) }
     }
 
+    /// Sends a command about `volume` to its shard, and follows splits.
+    async fn call_owner(&self, volume: &Redirect, command: Bytes) -> Result<Outcome, NoAnswer> {
+        loop {
+            match self.call(self.owner(Side::Volume, volume), command.clone()).await? {
+                Outcome::Rejected(Rejection::Moved) => {}
+                outcome => return Ok(outcome),
+            }
+        }
+    }
+
     /// The volume that a client finds under [`NAME`].
     pub(super) fn find(&self) -> Option<VolumeId> {
-        let shard = self.reader(HOME).redirect(NAME).map_or(HOME, |to| to.shard);
-        self.reader(shard).volume_by_name(NAME).map(|volume| volume.id)
+        self.locate().map(|found| found.volume)
+    }
+
+    fn locate(&self) -> Option<Redirect> {
+        let redirect = self.reader(self.home()).redirect(NAME);
+        let shard = redirect.map_or_else(|| self.home(), |to| self.owner(Side::Volume, &to));
+        let volume = self.reader(shard).volume_by_name(NAME)?;
+        Some(Redirect { name: volume.name, volume: volume.id, shard })
+    }
+
+    /// Creates a clone that needs no redirect.
+    pub(super) fn create_clone_at_home(&self) {
+        self.apply(HOME, clone_command(&self.reader(HOME), 1, false));
+        let clone = self.find().unwrap();
+        self.state.borrow_mut().acknowledged.insert(clone);
     }
 
     /// Creates a clone named [`NAME`] in `shard`.
     pub(super) async fn create_clone(&self, shard: ShardId, key: u128) -> Result<(), NoAnswer> {
-        let command = clone_command(&self.reader(shard), key, true);
+        let source = Redirect::new("source", VolumeId::new(shard, 1));
+        let command = clone_command(&self.reader(self.owner(Side::Volume, &source)), key, true);
         if let Outcome::VolumeCreated(clone) | Outcome::VolumeRepeated(clone) =
-            self.call(shard, command).await?
+            self.call_owner(&source, command).await?
         {
             let redirect = Redirect::new(clone.name, clone.id);
             if protocol::publish(self, &redirect).await? == Publication::Done {
@@ -181,12 +285,12 @@ impl Cluster {
 
     /// Deletes the volume named [`NAME`].
     pub(super) async fn delete(&self) -> Result<(), NoAnswer> {
-        let Some(volume) = self.find() else { return Ok(()) };
+        let Some(found) = self.locate() else { return Ok(()) };
         let deletion = async {
-            self.state.borrow_mut().deleted.insert(volume);
-            self.call(volume.creator(), encode_delete_volume(volume, false)).await.map(drop)
+            self.state.borrow_mut().deleted.insert(found.volume);
+            self.call_owner(&found, encode_delete_volume(found.volume, false)).await.map(drop)
         };
-        protocol::delete(self, &Redirect::new(NAME, volume), deletion).await
+        protocol::delete(self, &found, deletion).await
     }
 
     /// One round of the leader of `shard`. An impatient leader does not wait for creators.
@@ -195,23 +299,25 @@ impl Cluster {
         shard: ShardId,
         is_impatient: bool,
     ) -> Result<(), NoAnswer> {
-        let redirect = |volume| Redirect::new(NAME, volume);
+        let redirect = |volume| Redirect { name: NAME.into(), volume, shard };
         let (clone, state) = match self.reader(shard).name_holder(NAME) {
-            NameHolder::Redirect(id) => {
-                return protocol::release(self, &redirect(id)).await.map(drop);
+            NameHolder::Redirect(_) => {
+                let stored = self.reader(shard).redirect(NAME).unwrap();
+                return protocol::release(self, &stored).await.map(drop);
             }
             NameHolder::Pending(id) if is_impatient => (redirect(id), CloneState::Overdue),
             NameHolder::Pending(id) => (redirect(id), CloneState::Pending),
-            NameHolder::Volume(id) if shard != HOME => (redirect(id), CloneState::Confirmed),
+            NameHolder::Volume(id) if shard != self.home() => (redirect(id), CloneState::Confirmed),
             NameHolder::Volume(_) | NameHolder::Nobody => return Ok(()),
         };
-        let at_home = self.look_up(HOME, std::slice::from_ref(&clone)).await?[0];
+        let at_home =
+            protocol::holders(self, HOME, Side::Home, std::slice::from_ref(&clone)).await?[0];
         protocol::settle(self, &clone, state, at_home).await.map(drop)
     }
 
     /// Checks that a name has one volume, and an acknowledged volume has its name.
     pub(super) fn check_name(&self) -> Result<(), String> {
-        let listed = (0..3).flat_map(|shard| self.reader(ShardId(shard)).volumes());
+        let listed = self.readers().into_iter().flat_map(|reader| reader.volumes());
         let listed: Vec<_> = listed.filter(|it| &*it.name == NAME).map(|it| it.id).collect();
         let (found, state) = (self.find(), self.state.borrow());
         if listed != found.as_slice() {
@@ -225,13 +331,14 @@ impl Cluster {
 
     /// Lets each leader clean up, and checks that nothing unfinished remains.
     pub(super) fn check_clean_up(&self) -> Result<(), String> {
-        for shard in [1, 2, 0] {
-            Process::new(self.clean_up(ShardId(shard), true)).finish();
+        let (shards, home) = (self.readers(), self.home());
+        for shard in shards.iter().map(ShardReader::shard).filter(|it| *it != home).chain([home]) {
+            Process::new(self.clean_up(shard, true)).finish();
         }
-        let mut expected = [NameHolder::Nobody; 3];
-        if let Some(id) = self.find() {
-            expected[HOME.0 as usize] = NameHolder::Redirect(id);
-            expected[id.creator().0 as usize] = NameHolder::Volume(id);
+        let mut expected = vec![NameHolder::Nobody; shards.len()];
+        if let Some(Redirect { volume, shard, .. }) = self.locate() {
+            expected[home.0 as usize] = NameHolder::Redirect(volume);
+            expected[shard.0 as usize] = NameHolder::Volume(volume);
         }
         assert_eq!(self.holders(), expected);
         self.check_name()
@@ -248,10 +355,15 @@ impl Shards for Cluster {
     async fn look_up(
         &self,
         shard: ShardId,
+        side: Side,
         redirects: &[Redirect],
-    ) -> Result<Vec<NameHolder>, NoAnswer> {
+    ) -> Result<Vec<Answer>, NoAnswer> {
         pause().await;
-        let holders = redirects.iter().map(|it| self.reader(shard).name_holder(&it.name)).collect();
+        let reader = self.reader(shard);
+        let answer = |it: &Redirect| {
+            side.answer(shard, &reader.lineage(), it, reader.name_holder(&it.name)).unwrap()
+        };
+        let holders = redirects.iter().map(answer).collect();
         pause().await;
         if self.is_lost() { Err(NoAnswer) } else { Ok(holders) }
     }
@@ -261,9 +373,12 @@ impl Shards for Cluster {
         shard: ShardId,
         step: RedirectStep,
         redirect: &Redirect,
-    ) -> Result<NameHolder, NoAnswer> {
+    ) -> Result<Answer, NoAnswer> {
         match self.call(shard, encode_redirect_step(step, redirect).unwrap()).await? {
-            Outcome::NameHolder(holder) => Ok(holder),
+            Outcome::NameHolder(holder) => Ok(Answer::Holder(holder)),
+            Outcome::Rejected(Rejection::Moved) => Ok(Answer::Moved(
+                step.side().moved(&self.reader(shard).lineage(), redirect).unwrap(),
+            )),
             other => panic!("{step:?}: {other:?}"),
         }
     }

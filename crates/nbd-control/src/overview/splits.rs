@@ -1,0 +1,86 @@
+//! The health of shards during a split.
+
+use nbd_api::{HealthStatus, ShardHealth};
+use nbd_model::ShardId;
+
+use super::Overview;
+use crate::limits::{SHARD_START_MAX, SPLIT_OVERDUE};
+
+impl Overview {
+    /// Whether a split has only just created `shard`. Its replicas then start one by one, and its
+    /// parent shows the health of their nodes.
+    pub(super) fn is_starting(&self, shard: ShardId) -> bool {
+        let Some((origin, age)) = self.new_shards.get(&shard) else { return false };
+        let answers = self.shards.get(&shard).is_some_and(Result::is_ok);
+        let parent = self.shards.get(&origin.parent).and_then(|reply| reply.as_ref().ok());
+        // A process that has just started knows no shard for long, so the age alone is too little.
+        let is_announced = parent.is_some_and(|parent| {
+            parent.splitting_into == Some(shard.0)
+                || (answers && self.has_same_nodes(shard, origin.parent))
+        });
+        *age < SHARD_START_MAX && is_announced
+    }
+
+    fn has_same_nodes(&self, one: ShardId, other: ShardId) -> bool {
+        self.configured.get(&one) == self.configured.get(&other)
+    }
+
+    /// The old and the new shard of each split that should have ended.
+    pub(super) fn overdue_splits(&self) -> impl Iterator<Item = (ShardId, ShardId)> {
+        self.answering().filter_map(|(shard, reply)| {
+            let new = ShardId(reply.splitting_into?);
+            (self.new_shards.get(&new)?.1 >= SPLIT_OVERDUE).then_some((shard, new))
+        })
+    }
+}
+
+/// The health of a shard that [is starting](Overview::is_starting).
+pub(super) const fn starting(shard: ShardId) -> ShardHealth {
+    ShardHealth {
+        shard: shard.0,
+        status: HealthStatus::Ok,
+        reason: None,
+        spare_voters: None,
+        advice: None,
+        down_nodes: Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use nbd_model::ShardOrigin;
+    use nbd_rpc::v1;
+
+    use super::*;
+    use crate::cluster::CallError;
+
+    /// Shard 3 comes from shard 0, and does not answer.
+    fn silent_child(splitting_into: Option<u32>, age: Duration) -> Overview {
+        let (parent, shard) = (ShardId(0), ShardId(3));
+        let origin = ShardOrigin { shard, parent, root: parent, first_hash: 1 };
+        let reply = v1::GetShardReply { splitting_into, ..Default::default() };
+        let silence = CallError::Unavailable { shard, reason: "not hosted".to_owned() };
+        Overview {
+            shards: [(parent, Ok(reply)), (shard, Err(silence))].into(),
+            new_shards: [(shard, (origin, age))].into(),
+            ..Overview::default()
+        }
+    }
+
+    #[test]
+    fn a_new_shard_may_be_silent_only_at_the_start_of_its_split() {
+        for (running, age, status, warnings) in [
+            (Some(3), Duration::ZERO, HealthStatus::Ok, &[][..]),
+            (None, Duration::ZERO, HealthStatus::Down, &[]),
+            (Some(3), SHARD_START_MAX, HealthStatus::Down, &[]),
+            (Some(3), SPLIT_OVERDUE, HealthStatus::Down, &["split_stuck"]),
+        ] {
+            let overview = silent_child(running, age);
+            let health = overview.health();
+            assert_eq!((health.status, overview.leaders().status), (status, status));
+            assert_eq!(Vec::from_iter(health.warnings.iter().map(|it| &it.kind)), warnings);
+        }
+    }
+}
