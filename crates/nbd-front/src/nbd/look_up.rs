@@ -73,7 +73,7 @@ async fn learn_shard(
     let mut live = front.cluster.clone();
     let is_known = || front.cluster.current().shard_map().nodes_of(to).is_some();
     if !is_known() {
-        // If the home shard has given the volume away itself, its answer saves the wait for the map.
+        // If the home shard has given the volume away itself, it names the new shard at once.
         home.describe(name, Subject::Volume(id)).await?;
     }
     while !is_known() {

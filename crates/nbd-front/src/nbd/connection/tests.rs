@@ -3,6 +3,7 @@
 mod limits;
 mod read_window;
 mod rules;
+mod splits;
 mod stale_writes;
 
 use std::collections::HashMap;
@@ -11,8 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_model::{
-    CommandHeader, Labels, Outcome, Owner, ReplicaId, ShardId, Term, VolumeId, VolumeInfo,
-    decode_all,
+    CommandHeader, Labels, Outcome, Owner, ReplicaId, ShardId, ShardOrigin, Term, VolumeId,
+    VolumeInfo, decode_all,
 };
 use nbd_proto::{ExportInfo, ReplyStyle, encode_request};
 use nbd_service::trace::Context;
@@ -75,11 +76,24 @@ struct Leader {
     asked: Arc<Mutex<Vec<Credit>>>,
     /// While a test holds this lock, proposals wait as for a full mailbox.
     mailbox: Arc<tokio::sync::Mutex<()>>,
+    /// The last of these splits has taken [`VOLUME`] and its name.
+    splits: Arc<Mutex<Vec<ShardOrigin>>>,
+    /// The commands that this leader has run.
+    commands: Arc<Mutex<Vec<LogKind>>>,
 }
 
 impl Leader {
     fn mutations(&self) -> usize {
         self.mutations.lock().len()
+    }
+
+    fn check_not_moved(&self, subject: Subject) -> Result<(), RunError> {
+        let splits = self.splits.lock();
+        let moved = match subject {
+            Subject::Shard { splits_known } => splits.get(splits_known as usize),
+            Subject::Named | Subject::Volume(_) => splits.last(),
+        };
+        moved.map_or(Ok(()), |to| Err(RunError::Moved(*to)))
     }
 
     /// Simulates the loss of leadership.
@@ -101,14 +115,22 @@ impl Leader {
 }
 
 impl LocalReplica for Leader {
-    fn run(&self, _: Bytes, _: Subject) -> BoxFuture<'_, Result<Outcome, RunError>> {
-        Box::pin(async { Ok(Outcome::SessionOpened) })
+    fn run(&self, command: Bytes, subject: Subject) -> BoxFuture<'_, Result<Outcome, RunError>> {
+        Box::pin(async move {
+            let kind = decode_all(&command).next().unwrap().unwrap().header.kind;
+            // This command names no volume itself.
+            if kind != LogKind::CloseSession || subject != Subject::Named {
+                self.check_not_moved(subject)?;
+            }
+            self.commands.lock().push(kind);
+            Ok(Outcome::SessionOpened)
+        })
     }
 
     fn describe<'a>(
         &'a self,
         name: &'a str,
-        _: Subject,
+        subject: Subject,
     ) -> BoxFuture<'a, Result<Described, RunError>> {
         self.lookups.fetch_add(1, Ordering::Relaxed);
         let size = self.size.load(Ordering::Relaxed);
@@ -116,6 +138,7 @@ impl LocalReplica for Leader {
         let volume =
             VolumeInfo { labels: labels.into(), ..VolumeInfo::new(VOLUME, name, size, "") };
         Box::pin(async move {
+            self.check_not_moved(subject)?;
             Ok(if size > 0 { Described::Volume(Box::new(volume)) } else { Described::Unknown })
         })
     }
@@ -132,8 +155,8 @@ impl LocalReplica for Leader {
         Box::pin(async { Ok(None) })
     }
 
-    fn volumes(&self, _: Subject) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {
-        Box::pin(async { Ok(Vec::new()) })
+    fn volumes(&self, subject: Subject) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {
+        Box::pin(async move { self.check_not_moved(subject).map(|()| Vec::new()) })
     }
 
     fn writer(&self, _: VolumeId) -> BoxFuture<'_, Result<WriterState, RunError>> {
@@ -200,6 +223,9 @@ struct Fixture {
     connection: JoinHandle<Option<SessionClient>>,
     other_leader: Leader,
     other_route: watch::Sender<Route>,
+    access: Arc<ClusterAccess>,
+    /// The gRPC port of the configured node, which never answers.
+    _node: TcpListener,
 }
 
 /// A client, and the server's socket for it.
@@ -296,10 +322,14 @@ impl Fixture {
         };
         let shards =
             [shard(SHARD, &route, &leader), shard(OTHER_SHARD, &other_route, &other_leader)];
-        let text = "name = 'demo'\n\
-                    nodes = [{name = 'n', nbd = 'n:1', grpc = 'n:2', http = 'n:3'}]\n\
-                    shards = [{replicas = ['n']}, {replicas = ['n']}]";
-        let cluster = ClusterConfig::from_toml(text, "cluster.toml".as_ref()).unwrap();
+        let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let text = format!(
+            "name = 'demo'\n\
+             nodes = [{{name = 'n', nbd = 'n:1', grpc = '{}', http = 'n:3'}}]\n\
+             shards = [{{replicas = ['n']}}, {{replicas = ['n']}}]",
+            node.local_addr().unwrap()
+        );
+        let cluster = ClusterConfig::from_toml(&text, "cluster.toml".as_ref()).unwrap();
         let front = Arc::new(Front::new(
             LiveCluster::fixed(cluster),
             HashMap::from(shards),
@@ -307,7 +337,17 @@ impl Fixture {
             shutdown,
         ));
         let (client, connection) = attach(&front, SHARD, replies).await;
-        Self { client, leader, route, front, connection, other_leader, other_route }
+        Self {
+            client,
+            leader,
+            route,
+            front,
+            connection,
+            other_leader,
+            other_route,
+            access,
+            _node: node,
+        }
     }
 
     async fn send(&mut self, command: Command) {

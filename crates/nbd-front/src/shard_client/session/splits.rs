@@ -7,7 +7,7 @@ use super::{SessionClient, ShardClient};
 use crate::route::Route;
 
 impl SessionClient {
-    /// Attaches to the shard that the last attempt has named. Returns `false` if that is impossible.
+    /// Attaches to the shard that the last attempt has named. Returns `false` if it cannot.
     pub(super) fn follow_split(&mut self, to: ShardOrigin) -> bool {
         let Some(child) = self.shard.learn(to).then(|| self.shard.child(to)).flatten() else {
             return false;

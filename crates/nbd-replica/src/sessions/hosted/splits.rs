@@ -1,7 +1,7 @@
 //! Tells whether a split has taken a name or an id from this shard.
 //!
-//! Nothing ever returns to a shard. So a check that passes after a read or a command proves that the
-//! shard was still the owner then.
+//! Nothing ever returns to a shard. So a check that passes after a read or a command proves that
+//! the shard was still the owner then.
 
 use std::num::NonZeroU32;
 
@@ -26,8 +26,8 @@ pub(crate) enum WrongShard {
 }
 
 impl HostedShard {
-    /// Checks that a new volume belongs to this shard. Before its first split, the log cannot decide
-    /// this, because it does not know the number of shards.
+    /// Checks that a new volume belongs to this shard. Before its first split, the log cannot
+    /// decide this, because it does not know the number of shards.
     pub(crate) fn admit_volume(&self, name: &str) -> Result<(), WrongShard> {
         let (asked, shard_count) = (self.group.shard(), self.hosting.shard_count);
         let lineage = self.group.reader().lineage();
@@ -44,7 +44,7 @@ impl HostedShard {
     }
 
     /// Whether a recovery has lost a split of this shard. Until the leader has repeated the split,
-    /// the shard has stale copies of another shard's volumes. Keep this off the path of I/O requests.
+    /// the shard has stale copies of another shard's volumes. Too slow for each I/O request.
     pub(crate) fn lacks_split(&self) -> bool {
         missing_split(&self.hosting.live, self.group.reader()).is_some()
     }
