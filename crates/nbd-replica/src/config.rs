@@ -454,7 +454,7 @@ impl Config {
     /// its first shard later.
     pub(crate) fn settle_shards(&mut self) -> Result<(), InvalidConfig> {
         let configured = self.cluster.shard_count().get() as usize;
-        let mapped = self.live.map().map_or(configured, |map| map.shards.len());
+        let mapped = self.live.map().map_or(configured, |map| map.roots());
         if self.live.follows_map() && configured != mapped {
             // The node would create volumes in shards where no other process looks for them.
             return Err(InvalidConfig::ShardCount { configured, mapped });
