@@ -19,12 +19,13 @@ use crate::panics::inherited;
 use crate::tasks::{self, BoxFuture, Task};
 
 /// Returns `Pending` while the disk of the current simulated machine is busy.
-pub type PollDisk = fn(&Context<'_>) -> Poll<()>;
+pub type PollDisk = fn(&Context<'_>, &str) -> Poll<()>;
 
 static SIMULATED_DISK: OnceLock<PollDisk> = OnceLock::new();
 
 /// Runs all blocking work of this process as tasks from now on, for simulations. Such a task
-/// advances only while `poll_disk` is ready, which simulates slow and hung disks.
+/// advances only while `poll_disk` is ready, which simulates slow and hung disks. It gets the name
+/// of the [`Worker`], which is empty for the blocking pool.
 pub fn on_one_thread(poll_disk: PollDisk) {
     SIMULATED_DISK.get_or_init(|| poll_disk);
 }
@@ -33,11 +34,11 @@ fn is_on_one_thread() -> bool {
     SIMULATED_DISK.get().is_some()
 }
 
-async fn on_simulated_disk<T>(work: impl Future<Output = T>) -> T {
+async fn on_simulated_disk<T>(thread: String, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     std::future::poll_fn(|context| {
         if let Some(poll_disk) = SIMULATED_DISK.get() {
-            ready!(poll_disk(context));
+            ready!(poll_disk(context, &thread));
         }
         work.as_mut().poll(context)
     })
@@ -51,7 +52,7 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 
 fn spawn_boxed<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> Task<T> {
     if is_on_one_thread() {
-        tasks::spawn(on_simulated_disk(async move { work() }))
+        tasks::spawn(on_simulated_disk(String::new(), async move { work() }))
     } else {
         tasks::spawn_on_pool(work)
     }
@@ -100,7 +101,7 @@ impl Worker {
 
     fn spawn_boxed(name: String, work: BoxFuture<'static, ()>) -> io::Result<Self> {
         if is_on_one_thread() {
-            return Ok(Self(Running::Task(tasks::spawn(on_simulated_disk(work)))));
+            return Ok(Self(Running::Task(tasks::spawn(on_simulated_disk(name, work)))));
         }
         let runtime = Handle::current();
         let run = inherited(move || runtime.block_on(work));

@@ -47,12 +47,19 @@ pub(crate) fn volume_name(scenario: &Scenario, shard: usize) -> String {
 
 /// A name with this prefix that hashes to the shard.
 pub(crate) fn name_in_shard(prefix: &str, scenario: &Scenario, shard: usize) -> String {
+    names_in_shard(prefix, scenario, shard).next().unwrap_or_default()
+}
+
+/// All such names.
+pub(crate) fn names_in_shard(
+    prefix: &str,
+    scenario: &Scenario,
+    shard: usize,
+) -> impl Iterator<Item = String> {
     let shards = u32::try_from(scenario.shards).ok().and_then(std::num::NonZero::new);
     let shards = shards.expect("a scenario has 1 to 3 shards");
-    let mut names = (0..).map(|number| format!("{prefix}-{number}"));
-    names
-        .find(|name| nbd_model::shard_of(name.as_bytes(), shards).0 as usize == shard)
-        .unwrap_or_default()
+    let names = (scenario.first_name..).map(move |number| format!("{prefix}-{number}"));
+    names.filter(move |name| nbd_model::shard_of(name.as_bytes(), shards).0 as usize == shard)
 }
 
 /// Attaches a volume at random servers until one accepts. Returns that server's machine too.

@@ -53,7 +53,7 @@ async fn check(records: &Records) -> anyhow::Result<()> {
         growth::check_rest(records).await?;
     }
     let remains = |machine: &usize| growth::remains(records, *machine);
-    for shard in 0..scenario.shards {
+    for shard in records.shards() {
         let members = Api::new(scenario).members(shard).await?;
         let all_vote = members.iter().all(|one| one.alive && one.role != MemberRole::Learner);
         ensure!(members.len() == 3 && all_vote, "shard {shard} has the members {members:?}");

@@ -133,6 +133,14 @@ pub(crate) enum Fault {
     RemovedFounders,
     /// A node fails while its new disk fills, and returns after a move away from it has failed.
     FailedMove,
+    /// A load balancer repeats a write in the shard that a split has created.
+    RepeatedWrite,
+    /// The followers apply a split long before their leader.
+    LateLeader,
+    /// A node passes a split by a resync, and then both shards move to other nodes.
+    MissedSplit,
+    /// An operator recovers a shard from a replica that has missed a split.
+    LostSplit,
 }
 
 impl Fault {
@@ -213,6 +221,10 @@ impl Fault {
                 Self::UnconfirmedRemoval,
                 Self::RemovedFounders,
                 Self::FailedMove,
+                Self::RepeatedWrite,
+                Self::LateLeader,
+                Self::MissedSplit,
+                Self::LostSplit,
             ],
             Profile::Growth => &[
                 Self::LongOutage,
@@ -355,6 +367,10 @@ impl World {
             Fault::UnconfirmedRemoval => self.return_without_majority()?,
             Fault::FailedMove => self.fail_move_from_new_disk()?,
             Fault::RemovedFounders => self.restart_removed_founders()?,
+            Fault::RepeatedWrite => self.repeat_write_after_split()?,
+            Fault::LateLeader => self.split_ahead_of_leader()?,
+            Fault::MissedSplit => self.resync_after_split()?,
+            Fault::LostSplit => self.recover_behind_split()?,
         }
         Ok(())
     }

@@ -5,27 +5,31 @@
 //!
 //! - `census`: checks each change of the replicas against the safety rules.
 //! - `moves`: orders further moves, and aims faults at them.
+//! - `splits`: does the same for splits.
 
 mod census;
 mod moves;
+mod splits;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
 use nbd_log::io::MemoryDisk;
 use nbd_sim::random::Draw as _;
 use nbd_sim::time::{SECOND, SimTime};
-use rand::RngExt as _;
 use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 pub(crate) use self::census::{Census, Presence};
 pub(crate) use self::moves::channel_to;
 use crate::faults::Recovery;
 use crate::http::Api;
-use crate::incidents::STEP_MAX;
+use crate::incidents::{SPLIT_FAMILIES, STEP_MAX};
 use crate::records::Records;
+use crate::residents::{self, Place};
 use crate::scenario::Profile;
 use crate::world::World;
 
@@ -34,8 +38,11 @@ pub(crate) const FOUNDERS: usize = 3;
 /// Longer than a common fault.
 const REPLACE_AFTER: u64 = 5 * SECOND;
 
-/// Each shard has a volume of this size that never changes. So its size has a known lower bound.
+/// Each first shard gets a volume of this size that never changes. So sizes have a lower bound.
 const BALLAST_MIB: u64 = 3;
+
+/// The number of families that give splits something to divide.
+const FAMILIES: usize = 5;
 
 /// Holds a replica of each shard.
 const AMPLE_MIB: u64 = 40;
@@ -133,6 +140,9 @@ impl World {
         for shard in 0..self.scenario.shards {
             self.fill_new_volume(shard, BALLAST_MIB)?;
         }
+        if self.scenario.splits {
+            self.create_residents()?;
+        }
         let is_incident = self.scenario.profile == Profile::Incident;
         let mut settings = json!({"replace_after_seconds": REPLACE_AFTER / SECOND});
         if is_incident {
@@ -145,6 +155,22 @@ impl World {
             self.recoveries.push((time, Recovery::Arrival(node)));
         }
         if is_incident { self.await_map(self.scenario.nodes) } else { Ok(()) }
+    }
+
+    fn create_residents(&mut self) -> anyhow::Result<()> {
+        let mut draw = || Place::draw(&self.scenario, &mut self.fault_rng);
+        let families = match self.scenario.profile {
+            Profile::Incident => SPLIT_FAMILIES.to_vec(),
+            _ => (0..FAMILIES).map(|_| [draw(), draw()]).collect(),
+        };
+        for (mark, [volume, clone]) in (1..).zip(families) {
+            let names = [(volume, "resident"), (clone, "heir")]
+                .map(|(place, prefix)| place.name(&format!("{prefix}{mark}"), &self.scenario));
+            let (records, rng) = (Arc::clone(&self.records), StdRng::from_rng(&mut self.fault_rng));
+            let creation = residents::create_family(records, names, mark, rng);
+            self.perform(STEP_MAX, "a family must be created", creation)?;
+        }
+        Ok(())
     }
 
     /// Waits until the map has the first `nodes` nodes in their zones.

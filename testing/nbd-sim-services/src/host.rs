@@ -38,6 +38,7 @@ pub(crate) struct Host {
     pub(crate) pauses: &'static Pauses,
     pub(crate) resolver: Resolver,
     is_disk_ready: bool,
+    log_hangs: bool,
     disk_waiters: Vec<Waker>,
 }
 
@@ -49,13 +50,14 @@ impl Host {
             pauses: Box::leak(Box::new(Pauses::new(now_ms))),
             resolver: Resolver::Healthy,
             is_disk_ready: true,
+            log_hangs: false,
             disk_waiters: Vec::new(),
         }
     }
 
-    /// Blocks or resumes all work that would run on a disk thread.
-    pub(crate) fn set_disk_ready(&mut self, is_ready: bool) {
-        self.is_disk_ready = is_ready;
+    /// Blocks or resumes all work that would run on a disk thread, or only that of the log.
+    pub(crate) fn set_disk_ready(&mut self, is_ready: bool, log_hangs: bool) {
+        (self.is_disk_ready, self.log_hangs) = (is_ready, log_hangs);
         if is_ready {
             self.disk_waiters.drain(..).for_each(Waker::wake);
         }
@@ -80,9 +82,9 @@ fn with_current<T>(access: impl FnOnce(&mut Host) -> T) -> T {
     })
 }
 
-fn poll_disk(context: &Context<'_>) -> Poll<()> {
+fn poll_disk(context: &Context<'_>, thread: &str) -> Poll<()> {
     with_current(|host| {
-        if host.is_disk_ready {
+        if host.is_disk_ready && !(host.log_hangs && thread.ends_with(":log")) {
             return Poll::Ready(());
         }
         host.disk_waiters.push(context.waker().clone());

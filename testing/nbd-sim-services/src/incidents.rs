@@ -11,6 +11,7 @@
 //! - `lost_writes`: old copies and discarded logs in a shard without a spare voter.
 //! - `moves`: wrong orders, outages and removed founders in a grown cluster.
 //! - `space`: small disks that clients fill.
+//! - `splits`: replicas and requests that are late for a split.
 //! - `writers`: two instances of the machine of a single writer.
 
 mod addresses;
@@ -21,6 +22,7 @@ mod limits;
 mod lost_writes;
 mod moves;
 mod space;
+mod splits;
 mod writers;
 
 use std::sync::Arc;
@@ -37,12 +39,16 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 pub(crate) use self::space::{OWN_DISK_BYTES, share_space};
+pub(crate) use self::splits::SPLIT_FAMILIES;
 use crate::client::{attach, name_in_shard};
 use crate::http::{Api, request};
 use crate::world::World;
 
 /// Longest time for a step that needs an election or two.
 pub(crate) const STEP_MAX: u64 = 10 * SECOND;
+
+/// The names of filled volumes begin with this.
+pub(crate) const FILLED: &str = "filled";
 
 /// Longest time for a node to stop: its shutdown deadline, and 2 s each for its log and its store.
 const STOP_MAX: u64 = 15 * SECOND;
@@ -152,7 +158,7 @@ impl World {
         mebibytes: u64,
     ) -> anyhow::Result<String> {
         let (api, servers) = (Api::new(&self.scenario), self.scenario.balancer_machines());
-        let name = name_in_shard("filled", &self.scenario, shard);
+        let name = name_in_shard(FILLED, &self.scenario, shard);
         let mut rng = StdRng::from_rng(&mut self.fault_rng);
         self.perform(STEP_MAX, "a new volume must be written", async move {
             api.call("POST", "/volumes", json!({"name": name, "size": mebibytes << 20})).await?;

@@ -24,6 +24,8 @@ pub(crate) struct Machine {
     pub(crate) paused_until: SimTime,
     /// Disk threads run only when the time is a multiple of this period, in nanoseconds.
     pub(crate) disk_period: u64,
+    /// The thread of the log does not run, while all other disk threads do.
+    pub(crate) log_hangs: bool,
     pub(crate) resolver: Resolver,
     /// Receives the panics of this machine. Without a watch, a panic ends the whole simulation.
     pub(crate) panics: Option<PanicWatch>,
@@ -43,6 +45,7 @@ impl Machine {
             second: None,
             paused_until: SimTime(0),
             disk_period: 1,
+            log_hangs: false,
             resolver,
             panics: None,
         }
@@ -129,7 +132,7 @@ impl Machine {
         let mut host = process.host.borrow_mut();
         host.pauses.tick(local_time / MILLISECOND);
         host.resolver = self.resolver;
-        host.set_disk_ready(now.0.is_multiple_of(self.disk_period));
+        host.set_disk_ready(now.0.is_multiple_of(self.disk_period), self.log_hangs);
         &process.runtime
     }
 }

@@ -9,7 +9,8 @@
 //! `scenario` draws the shape of a world, and `faults` injects its faults. `client`, `bursts`,
 //! `volumes`, `snapshots` and `operator` use the cluster and check its answers. `convergence`
 //! checks the replicas at the end. `releases` mixes programs of two format levels. `incidents`
-//! plays fixed sequences of faults. `growth` lets nodes join and leave.
+//! plays fixed sequences of faults. `growth` lets nodes join and leave, and splits shards.
+//! `residents` must survive these splits.
 
 mod bursts;
 mod client;
@@ -27,6 +28,7 @@ mod options;
 mod plant;
 mod records;
 mod releases;
+mod residents;
 mod scenario;
 mod service;
 mod snapshots;
@@ -92,8 +94,8 @@ fn run_seed(seed: u64, arguments: &Arguments) -> bool {
     match World::run(seed, arguments.world) {
         Ok(report) => {
             println!(
-                "seed {seed}: {} requests, {} faults, {} s, history {:016x}",
-                report.requests, report.faults, report.duration, report.history_hash
+                "seed {seed}: {} requests, {} faults, {} splits, {} s, history {:016x}",
+                report.requests, report.faults, report.splits, report.duration, report.history_hash
             );
             true
         }

@@ -25,20 +25,22 @@ pub(crate) async fn run(records: Arc<Records>, mut rng: StdRng) -> anyhow::Resul
         if scenario.profile == Profile::Membership && rng.random() {
             change_members(scenario, &mut rng).await?;
         } else {
-            routine_task(scenario, &mut rng).await?;
+            routine_task(&records, &mut rng).await?;
         }
     }
     Ok(())
 }
 
-async fn routine_task(scenario: &Scenario, rng: &mut StdRng) -> anyhow::Result<()> {
-    let shard = rng.random_range(0..scenario.shards);
+async fn routine_task(records: &Records, rng: &mut StdRng) -> anyhow::Result<()> {
+    let (scenario, shards) = (&records.scenario, records.shards());
+    let shard = shards[rng.random_range(0..shards.len())];
+    let volume = volume_name(scenario, shard % scenario.shards);
     let node = rng.random_range(1..=scenario.nodes);
     let (path, body) = match rng.random_range(0..8) {
         0 => (format!("/shards/{shard}/transfer"), json!({})),
         1 => (format!("/nodes/n{node}/drain"), Value::Null),
         2 => (format!("/nodes/n{node}/uncordon"), Value::Null),
-        3 => (format!("/volumes/{}/trace", volume_name(scenario, shard)), json!({"requests": 5})),
+        3 => (format!("/volumes/{volume}/trace"), json!({"requests": 5})),
         4 | 5 => {
             let lists = ["/cluster", "/nodes", "/volumes", "/sessions", "/activity", "/operations"];
             return Api::new(scenario).get(lists[rng.random_range(0..lists.len())]).await.map(drop);

@@ -24,6 +24,9 @@ pub(crate) struct WorldOptions {
     /// Run without the user who takes snapshots.
     #[arg(long)]
     pub(crate) no_snapshots: bool,
+    /// Split no shards in the profile `growth`.
+    #[arg(long)]
+    pub(crate) no_splits: bool,
 }
 
 impl WorldOptions {
@@ -49,6 +52,7 @@ impl WorldOptions {
             self.fault.map(|fault| format!("--fault={}", name(&fault))),
             self.plant.map(|plant| format!("--plant={}", plant.name())),
             self.no_snapshots.then(|| "--no-snapshots".to_owned()),
+            self.no_splits.then(|| "--no-splits".to_owned()),
         ];
         flags.into_iter().flatten()
     }

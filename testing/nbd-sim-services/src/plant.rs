@@ -22,6 +22,7 @@ impl Plant {
                 Fault::OF_SNAPSHOTS,
                 Fault::OF_DIRECT_WRITES,
                 Fault::OF_GROWTH,
+                Fault::OF_SPLITS,
             ];
             all.chain(lists.into_iter().flatten().map(|&(name, of)| (name, Self::Earlier(of))))
         };

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::growth::{Absences, Census};
 use crate::releases::Releases;
+use crate::residents::Resident;
 use crate::scenario::Scenario;
 
 /// What clients observed, and which failures the injected faults explain.
@@ -31,6 +32,7 @@ pub(crate) struct Records {
     pub(crate) releases: Mutex<Releases>,
     pub(crate) absences: Mutex<Absences>,
     pub(crate) census: Mutex<Census>,
+    pub(crate) residents: Mutex<Vec<Resident>>,
     violation: Mutex<Option<anyhow::Error>>,
 }
 
@@ -48,9 +50,18 @@ impl Records {
             releases: Mutex::default(),
             absences: Mutex::default(),
             census: Mutex::new(Census::new(scenario.sites.clone())),
+            residents: Mutex::default(),
             violation: Mutex::default(),
             scenario,
         }
+    }
+
+    /// The numbers of all shards, with those that splits have created.
+    pub(crate) fn shards(&self) -> Vec<usize> {
+        if !self.scenario.grows() {
+            return (0..self.scenario.shards).collect();
+        }
+        self.census.lock().shards().into_iter().map(|shard| shard.0 as usize).collect()
     }
 
     /// Records a failed check. The first failure ends the world.

@@ -37,6 +37,7 @@ pub(crate) enum Profile {
     /// One fixed sequence of faults, with checks of its own.
     Incident,
     /// Overlapping faults, and the planner moves replicas while nodes join, die and are removed.
+    /// An operator splits shards.
     Growth,
 }
 
@@ -47,6 +48,7 @@ pub(crate) struct Scenario {
     pub(crate) profile: Profile,
     pub(crate) nodes: usize,
     pub(crate) balancers: usize,
+    /// The number of shards at the start.
     pub(crate) shards: usize,
     pub(crate) clients: usize,
     /// How long clients work while faults happen, in nanoseconds.
@@ -78,6 +80,10 @@ pub(crate) struct Scenario {
     pub(crate) shared_disk_bytes: Option<u64>,
     /// The zone and the room of each node. Empty unless the cluster grows.
     pub(crate) sites: Vec<Site>,
+    /// An operator splits shards.
+    pub(crate) splits: bool,
+    /// The lowest number in the names of volumes. Their hashes decide which of them a split moves.
+    pub(crate) first_name: u32,
 }
 
 impl Scenario {
@@ -131,6 +137,8 @@ impl Scenario {
             preferred_leaders: matches!(profile, Mixed | FullDisks) && rng.random_bool(0.3),
             shared_disk_bytes: None,
             sites: Vec::new(),
+            splits: false,
+            first_name: 0,
         };
         if scenario.preferred_leaders {
             // A node gets leadership only after it has been healthy for 10 s.
@@ -144,6 +152,10 @@ impl Scenario {
             // A repair needs 18 s in which shard 0 keeps its leader.
             scenario.duration = rng.random_range(10..30) * SECOND;
             scenario.fault_interval = [1_000, 3_000, 6_000][rng.random_range(0..3)] * MILLISECOND;
+            if !options.no_splits {
+                (scenario.splits, scenario.first_name) = (true, rng.random_range(0..1_000_000));
+                scenario.shards = rng.random_range(1..=scenario.shards);
+            }
         }
         scenario
     }
@@ -176,9 +188,10 @@ impl Scenario {
         }
         // The incident needs to know how much data the disks hold.
         self.large_requests &= !matches!(fault, Fault::SharedDisk | Fault::ReusedSpace);
-        if self.loses_writes() {
-            (self.clients, self.snapshots) = (0, false);
-        }
+        self.splits = matches!(
+            fault,
+            Fault::RepeatedWrite | Fault::LateLeader | Fault::MissedSplit | Fault::LostSplit
+        );
         // A spliced client loses its connection when its node stops.
         self.splice = fault == Fault::LostSuccessor && rng.random();
         self.host_names |= fault == Fault::Panic;
@@ -192,7 +205,12 @@ impl Scenario {
             Fault::UnconfirmedRemoval => self.grow_to(Site::in_zones("abca"), 2),
             Fault::FailedMove => self.grow_to(Site::in_zones("abca"), 1),
             Fault::RemovedFounders => self.grow_to(Site::in_zones("abcabc"), 1),
+            Fault::MissedSplit => self.grow_to(Site::in_zones("abcab"), 2),
+            _ if self.splits => self.grow_to(Site::in_zones("abc"), 2),
             _ => {}
+        }
+        if self.is_quiet() {
+            (self.clients, self.snapshots) = (0, false);
         }
     }
 
@@ -203,6 +221,8 @@ impl Scenario {
             [Fault::FullDiskInResync] => {
                 &["--log-retention-bytes=0", "--checkpoint-log-bytes=1MiB"]
             }
+            [Fault::LateLeader] => &["--read-mode=lease"],
+            [Fault::MissedSplit] => &["--log-retention-bytes=0"],
             [Fault::ReusedSpace] => &["--log-bytes-max=16MiB"],
             [Fault::SharedDisk] => &["--log-bytes-max=48MiB", "--checkpoint-log-bytes=24MiB"],
             _ => &[],
@@ -233,9 +253,11 @@ impl Scenario {
         matches!(self.faults[..], [Fault::BrokenLink | Fault::TwoIsolatedNodes])
     }
 
-    /// Whether acknowledged writes get lost, so that the usual clients cannot take part.
-    pub(crate) fn loses_writes(&self) -> bool {
+    /// Whether the usual clients cannot take part. The incident loses acknowledged writes, or needs
+    /// a split as the next entry of a log.
+    pub(crate) fn is_quiet(&self) -> bool {
         matches!(self.faults[..], [Fault::ForkedHistory | Fault::DiscardedLog])
+            || self.splits && self.profile == Profile::Incident
     }
 
     pub(crate) fn has_small_disk(&self) -> bool {

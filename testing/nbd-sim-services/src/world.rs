@@ -7,6 +7,7 @@ use std::thread;
 use anyhow::{anyhow, bail};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_log::io::MemoryDisk;
+use nbd_model::ShardId;
 use nbd_service::panics::PanicWatch;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_sim::linear::{self, Linearizability};
@@ -30,7 +31,9 @@ use crate::plant::Plant;
 use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
 use crate::service::{Services, draw_tuning};
-use crate::{bursts, convergence, host, operator, releases, snapshots, volumes, watchdog};
+use crate::{
+    bursts, convergence, host, operator, releases, residents, snapshots, volumes, watchdog,
+};
 
 /// Simulated time per step: the resolution of tokio's timers.
 pub(crate) const STEP: u64 = MILLISECOND;
@@ -50,6 +53,7 @@ pub(crate) struct Report {
     pub(crate) requests: usize,
     pub(crate) duration: SimTime,
     pub(crate) faults: u32,
+    pub(crate) splits: usize,
     /// A hash of the history, to compare two runs of one seed.
     pub(crate) history_hash: u64,
 }
@@ -78,6 +82,8 @@ pub(crate) struct World {
     pub(crate) fault_rng: StdRng,
     pub(crate) fault_count: u32,
     pub(crate) recoveries: Vec<(SimTime, Recovery)>,
+    /// The shard whose split was ordered last.
+    pub(crate) split_shard: ShardId,
     /// The isolated nodes that have exited, and when.
     pub(crate) exits: Vec<(usize, SimTime)>,
     /// The flags that replace random settings when a node starts.
@@ -144,6 +150,7 @@ impl World {
             fault_rng: streams.of(Purpose::Nemesis),
             fault_count: 0,
             recoveries: Vec::new(),
+            split_shard: ShardId(0),
             exits: Vec::new(),
             node_flags: scenario.node_flags(),
             services: Services::new(&scenario, metrics)?,
@@ -258,7 +265,7 @@ impl World {
             self.begin_growth()?;
         }
         let mut programs = Vec::new();
-        if !self.scenario.loses_writes() {
+        if !self.scenario.is_quiet() {
             programs.push(self.program(volumes::run));
         }
         for number in 0..self.scenario.clients {
@@ -269,6 +276,9 @@ impl World {
         }
         if self.scenario.snapshots {
             programs.push(self.program(snapshots::run));
+        }
+        if self.scenario.splits {
+            programs.push(self.program(residents::run));
         }
         if self.scenario.has_single_fault() {
             self.records.unavailable_shards.lock().clear();
@@ -313,6 +323,9 @@ impl World {
             if self.scenario.grows() {
                 self.disturb_moves()?;
             }
+            if self.scenario.splits {
+                self.disturb_splits()?;
+            }
             let needs_copies = self.disks_forget
                 || self.scenario.faults == [Fault::OldDisk] && self.fault_count == 0;
             if needs_copies && self.now.0.is_multiple_of(SECOND) {
@@ -339,13 +352,17 @@ impl World {
             }
         }
 
-        let comparison = self.program(|records, _| convergence::wait(records));
-        let running = self.start_clients(vec![comparison])?;
-        self.wait_for("the recovery of the replicas", &running)?;
+        // Only an operator can give a recovered shard more replicas, and remove its former ones.
+        if self.scenario.faults != [Fault::LostSplit] {
+            let comparison = self.program(|records, _| convergence::wait(records));
+            let running = self.start_clients(vec![comparison])?;
+            self.wait_for("the recovery of the replicas", &running)?;
+        }
         Ok(Report {
             requests: operations.len(),
             duration: self.now,
             faults: self.fault_count,
+            splits: self.records.shards().len() - self.scenario.shards,
             history_hash: xxh3_64(format!("{operations:?} {}", self.now).as_bytes()),
         })
     }

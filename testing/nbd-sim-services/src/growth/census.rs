@@ -3,6 +3,8 @@
 //! The replica with the highest applied index shows the committed members of its shard. Zones and
 //! capacities come from the scenario, so no check relies on a report.
 
+mod owners;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,7 +12,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use nbd_model::{
-    ClusterMap, Formation, LogIndex, MapNode, Move, MoveReason, NodeName, ReplicaId, ShardId,
+    ClusterMap, Formation, Lineage, LogIndex, MapNode, Move, MoveReason, NodeName, ReplicaId,
+    ShardId,
 };
 use nbd_replica::Replica;
 use nbd_sim::time::{SECOND, SimTime};
@@ -18,6 +21,7 @@ use nbd_store::ShardReader;
 use tracing::info;
 
 use super::{BALLAST_MIB, REPLACE_AFTER, Site};
+use crate::incidents::FILLED;
 use crate::records::Records;
 use crate::world::STEP;
 
@@ -43,6 +47,9 @@ pub(crate) struct Census {
     /// The replica that each disk had when its node last ran.
     stored: BTreeMap<(usize, ShardId), ReplicaId>,
     map: Option<Arc<ClusterMap>>,
+    /// When a split last got its number, or a replica applied a split or was created by one.
+    split_stepped_at: Option<SimTime>,
+    has_ended: bool,
 }
 
 /// The committed state of a shard.
@@ -50,6 +57,9 @@ pub(crate) struct Census {
 struct Shard {
     applied: LogIndex,
     members: Members,
+    lineage: Arc<Lineage>,
+    /// The names of its volumes.
+    names: BTreeSet<Arc<str>>,
     changed_at: SimTime,
     /// An index from before the running move.
     before_move: LogIndex,
@@ -110,6 +120,8 @@ impl Census {
             copies: BTreeMap::new(),
             stored: BTreeMap::new(),
             map: None,
+            split_stepped_at: None,
+            has_ended: false,
         }
     }
 
@@ -120,6 +132,32 @@ impl Census {
 
     pub(crate) fn map_version(&self) -> u64 {
         self.map.as_ref().map_or(0, |map| map.version)
+    }
+
+    /// All shards in order, also those whose split has had no checkpoint yet.
+    pub(crate) fn shards(&self) -> Vec<ShardId> {
+        let splits = self.shards.values().flat_map(|shard| shard.lineage.splits());
+        let all = splits.map(|split| split.origin.shard).chain(self.shards.keys().copied());
+        all.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    pub(crate) fn is_splitting(&self, shard: ShardId) -> bool {
+        self.shards.get(&shard).is_some_and(|it| it.lineage.running_split().is_some())
+    }
+
+    pub(crate) const fn split_stepped_at(&self) -> Option<SimTime> {
+        self.split_stepped_at
+    }
+
+    /// The replica of a running node. Drop it before the next step.
+    pub(crate) fn reader(&self, node: usize, shard: ShardId) -> anyhow::Result<ShardReader> {
+        let found = self.readers.get(&node).into_iter().flatten().find(|it| it.shard() == shard);
+        found.cloned().with_context(|| format!("node {node} runs no replica of shard {shard}"))
+    }
+
+    /// Ends all checks. They assume that committed entries stay, which a recovery does not keep.
+    pub(crate) const fn end(&mut self) {
+        self.has_ended = true;
     }
 
     /// The machine of each member of a shard.
@@ -141,7 +179,15 @@ impl Census {
 
     /// Whether each shard keeps a majority without the disk of `node`, also after its next change.
     pub(crate) fn can_spare(&self, node: usize) -> bool {
-        self.shards.iter().all(|(&shard, Shard { members, .. })| {
+        self.shards.iter().all(|(&shard, Shard { members, lineage, .. })| {
+            // A voter that has not stored a split yet may pass it by a resync, and so lose its vote.
+            let is_unborn = lineage
+                .running_split()
+                .is_some_and(|split| !self.shards.contains_key(&split.origin.shard));
+            let mut others = members.voters.iter().filter(|id| members.nodes[id] != node);
+            if is_unborn || others.any(|id| !self.copies.contains_key(&(shard, *id))) {
+                return members.nodes.values().all(|other| *other != node);
+            }
             let copies = members.nodes.keys().filter_map(|id| self.copies.get(&(shard, *id)));
             let mut lost = copies.filter(|copy| copy.is_lost);
             if members.voters.iter().any(|id| members.nodes[id] == node) {
@@ -178,8 +224,9 @@ impl Census {
         self.shards.values().all(|shard| self.now >= shard.changed_at.plus(duration))
     }
 
-    /// Checks that each shard has three zones, and that all removals are complete.
+    /// Checks that each shard has three zones, and that all splits and removals are complete.
     pub(crate) fn check_settled(&self) -> anyhow::Result<()> {
+        self.check_splits_ended()?;
         for (&id, Shard { members, .. }) in &self.shards {
             let zones: BTreeSet<_> = members.nodes.values().map(|node| self.zone(*node)).collect();
             ensure!(self.is_steady(id) && zones.len() == 3, "shard {id} has {members:?}");
@@ -198,6 +245,9 @@ impl Census {
 
     /// Checks all changes since the last call.
     pub(crate) fn take(&mut self, now: SimTime) -> anyhow::Result<()> {
+        if self.has_ended {
+            return Ok(());
+        }
         self.now = now;
         let mut ahead = Vec::new();
         for (&node, readers) in &self.readers {
@@ -210,6 +260,7 @@ impl Census {
             }
         }
         for (node, reader, formation) in &ahead {
+            self.check_apart(*node, reader)?;
             self.follow_copy(*node, reader, formation.replica)?;
         }
         for (_, reader, formation) in &ahead {
@@ -242,6 +293,12 @@ impl Census {
         self.stored.insert((node, shard), id);
         let new =
             ReplicaCopy { node, applied, advanced_at: now, returned_at: None, is_lost: false };
+        let is_born = reader.lineage().origin().is_some_and(|origin| {
+            !self.copies.contains_key(&(shard, id)) && self.is_splitting(origin.parent)
+        });
+        if is_born || reader.has_unstored_split() {
+            self.split_stepped_at = Some(now);
+        }
         let copy = self.copies.entry((shard, id)).or_insert(new);
         ensure!(copy.node == node && !copy.is_lost, "node {node} has formed shard {shard} again");
         if applied > copy.applied {
@@ -259,20 +316,33 @@ impl Census {
             return Ok(());
         }
         if let Some(map) = reader.cluster_map() {
+            if self.map.as_ref().is_some_and(|old| old.next_shard != map.next_shard) {
+                self.split_stepped_at = Some(now);
+            }
             self.map = Some(map);
         }
+        let (volumes, lineage) = (reader.volumes(), reader.lineage());
+        self.check_catalogue(reader, &volumes)?;
         let replacements = reader.replacements();
         ensure!(replacements.len() <= 1, "two moves run at once: {replacements:?}");
         let members = Members::new(formation, reader.running_move());
         let shard = self.shards.entry(id).or_insert_with(|| Shard {
             applied,
             members: members.clone(),
+            lineage: Arc::default(),
+            names: BTreeSet::new(),
             changed_at: now,
             before_move: applied,
             majority_at: now,
             minority_at: now,
         });
         let applied_before = std::mem::replace(&mut shard.applied, applied);
+        shard.names = volumes.into_iter().map(|volume| volume.name).collect();
+        if shard.lineage.splits().len() != lineage.splits().len() {
+            info!(shard = %id, split = ?lineage.splits().last(), %now, "split applied");
+            self.split_stepped_at = Some(now);
+        }
+        let lineage_before = std::mem::replace(&mut shard.lineage, lineage);
         if shard.members == members {
             return Ok(());
         }
@@ -283,6 +353,11 @@ impl Census {
             shard.before_move = applied_before;
         }
         (shard.members, shard.changed_at) = (members.clone(), now);
+        if let Some(split) = lineage_before.running_split() {
+            let new = self.shards.get(&split.origin.shard);
+            let has_committed = new.is_some_and(|new| new.applied > split.index);
+            ensure!(has_committed, "the members have changed before the new shard had a leader");
+        }
         if let Some(step) = begun {
             self.check_target(&members, step)?;
             self.check_cause(id, step)?;
@@ -297,9 +372,9 @@ impl Census {
             ensure!(self.zone(*other) != self.zone(to), "nodes {other} and {to} share a zone");
         }
         let shards = self.shards.values();
-        let replicas =
-            shards.filter(|it| it.members.nodes.values().any(|node| *node == to)).count();
-        let percent = replicas as u64 * BALLAST_MIB * 100 / self.sites[to - 1].room.mebibytes();
+        let hosted = shards.filter(|it| it.members.nodes.values().any(|node| *node == to));
+        let ballast = hosted.flat_map(|it| &it.names).filter(|it| it.starts_with(FILLED)).count();
+        let percent = ballast as u64 * BALLAST_MIB * 100 / self.sites[to - 1].room.mebibytes();
         ensure!(percent < 85, "a move overfills node {to}, to at least {percent} %");
         Ok(())
     }

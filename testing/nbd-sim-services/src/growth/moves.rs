@@ -79,7 +79,8 @@ impl World {
 
     /// The order keeps only the rules that need a view of all shards. The leader checks the rest.
     fn send_random_order(&mut self) -> anyhow::Result<()> {
-        let shard = ShardId(self.fault_rng.random_range(0..self.scenario.shards).try_into()?);
+        let shards = self.records.shards();
+        let shard = ShardId(shards[self.fault_rng.random_range(0..shards.len())].try_into()?);
         let to = self.fault_rng.random_range(1..=self.scenario.nodes);
         let census = self.records.census.lock();
         let members = census.members(shard);
@@ -87,6 +88,10 @@ impl World {
         let is_halted = census.are_many_down_for(0) || census.is_down_for(to, 0);
         drop(census);
         if is_halted || self.scenario.sites[to - 1].room != Room::Ample {
+            return Ok(());
+        }
+        // A new shard has no members until its first checkpoint.
+        if members.is_empty() {
             return Ok(());
         }
         let mut pick = || members.values().choose(&mut self.fault_rng).context("no members");

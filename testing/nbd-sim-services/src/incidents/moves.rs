@@ -26,7 +26,7 @@ const MAP_SHARD: ShardId = ShardId(0);
 const OTHER_SHARD: ShardId = ShardId(1);
 
 /// Enough for a node to delete a replica, or to form a shard, if it wrongly wanted to.
-const TEMPTATION: u64 = 3 * SECOND;
+pub(super) const TEMPTATION: u64 = 3 * SECOND;
 
 impl World {
     /// A shard gets the requests of a planner and a control API whose knowledge is outdated.
@@ -148,7 +148,12 @@ impl World {
         Ok(())
     }
 
-    fn move_replica(&mut self, shard: ShardId, from: usize, to: usize) -> anyhow::Result<()> {
+    pub(super) fn move_replica(
+        &mut self,
+        shard: ShardId,
+        from: usize,
+        to: usize,
+    ) -> anyhow::Result<()> {
         self.send_order(3, self.order(shard, from, to)?)??;
         self.await_census("a move must end", |census| census.is_steady(shard))
     }
@@ -189,7 +194,7 @@ impl World {
         })
     }
 
-    fn await_census(
+    pub(super) fn await_census(
         &mut self,
         promise: &str,
         holds: impl Fn(&Census) -> bool,

@@ -24,7 +24,7 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
     Case { plant, world, first_seed, symptom }
 }
 
-const CASES: [Case; 42] = [
+const CASES: [Case; 48] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
     case("bad-sector-is-fatal", ("damage", "bad-sector"), 22, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
@@ -32,6 +32,7 @@ const CASES: [Case; 42] = [
     case("divergence-unnoticed", ("incident", "forked-history"), 1, "must be named"),
     case("exit-without-turn", ("incident", "two-isolated-nodes"), 1, "exited together"),
     case("failover-waits-for-resolver", ("outage", "lost-resolver"), 6, "has a healthy majority"),
+    case("family-split", ("incident", "repeated-write"), 1, "separated from its family"),
     case("few-blocks-repaired", ("damage", "damaged-range"), 10, "input/output error"),
     case("first-address-only", ("outage", "lost-resolver"), 6, "the work did not end"),
     case("format-early", ("upgrade", "downgrade"), 1, "locked out before"),
@@ -50,12 +51,15 @@ const CASES: [Case; 42] = [
     case("panic-ignored", ("incident", "panic"), 1, "must end after a panic"),
     case("partial-block-unrepaired", ("damage", "damaged-range"), 10, "input/output error"),
     case("raise-unprepared", ("upgrade", "downgrade"), 4, "not locked out"),
+    case("read-after-split", ("incident", "late-leader"), 1, "has read a moved volume"),
     case("readiness-needs-all-shards", ("incident", "new-balancer"), 1, "must pass /readyz"),
+    case("recovered-overlap", ("incident", "lost-split"), 1, "serves a moved volume"),
     case("remove-before-copy", ("incident", "bad-orders"), 1, "had its copy"),
     case("removed-replica-stays-out", ("membership", "kill"), 1, "has the members"),
     case("removed-replica-strands-clients", ("outage", "removed-node"), 1, "the work did not end"),
     case("repair-storm", ("incident", "bad-orders"), 1, "replaces the live node"),
     case("resync-frees-last", ("incident", "reused-space"), 1, "must catch up"),
+    case("resync-past-split", ("incident", "missed-split"), 1, "has passed the split"),
     case("sessions-survive-loss", ("incident", "discarded-log"), 1, "on older data"),
     case("shards-share-memory", ("outage", "lost-majority"), 3, "has a healthy majority"),
     case("short-accept-queue", ("incident", "crowd"), 1, "must be attached"),
@@ -64,7 +68,9 @@ const CASES: [Case; 42] = [
     case("stale-order", ("incident", "bad-orders"), 1, "have changed"),
     case("surplus-segments-kept", ("incident", "smaller-log"), 1, "must shrink"),
     case("target-overfilled", ("incident", "bad-orders"), 1, "overfills"),
+    case("two-owners", ("incident", "lost-split"), 1, "overlap on node 3"),
     case("unknown-rejected", ("upgrade", "forced-downgrade"), 5, "has diverged"),
+    case("window-left-behind", ("incident", "repeated-write"), 1, "taken effect twice"),
     case("writer-id-reused", ("incident", "second-instance"), 1, "both instances"),
     case("zone-ignored", ("incident", "bad-orders"), 1, "share a zone"),
 ];
@@ -97,7 +103,7 @@ impl Case {
 #[test]
 fn every_planted_fault_has_a_case() {
     let mut all: Vec<_> = Fault::OF_SERVICES.iter().map(|(name, _)| *name).collect();
-    all.extend(Fault::OF_GROWTH.iter().map(|(name, _)| *name));
+    all.extend(Fault::OF_GROWTH.iter().chain(Fault::OF_SPLITS).map(|(name, _)| *name));
     all.sort_unstable();
     assert_eq!(CASES.map(|case| case.plant).to_vec(), all);
 }
