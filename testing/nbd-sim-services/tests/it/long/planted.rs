@@ -31,7 +31,7 @@ const CASES: [Case; 48] = [
     case("delete-by-map", ("incident", "unconfirmed-removal"), 1, "without a confirmed removal"),
     case("divergence-unnoticed", ("incident", "forked-history"), 1, "must be named"),
     case("exit-without-turn", ("incident", "two-isolated-nodes"), 1, "exited together"),
-    case("failover-waits-for-resolver", ("outage", "lost-resolver"), 6, "has a healthy majority"),
+    case("failover-waits-for-resolver", ("outage", "lost-resolver"), 8, "has a healthy majority"),
     case("family-split", ("incident", "repeated-write"), 1, "separated from its family"),
     case("few-blocks-repaired", ("damage", "damaged-range"), 10, "input/output error"),
     case("first-address-only", ("outage", "lost-resolver"), 6, "the work did not end"),
