@@ -6,22 +6,13 @@
 //! separate machines, the slowest process in the chain limits throughput instead. CPU quotas
 //! reproduce this if they add up to less than the machine has. The followers, which are idle during
 //! reads, use the rest.
-//!
-//! The quotas use cgroups v1 or v2, and need root.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use anyhow::{Result, bail};
 
-use anyhow::{Context as _, Result, bail};
-
+use crate::cgroup::Cgroup;
 use crate::fio::Job;
 use crate::server::{self, EXPORT};
 use crate::{Paths, median};
-
-/// The quota period in microseconds. Short, so that a throttled process does not stall for long.
-const PERIOD_US: u32 = 10_000;
-
-const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -37,60 +28,6 @@ pub(crate) struct Args {
     /// Runs only the jobs whose name contains this.
     #[arg(long)]
     only: Option<String>,
-}
-
-/// A cgroup with a CPU quota. Removed when dropped.
-struct Cgroup {
-    path: PathBuf,
-}
-
-impl Cgroup {
-    fn new(name: &str, share: f64) -> Result<Self> {
-        let version_1 = Path::new(CGROUP_ROOT).join("cpu");
-        let is_1 = version_1.is_dir();
-        let parent = if is_1 { version_1 } else { PathBuf::from(CGROUP_ROOT) };
-        let path = parent.join(format!("cinderblock-bench-{}-{name}", std::process::id()));
-        fs::create_dir(&path).with_context(|| {
-            format!("make a control group in {} (needs root)", parent.display())
-        })?;
-        let group = Self { path };
-        let quota = (share * f64::from(PERIOD_US)).round();
-        // Use the maximum weight, so that other processes cannot take the share away.
-        if is_1 {
-            group.set("cpu.shares", "262144")?;
-            group.set("cpu.cfs_period_us", &PERIOD_US.to_string())?;
-            group.set("cpu.cfs_quota_us", &quota.to_string())?;
-        } else {
-            group.set("cpu.weight", "10000")?;
-            group.set("cpu.max", &format!("{quota} {PERIOD_US}"))?;
-        }
-        Ok(group)
-    }
-
-    fn set(&self, file: &str, value: &str) -> Result<()> {
-        let path = self.path.join(file);
-        fs::write(&path, value).with_context(|| format!("write {value} to {}", path.display()))
-    }
-
-    fn add_process(&self, pid: u32) -> Result<()> {
-        self.set("cgroup.procs", &pid.to_string())
-    }
-}
-
-impl Drop for Cgroup {
-    fn drop(&mut self) {
-        // Only an empty cgroup can be removed, so move its processes to the parent.
-        if let Some(parent) = self.path.parent() {
-            for pid in
-                fs::read_to_string(self.path.join("cgroup.procs")).unwrap_or_default().lines()
-            {
-                let _ = fs::write(parent.join("cgroup.procs"), pid);
-            }
-        }
-        if let Err(error) = fs::remove_dir(&self.path) {
-            eprintln!("cannot remove {}: {error}", self.path.display());
-        }
-    }
 }
 
 fn jobs(seconds: u32) -> [Job; 5] {
@@ -119,7 +56,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
         // Apply the quotas only now, so that the preparation runs at full speed.
         let groups = ["client", "balancer", "leader"];
         let [client, balancer_group, leader_group] =
-            groups.map(|name| Cgroup::new(name, args.share));
+            groups.map(|name| Cgroup::with_cpu(name, args.share));
         let (client, balancer_group, leader_group) = (client?, balancer_group?, leader_group?);
         client.add_process(std::process::id())?;
         balancer_group.add_process(balancer.pid())?;

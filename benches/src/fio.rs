@@ -39,6 +39,8 @@ pub(crate) struct Transferred {
 pub(crate) enum Target {
     /// An NBD URI.
     Nbd(String),
+    /// NBD URIs, each with its own client. The result is their total.
+    Volumes(Vec<String>),
     /// An `nbds://` URI. fio finds its certificate only in a home directory.
     NbdTls { uri: String, home: Arc<TempDir> },
     /// The image and pool [`EXPORT`] of the Ceph cluster with this configuration file.
@@ -146,6 +148,7 @@ impl Target {
         let mut fio = self.command();
         match self {
             Self::Nbd(uri) => fio.args(["--ioengine=nbd", &format!("--uri={uri}")]),
+            Self::Volumes(_) => fio.args(["--ioengine=nbd", "--thread", "--group_reporting"]),
             Self::NbdTls { uri, home } => {
                 fio.env("HOME", home.path()).args(["--ioengine=nbd", &format!("--uri={uri}")])
             }
@@ -164,7 +167,14 @@ impl Target {
         fio.args(["--output-format=json", "--randrepeat=0", &format!("--size={bytes}")]);
         // Without this flag, fio drops the cache of an RBD image or a file before each job.
         fio.args(["--invalidate=0", "--lat_percentiles=1", "--percentile_list=50:99:99.9"]);
-        let output = fio.args(args).output().context("run fio (package fio)")?;
+        if let Self::Volumes(uris) = self {
+            // The flags before the first name apply to all clients.
+            fio.args(args.iter().filter(|flag| !flag.starts_with("--name=")));
+            fio.args(uris.iter().flat_map(|uri| [format!("--name={uri}"), format!("--uri={uri}")]));
+        } else {
+            fio.args(args);
+        }
+        let output = fio.output().context("run fio (package fio)")?;
         let text = String::from_utf8_lossy(&output.stdout);
         let (notices, report) = text.split_at(text.find('{').unwrap_or(text.len()));
         if !output.status.success() {

@@ -3,22 +3,20 @@
 //! Each round starts three nodes in three zones, and adds two nodes to one zone, one after the
 //! other. Then it kills the founder of that zone. One client for each shard writes all the time.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use nbd_testkit::{
-    Cluster, Layout, NbdClient, ServerProcess, name_in_shard, noise, process, wait_for,
-};
+use nbd_testkit::{Cluster, Layout, ServerProcess, name_in_shard, noise, process, wait_for};
 
 use crate::spread::{Spread, rounded};
+use crate::writes::Writes;
 use crate::{Paths, table};
 
 const SHARDS: u32 = 16;
 
 /// On loopback, the name of a founder is also its zone.
-const FOUNDERS: [&str; 3] = ["a", "b", "c"];
+pub(crate) const FOUNDERS: [&str; 3] = ["a", "b", "c"];
 
 const REPLACE_AFTER_SECONDS: u32 = 20;
 
@@ -48,17 +46,6 @@ pub(crate) struct Args {
     shard_mib: u32,
 }
 
-/// What the clients have seen since the last [`Writes::during`].
-#[derive(Default)]
-struct Writes {
-    count: AtomicU64,
-    longest_ms: AtomicU64,
-    is_over: AtomicBool,
-}
-
-/// Ends the clients also if the measurement panics.
-struct StopOnDrop<'a>(&'a Writes);
-
 /// # Errors
 /// If a client gets an error, or loses its connection.
 pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
@@ -85,10 +72,7 @@ fn round(shard_mib: u64, paths: &Paths) -> Result<[f64; FIGURES.len()]> {
         .start();
     cluster.wait_for_map();
     let (balancer, control) = (cluster.balancer(), cluster.control());
-    let body = format!(r#"{{"placement":"auto","replace_after_seconds":{REPLACE_AFTER_SECONDS}}}"#);
-    let set =
-        control.send("PATCH", "/api/v1/cluster", &[("content-type", "application/json")], &body);
-    ensure!(set.status == 200, "cannot turn placement on: {}", set.body);
+    turn_placement_on(&control)?;
     let idle = idle_percent(&cluster);
 
     let (mut clients, data) = (Vec::new(), noise(1, 1 << 20));
@@ -97,18 +81,19 @@ fn round(shard_mib: u64, paths: &Paths) -> Result<[f64; FIGURES.len()]> {
         (0..shard_mib).try_for_each(|mib| client.write(mib << 20, &data))?;
         clients.push(client);
     }
-    let writes = &Writes::default();
-    thread::scope(|scope| {
-        let stop = StopOnDrop(writes);
-        let spawn = |client| scope.spawn(move || writes.run(client));
-        let writers: Vec<_> = clients.into_iter().map(spawn).collect();
+    Writes::beside(clients, |writes| {
         let [first, fill, leaders, moved, rate, pause, calm] =
             join(&mut cluster, &control, writes, shard_mib);
-        let repair = repair(&mut cluster, &control);
-        drop(stop);
-        writers.into_iter().try_for_each(|writer| writer.join().expect("a client has panicked"))?;
-        Ok([idle, first, fill, leaders, moved, rate, pause, calm, repair])
+        [idle, first, fill, leaders, moved, rate, pause, calm, repair(&mut cluster, &control)]
     })
+}
+
+pub(crate) fn turn_placement_on(control: &ServerProcess) -> Result<()> {
+    let body = format!(r#"{{"placement":"auto","replace_after_seconds":{REPLACE_AFTER_SECONDS}}}"#);
+    let set =
+        control.send("PATCH", "/api/v1/cluster", &[("content-type", "application/json")], &body);
+    ensure!(set.status == 200, "cannot turn placement on: {}", set.body);
+    Ok(())
 }
 
 /// The CPU use of the busiest founder.
@@ -180,33 +165,4 @@ fn wait_for_layout(control: &ServerProcess, wanted: impl Fn(&Layout) -> bool) {
         let layout = Layout::of(control)?;
         wanted(&layout).then_some(()).ok_or_else(|| format!("{layout:?}"))
     });
-}
-
-impl Writes {
-    /// Writes scattered blocks of 4 KiB, one at a time.
-    fn run(&self, mut client: NbdClient) -> Result<()> {
-        let (data, blocks, mut block) = (noise(2, 4096), client.size() / 4096, 0);
-        while !self.is_over.load(Relaxed) {
-            block = (block + 2_654_435_761) % blocks;
-            let sent = Instant::now();
-            client.write(block * 4096, &data)?;
-            self.longest_ms.fetch_max(sent.elapsed().as_millis().try_into()?, Relaxed);
-            self.count.fetch_add(1, Relaxed);
-        }
-        Ok(())
-    }
-
-    /// Returns the number of writes while `wait` runs, and the longest one in milliseconds.
-    fn during(&self, wait: impl FnOnce()) -> (u64, u64) {
-        let take = || (self.count.swap(0, Relaxed), self.longest_ms.swap(0, Relaxed));
-        take();
-        wait();
-        take()
-    }
-}
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.is_over.store(true, Relaxed);
-    }
 }

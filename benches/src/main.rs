@@ -12,12 +12,14 @@
 //! [`tls`] compares encrypted connections with plain ones. [`snapshots`] checks the bounds of
 //! snapshots, clones and rollback. [`restart`] compares the replay of a log with the raw disk.
 //! [`shares`] checks the bounds of limits and fair shares, and [`backup`] those of backups.
+//! [`growth`] measures a join and a repair, and [`scale`] what more nodes gain.
 
 mod apart;
 mod away;
 mod backup;
 mod bounds;
 mod carrying;
+mod cgroup;
 mod compare;
 mod control;
 mod counters;
@@ -30,6 +32,7 @@ mod idle;
 mod memory;
 mod restart;
 mod rounds;
+mod scale;
 mod secured;
 mod server;
 mod shares;
@@ -42,6 +45,7 @@ mod tracing;
 mod versus;
 mod wiped;
 mod workload;
+mod writes;
 
 use std::path::PathBuf;
 
@@ -94,6 +98,8 @@ enum Measurement {
     Wiped(wiped::Args),
     /// The cost of a join and of a repair, against their bounds.
     Growth(growth::Args),
+    /// The total rate of a cluster that grows from 3 nodes to 9, and the pause of a split.
+    Scale(scale::Args),
     /// CPU use and throughput of a load balancer in each mode.
     Carrying(carrying::Args),
     /// Latency of the control API, and its effect on I/O.
@@ -135,6 +141,7 @@ fn main() -> Result<()> {
         Some(Measurement::Away(args)) => away::run(&args, &paths),
         Some(Measurement::Wiped(args)) => wiped::run(&args, &paths),
         Some(Measurement::Growth(args)) => growth::run(&args, &paths),
+        Some(Measurement::Scale(args)) => scale::run(&args, &paths),
         Some(Measurement::Carrying(args)) => carrying::run(&args, &paths),
         Some(Measurement::Control(args)) => control::run(&args, &paths),
         Some(Measurement::Apart(args)) => apart::run(&args, &paths),

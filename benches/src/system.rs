@@ -71,9 +71,9 @@ impl System {
     pub(crate) fn supports(&self, workload: &Workload) -> bool {
         let overwrites = workload.volume == Volume::Filled;
         match &self.client {
-            Client::Fio(Target::Nbd(_) | Target::NbdTls { .. } | Target::Rbd(_)) => {
-                self.servers.supports(workload)
-            }
+            Client::Fio(
+                Target::Nbd(_) | Target::Volumes(_) | Target::NbdTls { .. } | Target::Rbd(_),
+            ) => self.servers.supports(workload),
             Client::Fio(Target::Files { .. }) => overwrites,
             Client::Etcd(_) => overwrites && workload.job.block_kib == 4,
         }
