@@ -130,8 +130,9 @@ impl ClusterMap {
 
     /// Lists the shard of a split, on the nodes of its parent. Does nothing if the shard is known.
     pub fn add_split(&mut self, origin: ShardOrigin) {
-        if !self.shards.contains_key(&origin.shard) {
-            let nodes = self.shards.get(&origin.parent).cloned().unwrap_or_default();
+        if !self.shards.contains_key(&origin.shard)
+            && let Some(nodes) = self.shards.get(&origin.parent).cloned()
+        {
             self.shards.insert(origin.shard, nodes);
             self.origins.insert(origin.shard, origin);
             self.next_shard = self.next_shard.max(origin.shard.0.saturating_add(1));

@@ -152,6 +152,12 @@ impl Lineage {
         self.birth.as_ref().map(|birth| birth.origin)
     }
 
+    /// The ids that the shard has received from its parent.
+    #[must_use]
+    pub fn received_ids(&self) -> Option<&IdRanges> {
+        self.birth.as_ref().map(|birth| &birth.ids)
+    }
+
     /// The splits of this shard, oldest first.
     #[must_use]
     pub fn splits(&self) -> &[Split] {

@@ -20,7 +20,7 @@ use crate::damaged::segment_files;
 use crate::identity::{IDENTITY_FILE, Identity};
 use crate::node::io_error;
 use crate::offline::{OfflineShard, ReplayLimit, replay_tail};
-use crate::{CheckpointError, NodeStore, OpenError, ReadError, StoreOptions};
+use crate::{CheckpointError, NodeStore, OpenError, ReadError, StoreOptions, Supersession};
 
 /// Whether a replica can become the only voter of its shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,9 +80,10 @@ impl OfflineShard {
     /// A failure of the metadata database.
     pub fn fitness(&self) -> Result<Fitness, ReadError> {
         let Some(formation) = self.reader.formation() else { return Ok(Fitness::Unformed) };
+        let is_lost_split = self.supersession == Some(Supersession::LostSplit);
         Ok(if self.has_unfinished_recovery {
             Fitness::Unfinished
-        } else if self.is_superseded {
+        } else if self.supersession.is_some() && !is_lost_split {
             Fitness::Superseded
         } else if !formation.membership.contains(formation.replica) {
             Fitness::Removed
@@ -90,7 +91,7 @@ impl OfflineShard {
             Fitness::Learner
         } else if self.is_ahead_of_log()? {
             Fitness::Resyncing
-        } else if self.voters == 1 && self.committed_voters == 1 {
+        } else if self.voters == 1 && self.committed_voters == 1 && !is_lost_split {
             Fitness::Alone
         } else {
             Fitness::Fit
@@ -114,9 +115,7 @@ pub fn recover(
 ) -> Result<(), RecoverError> {
     let identity = Identity::read(&**disk, IDENTITY_FILE).map_err(OpenError::from)?;
     let stored = crate::stored_shards(&**disk)?.ok_or(OpenError::MetadataLost)?;
-    if let Some(unknown) = shards.iter().find(|it| !stored.contains(&it.shard)) {
-        return Err(RecoverError::Changed(unknown.shard));
-    }
+
     let stored = stored.into_iter().collect();
     let mut options = StoreOptions::for_inspection(identity, stored, level_max, decode_change);
     // A checkpoint keeps disk space free for the log to grow, but nothing is appended here.
@@ -125,12 +124,14 @@ pub fn recover(
     let mut store = NodeStore::open(Arc::clone(disk), options)?;
     store.checkpointer.run()?;
     store.shards.extend(store.checkpointer.take_new_shards());
-    let mut fit = Vec::new();
+    let (mut fit, mut found) = (Vec::new(), Vec::new());
     for recovered in std::mem::take(&mut store.shards) {
         let Some(confirmed) = shards.iter().find(|it| it.shard == recovered.shard) else {
             continue;
         };
         let shard = replay_tail(&**disk, recovered, ReplayLimit::End, decode_change)?;
+        found.push(shard.shard);
+        found.extend(shard.reader.unstored_splits());
         match shard.fitness()? {
             Fitness::Fit if (shard.last_term, shard.last) == confirmed.last => {
                 fit.push(shard.shard)
@@ -140,6 +141,9 @@ pub fn recover(
             Fitness::Alone => {}
             unfit => return Err(RecoverError::Unfit(shard.shard, unfit)),
         }
+    }
+    if let Some(unknown) = shards.iter().find(|it| !found.contains(&it.shard)) {
+        return Err(RecoverError::Changed(unknown.shard));
     }
     store.checkpointer.begin_recovery(&fit)?;
     store.checkpointer.finish_recoveries()?;

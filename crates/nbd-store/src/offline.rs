@@ -108,8 +108,8 @@ pub struct OfflineShard {
     pub is_voter: bool,
     /// The number of voters as of the entry `committed`.
     pub(crate) committed_voters: usize,
-    /// Whether the shard continues without this replica, after a recovery or with another history.
-    pub is_superseded: bool,
+    /// Why the shard continues without this replica, if it does.
+    pub supersession: Option<crate::Supersession>,
     /// Whether a crash has interrupted a forced recovery after its decision.
     pub(crate) has_unfinished_recovery: bool,
 }
@@ -226,8 +226,8 @@ pub(crate) fn replay_tail(
         writer.apply(entry.index, entry.term, content, entry.position)?;
     }
     let membership = reader.membership();
-    let marker = reader.formation().map(|it| superseded::file_name(shard, it.replica));
-    let is_superseded = marker.map_or(Ok(false), |name| disk.exists(&name));
+    let marker =
+        reader.formation().map_or(Ok(None), |it| superseded::read(disk, shard, it.replica));
     Ok(OfflineShard {
         shard,
         committed: raft.applied,
@@ -235,7 +235,7 @@ pub(crate) fn replay_tail(
         last_term: raft.terms.last().copied().unwrap_or(raft.compacted.1),
         has_given_up: false,
         has_unfinished_recovery: false,
-        is_superseded: is_superseded.map_err(io_error("list the data directory"))?,
+        supersession: marker.map_err(io_error("list the data directory"))?,
         committed_voters: raft.membership.voters().len(),
         voters: reader.replicas().iter().filter(|it| membership.is_voter(it.id)).count(),
         is_voter: reader.formation().is_some_and(|it| membership.is_voter(it.replica)),

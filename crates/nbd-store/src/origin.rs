@@ -46,12 +46,21 @@ impl OriginFiles {
     /// An I/O error.
     pub fn approve(&self, shard: ShardId) -> io::Result<()> {
         let Some(now) = self.disk.birth(DATABASE_FILE)? else { return Ok(()) };
-        if self.read(shard)? == Some(now) {
+        self.write(shard, now)
+    }
+
+    /// A replica that a split creates in a copy can lack writes of its original, as its parent can.
+    pub(crate) fn inherit(&self, parent: ShardId, new: ShardId) -> io::Result<()> {
+        self.read(parent)?.map_or(Ok(()), |birth| self.write(new, birth))
+    }
+
+    fn write(&self, shard: ShardId, birth: FileBirth) -> io::Result<()> {
+        if self.read(shard)? == Some(birth) {
             return Ok(());
         }
         let file = self.disk.open(&format!("{PREFIX}{shard}"), OpenMode::CreateOrOpen)?;
         file.set_len(0)?;
-        file.write_at(format!("{} {}\n", now.inode, now.time).as_bytes(), 0)?;
+        file.write_at(format!("{} {}\n", birth.inode, birth.time).as_bytes(), 0)?;
         file.sync()?;
         self.disk.sync_dir("")
     }

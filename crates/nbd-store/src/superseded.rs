@@ -19,7 +19,13 @@ pub enum Supersession {
     Recovered,
     /// A majority of the voters has committed other entries.
     Diverged,
+    /// A recovered parent has created the replica a second time, with older data. Unlike the others
+    /// it can be recovered, because the real shard may be lost too.
+    LostSplit,
 }
+
+const DIVERGED: &[u8] = b"diverged\n";
+const LOST_SPLIT: &[u8] = b"lost split\n";
 
 /// The markers of a data directory. All methods may block. Clones use the same files.
 #[derive(Debug, Clone)]
@@ -42,8 +48,10 @@ impl SupersededMarkers {
     /// An I/O error.
     pub fn record(&self, shard: ShardId, replica: ReplicaId, why: Supersession) -> io::Result<()> {
         let file = self.disk.open(&file_name(shard, replica), OpenMode::CreateOrOpen)?;
-        if why == Supersession::Diverged {
-            file.write_at(b"diverged\n", 0)?;
+        match why {
+            Supersession::Recovered => {}
+            Supersession::Diverged => file.write_at(DIVERGED, 0)?,
+            Supersession::LostSplit => file.write_at(LOST_SPLIT, 0)?,
         }
         file.sync()?;
         self.disk.sync_dir("")
@@ -54,11 +62,31 @@ impl SupersededMarkers {
     /// # Errors
     /// An I/O error.
     pub fn get(&self, shard: ShardId, replica: ReplicaId) -> io::Result<Option<Supersession>> {
-        let name = file_name(shard, replica);
-        if !self.disk.exists(&name)? {
-            return Ok(None);
-        }
-        let is_empty = self.disk.open(&name, OpenMode::Existing)?.len()? == 0;
-        Ok(Some(if is_empty { Supersession::Recovered } else { Supersession::Diverged }))
+        read(&*self.disk, shard, replica)
     }
+
+    /// Lets the replica of a lost split serve. Durable on return.
+    pub(crate) fn end_lost_split(&self, shard: ShardId, replica: ReplicaId) -> io::Result<()> {
+        if self.get(shard, replica)? != Some(Supersession::LostSplit) {
+            return Ok(());
+        }
+        self.disk.remove(&file_name(shard, replica))?;
+        self.disk.sync_dir("")
+    }
+}
+
+pub(crate) fn read(
+    disk: &dyn Disk,
+    shard: ShardId,
+    replica: ReplicaId,
+) -> io::Result<Option<Supersession>> {
+    let name = file_name(shard, replica);
+    if !disk.exists(&name)? {
+        return Ok(None);
+    }
+    Ok(Some(match disk.open(&name, OpenMode::Existing)?.len()? {
+        0 => Supersession::Recovered,
+        len if len == LOST_SPLIT.len() as u64 => Supersession::LostSplit,
+        _ => Supersession::Diverged,
+    }))
 }

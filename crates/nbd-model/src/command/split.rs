@@ -1,7 +1,7 @@
 //! The commands that split a shard. They need [`crate::FormatLevel::GROWTH`].
 //!
 //! ```text
-//! body of SplitShard: | number of roots u32 | last hash u64 | voters x u64 |
+//! body of SplitShard: | number of roots u32 | last hash u64 | ids if lost | voters x u64 |
 //! ```
 
 use std::num::NonZeroU32;
@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::level::decode_prepared;
 use super::{CommandHeader, CommandKind, encode_with_body, metadata_header};
+use crate::id_ranges::IdRanges;
 use crate::ids::{ReplicaId, ShardId};
 use crate::input::Input;
 
@@ -26,9 +27,10 @@ pub struct SplitOrder {
     pub roots: NonZeroU32,
     /// The members that the old shard must have, ordered by id.
     pub members: Vec<ReplicaId>,
-    /// The new shard exists already, because a recovery has lost its split. The replicas then keep
-    /// their older copy of its data, but never serve it.
-    pub was_lost: bool,
+    /// Set if the new shard exists already, because a recovery has lost its split. The replicas
+    /// then keep their older copy of its data, but never serve it. These are the ids that it has
+    /// received. If they are empty, the hashes choose the families.
+    pub lost_ids: Option<IdRanges>,
 }
 
 impl SplitOrder {
@@ -37,21 +39,30 @@ impl SplitOrder {
     pub fn encode(&self) -> Bytes {
         let mut body = self.roots.get().to_le_bytes().to_vec();
         body.extend(self.last_hash.to_le_bytes());
+        if let Some(ids) = &self.lost_ids {
+            ids.encode(&mut body);
+        }
         body.extend(self.members.iter().flat_map(|id| id.get().to_le_bytes()));
         let header = metadata_header(CommandKind::SplitShard, self.shard.0.into());
-        let header = CommandHeader { seq: self.was_lost.into(), offset: self.first_hash, ..header };
+        let header = CommandHeader {
+            seq: self.lost_ids.is_some().into(),
+            offset: self.first_hash,
+            ..header
+        };
         encode_with_body(&header, &body)
     }
 
     pub(super) fn decode(header: &CommandHeader, body: &[u8]) -> Option<Self> {
         let mut rest = Input(body);
+        let (roots, last_hash) = (NonZeroU32::new(rest.u32()?)?, rest.u64()?);
+        let lost_ids = if header.seq == 0 { None } else { Some(IdRanges::decode(&mut rest)?) };
         Some(Self {
             shard: ShardId(header.length.try_into().ok()?),
             first_hash: header.offset,
-            roots: NonZeroU32::new(rest.u32()?)?,
-            last_hash: rest.u64()?,
+            roots,
+            last_hash,
             members: decode_prepared(rest.0)?,
-            was_lost: header.seq != 0,
+            lost_ids,
         })
     }
 }

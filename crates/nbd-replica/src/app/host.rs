@@ -65,7 +65,8 @@ impl ShardStarter {
             let Some(new) = new else { return };
             let parent = new.reader.lineage().origin().map(|origin| origin.parent);
             let parent = parent.and_then(|parent| self.services.replicas().get(parent));
-            // After an ended or a lost split, the replica needs the checks of a restart.
+            // In a copy, and after an ended or a lost split, it needs the checks of a restart.
+            let parent = if self.services.may_be_copy(new.shard).await { None } else { parent };
             let running = |parent: &GroupHandle| {
                 parent.reader().lineage().running_split().map(|split| split.origin.shard)
             };
@@ -75,6 +76,8 @@ impl ShardStarter {
             };
             info!(shard = %new.shard, reason = "a split has created it", "replica added");
             counter!("replicas_added_total").increment(1);
+            // A voter that stores the split later needs the first entries.
+            self.log.retain(new.shard, new.raft.compacted.0);
             self.start(vec![new], birth);
         }
     }

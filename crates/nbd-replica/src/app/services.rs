@@ -361,6 +361,15 @@ impl Services {
         self.spawn_until_stop(watch.run());
     }
 
+    /// Whether the directory was copied since the replica was known to be current. After an error,
+    /// the replica's own check fails the node.
+    pub(super) async fn may_be_copy(&self, shard: ShardId) -> bool {
+        let markers = self.given_up.clone();
+        nbd_service::workers::run_blocking(move || markers.origins().is_copy(shard))
+            .await
+            .unwrap_or(true)
+    }
+
     /// Starts the isolation watch, if it is configured. The returned channel receives the reason to
     /// exit.
     pub(super) fn watch_isolation(&self, config: &Config) -> watch::Receiver<Option<String>> {

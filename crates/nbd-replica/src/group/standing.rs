@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct Standing {
     /// The id of a superseded replica, or 0.
     superseded: AtomicU64,
-    is_diverged: AtomicBool,
+    why: RwLock<Option<Supersession>>,
     is_unchecked_copy: AtomicBool,
     conflicts: RwLock<BTreeMap<NodeName, Conflict>>,
     /// See [`GroupHandle::ended`](super::handle::GroupHandle::ended).
@@ -33,17 +33,14 @@ pub(crate) struct Conflict {
 impl Standing {
     /// Makes `replica` stop serving for good.
     pub(crate) fn supersede(&self, replica: ReplicaId, why: Supersession) {
-        self.is_diverged.store(why == Supersession::Diverged, Ordering::Relaxed);
+        *self.why.write() = Some(why);
         self.superseded.store(replica.get(), Ordering::Release);
         self.forget_conflicts();
     }
 
     /// Why `replica` does not serve, if it is superseded.
     pub(crate) fn supersession(&self, replica: ReplicaId) -> Option<Supersession> {
-        (self.superseded.load(Ordering::Acquire) == replica.get()).then(|| {
-            let is_diverged = self.is_diverged.load(Ordering::Relaxed);
-            if is_diverged { Supersession::Diverged } else { Supersession::Recovered }
-        })
+        (self.superseded.load(Ordering::Acquire) == replica.get()).then(|| *self.why.read())?
     }
 
     /// Whether the data directory is a copy that no leader has confirmed yet.

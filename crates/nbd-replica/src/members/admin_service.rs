@@ -42,6 +42,7 @@ use crate::members::formation::{
 };
 use crate::members::invitation::HostOrder;
 use crate::members::join::RemovedShards;
+use crate::members::splits::missing_split;
 use crate::registry::{HostedReplica, Replicas};
 use crate::repair::scrub::ScrubState;
 
@@ -329,6 +330,10 @@ impl Admin for AdminService {
                 .replica
                 .ok_or(CallRefusal::Malformed("the join request names no replica"))?;
             let outdated = optional_id(new.id);
+            // The node would claim names and ids that another shard may have there.
+            if missing_split(self.parts.addresses.cluster(), leader.group.reader()).is_some() {
+                return Err(Status::unavailable("the shard is repeating a lost split: ask again"));
+            }
             let check = |new: &ReplicaRegistration| {
                 self.followed_map().map_or(Ok(()), |_| leader.check_own_join(new, outdated))
             };
@@ -453,7 +458,8 @@ impl Admin for AdminService {
         let v1::StatusRequest { to, with_timeline } = request.into_inner();
         let shard = self.shard(&to.ok_or(CallRefusal::Malformed("no address"))?)?;
         let mut reply = self.status_of(&shard);
-        if with_timeline {
+        // The replica of a lost split must not help to outvote the real shard.
+        if with_timeline && shard.group.supersession() != Some(Supersession::LostSplit) {
             reply.timeline = shard.group.reader().timeline().encode().into();
         }
         Ok(Response::new(reply))

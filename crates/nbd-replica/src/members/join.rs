@@ -199,6 +199,11 @@ impl Removal {
                  data, and may hold lost writes: stop the node and save them with `nbdctl export \
                  --data-dir`, then empty the directory to join again (docs/RECOVERY.md)"
             }
+            Self::Superseded(Supersession::LostSplit) => {
+                "a recovery has lost the split of this shard, so this replica has old data and \
+                 serves nothing: run `nbdctl shard add` to join the shard, or `nbdctl recover` if \
+                 its other replicas are lost (docs/RECOVERY.md)"
+            }
             Self::Superseded(Supersession::Recovered) => {
                 "the shard was recovered without this replica, which keeps its data and may hold \
                  lost writes: stop the node and save them with `nbdctl export --data-dir`, then \

@@ -1,10 +1,10 @@
 //! The leader's task that ends a split, and that repeats a split which a recovery has lost.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nbd_model::command::{SplitOrder, encode_finish_split};
-use nbd_model::{Outcome, ShardOrigin, Split};
+use nbd_model::{IdRanges, Lineage, Outcome, ShardId, ShardOrigin, Split};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::{v1, with_timeout};
 use nbd_service::LiveCluster;
@@ -19,6 +19,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Long enough for an election in the new shard.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long the repetition of a split waits for a node of the new shard. No client is served then.
+const LOST_AFTER: Duration = Duration::from_secs(10);
 
 pub(crate) struct SplitKeeper {
     pub(crate) group: GroupHandle,
@@ -70,6 +73,25 @@ impl SplitKeeper {
         }
     }
 
+    /// Asks the nodes of `shard` which ids its split has given it. Returns `None` if it seems lost.
+    async fn received_ids(&self, shard: ShardId) -> Option<IdRanges> {
+        let give_up_at = Instant::now() + LOST_AFTER;
+        while Instant::now() < give_up_at {
+            for grpc in self.addresses.cluster().current().grpc_addresses_of(shard) {
+                let Ok(mut client) = self.peers.client(None, &grpc) else { continue };
+                let (to, node) = (self.identity.address(shard), self.identity.node.to_string());
+                let request = v1::FormationRequest { to, node, nodes: Vec::new() };
+                let reply = client.formation(with_timeout(CALL_TIMEOUT, request)).await;
+                let group = reply.ok().and_then(|reply| reply.into_inner().formed);
+                if let Some(lineage) = group.and_then(|group| Lineage::decode(&group.lineage)) {
+                    return lineage.received_ids().cloned();
+                }
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+        None
+    }
+
     async fn repeat(&self, origin: ShardOrigin) {
         let (shard, reader) = (self.group.shard(), self.group.reader());
         // The log rejects the order if this leader was only slow to apply the real split.
@@ -83,7 +105,7 @@ impl SplitKeeper {
             last_hash: hashes.last,
             roots: self.addresses.cluster().current().shard_count(),
             members: Vec::new(),
-            was_lost: true,
+            lost_ids: Some(self.received_ids(origin.shard).await.unwrap_or_default()),
         };
         if matches!(self.group.run(order.encode()).await, Ok(Outcome::ShardSplit)) {
             warn!(

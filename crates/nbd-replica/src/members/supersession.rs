@@ -113,8 +113,16 @@ impl SupersessionWatch {
             (self.group.shard(), self.group.standing(), self.group.route());
         // The replica that was approved, and when its present leader last had the same history.
         let (mut approved, mut compared) = (None, None::<Instant>);
+        // The entry up to which a copy must have stored its splits, whose replicas are copies too.
+        let (was_copy, mut checked_at) = (standing.is_unchecked_copy(), None);
         loop {
-            if !standing.is_unchecked_copy() && approved != self.replica() {
+            let is_current = !standing.is_unchecked_copy()
+                && (!was_copy || {
+                    let (status, reader) = (self.group.status(), self.group.reader());
+                    reader.applied() >= *checked_at.get_or_insert(status.committed)
+                        && !reader.has_unstored_split()
+                });
+            if is_current && approved != self.replica() {
                 let written = self.on_disk(move |it| it.origins().approve(shard)).await;
                 approved = written.and_then(|()| self.replica());
             }

@@ -154,6 +154,9 @@ impl Reporter {
                 copy.check_settled().is_ok() && copy.stored().split_point().is_some()
             })
             .await;
+        // A recovered shard 0 can have lost the split of this shard, and so can its parent.
+        let splits = formation.lineage.splits().iter().map(|split| split.origin);
+        let origins = formation.lineage.origin().into_iter().chain(splits);
         let cluster = self.service.live.current();
         let preferred = cluster.preferred_leaders(group.shard()).iter();
         Some(v1::LedShard {
@@ -164,7 +167,7 @@ impl Reporter {
             moves: replacements.into_iter().filter_map(running).collect(),
             cordoned: reader.cordoned().iter().map(ToString::to_string).collect(),
             preferred_leaders: preferred.map(ToString::to_string).collect(),
-            splits: formation.lineage.splits().iter().map(|split| split.origin.into()).collect(),
+            splits: origins.map(Into::into).collect(),
             is_splitting: formation.lineage.running_split().is_some(),
             can_split,
             ..v1::LedShard::default()

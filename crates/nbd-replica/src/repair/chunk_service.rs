@@ -223,8 +223,7 @@ impl Chunks for ChunkService {
         let snapshot = self.recent_snapshot(&call, at_least, fresh).await?;
         let AdmittedCall { reader, group, from, permit, .. } = call;
         // The resync would delete the moved rows, which the new shard may need for its majority.
-        if since != u64::MAX
-            && reader.lineage().running_split().is_some()
+        if reader.lineage().running_split().is_some_and(|split| since < split.index.0)
             && !is_planted(Fault::ResyncPastSplit)
         {
             return Err(Status::unavailable("the shard is being split: ask again"));

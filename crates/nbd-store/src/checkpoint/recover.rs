@@ -7,6 +7,7 @@ use std::sync::Arc;
 use nbd_log::log::HardState;
 use nbd_model::{Membership, ShardId, Term, WriteRight};
 
+use super::error::data_error;
 use super::{CheckpointError, Checkpointer};
 use crate::assigned_id::RestoredShard;
 use crate::chunk::database::{self, MetadataError};
@@ -14,6 +15,7 @@ use crate::chunk::record::ShardRecord;
 use crate::forced::is_unfinished;
 use crate::limits::{REPLICA_IDS_SKIPPED, TERMS_SKIPPED_BY_COPY, VOLUME_IDS_SKIPPED};
 use crate::shard::state::Metadata;
+use crate::superseded::SupersededMarkers;
 
 impl Checkpointer {
     /// Decides the recovery of `shards` in one transaction. Each must have applied its whole log.
@@ -81,6 +83,9 @@ impl Checkpointer {
     fn leave_group(&mut self, shard: ShardId) -> Result<(), CheckpointError> {
         let old = self.records[&shard];
         let (Some(target), Some(replica)) = (self.find(shard), old.replica) else { return Ok(()) };
+        SupersededMarkers::new(self.disk.clone())
+            .end_lost_split(shard, replica)
+            .map_err(data_error)?;
         let term = old.hard_state.term;
         let mut contents = self.base.database().contents(Some(shard))?;
         let record = ShardRecord {

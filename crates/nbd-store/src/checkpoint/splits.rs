@@ -16,6 +16,7 @@ use super::{CheckpointError, Checkpointer, FormError, Freeze};
 use crate::chunk::database::{self, MetadataError};
 use crate::chunk::record::ShardRecord;
 use crate::members::Members;
+use crate::origin::OriginFiles;
 use crate::recovery::RecoveredShard;
 use crate::shard::Shard;
 use crate::shard::split::Outgoing;
@@ -100,9 +101,12 @@ impl Checkpointer {
                 continue;
             };
             new.push(outgoing.origin.shard);
+            OriginFiles::new(self.disk.clone())
+                .inherit(parent.id, outgoing.origin.shard)
+                .map_err(data_error)?;
             if outgoing.was_lost {
                 SupersededMarkers::new(self.disk.clone())
-                    .record(outgoing.origin.shard, replica, Supersession::Recovered)
+                    .record(outgoing.origin.shard, replica, Supersession::LostSplit)
                     .map_err(data_error)?;
             }
         }

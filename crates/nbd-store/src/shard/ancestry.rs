@@ -41,10 +41,13 @@ impl ShardState {
         while child.may_inherit {
             let recorded = match child.index {
                 None => self.metadata.volumes.by_branch(child.branch).and_then(|it| it.parent),
-                Some(_) => self.metadata.parent(Some(child.id)).and_then(|it| it.parent),
+                Some(_) => self.with_outgoing().find_map(|it| it.parent(Some(child.id))?.parent),
             };
             let parent = match recorded {
-                Some(id) => Some(self.target(id).ok_or(ReadError::UnknownVolume)?.0),
+                Some(id) => {
+                    let found = self.with_outgoing().find_map(|it| it.snapshots.readable(id));
+                    Some(Target::snapshot(found.ok_or(ReadError::UnknownVolume)?))
+                }
                 None => self.overlays().find_map(|overlay| overlay.parent_of(child.branch)),
             };
             let Some(parent) = parent else { break };

@@ -25,11 +25,17 @@ use crate::tables::session::Session;
 pub(crate) struct Outgoing {
     pub(crate) origin: ShardOrigin,
     pub(crate) metadata: Metadata,
-    /// See [`SplitOrder::was_lost`].
+    /// See [`SplitOrder::lost_ids`].
     pub(crate) was_lost: bool,
 }
 
 impl ShardState {
+    /// The metadata, and that of the new shards. A clone that was flattened just before a split
+    /// inherits from them until a checkpoint has made its copies.
+    pub(super) fn with_outgoing(&self) -> impl Iterator<Item = &Metadata> {
+        std::iter::once(&self.metadata).chain(self.outgoing.iter().map(|new| &new.metadata))
+    }
+
     pub(super) fn split(
         &mut self,
         (index, term): (LogIndex, Term),
@@ -37,17 +43,26 @@ impl ShardState {
     ) -> Result<(), Rejection> {
         let (parent, metadata) = (self.shard, &mut self.metadata);
         let range = metadata.members.lineage.hashes(parent);
-        let SplitOrder { shard, first_hash, roots, was_lost, .. } = *order;
+        let SplitOrder { shard, first_hash, roots, .. } = *order;
+        let was_lost = order.lost_ids.is_some();
         let origin = ShardOrigin { shard, parent, root: range.root, first_hash };
         metadata.check_order(order, origin, range)?;
 
         let families = metadata.kinship().families().into_iter();
-        let (moved, kept): (Vec<_>, Vec<_>) =
-            families.partition(|family| family.hash_in(range) >= first_hash);
+        // The lost entries may have changed a family's name, and have given it further ids.
+        let given = order.lost_ids.clone().unwrap_or_default();
+        let (moved, kept): (Vec<_>, Vec<_>) = families.partition(|family| {
+            if given.is_empty() {
+                family.hash_in(range) >= first_hash
+            } else {
+                family.ids.iter().any(|id| given.contains(*id))
+            }
+        });
         if !was_lost && (moved.is_empty() || kept.is_empty()) {
             return Err(Rejection::OneFamily);
         }
-        let ids: IdRanges = moved.into_iter().flat_map(|family| family.ids).collect();
+        let found: IdRanges = moved.into_iter().flat_map(|family| family.ids).collect();
+        let ids = found.union(&given);
         let mut lineage = Lineage::clone(&metadata.members.lineage);
         let born = lineage.split(Split { origin, index, ids: ids.clone() }, roots);
         if was_lost {
@@ -73,7 +88,7 @@ impl ShardState {
         let mut new = Metadata::from_record(&record);
         new.members = Arc::new(metadata.members.of_new_shard(born));
         Arc::make_mut(&mut metadata.members).lineage = Arc::new(lineage);
-        metadata.move_families(&ids, &mut new);
+        metadata.move_families(&found, &mut new);
         for redirect in given {
             metadata.redirects.remove(&redirect.name);
             new.redirects.insert(redirect);
@@ -116,7 +131,7 @@ impl Metadata {
             && lineage.splits().iter().all(|split| split.origin.shard != origin.shard);
         match () {
             () if !is_valid => Err(Rejection::BadCommand),
-            () if order.was_lost => Ok(()),
+            () if order.lost_ids.is_some() => Ok(()),
             () if !self.members.membership.all().eq(order.members.iter().copied()) => {
                 Err(Rejection::Busy)
             }
@@ -200,6 +215,11 @@ impl ShardReader {
     #[must_use]
     pub fn has_unstored_split(&self) -> bool {
         !self.shard.state.read().outgoing.is_empty()
+    }
+
+    /// The shards that a checkpoint has yet to create.
+    pub(crate) fn unstored_splits(&self) -> Vec<ShardId> {
+        self.shard.state.read().outgoing.iter().map(|new| new.origin.shard).collect()
     }
 
     /// Checks what a split demands of the members and the volumes. Reads all volumes.

@@ -152,8 +152,8 @@ impl ShardState {
     /// The newest index below `end` whose content the running or the next checkpoint preserves.
     pub(crate) fn newest_reference(&self, branch: VolumeId, end: LogIndex) -> Option<LogIndex> {
         let frozen = self.frozen.as_ref().map(|frozen| &frozen.metadata.references);
-        let all =
-            frozen.into_iter().chain([self.metadata.snapshots.references(), self.active.parents()]);
+        let listed = self.with_outgoing().map(|it| it.snapshots.references());
+        let all = frozen.into_iter().chain(listed).chain([self.active.parents()]);
         all.filter_map(|references| references.newest_before(branch, end)).max()
     }
 }

@@ -10,13 +10,16 @@ use nbd_model::{
     FormatLevel, Formation, LogIndex, Outcome, Rejection, ShardId, VolumeId, encode_create_volume,
     encode_flatten_volume,
 };
+use nbd_store::forced::{ConfirmedShard, recover};
 use nbd_store::{
     EntryContent, FormError, NodeStore, RecoveredShard, ShardChoice, ShardReader, SourceIndexes,
     StoreOptions, Supersession,
 };
 
 use crate::common::branches::{Expected, Step, Store, resync, whole, workload};
-use crate::common::{CHUNK, CloneDisk as _, Node, Op, SESSION, SHARD, open_session, options};
+use crate::common::{
+    CHUNK, CloneDisk as _, Node, Op, SESSION, SHARD, decode_change, open_session, options,
+};
 use crate::reset::formation;
 
 /// A quarter of all names belongs to [`SHARD`]. The others act like those of clones.
@@ -64,7 +67,7 @@ fn order(reader: &ShardReader, shard: ShardId) -> SplitOrder {
         last_hash: reader.lineage().hashes(reader.shard()).last,
         roots: ROOTS,
         members: reader.membership().all().collect(),
-        was_lost: false,
+        lost_ids: None,
     }
 }
 
@@ -326,14 +329,69 @@ fn a_joining_replica_owns_its_ids_until_its_last_row_is_deleted() {
     store.checkpointer.form(SHARD, &formed()).unwrap();
 }
 
+/// Two families. The second one is a clone of a clone, whose flatten no checkpoint has stored.
 #[test]
-fn a_lost_split_keeps_its_data_in_a_replica_that_never_serves() {
+fn a_clone_that_was_just_flattened_still_reads_from_its_moved_ancestors() {
+    let mut store = empty(11);
+    store.run(&[whole(0, 0, 1), Step::CloneVolume(0), whole(1, 1, 2), Step::CloneVolume(1)]);
+    store.run(&[Step::Checkpoint, Step::Flatten(2)]);
+    let (source, clone) = (store.volume(0), store.volume(2));
+    store.propose(lost(&store, [source]).encode()).unwrap();
+    assert!(store.node.reader.volume(source).is_none());
+    let expected = &store.expected.volumes[&clone].bytes;
+    assert!(read(&store.node.reader, clone, expected.len()).as_ref() == Some(expected));
+}
+
+/// A lost split that has given `ids` away.
+fn lost(store: &Store, ids: impl IntoIterator<Item = VolumeId>) -> SplitOrder {
+    let lost_ids = Some(ids.into_iter().collect());
+    SplitOrder { lost_ids, members: Vec::new(), ..order(&store.node.reader, NEW) }
+}
+
+#[test]
+fn a_repeated_split_gives_away_the_ids_of_the_real_one() {
+    let mut store = empty(12);
+    names().take(4).for_each(|name| store.add_volume(&name));
+    let ids = Vec::from_iter(store.expected.volumes.keys().copied());
+    let created_later = VolumeId(ids[4].0 + 1);
+    store.propose(lost(&store, [ids[2], created_later]).encode()).unwrap();
+    let lineage = store.node.reader.lineage();
+    for id in ids.iter().copied().chain([created_later]) {
+        assert_eq!(lineage.moved_id(id).is_some(), [ids[2], created_later].contains(&id), "{id}");
+    }
+}
+
+/// Recovers both shards of a split that is the last entry of `node`.
+fn recover_both(disk: &MemoryDisk, node: &Node) {
+    let shards = [SHARD, NEW].map(|shard| ConfirmedShard { shard, last: (node.term, node.index) });
+    recover(&disk.dyn_disk(), &shards, options().level_max, decode_change).unwrap();
+}
+
+#[test]
+fn a_recovery_includes_the_shard_of_an_unstored_split() {
+    let mut store = filled(13);
+    split(&mut store);
+    let disk = store.disk.after_crash_as(CrashStyle::Kept, 0);
+    recover_both(&disk, &store.node);
+    let restarted = restart(&disk);
+    check(&restarted, &store.expected, 13);
+    let voters = restarted.shards.iter().map(|shard| shard.reader.membership().voters().len());
+    assert_eq!(Vec::from_iter(voters), [1, 1]);
+}
+
+#[test]
+fn the_replica_of_a_lost_split_serves_only_after_its_own_recovery() {
     let mut store = filled(10);
-    let lost = SplitOrder { was_lost: true, members: Vec::new(), ..order(&store.node.reader, NEW) };
-    assert_eq!(outcome(&mut store.node, lost.encode()), Outcome::ShardSplit);
+    let order = lost(&store, []);
+    assert_eq!(outcome(&mut store.node, order.encode()), Outcome::ShardSplit);
     assert_eq!(store.node.reader.lineage().running_split(), None);
-    let restarted = restart(&store.disk.after_crash_as(CrashStyle::Kept, 0));
-    check(&restarted, &store.expected, 10);
-    let marker = restarted.rejoin_markers.superseded().get(NEW, formed().replica).unwrap();
-    assert_eq!(marker, Some(Supersession::Recovered));
+    let disk = store.disk.after_crash_as(CrashStyle::Kept, 0);
+    let marker = || {
+        let restarted = restart(&disk);
+        check(&restarted, &store.expected, 10);
+        restarted.rejoin_markers.superseded().get(NEW, formed().replica).unwrap()
+    };
+    assert_eq!(marker(), Some(Supersession::LostSplit));
+    recover_both(&disk, &store.node);
+    assert_eq!(marker(), None);
 }

@@ -68,7 +68,7 @@ impl AdminService {
             last_hash: hashes.last,
             roots: self.parts.addresses.cluster().current().shard_count(),
             members: leader.check_split(request).await?,
-            was_lost: false,
+            lost_ids: None,
         };
         match leader.group.run(order.encode()).await {
             Ok(Outcome::ShardSplit) => {}

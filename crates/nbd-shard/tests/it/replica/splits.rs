@@ -23,7 +23,7 @@ fn splittable() -> (Cluster, Bytes) {
         last_hash: u64::MAX,
         roots: 1.try_into().unwrap(),
         members,
-        was_lost: false,
+        lost_ids: None,
     };
     (cluster, order.encode())
 }

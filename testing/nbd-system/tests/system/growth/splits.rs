@@ -220,6 +220,10 @@ mod long {
         cluster.at_mut(c).start();
         cluster.wait_until_equal();
 
+        // The new shard gets ids that the copy has never seen.
+        (0..6).for_each(|number| {
+            drop(Snapshots::of(&cluster).create(&format!("volume-{number}"), "later"))
+        });
         split(&operator, 1);
         operator.run("shard add 2 d --wait", 0);
         for node in ["a", "b", "c"] {
@@ -239,6 +243,7 @@ mod long {
         verify(&balancer, &contents);
         assert_eq!(items(&operator, "volumes").len(), 12);
         assert_eq!(shard_of(&operator, &moved), 2);
+        operator.run("shard add 1 d --wait", 0);
 
         cluster.at_mut(c).kill_9();
         let saved = cluster.directory().join("saved.img");
