@@ -7,9 +7,10 @@
 //! The encoding is empty for a root that was never split. Integers are little-endian.
 //!
 //! ```text
-//! | N u32 | is splitting u8 | is root u8 | unless root: origin, last hash u64, ids |
+//! | N u32 | is splitting u8 | is root u8 | unless root: origin, ids |
 //! then each split, oldest first: | origin | index u64 | ids |
-//! origin: | shard u32 | parent u32 | root u32 | first hash u64 |      ids: see `id_ranges`
+//! origin: | shard u32 | parent u32 | root u32 | first hash u64 | last hash u64 |
+//! ids: see `id_ranges`
 //! ```
 
 use std::num::NonZeroU32;
@@ -33,6 +34,8 @@ pub struct ShardOrigin {
     pub root: ShardId,
     /// The lowest hash of the new shard. It never changes.
     pub first_hash: u64,
+    /// Its highest hash, until it splits itself.
+    pub last_hash: u64,
 }
 
 /// The names that a shard owns.
@@ -61,7 +64,6 @@ pub struct Split {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Birth {
     origin: ShardOrigin,
-    last_hash: u64,
     ids: IdRanges,
 }
 
@@ -78,7 +80,7 @@ pub struct Lineage {
 
 impl ShardOrigin {
     /// The length of [`Self::to_bytes`].
-    pub const BYTES: usize = 20;
+    pub const BYTES: usize = 28;
 
     /// The encoding, for messages.
     #[must_use]
@@ -97,17 +99,20 @@ impl ShardOrigin {
     /// Whether a split can have this result.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.root <= self.parent && self.parent < self.shard && self.first_hash > 0
+        self.root <= self.parent
+            && self.parent < self.shard
+            && (1..=self.last_hash).contains(&self.first_hash)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.extend([self.shard, self.parent, self.root].iter().flat_map(|it| it.0.to_le_bytes()));
-        out.extend(self.first_hash.to_le_bytes());
+        out.extend([self.first_hash, self.last_hash].iter().flat_map(|hash| hash.to_le_bytes()));
     }
 
     pub(crate) fn decode(rest: &mut Input<'_>) -> Option<Self> {
         let [shard, parent, root] = [rest.u32()?, rest.u32()?, rest.u32()?].map(ShardId);
-        Some(Self { shard, parent, root, first_hash: rest.u64()? }).filter(Self::is_valid)
+        let (first_hash, last_hash) = (rest.u64()?, rest.u64()?);
+        Some(Self { shard, parent, root, first_hash, last_hash }).filter(Self::is_valid)
     }
 }
 
@@ -211,11 +216,10 @@ impl Lineage {
         found.filter(|_| self.hashes_at_birth(shard).contains(name, roots))
     }
 
-    /// Records a split, and returns the lineage of the new shard. The split's first hash must be
-    /// within [`Self::hashes`], above the first one.
+    /// Records a split, and returns the lineage of the new shard. It must take an upper part of
+    /// [`Self::hashes`].
     pub fn split(&mut self, split: Split, roots: NonZeroU32) -> Self {
-        let last_hash = self.hashes(split.origin.parent).last;
-        let birth = Birth { origin: split.origin, last_hash, ids: split.ids.clone() };
+        let birth = Birth { origin: split.origin, ids: split.ids.clone() };
         self.splits.push(split);
         (self.roots, self.is_splitting) = (Some(roots), true);
         Self { roots: self.roots, birth: Some(birth), ..Self::default() }
@@ -232,11 +236,11 @@ impl Lineage {
         let Some(roots) = self.roots else { return Vec::new() };
         let mut out = roots.get().to_le_bytes().to_vec();
         out.extend([self.is_splitting, self.birth.is_none()].map(u8::from));
-        let birth = self.birth.iter().map(|it| (it.origin, it.last_hash, &it.ids));
-        let splits = self.splits.iter().map(|it| (it.origin, it.index.0, &it.ids));
-        for (origin, number, ids) in birth.chain(splits) {
+        let birth = self.birth.iter().map(|it| (it.origin, None, &it.ids));
+        let splits = self.splits.iter().map(|it| (it.origin, Some(it.index.0), &it.ids));
+        for (origin, index, ids) in birth.chain(splits) {
             origin.encode(&mut out);
-            out.extend(number.to_le_bytes());
+            out.extend(index.into_iter().flat_map(u64::to_le_bytes));
             ids.encode(&mut out);
         }
         out
@@ -253,26 +257,23 @@ impl Lineage {
         let (is_splitting, is_root) = (rest.u8()? != 0, rest.u8()? != 0);
         let mut lineage = Self { roots: Some(roots), is_splitting, ..Self::default() };
         while !rest.0.is_empty() {
-            let (origin, number) = (ShardOrigin::decode(rest)?, rest.u64()?);
-            let ids = IdRanges::decode(rest)?;
+            let origin = ShardOrigin::decode(rest)?;
             if !is_root && lineage.birth.is_none() {
-                lineage.birth = Some(Birth { origin, last_hash: number, ids });
+                lineage.birth = Some(Birth { origin, ids: IdRanges::decode(rest)? });
                 continue;
             }
+            let split =
+                Split { origin, index: LogIndex(rest.u64()?), ids: IdRanges::decode(rest)? };
             let own = lineage.hashes(origin.parent);
             let is_inside = own.first < origin.first_hash && own.overlaps(&origin.into());
-            lineage.splits.push(is_inside.then_some(Split {
-                origin,
-                index: LogIndex(number),
-                ids,
-            })?);
+            lineage.splits.push(is_inside.then_some(split)?);
         }
         (lineage.encode() == bytes).then_some(lineage)
     }
 
     fn hashes_at_birth(&self, shard: ShardId) -> HashRange {
         match &self.birth {
-            Some(birth) => HashRange { last: birth.last_hash, ..birth.origin.into() },
+            Some(birth) => HashRange { last: birth.origin.last_hash, ..birth.origin.into() },
             None => HashRange { root: shard, first: 0, last: u64::MAX },
         }
     }
@@ -298,7 +299,8 @@ mod tests {
             [(1, 2, 2, [2, 4]), (2, 3, 3, [4, 4]), (1, 5, 1, [3, 7])]
         {
             let (shard, parent) = (ShardId(shard), ShardId(parent));
-            let origin = ShardOrigin { shard, parent, root: ShardId(1), first_hash: quarter << 62 };
+            let (first_hash, last_hash) = (quarter << 62, all[&parent].hashes(parent).last);
+            let origin = ShardOrigin { shard, parent, root: ShardId(1), first_hash, last_hash };
             let split =
                 Split { origin, index: LogIndex(9), ids: ids.map(id).into_iter().collect() };
             let child = all.get_mut(&parent).unwrap().split(split, ROOTS);
@@ -320,6 +322,18 @@ mod tests {
             let owners = all.iter().filter(|(id, it)| it.hashes(**id).contains(&name, ROOTS));
             assert_eq!(owners.map(|(id, _)| *id).collect::<Vec<_>>(), [shard]);
             assert_eq!(map.shard_of(name.as_bytes()), shard);
+        }
+    }
+
+    #[test]
+    fn a_map_that_lacks_an_earlier_split_still_leads_to_the_owner() {
+        let (all, mut map) =
+            (shards(), ShardMap::new(vec![vec!["a".parse().unwrap()]; 2]).unwrap());
+        map.add_split(all[&ShardId(5)].origin().unwrap());
+        for name in (0..200).map(|number| format!("volume-{number}")) {
+            let shard = map.shard_of(name.as_bytes());
+            let is_owner = all[&shard].hashes(shard).contains(&name, ROOTS);
+            assert!(is_owner || all[&shard].moved_name(&name).is_some(), "{name}");
         }
     }
 

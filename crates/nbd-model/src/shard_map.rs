@@ -138,7 +138,9 @@ impl ShardMap {
     pub fn shard_of(&self, export_name: &[u8]) -> ShardId {
         let hash = name_hash(export_name);
         let root = root_of(hash, self.count);
-        self.by_hash.range((root, 0)..=(root, hash)).next_back().map_or(root, |(_, shard)| *shard)
+        // The nearest shard below the hash ends before it, if the owner's split is unknown.
+        let mut below = self.by_hash.range((root, 0)..=(root, hash)).map(|(_, shard)| *shard);
+        below.rfind(|shard| hash <= self.origins[shard].last_hash).unwrap_or(root)
     }
 }
 

@@ -31,7 +31,7 @@
 //! | 4 Status | | query | offset u64, length u64, maximum extents u32 |
 //! | 5 Trace | | seq or query | id of the trace u128, id of the parent span u64 |
 //! | 6 `AskCredit` | | | requests u64, bytes u64 |
-//! | 16 `AttachReply` | see [`AttachReply`] | | after a split: new shard u32, parent u32, root u32, first hash u64 |
+//! | 16 `AttachReply` | see [`AttachReply`] | | after a split: the new shard, as an encoded `ShardOrigin` |
 //! | 17 Applied | 0, or the [rejection](nbd_model::Rejection) | seq | |
 //! | 18 Refused | [`RequestFailure`] | seq | |
 //! | 19 Bytes | 1: in runs | query | bytes; in runs: count u32, that many u32 (top bit: zeroes, not sent), bytes |

@@ -267,7 +267,7 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ListVolumesRequest>,
     ) -> Result<Response<v1::ListVolumesReply>, Status> {
-        let subject = Subject::read();
+        let subject = Subject::list(0);
         at_leader!(self, request, list_volumes, subject, |leader, message, _shard| {
             leader.list(message).await?
         })
@@ -347,7 +347,7 @@ impl Control for ControlService {
         &self,
         request: Request<v1::ListSnapshotsRequest>,
     ) -> Result<Response<v1::ListSnapshotsReply>, Status> {
-        let subject = Subject::read().id(request.get_ref().volume);
+        let subject = Subject::list(request.get_ref().volume);
         at_leader!(self, request, list_snapshots, subject, |leader, message, _shard| {
             leader.list_snapshots(message).await?
         })

@@ -6,11 +6,13 @@ pub struct ShardOrigin {
     pub shard: u32,
     #[prost(uint32, tag = "2")]
     pub parent: u32,
-    /// The shard owns names whose hash has this remainder, from `first_hash` on.
+    /// The shard has received the names whose hash has this remainder, and lies in this range.
     #[prost(uint32, tag = "3")]
     pub root: u32,
     #[prost(uint64, tag = "4")]
     pub first_hash: u64,
+    #[prost(uint64, tag = "5")]
+    pub last_hash: u64,
 }
 /// Status details of a call that was not started. `ConflictDetail` does not use the fields' numbers,
 /// so decoding this message as a `ConflictDetail` yields an empty value.
@@ -1650,7 +1652,8 @@ pub struct ShardTarget {
     #[prost(uint64, tag = "3")]
     pub volume: u64,
     /// Set in calls that list the whole shard: how many shards the caller knows that were split from
-    /// this one. If there are more, the shard names the next one, and the caller starts over.
+    /// this one. If there are more, the shard names the next one, and the caller starts over. A
+    /// caller that knows that one has missed an earlier one, and counts down.
     #[prost(uint32, optional, tag = "4")]
     pub splits_known: ::core::option::Option<u32>,
 }

@@ -38,13 +38,19 @@ pub fn moved_to(status: &Status) -> Option<ShardOrigin> {
 #[must_use]
 pub fn origin_from_wire(wire: v1::ShardOrigin) -> Option<ShardOrigin> {
     let [shard, parent, root] = [wire.shard, wire.parent, wire.root].map(ShardId);
-    Some(ShardOrigin { shard, parent, root, first_hash: wire.first_hash })
-        .filter(ShardOrigin::is_valid)
+    Some(ShardOrigin {
+        shard,
+        parent,
+        root,
+        first_hash: wire.first_hash,
+        last_hash: wire.last_hash,
+    })
+    .filter(ShardOrigin::is_valid)
 }
 
 impl From<ShardOrigin> for v1::ShardOrigin {
-    fn from(ShardOrigin { shard, parent, root, first_hash }: ShardOrigin) -> Self {
-        Self { shard: shard.0, parent: parent.0, root: root.0, first_hash }
+    fn from(ShardOrigin { shard, parent, root, first_hash, last_hash }: ShardOrigin) -> Self {
+        Self { shard: shard.0, parent: parent.0, root: root.0, first_hash, last_hash }
     }
 }
 

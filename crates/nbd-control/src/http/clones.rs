@@ -16,7 +16,7 @@ use super::problem::ErrorResponse;
 use super::scope::Scope;
 use super::volumes::{find, id_of, id_text, incomplete, view};
 use super::{Deadline, now_ms, percent_encode, redirects, with_location};
-use crate::cluster::CallError;
+use crate::cluster::{CallError, Conflict};
 use crate::operations::flatten;
 
 /// The maximum length of `VOLUME@SNAPSHOT`.
@@ -52,9 +52,13 @@ pub(super) async fn create(
         now_ms,
         ..Default::default()
     };
-    let deadline = api.deadline();
+    let (deadline, mut may_be_retry) = (api.deadline(), true);
+    let mut stand_in = None;
     loop {
-        let Export { shard, volume, snapshot } = find_source(api, &request, deadline).await?;
+        let Export { shard, volume, snapshot } = match stand_in.take() {
+            Some(holder) => holder,
+            None => find_source(api, &request, deadline).await?,
+        };
         if snapshot.as_deref() == Some("") {
             return Err(ErrorResponse::invalid("/source", "has no snapshot name after the @"));
         }
@@ -64,6 +68,14 @@ pub(super) async fn create(
         match redirects::create_clone(api, route, &request, deadline).await {
             // The source or the name has moved, so the need for a redirect may have changed.
             Err(CallError::Split { .. }) if !deadline.left().is_zero() => {}
+            // A split can have taken a flattened clone, with its key, away from its source.
+            Err(taken @ CallError::Conflict { conflict: Conflict::VolumeExists, .. })
+                if std::mem::take(&mut may_be_retry) =>
+            {
+                let holder = redirects::holder(api, &request.name, deadline).await?;
+                let (shard, volume) = holder.filter(|(other, _)| *other != shard).ok_or(taken)?;
+                stand_in = Some(Export { shard, volume, snapshot: None });
+            }
             created => return Ok((shard, created?)),
         }
     }

@@ -59,7 +59,8 @@ mod tests {
     /// Shard 3 comes from shard 0, and does not answer.
     fn silent_child(splitting_into: Option<u32>, age: Duration) -> Overview {
         let (parent, shard) = (ShardId(0), ShardId(3));
-        let origin = ShardOrigin { shard, parent, root: parent, first_hash: 1 };
+        let origin =
+            ShardOrigin { shard, parent, root: parent, first_hash: 1, last_hash: u64::MAX };
         let reply = v1::GetShardReply { splitting_into, ..Default::default() };
         let silence = CallError::Unavailable { shard, reason: "not hosted".to_owned() };
         Overview {

@@ -359,7 +359,7 @@ impl World {
     pub(crate) fn list_split(&mut self, number: usize) {
         let shard = shard_id(*self.shards[number].splits.last().unwrap());
         let (parent, root) = (shard_id(number), ShardId(0));
-        self.map.add_split(ShardOrigin { shard, parent, root, first_hash: 1 });
+        self.map.add_split(ShardOrigin { shard, parent, root, first_hash: 1, last_hash: 1 });
     }
 
     pub(crate) fn listed_splits(&self, shard: ShardId) -> usize {

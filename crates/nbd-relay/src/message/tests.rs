@@ -16,7 +16,13 @@ fn wire(put: impl FnOnce(&mut BytesMut) -> Option<Bytes>) -> Vec<u8> {
 }
 
 fn split_of_shard_1(new: u32) -> ShardOrigin {
-    ShardOrigin { shard: ShardId(new), parent: ShardId(1), root: ShardId(0), first_hash: 1 << 63 }
+    ShardOrigin {
+        shard: ShardId(new),
+        parent: ShardId(1),
+        root: ShardId(0),
+        first_hash: 1 << 63,
+        last_hash: u64::MAX,
+    }
 }
 
 #[test]

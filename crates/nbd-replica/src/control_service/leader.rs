@@ -478,7 +478,11 @@ impl ControlLeader<'_> {
                 info!(%session, "ended a session");
                 if let Some(volume) = volume.filter(|_| !request.keeps_right) {
                     let report = WriterReport { volume, session, has_left: true };
-                    self.shard.report_writer(report).await.map_err(|error| run_error(&error))?;
+                    match self.shard.report_writer(report).await {
+                        // The session has ended. The new shard frees the right after its timeout.
+                        Ok(_) | Err(RunError::Moved(_)) => {}
+                        Err(error) => return Err(run_error(&error)),
+                    }
                 }
                 Ok(())
             }

@@ -8,6 +8,8 @@ use nbd_rpc::v1::NotBegun;
 use nbd_rpc::{is_refusal, moved, not_begun, v1};
 use tonic::{Code, Status};
 
+use super::leader::refused;
+
 /// What a call is about. Its target can add to this.
 #[derive(Debug, Default)]
 pub(super) struct Subject {
@@ -16,6 +18,8 @@ pub(super) struct Subject {
     splits_known: Option<u32>,
     /// Whether a reply counts for nothing once the subject has moved.
     is_read: bool,
+    /// Whether the call is a list. An earlier release would miss the new shards.
+    is_list: bool,
 }
 
 impl Subject {
@@ -26,6 +30,11 @@ impl Subject {
 
     pub(super) fn read() -> Self {
         Self { is_read: true, ..Self::default() }
+    }
+
+    /// Lists the whole shard, unless `id` is set.
+    pub(super) fn list(id: u64) -> Self {
+        Self { is_list: true, ..Self::read().id(id) }
     }
 
     /// An empty name is none.
@@ -66,7 +75,12 @@ impl Subject {
         if let Some(origin) = self.moved_to(lineage).filter(|_| had_no_effect) {
             return Err(moved(origin));
         }
-        // A caller that has missed an earlier split of the parent asks this shard for those names.
+        let is_old_list = self.is_list && self.id.is_none() && self.splits_known.is_none();
+        if is_old_list && !lineage.splits().is_empty() {
+            let text = format!("shard {shard} was split: upgrade the control API");
+            return Err(refused(v1::Conflict::UpgradeRequired, None, 0, &text));
+        }
+        // No caller with the original list of shards asks for such a name.
         let is_foreign = |(name, roots)| !lineage.hashes(shard).contains(name, roots);
         let is_foreign = self.name.as_deref().zip(lineage.roots()).is_some_and(is_foreign);
         result.map_err(|it| if is_foreign && it.code() == Code::NotFound { not_mine() } else { it })
@@ -96,8 +110,13 @@ mod tests {
     use super::*;
 
     const OLD: ShardId = ShardId(0);
-    const NEW: ShardOrigin =
-        ShardOrigin { shard: ShardId(4), parent: OLD, root: OLD, first_hash: 1 << 63 };
+    const NEW: ShardOrigin = ShardOrigin {
+        shard: ShardId(4),
+        parent: OLD,
+        root: OLD,
+        first_hash: 1 << 63,
+        last_hash: u64::MAX,
+    };
 
     /// The lineages of both shards, after the id 7 has moved.
     fn lineages() -> (Lineage, Lineage) {

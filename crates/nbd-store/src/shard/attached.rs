@@ -40,6 +40,9 @@ impl ShardReader {
         state.replica.is_some_and(|me| members.membership.is_voter(me))
             && members.level >= FormatLevel::SNAPSHOTS
             && !state.metadata.volumes.has_at_names()
+&& !state.metadata.redirects.has_at_names()
+// Such a name may have moved, and callers may not know yet.
+&& members.lineage.running_split().is_none()
     }
 
     /// The name under which clients attach the volume or snapshot `id`.

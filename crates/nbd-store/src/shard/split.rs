@@ -45,7 +45,8 @@ impl ShardState {
         let range = metadata.members.lineage.hashes(parent);
         let SplitOrder { shard, first_hash, roots, .. } = *order;
         let was_lost = order.lost_ids.is_some();
-        let origin = ShardOrigin { shard, parent, root: range.root, first_hash };
+        let origin =
+            ShardOrigin { shard, parent, root: range.root, first_hash, last_hash: range.last };
         metadata.check_order(order, origin, range)?;
 
         let families = metadata.kinship().families().into_iter();
@@ -124,7 +125,6 @@ impl Metadata {
         }
         let is_valid = origin.is_valid()
             && range.first < origin.first_hash
-            && origin.first_hash <= range.last
             && range.root.0 < order.roots.get()
             && order.roots.get() <= origin.shard.0
             && lineage.roots().is_none_or(|roots| roots == order.roots)

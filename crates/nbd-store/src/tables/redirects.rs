@@ -23,6 +23,8 @@ pub(crate) type RedirectChanges = BTreeMap<Arc<str>, Option<Redirect>>;
 pub(crate) struct Redirects {
     by_name: BTreeMap<Arc<str>, Redirect>,
     changes: RedirectChanges,
+    /// The number of names with `@`. Only a split creates such a redirect.
+    at_names: usize,
 }
 
 /// Encodes the body of a record without its seal.
@@ -63,6 +65,10 @@ impl Redirects {
         self.by_name.is_empty()
     }
 
+    pub(crate) const fn has_at_names(&self) -> bool {
+        self.at_names > 0
+    }
+
     /// The redirects whose names follow `name`, in order. All names follow the empty one.
     pub(crate) fn after(&self, name: &str) -> impl Iterator<Item = Redirect> {
         let rows = self.by_name.range::<str, _>((Bound::Excluded(name), Bound::Unbounded));
@@ -72,16 +78,20 @@ impl Redirects {
     /// Adds a checkpointed redirect. Returns `false` if its name is a duplicate.
     #[must_use]
     pub(crate) fn load(&mut self, redirect: Redirect) -> bool {
-        self.by_name.insert(Arc::clone(&redirect.name), redirect).is_none()
+        let has_at = redirect.name.contains('@');
+        let is_new = self.by_name.insert(Arc::clone(&redirect.name), redirect).is_none();
+        self.at_names += usize::from(is_new && has_at);
+        is_new
     }
 
     pub(crate) fn insert(&mut self, redirect: Redirect) {
         self.changes.insert(Arc::clone(&redirect.name), Some(redirect.clone()));
-        self.by_name.insert(Arc::clone(&redirect.name), redirect);
+        _ = self.load(redirect);
     }
 
     pub(crate) fn remove(&mut self, name: &str) {
         if let Some((name, _)) = self.by_name.remove_entry(name) {
+            self.at_names -= usize::from(name.contains('@'));
             self.changes.insert(name, None);
         }
     }

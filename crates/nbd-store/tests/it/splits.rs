@@ -361,6 +361,28 @@ fn a_repeated_split_gives_away_the_ids_of_the_real_one() {
     }
 }
 
+#[test]
+fn an_old_name_with_an_at_sign_is_still_looked_up_after_its_volume_has_moved() {
+    let disk = MemoryDisk::new(14);
+    let mut node = Node::open(&disk).unwrap();
+    node.checkpointer.form(SHARD, &formation(3)).unwrap();
+    node.propose(Bytes::new()).unwrap();
+    let mut store = Store::on(disk, node);
+    let mut old = (0..).map(|number| format!("old@{number}"));
+    let name = old.find(|name| nbd_model::shard_of(name.as_bytes(), ROOTS) == SHARD).unwrap();
+    store.add_volume(&name);
+    let members = Vec::from_iter(store.node.reader.membership().all());
+    while store.node.reader.format_level() < FormatLevel::GROWTH {
+        let next = store.node.reader.format_level().next();
+        store.node.checkpointer.prepare(next).unwrap();
+        store.propose(nbd_model::encode_set_format_level(next, &members)).unwrap();
+    }
+    let order = SplitOrder { first_hash: u64::MAX, ..lost(&store, [store.volume(1)]) };
+    store.propose(order.encode()).unwrap();
+    assert!(store.node.reader.redirect(&name).is_some());
+    assert!(!store.node.reader.excludes_at_names());
+}
+
 /// Recovers both shards of a split that is the last entry of `node`.
 fn recover_both(disk: &MemoryDisk, node: &Node) {
     let shards = [SHARD, NEW].map(|shard| ConfirmedShard { shard, last: (node.term, node.index) });

@@ -116,11 +116,11 @@ pub(super) async fn shards(
     given: Params,
 ) -> Answer {
     let mut overview = survey(&api).await;
-    let pages = overview.shards.keys().last().map_or(0, |last| last.0 as usize / PAGE_ROWS) + 1;
+    let pages = overview.shards.len().div_ceil(PAGE_ROWS).max(1);
     let page = given.one("page").unwrap_or("0").parse().ok().filter(|page| *page < pages);
     let page: usize = page.ok_or_else(|| ErrorResponse::not_found("there is no such page"))?;
     let frame = with_health(frame, &api, &overview);
-    overview.shards.retain(|shard, _| shard.0 as usize / PAGE_ROWS == page);
+    overview.shards = overview.shards.into_iter().skip(page * PAGE_ROWS).take(PAGE_ROWS).collect();
     let (health, shards) = (overview.health().shards, answering(&overview));
     Ok(html(&ShardsPage { frame, page, has_more: page + 1 < pages, health, shards }))
 }

@@ -43,7 +43,8 @@ impl ClusterState {
         let (shard, parent) = (ShardId(new), ShardId(parent));
         let range = old.lineage.hashes(parent);
         let first_hash = range.first.midpoint(range.last);
-        let origin = ShardOrigin { shard, parent, root: range.root, first_hash };
+        let origin =
+            ShardOrigin { shard, parent, root: range.root, first_hash, last_hash: range.last };
         let is_upper = |name: &String| name_hash(name.as_bytes()) >= first_hash;
         let moves = |name: &String| is_upper(name) || strays.contains(&name.as_str());
         let mut child = Shard {

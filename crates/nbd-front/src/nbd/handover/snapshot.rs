@@ -186,7 +186,7 @@ mod tests {
         sent.negotiated.export.read_only = true;
         sent.negotiated.export.name = "n".repeat(EXPORT_NAME_BYTES_MAX).parse().unwrap();
         let [shard, parent, root] = [4, 1, 1].map(ShardId);
-        sent.origin = Some(ShardOrigin { shard, parent, root, first_hash: 7 });
+        sent.origin = Some(ShardOrigin { shard, parent, root, first_hash: 7, last_hash: 9 });
         sent.input = vec![1; UNREAD_BYTES_MAX].into();
         let bytes = sent.encode();
         assert_eq!(bytes.len(), SESSION_SNAPSHOT_BYTES_MAX);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nbd_model::cluster_map::NODE_REPLICAS_MAX;
 use nbd_model::command::SplitOrder;
-use nbd_model::{Outcome, Rejection, ReplicaId, ReplicaInfo, ShardId, ShardOrigin};
+use nbd_model::{FormatLevel, Outcome, Rejection, ReplicaId, ReplicaInfo, ShardId, ShardOrigin};
 use nbd_rpc::{v1, with_timeout};
 use nbd_service::tasks::TaskSet;
 use nbd_service::workers::run_blocking;
@@ -38,6 +38,13 @@ impl AdminService {
         if self.followed_map().is_none() {
             let text = "placement is manual: run `nbdctl cluster set --placement auto` first";
             return Err(refused(shard, text));
+        }
+        let attached = &self.hosted(shard)?.hosted.attached;
+        if let Some((name, _)) = attached.front_ends_below(FormatLevel::GROWTH).pop_first() {
+            return Err(refused(
+                shard,
+                format!("front end {name} cannot follow a split: upgrade it"),
+            ));
         }
         leader.wait_for_proposals().await?;
         leader.check_split(request).await?;
@@ -77,7 +84,8 @@ impl AdminService {
             Err(error) => return Err(Status::unavailable(error.to_string())),
         }
         info!(%shard, new = %order.shard, first_hash, "shard split");
-        Ok(Some(ShardOrigin { shard: order.shard, parent: shard, root: hashes.root, first_hash }))
+        let (root, last_hash) = (hashes.root, hashes.last);
+        Ok(Some(ShardOrigin { shard: order.shard, parent: shard, root, first_hash, last_hash }))
     }
 
     /// The other end of [`Self::prepare_voters`].

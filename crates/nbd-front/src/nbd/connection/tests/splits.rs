@@ -6,7 +6,13 @@ use super::*;
 use crate::nbd::look_up::{Lookup, look_up};
 
 fn child(shard: u32, first_hash: u64) -> ShardOrigin {
-    ShardOrigin { shard: ShardId(shard), parent: SHARD, root: SHARD, first_hash }
+    ShardOrigin {
+        shard: ShardId(shard),
+        parent: SHARD,
+        root: SHARD,
+        first_hash,
+        last_hash: u64::MAX,
+    }
 }
 
 /// A node that has no replica of a new shard until the test adds one.

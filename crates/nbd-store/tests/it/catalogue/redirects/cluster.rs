@@ -171,7 +171,7 @@ impl Cluster {
         let shard = ShardId(self.readers().len().try_into().unwrap());
         let (last_hash, members) = (range.last, Vec::new());
         let order =
-            SplitOrder { shard, first_hash, last_hash, roots: ROOTS, members, was_lost: false };
+            SplitOrder { shard, first_hash, last_hash, roots: ROOTS, members, lost_ids: None };
         match self.apply(parent, order.encode()) {
             Outcome::Rejected(Rejection::Unsettled) => return,
             outcome => assert_eq!(outcome, Outcome::ShardSplit),
