@@ -26,10 +26,9 @@ use nbd_model::ShardId;
 use nbd_rpc::{Channels, IdSearch, KnownCluster, Security, ShardCountCheck, v1};
 use nbd_service::{ClusterConfig, LiveCluster};
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 pub(crate) use self::error::{CallError, Conflict};
-pub(crate) use self::splits::{AllShards, Route};
+pub(crate) use self::splits::{AllShards, NewShard, Route};
 
 /// A client for all shards, with a cache of their addresses. Clones share their state.
 #[derive(Debug, Clone)]
@@ -46,8 +45,8 @@ struct Inner {
     id_search: IdSearch,
     /// A leaf lock, never held across I/O.
     discovered: Mutex<HashMap<ShardId, ShardContacts>>,
-    /// When this process learned of each shard that a split has created. A leaf lock.
-    known_since: Mutex<HashMap<ShardId, Instant>>,
+    /// A leaf lock.
+    sightings: Mutex<splits::Sightings>,
 }
 
 /// The addresses discovered from a shard's replies.
@@ -70,9 +69,9 @@ impl Cluster {
         live.set_id_source(Box::new(move || in_use.id()));
         let id_search =
             IdSearch::following(known, Box::new(move || nodes.current().grpc_addresses()));
-        let known_since = Mutex::default();
+        let sightings = Mutex::default();
         let inner =
-            Inner { live, deadline, channels, shard_count, id_search, discovered, known_since };
+            Inner { live, deadline, channels, shard_count, id_search, discovered, sightings };
         Self { inner: Arc::new(inner) }
     }
 
@@ -106,11 +105,11 @@ impl Cluster {
     pub(crate) async fn follow_reloads(self) {
         let mut live = self.inner.live.clone();
         loop {
+            // The age of a new shard counts from the map's arrival, and not from the next request.
+            self.new_shards();
             let config = live.changed().await;
             self.inner.shard_count.set_nodes(config.grpc_addresses());
             self.inner.discovered.lock().clear();
-            // The age of a new shard counts from now, and not from the next request.
-            self.new_shards();
         }
     }
 

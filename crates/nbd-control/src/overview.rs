@@ -18,7 +18,7 @@ use nbd_api::{
     ClusterHealth, HealthStatus, Member, MemberRole, Node, NodeShard, NodeState, Plan, Resync,
     Shard, ShardHealth,
 };
-use nbd_model::{ClusterMap, ShardId, ShardOrigin};
+use nbd_model::{ClusterMap, ShardId};
 use nbd_rpc::v1;
 use nbd_rpc::v1::status_reply::Role;
 use nbd_service::panics::contained;
@@ -27,7 +27,7 @@ use nbd_service::trace::in_current_trace;
 
 use self::warnings::clocks::{ClockOffset, RoundTrip};
 use self::warnings::configuration::OwnConfiguration;
-use crate::cluster::{CallError, Cluster};
+use crate::cluster::{CallError, Cluster, NewShard};
 use crate::limits::{QUICK_NODE_DEADLINE, SHARDS_AT_ONCE};
 
 /// A snapshot of the status of shards and nodes.
@@ -41,8 +41,7 @@ pub(crate) struct Overview {
     pub(crate) configured: BTreeMap<ShardId, Vec<String>>,
     /// Whether all shards were queried.
     pub(crate) is_whole: bool,
-    /// See [`Cluster::new_shards`].
-    pub(crate) new_shards: BTreeMap<ShardId, (ShardOrigin, Duration)>,
+    pub(crate) new_shards: BTreeMap<ShardId, NewShard>,
     pub(crate) map: Option<Arc<ClusterMap>>,
     /// `None` unless the planner was asked, and has answered.
     pub(crate) plan: Option<Plan>,
@@ -258,7 +257,7 @@ impl Overview {
         let reason = self.degraded_reason(shard, &members).filter(|_| !self.is_starting(shard));
         Shard {
             shard: shard.0,
-            parent: self.new_shards.get(&shard).map(|(origin, _)| origin.parent.0),
+            parent: self.new_shards.get(&shard).map(|new| new.parent.0),
             health: if reason.is_some() { HealthStatus::Degraded } else { HealthStatus::Ok },
             reason,
             leader: leader(reply),
@@ -297,7 +296,7 @@ impl Overview {
     pub(crate) fn health(&self) -> ClusterHealth {
         let down_nodes = |shard| self.down_nodes(shard).into_iter().map(str::to_owned).collect();
         let shards = self.shards.iter().map(|(shard, reply)| match reply {
-            _ if self.is_starting(*shard) => splits::starting(*shard),
+            Err(_) if self.is_starting(*shard) => splits::starting(*shard),
             Ok(reply) => {
                 let Shard { shard, health, reason, members, .. } = self.view(*shard, reply);
                 let spare = majority::spare_voters(&members);

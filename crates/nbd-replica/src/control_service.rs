@@ -45,7 +45,6 @@ use crate::members::admin_service::{AdminService, find_leader};
 use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
 use crate::members::new_shard::RAISE_MAX;
-use crate::members::splits::missing_split;
 use crate::registry::{HostedReplica, Replicas};
 use crate::sessions::hosted::HostedShard;
 
@@ -114,7 +113,7 @@ impl ControlService {
         let shard = self.parts.shards.get(id).ok_or(CallRefusal::Shard(id))?;
         let leader = find_leader(&shard.hosted.group).await?;
         if leader.local {
-            if missing_split(&self.parts.cluster, shard.hosted.group.reader()).is_some() {
+            if shard.hosted.lacks_split() {
                 let text = format!("shard {id} has yet to apply a split: ask again");
                 return Err(not_begun(NotBegun::NoLeader, text));
             }

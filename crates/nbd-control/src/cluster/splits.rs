@@ -3,7 +3,7 @@
 //! A shard that has given something away names the new shard. A call about one volume goes on to
 //! that shard. A request about all shards starts over, so that no item is missing or listed twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +29,23 @@ pub(crate) struct Route {
     /// If set, the call follows nothing, and a split fails it with [`CallError::Split`].
     among: Option<AllShards>,
     pub(super) splits_known: Option<u32>,
+}
+
+/// A shard that a split has created.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NewShard {
+    pub(crate) parent: ShardId,
+    /// For how long this process has known the shard.
+    pub(crate) age: Duration,
+    /// An earlier map of this process lacked the shard, so `age` is about that of the split.
+    pub(crate) is_witnessed: bool,
+}
+
+/// When this process learned of each [`NewShard`], and whether it had a map before.
+#[derive(Debug, Default)]
+pub(super) struct Sightings {
+    first: HashMap<ShardId, (Instant, bool)>,
+    has_map: bool,
 }
 
 impl From<ShardId> for Route {
@@ -74,6 +91,11 @@ impl AllShards {
     pub(crate) fn descends_from(&self, shard: ShardId, ancestor: ShardId) -> bool {
         let parent = |shard: &ShardId| Some(self.0.shard_map().origins().get(shard)?.parent);
         std::iter::successors(Some(shard), parent).any(|shard| shard == ancestor)
+    }
+
+    /// The first shard from whose splits `shard` comes.
+    pub(crate) fn root_of(&self, shard: ShardId) -> ShardId {
+        self.0.shard_map().origins().get(&shard).map_or(shard, |origin| origin.root)
     }
 
     /// The route of a call that is right only if `shard` has no further split.
@@ -151,14 +173,17 @@ impl Cluster {
         Err(silent.unwrap_or(CallError::NotFound { message, repeated: false }))
     }
 
-    /// The shards that splits have created, and for how long this process has known each.
-    pub(crate) fn new_shards(&self) -> BTreeMap<ShardId, (ShardOrigin, Duration)> {
-        let (config, mut known_since) = (self.config(), self.inner.known_since.lock());
-        let with_age = |origin: &ShardOrigin| {
-            let since = known_since.entry(origin.shard).or_insert_with(Instant::now);
-            (origin.shard, (*origin, since.elapsed()))
+    /// The shards that splits have created.
+    pub(crate) fn new_shards(&self) -> BTreeMap<ShardId, NewShard> {
+        let (has_map, config) = (self.map().is_some(), self.config());
+        let mut sightings = self.inner.sightings.lock();
+        let had_map = std::mem::replace(&mut sightings.has_map, has_map);
+        let describe = |&ShardOrigin { shard, parent, .. }| {
+            let (since, is_witnessed) =
+                *sightings.first.entry(shard).or_insert_with(|| (Instant::now(), had_map));
+            (shard, NewShard { parent, age: since.elapsed(), is_witnessed })
         };
-        config.shard_map().origins().values().map(with_age).collect()
+        config.shard_map().origins().values().map(describe).collect()
     }
 }
 

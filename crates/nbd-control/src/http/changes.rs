@@ -11,6 +11,12 @@ use super::scope::Scope;
 use super::snapshots::{find, own_id};
 use crate::cluster::CallError;
 
+fn in_different_shards() -> ErrorResponse {
+    ErrorResponse::conflict(
+        "the snapshots are in different shards: compare snapshots of one volume or its clones",
+    )
+}
+
 /// List the changed ranges of a snapshot
 ///
 /// The ranges include every byte that differs from the snapshot `since`, and can include more.
@@ -39,18 +45,21 @@ pub(super) async fn list(
     })?;
     let (shard, snapshot) = own_id(&api, &id).await?;
     let since = match params.one("since") {
-        Some(since) => Some(own_id(&api, since).await?.1),
+        Some(since) => Some(own_id(&api, since).await?),
         None => None,
     };
+    let all = api.cluster.shards();
+    if since.is_some_and(|(other, _)| all.root_of(other) != all.root_of(shard)) {
+        return Err(in_different_shards());
+    }
+    let since = since.map(|(_, id)| id);
     let request = v1::ListChangesRequest { target: None, snapshot, since, from };
     let reply = api.cluster.list_changes(shard, api.cluster.deadline(), request).await;
-    // After a split, the ids do not tell whether two snapshots are in one shard.
+    // After a split, the ids no longer show that two snapshots are in one shard.
     if let (Err(CallError::NotFound { .. }), Some(since)) = (&reply, params.one("since"))
         && find(&api, &id).await?.0 != find(&api, since).await?.0
     {
-        return Err(ErrorResponse::conflict(
-            "the snapshots are in different shards: compare snapshots of one volume or its clones",
-        ));
+        return Err(in_different_shards());
     }
     let reply = reply?;
     let ranges =

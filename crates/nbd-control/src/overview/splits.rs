@@ -10,31 +10,26 @@ impl Overview {
     /// Whether a split has only just created `shard`. Its replicas then start one by one, and its
     /// parent shows the health of their nodes.
     pub(super) fn is_starting(&self, shard: ShardId) -> bool {
-        let Some((origin, age)) = self.new_shards.get(&shard) else { return false };
-        let answers = self.shards.get(&shard).is_some_and(Result::is_ok);
-        let parent = self.shards.get(&origin.parent).and_then(|reply| reply.as_ref().ok());
-        // A process that has just started knows no shard for long, so the age alone is too little.
-        let is_announced = parent.is_some_and(|parent| {
-            parent.splitting_into == Some(shard.0)
-                || (answers && self.has_same_nodes(shard, origin.parent))
-        });
-        *age < SHARD_START_MAX && is_announced
-    }
-
-    fn has_same_nodes(&self, one: ShardId, other: ShardId) -> bool {
-        self.configured.get(&one) == self.configured.get(&other)
+        let young = self.new_shards.get(&shard).filter(|new| new.age < SHARD_START_MAX);
+        young.is_some_and(|new| {
+            let parent = self.shards.get(&new.parent).and_then(|reply| reply.as_ref().ok());
+            // The split ends with the first majority, which can be before the last replica starts.
+            let answers = self.shards.get(&shard).is_some_and(Result::is_ok);
+            parent.is_some_and(|it| it.splitting_into == Some(shard.0))
+                || (answers && new.is_witnessed)
+        })
     }
 
     /// The old and the new shard of each split that should have ended.
     pub(super) fn overdue_splits(&self) -> impl Iterator<Item = (ShardId, ShardId)> {
         self.answering().filter_map(|(shard, reply)| {
             let new = ShardId(reply.splitting_into?);
-            (self.new_shards.get(&new)?.1 >= SPLIT_OVERDUE).then_some((shard, new))
+            (self.new_shards.get(&new)?.age >= SPLIT_OVERDUE).then_some((shard, new))
         })
     }
 }
 
-/// The health of a shard that [is starting](Overview::is_starting).
+/// The health of a silent shard that [is starting](Overview::is_starting).
 pub(super) const fn starting(shard: ShardId) -> ShardHealth {
     ShardHealth {
         shard: shard.0,
@@ -50,22 +45,19 @@ pub(super) const fn starting(shard: ShardId) -> ShardHealth {
 mod tests {
     use std::time::Duration;
 
-    use nbd_model::ShardOrigin;
     use nbd_rpc::v1;
 
     use super::*;
-    use crate::cluster::CallError;
+    use crate::cluster::{CallError, NewShard};
 
     /// Shard 3 comes from shard 0, and does not answer.
     fn silent_child(splitting_into: Option<u32>, age: Duration) -> Overview {
         let (parent, shard) = (ShardId(0), ShardId(3));
-        let origin =
-            ShardOrigin { shard, parent, root: parent, first_hash: 1, last_hash: u64::MAX };
         let reply = v1::GetShardReply { splitting_into, ..Default::default() };
         let silence = CallError::Unavailable { shard, reason: "not hosted".to_owned() };
         Overview {
             shards: [(parent, Ok(reply)), (shard, Err(silence))].into(),
-            new_shards: [(shard, (origin, age))].into(),
+            new_shards: [(shard, NewShard { parent, age, is_witnessed: true })].into(),
             ..Overview::default()
         }
     }

@@ -104,10 +104,6 @@ impl ControlLeader<'_> {
         self.shard.group.reader()
     }
 
-    pub(super) fn has_moved(&self, id: VolumeId) -> bool {
-        self.reader().lineage().moved_id(id).is_some()
-    }
-
     pub(super) async fn run(&self, command: Bytes) -> Result<Outcome, Status> {
         self.shard.group.run(command).await.map_err(|error| run_error(&error))
     }
@@ -256,7 +252,7 @@ impl ControlLeader<'_> {
             snapshots,
         });
         // A split may have taken the volume meanwhile, and left its name here.
-        if self.has_moved(id) { Err(self.not_here(&request.name)) } else { reply }
+        if self.shard.has_given_away(id) { Err(self.not_here(&request.name)) } else { reply }
     }
 
     pub(super) async fn list(

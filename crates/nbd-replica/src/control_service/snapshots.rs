@@ -209,7 +209,9 @@ impl ControlLeader<'_> {
 
     fn snapshot_view(&self, info: &SnapshotInfo) -> Result<v1::VolumeSnapshot, Status> {
         // After a change, a refusal would claim that the call had no effect.
-        let gone = || if self.has_moved(info.id) { split_meanwhile() } else { unknown_snapshot() };
+        let gone = || {
+            if self.shard.has_given_away(info.id) { split_meanwhile() } else { unknown_snapshot() }
+        };
         let volume = self.reader().volume(info.volume).ok_or_else(gone)?;
         Ok(view(self.reader(), &volume, info))
     }

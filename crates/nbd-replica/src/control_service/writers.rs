@@ -53,7 +53,7 @@ impl ControlLeader<'_> {
         let found = self.read_as_leader(|reader| reader.volume(volume)).await?;
         let right = found.ok_or_else(unknown_volume)?.right;
         let fenced = right.writer.is_some() || self.reader().session(right.session).is_some();
-        if self.has_moved(volume) {
+        if self.shard.has_given_away(volume) {
             return Err(not_mine());
         }
         if fenced {
@@ -69,7 +69,7 @@ impl ControlLeader<'_> {
         loop {
             let outcome = self.run(encode_fence(right.session, volume)).await?;
             let now = self.shard.right(volume);
-            if self.has_moved(volume) {
+            if self.shard.has_given_away(volume) {
                 // Only the new shard can tell whether the writer has resumed.
                 let was_late = outcome == Outcome::Rejected(Rejection::Moved);
                 return Err(if was_late { not_mine() } else { split_meanwhile() });

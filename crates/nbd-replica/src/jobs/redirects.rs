@@ -23,7 +23,6 @@ use tracing::{debug, info, warn};
 
 use self::leaders::{CallFailed, Leaders};
 use crate::group::peers::Addresses;
-use crate::members::splits::missing_split;
 use crate::sessions::hosted::HostedShard;
 
 /// The pause between two rounds.
@@ -75,9 +74,7 @@ impl RedirectKeeper {
     fn may_have_work(&self) -> bool {
         let reader = self.reader();
         let is_alone = self.shard.hosting.shard_count.get() == 1 && reader.lineage().is_empty();
-        !is_alone
-            && reader.format_level() >= FormatLevel::SNAPSHOTS
-            && missing_split(self.leaders.live(), reader).is_none()
+        !is_alone && reader.format_level() >= FormatLevel::SNAPSHOTS && !self.shard.lacks_split()
     }
 
     fn reader(&self) -> &ShardReader {

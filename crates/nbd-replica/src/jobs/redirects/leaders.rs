@@ -51,7 +51,7 @@ impl Leaders {
         Self { own, cluster, addresses, channels }
     }
 
-    pub(super) fn live(&self) -> &LiveCluster {
+    fn live(&self) -> &LiveCluster {
         self.addresses.cluster()
     }
 

@@ -16,8 +16,8 @@ use nbd_model::command::{SplitOrder, encode_redirect_step};
 use nbd_model::redirect::protocol::{self, CloneState, Publication, Shards};
 use nbd_model::redirect::{Answer, Side};
 use nbd_model::{
-    NameHolder, Outcome, Redirect, RedirectStep, Rejection, ShardId, VolumeId,
-    encode_create_volume, encode_delete_volume, name_hash,
+    FormatLevel, Formation, NameHolder, Outcome, Redirect, RedirectStep, Rejection, ShardId,
+    VolumeId, encode_create_volume, encode_delete_volume, name_hash,
 };
 use nbd_store::{NodeStore, RecoveredShard, ShardReader, StoreOptions};
 use rand::rngs::StdRng;
@@ -26,6 +26,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::{HOME, NAME, clone_command, open_shard};
 use crate::catalogue::propose;
 use crate::common::{CloneDisk as _, Node, options};
+use crate::reset::formation;
 
 const ROOTS: NonZeroU32 = NonZeroU32::new(3).unwrap();
 
@@ -106,6 +107,10 @@ impl Cluster {
     pub(super) fn new() -> Self {
         let shard = |id| {
             let disk = MemoryDisk::new(1);
+            // Only a formed replica takes part in a split.
+            let formed = Formation { level: FormatLevel::GROWTH, ..formation(3) };
+            let own = StoreOptions { shards: vec![ShardId(id)], ..options() };
+            Node::open_with(&disk, own).unwrap().checkpointer.form(ShardId(id), &formed).unwrap();
             let node = open_shard(&disk, ShardId(id));
             (disk, node)
         };
@@ -169,7 +174,7 @@ impl Cluster {
             self.apply(parent, encode_create_volume(&filler.unwrap(), 4096, "").unwrap());
         }
         let shard = ShardId(self.readers().len().try_into().unwrap());
-        let (last_hash, members) = (range.last, Vec::new());
+        let (last_hash, members) = (range.last, self.reader(parent).membership().all().collect());
         let order =
             SplitOrder { shard, first_hash, last_hash, roots: ROOTS, members, lost_ids: None };
         match self.apply(parent, order.encode()) {
