@@ -63,10 +63,11 @@ impl<'a> ShardRow<'a> {
         Self { health, details: index.ok().map(|index| &shards[index]) }
     }
 
-    /// The shard's place in the list of shards.
-    fn link(&self) -> String {
+    /// The shard's place in the list of `all` shards, whose numbers can have gaps.
+    fn link(&self, all: &[ShardHealth]) -> String {
         let shard = self.health.shard;
-        format!("{}#shard-{shard}", ShardsPage::link(shard as usize / PAGE_ROWS))
+        let position = all.partition_point(|other| other.shard < shard);
+        format!("{}#shard-{shard}", ShardsPage::link(position / PAGE_ROWS))
     }
 }
 

@@ -103,8 +103,8 @@ fn each_request_about_all_shards_finds_a_new_one() {
     split(&fixture, 4, 500);
     assert_eq!(fixture.post("/api/v1/nodes/a/cordon", "").status, 200);
     assert!(fixture.world.lock().shards.values().all(|shard| shard.cordoned.contains("a")));
-    let page = format!("/console/shards?page={}", 500 / nbd_console::PAGE_ROWS);
-    assert!(fixture.get(&page).body.contains("split from shard 4"));
+    assert!(fixture.get("/console").body.contains(r#"href="/console/shards#shard-500""#));
+    assert!(fixture.get("/console/shards").body.contains("split from shard 4"));
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub(super) struct ShapeFlags {
     pub(super) name: Option<ClusterName>,
 
     /// Number of shards, among which volumes are distributed: 1 to 9. Each node hosts all shards. A
-    /// new cluster has 1 by default. The number cannot change later.
+    /// new cluster has 1 by default. Only a split adds shards later.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=SHARDS_MAX))]
     pub(super) shards: Option<u16>,
 
