@@ -139,7 +139,7 @@ fn a_split_that_cannot_be_done_names_the_reason() {
     api.create_volume("image", 1 << 20);
     api.clone_volume("image", "copy");
     assert_shows(&refusal(0), &["two families", "clone --copy"]);
-    assert_shows(&refusal(1), &["shard 1"]);
+    assert_shows(&refusal(1), &["there is no shard"]);
 
     api.create_volume("other", 1 << 20);
     let follower = cluster.followers()[0];
