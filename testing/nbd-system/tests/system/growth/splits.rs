@@ -105,7 +105,7 @@ fn volumes_snapshots_and_clones_are_unchanged_by_splits() {
     };
     let volumes =
         || described("volumes", &["id", "name", "branch", "iops_limit", "snapshot_schedule"]);
-    let snapshots = || described("snapshots?name=first", &["id", "volume"]);
+    let snapshots = || described("snapshots?snapshot=first", &["id", "volume"]);
     let before = (volumes(), snapshots());
 
     [0, 1, 0].into_iter().for_each(|shard| split(&operator, shard));
@@ -190,7 +190,7 @@ mod long {
         let b = cluster.add_node("b", &[]);
         operator.run("cluster set --placement paused", 0);
         split(&operator, 0);
-        operator.run("shard replace 1 a b --wait", 0);
+        operator.run("shard replace 1 1 b --wait", 0);
         // This node has the rows of the new shard, which the log of the old one once wrote.
         operator.run("shard add 0 b --wait", 0);
         finish(loads, &balancer);
@@ -218,16 +218,20 @@ mod long {
         cluster.at_mut(c).terminate();
         exits(Command::new("cp").arg("-a").arg(cluster.at(c).data_directory()).arg(&copy), 0);
         cluster.at_mut(c).start();
-        cluster.wait_until_equal();
 
         // The new shard gets ids that the copy has never seen.
         (0..6).for_each(|number| {
             drop(Snapshots::of(&cluster).create(&format!("volume-{number}"), "later"))
         });
-        split(&operator, 1);
+        wait_for("a split", || match operator.try_run("shard split 1") {
+            (Some(0), _) => Ok(()),
+            // The node that has just returned may still lag.
+            (_, refusal) => Err(refusal),
+        });
+
         operator.run("shard add 2 d --wait", 0);
-        for node in ["a", "b", "c"] {
-            operator.run(&format!("shard remove 2 {node} --yes"), 0);
+        for replica in 1..=3 {
+            operator.run(&format!("shard remove 2 {replica} --yes"), 0);
         }
         let mut names = (0..6).map(|number| format!("volume-{number}"));
         let moved = names.find(|name| shard_of(&operator, name) == 2).unwrap();
