@@ -3,7 +3,7 @@
 use std::thread;
 
 use nbd_csi::v1::ListSnapshotsRequest;
-use nbd_testkit::{nbdctl, wait_for, wait_until};
+use nbd_testkit::{name_in_shard, nbdctl, wait_for, wait_until};
 use tonic::Code;
 
 use super::driver::{MIB, Site, assert_refused, claim, clone_of};
@@ -48,6 +48,32 @@ fn snapshots_outlive_their_claim() {
     driver.delete_snapshot(&ids[1]).unwrap();
     assert_eq!(site.names("volumes"), [&*clone, &restored.volume_id]);
     assert_eq!([site.swap_byte(&restored.volume_id, 0), site.swap_byte(&clone, 0)], [1, 2]);
+}
+
+#[test]
+fn volumes_and_snapshots_keep_their_handles_in_a_split() {
+    let site = Site::start();
+    let driver = site.driver();
+    let claims = ["a", "b"].map(|prefix| claim(&name_in_shard(prefix, 0, 2), MIB));
+    let volumes = claims.each_ref().map(|claim| driver.create(claim).unwrap().volume_id);
+    volumes.iter().for_each(|volume| _ = site.swap_byte(volume, 1));
+    let snapshots = volumes.each_ref().map(|volume| driver.snapshot(volume, volume).unwrap());
+    let send = |method, path, body| site.control.send(method, path, &[], body).status;
+    wait_until("a split", || {
+        send("PATCH", "/api/v1/cluster", r#"{"placement":"paused"}"#);
+        send("POST", "/api/v1/shards/0/split", "") == 201
+    });
+
+    for ((old, volume), snapshot) in claims.iter().zip(&volumes).zip(&snapshots) {
+        assert_eq!(&driver.create(old).unwrap().volume_id, volume);
+        assert_eq!(&driver.snapshot(volume, volume).unwrap(), snapshot);
+        assert_eq!(driver.expand(volume, 2 * MIB).unwrap(), 2 * MIB);
+        let restored = driver.create(&clone_of(snapshot, claim(&format!("{volume}-2"), 0)));
+        assert_eq!(site.swap_byte(&restored.unwrap().volume_id, 2), 1);
+        driver.delete_snapshot(snapshot).unwrap();
+        driver.delete(volume).unwrap();
+    }
+    assert_eq!((site.names("volumes").len(), site.names("snapshots").len()), (2, 0));
 }
 
 #[test]

@@ -177,3 +177,25 @@ fn a_revocation_frees_only_the_right_of_an_attached_grantee() {
     assert!(refusal.contains("may return"), "{refusal}");
     attach(&format!("{},resume", device(2))).unwrap().write(0, b"back").unwrap();
 }
+
+#[test]
+fn rules_hold_on_both_sides_of_a_split() {
+    let site = Site::of(Cluster::builder().shards(&[&["n1"]]));
+    let names = ["shop/db", "shop/logs"];
+    for name in names {
+        site.run("shop", &format!("volume create {name}"));
+        site.run("shop", &format!("volume grant {name} billing/bob --read"));
+    }
+    let clients = names.map(|name| site.attach("bob", name).unwrap());
+    site.run("root", "cluster set --placement paused");
+    site.exits("shop", "shard split 0", 5);
+    wait_until("a split", || site.send("root", "POST", "/api/v1/shards/0/split", "").status == 201);
+
+    for (name, mut client) in names.into_iter().zip(clients) {
+        client.read(0, 512).unwrap();
+        site.attach("bob", name).unwrap().write(0, &[1; 512]).unwrap_err();
+        site.attach("alice", name).unwrap_err();
+        site.run("shop", &format!("volume revoke {name} billing/bob"));
+        wait_until("the end of the session", || client.read(0, 512).is_err());
+    }
+}

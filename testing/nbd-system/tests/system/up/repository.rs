@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use nbd_testkit::{nbdctl, noise};
+use nbd_testkit::{nbdctl, noise, wait_until};
 use serde_json::{Value, json};
 
 use crate::up::backup::Site;
@@ -123,6 +123,24 @@ fn backups_are_incremental_and_each_one_can_be_restored() {
     assert_eq!(site.report("backup r db")["full"], false);
     assert_eq!(site.snapshots()[1]["name"], second["snapshot"]);
     site.assert_newest_backup(&old);
+}
+
+#[test]
+fn backups_stay_incremental_on_both_sides_of_a_split() {
+    let data = noise(1, 16 * CHUNK);
+    let site = start(&data);
+    site.create("logs", data.len(), &[], &data);
+    site.copy("backup r", 0, &[]);
+    site.run("cluster set --placement paused");
+    wait_until("a split", || site.up.nbdctl(&["shard", "split", "0"]).status().unwrap().success());
+    assert_ne!(site.list()[0]["shard"], site.list()[1]["shard"]);
+
+    for name in ["db", "logs"] {
+        site.up.connect(name).write(4096, &[7; 512]).unwrap();
+        let report = site.report(&format!("backup r {name}"));
+        assert_eq!((&report["full"], &report["read_bytes"]), (&json!(false), &json!(CHUNK)));
+        assert!(site.repo(&format!("export r {name} -"), 0, "") == site.content(name));
+    }
 }
 
 #[test]
