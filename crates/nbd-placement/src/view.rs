@@ -188,10 +188,11 @@ impl<'a> View<'a> {
         let is_awaited = |obstacle: &Obstacle| {
             matches!(obstacle, Obstacle::Blocked { by: Blocker::MayReturn { .. }, .. })
         };
+        let awaits_node = || shard.id == ShardId(0) && self.plan.obstacles.iter().any(is_awaited);
         shard.has_majority
             && !shard.is_busy
             && !shard.is_unsound
-            && !(shard.id == ShardId(0) && self.plan.obstacles.iter().any(is_awaited))
+            && !awaits_node()
             && shard.members.iter().all(|member| self.is_healthy(*member))
     }
 

@@ -239,7 +239,7 @@ pub(super) async fn end(
             }
         }
         // The session may be gone as requested. Whether it ever existed is then unknown.
-        failure.map_or(Ok(maybe_ended.load(Ordering::Relaxed)), Err)
+        failure.map_or_else(|| Ok(maybe_ended.load(Ordering::Relaxed)), Err)
     });
     if search.await? { Ok(StatusCode::NO_CONTENT) } else { Err(unknown()) }
 }

@@ -103,7 +103,7 @@ impl Takeover {
         if let Some(origin) = origin {
             self.front.cluster.learn_split(origin);
         }
-        let shard = origin.map_or(volume.creator(), |origin| origin.shard);
+        let shard = origin.map_or_else(|| volume.creator(), |origin| origin.shard);
         let shard = self.front.shards.get(shard).ok_or(OfferError::OtherShard)?;
         let stream = into_stream(socket)?;
         let peer = canonical(stream.peer_addr()?);

@@ -74,7 +74,7 @@ pub(super) async fn describe(
         Some(Reply::Volume(volume)) => Ok(Described::Volume(volume_from(volume).into())),
         Some(Reply::Redirect(id)) => {
             let id = VolumeId(id);
-            Ok(Described::Redirect(id, redirect_shard.map_or(id.creator(), ShardId)))
+            Ok(Described::Redirect(id, redirect_shard.map_or_else(|| id.creator(), ShardId)))
         }
         Some(Reply::Unknown(_)) => Ok(Described::Unknown),
         Some(Reply::NotLeader(reply)) => Err(elsewhere(&reply)),

@@ -51,10 +51,7 @@ impl ShardStarter {
     }
 
     /// Starts the replicas that splits create, until the shutdown begins.
-    pub(super) async fn start_new_shards(
-        self,
-        mut shards: mpsc::UnboundedReceiver<RecoveredShard>,
-    ) {
+    pub(super) async fn start_new_shards(self, mut shards: mpsc::Receiver<RecoveredShard>) {
         loop {
             let new = tokio::select! {
                 biased;

@@ -8,6 +8,7 @@ use std::time::Instant;
 use nbd_front::{ClusterAccess, Front, Listener, NodeChannels, ShardBudgets};
 use nbd_log::io::{Disk, DiskLock, FileDisk};
 use nbd_model::Owner;
+use nbd_model::cluster_map::NODE_REPLICAS_MAX;
 use nbd_rpc::KnownCluster;
 use nbd_service::http::serve_http;
 use nbd_service::listen;
@@ -229,7 +230,7 @@ impl<'a> NodeContext<'a> {
             // Keep the recovered entries until the group sets its own retention.
             segments.retain(shard.shard, shard.raft.compacted.0);
         }
-        let (new_shards, split_off) = mpsc::unbounded_channel();
+        let (new_shards, split_off) = mpsc::channel(NODE_REPLICAS_MAX);
         let checkpoint_thread = CheckpointThread {
             new_shards,
             checkpointer,

@@ -364,7 +364,7 @@ pub(crate) struct CheckpointThread {
     /// The repair queue, for damaged chunks that a checkpoint finds.
     pub(crate) damaged: mpsc::Sender<ChunkKey>,
     /// Takes the replicas that splits create. A node has too few replicas to fill it.
-    pub(crate) new_shards: mpsc::UnboundedSender<RecoveredShard>,
+    pub(crate) new_shards: mpsc::Sender<RecoveredShard>,
     pub(crate) failure: Failure,
 }
 
@@ -703,7 +703,7 @@ impl CheckpointThread {
             Ok(report) => {
                 for shard in self.checkpointer.take_new_shards() {
                     // If the node is stopping, its next start finds the replica.
-                    let _ = self.new_shards.send(shard);
+                    let _ = self.new_shards.try_send(shard);
                 }
                 metrics.finished(started.elapsed(), &report);
                 debug!(?report, elapsed = ?started.elapsed(), "checkpoint finished");

@@ -31,7 +31,7 @@ impl Owners {
         for shard in by_id.keys().map(|id| id.creator()).chain(claims.keys().copied()) {
             by_shard.entry(shard).or_insert_with(|| {
                 let own = IdRanges::created_by(shard).without(&claimed);
-                Arc::new(own.union(claims.get(&shard).unwrap_or(&IdRanges::default())))
+                Arc::new(claims.get(&shard).map(|ids| own.union(ids)).unwrap_or(own))
             });
         }
         Self { claims, by_id, by_shard }

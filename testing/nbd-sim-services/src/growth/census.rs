@@ -180,7 +180,7 @@ impl Census {
     /// Whether each shard keeps a majority without the disk of `node`, also after its next change.
     pub(crate) fn can_spare(&self, node: usize) -> bool {
         self.shards.iter().all(|(&shard, Shard { members, lineage, .. })| {
-            // A voter that has not stored a split yet may pass it by a resync, and so lose its vote.
+            // A voter that has not stored a split may pass it by a resync, and so lose its vote.
             let is_unborn = lineage
                 .running_split()
                 .is_some_and(|split| !self.shards.contains_key(&split.origin.shard));

@@ -198,7 +198,7 @@ mod loopback {
             let meter = UsageMeter { space: Arc::clone(&space), capacity: None };
             let checkpoints = CheckpointHandle::new();
             let checkpointing = CheckpointThread {
-                new_shards: tokio::sync::mpsc::unbounded_channel().0,
+                new_shards: tokio::sync::mpsc::channel(1).0,
                 checkpointer,
                 segments,
                 space,

@@ -121,7 +121,7 @@ impl Node {
         let (group, keeper, mailbox) = handle::mailbox(shard.reader.clone(), u64::MAX);
         let replicas = Replicas::only(HostedReplica::idle(group, &space));
         let checkpointing = CheckpointThread {
-            new_shards: mpsc::unbounded_channel().0,
+            new_shards: mpsc::channel(1).0,
             checkpointer,
             segments,
             space,
