@@ -128,6 +128,10 @@ mod tests {
         assert_eq!(copied(), [true, true]);
         files(&copy).approve(ShardId(0)).unwrap();
         assert_eq!(copied(), [false, true]);
+        for (parent, new, is_copy) in [(0, 2, false), (1, 3, true)] {
+            files(&copy).inherit(ShardId(parent), ShardId(new)).unwrap();
+            assert_eq!(files(&copy).is_copy(ShardId(new)).unwrap(), is_copy);
+        }
         approve_all(&FileDisk::open(&copy).unwrap()).unwrap();
         assert_eq!(copied(), [false, false]);
     }

@@ -163,6 +163,14 @@ mod tests {
     }
 
     #[test]
+    fn an_earlier_release_gets_no_partial_list() {
+        let is_listed = |subject: Subject| subject.check(OLD, &lineages().0, Ok(())).is_ok();
+        let current = v1::ShardTarget { splits_known: Some(1), ..Default::default() };
+        assert!(!is_listed(Subject::list(0)));
+        assert!(is_listed(Subject::list(8)) && is_listed(Subject::list(0).within(Some(&current))));
+    }
+
+    #[test]
     fn a_shard_denies_only_its_own_names() {
         for (is_own, code) in [(true, Code::NotFound), (false, Code::Unavailable)] {
             let (subject, missing) = (Subject::read().name(&name(is_own)), Status::not_found(""));

@@ -54,7 +54,8 @@ fn snapshots_outlive_their_claim() {
 fn volumes_and_snapshots_keep_their_handles_in_a_split() {
     let site = Site::start();
     let driver = site.driver();
-    let claims = ["a", "b"].map(|prefix| claim(&name_in_shard(prefix, 0, 2), MIB));
+    let names = ["kubernetes/a", "kubernetes/b"].map(|prefix| name_in_shard(prefix, 0, 2));
+    let claims = names.map(|name| claim(&name["kubernetes/".len()..], MIB));
     let volumes = claims.each_ref().map(|claim| driver.create(claim).unwrap().volume_id);
     volumes.iter().for_each(|volume| _ = site.swap_byte(volume, 1));
     let snapshots = volumes.each_ref().map(|volume| driver.snapshot(volume, volume).unwrap());
@@ -67,8 +68,8 @@ fn volumes_and_snapshots_keep_their_handles_in_a_split() {
     for ((old, volume), snapshot) in claims.iter().zip(&volumes).zip(&snapshots) {
         assert_eq!(&driver.create(old).unwrap().volume_id, volume);
         assert_eq!(&driver.snapshot(volume, volume).unwrap(), snapshot);
-        assert_eq!(driver.expand(volume, 2 * MIB).unwrap(), 2 * MIB);
-        let restored = driver.create(&clone_of(snapshot, claim(&format!("{volume}-2"), 0)));
+        assert_eq!(driver.expand(volume, 32 * MIB).unwrap(), 32 * MIB);
+        let restored = driver.create(&clone_of(snapshot, claim(&format!("{}-2", old.name), 0)));
         assert_eq!(site.swap_byte(&restored.unwrap().volume_id, 2), 1);
         driver.delete_snapshot(snapshot).unwrap();
         driver.delete(volume).unwrap();

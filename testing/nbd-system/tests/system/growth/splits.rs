@@ -148,6 +148,19 @@ fn a_split_that_cannot_be_done_names_the_reason() {
     assert_eq!(Layout::of(&operator.0).unwrap().0.len(), 1);
 }
 
+#[test]
+fn a_repeated_clone_finds_its_key_after_a_split_has_parted_it_from_its_source() {
+    let mut cluster = builder(&[&["a"]]).start();
+    let operator = operator_of(&mut cluster);
+    Snapshots::of(&cluster).create_volume("image", 1 << 20);
+    let (key, body) = ([("Idempotency-Key", "first")], r#"{"name":"copy","source":"image"}"#);
+    let clone = || operator.0.send("POST", "/api/v1/volumes", &key, body).json();
+    let first = clone();
+    Snapshots::of(&cluster).flatten("copy");
+    split(&operator, 0);
+    assert!(first["id"].is_string() && clone()["id"] == first["id"], "{first}, {}", clone());
+}
+
 mod timed {
     use std::time::Duration;
 
@@ -176,10 +189,27 @@ mod timed {
 mod long {
     use std::process::Command;
 
-    use nbd_testkit::nbdctl;
+    use nbd_system::upgrade::Release;
+    use nbd_testkit::{nbdctl, tools};
 
     use super::*;
     use crate::up::support::exits;
+
+    #[test]
+    fn a_load_balancer_of_an_earlier_release_prevents_a_split() {
+        let release = Release::all().into_iter().find(Release::has_snapshots);
+        let Some(release) = release.filter(|_| cfg!(target_arch = "x86_64")) else {
+            return tools::skip(file!(), "needs earlier releases, which run on x86-64");
+        };
+        let mut cluster = builder(&[&["a"]]).start();
+        let (operator, program) = (operator_of(&mut cluster), cluster.directory().join("nbd-lb"));
+        release.unpack_program(&program);
+        let mut balancer = cluster.prepare_balancer(&[]);
+        balancer.set_program(program);
+        balancer.start();
+        let _clients = ["one", "two"].map(|name| balancer.connect(name).unwrap());
+        assert_shows(&operator.run("shard split 0", 3), &["cannot follow a split"]);
+    }
 
     #[test]
     fn new_shards_move_away_and_serve_while_shard_0_is_down() {
