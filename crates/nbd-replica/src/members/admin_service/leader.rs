@@ -80,7 +80,11 @@ impl AdminLeader {
     pub(super) async fn status(&self) -> Result<RaftStatus, RpcStatus> {
         for _ in 0..BUSY_ATTEMPTS {
             let status = self.group.details().await.map_err(|_| stopped())?;
-            if status.role != Role::Leader || status.membership_settled {
+            // A replica that has just stepped down knows no peers, so they would all seem dead.
+            if status.role != Role::Leader {
+                return Err(not_leader());
+            }
+            if status.membership_settled {
                 return Ok(status);
             }
             tokio::time::sleep(BUSY_WAIT).await;
@@ -320,9 +324,6 @@ impl AdminLeader {
         incarnation: u64,
     ) -> Result<Result<(), Duration>, RpcStatus> {
         let (me, status) = (self.me()?.replica, self.status().await?);
-        if status.role != Role::Leader {
-            return Err(not_leader());
-        }
         if !is_dispensable(&status, &self.group.reader().replicas(), me, node) {
             return Ok(Err(NEEDED_WAIT));
         }

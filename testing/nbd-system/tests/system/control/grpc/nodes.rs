@@ -199,3 +199,28 @@ mod long {
         assert_eq!(client.read(0, 4096).unwrap(), [3; 4096]);
     }
 }
+
+mod timed {
+    use super::*;
+
+    // Bug: a leader that had stepped down during a call took all other voters for dead.
+    #[test]
+    fn a_call_that_meets_a_change_of_the_leader_is_not_refused() {
+        let cluster = cluster();
+        let to = Some(v1::ShardAddress { cluster: "test".to_owned(), ..Default::default() });
+        let (request, started) =
+            (&v1::TransferLeadershipRequest { to, replica: 0 }, Instant::now());
+        std::thread::scope(|scope| {
+            for caller in (0..6).map(|number| Caller::of(cluster.at(number % 3))) {
+                scope.spawn(move || {
+                    while started.elapsed() < Duration::from_secs(2) {
+                        let answer = caller.admin(|mut client| async move {
+                            client.transfer_leadership(request.clone()).await
+                        });
+                        answer.unwrap();
+                    }
+                });
+            }
+        });
+    }
+}
