@@ -331,6 +331,8 @@ faults! {
         WindowLeftBehind = "window-left-behind",
         /// A shard serves resyncs and changes its members before the new shard has a majority.
         ResyncPastSplit = "resync-past-split",
+        /// A node has no member while it exchanges its replica, so no repair follows its death.
+        RejoinLosesPlace = "rejoin-loses-place",
         /// A recovered shard that has lost a split serves the range of the newer shard.
         RecoveredOverlap = "recovered-overlap",
     }

@@ -9,6 +9,7 @@ mod format_level;
 mod host;
 mod leader;
 mod moves;
+mod placeholder;
 mod replacement;
 mod rules;
 mod split;
@@ -241,6 +242,7 @@ async fn admit(
     leader: &AdminLeader,
     new: v1::ReplicaInfo,
     outdated: Option<ReplicaId>,
+    follows_map: bool,
     check: impl FnOnce(&ReplicaRegistration) -> Result<(), Status>,
 ) -> Result<Formation, Status> {
     let (shard, level_max) = (leader.group.shard(), FormatLevel::reported(new.level_max));
@@ -251,7 +253,7 @@ async fn admit(
     leader.wait_for_proposals().await?;
     check(&new)?;
     let formation = match outdated {
-        Some(outdated) => leader.rejoin(outdated, new).await?,
+        Some(outdated) => leader.rejoin(outdated, new, follows_map).await?,
         None => leader.join(new).await?,
     };
     // The level may have risen during the join.
@@ -337,7 +339,8 @@ impl Admin for AdminService {
             let check = |new: &ReplicaRegistration| {
                 self.followed_map().map_or(Ok(()), |_| leader.check_own_join(new, outdated))
             };
-            let formation = admit(&leader, new, outdated, check).await?;
+            let follows_map = self.followed_map().is_some();
+            let formation = admit(&leader, new, outdated, follows_map, check).await?;
             let replica = formation.replica.get();
             let is_copy = self.parts.identity.cluster.is_copy();
             v1::JoinReply { replica, formation: Some(record_to_wire(&formation)), is_copy }

@@ -143,6 +143,8 @@ impl MembershipController {
             if let Ok(status) = self.group.details().await {
                 self.group.silences().observe(&status);
             }
+            // The next check tries again.
+            let _ = AdminLeader::new(&self.group).remove_needless_placeholder().await;
             let replaced = self.finish_replacements().await;
             if replaced.is_empty() {
                 self.blocked_since = None;

@@ -362,7 +362,13 @@ impl Census {
             self.check_target(&members, step)?;
             self.check_cause(id, step)?;
         }
-        before.members.running.map_or(Ok(()), |step| self.check_swap(id, &before, &members, step))
+        if let Some(step) = before.members.running {
+            self.check_swap(id, &before, &members, step)?;
+        }
+        // The planner replaces members, and would never add a missing one.
+        let nodes: BTreeSet<_> = members.nodes.values().collect();
+        ensure!(nodes.len() >= 3, "fewer than three nodes have a member: {members:?}");
+        Ok(())
     }
 
     /// A move needs a free zone, and room beside the replicas that its target has or is getting.

@@ -51,7 +51,8 @@ impl AdminService {
             Candidate::Member(id) => Ok(id),
             Candidate::Ready(me) => {
                 leader.unbar(&node_name(node)?).await?;
-                Ok(admit(leader, me, None, |_| check()).await?.replica)
+                let follows_map = self.followed_map().is_some();
+                Ok(admit(leader, me, None, follows_map, |_| check()).await?.replica)
             }
         }
     }

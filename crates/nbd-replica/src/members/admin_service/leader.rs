@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use nbd_consensus::limits::LEARNERS_MAX;
 use nbd_consensus::{RaftStatus, RejectReason, Role};
 use nbd_front::{LeaderAddress, Route, RunError};
 use nbd_model::{
@@ -150,34 +151,50 @@ impl AdminLeader {
         let cordoned = self.group.reader().cordoned();
         self.check_barred(&new)?;
         may_join(&status, &replicas, me, &new, &cordoned).map_err(MembershipError::into_status)?;
-        let next = ReplicaId::new(self.me()?.next_replica)
-            .ok_or_else(|| RpcStatus::internal("no replica id is available"))?;
-        let command = encode_register_replica(&new, next)
-            .map_err(|error| RpcStatus::invalid_argument(error.to_string()))?;
-        let info = match self.group.run(command).await {
-            Ok(Outcome::ReplicaRegistered(info)) => *info,
-            // Another node was given the id meanwhile.
-            Ok(Outcome::Rejected(Rejection::BadCommand)) => {
-                return Err(RpcStatus::unavailable("another node is joining: ask again"));
-            }
-            Ok(Outcome::Rejected(reason)) => {
-                return Err(RpcStatus::failed_precondition(reason.to_string()));
-            }
-            Ok(other) => {
-                return Err(RpcStatus::internal(format!(
-                    "registering a replica returned {other:?}"
-                )));
-            }
-            Err(RunError::NotLeader) => return Err(not_leader()),
-            Err(error) => return Err(RpcStatus::unavailable(error.to_string())),
-        };
+        let info = self.register(&new).await?;
+        // A leftover may be the node's only member, and the node must never be without one.
+        if status.membership.learners().len() < LEARNERS_MAX {
+            self.add_learner(info.id).await?;
+        }
         if !is_planted(Fault::DeadLearnersKept) {
             self.remove_leftovers(&info).await?;
         }
-        if !self.group.reader().membership().contains(info.id) {
-            self.change(MembershipChange::AddLearner(info.id)).await?;
-        }
+        self.add_learner(info.id).await?;
         Ok(Formation { replica: info.id, ..self.me()? })
+    }
+
+    /// Does nothing if the replica is a member.
+    pub(super) async fn add_learner(&self, id: ReplicaId) -> Result<(), RpcStatus> {
+        if self.group.reader().membership().contains(id) {
+            return Ok(());
+        }
+        self.change(MembershipChange::AddLearner(id)).await
+    }
+
+    /// Gives a data directory its id, or returns the id that it has.
+    pub(super) async fn register(
+        &self,
+        new: &ReplicaRegistration,
+    ) -> Result<ReplicaInfo, RpcStatus> {
+        let next = ReplicaId::new(self.me()?.next_replica)
+            .ok_or_else(|| RpcStatus::internal("no replica id is available"))?;
+        let command = encode_register_replica(new, next)
+            .map_err(|error| RpcStatus::invalid_argument(error.to_string()))?;
+        match self.group.run(command).await {
+            Ok(Outcome::ReplicaRegistered(info)) => Ok(*info),
+            // Another node was given the id meanwhile.
+            Ok(Outcome::Rejected(Rejection::BadCommand)) => {
+                Err(RpcStatus::unavailable("another node is joining: ask again"))
+            }
+            Ok(Outcome::Rejected(reason)) => {
+                Err(RpcStatus::failed_precondition(reason.to_string()))
+            }
+            Ok(other) => {
+                Err(RpcStatus::internal(format!("registering a replica returned {other:?}")))
+            }
+            Err(RunError::NotLeader) => Err(not_leader()),
+            Err(error) => Err(RpcStatus::unavailable(error.to_string())),
+        }
     }
 
     /// Removes the replica `outdated`, and adds its node as a learner with a new id. The old
@@ -186,6 +203,7 @@ impl AdminLeader {
         &self,
         outdated: ReplicaId,
         new: ReplicaRegistration,
+        follows_map: bool,
     ) -> Result<Formation, RpcStatus> {
         let (me, status) = (self.me()?.replica, self.status().await?);
         let reader = self.group.reader();
@@ -200,6 +218,9 @@ impl AdminLeader {
             let replaces: Vec<_> = plans.filter(|(_, by)| *by == outdated).collect();
             // The node is still a member, so only a failed removal can have barred it.
             self.unbar(&new.node).await?;
+            if follows_map && !is_planted(Fault::RejoinLosesPlace) {
+                self.add_placeholder(&new).await?;
+            }
             self.remove_replica(outdated, false).await?;
             let formation = self.join(new).await?;
             for (old, _) in replaces {

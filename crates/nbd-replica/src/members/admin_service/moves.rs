@@ -11,8 +11,8 @@ use nbd_consensus::limits::VOTERS_MAX;
 use nbd_model::cluster_map::REPLACE_CORDONED_AFTER;
 use nbd_model::command::MoveOrder;
 use nbd_model::{
-    ClusterMap, FormatLevel, MembershipChange, Move, MoveReason, NodeName, Outcome, ReplicaId,
-    ReplicaInfo, ReplicaRegistration,
+    ClusterMap, FormatLevel, Move, MoveReason, NodeName, Outcome, ReplicaId, ReplicaInfo,
+    ReplicaRegistration,
 };
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::error::CallRefusal;
@@ -258,9 +258,7 @@ impl AdminLeader {
     }
 
     async fn add_learner_of(&self, step: Move) -> Result<(), Status> {
-        if !self.group.reader().membership().contains(step.new) {
-            self.change(MembershipChange::AddLearner(step.new)).await?;
-        }
+        self.add_learner(step.new).await?;
         if is_planted(Fault::RemoveBeforeCopy) {
             self.remove_replica(step.old, true).await?;
         }

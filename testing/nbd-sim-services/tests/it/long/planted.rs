@@ -24,7 +24,7 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
     Case { plant, world, first_seed, symptom }
 }
 
-const CASES: [Case; 48] = [
+const CASES: [Case; 49] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
     case("bad-sector-is-fatal", ("damage", "bad-sector"), 22, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
@@ -54,6 +54,7 @@ const CASES: [Case; 48] = [
     case("read-after-split", ("incident", "late-leader"), 1, "has read a moved volume"),
     case("readiness-needs-all-shards", ("incident", "new-balancer"), 1, "must pass /readyz"),
     case("recovered-overlap", ("incident", "lost-split"), 1, "serves a moved volume"),
+    case("rejoin-loses-place", ("incident", "missed-split"), 1, "fewer than three nodes"),
     case("remove-before-copy", ("incident", "bad-orders"), 1, "had its copy"),
     case("removed-replica-stays-out", ("membership", "kill"), 1, "has the members"),
     case("removed-replica-strands-clients", ("outage", "removed-node"), 1, "the work did not end"),
