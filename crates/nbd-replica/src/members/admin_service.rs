@@ -49,6 +49,7 @@ use crate::repair::scrub::ScrubState;
 
 pub(crate) use self::barring::BARRED_MARK;
 pub(crate) use self::leader::{AdminLeader, find_leader, not_leader};
+pub(crate) use self::placeholder::placeholder_of;
 #[cfg(test)]
 pub(crate) use self::rules::tests::status_at;
 pub(crate) use self::rules::{avoided, best_transfer_target, can_take_over, has_caught_up};

@@ -21,7 +21,7 @@ use tracing::{info, warn};
 
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
-use crate::members::admin_service::BARRED_MARK;
+use crate::members::admin_service::{BARRED_MARK, placeholder_of};
 use crate::members::cluster_id;
 use crate::members::formation::{AdminPeers, NodeIdentity, ShardFormer, record_from_wire};
 use crate::members::invitation::Invitation;
@@ -278,6 +278,8 @@ pub(crate) enum Listing {
     Member,
     /// The replica was removed, and the group has admitted its directory under a new id.
     Readmitted,
+    /// The replica has given up its id, and a placeholder keeps the node's place.
+    Awaited,
     Absent,
 }
 
@@ -377,7 +379,7 @@ impl MemberWatch {
                         match listed(&reply, id, self.identity.directory) {
                             Listing::Member => self.removed.remove(shard),
                             Listing::Readmitted if is_planted(Fault::RemovedReplicaStaysOut) => {}
-                            Listing::Readmitted => {
+                            Listing::Readmitted | Listing::Awaited => {
                                 if let Err(reasons) = self.rejoin(None).await {
                                     info!(%shard, ?reasons, "cannot rejoin the group yet");
                                 }
@@ -588,12 +590,14 @@ impl MemberWatch {
 
 /// Finds the replica `id`, or else its `directory`, in the member list.
 pub(crate) fn listed(reply: &v1::MembersReply, id: ReplicaId, directory: u128) -> Listing {
-    let directory = directory_to_bytes(directory);
-    let mut replicas = reply.members.iter().filter_map(|member| member.replica.as_ref());
+    let replicas = reply.members.iter().filter_map(|member| member.replica.as_ref());
+    let has = |directory| replicas.clone().any(|it| it.directory == directory_to_bytes(directory));
     if replicas.clone().any(|listed| listed.id == id.get()) {
         Listing::Member
-    } else if replicas.any(|listed| listed.directory == directory) {
+    } else if has(directory) {
         Listing::Readmitted
+    } else if has(placeholder_of(directory)) {
+        Listing::Awaited
     } else {
         Listing::Absent
     }
@@ -634,6 +638,16 @@ mod tests {
         assert_eq!(listed(4, 40), Listing::Member);
         assert_eq!(listed(2, 20), Listing::Absent);
         assert_eq!(listed(2, 40), Listing::Readmitted, "the directory has another replica by now");
+    }
+
+    #[test]
+    fn a_placeholder_reminds_a_replica_that_it_has_given_up_its_id() {
+        let directory = directory_to_bytes(placeholder_of(20));
+        let replica = Some(v1::ReplicaInfo { id: 4, directory, ..Default::default() });
+        let members = vec![v1::Member { replica, ..Default::default() }];
+        let reply = v1::MembersReply { members, ..Default::default() };
+        let listed = |directory| listed(&reply, ReplicaId::new(2).unwrap(), directory);
+        assert_eq!((listed(20), listed(30)), (Listing::Awaited, Listing::Absent));
     }
 
     #[test]

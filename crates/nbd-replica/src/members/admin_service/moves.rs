@@ -241,7 +241,8 @@ impl AdminLeader {
         if own.iter().any(|info| plans.contains_key(&info.id) || Some(info.id) == target) {
             return Err(Refusal::Busy.into());
         }
-        if own.is_empty() && outdated.is_none() {
+        // The repair of a placeholder bars its node, whose directory may still be registered.
+        if own.is_empty() && (outdated.is_none() || reader.is_barred(node)) {
             return Err(Status::failed_precondition(format!(
                 "node {node} {BARRED_MARK} {shard}, or never had a replica of it: wait for the \
                  planner, or run `nbdctl shard add {shard} {node}`"

@@ -13,7 +13,7 @@ use tonic::Status;
 use super::AdminLeader;
 
 /// The directory id of the placeholder for `directory`. Real ids are random, so none is the same.
-const fn placeholder_of(directory: u128) -> u128 {
+pub(crate) const fn placeholder_of(directory: u128) -> u128 {
     directory.wrapping_add(1 << 64)
 }
 

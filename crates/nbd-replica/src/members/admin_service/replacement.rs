@@ -30,6 +30,17 @@ enum Refusal {
 /// Maps each replica that is being replaced to its replacement.
 type Plans = BTreeMap<ReplicaId, ReplicaId>;
 
+/// The number of nodes that must vote after all replacements.
+#[derive(Debug, Clone, Copy)]
+enum Needed {
+    Configured(usize),
+    /// With automatic placement, only the members say how many there should be.
+    Present,
+}
+
+/// A shard with members on this many nodes keeps them, even while one of them is a learner.
+const SAFE_NODES: usize = 3;
+
 impl AdminService {
     /// Lets a replica on `node` replace `old`, and returns the id of that replica.
     pub(super) async fn replace(
@@ -49,12 +60,11 @@ impl AdminService {
         let _lock = leader.group.lock_membership().await;
         // A further node makes up for the old one, however many voters the shard has.
         let cluster = self.parts.addresses.cluster();
-        let configured = if cluster.follows_map() {
-            reader.membership().voters().len()
-        } else {
-            cluster.current().replicas(shard).len()
+        let needed = match (was_member, cluster.follows_map()) {
+            (false, _) => Needed::Configured(0),
+            (true, true) => Needed::Present,
+            (true, false) => Needed::Configured(cluster.current().replicas(shard).len()),
         };
-        let needed = if was_member { configured } else { 0 };
         check(&leader.me()?, reader.replacements(), (old, new), needed)
             .map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
         if leader.replace(old, new).await? == ReplaceResult::Recorded {
@@ -103,12 +113,12 @@ impl AdminLeader {
     }
 }
 
-/// Checks that `new` can replace `old`, and that `configured` nodes vote after all replacements.
+/// Checks that `new` can replace `old`, and that the `needed` nodes vote after all replacements.
 fn check(
     group: &Formation,
     mut plans: Plans,
     (old, new): (ReplicaId, ReplicaId),
-    configured: usize,
+    needed: Needed,
 ) -> Result<(), Refusal> {
     let node_of = |id| group.replicas.iter().find(|info| info.id == id).map(|info| &info.node);
     // The log rejects a replica that has been removed meanwhile.
@@ -131,6 +141,12 @@ fn check(
     let voting = group.membership.voters().iter().filter_map(|id| node_of(*id));
     let adds_copy =
         !group.membership.is_voter(new) && left >= voting.collect::<BTreeSet<_>>().len();
+    let hosts: BTreeSet<_> = group.membership.all().filter_map(node_of).collect();
+    let (configured, adds_copy) = match needed {
+        Needed::Configured(count) => (count, adds_copy),
+        Needed::Present if left < SAFE_NODES && hosts.len() >= SAFE_NODES => (SAFE_NODES, false),
+        Needed::Present => (group.membership.voters().len(), adds_copy),
+    };
     if left < configured && !adds_copy {
         return Err(Refusal::TooFew { node: node.clone(), old, left, configured });
     }
@@ -147,9 +163,18 @@ mod tests {
         ReplicaId::new(id as u64).unwrap()
     }
 
-    /// Checks the last of `plans` for three configured nodes. Each letter of `nodes` is the node of
-    /// one replica, counted from 1. The first `voters` replicas vote.
     fn judge(nodes: &str, voters: usize, plans: &[(usize, usize)]) -> Result<(), Refusal> {
+        judge_for(Needed::Configured(3), nodes, voters, plans)
+    }
+
+    /// Checks the last of `plans`. Each letter of `nodes` is the node of one replica, counted
+    /// from 1. The first `voters` replicas vote.
+    fn judge_for(
+        needed: Needed,
+        nodes: &str,
+        voters: usize,
+        plans: &[(usize, usize)],
+    ) -> Result<(), Refusal> {
         let info = |(n, node): (usize, char)| ReplicaInfo {
             id: id(n),
             node: node.to_string().parse().unwrap(),
@@ -168,7 +193,7 @@ mod tests {
         };
         let plans: Vec<_> = plans.iter().map(|&(old, new)| (id(old), id(new))).collect();
         let (last, earlier) = plans.split_last().unwrap();
-        check(&group, earlier.iter().copied().collect(), *last, 3)
+        check(&group, earlier.iter().copied().collect(), *last, needed)
     }
 
     #[test]
@@ -179,6 +204,14 @@ mod tests {
         assert_eq!(judge("abc", 2, &[(2, 3), (2, 3)]), Ok(()), "a retry");
         assert_eq!(judge("abc", 2, &[(2, 3)]), Ok(()), "a configured node that is still joining");
         assert_eq!(judge("abb", 2, &[(2, 3)]), Ok(()), "a new disk of the same node");
+    }
+
+    #[test]
+    fn with_automatic_placement_a_learner_holds_the_place_of_its_node() {
+        let accepts =
+            |nodes, voters, plan| judge_for(Needed::Present, nodes, voters, &[plan]).is_ok();
+        assert!(!accepts("abc", 2, (3, 2)) && !accepts("abc", 2, (2, 3)));
+        assert!(accepts("abcd", 3, (3, 4)) && accepts("ab", 1, (1, 2)));
     }
 
     #[test]
