@@ -29,6 +29,8 @@ pub(crate) struct Records {
     pub(crate) unjoined_nodes: Mutex<Vec<usize>>,
     /// The condition that the world waits for. The error of a timeout includes this text.
     pub(crate) waiting_for: Mutex<String>,
+    /// The users and clients that have not ended, by the names of their functions.
+    pub(crate) programs: Mutex<Vec<&'static str>>,
     pub(crate) releases: Mutex<Releases>,
     pub(crate) absences: Mutex<Absences>,
     pub(crate) census: Mutex<Census>,
@@ -45,6 +47,7 @@ impl Records {
             disrupted_servers: Mutex::default(),
             unavailable_shards: Mutex::new((0..scenario.shards).collect()),
             waiting_for: Mutex::new("requests are in flight".into()),
+            programs: Mutex::default(),
             exited_nodes: Mutex::default(),
             unjoined_nodes: Mutex::default(),
             releases: Mutex::default(),

@@ -232,7 +232,18 @@ impl World {
     where
         F: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
-        Box::pin(run(Arc::clone(&self.records), StdRng::from_rng(&mut self.rng)))
+        let records = Arc::clone(&self.records);
+        let program = run(Arc::clone(&records), StdRng::from_rng(&mut self.rng));
+        let name = std::any::type_name::<F>().trim_end_matches("::{{closure}}");
+        records.programs.lock().push(name);
+        Box::pin(async move {
+            program.await?;
+            let mut programs = records.programs.lock();
+            if let Some(index) = programs.iter().position(|other| *other == name) {
+                programs.remove(index);
+            }
+            Ok(())
+        })
     }
 
     /// Starts programs on the machine of the clients.
@@ -252,7 +263,10 @@ impl World {
         while !running.is_empty() {
             if self.now >= deadline {
                 let reason = self.records.waiting_for.lock();
-                bail!("{phase} did not end within {} s: {reason}", limit / SECOND);
+                let (seconds, programs) = (limit / SECOND, self.records.programs.lock().join(", "));
+                bail!(
+                    "{phase} did not end within {seconds} s: {reason}; still running: {programs}"
+                );
             }
             self.step()?;
         }
