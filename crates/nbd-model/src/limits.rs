@@ -96,6 +96,9 @@ pub const CORDONED_MAX: usize = 64;
 /// Maximum number of removed nodes that a shard remembers. It forgets the oldest name first.
 pub const BARRED_MAX: usize = 256;
 
+/// A shard with fewer voters stops when it loses one.
+pub const SAFE_VOTERS_MIN: usize = 3;
+
 /// Chunks of the largest volume.
 pub const CHUNKS_PER_VOLUME_MAX: u64 = VOLUME_BYTES_MAX / CHUNK_BYTES;
 

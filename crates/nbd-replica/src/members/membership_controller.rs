@@ -185,7 +185,7 @@ impl MembershipController {
                     info!(%shard, %old, %new, "replica replaced");
                     continue;
                 }
-                // Another membership change is in progress.
+                // Another membership change is in progress, or a learner must vote first.
                 Err(status) if status.code() == Code::Unavailable => {}
                 Err(status) => {
                     if self.should_warn() {

@@ -61,6 +61,8 @@ struct Shard {
     /// The names of its volumes.
     names: BTreeSet<Arc<str>>,
     changed_at: SimTime,
+    /// An index at which the present voters are in effect.
+    voters_since: LogIndex,
     /// An index from before the running move.
     before_move: LogIndex,
     /// When the nodes of most voters last ran, and when they last did not.
@@ -179,7 +181,7 @@ impl Census {
 
     /// Whether each shard keeps a majority without the disk of `node`, also after its next change.
     pub(crate) fn can_spare(&self, node: usize) -> bool {
-        self.shards.iter().all(|(&shard, Shard { members, lineage, .. })| {
+        self.shards.iter().all(|(&shard, Shard { members, lineage, voters_since, .. })| {
             // A voter that has not stored a split may pass it by a resync, and so lose its vote.
             let is_unborn = lineage
                 .running_split()
@@ -191,7 +193,18 @@ impl Census {
             let copies = members.nodes.keys().filter_map(|id| self.copies.get(&(shard, *id)));
             let mut lost = copies.filter(|copy| copy.is_lost);
             if members.voters.iter().any(|id| members.nodes[id] == node) {
-                return members.voters.len() >= 3 && lost.next().is_none();
+                let copy = |id: &ReplicaId| &self.copies[&(shard, *id)];
+                // The leader may remove such a voter before it misses the lost disk.
+                let leaves = |id: &ReplicaId| {
+                    members.running.is_some_and(|step| {
+                        let is_silent = self.now >= copy(id).advanced_at.plus(SECOND);
+                        step.old == *id && (members.voters.contains(&step.new) || is_silent)
+                    })
+                };
+                // A voter that has not applied the last change needs a majority of the earlier ones.
+                let others = members.voters.iter().filter(|id| members.nodes[id] != node);
+                let staying = others.filter(|id| !leaves(id) && copy(id).applied >= *voters_since);
+                return staying.count() >= 2 && lost.next().is_none();
             }
             // A learner may become a voter, so it must take the place of each lost replica.
             let replaced = members.running.map_or(node, |step| members.nodes[&step.old]);
@@ -332,6 +345,7 @@ impl Census {
             lineage: Arc::default(),
             names: BTreeSet::new(),
             changed_at: now,
+            voters_since: applied,
             before_move: applied,
             majority_at: now,
             minority_at: now,
@@ -351,6 +365,9 @@ impl Census {
         let begun = members.running.filter(|step| before.members.running != Some(*step));
         if begun.is_some() {
             shard.before_move = applied_before;
+        }
+        if before.members.voters != members.voters {
+            shard.voters_since = applied;
         }
         (shard.members, shard.changed_at) = (members.clone(), now);
         if let Some(split) = lineage_before.running_split() {

@@ -5,7 +5,8 @@ use nbd_model::{ClusterMap, Placement, ShardId};
 use nbd_rpc::v1;
 
 use super::{Overview, warning};
-use crate::limits::{FAMILY_PERCENT_MAX, SAFE_VOTERS_MIN};
+use crate::limits::FAMILY_PERCENT_MAX;
+use nbd_model::limits::SAFE_VOTERS_MIN;
 use crate::overview::{members, node_of};
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {

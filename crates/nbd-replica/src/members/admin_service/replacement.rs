@@ -5,11 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nbd_consensus::RaftStatus;
+use nbd_model::limits::SAFE_VOTERS_MIN;
 use nbd_model::{Formation, NodeName, ReplicaId};
 use tonic::Status;
 use tracing::info;
 
 use super::leader::ReplaceResult;
+use super::rules::is_alive;
 use super::{AdminLeader, AdminService};
 
 /// Why a replacement is refused. The messages are for operators.
@@ -38,8 +41,7 @@ enum Needed {
     Present,
 }
 
-/// A shard with members on this many nodes keeps them, even while one of them is a learner.
-const SAFE_NODES: usize = 3;
+
 
 impl AdminService {
     /// Lets a replica on `node` replace `old`, and returns the id of that replica.
@@ -86,6 +88,9 @@ impl AdminLeader {
         if self.group.reader().replacements().get(&old) != Some(&new) {
             return Ok(false);
         }
+        if is_still_needed(&self.status().await?, self.me()?.replica, old) {
+            return Err(Status::unavailable(format!("replica {old} votes until a learner does")));
+        }
         self.remove_replica(old, true).await.map(|()| true)
     }
 
@@ -111,6 +116,16 @@ impl AdminLeader {
         }
         self.remove_replica(replica, true).await
     }
+}
+
+/// Whether the replaced voter `old` should stay until a learner has its copy. Without it, the shard
+/// would stop at the loss of one disk, for as long as the copy takes.
+fn is_still_needed(status: &RaftStatus, me: ReplicaId, old: ReplicaId) -> bool {
+    let members = &status.membership;
+    members.is_voter(old)
+        && members.voters().len() == SAFE_VOTERS_MIN
+        && is_alive(status, me, old)
+        && members.learners().iter().any(|learner| is_alive(status, me, *learner))
 }
 
 /// Checks that `new` can replace `old`, and that the `needed` nodes vote after all replacements.
@@ -144,7 +159,7 @@ fn check(
     let hosts: BTreeSet<_> = group.membership.all().filter_map(node_of).collect();
     let (configured, adds_copy) = match needed {
         Needed::Configured(count) => (count, adds_copy),
-        Needed::Present if left < SAFE_NODES && hosts.len() >= SAFE_NODES => (SAFE_NODES, false),
+        Needed::Present if left < SAFE_VOTERS_MIN && hosts.len() >= SAFE_VOTERS_MIN => (SAFE_VOTERS_MIN, false),
         Needed::Present => (group.membership.voters().len(), adds_copy),
     };
     if left < configured && !adds_copy {
@@ -158,6 +173,7 @@ mod tests {
     use nbd_model::{FormatLevel, Membership, ReplicaAddresses, ReplicaInfo};
 
     use super::*;
+    use crate::members::admin_service::status_at;
 
     fn id(id: usize) -> ReplicaId {
         ReplicaId::new(id as u64).unwrap()
@@ -212,6 +228,21 @@ mod tests {
             |nodes, voters, plan| judge_for(Needed::Present, nodes, voters, &[plan]).is_ok();
         assert!(!accepts("abc", 2, (3, 2)) && !accepts("abc", 2, (2, 3)));
         assert!(accepts("abcd", 3, (3, 4)) && accepts("ab", 1, (1, 2)));
+    }
+
+    #[test]
+    fn a_replaced_voter_stays_while_it_is_the_third_and_a_learner_copies() {
+        // Replica 1 leads, and replica 2 replaces replica 3. Each peer is (id, alive, learner).
+        let stays = |peers: &[(u64, bool, bool)]| {
+            let peers = peers.iter().map(|&(peer, alive, learner)| (peer, 9, alive, learner));
+            is_still_needed(&status_at(9, &peers.collect::<Vec<_>>()), id(1), id(3))
+        };
+        let (new, old, learner) = ((2, true, false), (3, true, false), (4, true, true));
+        assert!(stays(&[new, old, learner]));
+        assert!(!stays(&[new, old]), "the operator wants two voters");
+        assert!(!stays(&[new, old, (4, false, true)]), "a dead learner may never vote");
+        assert!(!stays(&[new, (3, false, false), learner]), "a dead voter is of no use");
+        assert!(!stays(&[new, old, learner, (5, true, false)]));
     }
 
     #[test]
