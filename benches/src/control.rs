@@ -90,14 +90,14 @@ impl Api {
     }
 }
 
-fn quantile(times: &mut [f64], fraction: f64) -> f64 {
+pub(crate) fn quantile(times: &mut [f64], fraction: f64) -> f64 {
     times.sort_by(f64::total_cmp);
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a valid index")]
     let index = ((times.len() - 1) as f64 * fraction) as usize;
     times[index]
 }
 
-fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
+pub(crate) fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let began = Instant::now();
     work()?;
     Ok(began.elapsed().as_secs_f64() * 1000.0)
@@ -142,25 +142,21 @@ fn few_volumes(paths: &Paths) -> Result<()> {
     Ok(())
 }
 
-/// Creates and lists a large number of volumes in two shards.
-fn many_volumes(args: &Args, paths: &Paths) -> Result<()> {
-    let mut cluster = cluster(2, paths);
-    let control = cluster.control();
-    let before = resident_mib(&mut cluster);
-    let began = Instant::now();
+/// Creates numbered volumes through several connections.
+pub(crate) fn create_volumes(control: &ServerProcess, count: usize) -> Result<()> {
     let next = AtomicU64::new(0);
     thread::scope(|scope| {
         let creators: Vec<_> = (0..CREATORS)
             .map(|_| {
-                scope.spawn(|| -> Result<Vec<f64>> {
-                    let mut api = Api::connect(&control)?;
-                    let mut times = Vec::new();
+                scope.spawn(|| -> Result<()> {
+                    let mut api = Api::connect(control)?;
+
                     loop {
                         let number = next.fetch_add(1, Ordering::Relaxed);
-                        if number >= args.volumes as u64 {
-                            return Ok(times);
+                        if number >= count as u64 {
+                            return Ok(());
                         }
-                        times.push(timed(|| api.create(&format!("volume-{number:06}")))?);
+                        api.create(&format!("volume-{number:06}"))?;
                     }
                 })
             })
@@ -168,8 +164,17 @@ fn many_volumes(args: &Args, paths: &Paths) -> Result<()> {
         for creator in creators {
             creator.join().map_err(|_| anyhow::anyhow!("a creator panicked"))??;
         }
-        Ok::<_, anyhow::Error>(())
-    })?;
+        Ok(())
+    })
+}
+
+/// Creates and lists a large number of volumes in two shards.
+fn many_volumes(args: &Args, paths: &Paths) -> Result<()> {
+    let mut cluster = cluster(2, paths);
+    let control = cluster.control();
+    let before = resident_mib(&mut cluster);
+    let began = Instant::now();
+    create_volumes(&control, args.volumes)?;
     let took = began.elapsed().as_secs_f64();
     println!("{} volumes in 2 shards were made in {took:.0} s", args.volumes);
     let after = resident_mib(&mut cluster);

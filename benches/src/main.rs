@@ -21,6 +21,7 @@ mod bounds;
 mod carrying;
 mod cgroup;
 mod compare;
+mod console;
 mod control;
 mod counters;
 mod elections;
@@ -104,6 +105,8 @@ enum Measurement {
     Carrying(carrying::Args),
     /// Latency of the control API, and its effect on I/O.
     Control(control::Args),
+    /// The pages of the console with many volumes, and what the history costs small writes.
+    Console(console::Args),
     /// Overhead of a load balancer when each process has its own CPU quota.
     Apart(apart::Args),
     /// Overhead of tracing on small writes.
@@ -144,6 +147,7 @@ fn main() -> Result<()> {
         Some(Measurement::Scale(args)) => scale::run(&args, &paths),
         Some(Measurement::Carrying(args)) => carrying::run(&args, &paths),
         Some(Measurement::Control(args)) => control::run(&args, &paths),
+        Some(Measurement::Console(args)) => console::run(&args, &paths),
         Some(Measurement::Apart(args)) => apart::run(&args, &paths),
         Some(Measurement::Tracing(args)) => tracing::run(&args, &paths),
         Some(Measurement::Tls(args)) => tls::run(&args, &paths),

@@ -10,6 +10,7 @@
 //! - [`changes`]: the ranges in which snapshots differ.
 //! - [`copies`]: the labels and ages of backups and standby copies.
 //! - [`certificate`]: the renewal of certificates.
+//! - [`history`]: events and samples; [`capacity`]: disk space.
 //! - [`operation`]: long-running operations.
 //! - [`placement`]: the planner and its settings.
 //! - [`upgrade`]: format levels.
@@ -24,12 +25,14 @@
 //! rejects unknown fields in requests.
 
 pub mod balancer;
+pub mod capacity;
 pub mod certificate;
 pub mod changes;
 pub mod clone;
 pub mod cluster;
 pub mod command;
 pub mod copies;
+pub mod history;
 pub mod node;
 pub mod operation;
 pub mod page;
@@ -45,6 +48,7 @@ pub mod upgrade;
 pub mod volume;
 
 pub use balancer::{Balancer, BalancerState};
+pub use capacity::{Capacity, NodeCapacity};
 pub use certificate::{RenewCertificate, RenewedCertificate};
 pub use changes::{ChangedRange, Changes, RangeKind};
 pub use clone::{Parent, RollbackVolume, RolledBack};
@@ -55,7 +59,8 @@ pub use copies::{
     BACKUP_LABEL, CopyAges, CopyKind, DELETED_LABEL, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL,
     LastCopy, MIRROR_LABEL, STANDBY_OF_LABEL,
 };
-pub use node::{Node, NodeDiagnostics, NodeShard, NodeState, UpdateNode};
+pub use history::{Event, Events, History, HistoryPoint, HistoryRange};
+pub use node::{Node, NodeDiagnostics, NodeShard, NodeState, UpdateNode, WriteStage};
 pub use operation::{
     Operation, OperationEvent, OperationEventKind, OperationKind, OperationState, Progress,
 };
@@ -72,8 +77,8 @@ pub use time::Timestamp;
 pub use tls::{PlainClient, PlainConnections, ProcessKind, TlsProcess, TlsSettings, TlsStatus};
 pub use upgrade::{ShardLevel, Upgrade, UpgradeBlocker};
 pub use volume::{
-    CreateVolume, Fenced, Labels, ListedVolume, ResizeVolume, TraceVolume, Traced, UpdateVolume,
-    Volume, VolumeDetails,
+    CreateVolume, DeletedVolume, Fenced, Labels, ListedVolume, RenameVolume, ResizeVolume,
+    TraceVolume, Traced, UndeleteVolume, UpdateVolume, Volume, VolumeDetails,
 };
 
 /// The path prefix of all resources in this API version.

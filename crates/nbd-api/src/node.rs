@@ -50,6 +50,9 @@ pub struct Node {
     /// The percentage of `disk` that is not available for new data. Absent if the node is down.
     #[serde(default)]
     pub fill_percent: Option<u64>,
+    /// When a node that is down last answered another node. Absent if this is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub down_since: Option<Timestamp>,
 }
 
 /// A request to change a node.
@@ -83,4 +86,19 @@ pub struct NodeDiagnostics {
     pub metrics: String,
     /// The latest warnings and information lines of the process, oldest first.
     pub log: Vec<String>,
+    /// Where writes have spent their time since the process started, in their order.
+    #[serde(default)]
+    pub stages: Vec<WriteStage>,
+}
+
+/// One stage of the writes at a leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct WriteStage {
+    /// The label `stage` of the metric `request_stage_seconds`.
+    #[schema(example = "fsync")]
+    pub stage: String,
+    /// The number of measurements.
+    pub count: u64,
+    /// Their mean, in microseconds.
+    pub mean_us: u64,
 }

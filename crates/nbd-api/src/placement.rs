@@ -27,16 +27,19 @@ impl Placement {
     }
 }
 
-/// The settings of placement.
+/// The settings of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterSettings {
     /// Who places the replicas.
     pub placement: Placement,
     /// How long a node may be silent before other nodes take over its replicas.
     pub replace_after_seconds: u64,
+    /// How long a deleted volume can be undeleted. 0 makes deletions final.
+    #[serde(default)]
+    pub keep_deleted_seconds: u64,
 }
 
-/// A request to change the settings of placement. An absent field keeps its value.
+/// A request to change the settings of the cluster. An absent field keeps its value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateCluster {
@@ -47,6 +50,10 @@ pub struct UpdateCluster {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, minimum = 1, maximum = 31_536_000)]
     pub replace_after_seconds: Option<u64>,
+    /// How long volumes that are deleted from now on can be undeleted. 0 makes deletions final.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, maximum = 31_536_000)]
+    pub keep_deleted_seconds: Option<u64>,
 }
 
 /// What the planner does next, and what blocks it.

@@ -174,6 +174,9 @@ pub struct ClusterActivity {
     /// Unreachable shards, which are not counted.
     #[serde(default)]
     pub missing_shards: Vec<u32>,
+    /// The 10 volumes with the most recent requests.
+    #[serde(default)]
+    pub busiest: Vec<VolumeActivity>,
 }
 
 /// The requests that were answered in the last 10 to 20 seconds.

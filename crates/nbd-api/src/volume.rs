@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{HealthStatus, Parent, SnapshotUse, Timestamp};
+use crate::{HealthStatus, Parent, RecentIo, SnapshotUse, Timestamp};
 
 /// Name-value pairs for finding volumes. A volume has at most 64 labels. A name has 1 to 63 bytes,
 /// and a value has up to 255.
@@ -14,7 +14,7 @@ pub type Labels = BTreeMap<String, String>;
 /// A named block device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Volume {
-    /// The export name that clients attach to: 1 to 4096 bytes. The name cannot be changed.
+    /// The export name that clients attach to: 1 to 4096 bytes.
     #[schema(example = "vol1", min_length = 1, max_length = 4096)]
     pub name: String,
     /// The volume's id: 16 hexadecimal digits. Ids are never reused.
@@ -52,7 +52,7 @@ pub struct Volume {
 }
 
 /// A volume in a list, with its disk usage and number of clients.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ListedVolume {
     /// The volume.
     #[serde(flatten)]
@@ -74,6 +74,44 @@ pub struct ListedVolume {
     /// The health of the volume's shard. Absent if it is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthStatus>,
+    /// The requests of the last 10 to 20 seconds. Absent if there were none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recent: Option<RecentIo>,
+}
+
+/// A deleted volume that can still be undeleted. Its name is free, and other volumes can have it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DeletedVolume {
+    /// The volume as it was.
+    #[serde(flatten)]
+    pub volume: Volume,
+    /// The time of the deletion.
+    pub deleted: Timestamp,
+    /// When the volume is freed, unless the disks need its space earlier.
+    pub kept_until: Timestamp,
+    /// Disk space used on each replica, in bytes. Null if the shard does not report it.
+    pub allocated: Option<u64>,
+    /// The volume's snapshots. Their space is not part of `allocated`.
+    pub snapshots: SnapshotUse,
+}
+
+/// A request to rename a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RenameVolume {
+    /// The new name: 1 to 4096 bytes, without `@`.
+    #[schema(example = "vol2", min_length = 1, max_length = 4096)]
+    pub name: String,
+}
+
+/// A request to bring a deleted volume back.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UndeleteVolume {
+    /// Another name for the volume. Default: the name that it had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "vol1-old", min_length = 1, max_length = 4096)]
+    pub name: Option<String>,
 }
 
 /// A volume with its disk usage, sessions and leader.

@@ -9,6 +9,7 @@ const TIMEOUT_MS = 25000;
 const POINTS_MAX = 180000 / REFRESH_MS;
 const TYPING_PAUSE_MS = 120;
 const PAUSED = "Updates are paused.";
+const SELECTING = "Updates wait while volumes are selected.";
 
 const byId = (id) => document.getElementById(id);
 
@@ -77,6 +78,7 @@ function markStale(reason) {
 
 async function refresh() {
   const { response, page } = await fetchPage(location.href);
+  if (document.querySelector("[data-live] :checked")) return;
   const showsProblem = Boolean(byId("problem"));
   // The token is no longer valid, or the problem is over.
   if (response.redirected || (showsProblem && response.ok)) return location.reload();
@@ -95,6 +97,8 @@ function keepCurrent() {
   let [isPaused, isFetching] = [false, false];
   const tick = async () => {
     if (isPaused || isFetching || document.hidden) return;
+    // Rows can move, and a tick must stay with its volume.
+    if (document.querySelector("[data-live] :checked")) return markStale(SELECTING);
     isFetching = true;
     await refresh().catch(() => markStale("The control API does not answer."));
     isFetching = false;

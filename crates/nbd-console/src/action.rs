@@ -22,6 +22,27 @@ const ZONE: &str = "/console/nodes/zone";
 const REMOVE: &str = "/console/nodes/remove";
 pub(crate) const PLACEMENT: &str = "/console/nodes/placement";
 const CANCEL: &str = "/console/operations/cancel";
+const CLONE: &str = "/console/volumes/clone";
+const ROLLBACK: &str = "/console/volumes/snapshots/rollback";
+const FLATTEN: &str = "/console/volumes/flatten";
+const EDIT: &str = "/console/volumes/edit";
+const RENAME: &str = "/console/volumes/rename";
+const UNDELETE: &str = "/console/volumes/deleted/undelete";
+const PURGE: &str = "/console/volumes/deleted/purge";
+pub(crate) const KEEP_DELETED: &str = "/console/capacity/keep-deleted";
+pub(crate) const BULK_SNAPSHOT: &str = "/console/volumes/selected/snapshot";
+pub(crate) const BULK_LABEL: &str = "/console/volumes/selected/label";
+pub(crate) const BULK_DELETE: &str = "/console/volumes/selected/delete";
+const LEADER: &str = "/console/shards/leader";
+
+/// A change of several volumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names say it all")]
+pub enum Bulk {
+    Snapshot,
+    Label,
+    Delete,
+}
 
 /// A change, with the resource to which it applies. The control API validates the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,11 +64,22 @@ pub enum Action {
     RemoveNode { node: String },
     SetPlacement,
     CancelOperation { id: String },
+    CloneVolume { source: String },
+    RollBack { volume: String, snapshot: String },
+    FlattenVolume { name: String },
+    EditVolume { name: String },
+    RenameVolume { name: String },
+    UndeleteVolume { name: String, id: String },
+    PurgeVolume { name: String, id: String },
+    KeepDeleted,
+    // The id and the name of each volume.
+    Bulk { change: Bulk, volumes: Vec<(String, String)> },
+    MoveLeader { shard: String },
 }
 
 impl Action {
     /// The paths of all actions.
-    pub const PATHS: [&str; 15] = [
+    pub const PATHS: [&str; 27] = [
         CREATE,
         GROW,
         LIMIT,
@@ -63,11 +95,33 @@ impl Action {
         REMOVE,
         PLACEMENT,
         CANCEL,
+        CLONE,
+        ROLLBACK,
+        FLATTEN,
+        EDIT,
+        RENAME,
+        UNDELETE,
+        PURGE,
+        KEEP_DELETED,
+        BULK_SNAPSHOT,
+        BULK_LABEL,
+        BULK_DELETE,
+        LEADER,
     ];
 
-    /// The action at `path`. Returns `None` if the path is unknown or a parameter is missing.
-    pub fn parse<'a>(path: &str, parameter: impl Fn(&str) -> Option<&'a str>) -> Option<Self> {
-        let get = |name| parameter(name).filter(|value| !value.is_empty()).map(str::to_owned);
+    /// The action at `path`. `parameter` gives all values of a name. Returns `None` if the path is
+    /// unknown or a parameter is missing.
+    pub fn parse<'a>(path: &str, parameter: impl Fn(&'static str) -> Vec<&'a str>) -> Option<Self> {
+        let get =
+            |name| parameter(name).into_iter().find(|value| !value.is_empty()).map(str::to_owned);
+        let bulk = |change| {
+            let selected =
+                parameter("selected").into_iter().map(|it| it.split_once(' ').unwrap_or(("", it)));
+            Self::Bulk {
+                change,
+                volumes: selected.map(|(id, name)| (id.to_owned(), name.to_owned())).collect(),
+            }
+        };
         Some(match path {
             CREATE => Self::CreateVolume,
             GROW => Self::GrowVolume { name: get("name")? },
@@ -86,6 +140,18 @@ impl Action {
             REMOVE => Self::RemoveNode { node: get("node")? },
             PLACEMENT => Self::SetPlacement,
             CANCEL => Self::CancelOperation { id: get("id")? },
+            CLONE => Self::CloneVolume { source: get("source")? },
+            ROLLBACK => Self::RollBack { volume: get("volume")?, snapshot: get("snapshot")? },
+            FLATTEN => Self::FlattenVolume { name: get("volume")? },
+            EDIT => Self::EditVolume { name: get("volume")? },
+            RENAME => Self::RenameVolume { name: get("volume")? },
+            UNDELETE => Self::UndeleteVolume { name: get("volume")?, id: get("id")? },
+            PURGE => Self::PurgeVolume { name: get("volume")?, id: get("id")? },
+            KEEP_DELETED => Self::KeepDeleted,
+            BULK_SNAPSHOT => bulk(Bulk::Snapshot),
+            BULK_LABEL => bulk(Bulk::Label),
+            BULK_DELETE => bulk(Bulk::Delete),
+            LEADER => Self::MoveLeader { shard: get("shard")? },
             _ => return None,
         })
     }
@@ -109,6 +175,22 @@ impl Action {
             Self::RemoveNode { node } => remove_link(node),
             Self::SetPlacement => PLACEMENT.to_owned(),
             Self::CancelOperation { id } => cancel_link(id),
+            Self::CloneVolume { source } => clone_link(source),
+            Self::RollBack { volume, snapshot } => rollback_link(volume, snapshot),
+            Self::FlattenVolume { name } => flatten_link(name),
+            Self::EditVolume { name } => edit_link(name),
+            Self::RenameVolume { name } => rename_link(name),
+            Self::UndeleteVolume { name, id } => undelete_link(name, id),
+            Self::PurgeVolume { name, id } => purge_link(name, id),
+            Self::KeepDeleted => KEEP_DELETED.to_owned(),
+            Self::Bulk { change, volumes } => {
+                let path = [BULK_SNAPSHOT, BULK_LABEL, BULK_DELETE][*change as usize].to_owned();
+                let add = |link: String, (id, name): &_| {
+                    link::with(&link, &[("selected", &format!("{id} {name}"))])
+                };
+                volumes.iter().fold(path, add)
+            }
+            Self::MoveLeader { shard } => leader_link(shard),
         }
     }
 
@@ -116,7 +198,9 @@ impl Action {
     #[must_use]
     pub fn result_link(&self, values: &FormValues) -> String {
         let (page, done) = match self {
-            Self::CreateVolume => (link::volume(&values.name), "created"),
+            Self::CreateVolume | Self::CloneVolume { .. } => {
+                (link::volume(&values.name), "created")
+            }
             Self::GrowVolume { name } => (link::volume(name), "grown"),
             Self::LimitVolume { name } => (link::volume(name), "limited"),
             Self::DeleteVolume { .. } => (link::VOLUMES.to_owned(), "deleted"),
@@ -131,6 +215,16 @@ impl Action {
             Self::RemoveNode { .. } => (link::NODES.to_owned(), "removing"),
             Self::SetPlacement => (link::NODES.to_owned(), "placement-set"),
             Self::CancelOperation { .. } => (link::OPERATIONS.to_owned(), "cancelled"),
+
+            Self::RollBack { volume, .. } => (link::volume(volume), "rolled-back"),
+            Self::FlattenVolume { name } => (link::volume(name), "flattening"),
+            Self::EditVolume { name } => (link::volume(name), "changed"),
+            Self::RenameVolume { .. } => (link::volume(&values.name), "renamed"),
+            Self::UndeleteVolume { .. } => (link::volume(&values.name), "undeleted"),
+            Self::PurgeVolume { .. } => (link::DELETED.to_owned(), "purged"),
+            Self::KeepDeleted => (link::DELETED.to_owned(), "keeping"),
+            Self::Bulk { .. } => (link::VOLUMES.to_owned(), "all-done"),
+            Self::MoveLeader { shard } => (link::shard(shard), "leader-moved"),
         };
         link::with(&page, &[("done", done)])
     }
@@ -157,6 +251,17 @@ impl Action {
             }
             "placement-set" => "The settings of placement were changed.",
             "cancelled" => "The operation was cancelled.",
+            "rolled-back" => {
+                "The volume was rolled back. Its newest snapshot has the earlier content."
+            }
+            "flattening" => "The flatten has started.",
+            "changed" => "The volume was changed.",
+            "renamed" => "The volume has its new name.",
+            "undeleted" => "The volume is back.",
+            "purged" => "The volume is gone for good.",
+            "keeping" => "The new time applies to volumes that are deleted from now on.",
+            "all-done" => "The change is done for each selected volume that still had its name.",
+            "leader-moved" => "The shard has its new leader.",
             _ => return None,
         })
     }
@@ -166,13 +271,23 @@ impl Action {
         match self {
             Self::GrowVolume { name }
             | Self::LimitVolume { name }
+            | Self::FlattenVolume { name }
+            | Self::EditVolume { name }
+            | Self::RenameVolume { name }
+            | Self::CloneVolume { source: name }
+            | Self::RollBack { volume: name, .. }
             | Self::DeleteVolume { name, .. } => link::volume(name),
             Self::TakeSnapshot { volume } | Self::DeleteSnapshot { volume, .. } => {
                 link::volume(volume)
             }
-            Self::CreateVolume => link::VOLUMES.to_owned(),
+            Self::CreateVolume | Self::Bulk { .. } => link::VOLUMES.to_owned(),
+            Self::UndeleteVolume { .. } | Self::PurgeVolume { .. } | Self::KeepDeleted => {
+                link::DELETED.to_owned()
+            }
             Self::EndSession { .. } => link::CLIENTS.to_owned(),
-            Self::ReplaceReplica { .. } | Self::SplitShard { .. } => link::SHARDS.to_owned(),
+            Self::ReplaceReplica { .. } | Self::SplitShard { .. } | Self::MoveLeader { .. } => {
+                link::SHARDS.to_owned()
+            }
             Self::DrainNode { .. }
             | Self::UncordonNode { .. }
             | Self::SetZone { .. }
@@ -182,12 +297,15 @@ impl Action {
         }
     }
 
-    /// The command that makes the same change. Required values that are empty become placeholders.
-    pub(crate) fn command(&self, values: &FormValues) -> Command {
+    /// The commands that make the same change. Required values that are empty become placeholders.
+    pub(crate) fn commands(&self, values: &FormValues) -> Vec<Command> {
         fn or<'a>(value: &'a str, placeholder: &'a str) -> &'a str {
             if value.is_empty() { placeholder } else { value }
         }
-        match self {
+        let labelled = |command| {
+            values.new_label_lines().fold(command, |it: Command, line| it.option("--label", line))
+        };
+        vec![match self {
             Self::CreateVolume => {
                 let command = Command::new("volume create", &[or(&values.name, "NAME")])
                     .option("--size", &values.size)
@@ -232,7 +350,50 @@ impl Action {
                 .option("--placement", &values.placement)
                 .option("--replace-after", &values.replace_after),
             Self::CancelOperation { id } => Command::new("operation cancel", &[id]),
-        }
+            Self::CloneVolume { source } => {
+                Command::new("volume clone", &[source, or(&values.name, "NAME")])
+            }
+            Self::RollBack { volume, snapshot } => {
+                Command::new("volume rollback", &[&format!("{volume}@{snapshot}")])
+                    .flag("--force", values.force)
+            }
+            Self::FlattenVolume { name } => Command::new("volume flatten", &[name]),
+            Self::EditVolume { name } => {
+                let command = Command::new("volume set", &[name])
+                    .option("--description", &values.description)
+                    .flag("--description ''", values.description.is_empty())
+                    .option("--snapshots", or(&values.schedule, "none"));
+                values
+                    .removed_labels()
+                    .fold(labelled(command), |it, key| it.option("--unlabel", key))
+            }
+            Self::RenameVolume { name } => {
+                Command::new("volume rename", &[name, or(&values.name, "NEW")])
+            }
+            Self::UndeleteVolume { name, id } => Command::new("volume undelete", &[name])
+                .option("--id", id)
+                .option("--as", if values.name == *name { "" } else { &values.name }),
+            Self::PurgeVolume { name, id } => {
+                Command::new("volume purge", &[name]).option("--id", id)
+            }
+            Self::KeepDeleted => Command::new("cluster set", &[])
+                .option("--keep-deleted", or(&values.keep_deleted, "TIME")),
+            Self::MoveLeader { shard } => {
+                Command::new("shard transfer", &[shard, or(&values.node, "NODE")])
+            }
+            Self::Bulk { change, volumes } => {
+                let command = |(_, name): &(_, String)| match change {
+                    Bulk::Snapshot => {
+                        Command::new("snapshot create", &[name, or(&values.name, "NAME")])
+                    }
+                    Bulk::Label => labelled(Command::new("volume set", &[name])),
+                    Bulk::Delete => Command::new("volume rm", &[name])
+                        .flag("--with-snapshots", values.with_snapshots)
+                        .flag("--force", values.force),
+                };
+                return volumes.iter().map(command).collect();
+            }
+        }]
     }
 }
 
@@ -290,4 +451,36 @@ pub(crate) fn remove_link(node: &str) -> String {
 
 pub(crate) fn cancel_link(id: &str) -> String {
     link::with(CANCEL, &[("id", id)])
+}
+
+pub(crate) fn clone_link(source: &str) -> String {
+    link::with(CLONE, &[("source", source)])
+}
+
+pub(crate) fn rollback_link(volume: &str, snapshot: &str) -> String {
+    link::with(ROLLBACK, &[("volume", volume), ("snapshot", snapshot)])
+}
+
+pub(crate) fn flatten_link(volume: &str) -> String {
+    link::with(FLATTEN, &[("volume", volume)])
+}
+
+pub(crate) fn edit_link(volume: &str) -> String {
+    link::with(EDIT, &[("volume", volume)])
+}
+
+pub(crate) fn rename_link(volume: &str) -> String {
+    link::with(RENAME, &[("volume", volume)])
+}
+
+pub(crate) fn undelete_link(volume: &str, id: &str) -> String {
+    link::with(UNDELETE, &[("volume", volume), ("id", id)])
+}
+
+pub(crate) fn purge_link(volume: &str, id: &str) -> String {
+    link::with(PURGE, &[("volume", volume), ("id", id)])
+}
+
+pub(crate) fn leader_link(shard: impl ToString) -> String {
+    link::with(LEADER, &[("shard", &shard.to_string())])
 }

@@ -1,6 +1,6 @@
 //! The rates and latencies of a cluster or of a volume.
 
-use nbd_api::{ClusterActivity, RecentRequests};
+use nbd_api::{ClusterActivity, RecentIo, RecentRequests};
 
 use crate::format::{Number as _, UNKNOWN};
 
@@ -58,8 +58,13 @@ fn figures(recent: Option<RecentRequests>, [count, bytes]: [u64; 2], origin: &st
     ]
 }
 
+/// The bytes a second of reads and writes together.
+pub(crate) fn throughput(io: Option<&RecentIo>) -> String {
+    whole(io.map_or(0.0, |io| io.reads.bytes_per_second + io.writes.bytes_per_second)).bytes()
+}
+
 /// A low rate keeps a decimal place, so that a single request does not look like none.
-fn frequency(per_second: f64) -> String {
+pub(crate) fn frequency(per_second: f64) -> String {
     match per_second > 0.0 && per_second < 9.95 {
         true => format!("{per_second:.1}"),
         false => whole(per_second).grouped(),
@@ -67,6 +72,6 @@ fn frequency(per_second: f64) -> String {
 }
 
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
-fn whole(rate: f64) -> u64 {
+pub(crate) fn whole(rate: f64) -> u64 {
     rate.round() as u64
 }

@@ -1,10 +1,11 @@
 //! The form of an action.
 
 use askama::Template;
+use nbd_api::command::Command;
 use nbd_api::{Problem, ProblemType, Snapshot, VolumeDetails};
 
 use crate::format::{Number as _, Text as _};
-use crate::{Action, Frame};
+use crate::{Action, Bulk, Frame};
 
 /// What a user has entered. Each action uses some of the fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,11 +18,18 @@ pub struct FormValues {
     pub iops_limit: String,
     /// Bytes a second, with a unit. Empty means no limit.
     pub bandwidth_limit: String,
-    /// The description of a new volume.
+    /// The description of a volume.
     pub description: String,
     /// One `KEY=VALUE` on each line.
     pub labels: String,
-    /// The node of a new replica.
+    /// The lines of `labels` when the form was opened. Only the differences are changed, because a
+    /// backup may set a label meanwhile.
+    pub old_labels: String,
+    /// A snapshot schedule. Empty means none.
+    pub schedule: String,
+    /// How long deleted volumes are kept, with a unit.
+    pub keep_deleted: String,
+    /// The node of a new replica or leader.
     pub node: String,
     /// The new zone of a node.
     pub zone: String,
@@ -48,8 +56,11 @@ impl FormValues {
             size: get("size"),
             iops_limit: get("iops_limit"),
             bandwidth_limit: get("bandwidth_limit"),
-            description: get("description"),
+            description: get("description").replace("\r\n", "\n"),
             labels: get("labels"),
+            old_labels: get("old_labels"),
+            schedule: get("snapshot_schedule"),
+            keep_deleted: get("keep_deleted_seconds"),
             node: get("node"),
             zone: get("zone"),
             placement: get("placement"),
@@ -63,8 +74,23 @@ impl FormValues {
 
     /// The lines of `labels` that are not empty.
     pub fn label_lines(&self) -> impl Iterator<Item = &str> {
-        self.labels.lines().map(str::trim).filter(|line| !line.is_empty())
+        lines(&self.labels)
     }
+
+    /// The lines of `labels` that `old_labels` lacks.
+    pub fn new_label_lines(&self) -> impl Iterator<Item = &str> {
+        self.label_lines().filter(|line| lines(&self.old_labels).all(|old| old != *line))
+    }
+
+    /// The keys that only `old_labels` has.
+    pub fn removed_labels(&self) -> impl Iterator<Item = &str> {
+        let keys = |text| lines(text).filter_map(|line| Some(line.split_once('=')?.0));
+        keys(&self.old_labels).filter(move |old| keys(&self.labels).all(|key| key != *old))
+    }
+}
+
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().map(str::trim).filter(|line| !line.is_empty())
 }
 
 /// Explains an action, asks for its values, and shows the command that does the same.
@@ -83,7 +109,9 @@ pub struct FormPage {
     pub snapshot: Option<Snapshot>,
     /// The size of a new volume for which the user enters none.
     pub default_size: u64,
-    /// The nodes that could take a new replica.
+    /// How long a deleted volume can be undeleted.
+    pub keep_deleted_seconds: u64,
+    /// The nodes that could take a new replica, or the leadership.
     pub nodes: Vec<String>,
     /// Reasons to think twice.
     pub cautions: Vec<String>,
@@ -101,6 +129,18 @@ impl FormPage {
             Action::DeleteVolume { .. } => "Delete volume",
             Action::TakeSnapshot { .. } => "Take snapshot",
             Action::DeleteSnapshot { .. } => "Delete snapshot",
+            Action::CloneVolume { .. } => "Clone",
+            Action::RollBack { .. } => "Roll back",
+            Action::FlattenVolume { .. } => "Flatten volume",
+            Action::EditVolume { .. } => "Edit volume",
+            Action::RenameVolume { .. } => "Rename volume",
+            Action::UndeleteVolume { .. } => "Undelete volume",
+            Action::PurgeVolume { .. } => "Purge volume",
+            Action::KeepDeleted => "Keep deleted volumes",
+            Action::Bulk { change: Bulk::Snapshot, .. } => "Take snapshots",
+            Action::Bulk { change: Bulk::Label, .. } => "Set labels",
+            Action::Bulk { change: Bulk::Delete, .. } => "Delete",
+            Action::MoveLeader { .. } => "Move leader",
             Action::EndSession { .. } => "End session",
             Action::ReplaceReplica { .. } => "Replace replica",
             Action::SplitShard { .. } => "Split shard",
@@ -116,7 +156,20 @@ impl FormPage {
     fn title(&self) -> String {
         let object = match &self.action {
             Action::CreateVolume => return "Create a volume".to_owned(),
-            Action::GrowVolume { name } | Action::DeleteVolume { name, .. } => name.short(),
+            Action::GrowVolume { name }
+            | Action::DeleteVolume { name, .. }
+            | Action::CloneVolume { source: name }
+            | Action::FlattenVolume { name }
+            | Action::EditVolume { name }
+            | Action::RenameVolume { name }
+            | Action::UndeleteVolume { name, .. }
+            | Action::PurgeVolume { name, .. } => name.short(),
+            Action::RollBack { volume, snapshot } => {
+                format!("to {}", format!("{volume}@{snapshot}").short())
+            }
+            Action::Bulk { change: Bulk::Delete, volumes } => volumes.len().counted("volume"),
+            Action::Bulk { volumes, .. } => format!("of {}", volumes.len().counted("volume")),
+            Action::MoveLeader { shard } => format!("of shard {}", shard.short()),
             Action::TakeSnapshot { volume } | Action::LimitVolume { name: volume } => {
                 format!("of {}", volume.short())
             }
@@ -127,7 +180,7 @@ impl FormPage {
             | Action::RemoveNode { node } => node.short(),
             Action::SplitShard { shard } => shard.short(),
             Action::SetZone { node } => format!("of {}", node.short()),
-            Action::SetPlacement => return self.verb().to_owned(),
+            Action::SetPlacement | Action::KeepDeleted => return self.verb().to_owned(),
             Action::ReplaceReplica { shard, replica } => {
                 format!("{replica} of shard {shard}").short()
             }
@@ -142,6 +195,8 @@ impl FormPage {
                 | Action::DeleteSnapshot { .. }
                 | Action::EndSession { .. }
                 | Action::RemoveNode { .. }
+                | Action::PurgeVolume { .. }
+                | Action::Bulk { change: Bulk::Delete, .. }
         )
     }
 
@@ -167,7 +222,8 @@ impl FormPage {
     }
 
     fn command(&self) -> String {
-        self.action.command(&self.values).line(self.frame.server.as_deref())
+        let line = |command: Command| command.line(self.frame.server.as_deref());
+        Vec::from_iter(self.action.commands(&self.values).into_iter().map(line)).join("\n")
     }
 
     /// The errors of one field, as sentences.
@@ -191,6 +247,8 @@ impl FormPage {
             "bandwidth_limit",
             "zone",
             "replace_after_seconds",
+            "keep_deleted_seconds",
+            "snapshot_schedule",
         ];
         if fields.iter().any(|field| self.error(field).is_some()) {
             return Some("Nothing was changed. Correct the marked fields.".to_owned());
@@ -199,6 +257,7 @@ impl FormPage {
             ProblemType::VolumeExists | ProblemType::SnapshotExists | ProblemType::KeyReused => {
                 " Choose another name."
             }
+            ProblemType::VolumeAttached if matches!(self.action, Action::RenameVolume { .. }) => "",
             ProblemType::VolumeAttached | ProblemType::SnapshotAttached => {
                 " Detach the clients, or choose to disconnect them."
             }

@@ -4,8 +4,10 @@ use nbd_api::operation::ProgressUnit;
 use nbd_api::text::visible;
 use nbd_api::{
     BalancerState, HealthStatus, Member, MemberRole, Node, NodeState, OperationKind, Progress,
-    Session, Timestamp,
+    RecentIo, Session, Timestamp, WriteStage,
 };
+
+use crate::figures::frequency;
 
 /// Stands for a value that is unknown.
 pub(crate) const UNKNOWN: &str = "–";
@@ -132,6 +134,29 @@ impl Words for Node {
     }
 }
 
+/// The rate of all requests: `1,200`.
+impl Words for Option<RecentIo> {
+    fn words(&self) -> String {
+        frequency(self.map_or(0.0, |io| io.reads.per_second + io.writes.per_second))
+    }
+}
+
+impl Words for WriteStage {
+    fn words(&self) -> String {
+        let words = match self.stage.as_str() {
+            "queue" => "Wait for an entry of the log",
+            "append" => "Wait for the log's next write",
+            "fsync" => "Write the log",
+            "replicate" => "Replicate to a follower",
+            "commit" => "Commit: all up to the majority",
+            "apply" => "Apply",
+            "reply" => "Reply",
+            other => other,
+        };
+        words.to_owned()
+    }
+}
+
 /// Says which shards are missing from a list.
 impl Words for [u32] {
     fn words(&self) -> String {
@@ -231,6 +256,12 @@ pub(crate) trait Time {
     /// `2026-01-31 12:00`, in UTC.
     fn minute(&self) -> String {
         let format = |time: Timestamp| time.strftime("%Y-%m-%d\u{a0}%H:%M").to_string();
+        self.time().map_or_else(|| UNKNOWN.to_owned(), format)
+    }
+
+    /// `2026-01-31 12:00:59`, in UTC.
+    fn second(&self) -> String {
+        let format = |time: Timestamp| time.strftime("%Y-%m-%d\u{a0}%H:%M:%S").to_string();
         self.time().map_or_else(|| UNKNOWN.to_owned(), format)
     }
 

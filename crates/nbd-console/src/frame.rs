@@ -32,6 +32,8 @@ pub struct Frame {
     pub health: Option<HealthStatus>,
     /// Whether the overview shows a warning.
     pub has_warnings: bool,
+    /// The version of the control API, with its commit.
+    pub version: &'static str,
     /// The time of the request.
     pub now: Timestamp,
 }
@@ -60,6 +62,9 @@ impl Frame {
             ("Clients", link::CLIENTS),
             ("Shards", link::SHARDS),
             ("Nodes", link::NODES),
+            ("Capacity", link::CAPACITY),
+            ("History", link::HISTORY),
+            ("Events", link::EVENTS),
             ("Operations", link::OPERATIONS),
         ];
         let is_shown =

@@ -5,6 +5,7 @@
 //! values, checks the visitor and serves the result.
 //!
 //! - [`pages`]: the pages that show the cluster; [`Frame`]: what all pages have in common.
+//! - [`history_pages`]: charts, events and capacity; `chart` draws the charts.
 //! - [`Action`] and [`FormPage`]: the changes, their forms and their `nbdctl` commands.
 //! - [`link`]: the addresses of the pages.
 //! - [`assets`]: the style sheet, the script and the icon.
@@ -15,10 +16,12 @@
 #![warn(missing_docs)]
 
 pub mod assets;
+pub mod history_pages;
 pub mod link;
 pub mod pages;
 
 mod action;
+mod chart;
 mod figures;
 mod form;
 mod format;
@@ -27,7 +30,7 @@ mod verdict;
 
 use std::time::Duration;
 
-pub use action::Action;
+pub use action::{Action, Bulk};
 pub use form::{FormPage, FormValues};
 pub use frame::Frame;
 
@@ -36,3 +39,6 @@ pub const PAGE_ROWS: usize = 50;
 
 /// How often the script fetches a visible page again.
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The same for pages that cost more and change slowly. The nodes take a sample every 10 s.
+pub const SLOW_REFRESH_INTERVAL: Duration = Duration::from_secs(10);

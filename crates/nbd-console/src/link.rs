@@ -11,12 +11,28 @@ pub const START: &str = "/console";
 pub const VOLUMES: &str = "/console/volumes";
 /// One volume.
 pub const VOLUME: &str = "/console/volumes/show";
+/// The charts of one volume.
+pub const VOLUME_HISTORY: &str = "/console/volumes/history";
+/// The list of deleted volumes that are kept.
+pub const DELETED: &str = "/console/volumes/deleted";
 /// The list of sessions.
 pub const CLIENTS: &str = "/console/clients";
 /// The list of shards with their replicas.
 pub const SHARDS: &str = "/console/shards";
 /// The list of nodes.
 pub const NODES: &str = "/console/nodes";
+/// One node.
+pub const NODE: &str = "/console/nodes/show";
+/// The download of a support bundle.
+pub const SUPPORT_BUNDLE: &str = "/console/nodes/support-bundle";
+/// What uses the disks.
+pub const CAPACITY: &str = "/console/capacity";
+/// The charts of the cluster, or of one node.
+pub const HISTORY: &str = "/console/history";
+/// The list of events.
+pub const EVENTS: &str = "/console/events";
+/// The pages of the manual that have remedies lie below this path, by their file names.
+pub const MANUAL: &str = "/console/manual";
 /// The list of running operations.
 pub const OPERATIONS: &str = "/console/operations";
 /// The login form.
@@ -28,7 +44,7 @@ pub const LOGOUT: &str = "/console/logout";
 #[must_use]
 pub fn is_for_projects(path: &str) -> bool {
     path.trim_end_matches('/') == START
-        || [VOLUMES, CLIENTS, OPERATIONS].iter().any(|section| is_within(path, section))
+        || [VOLUMES, CLIENTS, EVENTS, OPERATIONS].iter().any(|section| is_within(path, section))
 }
 
 /// Appends parameters to an address. Omits parameters with an empty value.
@@ -55,6 +71,34 @@ pub fn with(address: &str, parameters: &[(&str, &str)]) -> String {
 #[must_use]
 pub fn volume(name: &str) -> String {
     with(VOLUME, &[("name", name)])
+}
+
+/// The page of a node.
+#[must_use]
+pub fn node(name: &str) -> String {
+    with(NODE, &[("node", name)])
+}
+
+pub(crate) fn manual(page: &str) -> String {
+    format!("{MANUAL}/{page}.md")
+}
+
+/// The replicas of one shard.
+pub(crate) fn shard(number: impl ToString) -> String {
+    with(SHARDS, &[("shard", &number.to_string())])
+}
+
+pub(crate) fn history_of_volume(name: &str) -> String {
+    with(VOLUME_HISTORY, &[("name", name)])
+}
+
+pub(crate) fn history_of_node(name: &str) -> String {
+    with(HISTORY, &[("node", name)])
+}
+
+/// The events of a volume or a node. An empty name is no filter.
+pub(crate) fn events_of(volume: &str, node: &str) -> String {
+    with(EVENTS, &[("volume", volume), ("node", node)])
 }
 
 /// The page of a volume, with all its snapshots.

@@ -5,18 +5,24 @@
 use std::cmp::Reverse;
 
 use askama::Template;
+use nbd_api::command::Command;
+use nbd_api::text::shell_word;
 use nbd_api::{
-    Balancer, Cluster, ClusterActivity, ClusterHealth, ListedVolume, Node, Operation, Page, Plan,
-    Problem, Session, Shard, ShardHealth, Snapshot, StopCheck, VolumeDetails,
+    Balancer, Cluster, ClusterActivity, ClusterHealth, Event, ListedVolume, MemberRole, Node,
+    Operation, Page, Plan, Problem, Session, Shard, ShardHealth, Snapshot, StopCheck,
+    VolumeActivity, VolumeDetails,
 };
 
 use crate::figures::{self, Direction};
 use crate::format::{HasStatus as _, Number as _, Text as _, Time as _, Words as _, listed};
 use crate::verdict::Verdict;
-use crate::{Frame, PAGE_ROWS, action, link};
+use crate::{Frame, action, link};
 
 /// The start page shows at most this many shards and operations, so that it stays small.
 const START_ROWS_MAX: usize = 12;
+
+/// With more shards, their list has one row for each.
+pub const DETAILED_SHARDS_MAX: usize = 12;
 
 /// The page of a volume shows this many snapshots, unless the user asks for all.
 const SNAPSHOT_ROWS: usize = 10;
@@ -25,11 +31,13 @@ const SNAPSHOT_ROWS: usize = 10;
 const ROW_LABELS_MAX: usize = 3;
 
 /// The orders of the volume list: the API's parameter `sort`, and its description.
-const ORDERS: [(&str, &str); 8] = [
+const ORDERS: [(&str, &str); 10] = [
     ("name", "Name, A to Z"),
     ("-name", "Name, Z to A"),
     ("-size", "Largest first"),
     ("size", "Smallest first"),
+    ("-allocated", "Most used first"),
+    ("allocated", "Least used first"),
     ("-created", "Newest first"),
     ("created", "Oldest first"),
     ("-modified", "Last changed first"),
@@ -63,11 +71,11 @@ impl<'a> ShardRow<'a> {
         Self { health, details: index.ok().map(|index| &shards[index]) }
     }
 
-    /// The shard's place in the list of `all` shards, whose numbers can have gaps.
-    fn link(&self, all: &[ShardHealth]) -> String {
-        let shard = self.health.shard;
-        let position = all.partition_point(|other| other.shard < shard);
-        format!("{}#shard-{shard}", ShardsPage::link(position / PAGE_ROWS))
+    /// The nodes of the shard, with that of the leader first.
+    fn nodes(&self) -> String {
+        let mut members = Vec::from_iter(self.details.iter().flat_map(|shard| &shard.members));
+        members.sort_by_key(|member| member.role != MemberRole::Leader);
+        Vec::from_iter(members.iter().map(|member| member.node.short())).join(", ")
     }
 }
 
@@ -78,6 +86,10 @@ impl StartPage {
 
     fn directions(&self) -> [Direction; 2] {
         figures::of(self.activity.as_ref())
+    }
+
+    fn busiest(&self) -> &[VolumeActivity] {
+        self.activity.as_ref().map_or(&[], |activity| &activity.busiest)
     }
 
     /// The shards in the worst state.
@@ -110,6 +122,7 @@ impl StartPage {
 #[derive(Debug, Clone, Default)]
 pub struct VolumeQuery {
     pub prefix: String,
+    pub contains: String,
     pub label: String,
     pub sort: String,
     pub cursor: String,
@@ -117,9 +130,37 @@ pub struct VolumeQuery {
 
 impl VolumeQuery {
     fn link(&self, cursor: &str) -> String {
-        let Self { prefix, label, sort, .. } = self;
-        let parameters = [("prefix", &**prefix), ("label", label), ("sort", sort)];
-        link::with(&link::with(link::VOLUMES, &parameters), &[("cursor", cursor)])
+        link::with(&self.link_with(&self.sort), &[("cursor", cursor)])
+    }
+
+    fn link_with(&self, sort: &str) -> String {
+        let Self { prefix, contains, label, .. } = self;
+        link::with(
+            link::VOLUMES,
+            &[("prefix", prefix), ("contains", contains), ("label", label), ("sort", sort)],
+        )
+    }
+
+    fn order(&self) -> &str {
+        if self.sort.is_empty() { "name" } else { &self.sort }
+    }
+
+    /// The first page in this order. A second click on the same title reverses it.
+    fn sorted_link(&self, order: &str) -> String {
+        match order.strip_prefix('-') {
+            _ if self.order() != order => self.link_with(order),
+            Some(reversed) => self.link_with(reversed),
+            None => self.link_with(&format!("-{order}")),
+        }
+    }
+
+    /// Marks the title of the column by which the list is sorted.
+    fn arrow(&self, order: &str) -> &'static str {
+        match self.order().trim_start_matches('-') == order.trim_start_matches('-') {
+            false => "",
+            true if self.order().starts_with('-') => " ↓",
+            true => " ↑",
+        }
     }
 
     fn is_sorted_by(&self, order: &str) -> bool {
@@ -127,7 +168,7 @@ impl VolumeQuery {
     }
 
     const fn is_filtered(&self) -> bool {
-        !self.prefix.is_empty() || !self.label.is_empty()
+        !self.prefix.is_empty() || !self.contains.is_empty() || !self.label.is_empty()
     }
 }
 
@@ -154,9 +195,28 @@ pub struct VolumePage {
     pub shows_all_snapshots: bool,
     /// The activity of this volume alone.
     pub activity: Option<ClusterActivity>,
+    /// Newest first.
+    pub events: Vec<Event>,
+    /// The host and port at which clients attach.
+    pub nbd: String,
 }
 
 impl VolumePage {
+    /// The ways to attach the volume, each with its title.
+    fn attach_lines(&self) -> [(&'static str, String); 3] {
+        let (name, server) = (self.details.volume.name.as_str(), self.frame.server.as_deref());
+        let line = |command| Command::new(command, &[name]).option("--nbd", &self.nbd).line(server);
+        let uri = link::with("", &[("", name)]).replacen("?=", &format!("nbd://{}/", self.nbd), 1);
+        [
+            ("NBD address", shell_word(&uri)),
+            ("Block device", format!("sudo {}", line("attach"))),
+            (
+                "Virtual machine",
+                format!("disk=$({}) && eval \"qemu-system-x86_64 $disk\"", line("qemu-disk")),
+            ),
+        ]
+    }
+
     /// Newest first.
     fn shown_snapshots(&self) -> Vec<&Snapshot> {
         let rows = if self.shows_all_snapshots { usize::MAX } else { SNAPSHOT_ROWS };
@@ -195,6 +255,8 @@ pub struct ShardsPage {
     pub page: usize,
     /// Whether another page follows.
     pub has_more: bool,
+    /// Whether each shard has only one row.
+    pub is_compact: bool,
     /// The health of the shards on this page.
     pub health: Vec<ShardHealth>,
     /// Those of them that answer, sorted by number.

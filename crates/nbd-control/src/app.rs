@@ -108,6 +108,7 @@ impl ControlApi {
         let (hosts, ui) = (config.allowed_hosts, config.jaeger_ui);
         let api = Api::new(cluster, tokens, hosts, ui, shutdown.clone());
         let api = api.with_grafana(config.grafana_ui).with_generated_config(config.is_generated);
+        let api = api.with_events(config.records_events);
         let api = Arc::new(api.with_tls(config.tls.clone(), config.ca));
         let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: true };
         let router = router(api, readiness.clone(), metrics)

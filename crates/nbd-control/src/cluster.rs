@@ -6,12 +6,14 @@
 //! - [`retry`]: tries the contacts until one replies or the deadline passes.
 //! - [`calls`]: one method for each call.
 //! - [`error`]: classifies failed calls.
+//! - [`history`]: events and samples, from all nodes.
 //! - [`id`]: keeps calls away from other clusters.
 //! - [`map`]: the cluster map, as far as this process knows it.
 //! - [`splits`]: routes that survive the split of a shard.
 
 pub(crate) mod calls;
 pub(crate) mod error;
+pub(crate) mod history;
 mod id;
 pub(crate) mod map;
 pub(crate) mod retry;

@@ -152,6 +152,8 @@ pub struct Config {
     pub(crate) jaeger_ui: Option<String>,
     pub(crate) grafana_ui: Option<String>,
     pub(crate) is_generated: bool,
+    /// Whether changes become events. Simulations turn this off where the nodes keep no history.
+    pub records_events: bool,
     pub(crate) trace: trace::Settings,
     pub(crate) tls: Option<Tls>,
     pub(crate) ca: Option<Authority>,
@@ -225,6 +227,7 @@ impl Config {
             jaeger_ui,
             grafana_ui,
             is_generated: args.generated_config,
+            records_events: true,
             trace,
             tls,
             ca,

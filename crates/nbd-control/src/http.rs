@@ -12,11 +12,14 @@ mod changes;
 mod clones;
 mod console;
 mod document;
+mod events;
 mod examples;
 mod export_name;
 mod guard;
+mod history;
 mod idempotency;
 mod input;
+mod naming;
 mod nodes;
 mod operations;
 mod placement;
@@ -29,15 +32,17 @@ mod sessions;
 mod shards;
 mod snapshots;
 mod summary;
+pub(crate) mod support_bundle;
 mod tls;
 mod upgrade;
+mod volume_list;
 mod volumes;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::DefaultBodyLimit;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use axum::{Json, Router};
@@ -80,6 +85,7 @@ pub(crate) struct Api {
     grafana_ui: Option<String>,
     /// Whether `nbdctl up` writes the cluster file.
     has_generated_config: bool,
+    records_events: bool,
     /// Closes the event streams and waits for in-flight changes.
     shutdown: Shutdown,
 }
@@ -103,6 +109,7 @@ impl Api {
             jaeger_ui,
             grafana_ui: None,
             has_generated_config: false,
+            records_events: true,
             shutdown,
         }
     }
@@ -117,6 +124,10 @@ impl Api {
 
     pub(crate) fn with_generated_config(self, has_generated_config: bool) -> Self {
         Self { has_generated_config, ..self }
+    }
+
+    pub(crate) fn with_events(self, records_events: bool) -> Self {
+        Self { records_events, ..self }
     }
 
     /// The deadline for a request that starts now.
@@ -158,8 +169,17 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(nodes::check_stop))
         .routes(routes!(upgrade::get, upgrade::raise))
         .routes(routes!(tls::get))
-        .routes(routes!(volumes::list, volumes::create))
-        .routes(routes!(volumes::get, volumes::update, volumes::delete))
+        .routes(routes!(events::list))
+        .routes(routes!(history::cluster))
+        .routes(routes!(history::capacity))
+        .routes(routes!(support_bundle::get))
+        .routes(routes!(volume_list::list, volumes::create))
+        .routes(routes!(volumes::get, volumes::update, naming::delete))
+        .routes(routes!(naming::rename))
+        .routes(routes!(naming::list_deleted))
+        .routes(routes!(naming::undelete))
+        .routes(routes!(naming::purge))
+        .routes(routes!(history::volume))
         .routes(routes!(clones::rollback))
         .routes(routes!(clones::flatten))
         .routes(routes!(volumes::resize))
@@ -202,7 +222,7 @@ pub(crate) fn router(api: Arc<Api>, readiness: Readiness, metrics: PrometheusHan
         .split_for_parts();
     let document = document::finish(&document);
     resources
-        .route("/", get(async || Redirect::temporary("/docs/")))
+        .route("/", get(front_page))
         .route("/health", get(summary::health))
         .route("/openapi.json", get(async move || Json(document)))
         .merge(console::router())
@@ -214,6 +234,13 @@ pub(crate) fn router(api: Arc<Api>, readiness: Readiness, metrics: PrometheusHan
         .layer(axum::middleware::from_fn_with_state(Arc::clone(&api), guard::guard))
         .layer(axum::middleware::from_fn_with_state(api, console::adapt))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+}
+
+/// Leads browsers to the console, and programs to the reference.
+async fn front_page(headers: HeaderMap) -> Redirect {
+    let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    let is_browser = accepted.is_some_and(|types| types.contains("text/html"));
+    Redirect::temporary(if is_browser { nbd_console::link::START } else { "/docs/" })
 }
 
 async fn unknown_path() -> ErrorResponse {

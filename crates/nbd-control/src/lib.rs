@@ -39,4 +39,5 @@ mod tokens;
 
 pub use app::{ControlApi, StartError};
 pub use config::{Args, Config, HostName, InvalidConfig, InvalidHostName};
+pub use http::support_bundle::archive as support_bundle_archive;
 pub use tokens::{Role, TokenFileError, create_token};

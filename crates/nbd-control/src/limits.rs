@@ -152,8 +152,6 @@ pub(crate) const REPLACE_AFTER_SECONDS: std::ops::RangeInclusive<u32> = 1..=365 
 /// A family cannot be divided. Above this percentage of a node, it is hard to place.
 pub(crate) const FAMILY_PERCENT_MAX: u64 = 25;
 
-
-
 /// How long the request for a split may take. The voters first run checkpoints.
 pub(crate) const SPLIT_DEADLINE: Duration = Duration::from_secs(28);
 

@@ -1,6 +1,7 @@
 //! Collects the status of shards and nodes, and converts it into API resources.
 
 mod balancers;
+mod capacity;
 mod health;
 mod majority;
 pub(crate) mod placement;
@@ -41,6 +42,8 @@ pub(crate) struct Overview {
     pub(crate) configured: BTreeMap<ShardId, Vec<String>>,
     /// Whether all shards were queried.
     pub(crate) is_whole: bool,
+    /// Whether the nodes are asked what takes their space.
+    pub(crate) with_space: bool,
     pub(crate) new_shards: BTreeMap<ShardId, NewShard>,
     pub(crate) map: Option<Arc<ClusterMap>>,
     /// `None` unless the planner was asked, and has answered.
@@ -158,11 +161,12 @@ impl Overview {
     }
 
     async fn ask_nodes(&mut self, cluster: &Cluster) {
+        let with_space = self.with_space;
         let replies = fan_out(self.addresses(cluster), |(name, grpc)| {
             let cluster = cluster.clone();
             async move {
                 let round_trip = RoundTrip::begin();
-                let answer = cluster.node(&name, &grpc).await.and_then(|reply| {
+                let answer = cluster.node(&name, &grpc, with_space).await.and_then(|reply| {
                     if reply.node == name {
                         Ok(reply)
                     } else {
@@ -180,6 +184,13 @@ impl Overview {
     /// Queries all shards and nodes.
     pub(crate) async fn of_all(cluster: &Cluster, time: Duration) -> Self {
         let mut overview = Self::of_all_shards(cluster, time).await;
+        overview.ask_nodes(cluster).await;
+        overview
+    }
+
+    /// Like [`of_all`](Self::of_all), and the nodes say what takes their space.
+    pub(crate) async fn with_space(cluster: &Cluster, time: Duration) -> Self {
+        let mut overview = Self { with_space: true, ..Self::of_all_shards(cluster, time).await };
         overview.ask_nodes(cluster).await;
         overview
     }
@@ -404,6 +415,7 @@ impl Overview {
             grpc: grpc.clone(),
             shards: self.replicas_on(name, report),
             zone: self.map_node(name).map(|node| node.zone.to_string()),
+            down_since: None,
             leaving: self.map_node(name).is_some_and(|node| node.is_leaving),
             fill_percent: report.and_then(|reply| {
                 let used = reply.disk_bytes.saturating_sub(reply.writable_bytes);

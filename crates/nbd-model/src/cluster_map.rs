@@ -41,6 +41,9 @@ pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(600);
 /// An operator is working on a cordoned node, so it may be silent for at least this long.
 pub const REPLACE_CORDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
+/// The longest time for which deleted volumes are kept.
+pub const KEEP_DELETED_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
 /// One version of the map.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterMap {
@@ -50,6 +53,8 @@ pub struct ClusterMap {
     pub placement: Placement,
     /// How long a node may be silent before other nodes take over its replicas.
     pub replace_after: Duration,
+    /// How long a deleted volume can be undeleted. Zero makes deletions final.
+    pub keep_deleted: Duration,
     /// All nodes, also those without replicas.
     pub nodes: BTreeMap<NodeName, MapNode>,
     /// The nodes of each shard's voters and learners.

@@ -59,6 +59,8 @@
 //! | 36 BeginMove | seq = reason | 0 | old replica, new replica | see `moves` |
 //! | 37 SplitShard | seq = 1 if it was lost | 0 | first hash, new shard | see `split` |
 //! | 38 FinishSplit | 0 | 0 | length = new shard | |
+//! | 39 GuardedDelete (flags as 12) | seq = id of the name | yes | now in ms, options | see `naming` |
+//! | 40 NameVolume | seq = id of the name | yes | now in ms, options | see `naming` |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
@@ -70,6 +72,7 @@ mod kind;
 mod level;
 mod map;
 mod moves;
+mod naming;
 mod redirect;
 mod schedule;
 mod snapshot;
@@ -97,6 +100,7 @@ pub use self::kind::CommandKind;
 pub use self::level::{encode_set_format_level, is_split, needs_own_entry};
 pub use self::map::encode_set_map;
 pub use self::moves::MoveOrder;
+pub use self::naming::{GuardedDelete, NameVolume, SeenVolume};
 pub use self::redirect::encode_redirect_step;
 pub use self::schedule::encode_configure_volume;
 pub use self::snapshot::{

@@ -54,6 +54,14 @@ pub struct VolumeInfo {
     pub rollbacks: Vec<KnownRollback>,
     /// Whether this is a pending clone, which waits for its [`crate::Redirect`].
     pub needs_redirect: bool,
+    /// The id under which redirects know the volume's name. Equals `id` until the first rename or
+    /// undelete. A name that returns gets a new id, so no late step can remove its redirect.
+    pub name_id: VolumeId,
+    /// The name in another shard for which a rename or undelete waits, and the id of that name.
+    pub wanted: Option<(Arc<str>, VolumeId)>,
+    /// Unless 0, the volume was deleted at `modified_ms`, and is kept until this time. Its name is
+    /// free, and only tells users which volume it was.
+    pub kept_until_ms: u64,
 }
 
 /// A rollback that a volume remembers, so that a retry has no effect.
@@ -90,7 +98,16 @@ impl VolumeInfo {
             flatten_next: None,
             rollbacks: Vec::new(),
             needs_redirect: false,
+            name_id: id,
+            wanted: None,
+            kept_until_ms: 0,
         }
+    }
+
+    /// Whether the volume is only kept for an undelete.
+    #[must_use]
+    pub const fn is_deleted(&self) -> bool {
+        self.kept_until_ms != 0
     }
 
     /// The earlier rollback with this idempotency key.
@@ -141,8 +158,8 @@ pub enum Outcome {
     VolumeRepeated(Box<VolumeInfo>),
     /// A volume of that name already exists, and stays unchanged.
     VolumeExists(Box<VolumeInfo>),
-    /// The volume was updated or resized, or its flatten has begun or advanced. Contains its new
-    /// state.
+    /// The volume was updated, resized or named, or its flatten has begun or advanced. Contains its
+    /// new state.
     VolumeChanged(Box<VolumeInfo>),
     /// The volume was rolled back.
     VolumeRolledBack {
@@ -265,7 +282,7 @@ pub enum Rejection {
     /// The name breaks the rule of [`crate::is_new_volume_name`].
     #[error("the name of a new volume must not contain '@', which starts the name of a snapshot")]
     ReservedName = 31,
-    /// The name leads to a clone in another shard.
+    /// The name leads to a volume in another shard, or a volume waits for it.
     #[error("a clone in another shard has the name")]
     Redirected = 35,
     /// A split has given the name or the id to another shard. The shard's lineage says to which.
@@ -274,8 +291,10 @@ pub enum Rejection {
     /// The members or the range differ from the order, or they are about to change.
     #[error("the shard has a learner, a move or another split: wait until that has ended")]
     Busy = 41,
-    /// A pending clone or a running flatten prevents a split.
-    #[error("a volume of the shard is being cloned or flattened: wait until that has ended")]
+    /// A pending name or a running flatten prevents a split.
+    #[error(
+        "a volume of the shard is being cloned, renamed or flattened: wait until that has ended"
+    )]
     Unsettled = 42,
     /// A split would leave one of the two shards without a volume.
     #[error(

@@ -2,7 +2,8 @@
 //!
 //! A clone lives in the shard of its parent. The shard to which a name hashes is the name's *home
 //! shard*. If the two differ, the home shard stores a redirect from the name to the clone's id.
-//! A split can separate any volume from its name, which then gets a redirect too.
+//! A split or a rename can separate any volume from its name, which then gets a redirect too.
+//! Every id in this module is a [`crate::VolumeInfo::name_id`].
 //!
 //! [`protocol`] keeps the two shards consistent.
 
@@ -39,7 +40,7 @@ pub enum NameHolder {
     Nobody,
     /// A volume of this shard.
     Volume(VolumeId),
-    /// A clone in this shard that waits for its redirect. Look-ups and lists do not show it.
+    /// A clone or a rename in this shard waits for its redirect. Look-ups and lists lack the name.
     Pending(VolumeId),
     /// A redirect to a clone in another shard. The clone may be pending, or deleted already.
     Redirect(VolumeId),
@@ -102,9 +103,9 @@ pub enum RedirectStep {
     Set,
     /// In the home shard: removes the redirect, if it still leads to this clone.
     Remove,
-    /// In the clone's shard: makes the clone visible, if it is still pending.
+    /// In the clone's shard: makes the name visible, if it is still pending.
     Confirm,
-    /// In the clone's shard: deletes the clone, if it is still pending.
+    /// In the clone's shard: deletes a pending clone, or cancels a pending rename.
     Discard,
 }
 

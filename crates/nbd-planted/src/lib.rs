@@ -245,6 +245,8 @@ faults! {
     OF_REDIRECTS {
         /// A deletion removes the redirect first, so the name is free while its clone still exists.
         RedirectFirst = "redirect-first",
+        /// A name that returns to a volume has its old id, so a late step removes its redirect.
+        NameIdReused = "name-id-reused",
     }
 
     /// The faults of snapshots and clones, with their names. `nbd-sim` finds them too.
@@ -269,6 +271,10 @@ faults! {
         FlattenUnnoticed = "flatten-unnoticed",
         /// The changed ranges of two snapshots lack what no checkpoint has flushed yet.
         OverlayChangesMissed = "overlay-changes-missed",
+        /// A purge that arrives after an undelete still frees the volume.
+        LatePurgeDeletes = "late-purge-deletes",
+        /// Commands can attach and change a deleted volume that is kept.
+        DeletedVolumeUsable = "deleted-volume-usable",
     }
 
     /// The faults of direct writes that `nbd-sim` finds, with their names.

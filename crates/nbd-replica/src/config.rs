@@ -196,6 +196,11 @@ pub struct Tuning {
           action = clap::ArgAction::Set)]
     pub hide_volume_names: bool,
 
+    /// Keep events and samples for `nbdctl events` and the charts of the console.
+    #[arg(long, env = "NBD_HISTORY", default_value = "true", value_name = "true|false",
+          action = clap::ArgAction::Set)]
+    pub history: bool,
+
     /// How long /health waits for its counter update to commit.
     #[arg(long, env = "NBD_HEALTH_DEADLINE", default_value = "1s", value_name = "TIME")]
     pub health_deadline: HumanDuration,
@@ -232,7 +237,7 @@ impl Tuning {
     }
 
     /// Returns the name and the command-line value of each flag.
-    fn settings(&self) -> [(&'static str, String); 21] {
+    fn settings(&self) -> [(&'static str, String); 22] {
         [
             ("connections-max", self.connections_max.to_string()),
             ("request-bytes-max", self.request_bytes_max.to_string()),
@@ -253,6 +258,7 @@ impl Tuning {
             ("session-expiry", self.session_expiry.to_string()),
             ("writer-timeout", self.writer_timeout.to_string()),
             ("hide-volume-names", self.hide_volume_names.to_string()),
+            ("history", self.history.to_string()),
             ("health-deadline", self.health_deadline.to_string()),
             ("shutdown-deadline", self.shutdown_deadline.to_string()),
         ]

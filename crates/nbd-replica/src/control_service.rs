@@ -13,6 +13,7 @@ mod clones;
 mod leader;
 mod limits;
 mod moved;
+mod naming;
 mod redirects;
 mod snapshots;
 mod wire;
@@ -40,7 +41,7 @@ use self::leader::ControlLeader;
 use self::moved::Subject;
 use crate::balancer_reports::BalancerReports;
 use crate::diagnostics::Diagnostics;
-use crate::disk::usage::UsageMeter;
+use crate::disk::usage::{self, UsageMeter};
 use crate::members::admin_service::{AdminService, find_leader};
 use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
@@ -256,7 +257,7 @@ impl Control for ControlService {
         &self,
         request: Request<v1::GetVolumeRequest>,
     ) -> Result<Response<v1::GetVolumeReply>, Status> {
-        let subject = Subject::read().name(&request.get_ref().name);
+        let subject = Subject::read().name(&request.get_ref().name).id(request.get_ref().deleted);
         at_leader!(self, request, get_volume, subject, |leader, message, _shard| {
             leader.get(message).await?
         })
@@ -299,6 +300,16 @@ impl Control for ControlService {
         let subject = Subject::change().id(request.get_ref().volume);
         at_leader!(self, request, delete_volume, subject, |leader, message, _shard| {
             leader.delete(&message).await?
+        })
+    }
+
+    async fn name_volume(
+        &self,
+        request: Request<v1::NameVolumeRequest>,
+    ) -> Result<Response<v1::NameVolumeReply>, Status> {
+        let subject = naming::subject(request.get_ref());
+        at_leader!(self, request, name_volume, subject, |leader, message, _shard| {
+            leader.name_volume(&message).await?
         })
     }
 
@@ -418,8 +429,7 @@ impl Control for ControlService {
     ) -> Result<Response<v1::EndSessionReply>, Status> {
         let subject = Subject::change();
         at_leader!(self, request, end_session, subject, |leader, message, _shard| {
-            leader.end(&message).await?;
-            v1::EndSessionReply {}
+            v1::EndSessionReply { name: leader.end(&message).await? }
         })
     }
 
@@ -495,7 +505,7 @@ impl Control for ControlService {
         let parts = &self.parts;
         // Callers learn the ID from this reply, so only the name counts.
         let known = &parts.identity.cluster;
-        let label = request.into_inner().cluster;
+        let v1::GetNodeRequest { cluster: label, with_space } = request.into_inner();
         let (name, caller_id) = label.split_once('/').unwrap_or((&label, ""));
         check_cluster(name, known.name())?;
         // All processes of a copy have the key. Any other caller may belong to the original.
@@ -532,6 +542,13 @@ impl Control for ControlService {
             None => (disk.f_blocks.saturating_mul(disk.f_frsize), u64::MAX),
         };
         let first = parts.shards.reader(FIRST_SHARD);
+        let space = match with_space {
+            true => {
+                let log = parts.diagnostics.log_files.upgrade().map_or(0, |it| it.file_bytes());
+                Some(v1::NodeSpace { log, ..usage::by_kind(&parts.shards.all()).await? })
+            }
+            false => None,
+        };
         Ok(Response::new(v1::GetNodeReply {
             node: parts.identity.node.to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -551,6 +568,7 @@ impl Control for ControlService {
             tls: known.security().status(),
             balancers: parts.balancers.with_tls(Instant::now()),
             known_balancers: parts.balancers.known(Instant::now()),
+            space,
         }))
     }
 }

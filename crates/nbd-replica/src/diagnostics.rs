@@ -1,10 +1,11 @@
 //! What a node reports about itself for health warnings and support bundles. The node only
 //! measures, and the control API judges.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use metrics::gauge;
+use nbd_log::log::SegmentPool;
 use nbd_rpc::v1;
 use nbd_service::health::metrics_text;
 use nbd_service::recent_log;
@@ -25,6 +26,8 @@ pub(crate) struct Diagnostics {
     pub(crate) config: Config,
     pub(crate) serving_since: Instant,
     pub(crate) writes: Arc<WriteTimes>,
+    /// Weak, because a connection that outlasts the node must not keep its files open.
+    pub(crate) log_files: Weak<SegmentPool>,
     pub(crate) transport: TransportHandle,
     pub(crate) metrics: PrometheusHandle,
 }

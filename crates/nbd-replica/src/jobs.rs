@@ -5,10 +5,12 @@
 //! - [`expiry`]: closes sessions whose front end never returns.
 //! - [`writers`]: measures the silence of single writers.
 //! - [`schedules`]: takes and deletes automatic snapshots.
+//! - [`purge`]: frees deleted volumes.
 //! - [`redirects`]: cleans up unfinished clones and the redirects of deleted ones.
 
 mod expiry;
 pub(crate) mod flatten;
+mod purge;
 mod redirects;
 mod schedules;
 mod writers;
@@ -42,6 +44,7 @@ pub(crate) fn start(shard: &HostedShard, parts: JobParts) {
     shutdown.spawn(flatten::run(shard.clone()));
     shutdown.spawn(expiry::run(shard.clone()));
     shutdown.spawn(writers::run(shard.clone()));
+    shutdown.spawn(purge::run(shard.clone()));
     shutdown.spawn(schedules::run(shard.clone(), when_full));
     let keeper = RedirectKeeper::new(shard.clone(), cluster, addresses);
     let redirects = async move { _ = stop.run_until_cancelled(keeper.run()).await };

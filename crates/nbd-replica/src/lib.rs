@@ -28,6 +28,7 @@
 //! | `repair` | resync, scrub, repair of damaged blocks |
 //! | `jobs` | the leader's background work: schedules, flattens, redirects, timeouts |
 //! | `control_service` | the gRPC service behind the control API |
+//! | `history` | events and samples for operators |
 //! | `diagnostics` | measurements for health warnings, and the content of support bundles |
 //! | `copy_ages` | the ages of backups and standby copies, for health and metrics |
 //! | `balancer_reports` | keeps the reports of load balancers for the control API |
@@ -43,6 +44,7 @@ mod diagnostics;
 mod disk;
 mod fairness;
 mod group;
+mod history;
 mod http;
 mod jobs;
 mod limits;

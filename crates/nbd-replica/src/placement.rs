@@ -27,6 +27,7 @@ use tonic::transport::Channel;
 
 pub(crate) use self::driver::describe_metrics;
 pub(crate) use self::reporter::Reporter;
+use crate::history::History;
 use crate::map::{MapEditor, no_map};
 use crate::members::admin_service::not_leader;
 use crate::members::formation::{AdminPeers, NodeIdentity};
@@ -41,6 +42,7 @@ pub(crate) struct PlannerService {
     peers: Arc<AdminPeers>,
     live: LiveCluster,
     editor: MapEditor,
+    history: History,
     started: Instant,
     /// The planner, and the term of shard 0 in which it began.
     planner: Arc<Mutex<Option<(Term, Planner)>>>,
@@ -54,8 +56,17 @@ impl PlannerService {
         peers: Arc<AdminPeers>,
         live: LiveCluster,
         editor: MapEditor,
+        history: History,
     ) -> Self {
-        Self { identity, peers, live, editor, started: Instant::now(), planner: Arc::default() }
+        Self {
+            identity,
+            peers,
+            live,
+            editor,
+            history,
+            started: Instant::now(),
+            planner: Arc::default(),
+        }
     }
 
     fn now(&self) -> Duration {

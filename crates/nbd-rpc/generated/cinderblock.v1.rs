@@ -2772,11 +2772,19 @@ pub struct DeleteSnapshotRequest {
     #[prost(bool, tag = "4")]
     pub when_unused: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteSnapshotReply {
     /// Number of sessions that the deletion ended.
     #[prost(uint32, tag = "1")]
     pub sessions_ended: u32,
+    /// The names of the volume and the snapshot. Earlier releases do not send them.
+    #[prost(string, tag = "2")]
+    pub volume_name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// A mirror has taken the snapshot. It takes one in each round.
+    #[prost(bool, tag = "4")]
+    pub is_of_mirror: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListChangesRequest {
@@ -3096,6 +3104,12 @@ pub struct Volume {
     pub iops_limit: u64,
     #[prost(uint64, tag = "31")]
     pub bandwidth_limit: u64,
+    /// The id under which redirects know the name; 0 if that is `id`.
+    #[prost(uint64, tag = "32")]
+    pub name_id: u64,
+    /// Unless 0, the volume was deleted at `modified_ms`, and can be undeleted until this time.
+    #[prost(uint64, tag = "33")]
+    pub kept_until_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateVolumeRequest {
@@ -3143,6 +3157,9 @@ pub struct GetVolumeRequest {
     pub target: ::core::option::Option<ShardTarget>,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
+    /// In place of the name: the id of a deleted volume that is kept.
+    #[prost(uint64, tag = "3")]
+    pub deleted: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetVolumeReply {
@@ -3195,13 +3212,19 @@ pub struct ListVolumesRequest {
     /// Maximum number of volumes in the page, 1 to 1000. A page of large records has fewer.
     #[prost(uint32, tag = "7")]
     pub limit: u32,
+    /// Only names that contain this text, in any case of its ASCII letters. Earlier releases ignore it.
+    #[prost(string, tag = "8")]
+    pub contains: ::prost::alloc::string::String,
+    /// Lists the deleted volumes instead. Earlier releases ignore it.
+    #[prost(bool, tag = "9")]
+    pub deleted: bool,
 }
 /// A position in a sorted list. No volume needs to exist at the position.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumePosition {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The sort key: size, creation time or modification time. 0 when sorting by name.
+    /// The sort key, such as the size. 0 when sorting by name.
     #[prost(uint64, tag = "2")]
     pub value: u64,
 }
@@ -3220,6 +3243,9 @@ pub struct ListVolumesReply {
     /// Usage of each element of `volumes`, in the same order. Earlier versions do not send this.
     #[prost(message, repeated, tag = "5")]
     pub uses: ::prost::alloc::vec::Vec<VolumeUse>,
+    /// As in `ActivityReply`.
+    #[prost(uint64, tag = "6")]
+    pub recent_ms: u64,
 }
 /// Disk usage and attachments of a volume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3236,6 +3262,12 @@ pub struct VolumeUse {
     /// Absent if the volume has no parent. Earlier releases do not send this.
     #[prost(message, optional, tag = "25")]
     pub parent: ::core::option::Option<VolumeParent>,
+    /// Absent if the volume had no recent request.
+    #[prost(message, optional, tag = "26")]
+    pub recent: ::core::option::Option<RecentIo>,
+    /// The sort key for VOLUME_ORDER_ALLOCATED.
+    #[prost(uint64, tag = "27")]
+    pub checkpointed: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateVolumeRequest {
@@ -3338,12 +3370,51 @@ pub struct DeleteVolumeRequest {
     /// With `with_snapshots`: hides the snapshots that clones need, instead of refusing the call.
     #[prost(bool, tag = "21")]
     pub when_unused: bool,
+    /// Unless 0, a volume whose name has another id counts as missing.
+    #[prost(uint64, tag = "22")]
+    pub name_id: u64,
+    /// The setting in the caller's map. The leader's map counts too, and the longer time applies.
+    #[prost(uint64, tag = "23")]
+    pub keep_ms: u64,
+    /// Frees a volume that was deleted earlier.
+    #[prost(bool, tag = "24")]
+    pub purge: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NameVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub target: ::core::option::Option<ShardTarget>,
+    /// The volume as the caller has seen it. If it has changed meanwhile, it counts as missing.
+    #[prost(uint64, tag = "2")]
+    pub volume: u64,
+    #[prost(uint64, tag = "3")]
+    pub name_id: u64,
+    #[prost(bool, tag = "4")]
+    pub is_deleted: bool,
+    /// The new name, and whether it belongs to another shard.
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bool, tag = "6")]
+    pub needs_redirect: bool,
+    #[prost(uint64, tag = "7")]
+    pub now_ms: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NameVolumeReply {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<Volume>,
+    /// The id of the name for which the volume waits. 0 if it has the name.
+    #[prost(uint64, tag = "2")]
+    pub wanted_id: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteVolumeReply {
     /// Number of sessions that the deletion ended.
     #[prost(uint32, tag = "1")]
     pub sessions_ended: u32,
+    /// As in `Volume`. 0 if the deletion is final.
+    #[prost(uint64, tag = "2")]
+    pub kept_until_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListSessionsRequest {
@@ -3453,8 +3524,12 @@ pub struct EndSessionRequest {
     #[prost(bool, tag = "3")]
     pub keeps_right: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EndSessionReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndSessionReply {
+    /// As `name` in `SessionView`. Earlier releases do not send this.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FenceVolumeRequest {
     #[prost(message, optional, tag = "1")]
@@ -3502,6 +3577,9 @@ pub struct ActivityRequest {
     /// If not empty, lists only the volume with this name. Earlier releases ignore this field.
     #[prost(string, tag = "3")]
     pub only_volume: ::prost::alloc::string::String,
+    /// Unless 0, lists this many volumes with the most recent requests, despite `without_volumes`.
+    #[prost(uint32, tag = "4")]
+    pub busiest: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ActivityReply {
@@ -3662,6 +3740,9 @@ pub struct GetNodeRequest {
     /// Name of the cluster.
     #[prost(string, tag = "1")]
     pub cluster: ::prost::alloc::string::String,
+    /// Asks for `space`.
+    #[prost(bool, tag = "2")]
+    pub with_space: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetNodeReply {
@@ -3716,6 +3797,25 @@ pub struct GetNodeReply {
     /// The node has its spare file, so a deletion frees space even if the disk is completely full.
     #[prost(bool, tag = "50")]
     pub has_spare_file: bool,
+    /// Absent unless it was requested, and from earlier releases.
+    #[prost(message, optional, tag = "51")]
+    pub space: ::core::option::Option<NodeSpace>,
+}
+/// What takes the disk space of a node, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeSpace {
+    #[prost(uint64, tag = "1")]
+    pub volumes: u64,
+    #[prost(uint64, tag = "2")]
+    pub snapshots: u64,
+    /// The deleted volumes that are kept, without their snapshots.
+    #[prost(uint64, tag = "3")]
+    pub deleted: u64,
+    #[prost(uint64, tag = "4")]
+    pub log: u64,
+    /// The sizes of the volumes of its replicas.
+    #[prost(uint64, tag = "5")]
+    pub provisioned: u64,
 }
 /// What a node has measured. The control API decides which values are a problem.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3888,6 +3988,8 @@ pub enum VolumeOrder {
     Size = 2,
     Created = 3,
     Modified = 4,
+    /// By the bytes in the data file, as of the last checkpoint. Earlier releases refuse it.
+    Allocated = 5,
 }
 impl VolumeOrder {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3901,6 +4003,7 @@ impl VolumeOrder {
             Self::Size => "VOLUME_ORDER_SIZE",
             Self::Created => "VOLUME_ORDER_CREATED",
             Self::Modified => "VOLUME_ORDER_MODIFIED",
+            Self::Allocated => "VOLUME_ORDER_ALLOCATED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3911,6 +4014,7 @@ impl VolumeOrder {
             "VOLUME_ORDER_SIZE" => Some(Self::Size),
             "VOLUME_ORDER_CREATED" => Some(Self::Created),
             "VOLUME_ORDER_MODIFIED" => Some(Self::Modified),
+            "VOLUME_ORDER_ALLOCATED" => Some(Self::Allocated),
             _ => None,
         }
     }
@@ -4058,8 +4162,8 @@ pub mod control_client {
         ) -> BoxFuture<'_, Result<Response<super::ResizeVolumeReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/ResizeVolume", request)
         }
-        /// Deletes a volume and ends its sessions. Later checkpoints free its space. Fails with NOT_FOUND
-        /// if the volume does not exist.
+        /// Deletes a volume and ends its sessions. Later checkpoints free its space, unless the cluster
+        /// keeps deleted volumes. Fails with NOT_FOUND if the volume does not exist.
         pub fn delete_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteVolumeRequest>,
@@ -4071,6 +4175,20 @@ pub mod control_client {
             request: Request<super::DeleteVolumeRequest>,
         ) -> BoxFuture<'_, Result<Response<super::DeleteVolumeReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/DeleteVolume", request)
+        }
+        /// Renames a volume without clients, or undeletes one. Needs format level 6. With
+        /// `needs_redirect`, the volume only waits for the name, and the caller must take the other steps.
+        pub fn name_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::NameVolumeReply>, Status>> {
+            self.call_name_volume(request.into_request())
+        }
+        fn call_name_volume(
+            &mut self,
+            request: Request<super::NameVolumeRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::NameVolumeReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/NameVolume", request)
         }
         /// Sets or removes a volume's snapshot schedule. Earlier releases answer UNIMPLEMENTED to this
         /// call and to the calls about snapshots.
@@ -4396,12 +4514,18 @@ pub mod control_server {
             &self,
             request: Request<super::ResizeVolumeRequest>,
         ) -> Result<Response<super::ResizeVolumeReply>, Status>;
-        /// Deletes a volume and ends its sessions. Later checkpoints free its space. Fails with NOT_FOUND
-        /// if the volume does not exist.
+        /// Deletes a volume and ends its sessions. Later checkpoints free its space, unless the cluster
+        /// keeps deleted volumes. Fails with NOT_FOUND if the volume does not exist.
         async fn delete_volume(
             &self,
             request: Request<super::DeleteVolumeRequest>,
         ) -> Result<Response<super::DeleteVolumeReply>, Status>;
+        /// Renames a volume without clients, or undeletes one. Needs format level 6. With
+        /// `needs_redirect`, the volume only waits for the name, and the caller must take the other steps.
+        async fn name_volume(
+            &self,
+            request: Request<super::NameVolumeRequest>,
+        ) -> Result<Response<super::NameVolumeReply>, Status>;
         /// Sets or removes a volume's snapshot schedule. Earlier releases answer UNIMPLEMENTED to this
         /// call and to the calls about snapshots.
         async fn configure_volume(
@@ -4589,6 +4713,10 @@ pub mod control_server {
                             |service, request| service.delete_volume(request),
                         )
                 }
+                "/cinderblock.v1.Control/NameVolume" => {
+                    self.0
+                        .unary(request, |service, request| service.name_volume(request))
+                }
                 "/cinderblock.v1.Control/ConfigureVolume" => {
                     self.0
                         .unary(
@@ -4694,6 +4822,352 @@ pub mod control_server {
         }
     }
 }
+/// Something that has happened. Each text has at most 512 bytes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Event {
+    /// Microseconds since 1970, by the clock of the process that has noticed it.
+    #[prost(uint64, tag = "1")]
+    pub time_us: u64,
+    /// Tells the copies of one event from other events of the same time.
+    #[prost(fixed64, tag = "2")]
+    pub id: u64,
+    /// One word for programs, such as "node_down".
+    #[prost(string, tag = "3")]
+    pub kind: ::prost::alloc::string::String,
+    /// A sentence for people.
+    #[prost(string, tag = "4")]
+    pub message: ::prost::alloc::string::String,
+    /// An operator should look at it.
+    #[prost(bool, tag = "5")]
+    pub is_warning: bool,
+    /// What the event is about. Each can be empty.
+    #[prost(string, tag = "6")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(uint32, optional, tag = "7")]
+    pub shard: ::core::option::Option<u32>,
+    #[prost(string, tag = "8")]
+    pub volume: ::prost::alloc::string::String,
+    /// Who asked for the change. Empty if the cluster has acted by itself.
+    #[prost(string, tag = "9")]
+    pub user: ::prost::alloc::string::String,
+}
+/// What one node has measured in one period.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Sample {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The length of the period, 10, 300 or 7200, and its start in seconds since 1970.
+    #[prost(uint32, tag = "2")]
+    pub period_s: u32,
+    #[prost(uint64, tag = "3")]
+    pub start_s: u64,
+    /// How much of the period the node has measured.
+    #[prost(uint32, tag = "4")]
+    pub seconds: u32,
+    /// The node has led a shard.
+    #[prost(bool, tag = "5")]
+    pub has_led: bool,
+    /// The requests of the shards that it has led.
+    #[prost(message, optional, tag = "6")]
+    pub traffic: ::core::option::Option<Traffic>,
+    /// The same for its 10 busiest volumes.
+    #[prost(message, repeated, tag = "7")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeTraffic>,
+    /// Further volumes had requests.
+    #[prost(bool, tag = "8")]
+    pub has_more_volumes: bool,
+    /// Bytes that its replicas have received in resyncs.
+    #[prost(uint64, tag = "9")]
+    pub resync_bytes: u64,
+    /// Its replicas at the end of the period.
+    #[prost(message, repeated, tag = "10")]
+    pub replicas: ::prost::alloc::vec::Vec<ShardBytes>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Traffic {
+    #[prost(uint64, tag = "1")]
+    pub read_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub write_bytes: u64,
+    /// Latency histograms as in `RecentRequests`, without their last zeroes.
+    #[prost(uint64, repeated, tag = "3")]
+    pub reads: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "4")]
+    pub writes: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeTraffic {
+    #[prost(uint64, tag = "1")]
+    pub volume: u64,
+    #[prost(message, optional, tag = "2")]
+    pub traffic: ::core::option::Option<Traffic>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardBytes {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// Bytes in the data file.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The node has led the shard in the period.
+    #[prost(bool, tag = "3")]
+    pub has_led: bool,
+}
+/// One record of a node's file `history`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryRecord {
+    #[prost(oneof = "history_record::Content", tags = "1, 2, 3")]
+    pub content: ::core::option::Option<history_record::Content>,
+}
+/// Nested message and enum types in `HistoryRecord`.
+pub mod history_record {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Content {
+        #[prost(message, tag = "1")]
+        Event(super::Event),
+        /// A new sample of 10 s, which also counts towards the longer periods.
+        #[prost(message, tag = "2")]
+        Measured(super::Sample),
+        /// A sample as it was when the file was written again.
+        #[prost(message, tag = "3")]
+        Summary(super::Sample),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CopyRecordsRequest {
+    /// Name of the cluster, or "NAME/ID".
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    /// The node that calls.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub records: ::prost::alloc::vec::Vec<HistoryRecord>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyRecordsReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddEventRequest {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub event: ::core::option::Option<Event>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddEventReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListEventsRequest {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    /// Only events from this time on.
+    #[prost(uint64, tag = "2")]
+    pub since_us: u64,
+    /// Only events before this time and id. The time 0 means all.
+    #[prost(uint64, tag = "3")]
+    pub before_us: u64,
+    #[prost(fixed64, tag = "4")]
+    pub before_id: u64,
+    /// Each filter that is not empty must match.
+    #[prost(string, tag = "5")]
+    pub volume: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub volume_prefix: ::prost::alloc::string::String,
+    #[prost(string, tag = "7")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "8")]
+    pub kinds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// At most 1001.
+    #[prost(uint32, tag = "9")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListEventsReply {
+    /// Newest first.
+    #[prost(message, repeated, tag = "1")]
+    pub events: ::prost::alloc::vec::Vec<Event>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListSamplesRequest {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub period_s: u32,
+    /// Only periods that start at this time or later.
+    #[prost(uint64, tag = "3")]
+    pub since_s: u64,
+    /// If not empty, only the samples of this node.
+    #[prost(string, tag = "4")]
+    pub node: ::prost::alloc::string::String,
+    /// The only volume that the samples list. 0 lists none.
+    #[prost(uint64, tag = "5")]
+    pub volume: u64,
+    /// Leave out the samples of these nodes.
+    #[prost(string, repeated, tag = "6")]
+    pub skipped_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Lists this node's own samples, although `skipped_nodes` names it.
+    #[prost(bool, tag = "7")]
+    pub with_own: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListSamplesReply {
+    #[prost(message, repeated, tag = "1")]
+    pub samples: ::prost::alloc::vec::Vec<Sample>,
+}
+pub mod history_client {
+    use tonic::transport::Channel;
+    use tonic::{Request, Response, Status};
+    use crate::BoxFuture;
+    use crate::client::Client;
+    /// Earlier releases, and nodes with `--history false`, answer UNIMPLEMENTED. No call is forwarded.
+    #[derive(Debug, Clone)]
+    pub struct HistoryClient<T = Channel>(Client<T>);
+    impl HistoryClient {
+        pub fn new(channel: Channel) -> Self {
+            Self(Client::new(channel))
+        }
+        /// Limits the size of a received message. The default is 4 MiB.
+        #[must_use]
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
+        }
+        /// Limits the size of a sent message. The default is no limit.
+        #[must_use]
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
+        }
+        /// Stores copies of a node's new records. Without records, it only tests that this node answers.
+        pub fn copy_records(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CopyRecordsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CopyRecordsReply>, Status>> {
+            self.call_copy_records(request.into_request())
+        }
+        fn call_copy_records(
+            &mut self,
+            request: Request<super::CopyRecordsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::CopyRecordsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.History/CopyRecords", request)
+        }
+        /// Records an event of the control API.
+        pub fn add_event(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddEventRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::AddEventReply>, Status>> {
+            self.call_add_event(request.into_request())
+        }
+        fn call_add_event(
+            &mut self,
+            request: Request<super::AddEventRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::AddEventReply>, Status>> {
+            self.0.unary("/cinderblock.v1.History/AddEvent", request)
+        }
+        /// Lists the newest matching events that this node has.
+        pub fn list_events(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListEventsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListEventsReply>, Status>> {
+            self.call_list_events(request.into_request())
+        }
+        fn call_list_events(
+            &mut self,
+            request: Request<super::ListEventsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListEventsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.History/ListEvents", request)
+        }
+        /// Lists the samples that this node has, of itself and of other nodes.
+        pub fn list_samples(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListSamplesRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListSamplesReply>, Status>> {
+            self.call_list_samples(request.into_request())
+        }
+        fn call_list_samples(
+            &mut self,
+            request: Request<super::ListSamplesRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ListSamplesReply>, Status>> {
+            self.0.unary("/cinderblock.v1.History/ListSamples", request)
+        }
+    }
+}
+pub mod history_server {
+    use std::convert::Infallible;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+    use tonic::{Request, Response, Status};
+    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    /// Earlier releases, and nodes with `--history false`, answer UNIMPLEMENTED. No call is forwarded.
+    #[tonic::async_trait]
+    pub trait History: Send + Sync + 'static {
+        /// Stores copies of a node's new records. Without records, it only tests that this node answers.
+        async fn copy_records(
+            &self,
+            request: Request<super::CopyRecordsRequest>,
+        ) -> Result<Response<super::CopyRecordsReply>, Status>;
+        /// Records an event of the control API.
+        async fn add_event(
+            &self,
+            request: Request<super::AddEventRequest>,
+        ) -> Result<Response<super::AddEventReply>, Status>;
+        /// Lists the newest matching events that this node has.
+        async fn list_events(
+            &self,
+            request: Request<super::ListEventsRequest>,
+        ) -> Result<Response<super::ListEventsReply>, Status>;
+        /// Lists the samples that this node has, of itself and of other nodes.
+        async fn list_samples(
+            &self,
+            request: Request<super::ListSamplesRequest>,
+        ) -> Result<Response<super::ListSamplesReply>, Status>;
+    }
+    #[derive(Debug, Clone)]
+    pub struct HistoryServer(Server<dyn History>);
+    impl HistoryServer {
+        pub fn new(service: impl History) -> Self {
+            Self(Server::new(Arc::new(service)))
+        }
+        /// Limits the size of a received message. The default is 4 MiB.
+        #[must_use]
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
+        }
+        /// Limits the size of a sent message. The default is no limit.
+        #[must_use]
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
+        }
+    }
+    impl tonic::server::NamedService for HistoryServer {
+        const NAME: &'static str = "cinderblock.v1.History";
+    }
+    impl tonic::codegen::Service<HttpRequest> for HistoryServer {
+        type Response = tonic::codegen::http::Response<tonic::body::Body>;
+        type Error = Infallible;
+        type Future = HttpReply;
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, request: HttpRequest) -> HttpReply {
+            match request.uri().path() {
+                "/cinderblock.v1.History/CopyRecords" => {
+                    self.0
+                        .unary(request, |service, request| service.copy_records(request))
+                }
+                "/cinderblock.v1.History/AddEvent" => {
+                    self.0.unary(request, |service, request| service.add_event(request))
+                }
+                "/cinderblock.v1.History/ListEvents" => {
+                    self.0
+                        .unary(request, |service, request| service.list_events(request))
+                }
+                "/cinderblock.v1.History/ListSamples" => {
+                    self.0
+                        .unary(request, |service, request| service.list_samples(request))
+                }
+                _ => unimplemented(),
+            }
+        }
+    }
+}
 /// A field with the value 0 leaves its setting as it is.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetClusterRequest {
@@ -4703,6 +5177,9 @@ pub struct SetClusterRequest {
     pub placement: i32,
     #[prost(uint64, tag = "3")]
     pub replace_after_ms: u64,
+    /// Here, 0 is a value. Absent leaves the setting as it is.
+    #[prost(uint64, optional, tag = "4")]
+    pub keep_deleted_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetNodeRequest {
@@ -5067,6 +5544,8 @@ pub struct Plan {
     pub placement: i32,
     #[prost(uint64, tag = "3")]
     pub replace_after_ms: u64,
+    #[prost(uint64, tag = "20")]
+    pub keep_deleted_ms: u64,
     #[prost(message, repeated, tag = "4")]
     pub nodes: ::prost::alloc::vec::Vec<PlannedNode>,
     /// Running moves come first. With manual or paused placement, the others do not start.

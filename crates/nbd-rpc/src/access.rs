@@ -25,7 +25,7 @@ use crate::{CallRefusal, RecentWarnings};
 
 /// The roles that may call a method, or all methods of a service. The first match counts. Only
 /// nodes may call what is not listed.
-pub const RULES: [(&str, &[Role]); 20] = [
+pub const RULES: [(&str, &[Role]); 22] = [
     ("RaftTransport", &[Node]),
     ("Chunks", &[Node]),
     ("Session", FRONT_ENDS),
@@ -49,6 +49,8 @@ pub const RULES: [(&str, &[Role]); 20] = [
     ("Map", MANAGERS),
     ("Planner/Report", &[Node]),
     ("Planner", MANAGERS),
+    ("History/CopyRecords", &[Node]),
+    ("History", MANAGERS),
 ];
 
 /// The roles that serve NBD clients. Only they may open relays.

@@ -165,7 +165,8 @@ impl IdSearch {
                     continue;
                 }
                 asked.push(address);
-                let request = v1::GetNodeRequest { cluster: self.0.cluster.peer_label() };
+                let request =
+                    v1::GetNodeRequest { cluster: self.0.cluster.peer_label(), with_space: false };
                 let (channel, address) = (channels.to(None, address), address.clone());
                 calls.spawn(async move {
                     let mut client = ControlClient::new(channel.ok()?);

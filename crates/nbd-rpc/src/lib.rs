@@ -31,6 +31,7 @@ pub mod connect;
 pub mod deliver;
 pub mod error;
 pub mod forward;
+pub mod history;
 pub mod id_search;
 pub mod identity;
 mod inline;

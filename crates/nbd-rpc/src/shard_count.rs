@@ -89,7 +89,8 @@ impl ShardCountCheck {
                 calls.spawn(async move {
                     let count = async {
                         let mut client = ControlClient::new(channel.ok()?);
-                        let call = client.get_node(v1::GetNodeRequest { cluster });
+                        let call =
+                            client.get_node(v1::GetNodeRequest { cluster, with_space: false });
                         let reply = timeout(CALL_TIMEOUT, call).await.ok()?.ok()?;
                         NonZeroU32::new(reply.into_inner().shard_count)
                     };

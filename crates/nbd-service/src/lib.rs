@@ -54,6 +54,7 @@ pub mod telemetry;
 pub mod tls;
 pub mod trace;
 pub mod units;
+pub mod version;
 pub mod workers;
 
 pub use cluster::{

@@ -15,6 +15,7 @@
 //!   cluster-id  the cluster ID of a restored copy (see `assigned_id`)
 //!   restored    a restored copy that has not started yet (see `assigned_id`)
 //!   shards      a second copy of the list of shards (see `shard_list`)
+//!   history     events and samples for operators (see nbd-replica)
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};

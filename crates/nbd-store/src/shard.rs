@@ -45,6 +45,7 @@ mod hole_space;
 mod layers;
 pub(crate) mod list;
 mod lost_writes;
+mod naming;
 pub(crate) mod pins;
 pub(crate) mod plan;
 pub(crate) mod reader;

@@ -6,6 +6,7 @@
 //!   use the control API.
 //! - `copy` (import, export, backup and restore) and `attach` access volumes over NBD.
 //! - `qemu_disk` prints the settings of a disk for a virtual machine.
+//! - `events` and `df` show what has happened, and what uses the space.
 //! - `balancer` lists the load balancers.
 //! - `tls` shows which processes and clients use TLS.
 //! - `support_bundle` collects what the control API knows in an archive.
@@ -30,6 +31,8 @@ pub(crate) mod cluster;
 pub(crate) mod completions;
 pub(crate) mod copy;
 pub(crate) mod describe;
+pub(crate) mod df;
+pub(crate) mod events;
 pub(crate) mod health;
 pub(crate) mod internal;
 pub(crate) mod node;

@@ -184,7 +184,15 @@ pub(crate) fn volumes(store: &OfflineStore) -> Vec<ListedVolume> {
                 ancestors: Some(reader.ancestor_count(info.id)),
             });
             let (attached, health) = (None, None);
-            listed.push(ListedVolume { volume, allocated, attached, snapshots, parent, health });
+            listed.push(ListedVolume {
+                recent: None,
+                volume,
+                allocated,
+                attached,
+                snapshots,
+                parent,
+                health,
+            });
         }
     }
     listed

@@ -41,9 +41,9 @@ use nbd_service::exit::parse_words;
 use self::api::ApiFlags;
 use self::commands::program::Service;
 use self::commands::{
-    aliases, attach, balancer, ca, cluster, completions, copy, health, internal, node, operation,
-    probe, program, qemu_disk, recover, replica, session, shard, snapshot, support_bundle, tls,
-    token, top, up, volume,
+    aliases, attach, balancer, ca, cluster, completions, copy, df, events, health, internal, node,
+    operation, probe, program, qemu_disk, recover, replica, session, shard, snapshot,
+    support_bundle, tls, token, top, up, volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 
@@ -102,6 +102,12 @@ enum Command {
     /// Show the activity of volumes and shards.
     #[command(after_help = top::HELP, alias = "stats")]
     Top(top::Args),
+    /// Show what has happened: failures, repairs, backups, and who has changed what.
+    #[command(after_help = events::HELP, alias = "event")]
+    Events(events::Args),
+    /// Show what uses the disk space, and when it will be full.
+    #[command(after_help = df::HELP, alias = "capacity")]
+    Df,
     /// Collect the state, settings, metrics and recent log lines of all nodes in one archive.
     #[command(after_help = support_bundle::HELP)]
     SupportBundle(support_bundle::Args),
@@ -190,6 +196,7 @@ fn override_flags(mut command: clap::Command, hidden: &[clap::Arg]) -> clap::Com
 }
 
 fn main() -> ExitCode {
+    nbd_service::version::set(LONG_VERSION);
     let words: Vec<_> = std::env::args_os().collect();
     if let Some(service) = words.first().and_then(|called| Service::of_link(called)) {
         return service.main(words);
@@ -249,6 +256,8 @@ fn main() -> ExitCode {
         Command::Tls(args) => tls::run(&args, &api_flags),
         Command::Operation(args) => operation::run(args, &api_flags),
         Command::Health => health::run(&api_flags),
+        Command::Events(args) => events::run(&args, &api_flags),
+        Command::Df => df::run(&api_flags),
         Command::SupportBundle(args) => support_bundle::run(&args, &api_flags),
         Command::Top(args) => top::run(&args, &api_flags),
     };

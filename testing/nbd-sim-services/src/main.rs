@@ -22,6 +22,7 @@ mod host;
 mod http;
 mod incidents;
 mod machine;
+mod naming;
 mod network;
 mod operator;
 mod options;

@@ -10,6 +10,9 @@ use crate::scenario::Profile;
 /// a range of seeds vary much.
 const GROWTH_PERIOD: u64 = 8;
 
+/// One seed in this many renames volumes, if its profile allows it.
+const RENAMES_PERIOD: u64 = 3;
+
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct WorldOptions {
     /// Use this profile instead of the one that each seed selects.
@@ -27,6 +30,9 @@ pub(crate) struct WorldOptions {
     /// Split no shards in the profile `growth`.
     #[arg(long)]
     pub(crate) no_splits: bool,
+    /// Whether the seed is one of those with renames and a history.
+    #[arg(skip)]
+    pub(crate) renames: bool,
 }
 
 impl WorldOptions {
@@ -42,7 +48,8 @@ impl WorldOptions {
     /// Selects [`Profile::Growth`] for its seeds. All other profiles are drawn.
     pub(crate) fn for_seed(self, seed: u64) -> Self {
         let grows = seed.is_multiple_of(GROWTH_PERIOD) && self.plant != Some(Plant::ForgetfulDisks);
-        Self { profile: self.profile.or_else(|| grows.then_some(Profile::Growth)), ..self }
+        let renames = seed.is_multiple_of(RENAMES_PERIOD) && self.fault.is_none();
+        Self { profile: self.profile.or_else(|| grows.then_some(Profile::Growth)), renames, ..self }
     }
 
     /// The command line flags that select these options.

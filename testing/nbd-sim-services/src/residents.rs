@@ -121,7 +121,11 @@ async fn check_list(records: &Records, of_snapshots: bool, limit: u32) -> anyhow
         for item in &page.items {
             let [name, id] = [key, "id"].map(|key| item[key].as_str().map(str::to_owned));
             let (name, id) = name.zip(id).with_context(|| format!("{path} has listed {item}"))?;
-            // A late request can create a deleted scratch volume again, between two pages.
+            // Between two pages, a rename can move a volume, and a late request can create a
+            // deleted scratch volume again.
+            if name.starts_with(crate::naming::PREFIX) {
+                continue;
+            }
             let is_new_name = names.insert(name.clone()) || name.starts_with("scratch");
             ensure!(is_new_name && ids.insert(id), "{path} has listed {name} twice");
         }

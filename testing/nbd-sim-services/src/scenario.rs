@@ -74,6 +74,8 @@ pub(crate) struct Scenario {
     pub(crate) bursts: bool,
     /// A further user takes snapshots, clones them and rolls back to them.
     pub(crate) snapshots: bool,
+    /// A further user renames and undeletes volumes, and the services keep a history.
+    pub(crate) renames: bool,
     /// Each shard prefers its last two nodes as leaders.
     pub(crate) preferred_leaders: bool,
     /// The size of the one disk of all nodes, if they share one.
@@ -134,6 +136,9 @@ impl Scenario {
             large_requests: rng.random_bool(if profile == Damage { 0.6 } else { 0.3 }),
             bursts,
             snapshots: !options.no_snapshots,
+            // Full disks free deleted volumes early, and the other profiles prescribe their load.
+            renames: options.renames
+                && matches!(profile, Mixed | Damage | Membership | Profile::Growth),
             preferred_leaders: matches!(profile, Mixed | FullDisks) && rng.random_bool(0.3),
             shared_disk_bytes: None,
             sites: Vec::new(),

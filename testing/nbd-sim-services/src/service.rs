@@ -45,6 +45,7 @@ pub(crate) struct Services {
     cluster: ClusterConfig,
     traces: trace::Settings,
     splice: bool,
+    has_history: bool,
     /// How long a replaced load balancer keeps its clients, in nanoseconds.
     drain_deadline: u64,
     /// Holds the Unix sockets for takeovers.
@@ -54,7 +55,11 @@ pub(crate) struct Services {
 
 /// Draws the settings for one start of a node. Operators change settings node by node, so nodes
 /// differ. A flag in `fixed` replaces the drawn flag of the same name.
-pub(crate) fn draw_tuning(rng: &mut StdRng, fixed: &[&'static str]) -> Result<Tuning, clap::Error> {
+pub(crate) fn draw_tuning(
+    rng: &mut StdRng,
+    fixed: &[&'static str],
+    has_history: bool,
+) -> Result<Tuning, clap::Error> {
     let mut one_of = |flags: &[&'static str]| {
         let drawn = flags[rng.random_range(0..flags.len())];
         let has_same_name = |flag: &&str| flag.split('=').next() == drawn.split('=').next();
@@ -72,6 +77,7 @@ pub(crate) fn draw_tuning(rng: &mut StdRng, fixed: &[&'static str]) -> Result<Tu
         "--log-segment-bytes=4MiB",
         "--log-cache-bytes=8MiB",
         "--space-reserve=0",
+        if has_history { "--history=true" } else { "--history=false" },
     ])
 }
 
@@ -88,6 +94,7 @@ impl Services {
             cluster: cluster_config(scenario, None)?,
             traces,
             splice: scenario.splice,
+            has_history: scenario.renames,
             drain_deadline: if scenario.faults == [Fault::LostSuccessor] {
                 SHORT_DRAIN
             } else {
@@ -238,7 +245,8 @@ impl Services {
     ) -> anyhow::Result<()> {
         let http = format!("--http={}", endpoint(machine, HTTP));
         let args = nbd_control::Args::try_parse_from(["nbd-control", &http])?;
-        let config = nbd_control::Config::new(self.cluster, args)?;
+        let mut config = nbd_control::Config::new(self.cluster, args)?;
+        config.records_events = self.has_history;
         let control = ControlApi::start(config, self.metrics).await?;
         stop.cancelled().await;
         control.stop().await;

@@ -32,7 +32,7 @@ use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
 use crate::service::{Services, draw_tuning};
 use crate::{
-    bursts, convergence, host, operator, releases, residents, snapshots, volumes, watchdog,
+    bursts, convergence, host, naming, operator, releases, residents, snapshots, volumes, watchdog,
 };
 
 /// Simulated time per step: the resolution of tokio's timers.
@@ -197,8 +197,8 @@ impl World {
         let (services, stop) = (self.services.clone(), self.stops[machine - 1].clone());
         let service: Program = if let Some(disk) = self.disks.get(machine - 1) {
             disk.set_cached_reads(self.rng.random());
-            let (tuning, records) =
-                (draw_tuning(&mut self.rng, self.node_flags)?, Arc::clone(&self.records));
+            let tuning = draw_tuning(&mut self.rng, self.node_flags, self.scenario.renames)?;
+            let records = Arc::clone(&self.records);
             Box::pin(services.replica(machine, disk.clone(), tuning, records, stop))
         } else if machine == self.scenario.control_machine() {
             Box::pin(services.control(machine, stop))
@@ -290,6 +290,9 @@ impl World {
         }
         if self.scenario.snapshots {
             programs.push(self.program(snapshots::run));
+        }
+        if self.scenario.renames {
+            programs.push(self.program(naming::run));
         }
         if self.scenario.splits {
             programs.push(self.program(residents::run));

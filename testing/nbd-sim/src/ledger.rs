@@ -3,6 +3,7 @@
 //! The ledger observes each replica's log writes and commit index, and checks that replicas agree.
 //! It also applies each committed entry to a simple reference model.
 
+mod naming;
 mod snapshots;
 mod timeline;
 
@@ -20,6 +21,8 @@ use nbd_model::{
 use nbd_shard::{LogWrite, ShardReplica};
 use nbd_store::RaftRecovered;
 
+use self::naming::Kept;
+pub use self::naming::SPARE_PREFIX;
 use self::snapshots::Snapshot;
 use self::timeline::{Change, Timeline};
 use crate::content;
@@ -189,6 +192,10 @@ struct Model {
     timelines: BTreeMap<VolumeId, Timeline>,
     /// Name and size in sectors of each existing volume.
     volumes: BTreeMap<VolumeId, (String, u64)>,
+    /// The deleted volumes that can still return.
+    kept: BTreeMap<VolumeId, Kept>,
+    /// The id of the name of each volume that was renamed or undeleted.
+    name_ids: BTreeMap<VolumeId, VolumeId>,
     /// The existing snapshots.
     snapshots: BTreeMap<VolumeId, Snapshot>,
     /// See [`Ledger::generation`].
@@ -402,7 +409,14 @@ impl Model {
                     self.create(shard, index, &header, &data[command.payload.clone()]);
                 }
                 CommandKind::ResizeVolume => self.resize(index, &header),
-                CommandKind::DeleteVolume => self.delete(index, &header),
+                CommandKind::DeleteVolume => {
+                    self.delete(index, header.volume, header.with_snapshots)
+                }
+                CommandKind::GuardedDelete | CommandKind::NameVolume => match command.parse(data) {
+                    Some(Command::GuardedDelete(delete)) => self.guarded_delete(index, &delete),
+                    Some(Command::NameVolume(naming)) => self.name_volume(shard, &naming),
+                    _ => unreachable!("the user sends valid commands"),
+                },
                 CommandKind::CreateSnapshot
                 | CommandKind::DeleteSnapshot
                 | CommandKind::CloneVolume
@@ -529,16 +543,16 @@ impl Model {
         }
     }
 
-    fn delete(&mut self, index: LogIndex, header: &CommandHeader) {
-        let is_allowed = header.with_snapshots || self.snapshots_of(header.volume).is_empty();
-        if is_allowed && self.volumes.remove(&header.volume).is_some() {
-            self.sessions.retain(|_, session| session.volume != header.volume);
-            self.rights.remove(&header.volume);
-            for snapshot in self.snapshots_of(header.volume) {
+    fn delete(&mut self, index: LogIndex, id: VolumeId, with_snapshots: bool) {
+        let is_allowed = with_snapshots || self.snapshots_of(id).is_empty();
+        if is_allowed && self.volumes.remove(&id).is_some() {
+            self.sessions.retain(|_, session| session.volume != id);
+            self.rights.remove(&id);
+            for snapshot in self.snapshots_of(id) {
                 self.delete_snapshot(index, snapshot, true);
             }
-            self.change(header.volume, index, Change::Delete);
-            self.changes.push((index, VolumeChange::Deleted(header.volume)));
+            self.change(id, index, Change::Delete);
+            self.changes.push((index, VolumeChange::Deleted(id)));
         }
     }
 

@@ -35,6 +35,7 @@ mod leaks;
 mod levels;
 mod links;
 mod log;
+mod naming;
 mod nemesis;
 mod node;
 mod operator;

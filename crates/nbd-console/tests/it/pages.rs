@@ -1,5 +1,6 @@
 //! Renders pages from values in the JSON format of the control API.
 
+use nbd_console::history_pages::*;
 use nbd_console::pages::*;
 use nbd_console::{Action, FormPage, FormValues, Frame, PAGE_ROWS, assets, link};
 use serde_json::{Value, from_value, json};
@@ -65,6 +66,34 @@ fn operation(text: &str) -> Value {
         "cancellable": true})
 }
 
+fn event(text: &str) -> nbd_api::Event {
+    from_value(json!({"id": "1", "time": "2026-01-31T11:30:00Z", "kind": text, "warning": true,
+        "message": text, "node": text, "shard": 0, "volume": text, "user": text}))
+    .unwrap()
+}
+
+/// An hour with the same requests in each step, apart from a gap.
+fn history() -> nbd_api::History {
+    let requests =
+        json!({"per_second": 1500.0, "bytes_per_second": 6e6, "p50_us": 90, "p99_us": 4000});
+    let point = |step: i64| {
+        let time = nbd_api::Timestamp::from_second(frame(true).now.as_second() + 10 * (step - 360));
+        let io =
+            (!(100..130).contains(&step)).then(|| json!({"reads": requests, "writes": requests}));
+        json!({"time": time.unwrap(), "io": io, "used": step << 20, "resync_bytes_per_second": 0.0})
+    };
+    let points = Vec::from_iter((0..360).map(point));
+    from_value(json!({"range": "hour", "step_seconds": 10, "points": points})).unwrap()
+}
+
+fn capacity(text: &str) -> nbd_api::Capacity {
+    let node = json!({"node": text, "size": 1000, "volumes": 300, "snapshots": 100, "deleted": 50,
+        "log": 50, "other": 100, "free": 400, "provisioned": 2000, "days_until_full": 3.0});
+    from_value(json!({"used": 450, "usable": 850, "provisioned": 2000, "days_until_full": 3.0,
+        "nodes": [node], "largest": [volume(text)], "missing_nodes": [text]}))
+    .unwrap()
+}
+
 /// The start page of a cluster whose shards have this health.
 fn start(shards: Value, warnings: Value) -> StartPage {
     let health = json!({"status": "ok", "shards": shards, "warnings": warnings});
@@ -90,10 +119,50 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
     let warnings = json!([{"kind": "disk_slow", "message": text, "advice": text}]);
     let shards: Vec<nbd_api::Shard> = vec![from_value(shard(0, text)).unwrap()];
     let sessions = || from_value(list(json!([session(text)]))).unwrap();
-    let [prefix, label, sort, cursor] = [text; 4].map(str::to_owned);
+    let [prefix, contains, label, sort, cursor] = [text; 5].map(str::to_owned);
     let balancer = json!({"name": text, "address": text, "state": "up", "silent_seconds": 0});
     let frame = || frame.clone();
-    let pages: [&dyn ToString; 7] = [
+    let mut deleted = volume(text);
+    for field in ["deleted", "kept_until"] {
+        deleted[field] = json!("2026-01-31T13:00:00Z");
+    }
+    let owned = || text.to_owned();
+    let pages: [&dyn ToString; 12] = [
+        &HistoryPage {
+            frame: frame(),
+            node: owned(),
+            volume: String::new(),
+            history: history(),
+            events: vec![event(text)],
+            nodes: vec![owned()],
+            busiest: vec![owned()],
+        },
+        &EventsPage {
+            frame: frame(),
+            volume: owned(),
+            node: owned(),
+            cursor: owned(),
+            events: nbd_api::Events {
+                items: vec![event(text)],
+                next: Some(owned()),
+                missing_nodes: vec![owned()],
+            },
+        },
+        &CapacityPage { frame: frame(), capacity: capacity(text), keep_deleted_seconds: Some(60) },
+        &DeletedPage {
+            frame: frame(),
+            cursor: owned(),
+            volumes: from_value(list(json!([deleted]))).unwrap(),
+            keep_deleted_seconds: 60,
+        },
+        &NodePage {
+            frame: frame(),
+            node: from_value(node(text)).unwrap(),
+            warnings: from_value(warnings.clone()).unwrap(),
+            diagnostics: None,
+            tls: None,
+            events: vec![event(text)],
+        },
         &StartPage {
             frame: frame(),
             shards: shards.clone(),
@@ -103,7 +172,7 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
         },
         &VolumesPage {
             frame: frame(),
-            query: VolumeQuery { prefix, label, sort, cursor },
+            query: VolumeQuery { prefix, contains, label, sort, cursor },
             volumes: Ok(from_value(list(json!([volume(text)]))).unwrap()),
         },
         &VolumePage {
@@ -112,6 +181,8 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             sessions: sessions(),
             snapshots: vec![snapshot(text)],
             shows_all_snapshots: false,
+            events: vec![event(text)],
+            nbd: Default::default(),
             activity: None,
         },
         &ClientsPage {
@@ -124,6 +195,7 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
             frame: frame(),
             page: 0,
             has_more: false,
+            is_compact: false,
             health: from_value(health).unwrap(),
             shards,
         },
@@ -146,11 +218,12 @@ fn pages(frame: &Frame, text: &str) -> Vec<String> {
 fn form(path: &str, text: &str) -> FormPage {
     FormPage {
         frame: frame(true),
-        action: Action::parse(path, |_| Some(text)).unwrap(),
+        action: Action::parse(path, |_| vec![text]).unwrap(),
         values: FormValues::parse(|_| Some(text)),
         volume: from_value(volume(text)).unwrap(),
         snapshot: Some(snapshot(text)),
         default_size: 1 << 30,
+        keep_deleted_seconds: 3600,
         nodes: vec![text.to_owned()],
         cautions: vec![text.to_owned()],
         problem: None,
@@ -190,7 +263,9 @@ fn text_of_users_stays_text() {
 fn readers_see_no_actions() {
     let offered = |may_change| {
         let html = pages(&frame(may_change), "x").concat();
-        Action::PATHS.into_iter().filter(|path| html.contains(path)).count()
+        let is_linked =
+            |path: &&str| ['"', '?'].iter().any(|end| html.contains(&format!("{path}{end}")));
+        Action::PATHS.into_iter().filter(is_linked).count()
     };
     // A node is either drained or uncordoned.
     assert_eq!((offered(true), offered(false)), (Action::PATHS.len() - 1, 0));
@@ -258,6 +333,18 @@ fn each_form_shows_its_command() {
             "nbdctl node remove 'a b'",
             "nbdctl cluster set --placement 'a b' --replace-after 'a b'",
             "nbdctl operation cancel 'a b'",
+            "nbdctl volume clone 'a b' 'a b'",
+            "nbdctl volume rollback 'a b@a b'",
+            "nbdctl volume flatten 'a b'",
+            "nbdctl volume set 'a b' --description 'a b' --snapshots 'a b'",
+            "nbdctl volume rename 'a b' 'a b'",
+            "nbdctl volume undelete 'a b' --id 'a b'",
+            "nbdctl volume purge 'a b' --id 'a b'",
+            "nbdctl cluster set --keep-deleted 'a b'",
+            "nbdctl snapshot create b 'a b'",
+            "nbdctl volume set b",
+            "nbdctl volume rm b",
+            "nbdctl shard transfer 'a b' 'a b'",
         ]
     );
     let empty = FormPage { values: FormValues::default(), ..form(Action::PATHS[0], "x") };
@@ -281,6 +368,8 @@ fn a_volume_shows_its_newest_snapshots_or_all() {
         details: from_value(volume("v")).unwrap(),
         sessions: from_value(list(json!([]))).unwrap(),
         snapshots: (0..11).map(|number| snapshot(&format!("s{number:02}"))).collect(),
+        events: Vec::new(),
+        nbd: Default::default(),
         shows_all_snapshots,
         activity: None,
     };

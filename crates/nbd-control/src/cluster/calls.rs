@@ -140,6 +140,7 @@ calls! { Control, control, target, target, require_upgrade:
     Idempotent flatten_volume(FlattenVolumeRequest) -> v1::FlattenVolumeReply;
     Idempotent configure_volume(ConfigureVolumeRequest) -> v1::ConfigureVolumeReply;
     Idempotent limit_volume(LimitVolumeRequest) -> v1::LimitVolumeReply;
+    Idempotent name_volume(NameVolumeRequest) -> v1::NameVolumeReply;
     Idempotent create_snapshot(CreateSnapshotRequest) -> (ShardId, v1::CreateSnapshotReply);
     ReadOnly get_snapshot(GetSnapshotRequest) -> (ShardId, v1::GetSnapshotReply);
     ReadOnly list_snapshots(ListSnapshotsRequest) -> (ShardId, v1::ListSnapshotsReply);
@@ -260,9 +261,14 @@ impl Cluster {
     ///
     /// # Errors
     /// A message that explains why the node is unreachable.
-    pub(crate) async fn node(&self, name: &str, grpc: &str) -> Result<v1::GetNodeReply, String> {
+    pub(crate) async fn node(
+        &self,
+        name: &str,
+        grpc: &str,
+        with_space: bool,
+    ) -> Result<v1::GetNodeReply, String> {
         let channel = self.channel_to(name, grpc)?;
-        let request = v1::GetNodeRequest { cluster: self.config().name().to_string() };
+        let request = v1::GetNodeRequest { cluster: self.config().name().to_string(), with_space };
         let call = async {
             let reply = control(channel).get_node(with_timeout(NODE_DEADLINE, request)).await;
             reply.map(tonic::Response::into_inner).map_err(|status| reason(&status))

@@ -20,6 +20,9 @@ use super::{Api, require_any_shard};
 use crate::cluster::{CallError, Cluster, Route};
 use crate::overview::members;
 
+/// The number of volumes in [`ClusterActivity::busiest`].
+const BUSIEST: u32 = 10;
+
 /// Show a shard's I/O activity
 ///
 /// The counters start with the leader's process. To get rates, compare two responses with the same
@@ -84,7 +87,8 @@ pub(super) async fn of_cluster(
     time: Duration,
 ) -> Result<ClusterActivity, ErrorResponse> {
     let replies = api.cluster.ask_all(|cluster, route| {
-        let request = v1::ActivityRequest { without_volumes: true, ..Default::default() };
+        let request =
+            v1::ActivityRequest { without_volumes: true, busiest: BUSIEST, ..Default::default() };
         async move { cluster.activity(route, time, request).await }
     });
     let (mut answers, mut missing_shards) = (Vec::new(), Vec::new());
@@ -112,6 +116,7 @@ pub(super) async fn of_volume(api: &Scope, name: &str) -> Result<ClusterActivity
         total: counts(volume.counts.unwrap_or_default()),
         recent: recent(reply.recent_ms, volume.recent.as_ref()),
         missing_shards: Vec::new(),
+        busiest: Vec::new(),
     })
 }
 
@@ -120,20 +125,23 @@ async fn of_shard(cluster: Cluster, route: Route, time: Duration) -> Result<Acti
     let reply = cluster.activity(route, time, v1::ActivityRequest::default()).await?;
     let status = cluster.shard(shard, time).await?;
     let live = members(&status).filter(|member| member.active);
-    let volumes = reply.volumes.into_iter().map(|volume| VolumeActivity {
-        name: volume.name,
-        counts: counts(volume.counts.unwrap_or_default()),
-        sessions: volume.sessions,
-        recent: recent(reply.recent_ms, volume.recent.as_ref()),
-        snapshots: usage(volume.snapshots),
-    });
     Ok(Activity {
         shard: shard.0,
         origin: origin(reply.incarnation),
         lag: live.map(|member| member.lag).max().unwrap_or(0),
         total: counts(reply.total.unwrap_or_default()),
         recent: recent(reply.recent_ms, reply.recent.as_ref()),
-        volumes: volumes.collect(),
+        volumes: volumes(&reply).collect(),
+    })
+}
+
+fn volumes(reply: &v1::ActivityReply) -> impl Iterator<Item = VolumeActivity> {
+    reply.volumes.iter().map(|volume| VolumeActivity {
+        name: volume.name.clone(),
+        counts: counts(volume.counts.unwrap_or_default()),
+        sessions: volume.sessions,
+        recent: recent(reply.recent_ms, volume.recent.as_ref()),
+        snapshots: usage(volume.snapshots),
     })
 }
 
@@ -142,7 +150,7 @@ fn origin(incarnation: u64) -> String {
 }
 
 /// Converts the counts of `span_ms` into rates. Returns `None` for a leader of an earlier release.
-fn recent(span_ms: u64, io: Option<&v1::RecentIo>) -> Option<RecentIo> {
+pub(super) fn recent(span_ms: u64, io: Option<&v1::RecentIo>) -> Option<RecentIo> {
     #[expect(clippy::cast_precision_loss, reason = "a rate needs few digits")]
     let per_second = |amount: u64| amount as f64 * 1000.0 / span_ms as f64;
     let convert = |requests: Option<&v1::RecentRequests>| match requests {
@@ -179,7 +187,13 @@ fn sum(replies: &[v1::ActivityReply], missing_shards: Vec<u32>) -> ClusterActivi
     // A sum without the shards of an earlier release would look complete.
     let is_complete = replies.iter().all(|reply| reply.recent_ms > 0);
     let recent = is_complete.then(|| RecentIo { reads: reads.finish(), writes: writes.finish() });
-    ClusterActivity { origin: origin(incarnations), total, recent, missing_shards }
+    let rate = |it: &VolumeActivity| {
+        it.recent.map_or(0.0, |it| it.reads.per_second + it.writes.per_second)
+    };
+    let mut busiest = Vec::from_iter(replies.iter().flat_map(volumes).filter(|it| rate(it) > 0.0));
+    busiest.sort_by(|a, b| rate(b).total_cmp(&rate(a)));
+    busiest.truncate(BUSIEST as usize);
+    ClusterActivity { origin: origin(incarnations), total, recent, missing_shards, busiest }
 }
 
 /// The recent reads or writes of several shards.

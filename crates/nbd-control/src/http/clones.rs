@@ -7,7 +7,7 @@ use nbd_access::{Permission, Principal};
 use nbd_api::{Operation, PREFIX, Parent, ProblemType, RollbackVolume, RolledBack};
 use nbd_model::ShardId;
 use nbd_model::limits::{SNAPSHOT_NAME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
-use nbd_rpc::v1;
+use nbd_rpc::v1::{self, Event};
 
 use super::export_name::{self, Export};
 use super::idempotency::IdempotencyKey;
@@ -74,11 +74,17 @@ pub(super) async fn create(
             {
                 let holder = redirects::holder(api, &request.name, deadline).await?;
                 let (shard, volume) = holder.filter(|(other, _)| *other != shard).ok_or(taken)?;
-                stand_in = Some(Export { shard, volume, snapshot: None });
+                stand_in = Some(stand_in_for_source(shard, volume));
             }
             created => return Ok((shard, created?)),
         }
     }
+}
+
+/// Leads a retry to the shard of its clone. No snapshot has this name, so the leader cannot clone
+/// the stand-in, even if that is renamed meanwhile.
+fn stand_in_for_source(shard: ShardId, volume: u64) -> Export {
+    Export { shard, volume, snapshot: Some("@".to_owned()) }
 }
 
 async fn find_source(
@@ -91,7 +97,7 @@ async fn find_source(
         // wanted name, so its shard creates nothing, and only checks the key.
         Err(missing) if missing.is_not_found() => {
             let (shard, volume) = redirects::holder(api, name, deadline).await?.ok_or(missing)?;
-            Ok(Export { shard, volume, snapshot: None })
+            Ok(stand_in_for_source(shard, volume))
         }
         // Such a clone takes a snapshot, which counts towards the owner's limit.
         Ok(Export { snapshot: None, .. }) if !api.caller.manages(source_name) => {
@@ -141,6 +147,7 @@ pub(super) async fn rollback(
     let RollbackVolume { snapshot, force, discard_current } = parse_rollback(fields)?;
     let deadline = api.deadline();
     let (shard, volume) = id_of(&api, &name, deadline).await?;
+    let message = format!("rolled the volume back to snapshot {snapshot}");
     let saved = jiff::Timestamp::now().strftime("before-rollback-%Y-%m-%dT%H:%M:%SZ").to_string();
     let request = v1::RollbackVolumeRequest {
         target: None,
@@ -153,6 +160,9 @@ pub(super) async fn rollback(
     };
     let reply = api.cluster.rollback_volume(shard, deadline.left(), request).await;
     let reply = reply.map_err(|error| ErrorResponse::from(error).with_force_in_body())?;
+    if !key.is_retry(reply.repeated) {
+        api.record(Event::new("volume_rolled_back", message).of_volume(&name).of_shard(shard));
+    }
     Ok(Json(RolledBack {
         volume: view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
         saved_as: Some(reply.saved_as).filter(|name| !name.is_empty()),
@@ -184,6 +194,11 @@ pub(super) async fn flatten(
         Some(begun) => flatten::running(shard, &begun),
         None => flatten::of_volume(shard, &name, None),
     };
+    api.record(
+        Event::new("flatten_started", "began to flatten the volume")
+            .of_volume(&name)
+            .of_shard(shard),
+    );
     let location = format!("{PREFIX}/operations/{}", percent_encode(&operation.id));
     Ok(with_location(StatusCode::ACCEPTED, location, operation))
 }

@@ -13,6 +13,8 @@
 //! **Invariant:** GET changes nothing. The guard checks the role and the origin of every POST.
 
 mod actions;
+mod bodies;
+mod history_pages;
 mod login;
 mod pages;
 
@@ -56,6 +58,14 @@ const HEADERS: [(HeaderName, &str); 3] = [
 /// from another process during an upgrade.
 const ASSET_CACHING: &str = "max-age=3600";
 
+/// The pages of the manual that messages name. They are served as plain text, so that an operator
+/// has the remedies of this release without a network.
+const MANUAL: [(&str, &str); 3] = [
+    ("TROUBLESHOOTING.md", include_str!("../../../../docs/TROUBLESHOOTING.md")),
+    ("OPERATIONS.md", include_str!("../../../../docs/OPERATIONS.md")),
+    ("RECOVERY.md", include_str!("../../../../docs/RECOVERY.md")),
+];
+
 pub(super) fn router() -> Router<Arc<Api>> {
     let mut router = Router::new()
         .route(link::START, get(pages::start))
@@ -66,10 +76,20 @@ pub(super) fn router() -> Router<Arc<Api>> {
         .route(link::SHARDS, get(pages::shards))
         .route(link::NODES, get(pages::nodes))
         .route(link::OPERATIONS, get(pages::operations))
+        .route(link::NODE, get(history_pages::node))
+        .route(link::SUPPORT_BUNDLE, get(super::support_bundle::get))
+        .route(link::CAPACITY, get(history_pages::capacity))
+        .route(link::HISTORY, get(history_pages::history))
+        .route(link::VOLUME_HISTORY, get(history_pages::volume_history))
+        .route(link::EVENTS, get(history_pages::events))
+        .route(link::DELETED, get(history_pages::deleted))
         .route(link::LOGIN, get(login::form).post(login::log_in))
         .route(link::LOGOUT, post(login::log_out));
     for path in Action::PATHS {
         router = router.route(path, get(actions::form).post(actions::submit));
+    }
+    for (name, text) in MANUAL {
+        router = router.route(&format!("{}/{name}", link::MANUAL), get(async move || text));
     }
     for asset in assets::ALL {
         let headers =
@@ -143,6 +163,7 @@ fn frame(api: &Api, request: &Request, origin: &Origin) -> Frame {
         notice: query.ok().and_then(|query| Action::notice(query.one("done")?)),
         health: None,
         has_warnings: false,
+        version: nbd_service::version::get(),
         now,
     }
 }
@@ -160,6 +181,10 @@ fn with_health(frame: Frame, api: &Api, overview: &Overview) -> Frame {
     // A project cannot read the warnings.
     let has_warnings = has_warnings && !frame.has_project;
     Frame { health: Some(health.status), has_warnings, ..frame }
+}
+
+fn keep_deleted_seconds(api: &Api) -> Option<u64> {
+    api.cluster.map().map(|map| map.keep_deleted.as_secs())
 }
 
 fn html(page: &dyn Display) -> Response {

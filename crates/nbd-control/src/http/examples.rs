@@ -99,6 +99,7 @@ fn slow_disk() -> HealthWarning {
 
 fn diagnostics() -> NodeDiagnostics {
     NodeDiagnostics {
+        stages: vec![WriteStage { stage: "fsync".to_owned(), count: 1200, mean_us: 480 }],
         node: "nbd-1-1".to_owned(),
         settings: "read-mode            lease\n".to_owned(),
         metrics: "raft_role{shard=\"0\"} 1\n".to_owned(),
@@ -246,6 +247,7 @@ fn node() -> Node {
         zone: Some("rack-a".to_owned()),
         leaving: false,
         fill_percent: Some(75),
+        down_since: None,
     }
 }
 
@@ -265,8 +267,8 @@ fn recent() -> Option<RecentIo> {
 }
 
 fn cluster_activity() -> ClusterActivity {
-    let Activity { origin, total, recent, .. } = activity();
-    ClusterActivity { origin, total, recent, missing_shards: Vec::new() }
+    let Activity { origin, total, recent, volumes, .. } = activity();
+    ClusterActivity { origin, total, recent, missing_shards: Vec::new(), busiest: volumes }
 }
 
 fn activity() -> Activity {
@@ -337,9 +339,16 @@ fn flattening() -> Operation {
 }
 
 fn placement_examples() -> [Example; 4] {
-    let settings = ClusterSettings { placement: Placement::Auto, replace_after_seconds: 600 };
-    let update =
-        UpdateCluster { placement: Some(Placement::Auto), replace_after_seconds: Some(600) };
+    let settings = ClusterSettings {
+        placement: Placement::Auto,
+        replace_after_seconds: 600,
+        keep_deleted_seconds: 86_400,
+    };
+    let update = UpdateCluster {
+        placement: Some(Placement::Auto),
+        replace_after_seconds: Some(600),
+        keep_deleted_seconds: Some(86_400),
+    };
     let [kind, from, to, reason] = ["move", "nbd-1-1", "nbd-1-4", "balance"].map(str::to_owned);
     let action = PlannedAction { kind, shard: 0, from, to, reason, bytes: 64 << 20, running: true };
     let plan = Plan { map_version: 7, settings, actions: vec![action], obstacles: Vec::new() };
@@ -356,6 +365,81 @@ fn placement_examples() -> [Example; 4] {
         example("updateCluster").sends(&update).gets(&settings),
         example("updateNode").with("node", "nbd-1-1").sends(&zone).gets(&node()),
         example("removeNode").with("node", "nbd-1-1").gets(&removing),
+    ]
+}
+
+fn naming_examples() -> [Example; 4] {
+    let (id, time) = (volume().id, timestamp().unwrap_or_default());
+    let (kept_until, allocated) =
+        (time::from_millis(1_769_947_200_123).unwrap_or_default(), Some(64 << 20));
+    let deleted = DeletedVolume {
+        volume: volume(),
+        deleted: time,
+        kept_until,
+        allocated,
+        snapshots: SNAPSHOTS,
+    };
+    let name = "vol2".to_owned();
+    let renamed = Volume { name: name.clone(), ..volume() };
+    let undelete = UndeleteVolume { name: Some(name.clone()) };
+    [
+        example("renameVolume").with("name", "vol1").sends(&RenameVolume { name }).gets(&renamed),
+        example("listDeletedVolumes").gets(&page(deleted)),
+        example("undeleteVolume").with("id", id.as_str()).sends(&undelete).gets(&renamed),
+        example("purgeVolume").with("id", id),
+    ]
+}
+
+fn history_examples() -> [Example; 5] {
+    let time = timestamp().unwrap_or_default();
+    let event = Event {
+        id: "000649add5a4b0789e3779b97f4a7c15".to_owned(),
+        time,
+        kind: "node_down".to_owned(),
+        warning: true,
+        message: "node nbd-1-2 is down: nbd-1-1 gets no answer from it".to_owned(),
+        node: Some("nbd-1-2".to_owned()),
+        shard: None,
+        volume: None,
+        user: None,
+    };
+    let history = |used, resync_bytes_per_second| History {
+        range: HistoryRange::Hour,
+        step_seconds: 10,
+        points: vec![HistoryPoint { time, io: recent(), used, resync_bytes_per_second }],
+        missing_nodes: Vec::new(),
+    };
+    let [volumes, snapshots, deleted, log, other, free] =
+        [140, 30, 10, 2, 10, 64].map(|gib| gib << 30);
+    let (node, size, provisioned, days_until_full) =
+        (node().node, 256 << 30, 300 << 30, Some(41.5));
+    let capacity = Capacity {
+        used: 180 << 30,
+        usable: 244 << 30,
+        provisioned,
+        days_until_full,
+        nodes: vec![NodeCapacity {
+            node,
+            size,
+            volumes,
+            snapshots,
+            deleted,
+            log,
+            other,
+            free,
+            provisioned,
+            days_until_full,
+        }],
+        largest: Vec::new(),
+        missing_shards: Vec::new(),
+        missing_nodes: Vec::new(),
+    };
+    [
+        example("listEvents").gets(&Events { items: vec![event], ..Events::default() }),
+        example("getHistory").with("range", "hour").gets(&history(Some(180 << 30), Some(0.0))),
+        example("getVolumeHistory").with("name", "vol1").gets(&history(None, None)),
+        example("getCapacity").gets(&capacity),
+        example("getSupportBundle").gets(&"support-bundle/about.txt..."),
     ]
 }
 
@@ -409,6 +493,7 @@ pub(super) fn examples() -> Vec<Example> {
         parent: None,
         health: Some(HealthStatus::Ok),
         attached: Some(1),
+        recent: recent(),
         snapshots: SNAPSHOTS,
     };
     let create = CreateVolume {
@@ -519,5 +604,7 @@ pub(super) fn examples() -> Vec<Example> {
     ];
     examples.extend(snapshot_examples());
     examples.extend(placement_examples());
+    examples.extend(naming_examples());
+    examples.extend(history_examples());
     examples
 }

@@ -7,12 +7,13 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use nbd_api::{Node, NodeDiagnostics, NodeState, Operation, PREFIX, Page, StopCheck};
+use nbd_api::{Node, NodeDiagnostics, NodeState, Operation, PREFIX, Page, StopCheck, WriteStage};
 use nbd_model::{NodeName, ShardId};
-use nbd_rpc::v1;
+use nbd_rpc::v1::{self, Event};
 
 use super::input::{Params, Segments};
 use super::problem::ErrorResponse;
+use super::scope::Scope;
 use super::{Api, percent_encode, with_location};
 use crate::cluster::CallError;
 use crate::operations::OperationId;
@@ -34,11 +35,12 @@ pub(super) async fn list(
     params: Params,
 ) -> Result<Json<Page<Node>>, ErrorResponse> {
     params.none()?;
-    Ok(Json(page(&Overview::of_all(&api.cluster, api.list_deadline()).await)))
+    Ok(Json(page(&api, &Overview::of_all(&api.cluster, api.list_deadline()).await).await))
 }
 
-pub(super) fn page(overview: &Overview) -> Page<Node> {
-    let items = overview.nodes.keys().filter_map(|name| overview.node(name)).collect();
+pub(super) async fn page(api: &Api, overview: &Overview) -> Page<Node> {
+    let mut items = Vec::from_iter(overview.nodes.keys().filter_map(|name| overview.node(name)));
+    super::events::add_down_times(api, &mut items).await;
     Page { items, next: None, missing_shards: overview.missing() }
 }
 
@@ -55,7 +57,8 @@ pub(super) async fn get(
 ) -> Result<Json<Node>, ErrorResponse> {
     params.none()?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
-    overview.node(&node).map(Json).ok_or_else(|| unknown(&node))
+    let found = page(&api, &overview).await.items.into_iter().find(|it| it.node == node);
+    found.map(Json).ok_or_else(|| unknown(&node))
 }
 
 /// Show a node's diagnostics
@@ -83,12 +86,38 @@ pub(super) async fn diagnostics(
     };
     let why = match cluster.diagnostics(&node, &grpc).await {
         Ok(v1::GetDiagnosticsReply { node: name, settings, metrics, log }) if name == node => {
-            return Ok(Json(NodeDiagnostics { node, settings, metrics, log }));
+            return Ok(Json(NodeDiagnostics {
+                stages: stages(&metrics),
+                node,
+                settings,
+                metrics,
+                log,
+            }));
         }
         Ok(other) => format!("node {} answers there", other.node),
         Err(why) => why,
     };
     Err(ErrorResponse::unavailable(format!("no diagnostics from node {node} at {grpc}: {why}")))
+}
+
+/// Reads the stages of writes from the text of a node's metrics.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the casts saturate")]
+fn stages(metrics: &str) -> Vec<WriteStage> {
+    let lines =
+        Vec::from_iter(metrics.lines().filter_map(|it| it.strip_prefix("request_stage_seconds_")));
+    let stage = |stage: &str| {
+        let label = format!("stage=\"{stage}\"");
+        let [sum, count] = ["sum", "count"].map(|series| {
+            let own = lines.iter().filter(|line| line.starts_with(series) && line.contains(&label));
+            own.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>()
+        });
+        let mean_us = (sum * 1e6 / count).round() as u64;
+        (count > 0.0).then(|| WriteStage { stage: stage.to_owned(), count: count as u64, mean_us })
+    };
+    ["queue", "append", "fsync", "replicate", "commit", "apply", "reply"]
+        .into_iter()
+        .filter_map(stage)
+        .collect()
 }
 
 /// Check whether nodes can be stopped
@@ -135,7 +164,7 @@ async fn set_cordon(api: &Api, node: &str) -> Result<(), ErrorResponse> {
 }
 
 /// Uncordons the node in all shards, because a shard keeps the cordon of a node that has left it.
-pub(super) async fn clear_cordon(api: &Api, node: &str) -> Result<(), ErrorResponse> {
+pub(super) async fn clear_cordon(api: &Scope, node: &str) -> Result<(), ErrorResponse> {
     let before = Overview::of_all(&api.cluster, api.list_deadline()).await;
     // A cordon may be all that remains of a node, and an unreachable shard may have one.
     let may_be_cordoned = before.is_cordoned_somewhere(node)
@@ -143,7 +172,9 @@ pub(super) async fn clear_cordon(api: &Api, node: &str) -> Result<(), ErrorRespo
     if !before.nodes.contains_key(node) && !may_be_cordoned {
         return Err(unknown(node));
     }
-    record_cordon(api, &[], node, false).await
+    record_cordon(api, &[], node, false).await?;
+    api.record(Event::new("node_uncordoned", format!("uncordoned node {node}")).of_node(node));
+    Ok(())
 }
 
 /// Records in the log of each shard whether the node is cordoned, except in the `skipped` ones.
@@ -197,13 +228,14 @@ async fn record_cordon(
     responses((status = 200, description = "The node.", body = Node))
 )]
 pub(super) async fn cordon(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(node): Segments<String>,
     params: Params,
 ) -> Result<Json<Node>, ErrorResponse> {
     params.none()?;
     set_cordon(&api, &node).await?;
-    get(State(api), Segments(node), params).await
+    api.record(Event::new("node_cordoned", format!("cordoned node {node}")).of_node(&node));
+    get(State(Arc::clone(&api)), Segments(node), params).await
 }
 
 /// Uncordon a node
@@ -215,7 +247,7 @@ pub(super) async fn cordon(
     responses((status = 200, description = "The node.", body = Node))
 )]
 pub(super) async fn uncordon(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(node): Segments<String>,
     params: Params,
 ) -> Result<Json<Node>, ErrorResponse> {
@@ -242,6 +274,7 @@ fn former_node(node: String) -> Node {
         zone: None,
         leaving: false,
         fill_percent: None,
+        down_since: None,
     }
 }
 
@@ -257,13 +290,14 @@ fn former_node(node: String) -> Node {
         headers(("Location" = String, description = "The operation's URL."))))
 )]
 pub(super) async fn drain(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(node): Segments<String>,
     params: Params,
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
     set_cordon(&api, &node).await?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
+    api.record(Event::new("node_cordoned", format!("began to drain node {node}")).of_node(&node));
     let id = OperationId::Drain { node: node.clone() };
     let operation = overview.operation(&id)?.ok_or_else(|| unknown(&node))?;
     let location = format!("{PREFIX}/operations/{}", percent_encode(&operation.id));

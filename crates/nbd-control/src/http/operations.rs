@@ -119,6 +119,7 @@ pub(super) async fn cancel(
             return Err(ErrorResponse::conflict("a resync or a flatten cannot be cancelled"));
         }
     }
+    api.record(nbd_rpc::v1::Event::new("operation_cancelled", format!("cancelled operation {id}")));
     Ok(Json(fetch_operation(&api, &text).await?.1))
 }
 

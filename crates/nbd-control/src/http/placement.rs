@@ -11,7 +11,8 @@ use nbd_api::{
     ClusterSettings, Node, Operation, PREFIX, Placement, Plan, UpdateCluster, UpdateNode,
 };
 use nbd_model::{ClusterMap, NodeName, Zone};
-use nbd_rpc::v1;
+use nbd_rpc::v1::{self, Event};
+use nbd_service::HumanDuration;
 use tokio::time::{sleep, timeout};
 
 use super::input::{Body, Fields, Params, Segments};
@@ -47,7 +48,7 @@ pub(super) async fn plan(
     Ok(Json(fetch_plan(&api.cluster, api.list_deadline()).await?))
 }
 
-/// Change the settings of placement
+/// Change the settings of the cluster
 ///
 /// Placement never returns to `manual`. Needs format level 6.
 #[utoipa::path(
@@ -56,19 +57,31 @@ pub(super) async fn plan(
     responses((status = 200, description = "The new settings.", body = ClusterSettings))
 )]
 pub(super) async fn update_cluster(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     params: Params,
     Body(mut fields): Body,
 ) -> Result<Json<ClusterSettings>, ErrorResponse> {
     params.none()?;
     let placement = placement(&mut fields).into();
     let seconds = fields.count("replace_after_seconds", REPLACE_AFTER_SECONDS);
+    let keep = fields.count("keep_deleted_seconds", 0..=*REPLACE_AFTER_SECONDS.end());
     fields.finish()?;
     let replace_after_ms = seconds.map_or(0, u64::from) * 1000;
-    let request = v1::SetClusterRequest { to: None, placement, replace_after_ms };
+    let keep_deleted_ms = keep.map(|seconds| u64::from(seconds) * 1000);
+    let request = v1::SetClusterRequest { to: None, placement, replace_after_ms, keep_deleted_ms };
     let deadline = api.deadline();
     let changed = api.cluster.set_cluster(MAP_SHARD, deadline.left(), request).await?;
     let map = api.cluster.await_map(changed.version, deadline.left()).await?;
+    let time = |name, time| format!("{name} to {}", HumanDuration::new(time));
+    let changes = [
+        (placement != 0).then(|| format!("placement to {}", settings(&map).placement.as_str())),
+        seconds.map(|_| time("replace-after", map.replace_after)),
+        keep.map(|_| time("keep-deleted", map.keep_deleted)),
+    ];
+    let changes = Vec::from_iter(changes.into_iter().flatten());
+    if !changes.is_empty() {
+        api.record(Event::new("cluster_changed", format!("set {}", changes.join(", "))));
+    }
     Ok(Json(settings(&map)))
 }
 
@@ -88,7 +101,11 @@ const fn settings(map: &ClusterMap) -> ClusterSettings {
         nbd_model::Placement::Auto => Placement::Auto,
         nbd_model::Placement::Paused => Placement::Paused,
     };
-    ClusterSettings { placement, replace_after_seconds: map.replace_after.as_secs() }
+    ClusterSettings {
+        placement,
+        replace_after_seconds: map.replace_after.as_secs(),
+        keep_deleted_seconds: map.keep_deleted.as_secs(),
+    }
 }
 
 /// Change a node's zone
@@ -102,7 +119,7 @@ const fn settings(map: &ClusterMap) -> ClusterSettings {
     responses((status = 200, description = "The node.", body = Node))
 )]
 pub(super) async fn update_node(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(node): Segments<String>,
     params: Params,
     Body(mut fields): Body,
@@ -114,11 +131,13 @@ pub(super) async fn update_node(
     }
     let zone = fields.required("zone", zone);
     fields.finish()?;
+    let message = format!("put node {node} into zone {zone}");
     let request = v1::SetNodeRequest { to: None, node: node_name(&node)?.to_string(), zone };
     let deadline = api.deadline();
     let changed = api.cluster.set_node(MAP_SHARD, deadline.left(), request).await?;
     api.cluster.await_map(changed.version, deadline.left()).await?;
-    nodes::get(State(api), Segments(node), params).await
+    api.record(Event::new("node_changed", message).of_node(&node));
+    nodes::get(State(Arc::clone(&api)), Segments(node), params).await
 }
 
 /// Remove a node
@@ -143,6 +162,9 @@ pub(super) async fn remove_node(
         let _ = timeout(PLANNER_WAIT, wait_for_planner(&api)).await;
     }
     set_leaving(&api, &node, true).await?;
+    api.record(
+        Event::new("node_leaving", format!("began to remove node {node}")).of_node(node.as_str()),
+    );
     let id = OperationId::Remove { node }.to_string();
     let (_, operation) = fetch_operation(&api, &id).await?;
     Ok(with_location(StatusCode::ACCEPTED, format!("{PREFIX}/operations/{id}"), operation))

@@ -125,6 +125,15 @@ impl ErrorResponse {
         self
     }
 
+    /// Drops the advice to set `force`, for a request that cannot be forced.
+    pub(crate) fn without_force(mut self) -> Self {
+        if self.0.kind == ProblemType::VolumeAttached {
+            self.0.errors.clear();
+            self.0.detail += ": detach them first";
+        }
+        self
+    }
+
     /// Says what a request has done before it failed.
     pub(crate) fn after(mut self, done: &str) -> Self {
         self.0.detail = format!("{done}: {}", self.0.detail);

@@ -108,7 +108,7 @@ pub(super) async fn holder(
     name: &str,
     deadline: Deadline,
 ) -> Result<Option<(ShardId, u64)>, CallError> {
-    let request = v1::GetVolumeRequest { target: None, name: name.to_owned() };
+    let request = v1::GetVolumeRequest { name: name.to_owned(), ..Default::default() };
     match api.cluster.get_volume(api.cluster.shard_of(name), deadline.left(), request).await {
         Ok((shard, reply)) => Ok(reply.volume.map(|volume| (shard, volume.id))),
         Err(CallError::NotFound { .. }) => Ok(None),
@@ -144,6 +144,73 @@ pub(super) async fn create_clone(
         Publication::NameTaken => Err(name_taken(name)),
         Publication::CloneGone => {
             let reason = "it has removed the unfinished clone: try again".to_owned();
+            Err(CallError::Unavailable { shard, reason })
+        }
+    }
+}
+
+/// The name of `volume`, as redirects know it.
+pub(super) fn name_of(shard: ShardId, volume: &v1::Volume) -> Redirect {
+    let id = if volume.name_id == 0 { volume.id } else { volume.name_id };
+    Redirect { name: volume.name.as_str().into(), volume: VolumeId(id), shard }
+}
+
+/// Renames or undeletes `volume`, whichever shard `name` belongs to. Frees its old name.
+pub(super) async fn give_name(
+    api: &Api,
+    mut shard: ShardId,
+    volume: &v1::Volume,
+    name: &str,
+    deadline: Deadline,
+) -> Result<(ShardId, v1::Volume), CallError> {
+    loop {
+        let old = name_of(shard, volume);
+        let request = v1::NameVolumeRequest {
+            target: None,
+            volume: volume.id,
+            name_id: old.volume.0,
+            is_deleted: volume.kept_until_ms != 0,
+            name: name.to_owned(),
+            needs_redirect: api.cluster.shard_of(name) != shard,
+            now_ms: super::now_ms(),
+        };
+        let mut named = v1::Volume::default();
+        let naming = async { take_name(api, shard, &request, deadline).await.map(|it| named = it) };
+        match delete(api, &old, deadline, naming).await {
+            // The volume or the name has moved, so the need for a redirect may have changed.
+            Err(CallError::Split { .. }) if !deadline.left().is_zero() => {
+                let by_id = Redirect { volume: VolumeId(volume.id), ..old };
+                let request = v1::LookUpNamesRequest::default();
+                (shard, _) = api.cluster.look_up_names(&by_id, deadline.left(), request).await?;
+            }
+            result => return result.map(|()| (shard, named)),
+        }
+    }
+}
+
+async fn take_name(
+    api: &Api,
+    shard: ShardId,
+    request: &v1::NameVolumeRequest,
+    deadline: Deadline,
+) -> Result<v1::Volume, CallError> {
+    let (name, route) = (request.name.as_str(), api.cluster.shards().route(shard));
+    let ask = || api.cluster.name_volume(route.clone(), deadline.left(), request.clone());
+    let leaders = Leaders { cluster: &api.cluster, deadline };
+    let reply = match request.needs_redirect {
+        true => ask().await?,
+        false => create_at_home(api, name, deadline, ask).await?,
+    };
+    let volume = reply.volume.ok_or_else(|| incomplete(shard))?;
+    if reply.wanted_id == 0 {
+        return Ok(volume);
+    }
+    let wanted = Redirect { name: name.into(), volume: VolumeId(reply.wanted_id), shard };
+    match protocol::publish(&leaders, &wanted).await? {
+        Publication::Done => Ok(v1::Volume { name: name.to_owned(), ..volume }),
+        Publication::NameTaken => Err(name_taken(name)),
+        Publication::CloneGone => {
+            let reason = "a client or another request has used the volume meanwhile".to_owned();
             Err(CallError::Unavailable { shard, reason })
         }
     }

@@ -9,7 +9,7 @@ use nbd_access::Principal;
 use nbd_api::time::from_millis;
 use nbd_api::{Attachment, Fenced, IoCounts, LostSession, Page, Session, Timestamp};
 use nbd_model::ShardId;
-use nbd_rpc::v1;
+use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -177,7 +177,10 @@ async fn end_own(api: Scope, route: Route, id: u128) -> Result<(), CallError> {
     }
     let session = id.to_be_bytes().to_vec().into();
     let request = v1::EndSessionRequest { target: None, session, keeps_right: false };
-    api.cluster.end_session(route, deadline.left(), request).await.map(drop)
+    let export = api.cluster.end_session(route, deadline.left(), request).await?.name;
+    let volume = export.rsplit_once('@').map_or(&*export, |(volume, _)| volume);
+    api.record(Event::new("session_ended", format!("ended session {id:032x}")).of_volume(volume));
+    Ok(())
 }
 
 /// Fetches the leader's node for each shard that has an attached session in `sessions`.
@@ -264,6 +267,10 @@ pub(super) async fn fence(
     let (shard, volume) = id_of(&api, &name, deadline).await?;
     let request = v1::FenceVolumeRequest { target: None, volume };
     let reply = api.cluster.fence_volume(shard, deadline.left(), request).await?;
+    if reply.fenced {
+        let event = Event::new("volume_fenced", "fenced the volume's single writer");
+        api.record(event.of_volume(&name).of_shard(shard));
+    }
     let writer_id = Some(reply.writer_id).filter(|id| !id.is_empty());
     Ok(Json(Fenced { fenced: reply.fenced, writer_id }))
 }

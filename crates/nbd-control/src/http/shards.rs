@@ -9,13 +9,14 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use nbd_api::{AddMember, Operation, PREFIX, Page, ReplaceMember, Shard, TransferLeadership};
 use nbd_model::{ClusterMap, NodeName, ShardId};
-use nbd_rpc::v1;
+use nbd_rpc::v1::{self, Event};
 use nbd_service::HostPort;
 use nbd_service::cluster::GRPC_PORT;
 use tokio::time::Instant;
 
 use super::input::{self, Body, Fields, OptionalBody, Params, Segments};
 use super::problem::ErrorResponse;
+use super::scope::Scope;
 use super::volumes::incomplete;
 use super::{Api, Deadline, require_any_shard, with_location};
 use crate::cluster::map::MAP_SHARD;
@@ -101,7 +102,7 @@ fn node_name(fields: &mut Fields) -> Option<NodeName> {
     responses((status = 200, description = "The shard, led by another node.", body = Shard))
 )]
 pub(super) async fn transfer(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(shard): Segments<String>,
     params: Params,
     OptionalBody(mut fields): OptionalBody,
@@ -128,6 +129,9 @@ pub(super) async fn transfer(
             replica
         }
     };
+    let to = crate::overview::member(&status, replica).map_or("", node_of);
+    let message = format!("asked {to} to lead shard {shard}");
+    api.record(Event::new("transfer_started", message).of_node(to).of_shard(shard));
     let mut sent = None::<Instant>;
     // The call only starts the transfer. Wait until the target leads.
     while !deadline.left().is_zero() {
@@ -159,7 +163,7 @@ pub(super) async fn transfer(
         headers(("Location" = String, description = "The new shard's URL."))))
 )]
 pub(super) async fn split(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(shard): Segments<String>,
     params: Params,
 ) -> Result<Response, ErrorResponse> {
@@ -176,6 +180,7 @@ pub(super) async fn split(
         created.and_then(nbd_rpc::origin_from_wire).ok_or_else(|| incomplete(MAP_SHARD))?;
     api.cluster.learn_split(origin);
     let new = origin.shard;
+    api.record(Event::new("split_ordered", format!("split shard {shard}")).of_shard(shard));
     let done = format!("shard {shard} was split into shard {new}, so do not repeat the request");
     let Json(view) = view(&api, new, deadline).await.map_err(|error| error.after(&done))?;
     Ok(with_location(StatusCode::CREATED, format!("{PREFIX}/shards/{new}"), view))
@@ -283,7 +288,7 @@ async fn accepted(
         headers(("Location" = String, description = "The operation's URL."))))
 )]
 pub(super) async fn add_member(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments(shard): Segments<String>,
     params: Params,
     Body(mut fields): Body,
@@ -300,6 +305,8 @@ pub(super) async fn add_member(
     check_not_cordoned(&api, shard, &node, deadline).await?;
     let request = v1::AddReplicaRequest { to: None, node: node.to_string(), grpc };
     let reply = api.cluster.add_replica(shard, deadline.left(), request).await?;
+    let message = format!("began to add a replica of shard {shard} on {node}");
+    api.record(Event::new("addition_started", message).of_node(node.as_str()).of_shard(shard));
     accepted(&api, OperationId::Add { shard, replica: reply.replica }, deadline).await
 }
 
@@ -332,7 +339,7 @@ async fn known_member(
     responses((status = 204, description = "The replica was removed."))
 )]
 pub(super) async fn remove_member(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments((shard, replica)): Segments<(String, String)>,
     params: Params,
 ) -> Result<StatusCode, ErrorResponse> {
@@ -341,6 +348,8 @@ pub(super) async fn remove_member(
     let deadline = api.deadline();
     let replica = known_member(&api, shard, &replica, deadline).await?;
     remove(&api.cluster, shard, replica, None, deadline.left()).await?;
+    let message = format!("removed replica {replica} from shard {shard}");
+    api.record(Event::new("removal_ordered", message).of_shard(shard));
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -377,7 +386,7 @@ pub(super) async fn remove(
         headers(("Location" = String, description = "The operation's URL."))))
 )]
 pub(super) async fn replace_member(
-    State(api): State<Arc<Api>>,
+    api: Scope,
     Segments((shard, replica)): Segments<(String, String)>,
     params: Params,
     Body(mut fields): Body,
@@ -396,5 +405,7 @@ pub(super) async fn replace_member(
     let request =
         v1::ReplaceReplicaRequest { to: None, replica: old, node: node.to_string(), grpc };
     let reply = api.cluster.replace_replica(shard, deadline.left(), request).await?;
+    let message = format!("began to replace replica {old} of shard {shard} by one on {node}");
+    api.record(Event::new("replacement_started", message).of_node(node.as_str()).of_shard(shard));
     accepted(&api, OperationId::Replace { shard, old, new: reply.replica }, deadline).await
 }

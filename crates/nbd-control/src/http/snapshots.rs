@@ -7,10 +7,12 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use nbd_access::{Permission, Principal};
 use nbd_api::time::from_millis;
-use nbd_api::{CreateSnapshot, PREFIX, Page, Snapshot, SnapshotUse, Timestamp, UpdateSnapshot};
+use nbd_api::{
+    CopyKind, CreateSnapshot, PREFIX, Page, Snapshot, SnapshotUse, Timestamp, UpdateSnapshot,
+};
 use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
 use nbd_model::{FormatLevel, ShardId, VolumeId, is_snapshot_name};
-use nbd_rpc::v1;
+use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
 
 use super::export_name::{self, Export};
@@ -18,7 +20,8 @@ use super::idempotency::IdempotencyKey;
 use super::input::{Body, OptionalBody, Params, Segments};
 use super::problem::ErrorResponse;
 use super::scope::Scope;
-use super::volumes::{id_of, id_text, incomplete, labels_of, split_labels};
+use super::volume_list::labels_of;
+use super::volumes::{id_of, id_text, incomplete, split_labels};
 use super::{Deadline, now_ms, require_any_shard, with_location};
 use crate::cluster::{CallError, Cluster, Conflict, Route};
 use crate::paging::{cursor, merge_shards};
@@ -322,6 +325,14 @@ pub(super) async fn create(
     };
     let (shard, reply) = api.cluster.create_snapshot(shard, deadline.left(), request).await?;
     let snapshot = view(&api.caller, (shard, reply.snapshot.ok_or_else(|| incomplete(shard))?));
+    if !key.is_retry(reply.repeated)
+        && CopyKind::of_base(&snapshot.labels) != Some(CopyKind::Mirror)
+    {
+        let message = format!("took snapshot {}", snapshot.name);
+        api.record(
+            Event::new("snapshot_created", message).of_volume(&snapshot.volume).of_shard(shard),
+        );
+    }
     let status = key.creation_status(reply.repeated);
     Ok(with_location(status, format!("{PREFIX}/snapshots/{}", snapshot.id), snapshot))
 }
@@ -364,7 +375,14 @@ pub(super) async fn update(
     let request = v1::UpdateSnapshotRequest { target: None, snapshot, set_labels, remove_labels };
     let (shard, reply) =
         api.cluster.update_snapshot(shard, api.cluster.deadline(), request).await?;
-    Ok(Json(view(&api.caller, (shard, reply.snapshot.ok_or_else(|| incomplete(shard))?))))
+    let snapshot = view(&api.caller, (shard, reply.snapshot.ok_or_else(|| incomplete(shard))?));
+    if CopyKind::of_base(&snapshot.labels) != Some(CopyKind::Mirror) {
+        let message = format!("changed the labels of snapshot {}", snapshot.name);
+        api.record(
+            Event::new("snapshot_changed", message).of_volume(&snapshot.volume).of_shard(shard),
+        );
+    }
+    Ok(Json(snapshot))
 }
 
 /// Delete a snapshot
@@ -391,8 +409,18 @@ pub(super) async fn delete(
     let (shard, snapshot) = own_id(&api, &id).await?;
     let request = v1::DeleteSnapshotRequest { target: None, snapshot, force, when_unused };
     match api.cluster.delete_snapshot(shard, api.cluster.deadline(), request).await {
+        Ok(v1::DeleteSnapshotReply { volume_name, name, is_of_mirror, .. }) => {
+            if !is_of_mirror {
+                let message =
+                    format!("deleted snapshot {}", if name.is_empty() { id } else { name });
+                api.record(
+                    Event::new("snapshot_deleted", message).of_volume(&volume_name).of_shard(shard),
+                );
+            }
+            Ok(StatusCode::NO_CONTENT)
+        }
         // Ids are never reused, so "not found" after a retry means that the snapshot was deleted.
-        Ok(_) | Err(CallError::NotFound { repeated: true, .. }) => Ok(StatusCode::NO_CONTENT),
+        Err(CallError::NotFound { repeated: true, .. }) => Ok(StatusCode::NO_CONTENT),
         Err(error) => Err(api.deletion_error(error)),
     }
 }

@@ -50,7 +50,7 @@ pub(super) async fn get(
 }
 
 /// Lists the processes and their plain connections. `own` is the state of this control API.
-fn processes(overview: &Overview, own: Option<v1::TlsStatus>) -> TlsStatus {
+pub(super) fn processes(overview: &Overview, own: Option<v1::TlsStatus>) -> TlsStatus {
     let mut status = TlsStatus {
         processes: Vec::new(),
         plain_connections: Vec::new(),

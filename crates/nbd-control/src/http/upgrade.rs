@@ -11,6 +11,7 @@ use nbd_rpc::v1;
 use super::Api;
 use super::input::Params;
 use super::problem::ErrorResponse;
+use super::scope::Scope;
 use crate::overview::{Overview, fan_out};
 
 /// The number of blockers that an error names.
@@ -45,10 +46,7 @@ pub(super) async fn get(
     post, path = "/cluster/upgrade", tag = "cluster", operation_id = "raiseFormatLevel",
     responses((status = 200, description = "The new format levels.", body = Upgrade))
 )]
-pub(super) async fn raise(
-    State(api): State<Arc<Api>>,
-    params: Params,
-) -> Result<Json<Upgrade>, ErrorResponse> {
+pub(super) async fn raise(api: Scope, params: Params) -> Result<Json<Upgrade>, ErrorResponse> {
     params.none()?;
     let mut upgrade = inspect(&api).await?;
     refuse_blockers(&upgrade.blockers)?;
@@ -71,6 +69,10 @@ pub(super) async fn raise(
         });
         replies.await.into_iter().try_for_each(|reply| reply.map(drop))?;
         upgrade.level = level;
+        api.record(v1::Event::new(
+            "cluster_upgraded",
+            format!("raised the format level to {level}"),
+        ));
         if level > FormatLevel::GROWTH.get() {
             // A split just before the raise has left its new shard at the old level.
             let now = inspect(&api).await?;

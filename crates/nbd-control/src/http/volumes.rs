@@ -1,37 +1,33 @@
 //! Handlers for `/volumes`.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 
 use axum::Json;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::HeaderMap;
 use axum::response::Response;
-use nbd_access::{Labels, Permission, Principal};
+use nbd_access::{Labels, Permission};
 use nbd_api::copies::MIRROR_WRITER_PREFIX;
 use nbd_api::time::from_millis;
 use nbd_api::{
-    CreateVolume, HealthStatus, ListedVolume, PREFIX, Page, ProblemType, ResizeVolume, TraceVolume,
-    Traced, UpdateVolume, Volume, VolumeDetails,
+    CopyKind, CreateVolume, PREFIX, ProblemType, ResizeVolume, TraceVolume, Traced, UpdateVolume,
+    Volume, VolumeDetails,
 };
-use nbd_model::labels::is_label_name;
-use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
-use nbd_model::{LimitsChange, Redirect, ShardId, VolumeId};
-use nbd_rpc::v1;
-use serde::{Deserialize, Serialize};
+use nbd_model::limits::DESCRIPTION_BYTES_MAX;
+use nbd_model::{LimitsChange, ShardId};
+use nbd_rpc::v1::{self, Event};
+use nbd_service::ByteSize;
 
+use super::events::name_beside;
 use super::idempotency::IdempotencyKey;
 use super::input::{Body, Fields, Params, Segments};
 use super::problem::ErrorResponse;
 use super::revocation::Revocation;
 use super::scope::Scope;
 use super::snapshots::usage;
-use super::{
-    Deadline, clones, now_ms, percent_encode, redirects, require_any_shard, with_location,
-};
+use super::{Deadline, clones, now_ms, percent_encode, redirects, with_location};
 use crate::cluster::{CallError, Conflict};
-use crate::limits::{OVERVIEW_DEADLINE, TRACED_MAX};
+use crate::limits::TRACED_MAX;
 use crate::overview::Overview;
-use crate::paging::{cursor, merge_shards};
 
 /// Converts a volume from gRPC to the API type.
 pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
@@ -47,6 +43,7 @@ pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
         branch,
         iops_limit,
         bandwidth_limit,
+        ..
     } = volume;
     Volume {
         name,
@@ -69,207 +66,10 @@ pub(super) fn id_text(id: u64) -> String {
     format!("{id:016x}")
 }
 
-/// A listed volume, with its usage if the shard reports it.
-type Listed = (ShardId, v1::Volume, Option<v1::VolumeUse>);
-
-/// Pairs each volume in a reply with its usage.
-fn listed(shard: ShardId, reply: v1::ListVolumesReply) -> Vec<Listed> {
-    let v1::ListVolumesReply { volumes, uses, .. } = reply;
-    let uses = uses.into_iter().map(Some).chain(std::iter::repeat(None));
-    volumes.into_iter().zip(uses).map(|(volume, used)| (shard, volume, used)).collect()
-}
-
-fn listed_view(
-    caller: &Principal,
-    (shard, volume, used): Listed,
-    health: Option<HealthStatus>,
-) -> ListedVolume {
-    ListedVolume {
-        volume: view(shard, volume),
-        allocated: used.as_ref().and_then(|used| used.allocated),
-        attached: used.as_ref().map(|used| used.attached),
-        snapshots: usage(used.as_ref().and_then(|used| used.snapshots)),
-        parent: used.and_then(|used| used.parent).map(|it| clones::parent_view(caller, it)),
-        health,
-    }
-}
-
-/// Converts listed volumes. The cost of their health depends only on the number of their shards.
-async fn with_health(api: &Scope, volumes: Vec<Listed>) -> Vec<ListedVolume> {
-    let shards = BTreeSet::from_iter(volumes.iter().map(|(shard, ..)| *shard));
-    let overview = Overview::quick(&api.cluster, shards, OVERVIEW_DEADLINE).await;
-    let health_of = |shard: &ShardId| Some((*shard, overview.shard(*shard)?.ok()?.health));
-    let health = BTreeMap::from_iter(overview.shards.keys().filter_map(health_of));
-    let convert = |listed: Listed| {
-        let health = health.get(&listed.0).copied();
-        listed_view(&api.caller, listed, health)
-    };
-    volumes.into_iter().map(convert).collect()
-}
-
 /// The error for a reply that lacks a required field.
 pub(super) fn incomplete(shard: ShardId) -> ErrorResponse {
     let reason = "the reply is incomplete".to_owned();
     CallError::Unavailable { shard, reason }.into()
-}
-
-/// The sort order of a volume list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Sort {
-    order: v1::VolumeOrder,
-    descending: bool,
-}
-
-/// A volume's position in a sorted list. The name breaks ties.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct SortKey {
-    value: u64,
-    name: String,
-}
-
-/// The content of a cursor: the sort order and the last key of the previous page.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Cursor {
-    sort: String,
-    after: SortKey,
-}
-
-impl Sort {
-    fn parse(text: &str) -> Option<Self> {
-        let (name, descending) = match text.strip_prefix('-') {
-            Some(name) => (name, true),
-            None => (text, false),
-        };
-        let order = match name {
-            "name" => v1::VolumeOrder::Name,
-            "size" => v1::VolumeOrder::Size,
-            "created" => v1::VolumeOrder::Created,
-            "modified" => v1::VolumeOrder::Modified,
-            _ => return None,
-        };
-        Some(Self { order, descending })
-    }
-
-    fn sort_key(self, volume: &v1::Volume) -> SortKey {
-        let value = match self.order {
-            v1::VolumeOrder::Name | v1::VolumeOrder::Unspecified => 0,
-            v1::VolumeOrder::Size => volume.size,
-            v1::VolumeOrder::Created => volume.created_ms,
-            v1::VolumeOrder::Modified => volume.modified_ms,
-        };
-        SortKey { value, name: volume.name.clone() }
-    }
-}
-
-/// A sort key that compares in ascending or descending order.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum DirectedKey {
-    Ascending(SortKey),
-    Descending(Reverse<SortKey>),
-}
-
-impl DirectedKey {
-    fn new(sort_key: SortKey, descending: bool) -> Self {
-        if descending { Self::Descending(Reverse(sort_key)) } else { Self::Ascending(sort_key) }
-    }
-
-    fn position(self) -> v1::VolumePosition {
-        let (Self::Ascending(sort_key) | Self::Descending(Reverse(sort_key))) = self;
-        v1::VolumePosition { name: sort_key.name, value: sort_key.value }
-    }
-}
-
-/// Parses the label filters. Returns `None` if they contradict each other.
-pub(super) fn labels_of(params: &Params) -> Result<Option<HashMap<String, String>>, ErrorResponse> {
-    let mut labels = HashMap::<String, String>::new();
-    let mut possible = true;
-    for text in params.all("label") {
-        let pair = text.split_once('=').filter(|(name, _)| is_label_name(name));
-        let Some((name, value)) = pair else {
-            return Err(ErrorResponse::malformed("label", format!("{text:?} is not NAME=VALUE")));
-        };
-        let before = labels.insert(name.to_owned(), value.to_owned());
-        possible &= before.is_none_or(|before| before == value);
-    }
-    Ok(possible.then_some(labels))
-}
-
-/// List volumes
-///
-/// Lists the volumes of all shards in pages, with their disk usage and number of attached clients.
-/// Ties in the sort order are broken by name.
-#[utoipa::path(
-    get, path = "/volumes", tag = "volumes", operation_id = "listVolumes",
-    params(
-        ("prefix" = Option<String>, Query, description = "Only names that begin with this."),
-        ("label" = Option<Vec<String>>, Query, description =
-            "Only volumes with this label, as `name=value`. Repeat to require several labels."),
-        ("sort" = Option<String>, Query, description =
-            "`name` (the default), `size`, `created` or `modified`. Prefix `-` for descending \
-             order."),
-        ("limit" = Option<u32>, Query, description = "Maximum volumes per page.",
-            minimum = 1, maximum = 1000),
-        ("cursor" = Option<String>, Query, description =
-            "`next` of the previous page, for the same `sort`."),
-    ),
-    responses((status = 200, description = "A page of volumes.", body = Page<ListedVolume>))
-)]
-pub(super) async fn list(
-    api: Scope,
-    params: Params,
-) -> Result<Json<Page<ListedVolume>>, ErrorResponse> {
-    params.only(&["prefix", "sort", "limit", "cursor"], &["label"])?;
-    let text = params.one("sort").unwrap_or("name");
-    let allowed = "must be name, size, created or modified; prefix - for descending order";
-    let sort = Sort::parse(text).ok_or_else(|| ErrorResponse::malformed("sort", allowed))?;
-    let after = params.cursor::<Cursor>()?;
-    if after.as_ref().is_some_and(|cursor| cursor.sort != text) {
-        return Err(ErrorResponse::malformed("cursor", "belongs to a different sort order"));
-    }
-    let limit = params.limit()?;
-    let prefix = params.one("prefix").unwrap_or_default();
-    if prefix.len() > VOLUME_NAME_BYTES_MAX {
-        let detail = format!("a name has at most {VOLUME_NAME_BYTES_MAX} bytes");
-        return Err(ErrorResponse::malformed("prefix", detail));
-    }
-    let own = api.prefix();
-    let prefix = if own.starts_with(prefix) { &own } else { prefix };
-    let Some(labels) = labels_of(&params)?.filter(|_| api.caller.manages(prefix)) else {
-        return Ok(Json(Page { items: Vec::new(), next: None, missing_shards: Vec::new() }));
-    };
-    let request = v1::ListVolumesRequest {
-        prefix: prefix.to_owned(),
-        labels,
-        order: sort.order.into(),
-        descending: sort.descending,
-        ..v1::ListVolumesRequest::default()
-    };
-    let page = merge_shards(
-        &api.cluster,
-        None,
-        limit as usize,
-        after.map(|cursor| DirectedKey::new(cursor.after, sort.descending)),
-        |(_, volume, _)| DirectedKey::new(sort.sort_key(volume), sort.descending),
-        |route, after: Option<DirectedKey>, limit| {
-            let (cluster, time) = (api.cluster.clone(), api.list_deadline());
-            let after = after.map(DirectedKey::position);
-            let request = v1::ListVolumesRequest { after, limit, ..request.clone() };
-            async move {
-                let shard = route.shard;
-                let reply = cluster.list_volumes(route, time, request).await?;
-                let more = reply.more;
-                Ok((listed(shard, reply), more))
-            }
-        },
-    )
-    .await?;
-    require_any_shard(page.asked, &page.missing)?;
-    let last = page.items.last().filter(|_| page.more);
-    let next = last
-        .map(|(_, last, _)| cursor(&Cursor { sort: text.to_owned(), after: sort.sort_key(last) }));
-    let items = with_health(&api, page.items).await;
-    Ok(Json(Page { items, next, missing_shards: page.missing }))
 }
 
 /// Splits the labels of a merge patch into those to set and the names of those to remove.
@@ -369,6 +169,10 @@ pub(super) async fn create(
         key: key.or_random(),
         now_ms: now_ms(),
     };
+    let message = match &source {
+        Some(source) => format!("cloned the volume from {}", name_beside(&request.name, source)),
+        None => format!("created the volume with {:#}", ByteSize::new(request.size)),
+    };
     let (shard, reply) = match source {
         Some(source) => clones::create(&api, source, request).await?,
         None => {
@@ -378,6 +182,9 @@ pub(super) async fn create(
         }
     };
     let mut volume = reply.volume.ok_or_else(|| incomplete(shard))?;
+    if !key.is_retry(reply.repeated) {
+        api.record(Event::new("volume_created", message).of_volume(&volume.name).of_shard(shard));
+    }
     // A late retry must not replace limits or a schedule that somebody has set since.
     if !limits.is_empty() && (volume.iops_limit, volume.bandwidth_limit) == (0, 0) {
         let done = format!("volume {:?} was created, but may lack its limits", volume.name);
@@ -443,7 +250,7 @@ pub(super) async fn find_with(
         let labels = Labels::from_iter(reply.volume.iter().flat_map(|it| it.labels.clone()));
         api.caller.permission(name, &labels) >= needed
     };
-    let request = v1::GetVolumeRequest { target: None, name: name.to_owned() };
+    let request = v1::GetVolumeRequest { name: name.to_owned(), ..Default::default() };
     let ask = |route| api.cluster.get_volume(route, deadline.left(), request.clone());
     match redirects::by_name(api, name, ask).await {
         Ok((shard, reply)) if is_allowed(&reply) => Ok((shard, reply)),
@@ -544,7 +351,10 @@ pub(super) async fn update(
     if let Some(schedule) = schedule {
         changed = Some(set_schedule(&api, shard, volume, schedule.to_string(), deadline).await?);
     }
+    let record =
+        |after: &v1::Volume| change_event(&before, after).map(|it| api.record(it.of_shard(shard)));
     if let Some(changed) = changed.filter(|_| description.is_none() && labels.is_empty()) {
+        record(&changed);
         return Ok(Json(view(shard, changed)));
     }
     let (set_labels, remove_labels) = split_labels(labels);
@@ -558,10 +368,50 @@ pub(super) async fn update(
     };
     let reply = api.cluster.update_volume(shard, deadline.left(), request).await?;
     let changed = reply.volume.ok_or_else(|| incomplete(shard))?;
+    record(&changed);
     let done = "the rules have changed, but clients stay attached until you repeat the request";
     let enforced = revocation.enforce(&api, shard, &changed).await;
     enforced.map_err(|error| ErrorResponse::from(error).after(done))?;
     Ok(Json(view(shard, changed)))
+}
+
+/// Describes an update. The cluster hears of backups and standby copies only by their labels.
+fn change_event(before: &v1::Volume, after: &v1::Volume) -> Option<Event> {
+    let differs = |label: &&String| before.labels.get(*label) != after.labels.get(*label);
+    let changed = BTreeMap::from_iter(
+        before
+            .labels
+            .keys()
+            .chain(after.labels.keys())
+            .filter(differs)
+            .map(|it| (it.as_str(), after.labels.get(it))),
+    );
+    for kind in CopyKind::ALL {
+        if let Some(Some(time)) = changed.get(kind.time_label()).filter(|_| changed.len() == 1) {
+            // A mirror has a round every few seconds, which would displace all other events.
+            let message = format!("backed up the volume as of {time}");
+            let event = Event::new("backup_finished", message).of_volume(&after.name);
+            return (kind == CopyKind::Backup).then_some(event);
+        }
+    }
+    let label = |(name, value): (&str, Option<&String>)| match value {
+        Some(value) => format!("set the label {name}={value}"),
+        None => format!("removed the label {name}"),
+    };
+    let limits = |it: &v1::Volume| (it.iops_limit, it.bandwidth_limit);
+    let (schedule, (iops, bandwidth)) = (&after.snapshot_schedule, limits(after));
+    let others = [
+        (before.description != after.description, "changed the description".to_owned()),
+        (before.snapshot_schedule != *schedule, format!("set the schedule to {schedule:?}")),
+        (
+            limits(before) != limits(after),
+            format!("set the limits to {iops} IOPS and {:#}/s", ByteSize::new(bandwidth)),
+        ),
+    ];
+    let others = others.into_iter().filter_map(|(differs, text)| differs.then_some(text));
+    let parts = Vec::from_iter(others.chain(changed.into_iter().map(label)));
+    (!parts.is_empty())
+        .then(|| Event::new("volume_changed", parts.join(", ")).of_volume(&after.name))
 }
 
 /// Validates the body of a resize request.
@@ -636,6 +486,11 @@ pub(super) async fn resize(
         Some(answer) => answer?,
         None => cluster.shrink_volume(shard, deadline.left(), request(true)).await?,
     };
+    if size != now.size {
+        let [from, to] = [now.size, size].map(ByteSize::new);
+        let message = format!("resized the volume from {from:#} to {to:#}");
+        api.record(Event::new("volume_resized", message).of_volume(&name).of_shard(shard));
+    }
     Ok(Json(view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)))
 }
 
@@ -681,96 +536,4 @@ pub(super) async fn trace(
     };
     let search = api.jaeger_ui.as_deref().map(|base| search(base, reply.volume));
     Ok(Json(Traced { requests, sessions: reply.sessions, search }))
-}
-
-/// Delete a volume
-///
-/// Permanently deletes the volume's data. Fails while clients are attached or a single writer holds
-/// the volume, unless `force` is set. A forced delete disconnects the clients. A volume with
-/// snapshots needs `with_snapshots`.
-#[utoipa::path(
-    delete, path = "/volumes/{name}", tag = "volumes", operation_id = "deleteVolume",
-    params(
-        ("name" = String, Path, description = "The volume's name, percent-encoded."),
-        ("force" = Option<bool>, Query, description = "Delete even if clients are attached."),
-        ("with_snapshots" = Option<bool>, Query, description = "Delete the snapshots too."),
-        ("when_unused" = Option<bool>, Query, description =
-            "With `with_snapshots`: hide the snapshots that clones need, and free them later."),
-    ),
-    responses((status = 204, description = "The volume was deleted."))
-)]
-pub(super) async fn delete(
-    api: Scope,
-    Segments(name): Segments<String>,
-    params: Params,
-) -> Result<StatusCode, ErrorResponse> {
-    params.only(&["force", "with_snapshots", "when_unused"], &[])?;
-    let (force, with_snapshots) = (params.flag("force")?, params.flag("with_snapshots")?);
-    let when_unused = params.flag("when_unused")?;
-    let deadline = api.deadline();
-    let (shard, volume) = id_of(&api, &name, deadline).await?;
-    let request =
-        v1::DeleteVolumeRequest { target: None, volume, force, with_snapshots, when_unused };
-    delete_by_id(&api, shard, &name, request, deadline).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-/// Deletes the volume that was found under `name`, and frees the name.
-pub(super) async fn delete_by_id(
-    api: &Scope,
-    shard: ShardId,
-    name: &str,
-    request: v1::DeleteVolumeRequest,
-    deadline: Deadline,
-) -> Result<(), ErrorResponse> {
-    let volume = Redirect { name: name.into(), volume: VolumeId(request.volume), shard };
-    let deletion = async {
-        match api.cluster.delete_volume(shard, deadline.left(), request).await {
-            // Ids are never reused, so "not found" after a retry means that the volume was deleted.
-            Ok(_) | Err(CallError::NotFound { repeated: true, .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
-    };
-    let deleted = redirects::delete(api, &volume, deadline, deletion).await;
-    deleted.map_err(|error| api.deletion_error(error))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn older_leaders_report_no_usage() {
-        let volumes = vec![v1::Volume::default(); 2];
-        let used = v1::VolumeUse { allocated: Some(65536), attached: 3, ..Default::default() };
-        for (uses, expected) in [(vec![], None), (vec![used; 2], Some((65536, 3)))] {
-            let reply =
-                v1::ListVolumesReply { volumes: volumes.clone(), uses, ..Default::default() };
-            let listed: Vec<_> = listed(ShardId(0), reply)
-                .into_iter()
-                .map(|it| listed_view(&Principal::default(), it, None))
-                .collect();
-            assert_eq!(listed.len(), 2);
-            assert_eq!(listed[1].allocated.zip(listed[1].attached), expected);
-        }
-    }
-
-    #[test]
-    fn orders_are_named_as_in_the_query() {
-        let size = Sort { order: v1::VolumeOrder::Size, descending: true };
-        assert_eq!(Sort::parse("-size"), Some(size));
-        assert!(!Sort::parse("modified").unwrap().descending);
-        for bad in ["", "-", "Name", "--name", "color"] {
-            assert_eq!(Sort::parse(bad), None, "{bad}");
-        }
-    }
-
-    #[test]
-    fn descending_order_reverses_keys() {
-        let sort_key = |value, name: &str| SortKey { value, name: name.to_owned() };
-        let up = |value, name| DirectedKey::new(sort_key(value, name), false);
-        let down = |value, name| DirectedKey::new(sort_key(value, name), true);
-        assert!(up(1, "b") < up(2, "a") && up(2, "a") < up(2, "b"));
-        assert!(down(2, "b") < down(2, "a") && down(2, "a") < down(1, "b"));
-    }
 }

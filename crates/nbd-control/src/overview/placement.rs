@@ -93,6 +93,7 @@ pub(crate) async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan
         settings: ClusterSettings {
             placement,
             replace_after_seconds: plan.replace_after_ms / 1000,
+            keep_deleted_seconds: plan.keep_deleted_ms / 1000,
         },
         actions: plan.actions.into_iter().map(action).collect(),
         obstacles: plan.obstacles.into_iter().map(obstacle).collect(),

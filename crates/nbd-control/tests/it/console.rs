@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::fake::{Fixture, Mode, wait_for};
 
-const PAGES: [&str; 7] = [
+const PAGES: [&str; 8] = [
     "/console",
     "/console/volumes",
     "/console/volumes/show?name=v",
@@ -21,11 +21,12 @@ const PAGES: [&str; 7] = [
     "/console/shards",
     "/console/nodes",
     "/console/operations",
+    "/console/events",
 ];
 
 /// Valid parameters and values for all actions, except the id of a session or an operation.
-const FIELDS: &str =
-    "volume=v&name=v&id=0000000000000001&shard=0&replica=2&node=a&size=1TiB&force=true";
+const FIELDS: &str = "volume=v&name=v&id=0000000000000001&shard=0&replica=2&node=a&size=1TiB&\
+    force=true&source=v&snapshot=s&selected=0000000000000001+v";
 
 fn submit(fixture: &Fixture, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
     let form = [("content-type", "application/x-www-form-urlencoded")];
@@ -109,8 +110,12 @@ fn gets_readers_and_other_sites_change_nothing() {
     let before = state(&fixture);
     for path in Action::PATHS {
         let url = format!("{path}?{FIELDS}");
-        // The fake cluster has no snapshots.
-        let status = if path.ends_with("/snapshots/delete") { 404 } else { 200 };
+        // The fake cluster has no snapshots, and keeps no deleted volumes.
+        let status = if path.ends_with("/snapshots/delete") || path.contains("/deleted/") {
+            404
+        } else {
+            200
+        };
         assert_eq!(fixture.send("GET", &url, &[admin], "").status, status, "{path}");
         assert_eq!(fixture.send("GET", &url, &[reader], "").status, 403, "{path}");
         assert_eq!(submit(&fixture, &url, &[reader], FIELDS).status, 403, "{path}");
@@ -121,6 +126,8 @@ fn gets_readers_and_other_sites_change_nothing() {
     for path in PAGES {
         let page = fixture.send("GET", path, &[reader], "").body;
         assert!(page.contains("monitor (read only)"), "{page}");
+        // The address of the deleted volumes begins like that of a deletion.
+        let page = page.replace("/console/volumes/deleted\"", "");
         assert!(Action::PATHS.iter().all(|action| !page.contains(action)), "{page}");
     }
     assert_eq!(submit(&fixture, "/console/login", &[foreign], "token=look").status, 403);
@@ -302,5 +309,5 @@ fn pages_stay_small_with_10000_volumes() {
     let second = fixture.get(next.split('"').next().unwrap()).body;
     assert!(second.contains("vol00050") && !second.contains("vol00049"), "{second}");
     let found = fixture.get("/console/volumes?prefix=vol0999&label=&sort=-name").body;
-    assert_eq!(found.matches("scope=\"row\"").count(), 10);
+    assert_eq!(found.matches("scope=row").count(), 10);
 }

@@ -340,7 +340,7 @@ impl Control for Node {
         &self,
         request: Request<v1::GetVolumeRequest>,
     ) -> Result<GrpcResponse<v1::GetVolumeReply>, Status> {
-        let v1::GetVolumeRequest { target: to, name } = request.into_inner();
+        let v1::GetVolumeRequest { target: to, name, .. } = request.into_inner();
         let to = target(to)?;
         let is_redirected = to.volume != 0;
         self.at(to, |shard| {
@@ -369,7 +369,7 @@ impl Control for Node {
             v1::VolumeOrder::Size => volume.size,
             v1::VolumeOrder::Created => volume.created_ms,
             v1::VolumeOrder::Modified => volume.modified_ms,
-            v1::VolumeOrder::Name | v1::VolumeOrder::Unspecified => 0,
+            v1::VolumeOrder::Name | v1::VolumeOrder::Unspecified | v1::VolumeOrder::Allocated => 0,
         };
         let (prefix, labels) = (request.prefix, request.labels);
         let (after, descending) = (request.after, request.descending);
@@ -404,7 +404,7 @@ impl Control for Node {
                 ..Default::default()
             };
             let uses = volumes.iter().map(used).collect();
-            Ok(v1::ListVolumesReply { volumes, more, total: 0, total_bytes: 0, uses })
+            Ok(v1::ListVolumesReply { volumes, more, uses, ..Default::default() })
         })
         .await
     }
@@ -467,9 +467,16 @@ impl Control for Node {
                 return Err(refused(v1::Conflict::Attached, None));
             }
             shard.volumes.remove(&name);
-            Ok(v1::DeleteVolumeReply { sessions_ended: 0 })
+            Ok(v1::DeleteVolumeReply::default())
         })
         .await
+    }
+
+    async fn name_volume(
+        &self,
+        _: Request<v1::NameVolumeRequest>,
+    ) -> Result<GrpcResponse<v1::NameVolumeReply>, Status> {
+        Err(refused(v1::Conflict::UpgradeRequired, None))
     }
 
     async fn limit_volume(
@@ -571,7 +578,7 @@ impl Control for Node {
             let id = u128::from_be_bytes(request.session.as_ref().try_into().unwrap());
             let ended = shard.sessions.remove(&id);
             ended.ok_or_else(|| Status::not_found("no such session"))?;
-            Ok(v1::EndSessionReply {})
+            Ok(v1::EndSessionReply::default())
         })
         .await
     }

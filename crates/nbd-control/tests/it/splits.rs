@@ -103,7 +103,7 @@ fn each_request_about_all_shards_finds_a_new_one() {
     split(&fixture, 4, 500);
     assert_eq!(fixture.post("/api/v1/nodes/a/cordon", "").status, 200);
     assert!(fixture.world.lock().shards.values().all(|shard| shard.cordoned.contains("a")));
-    assert!(fixture.get("/console").body.contains(r#"href="/console/shards#shard-500""#));
+    assert!(fixture.get("/console").body.contains(r#"href="/console/shards?shard=500""#));
     assert!(fixture.get("/console/shards").body.contains("split from shard 4"));
 }
 

@@ -68,6 +68,8 @@ pub(super) struct Export {
     pub(super) is_snapshot: bool,
     /// The name of the volume, also for a snapshot.
     pub(super) volume: Arc<str>,
+    /// The id of that volume.
+    pub(super) volume_id: VolumeId,
     /// The labels of that volume.
     labels: Arc<Labels>,
 }
@@ -82,7 +84,7 @@ impl From<VolumeInfo> for Export {
     fn from(volume: VolumeInfo) -> Self {
         let VolumeInfo { id, name: volume, description, size, labels, .. } = volume;
         let (name, description) = (volume.to_string(), description.to_string());
-        Self { id, name, description, size, is_snapshot: false, volume, labels }
+        Self { id, name, description, size, is_snapshot: false, volume, volume_id: id, labels }
     }
 }
 

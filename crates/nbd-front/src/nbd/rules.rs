@@ -24,6 +24,9 @@ const RULES_CHANGED: ExportRefusal = ExportRefusal::Platform(
     "the volume's access rules have changed during the handshake: try again",
 );
 
+const NAME_CHANGED: ExportRefusal =
+    ExportRefusal::Platform("the volume was renamed or deleted during the handshake: try again");
+
 /// The access of a client that asks for `wanted`.
 pub(super) const fn allowed_access(
     permission: Permission,
@@ -37,18 +40,17 @@ pub(super) const fn allowed_access(
     }
 }
 
-/// Checks that the rules still allow the open session of `who`.
+/// Checks that the name still leads to the volume, and its rules allow the open session of `who`.
 pub(super) async fn confirm(
     shard: &ShardClient,
     who: &Principal,
     export: &Export,
     access: Access,
 ) -> Result<(), ExportRefusal> {
-    if who.manages(&export.volume) {
-        return Ok(());
-    }
     let now = shard.describe(&export.volume, Subject::Volume(export.id)).await;
     let now = now.map_err(|GroupStopped| ExportRefusal::Shutdown)?.1.volume();
-    let permission = now.map_or(Permission::None, |now| who.permission(&now.name, &now.labels));
+    // The open names only the id. From now on, its session prevents a rename.
+    let now = now.filter(|now| now.id == export.volume_id).ok_or(NAME_CHANGED)?;
+    let permission = who.permission(&now.name, &now.labels);
     if allowed_access(permission, access)? == access { Ok(()) } else { Err(RULES_CHANGED) }
 }

@@ -10,7 +10,9 @@
 //! names:      | name |, sorted; the next two lists refer to their positions
 //! shards:     | shard u32 | count u16 | positions u16 |
 //! preferred leaders: as shards
-//! Only after a split was ordered: | next shard u32 | count u16 | origins, as in `lineage` |
+//! Only after a split was ordered, or before the next field:
+//!             | next shard u32 | count u16 | origins, as in `lineage` |
+//! Unless it is zero: | keep deleted, ms u64 |
 //! A name or zone: | length u8 | text |
 //! ```
 
@@ -65,10 +67,13 @@ impl ClusterMap {
         put_count(&mut out, names.len(), NAMES_MAX)?;
         names.iter().try_for_each(|name| put_name(&mut out, name.as_str()))?;
         lists.iter().try_for_each(|lists| put_lists(&mut out, lists, &names))?;
-        if self.next_shard != 0 {
+        if self.next_shard != 0 || !self.keep_deleted.is_zero() {
             out.extend(self.next_shard.to_le_bytes());
             put_count(&mut out, self.origins.len(), MAP_SHARDS_MAX)?;
             self.origins.values().for_each(|origin| origin.encode(&mut out));
+        }
+        if !self.keep_deleted.is_zero() {
+            out.extend(u64::try_from(self.keep_deleted.as_millis()).ok()?.to_le_bytes());
         }
         (out.len() <= MAP_BYTES_MAX).then_some(out)
     }
@@ -98,6 +103,7 @@ impl ClusterMap {
             version,
             placement,
             replace_after,
+            keep_deleted: Duration::from_millis(rest.u64().unwrap_or(0)),
             nodes,
             shards,
             origins,

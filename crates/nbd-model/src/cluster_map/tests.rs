@@ -22,6 +22,7 @@ fn sample() -> ClusterMap {
         version: 7,
         placement: Placement::Paused,
         replace_after: Duration::from_secs(2),
+        keep_deleted: Duration::ZERO,
         nodes: [(name("a"), kept), (name("c"), node(0xc1, [""; 3]))].into(),
         shards: [(ShardId(3), ["b", "c", "a"].map(name).into())].into(),
         cluster: Some(ClusterId::from_random(0xab)),

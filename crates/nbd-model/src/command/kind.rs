@@ -88,6 +88,10 @@ pub enum CommandKind {
     SplitShard = 37,
     /// Records that the new shard of a split works. Needs [`FormatLevel::GROWTH`].
     FinishSplit = 38,
+    /// Deletes a volume that still has its name, and may keep it. Needs [`FormatLevel::GROWTH`].
+    GuardedDelete = 39,
+    /// Renames or undeletes a volume. Needs [`FormatLevel::GROWTH`].
+    NameVolume = 40,
 }
 
 impl CommandKind {
@@ -131,6 +135,8 @@ impl CommandKind {
             36 => Self::BeginMove,
             37 => Self::SplitShard,
             38 => Self::FinishSplit,
+            39 => Self::GuardedDelete,
+            40 => Self::NameVolume,
             _ => return None,
         })
     }
@@ -145,7 +151,7 @@ impl CommandKind {
     pub(super) const fn flags(self) -> u8 {
         match self {
             Self::WriteZeroes => FLAG_NO_HOLE,
-            Self::DeleteVolume => FLAG_FORCE | FLAG_WITH_SNAPSHOTS,
+            Self::DeleteVolume | Self::GuardedDelete => FLAG_FORCE | FLAG_WITH_SNAPSHOTS,
             Self::ResizeVolume | Self::DeleteSnapshot | Self::RollbackVolume => FLAG_FORCE,
             _ => 0,
         }
@@ -178,6 +184,8 @@ impl CommandKind {
                 | Self::ConfirmClone
                 | Self::DiscardClone
                 | Self::OpenWriter
+                | Self::GuardedDelete
+                | Self::NameVolume
         )
     }
 }

@@ -9,7 +9,7 @@ use crate::ids::VolumeId;
 use crate::limits::VOLUME_NAME_BYTES_MAX;
 use crate::redirect::{Redirect, RedirectStep};
 
-const fn is_name(name: &str) -> bool {
+pub(super) const fn is_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= VOLUME_NAME_BYTES_MAX
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::branch::{FlattenStep, Rollback, decode_rollback, decode_step};
 use super::level::decode_prepared;
 use super::moves::MoveOrder;
+use super::naming::{GuardedDelete, NameVolume};
 use super::snapshot::{CreateSnapshotBody, UpdateSnapshotBody};
 use super::writer::{WriterClaim, decode_claim};
 use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody};
@@ -77,6 +78,10 @@ pub enum Command<'a> {
         /// Whether to hide snapshots that clones need, instead of rejecting the command.
         when_unused: bool,
     },
+    /// Deletes a volume that still has its name, and may keep it for a while.
+    GuardedDelete(GuardedDelete),
+    /// Renames or undeletes a volume.
+    NameVolume(NameVolume<'a>),
     /// Sets the schedule of a volume.
     ConfigureVolume {
         /// The volume to change.
@@ -333,6 +338,10 @@ impl DecodedCommand {
                 let when_unused = with_snapshots && length != 0;
                 Command::DeleteVolume { volume, force, with_snapshots, when_unused }
             }
+            CommandKind::GuardedDelete => {
+                Command::GuardedDelete(GuardedDelete::decode(&self.header, body)?)
+            }
+            CommandKind::NameVolume => Command::NameVolume(NameVolume::decode(&self.header, body)?),
             CommandKind::ConfigureVolume => Command::ConfigureVolume {
                 volume,
                 schedule: Schedule::from_bytes(body)?,

@@ -19,6 +19,9 @@
 //! The log of the clone's shard decides between a confirmation and a discard. A clock only decides
 //! when a leader stops waiting for a creator.
 //!
+//! A rename or an undelete takes the steps of a creation, with `NameVolume` first. Its confirmation
+//! exchanges the names in one entry. Each name gets an id of its own, so the third fact holds.
+//!
 //! A split can move the name or the clone between any two steps. The old shard then knows nothing
 //! about them, which must not count as "gone". It names the new shard, and the call goes there.
 //!

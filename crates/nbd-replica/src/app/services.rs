@@ -5,8 +5,10 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_log::io::Disk;
 use nbd_model::{Formation, ShardId};
 use nbd_rpc::limits::BALANCER_REPORT_BYTES_MAX;
+use nbd_rpc::v1::Event;
 use nbd_rpc::v1::admin_server::AdminServer;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::planner_server::PlannerServer;
@@ -14,6 +16,7 @@ use nbd_rpc::v1::session_server::SessionServer;
 use nbd_rpc::v1::tls_reports_server::TlsReportsServer;
 use nbd_rpc::{IdSearch, KnownCluster, MESSAGE_BYTES_MAX};
 use nbd_service::tasks;
+use nbd_service::workers::run_blocking;
 use nbd_store::{
     AssignedIdFile, ChunkKey, FormError, MapFile, RecoveredShard, RejoinMarkers, ScrubFile,
 };
@@ -35,6 +38,11 @@ use crate::group::gauges;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::{Addresses, GroupEvents};
 use crate::group::throttle::Throttle;
+use crate::history::file::HistoryFile;
+use crate::history::neighbours::Neighbours;
+use crate::history::replica_events::ReplicaEvents;
+use crate::history::sampler::Sampler;
+use crate::history::{self, History};
 use crate::jobs::JobParts;
 use crate::map::registration::Registration;
 use crate::map::{self, MapEditor};
@@ -103,6 +111,7 @@ pub(super) struct Services {
     chunk_peers: Arc<ChunkPeers>,
     comparer: Comparer,
     repairer: Repairer,
+    history: History,
     removed: RemovedShards,
     obstacles: Obstacles,
     given_up: RejoinMarkers,
@@ -145,7 +154,10 @@ impl Services {
         let transport = transport.spawn(events, stop.clone());
         let admin_peers = Arc::new(AdminPeers::new(cluster.security()));
         let chunk_peers = Arc::new(ChunkPeers::new(cluster.clone()));
+        let history =
+            if config.tuning.history { History::new(node.clone()) } else { History::default() };
         let repairer = Repairer::new(RepairParts {
+            history: history.clone(),
             replicas: replicas.clone(),
             peers: Arc::clone(&chunk_peers),
             addresses: addresses.clone(),
@@ -175,6 +187,7 @@ impl Services {
             },
             chunk_peers,
             repairer,
+            history,
             removed: RemovedShards::default(),
             obstacles: Obstacles::default(),
             given_up,
@@ -228,6 +241,35 @@ impl Services {
         }
         self.spawn(map::upkeep::record(config.live.clone(), registration, file, self.stop.clone()));
         Ok(())
+    }
+
+    pub(super) fn history(&self) -> History {
+        self.history.clone()
+    }
+
+    /// Starts the tasks that store the history, and that copy it to other nodes.
+    pub(super) fn keep_history(&self, disk: Arc<dyn Disk>) {
+        if !self.history.is_on() {
+            return;
+        }
+        let (history, identity, stop) =
+            (self.history(), Arc::clone(&self.identity), self.stop.clone());
+        let message = format!(
+            "node {} has started, with version {}",
+            identity.node,
+            nbd_service::version::get()
+        );
+        history.record(Event::new("node_started", message).of_node(identity.node.as_str()));
+        let (addresses, channels) = (self.addresses(), self.admin_peers.channels());
+        let (services, neighbours) =
+            (self.clone(), Neighbours { history: self.history(), identity, addresses, channels });
+        self.spawn(async move {
+            let load = run_blocking(move || HistoryFile::load(disk, history));
+            let Some(file) = stop.run_until_cancelled(load).await else { return };
+            // The stored events say which nodes are known to be down.
+            services.spawn(neighbours.run(stop.clone()));
+            file.run(stop).await;
+        });
     }
 
     pub(super) fn removed(&self) -> RemovedShards {
@@ -342,6 +384,10 @@ impl Services {
             stop: self.stop.clone(),
         };
         self.spawn(watch.run());
+        if self.history.is_on() {
+            let (node, hosted) = (self.identity.node.clone(), replica.hosted.clone());
+            self.spawn_until_stop(ReplicaEvents::new(node, hosted, resync.clone()).run());
+        }
     }
 
     /// Checks whether the shard continues without this node's replica, and starts the task that
@@ -365,9 +411,7 @@ impl Services {
     /// the replica's own check fails the node.
     pub(super) async fn may_be_copy(&self, shard: ShardId) -> bool {
         let markers = self.given_up.clone();
-        nbd_service::workers::run_blocking(move || markers.origins().is_copy(shard))
-            .await
-            .unwrap_or(true)
+        run_blocking(move || markers.origins().is_copy(shard)).await.unwrap_or(true)
     }
 
     /// Starts the isolation watch, if it is configured. The returned channel receives the reason to
@@ -438,7 +482,15 @@ impl Services {
             checkpoints: self.checkpoints.clone(),
             repairer: self.repairer.clone(),
         });
+        if self.history.is_on() {
+            let (node, replicas) = (self.identity.node.clone(), self.replicas.clone());
+            let (meter, resyncs) = (meter.clone(), Arc::clone(&self.throttle));
+            self.spawn_until_stop(
+                Sampler { history: self.history(), node, replicas, meter, resyncs }.run(),
+            );
+        }
         let services = Routes::new(self.transport.service())
+            .add_service(history::service::server(self.history(), self.identity.cluster.clone()))
             .add_service(parts.sessions)
             .add_service(control)
             .add_service(PlannerServer::new(self.start_planner(meter)))
@@ -491,8 +543,13 @@ impl Services {
 
     fn start_planner(&self, meter: UsageMeter) -> PlannerService {
         let (identity, peers) = (Arc::clone(&self.identity), Arc::clone(&self.admin_peers));
-        let service =
-            PlannerService::new(identity, peers, self.addresses.cluster().clone(), self.map());
+        let service = PlannerService::new(
+            identity,
+            peers,
+            self.addresses.cluster().clone(),
+            self.map(),
+            self.history(),
+        );
         let (replicas, chunk_peers) = (self.replicas.clone(), Arc::clone(&self.chunk_peers));
         self.spawn_until_stop(
             Reporter { service: service.clone(), replicas, meter, chunk_peers }.run(),
@@ -513,6 +570,10 @@ impl Services {
 
     /// Stops all services. The groups must have stopped before.
     pub(super) async fn stop(self) {
+        let node = &self.identity.node;
+        self.history.record(
+            Event::new("node_stopped", format!("node {node} stops")).of_node(node.as_str()),
+        );
         self.stop_tasks().await;
         self.transport.closed().await;
     }

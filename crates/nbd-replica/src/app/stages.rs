@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use nbd_front::{ClusterAccess, Front, Listener, NodeChannels, ShardBudgets};
 use nbd_log::io::{Disk, DiskLock, FileDisk};
+use nbd_log::log::SegmentPool;
 use nbd_model::Owner;
 use nbd_model::cluster_map::NODE_REPLICAS_MAX;
 use nbd_rpc::KnownCluster;
@@ -17,7 +18,7 @@ use nbd_service::tls::Tls;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::workers::{Worker, run_blocking};
 use nbd_service::{Readiness, Shutdown, health, trace};
-use nbd_store::{ChunkKey, NodeStore, OpenError, ShardChoice, StoreOptions};
+use nbd_store::{ChunkKey, MapFile, NodeStore, OpenError, ShardChoice, StoreOptions};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -38,7 +39,7 @@ use crate::disk::space::{NodeSpace, disk_id};
 use crate::group::peers::Addresses;
 use crate::group::stalls::Stalls;
 use crate::http::Health;
-use crate::map::start::{Stored, ask_others, map_file};
+use crate::map::start::{Stored, ask_others, open_disk};
 use crate::members::cluster_id;
 use crate::registry::{RegistryGuard, Replicas};
 use crate::sessions::hosted::{HostingContext, SpaceReservations};
@@ -99,7 +100,7 @@ pub(super) async fn start(
         }
         opened => opened?,
     };
-    let map_file = map_file(disk, &config.data_dir).await?;
+    let disk = open_disk(disk, &config.data_dir).await?;
 
     let known = cluster_id::at_start(&config.cluster, config.security(), &store)
         .and_then(|known| stored.confirm(&config, &known).map(|()| known))
@@ -111,8 +112,9 @@ pub(super) async fn start(
     let (front, space_waits) = (node.front(), store.checkpointer.space_waits());
     let running = node.start_groups(store, &front, damaged_tx)?;
     let services = running.starter.services.clone();
-    node.serve_peers(grpc.socket, &running.starter, damaged, metrics.clone());
-    let registered = services.register(&config, map_file).await;
+    node.serve_peers(grpc.socket, &running, damaged, metrics.clone());
+    services.keep_history(Arc::clone(&disk));
+    let registered = services.register(&config, MapFile::new(disk)).await;
     let isolated = services.watch_isolation(&config);
     let readiness = readiness::serve(services.catch_ups(), &node.shutdown);
     if registered.is_err() {
@@ -173,6 +175,7 @@ struct NodeContext<'a> {
 /// The group tasks, with the threads and services that they use.
 struct RunningGroups {
     starter: ShardStarter,
+    log_files: Arc<SegmentPool>,
     log_thread: Worker,
     checkpoint_thread: Worker,
     lock: Box<dyn DiskLock>,
@@ -230,6 +233,7 @@ impl<'a> NodeContext<'a> {
             // Keep the recovered entries until the group sets its own retention.
             segments.retain(shard.shard, shard.raft.compacted.0);
         }
+        let log_files = Arc::clone(&segments);
         let (new_shards, split_off) = mpsc::channel(NODE_REPLICAS_MAX);
         let checkpoint_thread = CheckpointThread {
             new_shards,
@@ -263,6 +267,7 @@ impl<'a> NodeContext<'a> {
         let reservations =
             SpaceReservations { space: Arc::clone(&space), checkpoints: checkpoints.clone() };
         let (admission, repair) = (log_handle.admission(), services.repair());
+        let history = services.history();
         let hosting =
             HostingContext::new(config, reservations, admission, repair, shutdown, tracer);
         let starter = ShardStarter {
@@ -283,7 +288,7 @@ impl<'a> NodeContext<'a> {
             stalls: Stalls::default(),
             tick_epoch: tokio::time::Instant::now(),
             scrub_file,
-            hosting: Arc::new(hosting),
+            hosting: Arc::new(hosting.with_history(history)),
             access: Arc::new(self.access()),
             served: front.shards(),
             relay_budgets: ShardBudgets::new(relay_service::BYTES_MAX),
@@ -294,7 +299,7 @@ impl<'a> NodeContext<'a> {
         starter.served.follow_splits(config.node.clone(), access, stop);
         starter.start(shards, Birth::Earlier);
         shutdown.spawn(starter.clone().start_new_shards(split_off));
-        Ok(RunningGroups { starter, log_thread, checkpoint_thread, lock })
+        Ok(RunningGroups { starter, log_files, log_thread, checkpoint_thread, lock })
     }
 
     fn access(&self) -> ClusterAccess {
@@ -313,7 +318,7 @@ impl<'a> NodeContext<'a> {
     fn serve_peers(
         &self,
         grpc: TcpListener,
-        starter: &ShardStarter,
+        RunningGroups { starter, log_files, .. }: &RunningGroups,
         damaged: mpsc::Receiver<ChunkKey>,
         metrics: PrometheusHandle,
     ) {
@@ -332,6 +337,7 @@ impl<'a> NodeContext<'a> {
             config: Config::clone(config),
             serving_since: Instant::now(),
             writes: starter.log.write_times(),
+            log_files: Arc::downgrade(log_files),
             transport: services.transport(),
             metrics,
         };

@@ -53,14 +53,15 @@ fn find_source(reader: &ShardReader, request: &v1::CloneVolumeRequest) -> Result
     snapshot.map(|snapshot| snapshot.id).ok_or_else(|| no_snapshot(&volume, name))
 }
 
-/// Like [`find_source`], but lets a retry find its clone after the source was deleted. The clone
-/// then stands in for the source. It has the wanted name, so the log creates nothing.
+/// Like [`find_source`], but lets a retry find its clone after the source was deleted. The command
+/// then names no source, so the log can only compare the key. It creates nothing, even if the clone
+/// is renamed first.
 fn source_or_clone(
     reader: &ShardReader,
     request: &v1::CloneVolumeRequest,
 ) -> Result<VolumeId, Status> {
     find_source(reader, request).or_else(|missing| match reader.name_holder(&request.name) {
-        NameHolder::Volume(clone) | NameHolder::Pending(clone) => Ok(clone),
+        NameHolder::Volume(_) | NameHolder::Pending(_) => Ok(VolumeId(0)),
         NameHolder::Redirect(_) | NameHolder::Nobody => Err(missing),
     })
 }

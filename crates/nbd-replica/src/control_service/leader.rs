@@ -1,5 +1,8 @@
 //! Executes calls about volumes, sessions and nodes at the shard's leader.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use nbd_front::{RunError, WriterReport};
 use nbd_model::command::{self, NewVolume, VolumeUpdate};
@@ -10,7 +13,7 @@ use nbd_model::{
 use nbd_rpc::{conflict, v1};
 use nbd_service::LiveCluster;
 use nbd_service::workers::run_blocking;
-use nbd_store::{ListQuery, ReadError, ReservationKind, ShardReader};
+use nbd_store::{ListQuery, ReadError, ReservationKind, ShardReader, VolumeOrder};
 use prost::Message as _;
 use tonic::Status;
 use tracing::info;
@@ -133,16 +136,20 @@ impl ControlLeader<'_> {
         run_blocking(move || read(&reader)).await
     }
 
-    /// Returns the allocated bytes, the number of attached sessions and the parent of each volume.
+    /// Returns the space, the clients, the recent requests and the parent of each volume.
     async fn usage(&self, volumes: &[VolumeInfo]) -> Vec<v1::VolumeUse> {
+        let ids = BTreeSet::from_iter(volumes.iter().map(|volume| volume.id));
         let attached = self.shard.attached.by_volume();
-        let volumes = Vec::from_iter(volumes.iter().map(|it| (it.id, self.parent(it.id))));
+        let recent = self.shard.attached.recent(clock::now(), |id| ids.contains(&id)).volumes;
+        let volumes = Vec::from_iter(volumes.iter().map(|it| (it.clone(), self.parent(it.id))));
         self.read_blocking(move |reader| {
-            let used = |(id, parent)| v1::VolumeUse {
-                allocated: reader.stored().allocated_bytes(id).ok(),
-                attached: attached.get(&id).copied().unwrap_or(0),
-                snapshots: Some(snapshot_use(reader, id)),
+            let used = |(volume, parent): (VolumeInfo, _)| v1::VolumeUse {
+                allocated: reader.stored().allocated_bytes(volume.id).ok(),
+                attached: attached.get(&volume.id).copied().unwrap_or(0),
+                snapshots: Some(snapshot_use(reader, volume.id)),
                 parent,
+                recent: recent.get(&volume.id).map(|totals| wire::recent(totals, false)),
+                checkpointed: reader.sort_value(VolumeOrder::Allocated, &volume),
             };
             volumes.into_iter().map(used).collect()
         })
@@ -198,10 +205,12 @@ impl ControlLeader<'_> {
                 found(*volume, false)
             }
             Outcome::VolumeRepeated(volume) => found(*volume, true),
-            Outcome::VolumeExists(volume) if volume.needs_redirect => {
+            Outcome::VolumeExists(volume)
+                if volume.needs_redirect || *volume.name != *name || volume.is_deleted() =>
+            {
                 let text = format!(
-                    "another call is creating the clone {}: if that call has failed, the name is \
-                     free in about 10 s",
+                    "another call is giving a volume the name {}: if that call has failed, the \
+                     name is free in about 10 s",
                     quote(name)
                 );
                 Err(refused(v1::Conflict::VolumeExists, None, 0, &text))
@@ -228,10 +237,15 @@ impl ControlLeader<'_> {
         &self,
         request: v1::GetVolumeRequest,
     ) -> Result<v1::GetVolumeReply, Status> {
-        check::name(&request.name)?;
+        if request.deleted == 0 {
+            check::name(&request.name)?;
+        }
         let found = self
             .read_as_leader(|reader| {
-                let volume = reader.volume_by_name(&request.name)?;
+                let volume = match request.deleted {
+                    0 => reader.volume_by_name(&request.name)?,
+                    id => reader.stored_volume(VolumeId(id)).filter(VolumeInfo::is_deleted)?,
+                };
                 let sessions = count(reader.sessions_of(volume.id));
                 Some((volume, sessions))
             })
@@ -260,9 +274,12 @@ impl ControlLeader<'_> {
         request: v1::ListVolumesRequest,
     ) -> Result<v1::ListVolumesReply, Status> {
         check::prefix(&request.prefix)?;
+        check::prefix(&request.contains)?;
         let query = ListQuery {
             labels: check::labels("labels", request.labels)?,
             prefix: request.prefix,
+            contains: request.contains,
+            deleted: request.deleted,
             order: wire::order(request.order)?,
             descending: request.descending,
             after: request.after.map(wire::position),
@@ -285,8 +302,9 @@ impl ControlLeader<'_> {
             }
             volumes.push(wire::volume(info));
         }
-        let uses = self.usage(&found[..volumes.len()]).await;
-        Ok(v1::ListVolumesReply { volumes, more, total, total_bytes, uses })
+        let (uses, recent_ms) =
+            (self.usage(&found[..volumes.len()]).await, recent::span_ms(clock::now()));
+        Ok(v1::ListVolumesReply { volumes, more, total, total_bytes, uses, recent_ms })
     }
 
     pub(super) async fn update(
@@ -365,48 +383,6 @@ impl ControlLeader<'_> {
         }
     }
 
-    pub(super) async fn delete(
-        &self,
-        request: &v1::DeleteVolumeRequest,
-    ) -> Result<v1::DeleteVolumeReply, Status> {
-        let volume = check::volume(request.volume)?;
-        // Below their level, a shard has no snapshots, and its log must not contain the flag.
-        let has_level = self.reader().format_level() >= FormatLevel::SNAPSHOTS;
-        let command = match (request.with_snapshots && has_level, request.when_unused) {
-            (true, true) => command::encode_delete_volume_when_unused(volume, request.force),
-            (true, false) => command::encode_delete_volume_with_snapshots(volume, request.force),
-            (false, _) => command::encode_delete_volume(volume, request.force),
-        };
-        if !request.force {
-            self.check_not_held(volume).await?;
-            let ids = with_snapshots(self.reader(), volume).into_iter();
-            for id in ids.filter(|id| request.with_snapshots || *id == volume) {
-                self.close_lost(id).await?;
-            }
-            // A writer may have come and lost its connection meanwhile.
-            self.check_not_held(volume).await?;
-        }
-        match self.run(command).await? {
-            Outcome::VolumeDeleted { sessions_ended } => {
-                info!(volume = %volume.0, sessions_ended, "deleted a volume");
-                Ok(v1::DeleteVolumeReply { sessions_ended })
-            }
-            Outcome::Rejected(Rejection::UnknownVolume) => Err(unknown_volume()),
-            Outcome::Rejected(Rejection::Attached) => {
-                let info = self.reader().volume(volume);
-                let ids = with_snapshots(self.reader(), volume).into_iter();
-                let sessions = count(ids.map(|id| self.reader().sessions_of(id)).sum());
-                let text = format!("the volume has {sessions} sessions");
-                Err(refused(v1::Conflict::Attached, info.as_ref(), sessions, &text))
-            }
-            Outcome::Rejected(Rejection::HasSnapshots) => Err(self.has_snapshots(volume)),
-            Outcome::Rejected(Rejection::HasClones) => {
-                Err(self.has_clones("snapshots of the volume", &self.reader().snapshots_of(volume)))
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
     /// Closes the sessions of a volume or snapshot if all of them are lost.
     pub(super) async fn close_lost(&self, volume: VolumeId) -> Result<(), Status> {
         let (sessions, _) = self.reader().sessions_after(Some(volume), SessionId::NONE, usize::MAX);
@@ -464,8 +440,8 @@ impl ControlLeader<'_> {
     }
 
     /// Ends a session, whatever its current epoch. Other writers may then replace a single writer,
-    /// unless it keeps its right.
-    pub(super) async fn end(&self, request: &v1::EndSessionRequest) -> Result<(), Status> {
+    /// unless it keeps its right. Returns the name that the session had attached.
+    pub(super) async fn end(&self, request: &v1::EndSessionRequest) -> Result<String, Status> {
         let session = check::session("session", &request.session)?;
         let volume = self.reader().session(session).map(|open| open.volume);
         let command = command::encode_close_session(session, Epoch(u32::MAX));
@@ -480,7 +456,7 @@ impl ControlLeader<'_> {
                         Err(error) => return Err(run_error(&error)),
                     }
                 }
-                Ok(())
+                Ok(volume.and_then(|id| self.reader().export_name(id)).unwrap_or_default())
             }
             Outcome::Rejected(Rejection::UnknownSession) => {
                 Err(Status::not_found("there is no such session"))
@@ -521,11 +497,17 @@ impl ControlLeader<'_> {
         let only = Some(&request.only_volume).filter(|name| !name.is_empty());
         only.and_then(|name| self.redirected(name)).map_or(Ok(()), Err)?;
         let only = only.map(|name| self.reader().volume_by_name(name).map(|info| info.id));
-        let wanted = |id| !request.without_volumes && only.is_none_or(|only| only == Some(id));
+        let has_volumes = !request.without_volumes || request.busiest > 0;
+        let wanted = |id| has_volumes && only.is_none_or(|only| only == Some(id));
         let now = clock::now();
         let recent = self.shard.attached.recent(now, wanted);
         let mut volumes: Vec<_> = volumes.into_iter().filter(|(id, _)| wanted(*id)).collect();
-        volumes.sort_unstable_by_key(|(id, (totals, _))| (std::cmp::Reverse(totals.bytes()), *id));
+        volumes.sort_unstable_by_key(|(id, (totals, _))| (Reverse(totals.bytes()), *id));
+        if request.busiest > 0 {
+            volumes.retain(|(id, _)| recent.volumes.contains_key(id));
+            volumes.sort_by_cached_key(|(id, _)| Reverse(recent.volumes[id].count()));
+            volumes.truncate(request.busiest as usize);
+        }
         let mut bytes = 0;
         let mut activity = Vec::new();
         for (id, (totals, sessions)) in volumes {

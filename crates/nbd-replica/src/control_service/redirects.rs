@@ -92,7 +92,7 @@ impl ControlLeader<'_> {
         Err(if may_be_new { Status::unavailable(text) } else { Status::invalid_argument(text) })
     }
 
-    /// Checks the name of a pending clone. No other shard could confirm a name of this shard.
+    /// Checks a pending name. No other shard could confirm a name of this shard.
     pub(super) fn check_foreign_name(&self, name: &str) -> Result<(), Status> {
         let hashes = self.reader().lineage().hashes(self.shard.group.shard());
         if !hashes.contains(name, self.shard.hosting.shard_count) {
@@ -108,7 +108,7 @@ impl ControlLeader<'_> {
 
     /// The error of a creation that the log has rejected with [`Rejection::Redirected`].
     pub(super) fn name_is_redirected(&self, name: &str) -> Status {
-        let freed = || Status::unavailable("the name has become free just now: ask again");
+        let freed = || Status::unavailable("the name is changing hands just now: ask again");
         self.redirected(name).unwrap_or_else(freed)
     }
 

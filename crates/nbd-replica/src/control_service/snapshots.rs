@@ -367,7 +367,14 @@ impl ControlLeader<'_> {
             Outcome::SnapshotDeleted { sessions_ended } => {
                 let (volume, snapshot, name) = (info.volume.0, id.0, info.name);
                 info!(%volume, %snapshot, %name, sessions_ended, "deleted a snapshot");
-                Ok(v1::DeleteSnapshotReply { sessions_ended })
+                let volume_name = self.reader().export_name(info.volume).unwrap_or_default();
+                let is_of_mirror = CopyKind::of_base(&info.labels) == Some(CopyKind::Mirror);
+                Ok(v1::DeleteSnapshotReply {
+                    sessions_ended,
+                    volume_name,
+                    name: name.to_string(),
+                    is_of_mirror,
+                })
             }
             Outcome::Rejected(Rejection::UnknownVolume) => Err(unknown_snapshot()),
             Outcome::Rejected(Rejection::HasClones) => {

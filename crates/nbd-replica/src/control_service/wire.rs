@@ -12,7 +12,7 @@ use crate::group::attachment::{Attachment, IoTotals};
 use crate::group::recent::{RecentTotals, Requests};
 
 /// Upper bound for the encoded size of a volume and its usage, without name, description or labels.
-const VOLUME_BYTES: usize = 224;
+const VOLUME_BYTES: usize = 336;
 
 /// Encoded size of a label, excluding its name and value.
 const LABEL_BYTES: usize = 8;
@@ -31,6 +31,8 @@ pub(super) fn volume(info: &VolumeInfo) -> v1::Volume {
         snapshot_schedule: schedule(info),
         iops_limit: info.limits.iops,
         bandwidth_limit: info.limits.bandwidth,
+        name_id: if info.name_id == info.id { 0 } else { info.name_id.0 },
+        kept_until_ms: info.kept_until_ms,
     }
 }
 
@@ -51,6 +53,7 @@ pub(super) fn order(order: i32) -> Result<VolumeOrder, InvalidArgument> {
         v1::VolumeOrder::Size => VolumeOrder::Size,
         v1::VolumeOrder::Created => VolumeOrder::Created,
         v1::VolumeOrder::Modified => VolumeOrder::Modified,
+        v1::VolumeOrder::Allocated => VolumeOrder::Allocated,
     })
 }
 

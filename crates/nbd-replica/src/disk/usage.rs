@@ -6,6 +6,7 @@ use nbd_model::ShardId;
 use nbd_model::cluster_map::FILL_PERCENT_MAX;
 use nbd_model::limits::CHUNK_BYTES;
 use nbd_planted::{Fault, is_planted};
+use nbd_rpc::v1;
 use nbd_service::units::ByteSize;
 use nbd_service::workers::run_blocking;
 use nbd_store::{ShardReader, SpaceGauge};
@@ -62,6 +63,21 @@ impl Usage {
         }
         Ok(())
     }
+}
+
+/// What takes the space of these replicas. Leaves out the log, which they share.
+pub(crate) async fn by_kind(hosted: &[Arc<HostedReplica>]) -> Result<v1::NodeSpace, Status> {
+    let mut space = v1::NodeSpace::default();
+    for reader in hosted.iter().map(|replica| replica.group.reader().clone()) {
+        let total = replica_bytes(&reader).await?;
+        space.provisioned = space.provisioned.saturating_add(reader.provisioned_bytes());
+        let count = move || (reader.preserved_total(), reader.deleted_bytes());
+        let (snapshots, deleted) = run_blocking(count).await;
+        space.volumes += total.saturating_sub(snapshots + deleted);
+        space.snapshots += snapshots;
+        space.deleted += deleted;
+    }
+    Ok(space)
 }
 
 /// The disk space that a replica takes.

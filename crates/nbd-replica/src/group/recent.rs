@@ -4,13 +4,14 @@
 //! period, the other the previous one. The first request of a period clears its window, so no timer
 //! is needed. A request costs one atomic load and two atomic additions, and reads no clock.
 
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use nbd_consensus::Timestamp;
 use nbd_rpc::latency::{BUCKETS, Histogram, bucket};
 
 /// Long enough for a p99 at 10 requests per second, and short enough to follow a change.
-const PERIOD_NS: u64 = 10_000_000_000;
+pub(crate) const PERIOD_NS: u64 = 10_000_000_000;
 
 /// The number of the period that contains `now`.
 pub(crate) const fn period(now: Timestamp) -> u64 {
@@ -86,14 +87,23 @@ impl RecentCounters {
 
 impl RecentTotals {
     pub(crate) fn add(&mut self, counters: &RecentCounters, now: Timestamp) {
-        self.reads.add(&counters.reads, period(now));
-        self.writes.add(&counters.writes, period(now));
+        self.add_periods(counters, &(period(now).saturating_sub(1)..=u64::MAX));
+    }
+
+    pub(crate) fn add_periods(&mut self, counters: &RecentCounters, periods: &RangeInclusive<u64>) {
+        self.reads.add(&counters.reads, periods);
+        self.writes.add(&counters.writes, periods);
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.reads.latencies.count() + self.writes.latencies.count()
     }
 }
 
 impl Requests {
-    fn add(&mut self, windows: &Windows, period: u64) {
-        for window in windows.0.iter().filter(|window| window.is_recent(period)) {
+    fn add(&mut self, windows: &Windows, periods: &RangeInclusive<u64>) {
+        let is_wanted = |window: &&Window| periods.contains(&window.period.load(Ordering::Relaxed));
+        for window in windows.0.iter().filter(is_wanted) {
             self.bytes += window.bytes.load(Ordering::Relaxed);
             let counts = window.buckets.each_ref().map(|count| count.load(Ordering::Relaxed));
             self.latencies.add(&counts.map(u64::from));

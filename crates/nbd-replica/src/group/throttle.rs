@@ -1,5 +1,6 @@
 //! A rate limit in bytes per second.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -11,6 +12,7 @@ const BURST: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(crate) struct Throttle {
     bucket: Mutex<Bucket>,
+    taken: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -24,7 +26,12 @@ impl Throttle {
     /// A rate of 0 means unlimited.
     pub(crate) const fn new(bytes_per_second: u64) -> Self {
         let bucket = Bucket { bytes_per_second, paid_until: None };
-        Self { bucket: Mutex::new(bucket) }
+        Self { bucket: Mutex::new(bucket), taken: AtomicU64::new(0) }
+    }
+
+    /// The bytes of all calls so far.
+    pub(crate) fn taken(&self) -> u64 {
+        self.taken.load(Ordering::Relaxed)
     }
 
     pub(crate) fn set_rate(&self, bytes_per_second: u64) {
@@ -34,6 +41,7 @@ impl Throttle {
     /// Waits until the bytes of earlier calls fit the rate, then takes `bytes`. A large amount thus
     /// delays the next caller, not this one.
     pub(crate) async fn take(&self, bytes: u64) {
+        self.taken.fetch_add(bytes, Ordering::Relaxed);
         let now = Instant::now();
         let from = self.bucket.lock().take(now, bytes);
         if from > now {

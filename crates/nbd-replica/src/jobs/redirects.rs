@@ -1,6 +1,6 @@
 //! The leader's task that cleans up after a process that stopped while it created or deleted a
-//! clone. It concerns only volumes whose names belong to another shard. After a split, any volume
-//! can be such a "clone".
+//! clone. It concerns only volumes whose names belong to another shard. After a split or a rename,
+//! any volume can be such a "clone".
 //!
 //! Each round checks one page of the shard's volumes, and one page of its redirects. A shard
 //! without such clones and redirects calls no other shard. [`protocol`] has the decisions, and
@@ -8,7 +8,7 @@
 
 mod leaders;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,10 +40,10 @@ pub(crate) struct RedirectKeeper {
     last_volume: VolumeId,
     /// The next page of redirects starts after this name.
     last_name: Arc<str>,
-    /// When this task first saw each pending clone.
-    pending_since: HashMap<VolumeId, Instant>,
+    /// Each pending name by its id, and when this task first saw it.
+    pending_since: HashMap<VolumeId, (Arc<str>, Instant)>,
     /// The clones whose lost name is in the log already.
-    nameless: HashSet<VolumeId>,
+    nameless: HashMap<VolumeId, Arc<str>>,
 }
 
 impl RedirectKeeper {
@@ -54,7 +54,7 @@ impl RedirectKeeper {
             last_volume: VolumeId(0),
             last_name: Arc::default(),
             pending_since: HashMap::new(),
-            nameless: HashSet::new(),
+            nameless: HashMap::new(),
         }
     }
 
@@ -83,11 +83,15 @@ impl RedirectKeeper {
 
     async fn round(&mut self) {
         let (shard, reader) = (self.shard.group.shard(), self.shard.group.reader());
-        self.pending_since.retain(|id, _| reader.volume(*id).is_some_and(|it| it.needs_redirect));
-        self.nameless.retain(|id| reader.volume(*id).is_some());
+        self.pending_since
+            .retain(|id, (name, _)| reader.name_holder(name) == NameHolder::Pending(*id));
+        self.nameless.retain(|id, name| reader.name_holder(name) == NameHolder::Volume(*id));
         for (other, clones) in self.next_clones() {
-            if let Err(error) = self.settle(other, clones).await {
-                debug!(%shard, %other, %error, "cannot check the names of clones");
+            // During its rename, a volume has two names.
+            for clones in clones.chunks(NAMES_MAX) {
+                if let Err(error) = self.settle(other, clones.to_vec()).await {
+                    debug!(%shard, %other, %error, "cannot check the names of clones");
+                }
             }
         }
         for (other, redirects) in self.next_redirects() {
@@ -103,8 +107,8 @@ impl RedirectKeeper {
 
     /// The volumes on the next page whose names belong to other shards, by that shard.
     fn next_clones(&mut self) -> BTreeMap<ShardId, Vec<Redirect>> {
-        let mut page = self.reader().names_after(self.last_volume, NAMES_MAX);
-        self.last_volume = page.get(NAMES_MAX - 1).map_or(VolumeId(0), |last| last.volume);
+        let (mut page, next) = self.reader().names_after(self.last_volume, NAMES_MAX);
+        self.last_volume = next;
         let own = self.reader().lineage().hashes(self.shard.group.shard());
         page.retain(|volume| !own.contains(&volume.name, self.shard.hosting.shard_count));
         by_shard(page, |volume| self.leaders.home_of(&volume.name))
@@ -127,12 +131,16 @@ impl RedirectKeeper {
             match protocol::settle(&self.leaders, clone, state, at_home).await? {
                 Settlement::Completed => info!(volume, name, "gave a clone its name"),
                 Settlement::Discarded => info!(volume, name, "discarded an unfinished clone"),
-                Settlement::NameLost if self.nameless.insert(clone.volume) => warn!(
-                    volume,
-                    name,
-                    "another volume took the name of this clone after a recovery: \
+                Settlement::NameLost
+                    if self.nameless.insert(clone.volume, name.into()).is_none() =>
+                {
+                    warn!(
+                        volume,
+                        name,
+                        "another volume took the name of this clone after a recovery: \
                      export and delete that volume to reach the clone again"
-                ),
+                    )
+                }
                 Settlement::NameLost | Settlement::Unchanged => {}
             }
         }
@@ -144,7 +152,8 @@ impl RedirectKeeper {
         match self.reader().name_holder(&clone.name) {
             NameHolder::Volume(id) if id == clone.volume => Some(CloneState::Confirmed),
             NameHolder::Pending(id) if id == clone.volume => {
-                let since = self.pending_since.entry(id).or_insert_with(Instant::now);
+                let first = || (Arc::clone(&clone.name), Instant::now());
+                let (_, since) = self.pending_since.entry(id).or_insert_with(first);
                 let is_overdue = since.elapsed() >= PENDING_MAX;
                 Some(if is_overdue { CloneState::Overdue } else { CloneState::Pending })
             }

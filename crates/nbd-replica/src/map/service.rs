@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use nbd_map::WAIT_MAX;
+use nbd_model::cluster_map::KEEP_DELETED_MAX;
 use nbd_model::cluster_map::MAP_BYTES_MAX;
 use nbd_model::{
     ClusterMap, FormatLevel, MapNode, NodeFlags, Placement, ReplicaRegistration, Zone,
@@ -178,6 +179,10 @@ impl Map for MapService {
         let message = request.into_inner();
         let placement = parse_placement(message.placement)?;
         let replace_after = parse_replace_after(message.replace_after_ms)?;
+        let keep_deleted = message.keep_deleted_ms.map(Duration::from_millis);
+        if keep_deleted > Some(KEEP_DELETED_MAX) {
+            return Err(Status::invalid_argument("keep-deleted is longer than a year"));
+        }
         if !self.editor.is_local(message.to.as_ref())? {
             let forward = |channel, to| {
                 let request = v1::SetClusterRequest { to: Some(to), ..message.clone() };
@@ -194,6 +199,7 @@ impl Map for MapService {
             }
             map.placement = placement.unwrap_or(map.placement);
             map.replace_after = replace_after.unwrap_or(map.replace_after);
+            map.keep_deleted = keep_deleted.unwrap_or(map.keep_deleted);
             Ok(())
         });
         changed.await

@@ -79,12 +79,12 @@ impl Stored {
 }
 
 /// The file `map` of a directory whose store is open.
-pub(crate) async fn map_file(
+pub(crate) async fn open_disk(
     disk: Option<Arc<dyn Disk>>,
     path: &Path,
-) -> Result<MapFile, StartError> {
+) -> Result<Arc<dyn Disk>, StartError> {
     let path = path.to_owned();
-    run_blocking(move || open(disk, path).map(MapFile::new)).await
+    run_blocking(move || open(disk, path)).await
 }
 
 /// Asks the nodes of the file for the map, once.

@@ -93,6 +93,11 @@ impl AdminPeers {
         Self { channels: Channels::new(security) }
     }
 
+    /// The same connections, for the calls of another service.
+    pub(crate) fn channels(&self) -> Channels {
+        self.channels.clone()
+    }
+
     /// Returns a client for the node at `grpc` (host:port). The client connects on its first call.
     /// `node` is the name that the node must prove, or `None` if any node may answer.
     pub(crate) fn client(

@@ -119,8 +119,10 @@ impl PreferredLeader {
         let grpc = self.addresses.of(node).ok_or(Refusal::Silent)?.grpc;
         let mut client =
             ControlClient::new(self.channels.to(Some(node), &grpc).or(Err(Refusal::Silent))?);
-        let call = client
-            .get_node(v1::GetNodeRequest { cluster: self.identity.cluster.name().to_string() });
+        let call = client.get_node(v1::GetNodeRequest {
+            cluster: self.identity.cluster.name().to_string(),
+            with_space: false,
+        });
         match tokio::time::timeout(ASK_TIMEOUT, call).await {
             Ok(Ok(reply)) if reply.get_ref().node == node.as_str() => {
                 judge(reply.get_ref(), self.group.shard(), &self.policy.nodes())

@@ -119,6 +119,8 @@ impl PlannerService {
 
     async fn carry_out(self, action: Action, map_version: u64) {
         let (name, shown) = (wire::action_name(&action), wire::action(&action));
+        // The event must precede those of its effects.
+        let time_us = crate::history::now_us();
         let result = self.order(&action, map_version).await;
         let error = result.as_ref().err().map(|status| nbd_rpc::reason(status));
         let outcome =
@@ -132,6 +134,7 @@ impl PlannerService {
             info!(action = name, reason, %node, error, "{outcome}");
         }
         if result.is_ok() {
+            self.history.record(v1::Event { time_us, ..event(&action, &reason) });
             counter!("placement_actions_total", "action" => name, "reason" => reason).increment(1);
         } else {
             counter!("placement_failures_total").increment(1);
@@ -185,6 +188,27 @@ impl PlannerService {
     async fn leader_of(&self, shard: ShardId) -> Result<AdminClient<Channel>, Status> {
         self.admin(self.lock().await?.shard(shard).ok_or_else(not_leader)?.0)
     }
+}
+
+/// Describes an action that has taken effect. `reason` is the word of the plan.
+fn event(action: &Action, reason: &str) -> v1::Event {
+    let v1::PlannedAction { shard, from, to, .. } = wire::action(action).unwrap_or_default();
+    let (node, what) = match action {
+        Action::Move { .. } => {
+            (&to, format!("moves a replica of shard {shard} from {from} to {to}"))
+        }
+        Action::Cancel { .. } => {
+            (&to, format!("cancels the move of shard {shard} from {from} to {to}"))
+        }
+        Action::Split { .. } => (&from, format!("splits shard {shard}")),
+        Action::Transfer { .. } => (&to, format!("lets {to} lead shard {shard} instead of {from}")),
+        Action::Forget { node } => {
+            let message = format!("node {node} has no replica left, and is removed");
+            return v1::Event::new("node_removed", message).of_node(node.as_str());
+        }
+    };
+    let message = format!("the planner {what} (reason: {reason})");
+    v1::Event::new("planner_acted", message).of_node(node).of_shard(ShardId(shard))
 }
 
 fn forget(map: &mut ClusterMap, node: &NodeName) -> Result<(), Status> {

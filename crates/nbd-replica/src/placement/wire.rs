@@ -108,6 +108,7 @@ pub(super) fn plan(map: &ClusterMap, planner: &Planner, now: Duration, plan: &Pl
         map_version: map.version,
         placement: placement.into(),
         replace_after_ms: millis(map.replace_after),
+        keep_deleted_ms: millis(map.keep_deleted),
         nodes: map.nodes.iter().map(node).collect(),
         actions: begun.chain(plan.actions.iter().filter_map(action)).collect(),
         obstacles: plan.obstacles.iter().map(obstacle).collect(),

@@ -68,6 +68,7 @@ impl std::fmt::Debug for RepairMetrics {
 
 #[derive(Debug, Clone)]
 pub(crate) struct RepairParts {
+    pub(crate) history: crate::history::History,
     pub(crate) replicas: Replicas,
     pub(crate) peers: Arc<ChunkPeers>,
     pub(crate) addresses: Addresses,
@@ -259,6 +260,7 @@ impl Repairer {
                 match within(CHUNKS_DEADLINE, restoring).await {
                     Ok(true) => {
                         info!(%shard, %volume, chunk = %at, %from, "restored a damaged chunk");
+                        self.parts.history.record_repair(shard);
                         may_retry = true;
                         if attempt > 0 {
                             // Reads go to the damaged log until a checkpoint covers the entry.

@@ -54,6 +54,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Config, ReadModeArg};
 use crate::fairness::Admission;
 use crate::group::handle::{GroupHandle, ReadPermit};
+use crate::history::History;
 use crate::metrics::ReplyMetrics;
 
 pub(crate) use attachments::{Attachments, ShardIoTotals, end_attachments};
@@ -84,6 +85,7 @@ pub(crate) struct HostingContext {
     pub(crate) corrupt: CorruptReads,
     pub(crate) tracer: Tracer,
     pub(crate) replies: ReplyMetrics,
+    pub(crate) history: History,
 }
 
 impl HostingContext {
@@ -108,7 +110,12 @@ impl HostingContext {
             corrupt: CorruptReads::new(),
             tracer: tracer.clone(),
             replies: ReplyMetrics::new(),
+            history: History::default(),
         }
+    }
+
+    pub(crate) fn with_history(self, history: History) -> Self {
+        Self { history, ..self }
     }
 }
 

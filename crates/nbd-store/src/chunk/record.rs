@@ -26,6 +26,9 @@
 //!     | key u128 | snapshot u64 | snapshot of the previous content u64, or 0 |
 //! tag 5 is an empty value, if the volume is a clone that waits for its redirect
 //! tag 6 has the limits, each 0 for none: | iops u64 | bandwidth u64 |
+//! tag 7, after a rename or undelete: | id of the name u64 |
+//! tag 8, while one of them waits for its redirect: | id of the new name u64 | new name |
+//! tag 9, if the volume was deleted: | kept until, ms u64 |
 //!
 //! shard (key: shard u32)
 //! 0             8              16       24       32         40            48               52
@@ -62,6 +65,9 @@ const TAG_BRANCH: u8 = 3;
 const TAG_ROLLBACKS: u8 = 4;
 const TAG_PENDING: u8 = 5;
 const TAG_LIMITS: u8 = 6;
+const TAG_NAME_ID: u8 = 7;
+const TAG_WANTED: u8 = 8;
+const TAG_KEPT: u8 = 9;
 
 fn seal_of(key: &[u8], body: &[u8]) -> [u8; SEAL_BYTES] {
     let mut crc = Crc32c::new();
@@ -165,12 +171,14 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     let VolumeInfo { created_ms, modified_ms, key, fingerprint, labels, .. } = info;
     let has_numbers = (*created_ms, *modified_ms, *key, *fingerprint) != (0, 0, 0, 0);
     let has_right = info.right != WriteRight::NONE;
+    let naming = encode_naming(info);
     if has_numbers
         || !labels.is_empty()
         || has_right
         || !info.schedule.is_none()
         || info.has_inherited
         || info.limits != VolumeLimits::NONE
+        || !naming.is_empty()
     {
         out.extend(created_ms.to_le_bytes());
         out.extend(modified_ms.to_le_bytes());
@@ -198,7 +206,39 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     if info.limits != VolumeLimits::NONE {
         put_field(&mut out, TAG_LIMITS, &info.limits.to_bytes());
     }
+    out.extend(naming);
     out
+}
+
+fn encode_naming(info: &VolumeInfo) -> Vec<u8> {
+    let mut out = Vec::new();
+    if info.name_id != info.id {
+        put_field(&mut out, TAG_NAME_ID, &info.name_id.0.to_le_bytes());
+    }
+    if let Some((name, id)) = &info.wanted {
+        put_field(&mut out, TAG_WANTED, &[&id.0.to_le_bytes(), name.as_bytes()].concat());
+    }
+    if info.is_deleted() {
+        put_field(&mut out, TAG_KEPT, &info.kept_until_ms.to_le_bytes());
+    }
+    out
+}
+
+/// Reads the fields about the volume's name into `info`. Returns `None` if they are malformed.
+fn decode_naming(rest: &mut Input<'_>, info: &mut VolumeInfo) -> Option<()> {
+    let number = |value: &[u8]| value.try_into().ok().map(u64::from_le_bytes);
+    if let Some(value) = take_field(rest, TAG_NAME_ID) {
+        info.name_id = VolumeId(number(value)?);
+    }
+    if let Some(value) = take_field(rest, TAG_WANTED) {
+        let (id, name) = value.split_at_checked(size_of::<u64>())?;
+        let name = str::from_utf8(name).ok().filter(|name| name.len() <= VOLUME_NAME_BYTES_MAX)?;
+        info.wanted = Some((name.into(), VolumeId(number(id)?)));
+    }
+    if let Some(value) = take_field(rest, TAG_KEPT) {
+        info.kept_until_ms = number(value)?;
+    }
+    Some(())
 }
 
 /// Reads the fields about the volume's branch into `info`. Returns `None` if they are malformed.
@@ -277,6 +317,7 @@ pub(crate) fn decode_volume(id: VolumeId, body: &[u8]) -> Option<VolumeInfo> {
     if let Some(limits) = take_field(&mut rest, TAG_LIMITS) {
         info.limits = VolumeLimits::from_bytes(limits)?;
     }
+    decode_naming(&mut rest, &mut info)?;
     rest.0.is_empty().then_some(info)
 }
 

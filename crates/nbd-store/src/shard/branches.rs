@@ -181,13 +181,13 @@ impl Metadata {
     }
 
     /// The other volumes that need `snapshot`, for themselves or for their snapshots. Omits the
-    /// clones of these volumes.
+    /// clones of these volumes. A deleted one does not count, because a hidden snapshot serves it.
     pub(super) fn clones_of(&self, snapshot: &SnapshotInfo) -> BTreeSet<VolumeId> {
         let (mut clones, mut left) =
             (BTreeSet::new(), Vec::from_iter(self.dependants(snapshot.id)));
         while let Some(id) = left.pop() {
             let volume = self.parent(Some(id)).map_or(id, |dependant| dependant.volume);
-            if volume != snapshot.volume && self.volumes.get(volume).is_some() {
+            if volume != snapshot.volume && self.live_volume(volume).is_some() {
                 clones.insert(volume);
             } else {
                 left.extend(self.dependants(id));
@@ -280,7 +280,8 @@ impl ShardReader {
             let parent = metadata.parent(volume.parent).filter(|_| volume.flatten_next.is_none());
             parent.is_some_and(|parent| parent.is_hidden && metadata.clones_of(parent).is_empty())
         };
-        metadata.volumes.rolled_back().filter(is_last_user).map(|volume| volume.id).collect()
+        let live = metadata.volumes.rolled_back().filter(|volume| !volume.is_deleted());
+        live.filter(is_last_user).map(|volume| volume.id).collect()
     }
 
     /// The volumes whose flatten has begun and not ended, oldest first.

@@ -15,7 +15,7 @@ pub(crate) struct Family {
     /// The name of the oldest volume.
     pub(crate) name: Arc<str>,
     pub(crate) volumes: Vec<VolumeId>,
-    /// The ids of all volumes, snapshots and branches, also of deleted volumes that they name.
+    /// The ids of all volumes, names, snapshots and branches, also of deleted volumes they name.
     pub(crate) ids: Vec<VolumeId>,
 }
 
@@ -44,7 +44,9 @@ impl Metadata {
         for volume in self.volumes.iter() {
             volumes.push((volume.id, Arc::clone(&volume.name)));
             let parent = volume.parent.filter(|_| !is_planted(Fault::FamilySplit));
-            links.extend(parent.into_iter().chain([volume.branch]).map(|id| (volume.id, id)));
+            let wanted = volume.wanted.as_ref().map(|(_, name_id)| *name_id);
+            let others = parent.into_iter().chain(wanted).chain([volume.branch, volume.name_id]);
+            links.extend(others.map(|id| (volume.id, id)));
         }
         for snapshot in self.snapshots.records().map(|record| &record.info) {
             let others = snapshot.parent.into_iter().chain([snapshot.volume, snapshot.branch]);

@@ -22,6 +22,8 @@ pub enum VolumeOrder {
     Created,
     /// By modification time.
     Modified,
+    /// By the bytes in the data file, as of the last checkpoint.
+    Allocated,
 }
 
 /// A cursor in a listing. Stays valid if its volume is deleted.
@@ -38,6 +40,10 @@ pub struct ListPosition {
 pub struct ListQuery {
     /// Selects the names that start with this prefix.
     pub prefix: String,
+    /// Selects the names that contain this text, whatever the case of its ASCII letters.
+    pub contains: String,
+    /// Selects the deleted volumes that are kept. Their names repeat, so do not sort by name.
+    pub deleted: bool,
     /// Selects the volumes that have all these labels with these values.
     pub labels: Labels,
     /// The sort key.
@@ -50,23 +56,13 @@ pub struct ListQuery {
     pub limit: usize,
 }
 
-impl VolumeOrder {
-    /// The primary sort key of `volume`. The name is the secondary key.
-    #[must_use]
-    pub const fn value(self, volume: &VolumeInfo) -> u64 {
-        match self {
-            Self::Name => 0,
-            Self::Size => volume.size,
-            Self::Created => volume.created_ms,
-            Self::Modified => volume.modified_ms,
-        }
-    }
-}
-
 impl ListQuery {
     fn matches(&self, volume: &VolumeInfo) -> bool {
+        let (name, text) = (volume.name.as_bytes(), self.contains.as_bytes());
         !volume.needs_redirect
+            && volume.is_deleted() == self.deleted
             && volume.name.starts_with(&self.prefix)
+            && (text.is_empty() || name.windows(text.len()).any(|it| it.eq_ignore_ascii_case(text)))
             && self.labels.iter().all(|(name, value)| volume.labels.get(name) == Some(value))
     }
 }
@@ -110,6 +106,18 @@ impl ShardReader {
                 let after = query.after.as_ref().map(|at| (at.value, at.name.as_str().into()));
                 self.list_by_value(query, after, |key| key)
             }
+        }
+    }
+
+    /// The primary sort key of `volume`. The name is the secondary key.
+    #[must_use]
+    pub fn sort_value(&self, order: VolumeOrder, volume: &VolumeInfo) -> u64 {
+        match order {
+            VolumeOrder::Name => 0,
+            VolumeOrder::Size => volume.size,
+            VolumeOrder::Created => volume.created_ms,
+            VolumeOrder::Modified => volume.modified_ms,
+            VolumeOrder::Allocated => self.checkpointed_bytes(volume.branch),
         }
     }
 
@@ -185,7 +193,7 @@ impl ShardReader {
                     if !query.matches(volume) {
                         continue;
                     }
-                    let key = key((query.order.value(volume), Arc::clone(&volume.name)));
+                    let key = key((self.sort_value(query.order, volume), Arc::clone(&volume.name)));
                     let is_after_cursor = after.as_ref().is_none_or(|after| key > *after);
                     let is_full = first.len() == query.limit;
                     let is_last = first.last_key_value().is_some_and(|(last, _)| key > *last);

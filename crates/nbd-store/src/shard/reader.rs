@@ -85,10 +85,10 @@ impl ShardReader {
         state.replica.map(|replica| state.metadata.members.formation(replica))
     }
 
-    /// The volume with this id.
+    /// The volume with this id, unless it was deleted.
     #[must_use]
     pub fn volume(&self, id: VolumeId) -> Option<VolumeInfo> {
-        self.shard.state.read().metadata.volumes.get(id).cloned()
+        self.shard.state.read().metadata.live_volume(id).cloned()
     }
 
     /// The volume with this name. Like the lists of volumes, this hides pending clones.
@@ -116,7 +116,8 @@ impl ShardReader {
     pub fn volumes_after(&self, after: VolumeId, limit: usize) -> (Vec<VolumeInfo>, bool) {
         let state = self.shard.state.read();
         let volumes = state.metadata.volumes.created_after(after);
-        let found: Vec<_> = volumes.filter(|it| !it.needs_redirect).take(limit).cloned().collect();
+        let visible = volumes.filter(|it| !it.needs_redirect && !it.is_deleted());
+        let found: Vec<_> = visible.take(limit).cloned().collect();
         let more = found.len() == limit;
         (found, more)
     }
@@ -143,7 +144,8 @@ impl ShardReader {
     /// The number of volumes.
     #[must_use]
     pub fn volume_count(&self) -> usize {
-        self.shard.state.read().metadata.volumes.len()
+        let volumes = &self.shard.state.read().metadata.volumes;
+        volumes.len() - volumes.deleted().len()
     }
 
     /// The total size of all volumes in bytes, including unallocated ranges.

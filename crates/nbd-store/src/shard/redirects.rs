@@ -5,18 +5,21 @@
 use nbd_model::limits::REDIRECTS_MAX;
 use nbd_model::{LogIndex, NameHolder, Outcome, Redirect, RedirectStep, Rejection, VolumeId};
 
+use super::naming::Consent;
 use super::reader::ShardReader;
 use super::state::{Metadata, ShardState};
 
 impl Metadata {
     fn name_holder(&self, name: &str) -> NameHolder {
+        let wanted = || self.volumes.by_wanted(name)?.wanted.as_ref();
         match self.volumes.by_name(name) {
-            Some(volume) if volume.needs_redirect => NameHolder::Pending(volume.id),
-            Some(volume) => NameHolder::Volume(volume.id),
-            None => self
-                .redirects
-                .get(name)
-                .map_or(NameHolder::Nobody, |to| NameHolder::Redirect(to.volume)),
+            Some(volume) if volume.needs_redirect => NameHolder::Pending(volume.name_id),
+            Some(volume) => NameHolder::Volume(volume.name_id),
+            None => match (wanted(), self.redirects.get(name)) {
+                (Some((_, name_id)), _) => NameHolder::Pending(*name_id),
+                (None, Some(to)) => NameHolder::Redirect(to.volume),
+                (None, None) => NameHolder::Nobody,
+            },
         }
     }
 }
@@ -49,12 +52,16 @@ impl ShardState {
             (RedirectStep::Remove, NameHolder::Redirect(id)) if id == volume => {
                 metadata.redirects.remove(name);
             }
-            (RedirectStep::Confirm, NameHolder::Pending(id)) if id == volume => {
-                metadata.volumes.change(id, |clone| clone.needs_redirect = false);
-            }
-            (RedirectStep::Discard, NameHolder::Pending(id)) if id == volume => {
-                if let rejected @ Outcome::Rejected(_) = self.delete_volume(index, id, true, true) {
-                    return rejected;
+            (RedirectStep::Confirm | RedirectStep::Discard, NameHolder::Pending(id))
+                if id == volume =>
+            {
+                let is_confirmed = step == RedirectStep::Confirm;
+                if let Some(renamed) = metadata.volumes.by_wanted(name).map(|volume| volume.id) {
+                    metadata.end_naming(renamed, is_confirmed);
+                } else if is_confirmed {
+                    metadata.volumes.change(id, |clone| clone.needs_redirect = false);
+                } else if let Err(rejection) = self.delete_volume(index, id, Consent::FULL) {
+                    return Outcome::Rejected(rejection);
                 }
             }
             _ => {}
@@ -82,13 +89,18 @@ impl ShardReader {
         self.shard.state.read().metadata.redirects.after(after).take(limit).collect()
     }
 
-    /// The names of at most `limit` volumes with higher ids than `after`, oldest first. Unlike all
-    /// other lists, this one includes pending clones.
+    /// The present and the pending names of at most `limit` volumes with higher ids than `after`.
+    /// Also returns the `after` of the next page, which is 0 at the end.
     #[must_use]
-    pub fn names_after(&self, after: VolumeId, limit: usize) -> Vec<Redirect> {
-        let state = self.shard.state.read();
-        let volumes = state.metadata.volumes.created_after(after).take(limit);
-        let shard = self.shard.id;
-        volumes.map(|it| Redirect { name: it.name.clone(), volume: it.id, shard }).collect()
+    pub fn names_after(&self, after: VolumeId, limit: usize) -> (Vec<Redirect>, VolumeId) {
+        let (state, shard) = (self.shard.state.read(), self.shard.id);
+        let volumes = Vec::from_iter(state.metadata.volumes.created_after(after).take(limit));
+        let names = volumes.iter().flat_map(|it| {
+            let present = (!it.is_deleted()).then(|| (it.name.clone(), it.name_id));
+            present.into_iter().chain(it.wanted.clone())
+        });
+        let next =
+            volumes.last().filter(|_| volumes.len() == limit).map_or(VolumeId(0), |it| it.id);
+        (names.map(|(name, volume)| Redirect { name, volume, shard }).collect(), next)
     }
 }

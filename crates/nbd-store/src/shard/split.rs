@@ -70,11 +70,12 @@ impl ShardState {
             lineage.finish_split();
         }
         let upper = born.hashes(shard);
-        let strays = metadata.volumes.iter().filter(|it| range.contains(&it.name, roots));
+        let named = metadata.volumes.iter().filter(|it| !it.is_deleted());
+        let strays = named.filter(|it| range.contains(&it.name, roots));
         let strays = strays.filter(|it| upper.contains(&it.name, roots) != ids.contains(it.id));
         let strays = strays.map(|it| {
             let shard = if ids.contains(it.id) { shard } else { parent };
-            Redirect { name: Arc::clone(&it.name), volume: it.id, shard }
+            Redirect { name: Arc::clone(&it.name), volume: it.name_id, shard }
         });
         let redirects: Vec<_> = strays.chain(metadata.redirects.after("")).collect();
         let (given, staying): (Vec<_>, Vec<_>) =
@@ -148,7 +149,7 @@ impl Metadata {
             return Err(Rejection::Busy);
         }
         let mut volumes = self.volumes.iter();
-        if volumes.any(|volume| volume.needs_redirect || volume.flatten_next.is_some()) {
+        if volumes.any(|it| it.needs_redirect || it.wanted.is_some() || it.flatten_next.is_some()) {
             return Err(Rejection::Unsettled);
         }
         Ok(())

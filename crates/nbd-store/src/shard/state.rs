@@ -17,6 +17,7 @@ use nbd_model::{
 use nbd_planted::{Fault, is_planted};
 
 use super::EntryContent;
+use super::naming::Consent;
 use super::pins::Pin;
 use super::split::Outgoing;
 use crate::chunk::database::{DatabaseContents, MetadataError};
@@ -158,6 +159,9 @@ impl ShardState {
                     else {
                         return Outcome::Rejected(Rejection::BadCommand);
                     };
+                    if self.metadata.is_about_deleted(&header) {
+                        return Outcome::Rejected(Rejection::UnknownVolume);
+                    }
                     match self.execute(base, (index, term), command, position) {
                         Outcome::Rejected(_) if self.metadata.has_given_away(&header) => {
                             Outcome::Rejected(Rejection::Moved)
@@ -207,14 +211,14 @@ impl ShardState {
             }
             Command::ResizeVolume(resize) => self.resize_volume(base, index, resize),
             Command::DeleteVolume { volume, force, with_snapshots, when_unused } => {
-                let has_clones = |snapshot| !metadata.clones_of(snapshot).is_empty();
-                if with_snapshots
-                    && !when_unused
-                    && metadata.snapshots.of_volume(volume).any(has_clones)
-                {
-                    return Outcome::Rejected(Rejection::HasClones);
-                }
-                self.delete_volume(index, volume, force, with_snapshots)
+                let consent = Consent { force, with_snapshots, when_unused };
+                self.delete_volume(index, volume, consent).unwrap_or_else(Outcome::Rejected)
+            }
+            Command::GuardedDelete(delete) => {
+                self.guarded_delete(index, &delete).unwrap_or_else(Outcome::Rejected)
+            }
+            Command::NameVolume(naming) => {
+                self.name_volume(&naming).unwrap_or_else(Outcome::Rejected)
             }
             Command::LimitVolume { volume, change, now_ms } => {
                 metadata.limit_volume(volume, change, now_ms)
@@ -355,38 +359,6 @@ impl ShardState {
             .change(id, change)
             .map(Box::new)
             .map_or(Outcome::Rejected(Rejection::UnknownVolume), Outcome::VolumeChanged)
-    }
-
-    /// Deletes a volume. The overlay records one range of holes, whatever the size. The next
-    /// checkpoint frees the slots.
-    pub(super) fn delete_volume(
-        &mut self,
-        index: LogIndex,
-        id: VolumeId,
-        force: bool,
-        with_snapshots: bool,
-    ) -> Outcome {
-        if self.metadata.volumes.get(id).is_none() {
-            return Outcome::Rejected(Rejection::UnknownVolume);
-        }
-        let snapshots: Vec<_> = self.metadata.snapshots.of_volume(id).map(|it| it.id).collect();
-        if !snapshots.is_empty() && !with_snapshots {
-            return Outcome::Rejected(Rejection::HasSnapshots);
-        }
-        let sessions = &self.metadata.sessions;
-        let is_attached = |id: &VolumeId| sessions.of_volume(*id, SessionId::NONE).next().is_some();
-        if !force && snapshots.iter().chain([&id]).any(is_attached) {
-            return Outcome::Rejected(Rejection::Attached);
-        }
-        let mut ended = self.metadata.sessions.remove_of(id);
-        for snapshot in snapshots {
-            ended += self.remove_snapshot(snapshot);
-        }
-        if let Some(old) = self.metadata.volumes.remove(id) {
-            self.retire_branch(&old, index);
-        }
-        let sessions_ended = u32::try_from(ended).expect("sessions are bounded");
-        Outcome::VolumeDeleted { sessions_ended }
     }
 }
 
@@ -603,7 +575,7 @@ impl Metadata {
         if !needs_redirect && !self.may_own_name(shard, name) {
             return Outcome::Rejected(Rejection::Moved);
         }
-        if self.redirects.get(name).is_some() {
+        if self.redirects.get(name).is_some() || self.volumes.by_wanted(name).is_some() {
             return Outcome::Rejected(Rejection::Redirected);
         }
         if key != 0 && self.volumes.has_key(key) {

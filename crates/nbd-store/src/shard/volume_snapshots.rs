@@ -92,7 +92,7 @@ impl ShardState {
             }
             Some(_) => return Err(rejected(Rejection::KeyReused)),
         }
-        let volumes = body.volumes.iter().map(|id| metadata.volumes.get(*id).cloned());
+        let volumes = body.volumes.iter().map(|id| metadata.live_volume(*id).cloned());
         let volumes: Option<Vec<_>> = volumes.collect();
         let volumes = volumes.ok_or_else(|| rejected(Rejection::UnknownVolume))?;
         if let Some(info) = body.volumes.iter().find_map(|id| snapshots.by_name(*id, body.name)) {
@@ -124,7 +124,7 @@ impl ShardState {
     }
 
     /// Removes or hides a snapshot, and ends its sessions. Returns the number of those sessions.
-    pub(super) fn remove_snapshot(&mut self, id: VolumeId) -> usize {
+    fn remove_snapshot(&mut self, id: VolumeId) -> usize {
         self.hide_snapshot(id);
         self.metadata.sessions.remove_of(id)
     }
@@ -137,10 +137,11 @@ impl ShardState {
         self.metadata.snapshots.readable(id).map(|it| (Target::snapshot(it), it.size))
     }
 
-    /// Like [`Self::target`], but without hidden snapshots.
+    /// Like [`Self::target`], but without hidden snapshots, and without what a deleted volume has.
     pub(super) fn visible_target(&self, id: VolumeId) -> Option<(Target, u64)> {
         let is_visible = || self.metadata.snapshots.get(id).is_some();
-        self.target(id).filter(|(target, _)| target.index.is_none() || is_visible())
+        let target = self.target(id).filter(|_| !self.metadata.is_of_deleted(id));
+        target.filter(|(target, _)| target.index.is_none() || is_visible())
     }
 
     /// What the key of a chunk names: a snapshot, or else a branch. A resync stores chunks of
@@ -271,6 +272,11 @@ impl ShardReader {
         let (rows, holes) = (self.shard.base.preserved_counts(), self.shard.base.preserved_holes());
         let slots = |branch| rows.of(branch).saturating_sub(holes.of(branch));
         branches.into_iter().map(slots).sum::<u64>() * CHUNK_BYTES
+    }
+
+    /// The bytes of `branch` in the data file, without those that only snapshots need.
+    pub(super) fn checkpointed_bytes(&self, branch: VolumeId) -> u64 {
+        self.shard.base.counts().of(branch) * CHUNK_BYTES
     }
 
     /// The branch of `volume`, or the id itself if no such volume exists.

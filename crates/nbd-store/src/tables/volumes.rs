@@ -17,11 +17,15 @@ const LAST_COPY_PREFIX: &str = "cinderblock/last-";
 /// The new state of each changed volume, or `None` if the volume was deleted.
 pub(crate) type VolumeChanges = BTreeMap<VolumeId, Option<VolumeInfo>>;
 
-/// The volume table. `by_id` and `by_name` contain the same volumes.
+/// The volume table. A deleted volume that is kept stays in `by_id`, so its chunks stay too.
 #[derive(Debug, Default)]
 pub(crate) struct Volumes {
     by_id: BTreeMap<VolumeId, VolumeInfo>,
     by_name: BTreeMap<Arc<str>, VolumeId>,
+    /// The names for which renames and undeletes wait.
+    by_wanted: BTreeMap<Arc<str>, VolumeId>,
+    /// The deleted volumes, after the time until which they are kept.
+    deleted: BTreeSet<(u64, VolumeId)>,
     /// Only the volumes that were created with an idempotency key.
     by_key: HashMap<u128, VolumeId>,
     /// The volumes whose right to write is held.
@@ -103,11 +107,22 @@ impl Volumes {
         self.get(*self.by_name.get(name)?)
     }
 
+    /// The volume that waits for this name.
+    pub(crate) fn by_wanted(&self, name: &str) -> Option<&VolumeInfo> {
+        self.get(*self.by_wanted.get(name)?)
+    }
+
+    /// The deleted volumes that are kept, in the order in which their time ends.
+    pub(crate) fn deleted(&self) -> impl ExactSizeIterator<Item = &VolumeInfo> {
+        self.deleted.iter().map(|(_, id)| &self.by_id[id])
+    }
+
     /// Whether a volume was created with this key.
     pub(crate) fn has_key(&self, key: u128) -> bool {
         self.by_key.contains_key(&key)
     }
 
+    /// Includes the deleted volumes that are kept.
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
     }
@@ -163,30 +178,32 @@ impl Volumes {
         self.by_name.range::<str, _>(names).filter_map(|(_, id)| self.get(*id))
     }
 
-    /// Adds a checkpointed volume. Returns `false` if its id, name or key is a duplicate.
+    /// Adds a checkpointed volume. Returns `false` if its id, a name or its key is a duplicate.
     #[must_use]
     pub(crate) fn load(&mut self, info: VolumeInfo) -> bool {
+        let name = (!info.is_deleted()).then_some(&info.name);
+        let mut names = name.into_iter().chain(info.wanted.as_ref().map(|(name, _)| name));
         let is_known = self.by_id.contains_key(&info.id)
-            || self.by_name.contains_key(&info.name)
+            || names
+                .any(|name| self.by_name.contains_key(name) || self.by_wanted.contains_key(name))
             || self.has_key(info.key);
         if is_known {
             return false;
         }
-        self.provisioned_bytes += info.size;
-        self.rules += rule_labels(&info.labels).count();
-        self.by_name.insert(Arc::clone(&info.name), info.id);
-        self.at_names += usize::from(info.name.contains('@'));
-        if info.key != 0 {
-            self.by_key.insert(info.key, info.id);
+        if info.is_deleted() {
+            self.deleted.insert((info.kept_until_ms, info.id));
+        } else {
+            self.provisioned_bytes += info.size;
+            self.rules += rule_labels(&info.labels).count();
+            self.by_name.insert(Arc::clone(&info.name), info.id);
+            self.at_names += usize::from(info.name.contains('@'));
+            self.copied.extend(is_copied(&info).then_some(info.id));
+            self.schedules.extend((!info.schedule.is_none()).then_some((info.id, info.schedule)));
         }
-        if info.right.is_held {
-            self.held.insert(info.id);
-        }
-        if !info.schedule.is_none() {
-            self.schedules.insert(info.id, info.schedule);
-        }
+        self.by_wanted.extend(info.wanted.clone().map(|(name, _)| (name, info.id)));
+        self.by_key.extend((info.key != 0).then_some((info.key, info.id)));
+        self.held.extend(info.right.is_held.then_some(info.id));
         self.origins.insert(&info);
-        self.copied.extend(is_copied(&info).then_some(info.id));
         self.by_id.insert(info.id, info);
         true
     }
@@ -197,47 +214,33 @@ impl Volumes {
         assert!(self.load(info), "names, keys and ids of volumes are unique");
     }
 
-    /// Changes a volume and returns its new state. `change` must keep the id, name and key.
+    /// Changes a volume and returns its new state. `change` must keep the id, and take no name or
+    /// key of another volume.
     pub(crate) fn change(
         &mut self,
         id: VolumeId,
         change: impl FnOnce(&mut VolumeInfo),
     ) -> Option<VolumeInfo> {
-        let info = self.by_id.get_mut(&id)?;
-        self.provisioned_bytes -= info.size;
-        self.rules -= rule_labels(&info.labels).count();
-        self.origins.remove(info);
-        self.copied.remove(&id);
-        change(info);
-        self.origins.insert(info);
-        self.copied.extend(is_copied(info).then_some(id));
-        self.provisioned_bytes += info.size;
-        self.rules += rule_labels(&info.labels).count();
-        if info.right.is_held {
-            self.held.insert(id);
-        } else {
-            self.held.remove(&id);
-        }
-        if info.schedule.is_none() {
-            self.schedules.remove(&id);
-        } else {
-            self.schedules.insert(id, info.schedule);
-        }
-        self.changed.insert(id);
-        Some(info.clone())
+        let mut info = self.remove(id)?;
+        change(&mut info);
+        self.insert(info.clone());
+        Some(info)
     }
 
     pub(crate) fn remove(&mut self, id: VolumeId) -> Option<VolumeInfo> {
         let info = self.by_id.remove(&id)?;
-        self.origins.remove(&info);
-        self.copied.remove(&id);
-        self.by_name.remove(&info.name);
-        self.at_names -= usize::from(info.name.contains('@'));
+        if !self.deleted.remove(&(info.kept_until_ms, id)) {
+            self.provisioned_bytes -= info.size;
+            self.rules -= rule_labels(&info.labels).count();
+            self.by_name.remove(&info.name);
+            self.at_names -= usize::from(info.name.contains('@'));
+            self.copied.remove(&id);
+            self.schedules.remove(&id);
+        }
+        info.wanted.as_ref().inspect(|(name, _)| _ = self.by_wanted.remove(name));
         self.by_key.remove(&info.key);
         self.held.remove(&id);
-        self.schedules.remove(&id);
-        self.provisioned_bytes -= info.size;
-        self.rules -= rule_labels(&info.labels).count();
+        self.origins.remove(&info);
         self.changed.insert(id);
         Some(info)
     }

@@ -659,7 +659,9 @@ fn volumes_are_listed_page_by_page() {
                         && labels.iter().all(|(name, value)| volume.labels.get(name) == Some(value))
                 };
                 let mut expected: Vec<_> = all.iter().filter(is_wanted).cloned().collect();
-                expected.sort_by_key(|volume| (order.value(volume), volume.name.clone()));
+                expected.sort_by_key(|volume| {
+                    (node.reader.sort_value(order, volume), volume.name.clone())
+                });
                 if descending {
                     expected.reverse();
                 }
@@ -668,8 +670,8 @@ fn volumes_are_listed_page_by_page() {
                     labels: labels.clone(),
                     order,
                     descending,
-                    after: None,
                     limit: 97,
+                    ..ListQuery::default()
                 };
                 let mut found = Vec::new();
                 loop {
@@ -680,7 +682,8 @@ fn volumes_are_listed_page_by_page() {
                         break;
                     }
                     let last = found.last().unwrap();
-                    let (name, value) = (last.name.to_string(), order.value(last));
+                    let (name, value) =
+                        (last.name.to_string(), node.reader.sort_value(order, last));
                     query.after = Some(ListPosition { name, value });
                 }
                 assert!(found == expected, "{order:?} {descending} {prefix:?}");

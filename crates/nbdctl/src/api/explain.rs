@@ -101,8 +101,9 @@ fn explain_problem(
         }
         (ProblemType::VolumeAttached | ProblemType::SnapshotAttached, _) => {
             let list = Command::new("session list", &[]).option("--volume", name).line(None);
-            let failure =
-                failure.hint(format!("`{list}` shows the clients; --force disconnects them"));
+            // The API names the field that overrides the refusal, unless there is none.
+            let force = if problem.errors.is_empty() { "" } else { "; --force disconnects them" };
+            let failure = failure.hint(format!("`{list}` shows the clients{force}"));
             if problem.kind == ProblemType::SnapshotAttached {
                 return failure;
             }
@@ -138,6 +139,7 @@ fn option(field: &str) -> String {
         ("snapshot_schedule", _) => "--snapshots".to_owned(),
         ("iops_limit", _) => "--iops".to_owned(),
         ("bandwidth_limit", _) => "--bandwidth".to_owned(),
+        ("keep_deleted_seconds", _) => "--keep-deleted, in seconds".to_owned(),
         ("replace_after_seconds", _) => "--replace-after, in seconds".to_owned(),
         (IDEMPOTENCY_KEY, _) => "--key".to_owned(),
         (

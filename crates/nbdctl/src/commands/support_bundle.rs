@@ -17,9 +17,6 @@ use crate::failure::{CONFLICT, FAILED, Failure};
 use crate::human;
 use crate::output::CommandContext;
 
-/// The directory in the archive that holds all files.
-const ROOT: &str = "support-bundle";
-
 pub(crate) const HELP: &str = "\
 The bundle contains no volume data and no tokens. It does contain addresses, and the names, labels
 and descriptions of volumes. It needs no majority: missing.txt in the archive lists what could not
@@ -117,16 +114,5 @@ fn archive(bundle: &Bundle, settings: &Settings, now: Timestamp) -> io::Result<V
     let missing: String = bundle.missing.iter().map(|line| format!("{line}\n")).collect();
     let own = [("about.txt", about.as_str()), ("missing.txt", missing.as_str())];
     let collected = bundle.files.iter().map(|(name, text)| (name.as_str(), text.as_str()));
-    let mut archive = tar::Builder::new(Vec::new());
-    for (name, text) in own.into_iter().chain(collected) {
-        let mut header = tar::Header::new_ustar();
-        header.set_entry_type(tar::EntryType::Regular);
-        header.set_mode(0o600);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(now.as_second().try_into().unwrap_or_default());
-        header.set_size(text.len() as u64);
-        archive.append_data(&mut header, format!("{ROOT}/{name}"), text.as_bytes())?;
-    }
-    archive.into_inner()
+    nbd_control::support_bundle_archive(own.into_iter().chain(collected), now)
 }

@@ -4,6 +4,7 @@
 //! - `create`: creates and clones volumes.
 //! - `grow`: makes growing by `+SIZE` safe to retry.
 //! - `limits`: parses `--iops` and `--bandwidth`.
+//! - `naming`: renames volumes, and undeletes them.
 //! - `offline`: lists the volumes in a data directory.
 //! - `promote`: turns a standby into an ordinary volume.
 //! - `rules`: grants and revokes access.
@@ -14,6 +15,7 @@ mod clones;
 mod create;
 mod grow;
 mod limits;
+mod naming;
 mod offline;
 mod promote;
 pub(super) mod rules;
@@ -61,6 +63,12 @@ enum Command {
         /// List only volumes whose names begin with this text.
         #[arg(long, value_name = "TEXT")]
         prefix: Option<String>,
+        /// List only volumes whose names contain this text, in any case.
+        #[arg(long, value_name = "TEXT", conflicts_with = "data_dir")]
+        contains: Option<String>,
+        /// List the deleted volumes that can be undeleted, the last one first.
+        #[arg(long, conflicts_with_all = ["contains", "Selector", "sort", "reverse", "data_dir"])]
+        deleted: bool,
         #[command(flatten)]
         selector: Selector,
         /// Sort by this property.
@@ -125,6 +133,8 @@ enum Command {
     Clones(clones::Command),
     #[command(flatten)]
     Rules(rules::Command),
+    #[command(flatten)]
+    Naming(naming::Command),
     /// Turn a standby into an ordinary volume. On a terminal, nbdctl asks for confirmation.
     #[command(after_help = promote::HELP)]
     Promote {
@@ -228,7 +238,7 @@ Examples:
 Without --force, a volume with attached clients is not deleted, and the exit code is 3. A device
 that writes also counts as attached without a connection, until the writer timeout ends. A read-only
 device does not. A volume with snapshots needs --with-snapshots. The space of a deleted volume
-becomes free soon after.";
+becomes free soon after, unless `nbdctl cluster set --keep-deleted` keeps the volume.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Sort {
@@ -236,6 +246,8 @@ enum Sort {
     Size,
     Created,
     Modified,
+    #[value(alias = "used")]
+    Allocated,
 }
 
 /// An absolute size, or an amount to add to the current size.
@@ -280,7 +292,10 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     match args.command {
         Command::Create(args) => create::run(context, args),
         Command::Clone(args) => args.run(context, api_flags),
-        Command::List { prefix, selector, sort, reverse, limit, source } => {
+        Command::List { deleted: true, prefix, limit, .. } => {
+            naming::list_deleted(context, prefix.as_deref(), limit)
+        }
+        Command::List { prefix, contains, selector, sort, reverse, limit, source, .. } => {
             let labels = selector.labels();
             if let Some(dir) = &source.data_dir {
                 let store = source.open(dir, api_flags)?;
@@ -290,7 +305,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             let minus = if reverse { "-" } else { "" };
             let sort = sort.to_possible_value().map(|sort| format!("{minus}{}", sort.get_name()));
             let url = Url::new("/volumes").with_some("prefix", prefix).with_some("sort", sort);
-            list(context, &labels::select(url, &labels), limit)
+            list(context, &labels::select(url.with_some("contains", contains), &labels), limit)
         }
         Command::Show { name } | Command::Get { name: Some(name) } => show(context, &name),
         Command::Get { name: None } => list(context, &Url::new("/volumes"), None),
@@ -316,6 +331,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         }
         Command::Clones(command) => clones::run(context, command),
         Command::Rules(command) => rules::run(context, command),
+        Command::Naming(command) => naming::run(context, command),
         Command::Promote { name, yes } => {
             api_flags.refuse_overrides(&[])?;
             promote::run(context, &name, yes)
@@ -370,7 +386,7 @@ fn list_columns() -> Vec<Column> {
 }
 
 fn list_row(out: &Output, listed: &ListedVolume) -> Vec<Cell> {
-    let ListedVolume { volume, allocated, attached, snapshots, parent, health } = listed;
+    let ListedVolume { volume, allocated, attached, snapshots, parent, health, .. } = listed;
     let age = volume.created.map_or_else(Cell::none, |then| human::age(out.now, then).into());
     vec![
         human::name(&volume.name).into(),

@@ -43,6 +43,11 @@ impl<'a> ListPrinter<'a> {
         self.out.flush()
     }
 
+    /// Prints one JSON value on each line, for a list that never ends.
+    pub(crate) fn json_lines(&mut self, items: Vec<String>) -> Result<(), Failure> {
+        self.out.print(&items.into_iter().map(|item| item + "\n").collect::<String>())
+    }
+
     pub(crate) fn end(mut self) -> Result<(), Failure> {
         if self.out.is_json() {
             return self.out.print(if self.is_array_open { "\n]\n" } else { "[]\n" });

@@ -185,9 +185,12 @@ fn created(status: StatusCode, body: Value) -> Response {
 }
 
 pub(crate) fn problem(kind: &str, status: u16, detail: &str) -> String {
-    json!({"type": format!("/problems/{kind}"), "title": "In general", "status": status,
-        "detail": detail})
-    .to_string()
+    let mut problem = json!({"type": format!("/problems/{kind}"), "title": "In general",
+        "status": status, "detail": detail});
+    if kind.ends_with("-attached") {
+        problem["errors"] = json!([{"field": "force", "detail": "true ends the sessions"}]);
+    }
+    problem.to_string()
 }
 
 fn refuse(kind: &str, status: u16, detail: &str) -> Response {

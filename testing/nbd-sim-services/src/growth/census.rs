@@ -201,7 +201,7 @@ impl Census {
                         step.old == *id && (members.voters.contains(&step.new) || is_silent)
                     })
                 };
-                // A voter that has not applied the last change needs a majority of the earlier ones.
+                // A voter without the last change needs a majority of the earlier voters.
                 let others = members.voters.iter().filter(|id| members.nodes[id] != node);
                 let staying = others.filter(|id| !leaves(id) && copy(id).applied >= *voters_since);
                 return staying.count() >= 2 && lost.next().is_none();

@@ -205,7 +205,7 @@ fn target(shard: ShardId) -> v1::ShardTarget {
 
 /// Whether the old shard's replica on a node describes the volume without delay.
 async fn has_volume(node: usize, name: &str) -> anyhow::Result<bool> {
-    let request = v1::GetVolumeRequest { target: Some(target(OLD)), name: name.into() };
+    let request = v1::GetVolumeRequest { target: Some(target(OLD)), name: name.into(), deleted: 0 };
     let mut control = ControlClient::new(channel_to(node)?);
     Ok(control.get_volume(with_timeout(CALL_MAX, request)).await.is_ok())
 }
@@ -213,7 +213,7 @@ async fn has_volume(node: usize, name: &str) -> anyhow::Result<bool> {
 /// Whether the new shard's replica on a node has made the volume larger.
 async fn resize(node: usize, name: &str) -> anyhow::Result<bool> {
     let (mut control, target) = (ControlClient::new(channel_to(node)?), Some(target(NEW)));
-    let request = v1::GetVolumeRequest { target: target.clone(), name: name.into() };
+    let request = v1::GetVolumeRequest { target: target.clone(), name: name.into(), deleted: 0 };
     let found = control.get_volume(with_timeout(CALL_MAX, request)).await.ok();
     let Some(volume) = found.and_then(|reply| reply.into_inner().volume) else { return Ok(false) };
     let (volume, size) = (volume.id, 2 * SIZE);

@@ -7,7 +7,7 @@ use nbd_model::command::CreateSnapshotBody;
 use nbd_model::{Access, Command, LogIndex, Owner, Rollback, SessionId, ShardId, VolumeId};
 
 use super::timeline::{Change, Timeline};
-use super::{Ledger, Model, VolumeChange};
+use super::{Ledger, Model, SPARE_PREFIX, VolumeChange};
 use crate::history::Value;
 
 /// An existing snapshot. Its content is in its timeline.
@@ -100,7 +100,7 @@ impl Model {
         }
     }
 
-    fn is_attached(&self, id: VolumeId) -> bool {
+    pub(super) fn is_attached(&self, id: VolumeId) -> bool {
         self.sessions.values().any(|session| session.volume == id)
     }
 
@@ -122,7 +122,9 @@ impl Model {
         let content = self.copy(source, volume, index);
         self.volumes.insert(volume, (name.to_owned(), content.len() as u64));
         self.generations.insert(volume, self.generation(source) + 1);
-        self.changes.push((index, VolumeChange::Restored { volume, content }));
+        if !name.starts_with(SPARE_PREFIX) {
+            self.changes.push((index, VolumeChange::Restored { volume, content }));
+        }
     }
 
     fn roll_back(&mut self, shard: ShardId, index: LogIndex, rollback: &Rollback<'_>) {

@@ -126,6 +126,7 @@ impl Profile {
             snapshots_max: rng.random_range(2..=6),
             branches: true,
             only_flattens: false,
+            renames: false,
             raises_level: false,
         });
     }

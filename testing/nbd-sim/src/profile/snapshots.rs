@@ -23,6 +23,8 @@ pub struct SnapshotProfile {
     pub branches: bool,
     /// The user only creates, flattens and deletes clones.
     pub only_flattens: bool,
+    /// The user also renames, undeletes and purges clones.
+    pub renames: bool,
     /// The shards begin below the level of snapshots, and are raised after half of the requests.
     pub raises_level: bool,
 }
@@ -36,11 +38,15 @@ impl Profile {
             snapshots_max: rng.random_range(1..=6),
             branches: rng.chance(700_000),
             only_flattens: false,
+            renames: false,
             raises_level: rng.chance(200_000),
         };
         self.snapshots = self.snapshots.or_else(|| rng.chance(SNAPSHOTS_PPM).then_some(drawn));
         if self.snapshots.is_some() && !self.has_direct_writes() && rng.chance(DIRECT_WRITES_PPM) {
             self.large_writes_ppm = rng.random_range(10..=50) * (1_000_000 / self.operations);
+        }
+        if let Some(snapshots) = self.snapshots.as_mut().filter(|it| !it.only_flattens) {
+            snapshots.renames = rng.chance(300_000);
         }
     }
 
@@ -69,6 +75,7 @@ impl Profile {
     #[must_use]
     pub const fn last_level(&self) -> FormatLevel {
         match self.snapshots {
+            Some(SnapshotProfile { renames: true, .. }) => FormatLevel::GROWTH,
             _ if self.has_direct_writes() => FormatLevel::DIRECT_WRITES,
             None => FormatLevel::FIRST,
             Some(_) => FormatLevel::SNAPSHOTS,

@@ -30,12 +30,20 @@ impl World {
             let clone = *clones.choose(&mut self.user.rng)?;
             return self.volumes[clone].is_idle().then(|| self.delete(clone));
         }
+        let (source, name) = (self.draw_source(shard)?, self.user.next_name("clone"));
+        self.create_clone(source, &name);
+        Some(())
+    }
+
+    pub(super) fn draw_source(&mut self, shard: ShardId) -> Option<VolumeId> {
         let mut sources = self.ledger.snapshots(shard);
         sources.extend(self.ledger.volumes(shard).into_keys());
         sources.retain(|id| self.ledger.generation(*id) < GENERATIONS_MAX);
-        let source = *sources.choose(&mut self.user.rng)?;
-        let (name, labels) = (&self.user.next_name("clone"), &Labels::new());
-        let (description, needs_redirect) = ("", false);
+        sources.choose(&mut self.user.rng).copied()
+    }
+
+    pub(super) fn create_clone(&mut self, source: VolumeId, name: &str) {
+        let (description, labels, needs_redirect) = ("", &Labels::new(), false);
         let new = NewClone {
             source,
             source_name: "",
@@ -47,8 +55,7 @@ impl World {
             needs_redirect,
         };
         let command = encode_clone_volume(&new).expect("the request is valid");
-        self.submit(shard, command, "clones created");
-        Some(())
+        self.submit(source.creator(), command, "clones created");
     }
 
     /// Rolls a volume back. With `may_keep`, a new snapshot sometimes keeps the current content.

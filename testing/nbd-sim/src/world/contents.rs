@@ -17,7 +17,12 @@ impl World {
     /// Compares each volume and snapshot that must exist at the replica's applied index.
     pub(super) fn check_contents(&self, n: usize, reader: &ShardReader) -> Result<(), FailureKind> {
         let unreadable = |reason| FailureKind::Unreadable { node: n, reason };
-        let contents = self.ledger.contents(reader.shard(), reader.applied());
+        let mut contents = self.ledger.contents(reader.shard(), reader.applied());
+        // A deleted volume is unreadable, so it is compared only once it is back.
+        contents.retain(|(id, _)| {
+            let volume = reader.volume_snapshot(*id).map_or(*id, |snapshot| snapshot.volume);
+            reader.stored_volume(volume).is_none_or(|volume| !volume.is_deleted())
+        });
         for (id, expected) in &contents {
             let mut bytes = vec![0; expected.len() * to_usize(SECTOR_BYTES)];
             self.read_or_fill_lost(reader, *id, 0, &mut bytes)

@@ -5,6 +5,7 @@
 //! committed command must do.
 
 use bytes::Bytes;
+use nbd_model::command::{GuardedDelete, SeenVolume};
 use nbd_model::{
     Labels, NewSnapshot, ShardId, VolumeId, encode_create_snapshot,
     encode_delete_snapshot_when_unused,
@@ -28,11 +29,13 @@ pub(super) struct User {
     pub(super) rng: StdRng,
     /// Number of names that the user has given.
     names: u32,
+    /// Each state in which the user has seen a spare volume.
+    pub(super) seen: Vec<SeenVolume>,
 }
 
 impl User {
     pub(super) const fn new(rng: StdRng) -> Self {
-        Self { rng, names: 0 }
+        Self { rng, names: 0, seen: Vec::new() }
     }
 
     pub(super) fn next_name(&mut self, prefix: &str) -> String {
@@ -58,6 +61,10 @@ impl World {
             if self.workload.left <= self.profile.operations / 2 {
                 self.raise_level(shard);
             }
+            return;
+        }
+        if profile.renames && self.user.rng.random() {
+            self.change_spare(shard);
             return;
         }
         let is_full = self.ledger.snapshots(shard).len() >= profile.snapshots_max;
@@ -96,11 +103,15 @@ impl World {
         if self.user.rng.chance(850_000) {
             volumes = vec![one];
         }
-        let (name, labels) = (&self.user.next_name("snapshot"), &Labels::new());
-        let new = NewSnapshot { volumes: &volumes, name, labels, key: None, now_ms: 1 };
-        let command = encode_create_snapshot(&new).expect("the request is valid");
-        self.submit(shard, command, "snapshots taken");
+        self.snapshot_volumes(&volumes);
         Some(())
+    }
+
+    pub(super) fn snapshot_volumes(&mut self, volumes: &[VolumeId]) {
+        let (name, labels) = (&self.user.next_name("snapshot"), &Labels::new());
+        let new = NewSnapshot { volumes, name, labels, key: None, now_ms: 1 };
+        let command = encode_create_snapshot(&new).expect("the request is valid");
+        self.submit(volumes[0].creator(), command, "snapshots taken");
     }
 
     fn delete_snapshot(&mut self, shard: ShardId) -> Option<()> {
@@ -120,7 +131,11 @@ impl World {
             let command = self.deletion_of(id);
             self.submit(shard, command, "final deletions");
         }
-        !volumes.is_empty()
+        let kept = self.kept(shard);
+        for SeenVolume { id, name_id, .. } in &kept {
+            self.submit(shard, GuardedDelete::purge(*id, *name_id).encode(), "final deletions");
+        }
+        !volumes.is_empty() || !kept.is_empty()
     }
 
     /// Checks that a replica has exactly the committed snapshots.

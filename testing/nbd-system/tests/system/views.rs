@@ -2,7 +2,9 @@
 
 mod balancers;
 mod copies;
+mod events;
 mod health;
+mod undo;
 mod volumes;
 
 use nbd_testkit::{Cluster, ServerProcess, nbdctl};

@@ -3,21 +3,26 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Json};
-use nbd_api::{IDEMPOTENCY_KEY, ProblemType, Snapshot, VolumeDetails};
-use nbd_console::{Action, FormPage, FormValues, Frame};
-use nbd_service::{ByteSize, HumanDuration};
-use serde_json::{Map, Value};
+use nbd_api::{ProblemType, Snapshot, VolumeDetails};
+use nbd_console::{Action, Bulk, FormPage, FormValues, Frame, PAGE_ROWS};
+use nbd_rpc::v1;
+use serde_json::Map;
 
-use super::{Submitted, fields, html, params, survey, with_health};
+use super::bodies::{
+    audited, fill_fields, key_header, new_limits, new_settings, new_snapshot, new_volume, object,
+    volume_changes, with_size,
+};
+use super::{Submitted, fields, html, keep_deleted_seconds, params, survey, with_health};
 use crate::http::guard::AuditBody;
-use crate::http::input::{self, Body, Fields, OptionalBody, Params, Segments};
+use crate::http::input::{self, Body, OptionalBody, Params, Segments};
 use crate::http::problem::{AuditOutcome, ErrorResponse, status_and_title};
 use crate::http::scope::Scope;
-use crate::http::{Api, nodes, operations, placement, sessions, shards, snapshots, volumes};
-use crate::overview::{members, node_of};
+use crate::http::{
+    Api, clones, naming, nodes, operations, placement, sessions, shards, snapshots, volumes,
+};
+use crate::overview::{leader, members, node_of};
 
 /// Shows a form. The query can fill its fields, which the script uses to update the command.
 pub(super) async fn form(
@@ -31,13 +36,17 @@ pub(super) async fn form(
     }
     let action = action(&frame, &query)?;
     let mut values = FormValues { key: new_key(), ..FormValues::parse(|name| query.one(name)) };
-    if action == Action::CreateVolume && values.name.is_empty() {
+    if matches!(action, Action::CreateVolume | Action::CloneVolume { .. }) && values.name.is_empty()
+    {
         values.name = api.prefix();
     }
     let mut page = blank_page(&api, frame, action, values);
     add_facts(&api, &mut page).await?;
-    if query.one("iops_limit").is_none() {
-        fill_limits(&mut page);
+    // The script sends all fields of the form, and a link sends none of these.
+    let is_edited = ["iops_limit", "old_labels", "node"].iter().any(|it| query.one(it).is_some())
+        || (query.one("name").is_some() && query.one("volume").is_some());
+    if !is_edited {
+        fill_fields(&mut page);
     }
     Ok(html(&page))
 }
@@ -81,8 +90,14 @@ fn new_key() -> String {
 
 fn action(frame: &Frame, query: &Params) -> Result<Action, ErrorResponse> {
     let detail = "the address is incomplete: use the buttons of the console";
-    Action::parse(&frame.path, |name| query.one(name))
-        .ok_or_else(|| ErrorResponse::new(ProblemType::Malformed, detail))
+    match Action::parse(&frame.path, |name| query.all(name).collect()) {
+        None => Err(ErrorResponse::new(ProblemType::Malformed, detail)),
+        Some(Action::Bulk { volumes, .. }) if !(1..=PAGE_ROWS).contains(&volumes.len()) => {
+            let detail = format!("select 1 to {PAGE_ROWS} volumes in the list first");
+            Err(ErrorResponse::new(ProblemType::Malformed, detail))
+        }
+        Some(action) => Ok(action),
+    }
 }
 
 fn blank_page(api: &Api, frame: Frame, action: Action, values: FormValues) -> FormPage {
@@ -93,6 +108,7 @@ fn blank_page(api: &Api, frame: Frame, action: Action, values: FormValues) -> Fo
         volume: None,
         snapshot: None,
         default_size: api.cluster.config().volumes().default_size.bytes(),
+        keep_deleted_seconds: keep_deleted_seconds(api).unwrap_or(0),
         nodes: Vec::new(),
         cautions: Vec::new(),
         problem: None,
@@ -114,6 +130,9 @@ async fn add_subject(api: &Scope, page: &mut FormPage) -> Result<(), ErrorRespon
         }
         Action::GrowVolume { name }
         | Action::LimitVolume { name }
+        | Action::EditVolume { name }
+        | Action::RenameVolume { name }
+        | Action::RollBack { volume: name, .. }
         | Action::TakeSnapshot { volume: name } => {
             page.volume = Some(volume(api, name, None).await?)
         }
@@ -123,11 +142,31 @@ async fn add_subject(api: &Scope, page: &mut FormPage) -> Result<(), ErrorRespon
             let status = api.cluster.shard(shard, api.list_deadline()).await?;
             let config = api.cluster.config();
             let candidates = match api.cluster.followed_map() {
-                Some(map) => map.nodes.keys().cloned().collect(),
+                Some(map) => map
+                    .nodes
+                    .iter()
+                    .filter(|(_, node)| !node.is_leaving)
+                    .map(|(name, _)| name.clone())
+                    .collect(),
                 None => config.replicas(shard).to_vec(),
             };
-            let is_free = |node: &String| members(&status).all(|member| node_of(member) != node);
+            let is_free = |node: &String| {
+                members(&status).all(|member| node_of(member) != node)
+                    && !status.cordoned.contains(node)
+            };
             page.nodes = candidates.iter().map(ToString::to_string).filter(is_free).collect();
+        }
+        Action::MoveLeader { shard } => {
+            let shard = input::shard(shard, &api.cluster.shards())?;
+            let status = api.cluster.shard(shard, api.list_deadline()).await?;
+            let voters = members(&status).filter(|member| member.voter && member.active);
+            page.nodes = voters.map(|member| node_of(member).to_owned()).collect();
+            page.nodes.retain(|node| {
+                Some(node) != leader(&status).as_ref() && !status.cordoned.contains(node)
+            });
+        }
+        Action::UndeleteVolume { name, id } | Action::PurgeVolume { name, id } => {
+            check_deleted(api, name, id).await?
         }
         Action::DrainNode { node } => {
             let asked = params(&[("node", node)]);
@@ -142,6 +181,10 @@ async fn add_subject(api: &Scope, page: &mut FormPage) -> Result<(), ErrorRespon
         | Action::SetZone { .. }
         | Action::RemoveNode { .. }
         | Action::SetPlacement
+        | Action::CloneVolume { .. }
+        | Action::FlattenVolume { .. }
+        | Action::KeepDeleted
+        | Action::Bulk { .. }
         | Action::CancelOperation { .. } => {}
     }
     Ok(())
@@ -173,12 +216,70 @@ async fn snapshot(
     ))
 }
 
+/// The name must match the id, because the form shows it to the user.
+async fn check_deleted(api: &Scope, name: &str, id: &str) -> Result<(), ErrorResponse> {
+    let (_, volume) = naming::deleted(api, id, api.deadline()).await?;
+    let detail = "the address names another volume: use the buttons of the console";
+    (volume.name == name).then_some(()).ok_or_else(|| ErrorResponse::not_found(detail))
+}
+
+/// Deletes a volume, unless a newer one has its name.
+async fn delete(
+    api: &Scope,
+    name: &str,
+    id: &str,
+    values: &FormValues,
+) -> Result<(), ErrorResponse> {
+    let deadline = api.deadline();
+    let (shard, volume) = naming::named(api, name, deadline).await?;
+    if volumes::id_text(volume.id) != id {
+        return Err(replaced());
+    }
+    let FormValues { force, with_snapshots, when_unused, .. } = *values;
+    let request =
+        v1::DeleteVolumeRequest { force, with_snapshots, when_unused, ..Default::default() };
+    naming::delete_found(api, shard, &volume, request, deadline).await
+}
+
+/// Changes the volumes in turn, up to the first failure. The form can then be sent again.
+async fn run_bulk(
+    api: &Scope,
+    change: Bulk,
+    selected: &[(String, String)],
+    values: &FormValues,
+) -> Result<(), ErrorResponse> {
+    for (done, (id, name)) in selected.iter().enumerate() {
+        let (scope, volume, none) = (api.clone(), Segments(name.clone()), params(&[]));
+        let result = match change {
+            Bulk::Snapshot => {
+                let key = key_header(&FormValues {
+                    key: format!("{}-{id}", values.key),
+                    ..values.clone()
+                });
+                snapshots::create(scope, volume, none, key, new_snapshot(values)).await.map(drop)
+            }
+            Bulk::Label => {
+                volumes::update(scope, volume, none, volume_changes(values, None)).await.map(drop)
+            }
+            Bulk::Delete => delete(api, name, id, values)
+                .await
+                .or_else(|it| if it.is_not_found() { Ok(()) } else { Err(it) }),
+        };
+        let place =
+            || format!("done for {done} of {} volumes, but not for {name:?}", selected.len());
+        result.map_err(|error| error.after(&place()))?;
+    }
+    Ok(())
+}
+
 fn replaced() -> ErrorResponse {
     ErrorResponse::not_found("the volume was deleted, and another volume has its name now")
 }
 
 async fn run(api: &Scope, action: Action, values: &FormValues) -> Result<(), ErrorResponse> {
-    let (scope, state, none) = (api.clone(), State(Arc::clone(api)), params(&[]));
+    let (scope, none) = (api.clone(), params(&[]));
+    let new_name = || object([("name", values.name.clone().into())]);
+    let node = || object([("node", values.node.clone().into())]);
     match action {
         Action::CreateVolume => {
             volumes::create(scope, none, key_header(values), new_volume(values)).await.map(drop)
@@ -202,166 +303,64 @@ async fn run(api: &Scope, action: Action, values: &FormValues) -> Result<(), Err
         Action::LimitVolume { name } => {
             volumes::update(scope, Segments(name), none, new_limits(values)).await.map(drop)
         }
-        Action::DeleteVolume { name, id } => {
-            let deadline = api.deadline();
-            let (shard, volume) = volumes::id_of(api, &name, deadline).await?;
-            if volumes::id_text(volume) != id {
-                return Err(replaced());
-            }
-            let (force, with_snapshots) = (values.force, values.with_snapshots);
-            let request = nbd_rpc::v1::DeleteVolumeRequest {
-                volume,
-                force,
-                with_snapshots,
-                when_unused: values.when_unused,
-                ..Default::default()
-            };
-            volumes::delete_by_id(api, shard, &name, request, deadline).await
+        Action::DeleteVolume { name, id } => delete(api, &name, &id, values).await,
+        Action::CloneVolume { source } => {
+            let body =
+                Body(object([("name", values.name.clone().into()), ("source", source.into())]));
+            volumes::create(scope, none, key_header(values), body).await.map(drop)
+        }
+        Action::RollBack { volume, snapshot } => {
+            let body =
+                Body(object([("snapshot", snapshot.into()), ("force", values.force.into())]));
+            clones::rollback(scope, Segments(volume), none, key_header(values), body)
+                .await
+                .map(drop)
+        }
+        Action::FlattenVolume { name } => {
+            clones::flatten(scope, Segments(name), none).await.map(drop)
+        }
+        Action::EditVolume { name } => {
+            let body = volume_changes(values, Some(&volume(api, &name, None).await?.volume));
+            volumes::update(scope, Segments(name), none, body).await.map(drop)
+        }
+        Action::RenameVolume { name } => {
+            naming::rename(scope, Segments(name), none, Body(new_name())).await.map(drop)
+        }
+        Action::UndeleteVolume { name, id } => {
+            check_deleted(api, &name, &id).await?;
+            naming::undelete(scope, Segments(id), none, OptionalBody(new_name())).await.map(drop)
+        }
+        Action::PurgeVolume { name, id } => {
+            check_deleted(api, &name, &id).await?;
+            naming::purge(scope, Segments(id), none).await.map(drop)
+        }
+        Action::Bulk { change, volumes } => run_bulk(api, change, &volumes, values).await,
+        Action::MoveLeader { shard } => {
+            shards::transfer(scope, Segments(shard), none, OptionalBody(node())).await.map(drop)
         }
         Action::EndSession { id, shard } => {
             sessions::end(scope, Segments(id), params(&[("shard", &shard)])).await.map(drop)
         }
         Action::ReplaceReplica { shard, replica } => {
-            let node = ("node".to_owned(), values.node.clone().into());
-            let body = Body(Fields::new(Map::from_iter([node])));
-            shards::replace_member(state, Segments((shard, replica)), none, body).await.map(drop)
+            shards::replace_member(scope, Segments((shard, replica)), none, Body(node()))
+                .await
+                .map(drop)
         }
-        Action::SplitShard { shard } => shards::split(state, Segments(shard), none).await.map(drop),
-        Action::DrainNode { node } => nodes::drain(state, Segments(node), none).await.map(drop),
+        Action::SplitShard { shard } => shards::split(scope, Segments(shard), none).await.map(drop),
+        Action::DrainNode { node } => nodes::drain(scope, Segments(node), none).await.map(drop),
         Action::UncordonNode { node } => nodes::clear_cordon(api, &node).await,
         Action::SetZone { node } => {
-            let zone = ("zone".to_owned(), values.zone.clone().into());
-            let body = Body(Fields::new(Map::from_iter([zone])));
-            placement::update_node(state, Segments(node), none, body).await.map(drop)
+            let body = Body(object([("zone", values.zone.clone().into())]));
+            placement::update_node(scope, Segments(node), none, body).await.map(drop)
         }
         Action::RemoveNode { node } => {
             placement::remove_node(scope, Segments(node), none).await.map(drop)
         }
-        Action::SetPlacement => {
-            placement::update_cluster(state, none, new_settings(values)?).await.map(drop)
+        Action::SetPlacement | Action::KeepDeleted => {
+            placement::update_cluster(scope, none, new_settings(values)?).await.map(drop)
         }
         Action::CancelOperation { id } => {
             operations::cancel(scope, Segments(id), none).await.map(drop)
         }
     }
-}
-
-fn key_header(values: &FormValues) -> HeaderMap {
-    let mut headers = HeaderMap::new();
-    if let Some(key) = values.key.parse().ok().filter(|_| !values.key.is_empty()) {
-        headers.insert(IDEMPOTENCY_KEY, key);
-    }
-    headers
-}
-
-fn new_volume(values: &FormValues) -> Body {
-    let mut object = labelled(values);
-    object.insert("name".to_owned(), values.name.clone().into());
-    object.insert("description".to_owned(), values.description.clone().into());
-    Body(reject_bad_label(with_size(object, "size", &values.size), values))
-}
-
-/// Puts the volume's limits into the fields, so that a change of one limit keeps the other.
-fn fill_limits(page: &mut FormPage) {
-    let Some(VolumeDetails { volume, .. }) = &page.volume else { return };
-    let bandwidth = volume.bandwidth_limit.map(ByteSize::new);
-    page.values.iops_limit = volume.iops_limit.map(|it| it.to_string()).unwrap_or_default();
-    page.values.bandwidth_limit = bandwidth.map(|it| it.to_string()).unwrap_or_default();
-}
-
-fn new_limits(values: &FormValues) -> Body {
-    let [iops, bandwidth] = [&values.iops_limit, &values.bandwidth_limit]
-        .map(|text| if text.is_empty() { "0" } else { text.trim_end_matches("/s") });
-    // The API explains what is wrong with a text that is no number.
-    let iops = iops.parse::<u64>().map_or_else(|_| iops.into(), Value::from);
-    let object = Map::from_iter([("iops_limit".to_owned(), iops)]);
-    Body(with_size(object, "bandwidth_limit", bandwidth))
-}
-
-fn new_snapshot(values: &FormValues) -> OptionalBody {
-    let mut object = labelled(values);
-    if !values.name.is_empty() {
-        object.insert("name".to_owned(), values.name.clone().into());
-    }
-    OptionalBody(reject_bad_label(Fields::new(object), values))
-}
-
-/// People write times with units, and the API takes seconds.
-fn new_settings(values: &FormValues) -> Result<Body, ErrorResponse> {
-    let mut object = Map::new();
-    if !values.placement.is_empty() {
-        object.insert("placement".to_owned(), values.placement.clone().into());
-    }
-    if !values.replace_after.is_empty() {
-        let time = values.replace_after.parse::<HumanDuration>();
-        let time =
-            time.map_err(|it| ErrorResponse::invalid("/replace_after_seconds", it.to_string()))?;
-        object.insert("replace_after_seconds".to_owned(), time.get().as_secs().into());
-    }
-    Ok(Body(Fields::new(object)))
-}
-
-/// An object with the field `labels`.
-fn labelled(values: &FormValues) -> Map<String, Value> {
-    let pairs = values.label_lines().filter_map(|line| line.split_once('='));
-    let labels = pairs.map(|(name, value)| (name.to_owned(), value.into())).collect();
-    Map::from_iter([("labels".to_owned(), Value::Object(labels))])
-}
-
-fn reject_bad_label(mut fields: Fields, values: &FormValues) -> Fields {
-    if let Some(line) = values.label_lines().find(|line| !line.contains('=')) {
-        fields.reject("/labels", format!("{line:?} is not key=value"));
-    }
-    fields
-}
-
-/// Adds the size, unless it is empty. People write sizes with units, and the API takes bytes.
-fn with_size(mut object: Map<String, Value>, field: &str, size: &str) -> Fields {
-    let parsed = (!size.is_empty()).then(|| size.parse::<ByteSize>());
-    if let Some(Ok(size)) = &parsed {
-        object.insert(field.to_owned(), size.bytes().into());
-    }
-    let mut fields = Fields::new(object);
-    if let Some(Err(error)) = parsed {
-        fields.reject(&format!("/{field}"), error.to_string());
-    }
-    fields
-}
-
-/// The values that the user has set, for the audit line.
-fn audited(values: &FormValues) -> Value {
-    let FormValues {
-        name,
-        size,
-        iops_limit,
-        bandwidth_limit,
-        description,
-        labels,
-        node,
-        force,
-        with_snapshots,
-        when_unused,
-        zone,
-        placement,
-        replace_after,
-        key: _,
-    } = values;
-    let texts = [
-        ("name", name),
-        ("size", size),
-        ("iops_limit", iops_limit),
-        ("bandwidth_limit", bandwidth_limit),
-        ("description", description),
-        ("labels", labels),
-        ("node", node),
-        ("zone", zone),
-        ("placement", placement),
-        ("replace_after", replace_after),
-    ];
-    let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
-    let texts = texts.map(|(field, text)| (field, Value::from(text.as_str())));
-    let flags =
-        [("force", force), ("with_snapshots", with_snapshots), ("when_unused", when_unused)];
-    let flags = flags.into_iter().filter(|(_, is_set)| **is_set);
-    texts.chain(flags.map(|(field, _)| (field, Value::Bool(true)))).collect()
 }

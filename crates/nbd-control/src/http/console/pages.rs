@@ -1,15 +1,20 @@
 //! Fetches the content of the pages that show the cluster.
 
+use std::net::SocketAddr;
+
+use axum::http::Uri;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Json};
-use nbd_api::{NodeState, Page, ProblemType, Session, Shard, Snapshot};
+use nbd_api::{BalancerState, NodeState, Page, ProblemType, Session, Shard, Snapshot};
+use nbd_console::history_pages::EVENT_ROWS;
 use nbd_console::pages::{
-    ClientsPage, NodesPage, OperationsPage, ShardsPage, StartPage, VolumePage, VolumeQuery,
-    VolumesPage,
+    ClientsPage, DETAILED_SHARDS_MAX, NodesPage, OperationsPage, ShardsPage, StartPage, VolumePage,
+    VolumeQuery, VolumesPage,
 };
 use nbd_console::{Frame, PAGE_ROWS, link};
 use nbd_model::limits::SNAPSHOTS_PER_VOLUME_MAX;
 
+use super::history_pages::latest_events;
 use super::{html, params, survey, with_health};
 use crate::http;
 use crate::http::input::{Params, Segments};
@@ -18,7 +23,7 @@ use crate::http::scope::Scope;
 use crate::limits::OVERVIEW_DEADLINE;
 use crate::overview::Overview;
 
-type Answer = Result<Response, ErrorResponse>;
+pub(super) type Answer = Result<Response, ErrorResponse>;
 
 /// Never fails, because this page explains outages. Its cost does not depend on the number of
 /// volumes.
@@ -45,12 +50,19 @@ pub(super) async fn volumes(
     Extension(frame): Extension<Frame>,
     given: Params,
 ) -> Answer {
-    let [prefix, label, sort, cursor] =
-        ["prefix", "label", "sort", "cursor"].map(|name| given.one(name).unwrap_or_default());
+    let [prefix, contains, label, sort, cursor] = ["prefix", "contains", "label", "sort", "cursor"]
+        .map(|name| given.one(name).unwrap_or_default());
     let limit = PAGE_ROWS.to_string();
-    let filters = [("prefix", prefix), ("label", label), ("sort", sort), ("cursor", cursor)];
+    let filters = [
+        ("prefix", prefix),
+        ("contains", contains),
+        ("label", label),
+        ("sort", sort),
+        ("cursor", cursor),
+    ];
     let asked = params(&[&filters[..], &[("limit", &limit)]].concat());
-    let (overview, listed) = tokio::join!(survey(&api), http::volumes::list(api.clone(), asked));
+    let (overview, listed) =
+        tokio::join!(survey(&api), http::volume_list::list(api.clone(), asked));
     let frame = with_health(frame, &api, &overview);
     let volumes = match listed {
         Ok(Json(page)) => Ok(page),
@@ -61,8 +73,13 @@ pub(super) async fn volumes(
         Err(failure) => return Err(failure),
     };
     let status = volumes.as_ref().err().map(|problem| status_and_title(problem.kind).0);
-    let [prefix, label, sort, cursor] = [prefix, label, sort, cursor].map(str::to_owned);
-    let page = VolumesPage { frame, query: VolumeQuery { prefix, label, sort, cursor }, volumes };
+    let [prefix, contains, label, sort, cursor] =
+        [prefix, contains, label, sort, cursor].map(str::to_owned);
+    let page = VolumesPage {
+        frame,
+        query: VolumeQuery { prefix, contains, label, sort, cursor },
+        volumes,
+    };
     Ok((status.unwrap_or_default(), html(&page)).into_response())
 }
 
@@ -73,11 +90,13 @@ pub(super) async fn volume(
 ) -> Answer {
     let name = given.one("name").filter(|name| !name.is_empty());
     let name = name.ok_or_else(|| ErrorResponse::malformed("name", "is required"))?;
-    let (overview, details, sessions, activity) = tokio::join!(
+    let own = [("volume", name)];
+    let (overview, details, sessions, activity, events) = tokio::join!(
         survey(&api),
         http::volumes::get(api.clone(), Segments(name.to_owned()), params(&[])),
         sessions(&api, name, ""),
         http::activity::of_volume(&api, name),
+        latest_events(&api, &own, EVENT_ROWS),
     );
     let details = match (details, name.rsplit_once('@')) {
         // Lists of sessions link to the export name, which may name a snapshot.
@@ -89,6 +108,8 @@ pub(super) async fn volume(
     let frame = with_health(frame, &api, &overview);
     let has_snapshots = details.snapshots.count > 0;
     Ok(html(&VolumePage {
+        nbd: nbd_address(&api, &overview, &frame),
+        events,
         frame,
         details,
         sessions: sessions?,
@@ -96,6 +117,22 @@ pub(super) async fn volume(
         shows_all_snapshots: given.one("snapshots") == Some("all"),
         activity: activity.ok(),
     }))
+}
+
+/// Where clients attach: at a load balancer that runs, or else at a node.
+fn nbd_address(api: &Scope, overview: &Overview, frame: &Frame) -> String {
+    let running = overview.balancers().into_iter().filter(|it| it.state == BalancerState::Up);
+    let Some(address) = running.filter_map(|balancer| balancer.address).next() else {
+        let config = api.cluster.config();
+        return config.nodes().first().map(|it| it.addresses.nbd.to_string()).unwrap_or_default();
+    };
+    // A load balancer that listens everywhere usually runs beside the control API.
+    let everywhere = address.parse::<SocketAddr>().ok().filter(|it| it.ip().is_unspecified());
+    let server = frame.server.as_deref().and_then(|url| url.parse::<Uri>().ok());
+    match everywhere.zip(server.as_ref().and_then(Uri::host)) {
+        Some((address, host)) => format!("{host}:{}", address.port()),
+        None => address,
+    }
 }
 
 pub(super) async fn clients(
@@ -116,18 +153,23 @@ pub(super) async fn shards(
     given: Params,
 ) -> Answer {
     let mut overview = survey(&api).await;
+    let frame = with_health(frame, &api, &overview);
+    if let Some(only) = given.shard(&api.cluster.shards())? {
+        overview.shards.retain(|shard, _| *shard == only);
+    }
+    let is_compact = overview.shards.len() > DETAILED_SHARDS_MAX;
     let pages = overview.shards.len().div_ceil(PAGE_ROWS).max(1);
     let page = given.one("page").unwrap_or("0").parse().ok().filter(|page| *page < pages);
     let page: usize = page.ok_or_else(|| ErrorResponse::not_found("there is no such page"))?;
-    let frame = with_health(frame, &api, &overview);
     overview.shards = overview.shards.into_iter().skip(page * PAGE_ROWS).take(PAGE_ROWS).collect();
     let (health, shards) = (overview.health().shards, answering(&overview));
-    Ok(html(&ShardsPage { frame, page, has_more: page + 1 < pages, health, shards }))
+    Ok(html(&ShardsPage { frame, page, has_more: page + 1 < pages, is_compact, health, shards }))
 }
 
 pub(super) async fn nodes(api: Scope, Extension(frame): Extension<Frame>) -> Response {
     let overview = survey(&api).await;
-    let (mut frame, nodes) = (with_health(frame, &api, &overview), http::nodes::page(&overview));
+    let (mut frame, nodes) =
+        (with_health(frame, &api, &overview), http::nodes::page(&api, &overview).await);
     // An operator may stop all cordoned nodes, so they are checked together.
     let cordoned = nodes.items.iter().filter(|it| it.cordoned && it.state == NodeState::Up);
     let stop = overview.check_stop(&cordoned.map(|it| it.node.as_str()).collect());

@@ -6,8 +6,8 @@ use nbd_rpc::v1;
 
 use super::{Overview, warning};
 use crate::limits::FAMILY_PERCENT_MAX;
-use nbd_model::limits::SAFE_VOTERS_MIN;
 use crate::overview::{members, node_of};
+use nbd_model::limits::SAFE_VOTERS_MIN;
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
     let Some(map) = overview.followed_map() else { return Vec::new() };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use metrics::Counter;
 use nbd_front::RunError;
 use nbd_model::{LogIndex, SnapshotInfo, VolumeId};
+use nbd_rpc::v1::Event;
 use nbd_service::workers::run_blocking;
 use nbd_store::ShardReader;
 use tokio::time::Instant;
@@ -13,6 +14,7 @@ use tracing::{info, warn};
 
 use super::{CHECK_INTERVAL, delete_unused, deletion_counter, is_serving, plan};
 use crate::disk::space::shortage::Shortage;
+use crate::jobs::purge::can_free_space;
 use crate::sessions::hosted::HostedShard;
 
 /// Snapshots to list under one lock of the shard.
@@ -41,7 +43,8 @@ impl<'a> Relief<'a> {
         let mut awaited: Option<LogIndex> = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if !is_serving(self.shard) {
+            // Deleted volumes give way first.
+            if !is_serving(self.shard) || can_free_space(group.reader()) {
                 awaited = None;
                 continue;
             }
@@ -75,6 +78,12 @@ impl<'a> Relief<'a> {
             volume = volume.as_deref(), snapshot = %snapshot.name,
             "deleted an automatic snapshot, because the disk of a replica is almost full"
         );
+        let message = format!(
+            "snapshot {} was deleted, because the disk of a replica is almost full",
+            snapshot.name
+        );
+        let event = Event::new("snapshot_deleted", message).warning().of_shard(shard);
+        self.shard.hosting.history.record(event.of_volume(volume.as_deref().unwrap_or_default()));
         Ok(true)
     }
 

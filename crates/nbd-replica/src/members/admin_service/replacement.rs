@@ -41,8 +41,6 @@ enum Needed {
     Present,
 }
 
-
-
 impl AdminService {
     /// Lets a replica on `node` replace `old`, and returns the id of that replica.
     pub(super) async fn replace(
@@ -159,7 +157,9 @@ fn check(
     let hosts: BTreeSet<_> = group.membership.all().filter_map(node_of).collect();
     let (configured, adds_copy) = match needed {
         Needed::Configured(count) => (count, adds_copy),
-        Needed::Present if left < SAFE_VOTERS_MIN && hosts.len() >= SAFE_VOTERS_MIN => (SAFE_VOTERS_MIN, false),
+        Needed::Present if left < SAFE_VOTERS_MIN && hosts.len() >= SAFE_VOTERS_MIN => {
+            (SAFE_VOTERS_MIN, false)
+        }
         Needed::Present => (group.membership.voters().len(), adds_copy),
     };
     if left < configured && !adds_copy {

@@ -208,6 +208,7 @@ impl Node {
 
     fn repairer(&self, addresses: Addresses) -> Repairer {
         Repairer::new(RepairParts {
+            history: crate::history::History::default(),
             replicas: self.replicas.clone(),
             peers: peers(),
             addresses,

@@ -230,6 +230,20 @@ impl Attachments {
         }
         found
     }
+
+    /// Sums the requests of one period. Its counters last until the next period ends.
+    pub(crate) fn of_period(&self, period: u64) -> ShardRecentTotals {
+        let (mut found, registry) = (ShardRecentTotals::default(), self.registry.lock());
+        let present = registry.live.values().flatten().chain(&registry.draining);
+        let present = present.map(|attachment| (&attachment.volume, &attachment.recent));
+        let all = present.chain(&registry.past_recent.volumes);
+        for (volume, counters) in all.filter(|(_, counters)| counters.is_recent(period + 1)) {
+            found.total.add_periods(counters, &(period..=period));
+            found.volumes.entry(*volume).or_default().add_periods(counters, &(period..=period));
+        }
+        found.volumes.retain(|_, totals| totals.count() > 0);
+        found
+    }
 }
 
 /// Keeps an attachment registered until dropped.

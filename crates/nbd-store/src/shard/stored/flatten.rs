@@ -27,7 +27,7 @@ impl StoredShard<'_> {
         volume: VolumeId,
         slots_max: u64,
     ) -> Result<Option<FlattenStep>, ReadError> {
-        let Some(volume) = self.reader.volume(volume) else { return Ok(None) };
+        let Some(volume) = self.reader.stored_volume(volume) else { return Ok(None) };
         volume.flatten_next.map_or(Ok(None), |first| self.plan_step(&volume, first, slots_max))
     }
 
@@ -37,7 +37,7 @@ impl StoredShard<'_> {
     /// # Errors
     /// As [`Self::next_flatten_step`].
     pub fn inherited_bytes(&self, volume: VolumeId) -> Result<u64, ReadError> {
-        let Some(volume) = self.reader.volume(volume) else { return Ok(0) };
+        let Some(volume) = self.reader.stored_volume(volume) else { return Ok(0) };
         let (mut first, mut slots) = (volume.flatten_next.unwrap_or(ChunkIndex(0)), 0);
         while let Some(step) = self.plan_step(&volume, first, STATUS_CHUNKS_MAX)? {
             (first, slots) = (step.end, slots + step.slots);

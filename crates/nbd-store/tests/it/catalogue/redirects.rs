@@ -233,7 +233,8 @@ fn the_redirect_of_a_split_lasts_as_long_as_its_volume() {
 
 #[test]
 fn the_planted_fault_redirect_first_is_found() {
-    assert_eq!(Fault::OF_REDIRECTS, [("redirect-first", Fault::RedirectFirst)]);
+    let faults = Vec::from_iter(Fault::OF_REDIRECTS.iter().map(|(_, fault)| *fault));
+    assert_eq!(faults, [Fault::RedirectFirst, Fault::NameIdReused], "each needs a test");
     plant(Some(Fault::RedirectFirst));
     let failure = stop_at_each_step().unwrap_err();
     assert!(failure.contains("the name leads to None"), "{failure}");
@@ -253,6 +254,76 @@ fn a_leader_restores_a_redirect_that_a_recovery_has_lost() {
 // or arrive late, processes stop, and stores restart.
 #[test]
 fn no_race_gives_a_name_two_volumes() {
+    race(false).unwrap();
+}
+
+#[test]
+fn no_rename_or_undelete_gives_a_name_two_volumes() {
+    race(true).unwrap();
+}
+
+/// Returns a name to its volume while the deleter stops after each number of steps.
+fn return_at_each_step(renames: bool) -> Result<(), String> {
+    let cluster = Cluster::new();
+    Process::new(cluster.create_clone(OTHER, 1)).finish();
+    for steps in 2..7 {
+        let mut parking = Process::new(cluster.park(renames));
+        assert!((0..steps).all(|_| parking.step()));
+        Process::new(cluster.bring_back()).finish();
+        parking.finish();
+        cluster.check_name()?;
+        assert!(cluster.find().is_some());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_name_that_returns_to_its_volume_survives_the_late_removal_of_its_redirect() {
+    for renames in [false, true] {
+        return_at_each_step(renames).unwrap();
+    }
+    plant(Some(Fault::NameIdReused));
+    let failure = return_at_each_step(false).unwrap_err();
+    assert!(failure.contains("the name leads to None"), "{failure}");
+}
+
+// Bug: a client could read on until its front end had learnt of the deletion.
+#[test]
+fn a_deleted_volume_is_unreadable_until_it_returns() {
+    let cluster = Cluster::new();
+    cluster.create_clone_at_home();
+    let id = cluster.find().unwrap();
+    for is_back in [false, true] {
+        match is_back {
+            false => Process::new(cluster.park(false)).finish(),
+            true => Process::new(cluster.bring_back()).finish(),
+        }
+        cluster.restart(HOME, true);
+        assert_eq!(cluster.reader(HOME).resolve(id, 0, 512).is_ok(), is_back);
+    }
+}
+
+#[test]
+fn a_split_between_any_two_steps_of_an_undelete_keeps_the_name_whole() {
+    for steps in 0..8 {
+        let cluster = Cluster::new();
+        Process::new(cluster.create_clone(OTHER, 1)).finish();
+        Process::new(cluster.park(false)).finish();
+        let mut undelete = Process::new(cluster.bring_back());
+        let is_unfinished = (0..steps).all(|_| undelete.step());
+        cluster.split(HOME, NAME);
+        cluster.split(OTHER, "source");
+        while is_unfinished && undelete.step() {
+            cluster.check_name().unwrap();
+        }
+        // The control API repeats a command whose volume has moved.
+        Process::new(cluster.bring_back()).finish();
+        cluster.check_clean_up().unwrap();
+        assert!(cluster.find().is_some(), "after {steps} steps");
+    }
+}
+
+fn race(renames: bool) -> Result<(), String> {
     let (cluster, mut rng) = (Cluster::new(), StdRng::seed_from_u64(7));
     for round in 0..20 {
         cluster.set_loss(0.05);
@@ -261,9 +332,11 @@ fn no_race_gives_a_name_two_volumes() {
             let other = ShardId(rng.random_range(1..3));
             let at = rng.random_range(0..processes.len().max(1));
             match rng.random_range(0..100) {
+                2..5 if renames => processes.push(Process::new(cluster.bring_back())),
                 0..5 => processes
                     .push(Process::new(cluster.create_clone(other, rng.random_range(1..3)))),
                 5 => processes.push(Process::new(cluster.create_volume())),
+                6..9 if renames => processes.push(Process::new(cluster.park(rng.random()))),
                 6..10 => processes.push(Process::new(cluster.delete())),
                 10..13 => processes.push(Process::new(cluster.clean_up(other, rng.random()))),
                 13 => processes.push(Process::new(cluster.clean_up(HOME, true))),
@@ -273,11 +346,14 @@ fn no_race_gives_a_name_two_volumes() {
                 _ if !processes[at].step() => drop(processes.swap_remove(at)),
                 _ => {}
             }
-            cluster.check_name().unwrap();
+            cluster.check_name()?;
         }
+        // A process can hold a reader, which keeps its store open.
+        drop(processes);
         cluster.restart(ShardId(round % 3), rng.random());
         cluster.set_loss(0.0);
-        cluster.check_clean_up().unwrap();
+        cluster.check_clean_up()?;
     }
     assert!(cluster.acknowledged() > 100, "only {} creations", cluster.acknowledged());
+    Ok(())
 }

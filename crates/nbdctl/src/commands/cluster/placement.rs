@@ -22,7 +22,8 @@ pub(super) const SET_HELP: &str = "\
 Examples:
   nbdctl cluster set --placement auto
   nbdctl cluster set --placement paused
-  nbdctl cluster set --replace-after 30m";
+  nbdctl cluster set --replace-after 30m
+  nbdctl cluster set --keep-deleted 24h";
 
 /// Flags of `nbdctl cluster set`.
 #[derive(Debug, clap::Args)]
@@ -35,6 +36,10 @@ pub(super) struct Settings {
     /// How long a node may be silent before other nodes take over its replicas. At first: 10m.
     #[arg(long, value_name = "TIME")]
     replace_after: Option<HumanDuration>,
+
+    /// How long a deleted volume can be undeleted. At first 0s, which makes deletions final.
+    #[arg(long, value_name = "TIME")]
+    keep_deleted: Option<HumanDuration>,
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
@@ -56,16 +61,22 @@ pub(super) fn set(settings: &Settings, api_flags: &ApiFlags) -> Result<(), Failu
         PlacementFlag::Paused => Placement::Paused,
     });
     let replace_after_seconds = settings.replace_after.map(|time| time.get().as_secs());
-    let update = UpdateCluster { placement, replace_after_seconds };
+    let keep_deleted_seconds = settings.keep_deleted.map(|time| time.get().as_secs());
+    let update = UpdateCluster { placement, replace_after_seconds, keep_deleted_seconds };
     let response = context.client.patch(&Url::new("/cluster"), &update)?;
     context.out.print_response(&response, settings_text)
 }
 
 fn settings_text(out: &Output, settings: &ClusterSettings) -> String {
     let replace_after = HumanDuration::new(Duration::from_secs(settings.replace_after_seconds));
+    let keep = Some(Duration::from_secs(settings.keep_deleted_seconds)).filter(|it| !it.is_zero());
     out.details(&[
         ("Placement", vec![settings.placement.as_str().into()]),
         ("Replace after", vec![replace_after.to_string().into()]),
+        (
+            "Keep deleted",
+            Vec::from_iter(keep.map(|time| HumanDuration::new(time).to_string().into())),
+        ),
     ])
 }
 

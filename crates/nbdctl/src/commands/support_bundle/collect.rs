@@ -28,6 +28,7 @@ const DIRECTORY_CHARS_MAX: usize = 56;
 
 const NODES_FILE: &str = "nodes.json";
 const PLAN_FILE: &str = "plan.json";
+const EVENTS_FILE: &str = "events.json";
 
 /// The collected files.
 #[derive(Debug, Default)]
@@ -80,6 +81,7 @@ pub(super) fn collect(settings: &Settings, timeout: Duration) -> Result<Bundle, 
         part("shards.json", Url::new("/shards"), Kind::List),
         part("operations.json", Url::new("/operations"), Kind::List),
         part(PLAN_FILE, Url::new("/cluster/plan"), Kind::Object),
+        part(EVENTS_FILE, Url::new("/events").with("limit", 1000), Kind::Object),
         part("control-metrics.txt", Url::metrics(), Kind::Text),
     ];
     let mut fetched = collector.fetch_all(&parts);
@@ -101,9 +103,11 @@ pub(super) fn collect(settings: &Settings, timeout: Duration) -> Result<Bundle, 
     let mut bundle = Bundle::default();
     for (part, Fetched { files, failure }) in parts.iter().zip(fetched) {
         bundle.files.extend(files);
-        // A cluster without a map has no plan, and an earlier control API lacks the route.
-        let is_absent =
-            |it: &Failure| part.path == PLAN_FILE && matches!(it.code(), CONFLICT | NOT_FOUND);
+        // A cluster without a map has no plan, and an earlier control API lacks the routes.
+        let is_absent = |it: &Failure| {
+            [PLAN_FILE, EVENTS_FILE].contains(&&*part.path)
+                && matches!(it.code(), CONFLICT | NOT_FOUND)
+        };
         let failure = failure.filter(|it| !is_absent(it)).map(Failure::without_notes);
         bundle.missing.extend(failure.map(|failure| format!("{}: {failure}", part.path)));
     }
@@ -223,7 +227,7 @@ fn pretty(value: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ROOT;
+
     use super::*;
 
     #[test]
@@ -238,6 +242,6 @@ mod tests {
         assert_ne!(paths[7], paths[8]);
         let name_bytes_max = tar::Header::new_ustar().as_old().name.len();
         // The number of a duplicate can have seven more digits.
-        assert!(format!("{ROOT}/{}/settings.txt", paths[8]).len() + 7 <= name_bytes_max);
+        assert!(format!("support-bundle/{}/settings.txt", paths[8]).len() + 7 <= name_bytes_max);
     }
 }

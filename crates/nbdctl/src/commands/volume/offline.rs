@@ -34,12 +34,14 @@ pub(super) fn list(
         volume.name.starts_with(query.prefix.as_deref().unwrap_or_default())
             && query.labels.iter().all(|label| volume.labels.get(&label.key) == Some(&label.value))
     });
-    volumes.sort_by(|ListedVolume { volume: a, .. }, ListedVolume { volume: b, .. }| {
+    volumes.sort_by(|first, second| {
+        let (a, b) = (&first.volume, &second.volume);
         let order = match query.sort {
             Sort::Name => a.name.cmp(&b.name),
             Sort::Size => a.size.cmp(&b.size),
             Sort::Created => a.created.cmp(&b.created),
             Sort::Modified => a.modified.cmp(&b.modified),
+            Sort::Allocated => first.allocated.cmp(&second.allocated),
         };
         let order = order.then_with(|| a.name.cmp(&b.name));
         if query.reverse { order.reverse() } else { order }

@@ -26,7 +26,7 @@ const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'sta
 
 const CASES: [Case; 49] = [
     case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
-    case("bad-sector-is-fatal", ("damage", "bad-sector"), 22, "input/output error"),
+    case("bad-sector-is-fatal", ("damage", "bad-sector"), 29, "input/output error"),
     case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
     case("delete-by-map", ("incident", "unconfirmed-removal"), 1, "without a confirmed removal"),
     case("divergence-unnoticed", ("incident", "forked-history"), 1, "must be named"),
@@ -47,7 +47,7 @@ const CASES: [Case; 49] = [
     case("missing-chunk-unrepaired", ("incident", "lost-chunk"), 1, "replicas differ"),
     case("new-address-ignored", ("incident", "moved-node"), 1, "must pass /readyz"),
     case("own-disk-only", ("outage", "small-disk"), 10, "has the members"),
-    case("own-log-only", ("incident", "shared-disk"), 37, "overwrites must continue"),
+    case("own-log-only", ("incident", "shared-disk"), 41, "overwrites must continue"),
     case("panic-ignored", ("incident", "panic"), 1, "must end after a panic"),
     case("partial-block-unrepaired", ("damage", "damaged-range"), 10, "input/output error"),
     case("raise-unprepared", ("upgrade", "downgrade"), 4, "not locked out"),

@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use nbd_planted::{Fault, is_planted};
-use nbd_sim::profile::Profile;
+use nbd_sim::profile::{Profile, SnapshotProfile};
 use nbd_sim::run::{planted_faults, run};
 use nbd_sim::seeds;
 
@@ -59,10 +59,12 @@ const CASES: [(&str, &str, u64); 43] = [
 
 /// Like [`CASES`], for the faults of snapshots and format levels. The other cases take no
 /// snapshots, so that changes of this workload do not move their seeds.
-const SNAPSHOT_CASES: [(&str, &str, u64); 11] = [
+const SNAPSHOT_CASES: [(&str, &str, u64); 13] = [
+    ("deleted-volume-usable", "snapshots", 2),
     ("direct-unprepared", "direct", 1),
     ("early-reclaim", "histories", 11),
     ("flatten-unnoticed", "flattens", 82),
+    ("late-purge-deletes", "snapshots", 5),
     ("layer-left-open", "snapshots", 1),
     ("never-reclaimed", "snapshots", 1),
     ("overlay-changes-missed", "snapshots", 3),
@@ -102,7 +104,9 @@ fn every_planted_fault_is_detected() {
         let draw = |seed| {
             let drawn = Profile::named(profile, seed).expect("the profile exists");
             let large_writes_ppm = if profile == "direct" { drawn.large_writes_ppm } else { 0 };
+            let renames = matches!(plant, Fault::DeletedVolumeUsable | Fault::LatePurgeDeletes);
             let snapshots = drawn.snapshots.filter(|_| takes_snapshots);
+            let snapshots = snapshots.map(|drawn| SnapshotProfile { renames, ..drawn });
             Profile { large_writes_ppm, snapshots, ..drawn }
         };
         let Some((seed, failure)) = first_failure(plant, first, draw) else {

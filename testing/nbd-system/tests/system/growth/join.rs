@@ -45,8 +45,12 @@ fn first_shard() -> Option<v1::ShardAddress> {
 }
 
 fn set_cluster(node: &NodeProcess, placement: v1::Placement, replace_after_ms: u64) -> Code {
-    let request =
-        v1::SetClusterRequest { to: first_shard(), placement: placement.into(), replace_after_ms };
+    let request = v1::SetClusterRequest {
+        to: first_shard(),
+        placement: placement.into(),
+        replace_after_ms,
+        keep_deleted_ms: None,
+    };
     call(node, async |mut it| it.set_cluster(request).await)
         .map_or_else(|it| it.code(), |_| Code::Ok)
 }

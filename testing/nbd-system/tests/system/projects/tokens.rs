@@ -7,18 +7,22 @@ use super::Site;
 use crate::tls::https::flag;
 
 /// Calls each operation as `billing`, with the names and ids of `shop`. Returns the answers.
-fn walk(site: &Site, snapshot: &str, session: &str) -> Vec<String> {
+fn walk(site: &Site, snapshot: &str, session: &str, deleted: &str) -> Vec<String> {
     let (document, mut answers) = (site.control.get("/openapi.json").json(), Vec::new());
     for (route, methods) in document["paths"].as_object().unwrap() {
         let id = match route.split('/').nth(3).unwrap() {
             "snapshots" => snapshot,
             "sessions" => session,
+            "deleted-volumes" => deleted,
             _ => "flatten-shop%2Fdb",
         };
         let path = route.replace("{name}", "shop%2Fdb").replace("{id}", id).replace(['{', '}'], "");
         for (method, operation) in methods.as_object().unwrap() {
             let example = operation.pointer("/requestBody/content/application~1json/example");
-            let body = example.map(Value::to_string).unwrap_or_default();
+            let mut body = example.map(Value::to_string).unwrap_or_default();
+            if route.ends_with("/rename") || route.ends_with("/undelete") {
+                body = r#"{"name": "billing/mine"}"#.to_owned();
+            }
             let answer = site.send("billing", &method.to_uppercase(), &path, &body);
             let expected = match (operation["x-access"].as_str(), operation["operationId"].as_str())
             {
@@ -34,7 +38,9 @@ fn walk(site: &Site, snapshot: &str, session: &str) -> Vec<String> {
             answers.push(answer.body);
         }
     }
-    for path in ["/volumes?prefix=shop/", "/sessions?volume=shop/db@monday"] {
+    for path in
+        ["/volumes?prefix=shop/", "/sessions?volume=shop/db@monday", "/events?volume=shop/db"]
+    {
         answers.push(site.get("billing", path).body);
     }
     for (source, name, code) in [
@@ -54,13 +60,29 @@ fn every_route_hides_the_volumes_of_other_projects() {
     site.run("shop", "snapshot create shop/db monday");
     let [volume, snapshot, session] = ["/volumes", "/snapshots", "/sessions"]
         .map(|list| site.get("shop", list).json()["items"][0]["id"].as_str().unwrap().to_owned());
-    let forbidden = walk(&site, &snapshot, &session);
+    site.run("root", "cluster set --keep-deleted 1h");
+    site.run("shop", "volume create shop/old");
+    site.run("shop", "volume rm shop/old");
+    let deleted = site.get("shop", "/deleted-volumes").json()["items"][0]["id"].clone();
+    let deleted = deleted.as_str().unwrap();
+    wait_until("the event", || site.run("shop", "events").contains("volume_deleted"));
+    let events = site.run("shop", "events");
+    assert!(
+        events.contains("shop/old") && events.contains("ci") && !events.contains("n1"),
+        "{events}"
+    );
+    site.exits("shop", "volume undelete shop/old --as billing/a", 5);
+    let forbidden = walk(&site, &snapshot, &session, deleted);
 
     for (page, status) in [
         ("", 303),
         ("/volumes", 200),
         ("/clients", 200),
         ("/operations", 200),
+        ("/events", 200),
+        ("/volumes/deleted", 200),
+        ("/capacity", 403),
+        ("/history", 403),
         ("/nodes", 403),
         ("/shards", 403),
         ("/nodes/drain?node=n1", 403),
@@ -81,7 +103,8 @@ fn every_route_hides_the_volumes_of_other_projects() {
     client.write(0, b"still attached").unwrap();
     site.run("shop", &format!("session end {session}"));
     site.run("shop", "volume rm shop/db --with-snapshots --yes");
-    assert_eq!(walk(&site, &snapshot, &session), forbidden);
+    site.run("shop", "volume purge shop/old --yes");
+    assert_eq!(walk(&site, &snapshot, &session, deleted), forbidden);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Three real stores, and the processes that create and delete clones in them.
+//! Three real stores, and the processes that create, rename and delete clones in them.
 //!
 //! Each process runs the protocol of the services as a future. It pauses before and after each
 //! call, so a test can interleave processes, and stop one at any step.
@@ -12,12 +12,12 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use nbd_log::io::{CrashStyle, MemoryDisk};
-use nbd_model::command::{SplitOrder, encode_redirect_step};
+use nbd_model::command::{GuardedDelete, NameVolume, SeenVolume, SplitOrder, encode_redirect_step};
 use nbd_model::redirect::protocol::{self, CloneState, Publication, Shards};
 use nbd_model::redirect::{Answer, Side};
 use nbd_model::{
     FormatLevel, Formation, NameHolder, Outcome, Redirect, RedirectStep, Rejection, ShardId,
-    VolumeId, encode_create_volume, encode_delete_volume, name_hash,
+    VolumeId, VolumeInfo, encode_create_volume, name_hash,
 };
 use nbd_store::{NodeStore, RecoveredShard, ShardReader, StoreOptions};
 use rand::rngs::StdRng;
@@ -97,10 +97,12 @@ struct State {
     loss: f64,
     /// The commands of failed calls, which may still reach their log.
     delayed: Vec<(ShardId, Bytes)>,
-    /// The volumes whose creator has reported success.
+    /// The ids of the names whose creator has reported success.
     acknowledged: BTreeSet<VolumeId>,
-    /// The volumes that a user has deleted.
+    /// The ids of the names that a user has given up.
     deleted: BTreeSet<VolumeId>,
+    /// The last volume that a user has renamed, or deleted so that it is kept.
+    parked: Option<VolumeId>,
 }
 
 impl Cluster {
@@ -121,6 +123,7 @@ impl Cluster {
             delayed: Vec::new(),
             acknowledged: BTreeSet::new(),
             deleted: BTreeSet::new(),
+            parked: None,
         };
         Self { state: RefCell::new(state) }
     }
@@ -243,16 +246,20 @@ impl Cluster {
         }
     }
 
-    /// The volume that a client finds under [`NAME`].
+    /// The id of the name that a client finds under [`NAME`].
     pub(super) fn find(&self) -> Option<VolumeId> {
         self.locate().map(|found| found.volume)
     }
 
     fn locate(&self) -> Option<Redirect> {
+        let (shard, volume) = self.locate_volume()?;
+        Some(Redirect { name: volume.name, volume: volume.name_id, shard })
+    }
+
+    fn locate_volume(&self) -> Option<(ShardId, VolumeInfo)> {
         let redirect = self.reader(self.home()).redirect(NAME);
         let shard = redirect.map_or_else(|| self.home(), |to| self.owner(Side::Volume, &to));
-        let volume = self.reader(shard).volume_by_name(NAME)?;
-        Some(Redirect { name: volume.name, volume: volume.id, shard })
+        Some((shard, self.reader(shard).volume_by_name(NAME)?))
     }
 
     /// Creates a clone that needs no redirect.
@@ -269,10 +276,14 @@ impl Cluster {
         if let Outcome::VolumeCreated(clone) | Outcome::VolumeRepeated(clone) =
             self.call_owner(&source, command).await?
         {
-            let redirect = Redirect::new(clone.name, clone.id);
-            if protocol::publish(self, &redirect).await? == Publication::Done {
-                self.state.borrow_mut().acknowledged.insert(clone.id);
-            }
+            self.publish(clone.id).await?;
+        }
+        Ok(())
+    }
+
+    async fn publish(&self, name_id: VolumeId) -> Result<(), NoAnswer> {
+        if protocol::publish(self, &Redirect::new(NAME, name_id)).await? == Publication::Done {
+            self.state.borrow_mut().acknowledged.insert(name_id);
         }
         Ok(())
     }
@@ -281,7 +292,7 @@ impl Cluster {
     pub(super) async fn create_volume(&self) -> Result<(), NoAnswer> {
         match self.call(HOME, encode_create_volume(NAME, 4096, "").unwrap()).await? {
             Outcome::VolumeCreated(volume) | Outcome::VolumeExists(volume) => {
-                self.state.borrow_mut().acknowledged.insert(volume.id);
+                self.state.borrow_mut().acknowledged.insert(volume.name_id);
             }
             other => assert_eq!(other, Outcome::Rejected(Rejection::Redirected)),
         }
@@ -290,12 +301,53 @@ impl Cluster {
 
     /// Deletes the volume named [`NAME`].
     pub(super) async fn delete(&self) -> Result<(), NoAnswer> {
-        let Some(found) = self.locate() else { return Ok(()) };
+        self.give_up_name(|volume| {
+            GuardedDelete { volume, ..GuardedDelete::purge(volume.id, volume.name_id) }.encode()
+        })
+        .await
+    }
+
+    /// Renames the volume named [`NAME`], or deletes it so that it is kept.
+    pub(super) async fn park(&self, renames: bool) -> Result<(), NoAnswer> {
+        self.give_up_name(|volume| {
+            self.state.borrow_mut().parked = Some(volume.id);
+            let (name, purge) =
+                (&volume.id.to_string(), GuardedDelete::purge(volume.id, volume.name_id));
+            match renames {
+                true => {
+                    NameVolume { volume, name, needs_redirect: false, now_ms: 1 }.encode().unwrap()
+                }
+                false => GuardedDelete { volume, keep_until_ms: 1, ..purge }.encode(),
+            }
+        })
+        .await
+    }
+
+    async fn give_up_name(&self, command: impl Fn(SeenVolume) -> Bytes) -> Result<(), NoAnswer> {
+        let Some((found, (_, volume))) = self.locate().zip(self.locate_volume()) else {
+            return Ok(());
+        };
         let deletion = async {
             self.state.borrow_mut().deleted.insert(found.volume);
-            self.call_owner(&found, encode_delete_volume(found.volume, false)).await.map(drop)
+            self.call_owner(&found, command(SeenVolume::from(&volume))).await.map(drop)
         };
         protocol::delete(self, &found, deletion).await
+    }
+
+    /// Gives [`NAME`] back to the volume that was parked last.
+    pub(super) async fn bring_back(&self) -> Result<(), NoAnswer> {
+        let Some(id) = self.state.borrow().parked else { return Ok(()) };
+        let shard = self.owner(Side::Volume, &Redirect::new(NAME, id));
+        let Some(volume) = self.reader(shard).stored_volume(id) else { return Ok(()) };
+        let (volume, needs_redirect) = (SeenVolume::from(&volume), shard != self.home());
+        let command = NameVolume { volume, name: NAME, needs_redirect, now_ms: 1 };
+        if let Outcome::VolumeChanged(volume) = self.call(shard, command.encode().unwrap()).await? {
+            match volume.wanted {
+                Some((_, name_id)) => self.publish(name_id).await?,
+                None => _ = self.state.borrow_mut().acknowledged.insert(volume.name_id),
+            }
+        }
+        Ok(())
     }
 
     /// One round of the leader of `shard`. An impatient leader does not wait for creators.
@@ -323,7 +375,7 @@ impl Cluster {
     /// Checks that a name has one volume, and an acknowledged volume has its name.
     pub(super) fn check_name(&self) -> Result<(), String> {
         let listed = self.readers().into_iter().flat_map(|reader| reader.volumes());
-        let listed: Vec<_> = listed.filter(|it| &*it.name == NAME).map(|it| it.id).collect();
+        let listed: Vec<_> = listed.filter(|it| &*it.name == NAME).map(|it| it.name_id).collect();
         let (found, state) = (self.find(), self.state.borrow());
         if listed != found.as_slice() {
             return Err(format!("the list has {listed:?}, but the name leads to {found:?}"));

@@ -1,9 +1,11 @@
 """Uses the web console as an operator does. console.rs starts the cluster and this script.
 
-Arguments: with-javascript or without-javascript, the server's URL, Chromium, and its driver.
+Arguments: with-javascript, without-javascript or outage, the server's URL, Chromium, and its
+driver. With CINDERBLOCK_SCREENSHOTS set to a directory, each inspected page is saved there.
 """
 
 import os
+import re
 import sys
 import time
 from importlib.resources import files
@@ -21,7 +23,7 @@ for variable in ["http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"]:
     os.environ.pop(variable, None)
 
 MODE, SERVER, CHROMIUM, DRIVER = sys.argv[1:]
-HAS_JAVASCRIPT = MODE == "with-javascript"
+HAS_JAVASCRIPT = MODE != "without-javascript"
 AXE = (files("selenium_axe_python") / "axe-core" / "axe.min.js").read_text(encoding="utf-8")
 DEADLINE_S = 60
 
@@ -104,8 +106,8 @@ def fill(selector: str, text: str) -> None:
     find(selector).send_keys(text)
 
 
-def emulate(width: int, scheme: str) -> None:
-    metrics = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+def emulate(width: int, scheme: str, height: int = 800) -> None:
+    metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
     features = [{"name": "prefers-color-scheme", "value": scheme}]
     browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
@@ -126,6 +128,12 @@ def inspect() -> None:
         assert not findings, f"{where}: {findings}"
         overflow = "const it = document.documentElement; return it.scrollWidth - it.clientWidth"
         assert browser.execute_script(overflow) <= 0, f"{where}: the page scrolls sideways"
+        if directory := os.environ.get("CINDERBLOCK_SCREENSHOTS"):
+            height = browser.execute_script("return document.documentElement.scrollHeight")
+            emulate(width, scheme, height)
+            page = urlsplit(browser.current_url).path.replace("/", "-")
+            browser.save_screenshot(f"{directory}/{MODE}{page}-{width}.png")
+            emulate(width, scheme)
 
 
 def log_in() -> None:
@@ -142,7 +150,7 @@ def create_by_keyboard() -> None:
     follow("Volumes", "Volumes")
     wait_for(".empty", "There are no volumes yet.")
     # The first stop skips the navigation.
-    press(Keys.TAB, Keys.ENTER, Keys.TAB, Keys.ENTER)
+    press(Keys.TAB, Keys.ENTER, Keys.TAB, Keys.TAB, Keys.ENTER)
     wait_for("h1", "Create a volume")
     press(Keys.TAB, Keys.ENTER, Keys.TAB, NAME, Keys.TAB, "huge", Keys.TAB, Keys.TAB, "team=a")
     if HAS_JAVASCRIPT:
@@ -152,7 +160,7 @@ def create_by_keyboard() -> None:
     inspect()
     fill("#size", "8MiB" + Keys.ENTER)
     wait_for("#notice", "The volume was created.")
-    wait_for(".properties", NAME)
+    wait_for("#volume", NAME)
 
 
 def grow() -> None:
@@ -189,15 +197,15 @@ def watch_a_client() -> None:
     if HAS_JAVASCRIPT:
         assert browser.switch_to.active_element == delete, "a refresh keeps the focus"
     inspect()
-    for page in ["Clients", "Shards", "Nodes", "Operations", "Volumes"]:
+    for page in ["Clients", "Shards", "Nodes", "Capacity", "Events", "Operations", "Volumes"]:
         follow(page, page)
         inspect()
 
 
 def search_and_delete() -> None:
-    fill("[name=prefix]", "other" + Keys.ENTER)
+    fill("[name=contains]", "other" + Keys.ENTER)
     wait_for(".empty", "No volume matches.")
-    fill("[name=prefix]", "<b>" + Keys.ENTER)
+    fill("[name=contains]", "it's" + Keys.ENTER)
     wait_for("tbody", "team=a")
     find("tbody th a").click()
     wait_for("h1", "<b>it's</b>")
@@ -210,6 +218,105 @@ def search_and_delete() -> None:
     find("button.danger").click()
     wait_for("#notice", "The volume was deleted.")
     wait_for(".empty", "There are no volumes yet.")
+
+
+def submit(form: str, fields: dict[str, str], notice: str) -> None:
+    browser.get(f"{SERVER}/console/{form}")
+    for field, text in fields.items():
+        if find(f"#{field}").tag_name != "select":
+            find(f"#{field}").clear()
+        find(f"#{field}").send_keys(text)
+    find("#action button").click()
+    wait_for("#notice", notice)
+
+
+def clone_rename_and_undelete() -> None:
+    submit("capacity/keep-deleted", {"keep_deleted_seconds": "1h"}, "The new time applies")
+    submit("volumes/create", {"name": "db"}, "was created")
+    submit("volumes/clone?source=db", {"name": "test"}, "was created")
+    submit("volumes/rename?volume=test", {"name": NAME}, "has its new name")
+    follow("Edit", "Edit volume")
+    fill("#labels", "team=b")
+    find("#action button").click()
+    wait_for("#volume", "team=b")
+    follow("Volumes", "Volumes")
+    for box in browser.find_elements(By.NAME, "selected"):
+        box.click()
+    find("#bulk button:last-child").click()
+    wait_for("#action", "You can undelete for 60 min")
+    inspect()
+    find("button.danger").click()
+    wait_for(".empty", "There are no volumes yet.")
+    follow("Deleted", "Deleted volumes")
+    inspect()
+    follow("Undelete", "Undelete volume")
+    find("#action button").click()
+    wait_for("#notice", "The volume is back.")
+
+
+def shape_of_writes() -> str:
+    """One letter for each step of the last minutes: w with writes, 0 without, - in a gap."""
+    points = browser.execute_script("""
+        const headers = { Authorization: "Bearer secret" };
+        const answer = await fetch("/api/v1/cluster/history", { headers });
+        return (await answer.json()).points.map((it) => it.io?.writes.per_second ?? null);""")
+    return "".join("-" if rate is None else "w" if rate else "0" for rate in points).lstrip("-")
+
+
+def wait_for_shape(pattern: str) -> None:
+    deadline = time.monotonic() + DEADLINE_S
+    while not re.search(pattern, shape := shape_of_writes()):
+        assert time.monotonic() < deadline, f"the history {shape!r} lacks {pattern!r}"
+        time.sleep(1)
+
+
+def tell_of_an_outage() -> None:
+    submit("volumes/create", {"name": "db", "size": "64MiB"}, "was created")
+    ask("load db")
+    ask("add spare")
+    submit("nodes/placement", {"placement": "Auto", "replace_after_seconds": "10s"}, "changed")
+    wait_for_shape("w")
+    browser.get(f"{SERVER}/console")
+    leader = browser.page_source.split('data-label="Leader">')[1].split("<")[0]
+    ask(f"kill {leader}")
+    follow("Events", "Events")
+    wait_for("#events", "The new replica on spare has all data")
+    wait_for("#events", f"A replica on {leader} was removed")
+
+    others = [node for node in ["nbd-1-1", "nbd-1-2", "nbd-1-3", "spare"] if node != leader]
+    # A node saves its records once a second.
+    time.sleep(2)
+    for name in [*others, "control"]:
+        ask(f"kill {name}")
+    # The gap has two steps, because an election alone can leave one step without a leader.
+    time.sleep(21)
+    for name in [*others, "control"]:
+        ask(f"start {name}")
+    browser.get(f"{SERVER}/console")
+    wait_for_shape("w.*--.*w")
+
+    follow("Events", "Events")
+    story = "\n".join(reversed(find("#events").text.splitlines()))
+    chapters = [
+        "Created the volume",
+        f"Node {leader} is down",
+        f"instead of {leader}",
+        f"from {leader} to spare .reason: repair",
+        "The new replica on spare has all data",
+        f"A replica on {leader} was removed",
+        "has started",
+        "leads shard 0",
+    ]
+    assert re.search("(?s:.*)".join(chapters), story, re.IGNORECASE), story
+    inspect()
+    follow("History", "History")
+    writes = find(".chart path.c2").get_attribute("d") or ""
+    assert writes.count("M") > 1, f"the line must break at the outage: {writes}"
+    assert find(".chart path.warn").get_attribute("d"), "the chart must mark the dead node"
+    inspect()
+    for page in ["nodes/show?node=spare", "volumes/show?name=db", "capacity", "nodes", "shards"]:
+        browser.get(f"{SERVER}/console/{page}")
+        inspect()
 
 
 def lose_nodes() -> None:
@@ -233,15 +340,13 @@ def check_log() -> None:
     assert not errors, errors
 
 
-browser = start_browser()
-try:
-    emulate(1280, "light")
-    log_in()
+def do_daily_work() -> None:
     create_by_keyboard()
     grow()
     take_and_delete_snapshots()
     watch_a_client()
     search_and_delete()
+    clone_rename_and_undelete()
     lose_nodes()
     check_log()
     if HAS_JAVASCRIPT:
@@ -252,5 +357,15 @@ try:
         wait_for("h1", "Log in")
         browser.get(f"{SERVER}/console/nodes")
         wait_for("h1", "Log in")
+
+
+browser = start_browser()
+try:
+    emulate(1280, "light")
+    log_in()
+    if MODE == "outage":
+        tell_of_an_outage()
+    else:
+        do_daily_work()
 finally:
     browser.quit()

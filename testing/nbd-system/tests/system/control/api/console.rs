@@ -2,6 +2,8 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
+use std::thread;
+use std::time::Duration;
 
 use nbd_testkit::{Cluster, require_tools, tools};
 
@@ -17,6 +19,8 @@ fn browse(mode: &str) {
     };
     let mut cluster = Cluster::builder().shards(&[&["nbd-1-1", "nbd-1-2", "nbd-1-3"]]).start();
     cluster.wait_until_serving();
+    cluster.wait_for_map();
+    let balancer = cluster.balancer();
     let tokens = cluster.directory().join("tokens");
     std::fs::write(&tokens, "admin:ops:secret\n").unwrap();
     let mut control = cluster.control_with(&[&format!("--token-file={}", tokens.display())]);
@@ -31,12 +35,27 @@ fn browse(mode: &str) {
     let mut script = command.stderr(std::fs::File::create(&errors).unwrap()).spawn().unwrap();
     let mut answers = script.stdin.take().unwrap();
     let mut clients = Vec::new();
+    let mut load = None;
     for line in BufReader::new(script.stdout.take().unwrap()).lines() {
         match line.unwrap().split_once(' ').unwrap() {
             ("write", volume) => {
                 let mut client = cluster.at(0).connect(volume).unwrap();
                 client.write(0, &[7; 4096]).unwrap();
                 clients.push(client);
+            }
+            ("load", volume) => {
+                let mut client = balancer.connect(volume).unwrap();
+                // Ends with the load balancer.
+                load = Some(thread::spawn(move || {
+                    while client.write(rand::random_range(0..2048) << 12, &[7; 4096]).is_ok() {
+                        thread::sleep(Duration::from_millis(5));
+                    }
+                }));
+            }
+            ("add", name) => _ = cluster.add_node(name, &[]),
+            ("start", "control") => control.start(),
+            ("start", name) => {
+                cluster.nodes().iter_mut().find(|node| node.name() == name).unwrap().spawn();
             }
             ("kill", "control") => control.kill_9(),
             ("kill", name) => {
@@ -47,6 +66,8 @@ fn browse(mode: &str) {
         answers.write_all(b"done\n").unwrap();
     }
     let status = script.wait().unwrap();
+    drop(balancer);
+    load.into_iter().for_each(|writer| writer.join().unwrap());
     assert!(status.success(), "{}", std::fs::read_to_string(errors).unwrap());
 }
 
@@ -61,5 +82,10 @@ mod long {
     #[test]
     fn the_console_works_without_javascript() {
         browse("without-javascript");
+    }
+
+    #[test]
+    fn charts_and_events_tell_of_an_outage_after_a_restart_of_everything() {
+        browse("outage");
     }
 }

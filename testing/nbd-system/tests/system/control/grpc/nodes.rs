@@ -109,7 +109,7 @@ fn a_node_reports_its_status() {
     let cluster = cluster();
     for at in 0..3 {
         let caller = Caller::of(cluster.at(at));
-        let request = v1::GetNodeRequest { cluster: "test".to_owned() };
+        let request = v1::GetNodeRequest { cluster: "test".to_owned(), with_space: false };
         let node = caller.once(|mut client| async move { client.get_node(request).await }).unwrap();
         assert_eq!(node.node, cluster.at(at).name());
         assert_eq!(node.version, env!("CARGO_PKG_VERSION"));

@@ -138,7 +138,7 @@ impl Caller {
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<v1::GetVolumeReply, Status> {
-        let request = v1::GetVolumeRequest { target: target(), name: name.to_owned() };
+        let request = v1::GetVolumeRequest { target: target(), name: name.to_owned(), deleted: 0 };
         self.call(|mut client| {
             let request = request.clone();
             async move { client.get_volume(request).await }

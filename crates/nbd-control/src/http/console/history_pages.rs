@@ -1,0 +1,149 @@
+//! Fetches the content of the pages in [`nbd_console::history_pages`].
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::{Extension, Json};
+use nbd_api::{Event, History};
+use nbd_console::history_pages::{
+    CapacityPage, DeletedPage, EVENT_ROWS, EventsPage, HistoryPage, MARKED_KINDS, NodePage,
+};
+use nbd_console::{Frame, PAGE_ROWS};
+
+use super::pages::Answer;
+use super::{html, keep_deleted_seconds, params, survey, with_health};
+use crate::http;
+use crate::http::input::{Params, Segments};
+use crate::http::problem::ErrorResponse;
+use crate::http::scope::Scope;
+use crate::limits::OVERVIEW_DEADLINE;
+
+/// Charts mark at most this many events, the newest ones.
+const MARKS_MAX: usize = 500;
+
+/// The history links to this many nodes. The page of each node links to its history.
+const LINKED_NODES_MAX: usize = 24;
+
+/// The events that accompany a page. The page has a use without them.
+pub(super) async fn latest_events(
+    api: &Scope,
+    filters: &[(&str, &str)],
+    limit: usize,
+) -> Vec<Event> {
+    let limit = limit.to_string();
+    let asked = params(&[filters, &[("limit", &limit)]].concat());
+    http::events::list(api.clone(), asked).await.map(|it| it.0.items).unwrap_or_default()
+}
+
+fn text(given: &Params, name: &str) -> String {
+    given.one(name).unwrap_or_default().to_owned()
+}
+
+pub(super) async fn history(
+    api: Scope,
+    Extension(frame): Extension<Frame>,
+    given: Params,
+) -> Answer {
+    let (node, range) = (text(&given, "node"), text(&given, "range"));
+    let history =
+        http::history::cluster(api.clone(), params(&[("range", &range), ("node", &node)]));
+    let mut filters = Vec::from(MARKED_KINDS.map(|kind| ("kind", kind)));
+    filters.push(("node", &node));
+    let page = charts(&api, frame, history, &filters).await?;
+    Ok(html(&HistoryPage { node, ..page }))
+}
+
+pub(super) async fn volume_history(
+    api: Scope,
+    Extension(frame): Extension<Frame>,
+    given: Params,
+) -> Answer {
+    let (volume, range) = (text(&given, "name"), text(&given, "range"));
+    let history =
+        http::history::volume(api.clone(), Segments(volume.clone()), params(&[("range", &range)]));
+    let page = charts(&api, frame, history, &[("volume", &volume)]).await?;
+    Ok(html(&HistoryPage { volume, ..page }))
+}
+
+/// The page of a history, without the name of its subject. `marked` selects the events.
+async fn charts(
+    api: &Scope,
+    frame: Frame,
+    history: impl Future<Output = Result<Json<History>, ErrorResponse>>,
+    marked: &[(&str, &str)],
+) -> Result<HistoryPage, ErrorResponse> {
+    let activity = http::activity::of_cluster(api, OVERVIEW_DEADLINE);
+    let (overview, history, mut events, activity) =
+        tokio::join!(survey(api), history, latest_events(api, marked, MARKS_MAX), activity);
+    let Json(history) = history?;
+    events.retain(|event| history.points.first().is_some_and(|first| event.time >= first.time));
+    let busiest = activity.into_iter().flat_map(|it| it.busiest).map(|volume| volume.name);
+    Ok(HistoryPage {
+        frame: with_health(frame, api, &overview),
+        node: String::new(),
+        volume: String::new(),
+        history,
+        events,
+        nodes: overview.nodes.into_keys().take(LINKED_NODES_MAX).collect(),
+        // Snapshots have no page of their own.
+        busiest: busiest.filter(|name| !name.contains('@')).collect(),
+    })
+}
+
+pub(super) async fn events(
+    api: Scope,
+    Extension(frame): Extension<Frame>,
+    given: Params,
+) -> Answer {
+    let [volume, node, cursor] = ["volume", "node", "cursor"].map(|name| text(&given, name));
+    let limit = PAGE_ROWS.to_string();
+    let asked =
+        params(&[("volume", &volume), ("node", &node), ("cursor", &cursor), ("limit", &limit)]);
+    let (overview, events) = tokio::join!(survey(&api), http::events::list(api.clone(), asked));
+    let frame = with_health(frame, &api, &overview);
+    Ok(html(&EventsPage { frame, volume, node, cursor, events: events?.0 }))
+}
+
+pub(super) async fn capacity(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
+    let (overview, capacity) =
+        tokio::join!(survey(&api), http::history::capacity(api.clone(), params(&[])));
+    let (frame, keep_deleted_seconds) =
+        (with_health(frame, &api, &overview), keep_deleted_seconds(&api));
+    Ok(html(&CapacityPage { frame, capacity: capacity?.0, keep_deleted_seconds }))
+}
+
+pub(super) async fn deleted(
+    api: Scope,
+    Extension(frame): Extension<Frame>,
+    given: Params,
+) -> Answer {
+    let (cursor, limit) = (text(&given, "cursor"), PAGE_ROWS.to_string());
+    let listed =
+        http::naming::list_deleted(api.clone(), params(&[("cursor", &cursor), ("limit", &limit)]));
+    let (overview, listed) = tokio::join!(survey(&api), listed);
+    let (frame, keep_deleted_seconds) =
+        (with_health(frame, &api, &overview), keep_deleted_seconds(&api).unwrap_or(0));
+    Ok(html(&DeletedPage { frame, cursor, volumes: listed?.0, keep_deleted_seconds }))
+}
+
+pub(super) async fn node(api: Scope, Extension(frame): Extension<Frame>, given: Params) -> Answer {
+    let name = text(&given, "node");
+    let diagnostics =
+        http::nodes::diagnostics(State(Arc::clone(&api)), Segments(name.clone()), params(&[]));
+    let own = [("node", name.as_str())];
+    let (overview, diagnostics, events) =
+        tokio::join!(survey(&api), diagnostics, latest_events(&api, &own, EVENT_ROWS));
+    let node =
+        http::nodes::page(&api, &overview).await.items.into_iter().find(|it| it.node == name);
+    let mut warnings = overview.health().warnings;
+    warnings.retain(|warning| warning.node.iter().chain(&warning.peer).any(|it| *it == name));
+    let processes = http::tls::processes(&overview, None).processes;
+    Ok(html(&NodePage {
+        frame: with_health(frame, &api, &overview),
+        node: node.ok_or_else(|| http::nodes::unknown(&name))?,
+        warnings,
+        diagnostics: diagnostics.ok().map(|Json(diagnostics)| diagnostics),
+        tls: processes.into_iter().find(|it| it.name == name).and_then(|it| it.tls),
+        events,
+    }))
+}

@@ -1,0 +1,132 @@
+//! The handler for `/events`, and how other handlers record their changes.
+
+use axum::Json;
+use nbd_api::{Event, Events, Node, NodeState, Timestamp};
+use nbd_rpc::v1;
+use serde::{Deserialize, Serialize};
+
+use super::input::Params;
+use super::problem::ErrorResponse;
+use super::scope::Scope;
+use super::{Api, shortened};
+use crate::cluster::history::Gathered;
+use crate::paging::cursor;
+
+/// A message quotes at most this much of a name.
+const NAME_CHARS_MAX: usize = 100;
+
+/// The position of the last event on a page.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Cursor {
+    time_us: u64,
+    id: u64,
+}
+
+fn micros(time: Timestamp) -> u64 {
+    u64::try_from(time.as_microsecond()).unwrap_or(0)
+}
+
+fn time_of(event: &v1::Event) -> Timestamp {
+    let micros = i64::try_from(event.time_us).ok();
+    micros.and_then(|it| Timestamp::from_microsecond(it).ok()).unwrap_or(Timestamp::MAX)
+}
+
+fn view(event: v1::Event) -> Event {
+    let time = time_of(&event);
+    let v1::Event { time_us, id, kind, message, is_warning, node, shard, volume, user } = event;
+    let [node, volume, user] = [node, volume, user].map(|it| Some(it).filter(|it| !it.is_empty()));
+    let id = format!("{time_us:016x}{id:016x}");
+    Event { id, time, kind, warning: is_warning, message, node, shard, volume, user }
+}
+
+/// Fails if no node answers. An empty result would wrongly suggest that nothing has happened.
+pub(super) fn require_any_node<T>(gathered: &Gathered<T>) -> Result<(), ErrorResponse> {
+    gathered.has_answer.then_some(()).ok_or_else(|| ErrorResponse::unavailable("no node answers"))
+}
+
+/// How a message about the volume `subject` names the volume `other`. The project of `subject`
+/// reads the message, and must not learn the names of other projects.
+pub(super) fn name_beside(subject: &str, other: &str) -> String {
+    let project = |name: &str| name.split_once('/').map(|(project, _)| project.to_owned());
+    if project(subject).is_some() && project(subject) != project(other) {
+        return "a name outside its project".to_owned();
+    }
+    format!("{:?}", shortened(other, NAME_CHARS_MAX))
+}
+
+impl Scope {
+    /// Records a change that the caller has made. The response does not wait for the nodes.
+    pub(super) fn record(&self, event: v1::Event) {
+        if self.records_events {
+            let (time_us, user) = (micros(Timestamp::now()), self.caller.to_string());
+            let event = v1::Event { time_us, id: rand::random(), user, ..event };
+            let cluster = self.cluster.clone();
+            self.shutdown.spawn(async move { cluster.add_event(event).await });
+        }
+    }
+}
+
+/// List events
+///
+/// Lists what has happened, newest first: failures and repairs, the planner's actions, backups, and
+/// changes with their users. Needs no majority. A project gets only the events of its volumes.
+#[utoipa::path(
+    get, path = "/events", tag = "cluster", operation_id = "listEvents",
+    params(
+        ("since" = Option<Timestamp>, Query, description = "Only events from this time on."),
+        ("volume" = Option<String>, Query, description = "Only events of volumes with this name."),
+        ("node" = Option<String>, Query, description = "Only events about this node."),
+        ("kind" = Option<Vec<String>>, Query, description =
+            "Only events of this kind. Repeat to allow several."),
+        ("limit" = Option<u32>, Query, description = "Maximum events per page.",
+            minimum = 1, maximum = 1000),
+        ("cursor" = Option<String>, Query, description = "`next` of the previous page."),
+    ),
+    responses((status = 200, description = "A page of events.", body = Events))
+)]
+pub(super) async fn list(api: Scope, params: Params) -> Result<Json<Events>, ErrorResponse> {
+    params.only(&["since", "volume", "node", "limit", "cursor"], &["kind"])?;
+    let no_time = |_| ErrorResponse::malformed("since", "must be a time like 2026-01-31T12:00:00Z");
+    let since = params.one("since").map(str::parse::<Timestamp>).transpose().map_err(no_time)?;
+    let (limit, before) = (params.limit()?, params.cursor::<Cursor>()?.unwrap_or_default());
+    let [volume, node] = ["volume", "node"].map(|it| params.one(it).unwrap_or_default().to_owned());
+    let query = v1::ListEventsRequest {
+        cluster: String::new(),
+        since_us: since.map_or(0, micros),
+        before_us: before.time_us,
+        before_id: before.id,
+        volume,
+        volume_prefix: api.prefix(),
+        node,
+        kinds: params.all("kind").map(str::to_owned).collect(),
+        // The further event shows whether there is a next page.
+        limit: limit + 1,
+    };
+    let mut events = api.cluster.events(query).await;
+    require_any_node(&events)?;
+    let has_more = events.items.len() > limit as usize;
+    events.items.truncate(limit as usize);
+    let last = events.items.last().filter(|_| has_more);
+    Ok(Json(Events {
+        next: last.map(|last| cursor(&Cursor { time_us: last.time_us, id: last.id })),
+        items: events.items.into_iter().map(view).collect(),
+        missing_nodes: if api.caller.project.is_some() { Vec::new() } else { events.missing },
+    }))
+}
+
+/// Says since when each of the nodes is down, as far as the events tell.
+pub(super) async fn add_down_times(api: &Api, nodes: &mut [Node]) {
+    if !api.records_events || nodes.iter().all(|node| node.state == NodeState::Up) {
+        return;
+    }
+    let kinds = ["node_down", "node_up", "node_started"].map(str::to_owned).into();
+    let query = v1::ListEventsRequest { kinds, limit: 1000, ..Default::default() };
+    // Waiting for the silent nodes once more would double the time of the response.
+    let silent = nodes.iter().filter(|it| it.state == NodeState::Down).map(|it| it.node.clone());
+    let events = api.cluster.events_without(query, &Vec::from_iter(silent)).await.items;
+    for node in nodes.iter_mut().filter(|node| node.state == NodeState::Down) {
+        let last = events.iter().find(|event| event.node == node.node);
+        node.down_since = last.filter(|event| event.kind == "node_down").map(time_of);
+    }
+}

@@ -1,0 +1,158 @@
+//! Renames volumes, and lists, undeletes and purges deleted ones.
+
+use clap::Subcommand;
+use nbd_api::{DeletedVolume, LAST_BACKUP_LABEL, RenameVolume, UndeleteVolume, Volume};
+use nbd_service::stderr;
+
+use super::url;
+use crate::api::{Client, ListScope, Url};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::human;
+use crate::output::{Cell, Column, CommandContext, Output, check_complete, terminal};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Give a volume without clients another name, at once.
+    #[command(after_help = RENAME_HELP, alias = "mv")]
+    Rename {
+        /// The name of the volume.
+        old: String,
+        /// Its new name.
+        new: String,
+    },
+    /// Bring a deleted volume back, with its snapshots.
+    #[command(after_help = UNDELETE_HELP)]
+    Undelete {
+        #[command(flatten)]
+        deleted: Deleted,
+        /// Give the volume this name, instead of the one that it had.
+        #[arg(long = "as", value_name = "NAME")]
+        new_name: Option<String>,
+    },
+    /// Free a deleted volume now. On a terminal, nbdctl asks for confirmation.
+    #[command(after_help = "Example:\n  nbdctl volume purge vol1")]
+    Purge {
+        #[command(flatten)]
+        deleted: Deleted,
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Deleted {
+    /// The name that the volume had.
+    #[arg(value_name = "DELETED")]
+    former_name: String,
+    /// Chooses among several deleted volumes of this name; see `nbdctl volume list --deleted`.
+    #[arg(long, value_name = "ID")]
+    id: Option<String>,
+}
+
+const RENAME_HELP: &str = "\
+Example:
+  nbdctl volume rename db db-old
+
+No data is copied. The volume keeps its snapshots, clones, settings and access rules. Earlier
+backups keep the old name, and the next backup is a full one. Kubernetes, Docker and mirrors find a
+volume by its name, so do not rename theirs.";
+
+const UNDELETE_HELP: &str = "\
+Examples:
+  nbdctl cluster set --keep-deleted 24h      # once, before any deletion
+  nbdctl volume list --deleted
+  nbdctl volume undelete vol1
+  nbdctl volume undelete vol1 --as vol1-old  # if a new volume has the name";
+
+fn list_url(prefix: Option<&str>) -> Url {
+    Url::new("/deleted-volumes").with_some("prefix", prefix)
+}
+
+impl Deleted {
+    /// The address of the one deleted volume that the arguments mean.
+    fn find(&self, client: &Client) -> Result<Url, Failure> {
+        let (name, mut ids) = (&self.former_name, Vec::new());
+        let missing = client.pages::<DeletedVolume>(
+            &list_url(Some(name)),
+            ListScope::from(None),
+            |page| {
+                let named = page.into_iter().map(|it| it.volume).filter(|it| it.name == *name);
+                ids.extend(
+                    named.map(|it| it.id).filter(|id| self.id.as_ref().is_none_or(|it| it == id)),
+                );
+                Ok(())
+            },
+        )?;
+        // A silent shard may have another volume of this name.
+        if self.id.is_none() || ids.is_empty() {
+            check_complete(&missing)?;
+        }
+        let name = human::name(name);
+        match &ids[..] {
+            [id] => Ok(Url::new("/deleted-volumes").then(id)),
+            [] => Err(Failure::new(NOT_FOUND, format!("no deleted volume {name} is kept")).hint(
+                "see `nbdctl volume list --deleted`, and `nbdctl cluster set --keep-deleted`",
+            )),
+            [last, ..] => Err(Failure::new(
+                CONFLICT,
+                format!("{} deleted volumes had the name {name}", ids.len()),
+            )
+            .hint(format!(
+                "choose one of `nbdctl volume list --deleted`; the last one is --id {}",
+                human::visible(last)
+            ))),
+        }
+    }
+}
+
+pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), Failure> {
+    match command {
+        Command::Rename { old, new } => {
+            let response =
+                context.client.post(&url(&old).then("rename"), &RenameVolume { name: new })?;
+            let (old, volume) = (human::name(&old), response.parse::<Volume>()?);
+            if volume.labels.contains_key(LAST_BACKUP_LABEL) {
+                stderr::print_line(&format!("note: its earlier backups keep the name {old}"));
+            }
+            let text =
+                |_: &Output, it: &Volume| format!("{old} is now {}\n", human::name(&it.name));
+            context.out.print_response(&response, text)
+        }
+        Command::Undelete { deleted, new_name } => {
+            let url = deleted.find(&context.client)?.then("undelete");
+            let response = context.client.post(&url, &UndeleteVolume { name: new_name })?;
+            context.out.print_response(&response, |_, it: &Volume| {
+                format!("{} is back\n", human::name(&it.name))
+            })
+        }
+        Command::Purge { deleted, yes } => {
+            let (url, name) = (deleted.find(&context.client)?, human::name(&deleted.former_name));
+            terminal::confirm(&format!("Free the deleted volume {name} for good?"), yes)?;
+            context.client.delete(&url)?;
+            context.out.print_message(&format!("{name} is gone for good"))
+        }
+    }
+}
+
+pub(super) fn list_deleted(
+    mut context: CommandContext,
+    prefix: Option<&str>,
+    limit: Option<u64>,
+) -> Result<(), Failure> {
+    let mut columns = vec![Column::left("NAME")];
+    columns.extend(["SIZE", "USED", "SNAPSHOTS", "DELETED", "KEPT-FOR"].map(Column::right));
+    columns.push(Column::left("ID"));
+    context.list(&list_url(prefix), limit.into(), columns, |out, deleted: &DeletedVolume| {
+        let DeletedVolume { volume, deleted, kept_until, allocated, snapshots } = deleted;
+        vec![
+            human::name(&volume.name).into(),
+            human::size(volume.size).into(),
+            allocated.map_or_else(Cell::none, |bytes| human::amount(bytes).into()),
+            Cell::number(snapshots.count.into()),
+            format!("{} ago", human::age(out.now, *deleted)).into(),
+            human::age(*kept_until, out.now).into(),
+            human::visible(&volume.id).into(),
+        ]
+    })
+}
