@@ -1,5 +1,6 @@
 """Starts a guest with User Mode Linux or with QEMU."""
 
+import hashlib
 import os
 import platform
 import shutil
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from .host import SetupError, cached
+from .host import SOURCE, SetupError, cached, run
 from .packages import Apt
 
 # An unpacked program uses the C library of the host.
@@ -133,9 +134,24 @@ def uml_network(directory: Path) -> Iterator[None]:
         yield
 
 
+def uml_preload() -> list[str]:
+    """Returns the variables without which User Mode Linux cannot run on this processor."""
+    if "amx_tile" not in Path("/proc/cpuinfo").read_text():
+        return []
+    source = SOURCE / "pad_xstate.c"
+
+    def build(directory: Path) -> None:
+        run("cc", "-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-o", directory / "pad.so", source)
+
+    digest = hashlib.sha256(source.read_bytes()).hexdigest()[:12]
+    # LD_PRELOAD cannot express a path with spaces.
+    return [f"LD_LIBRARY_PATH={cached(f'pad-{digest}', build)}", "LD_PRELOAD=pad.so"]
+
+
 def uml_command(machine: Machine, directory: Path) -> list[str]:
     # The guest's memory is a file in TMPDIR.
-    command = ["env", f"HOME={directory}", "TMPDIR=/dev/shm", f"{directory}/image/linux.uml"]
+    command = ["env", f"HOME={directory}", "TMPDIR=/dev/shm", *uml_preload()]
+    command += [f"{directory}/image/linux.uml"]
     command += [f"mem={machine.memory_mib}M", "root=/dev/ubda", "ro", "rootfstype=ext4"]
     command += [f"ubd0r={directory}/image/root.ext4", f"ubd1r={directory}/job.tar"]
     command += ["init=/knbd/init", "con=null", "con0=fd:0,fd:1", f"uml_dir={directory}", "umid=vm"]
