@@ -53,9 +53,12 @@ impl BalancerProcess {
         page.lines().find_map(value).unwrap_or_else(|| panic!("no {series} in:\n{page}"))
     }
 
-    /// The number of open file descriptors.
-    pub(crate) fn descriptors(&self) -> usize {
-        fs::read_dir(format!("/proc/{}/fd", self.0.pid())).unwrap().count()
+    /// What each open file descriptor refers to, as in `socket:[123]`.
+    pub(crate) fn descriptors(&self) -> Vec<String> {
+        let entries = fs::read_dir(format!("/proc/{}/fd", self.0.pid())).unwrap();
+        // A descriptor can be closed between the listing and the look-up.
+        let targets = entries.filter_map(|entry| fs::read_link(entry.unwrap().path()).ok());
+        targets.map(|target| target.display().to_string()).collect()
     }
 
     /// Sends SIGTERM and waits for the exit.

@@ -218,7 +218,11 @@ fn two_hundred_clients_leak_no_descriptors() {
     let balancer = BalancerProcess::start(&cluster, SPLICE);
     drop(balancer.connect("v"));
     wait_until("all sessions to end", || balancer.get("/sessions").json()["total"] == 0);
+    // Some of these are about to close, such as the socket of the last HTTP request.
     let before = balancer.descriptors();
+    let opened = || -> Vec<String> {
+        balancer.descriptors().into_iter().filter(|target| !before.contains(target)).collect()
+    };
     for round in 0..2_u8 {
         let attach = |first: usize| -> Vec<NbdClient> {
             (first..CLIENTS).step_by(ATTACHING).map(|_| balancer.connect("v")).collect()
@@ -233,14 +237,15 @@ fn two_hundred_clients_leak_no_descriptors() {
         assert_eq!(listed["total"], CLIENTS);
         assert_eq!(balancer.metric("nbd_sessions{shard=\"0\"}"), 200.0);
         // Each client needs two sockets. An idle client holds no pipe.
-        let open = balancer.descriptors();
-        let most = before + 2 * CLIENTS + PIPE_DESCRIPTORS_MAX + 8;
-        assert!((before + 2 * CLIENTS..=most).contains(&open), "{before}, now {open}");
+        let open = opened();
+        let sockets = open.iter().filter(|target| target.starts_with("socket:")).count();
+        assert!(sockets >= 2 * CLIENTS, "{open:?}");
+        assert!(open.len() <= 2 * CLIENTS + PIPE_DESCRIPTORS_MAX + 8, "{open:?}");
         run_concurrent_io(&mut clients, round, false);
         drop(clients);
         wait_until("all sessions to end", || balancer.get("/sessions").json()["total"] == 0);
-        let after = balancer.descriptors();
-        assert!(after <= before + PIPE_DESCRIPTORS_MAX + 8, "{before}, then {after}");
+        let left = opened();
+        assert!(left.len() <= PIPE_DESCRIPTORS_MAX + 8, "{left:?}");
     }
     assert!(balancer.terminate().success());
 }
