@@ -92,6 +92,12 @@ impl Job {
 /// Flags for a job that runs until its time is over, and may use each block many times.
 pub(crate) const REPEAT: [&str; 2] = ["--time_based", "--norandommap"];
 
+/// The [`Job::rw`] of random requests, of which 70 % are reads.
+pub(crate) const MIXED: &str = "randrw";
+
+/// Flags for a second client, which writes in order and flushes each write. They must come last.
+pub(crate) const LOG: [&str; 4] = ["--name=log", "--rw=write", "--iodepth=1", "--fsync=1"];
+
 impl Target {
     /// The export at `port`, for a client with the TLS directory `client`.
     pub(crate) fn with_tls(port: u16, client: &Path, dir: &Path) -> Result<Self> {
@@ -132,15 +138,17 @@ impl Target {
     /// Runs a job on the first `bytes`.
     pub(crate) fn run(&self, job: &Job, bytes: u64, flags: &[&str]) -> Result<Transferred> {
         let own = [
-            &*format!("--name={}", job.name),
             &*format!("--rw={}", job.rw),
+            "--rwmixread=70",
             &*format!("--bs={}k", job.block_kib),
             &*format!("--iodepth={}", job.depth),
             &*format!("--runtime={}", job.seconds),
         ];
-        let report = self.fio(bytes, &[&own[..], flags].concat())?;
-        let side = if job.reads() { "read" } else { "write" };
-        let transferred = transferred(&report["jobs"][0][side]);
+        // The flags before the first name apply to all clients.
+        let (shared, others) = flags.split_at(flags.iter().take_while(|it| !is_name(it)).count());
+        let name = format!("--name={}", job.name);
+        let report = self.fio(bytes, &[&own[..], shared, &[&name], others].concat())?;
+        let transferred = transferred(&report, if job.reads() { "read" } else { "write" });
         transferred.with_context(|| format!("fio completed no request of {}", job.name))
     }
 
@@ -168,8 +176,7 @@ impl Target {
         // Without this flag, fio drops the cache of an RBD image or a file before each job.
         fio.args(["--invalidate=0", "--lat_percentiles=1", "--percentile_list=50:99:99.9"]);
         if let Self::Volumes(uris) = self {
-            // The flags before the first name apply to all clients.
-            fio.args(args.iter().filter(|flag| !flag.starts_with("--name=")));
+            fio.args(args.iter().filter(|flag| !is_name(flag)));
             fio.args(uris.iter().flat_map(|uri| [format!("--name={uri}"), format!("--uri={uri}")]));
         } else {
             fio.args(args);
@@ -185,14 +192,45 @@ impl Target {
     }
 }
 
-/// Reads the `read` or `write` section of fio's report.
-fn transferred(section: &Value) -> Option<Transferred> {
-    let percentile_ms = |key| Some(section["lat_ns"]["percentile"][key].as_f64()? / 1e6);
+fn is_name(flag: &str) -> bool {
+    flag.starts_with("--name=")
+}
+
+/// Adds the reads and writes of all clients in fio's report. The latencies are those of the last
+/// client, in its section `side`.
+fn transferred(report: &Value, side: &str) -> Option<Transferred> {
+    let clients = report["jobs"].as_array()?;
+    let sum = |key: &str| -> Option<f64> {
+        let sections = clients.iter().flat_map(|client| [&client["read"], &client["write"]]);
+        sections.map(|section| section[key].as_f64()).sum()
+    };
+    let percentiles = &clients.last()?[side]["lat_ns"]["percentile"];
+    let percentile_ms = |key| Some(percentiles[key].as_f64()? / 1e6);
     Some(Transferred {
-        bytes: section["io_bytes"].as_f64().filter(|bytes| *bytes > 0.0)?,
-        bytes_per_second: section["bw_bytes"].as_f64()?,
+        bytes: sum("io_bytes").filter(|bytes| *bytes > 0.0)?,
+        bytes_per_second: sum("bw_bytes")?,
         p50_ms: percentile_ms("50.000000")?,
         p99_ms: percentile_ms("99.000000")?,
         p999_ms: percentile_ms("99.900000")?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_mix_counts_all_requests_and_has_the_latency_of_its_log() {
+        let section = |bytes: u32, ns: u32| {
+            let percentile = json!({ "50.000000": ns, "99.000000": ns, "99.900000": ns });
+            let latency = json!({ "percentile": percentile });
+            json!({ "io_bytes": bytes, "bw_bytes": bytes / 2, "lat_ns": latency })
+        };
+        let data = json!({ "read": section(700, 1), "write": section(300, 2) });
+        let log = json!({ "read": section(0, 0), "write": section(100, 3_000_000) });
+        let mix = transferred(&json!({ "jobs": [data, log] }), "write").unwrap();
+        assert_eq!((mix.bytes, mix.bytes_per_second, mix.p50_ms), (1100.0, 550.0, 3.0));
+    }
 }

@@ -4,9 +4,8 @@
 //! Start with [`rounds`], which runs one [`workload`] on each [`system`] in turn. The speed of a
 //! machine drifts, so the ratio within a round is more reliable than a rate.
 //!
-//! These benchmarks have no reference server: [`failover`], [`idle`], [`memory`], [`elections`],
-//! [`away`], [`wiped`], [`control`] and [`tracing`]. [`carrying`] compares the two modes of the
-//! load balancer. [`apart`] measures a load balancer that does not compete for CPU time.
+//! These benchmarks have no reference server: [`failover`], [`idle`], [`memory`], [`wiped`],
+//! [`control`] and [`tracing`]. [`carrying`] compares the two modes of the load balancer.
 //!
 //! [`versus`] compares the I/O of two programs, and [`first_build`] the build time of two commits.
 //! [`tls`] compares encrypted connections with plain ones. [`snapshots`] checks the bounds of
@@ -14,8 +13,6 @@
 //! [`shares`] checks the bounds of limits and fair shares, and [`backup`] those of backups.
 //! [`growth`] measures a join and a repair, and [`scale`] what more nodes gain.
 
-mod apart;
-mod away;
 mod backup;
 mod bounds;
 mod carrying;
@@ -24,7 +21,6 @@ mod compare;
 mod console;
 mod control;
 mod counters;
-mod elections;
 mod failover;
 mod fio;
 mod first_build;
@@ -91,10 +87,6 @@ enum Measurement {
     Idle(idle::Args),
     /// Memory that servers retain after clients disconnect.
     Memory(memory::Args),
-    /// How often the leader changes under full load.
-    Elections(elections::Args),
-    /// Data that a replica fetches after downtime with light writes.
-    Away(away::Args),
     /// Time and data that a wiped replica needs to become a voter under full load.
     Wiped(wiped::Args),
     /// The cost of a join and of a repair, against their bounds.
@@ -107,8 +99,6 @@ enum Measurement {
     Control(control::Args),
     /// The pages of the console with many volumes, and what the history costs small writes.
     Console(console::Args),
-    /// Overhead of a load balancer when each process has its own CPU quota.
-    Apart(apart::Args),
     /// Overhead of tracing on small writes.
     Tracing(tracing::Args),
     /// Overhead of TLS: rates, memory and failover.
@@ -140,15 +130,12 @@ fn main() -> Result<()> {
         Some(Measurement::Restart(args)) => restart::run(&args, &paths),
         Some(Measurement::Idle(args)) => idle::run(&args, &paths),
         Some(Measurement::Memory(args)) => memory::run(&args, &paths),
-        Some(Measurement::Elections(args)) => elections::run(&args, &paths),
-        Some(Measurement::Away(args)) => away::run(&args, &paths),
         Some(Measurement::Wiped(args)) => wiped::run(&args, &paths),
         Some(Measurement::Growth(args)) => growth::run(&args, &paths),
         Some(Measurement::Scale(args)) => scale::run(&args, &paths),
         Some(Measurement::Carrying(args)) => carrying::run(&args, &paths),
         Some(Measurement::Control(args)) => control::run(&args, &paths),
         Some(Measurement::Console(args)) => console::run(&args, &paths),
-        Some(Measurement::Apart(args)) => apart::run(&args, &paths),
         Some(Measurement::Tracing(args)) => tracing::run(&args, &paths),
         Some(Measurement::Tls(args)) => tls::run(&args, &paths),
         Some(Measurement::Snapshots(args)) => snapshots::run(&args, &paths),

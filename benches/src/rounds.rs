@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 
 use crate::counters::{Counters, Disk, bytes_written_by};
-use crate::fio::{Job, REPEAT, Transferred};
+use crate::fio::{Job, LOG, REPEAT, Transferred};
 use crate::server::VOLUME_BYTES;
 use crate::spread::Spread;
 use crate::system::{Client, System};
@@ -123,7 +123,7 @@ impl Rounds {
     }
 
     fn run_once(&self, workload: &Workload, system: &System, writes_max: u64) -> Result<Run> {
-        let Workload { job, volume, .. } = *workload;
+        let Workload { job, volume, has_log, .. } = *workload;
         if let (Client::Fio(target), Volume::JustWritten | Volume::Empty) = (&system.client, volume)
         {
             if volume == Volume::Empty {
@@ -144,7 +144,8 @@ impl Rounds {
         let client = match (&system.client, volume) {
             (Client::Etcd(members), _) => members.run(&job),
             (Client::Fio(target), Volume::Filled | Volume::Cached) => {
-                target.run(&job, self.filled_bytes, &REPEAT)
+                let log: &[&str] = if has_log { &LOG } else { &[] };
+                target.run(&job, self.filled_bytes, &[&REPEAT, log].concat())
             }
             (Client::Fio(target), Volume::JustWritten) => target.run(&job, VOLUME_BYTES, &[]),
             (Client::Fio(target), Volume::Empty) => {

@@ -10,7 +10,7 @@ mod single;
 
 use std::time::Duration;
 
-use crate::fio::Target;
+use crate::fio::{MIXED, Target};
 use crate::workload::{Volume, Workload};
 
 pub(crate) use self::cinderblock::Attachment;
@@ -69,7 +69,7 @@ impl System {
     }
 
     pub(crate) fn supports(&self, workload: &Workload) -> bool {
-        let overwrites = workload.volume == Volume::Filled;
+        let overwrites = workload.volume == Volume::Filled && workload.job.rw != MIXED;
         match &self.client {
             Client::Fio(
                 Target::Nbd(_) | Target::Volumes(_) | Target::NbdTls { .. } | Target::Rbd(_),

@@ -14,7 +14,6 @@ use nbd_testkit::{Cluster, NodeProcess, ServerProcess};
 
 use self::load::Load;
 use crate::Paths;
-use crate::elections::term;
 use crate::server::{EXPORT, cluster_with_volumes_of};
 
 const MIB: f64 = 1_048_576.0;
@@ -167,4 +166,10 @@ fn print(size: u64, before: f64, done: &Recovery, after: f64) {
 #[expect(clippy::cast_precision_loss, reason = "a rate of bytes needs no last digit")]
 const fn float(bytes: u64) -> f64 {
     bytes as f64
+}
+
+/// The highest term that any node knows.
+fn term(cluster: &Cluster) -> Result<f64> {
+    let terms = (0..3).filter_map(|at| cluster.at(at).metric("raft_term{shard=\"0\"}"));
+    terms.max_by(f64::total_cmp).context("no node reports its term")
 }

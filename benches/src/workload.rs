@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use crate::fio::Job;
+use crate::fio::{Job, MIXED};
 
 /// Size of the thin volume of each system. Only [`Volume::Empty`] uses more than its first GiB.
 pub(crate) const LARGE_VOLUME_BYTES: u64 = 64 << 30;
@@ -12,6 +12,8 @@ pub(crate) struct Workload {
     pub(crate) job: Job,
     pub(crate) title: &'static str,
     pub(crate) volume: Volume,
+    /// Whether a second client appends to a log beside the job, as a database does.
+    pub(crate) has_log: bool,
 }
 
 /// The data on which a job runs.
@@ -64,11 +66,13 @@ pub(crate) fn select(only: &str, seconds: Seconds) -> Result<Vec<Workload>> {
 }
 
 #[rustfmt::skip]
-fn all(Seconds { writes, sustained, reads }: Seconds) -> [Workload; 9] {
+fn all(Seconds { writes, sustained, reads }: Seconds) -> [Workload; 14] {
     use Volume::{Cached, Empty, Filled, JustWritten};
     let row = |title, name, rw, block_kib, depth, seconds, volume| {
-        Workload { job: Job { name, rw, block_kib, depth, seconds }, title, volume }
+        let job = Job { name, rw, block_kib, depth, seconds };
+        Workload { job, title, volume, has_log: false }
     };
+    let with_log = |workload| Workload { has_log: true, ..workload };
     [
         row("4 KiB random writes, depth 1",
             "4k-randwrite-qd1", "randwrite", 4, 1, writes, Filled),
@@ -76,10 +80,20 @@ fn all(Seconds { writes, sustained, reads }: Seconds) -> [Workload; 9] {
             "4k-randwrite-qd16", "randwrite", 4, 16, sustained, Filled),
         row("4 KiB random writes, depth 64",
             "4k-randwrite-qd64", "randwrite", 4, 64, writes, Filled),
+        row("16 KiB random writes, depth 16",
+            "16k-randwrite-qd16", "randwrite", 16, 16, writes, Filled),
+        row("64 KiB sequential writes, depth 8",
+            "64k-write-qd8", "write", 64, 8, writes, Filled),
         row("128 KiB sequential writes, depth 8",
             "128k-write-qd8", "write", 128, 8, writes, Filled),
+        row("1 MiB sequential writes, depth 1",
+            "1m-write-qd1", "write", 1024, 1, writes, Filled),
         row("1 MiB sequential writes, depth 8",
             "1m-write-qd8", "write", 1024, 8, writes, Filled),
+        row("8 KiB, 70 % reads, depth 16",
+            "8k-mix-qd16", MIXED, 8, 16, writes, Filled),
+        with_log(row("8 KiB, 70 % reads, depth 16, beside a log",
+            "8k-mix-with-log", MIXED, 8, 16, writes, Filled)),
         row("4 KiB random reads after writes, depth 32",
             "4k-read-after-write-qd32", "randread", 4, 32, reads, JustWritten),
         row("4 KiB random reads, cached, depth 32",
@@ -103,8 +117,9 @@ mod tests {
     #[test]
     fn a_full_name_selects_one_job_and_a_part_selects_several() {
         assert_eq!(names("4k-randwrite-qd1"), ["4k-randwrite-qd1"]);
-        assert_eq!(names("64g,1m-"), ["1m-write-qd8", "1m-read-qd8", "4k-randwrite-qd16-64g"]);
-        assert_eq!(names("").len(), 9);
+        let large = ["1m-write-qd1", "1m-write-qd8", "1m-read-qd8", "4k-randwrite-qd16-64g"];
+        assert_eq!(names("64g,1m-"), large);
+        assert_eq!(names("").len(), 14);
     }
 
     #[test]

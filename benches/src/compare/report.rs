@@ -148,7 +148,8 @@ fn machine() -> Result<String> {
     let kib = kib.and_then(|kib| kib.strip_suffix(" kB")?.parse::<f64>().ok());
     let gib = kib.unwrap_or_default() / f64::from(1 << 20);
     let kernel = output(Command::new("uname").arg("-sr"))?;
-    Ok(format!("{cores} cores ({model}), {gib:.0} GiB of memory, {kernel}"))
+    let tcp = fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control").unwrap_or_default();
+    Ok(format!("{cores} cores ({model}), {gib:.0} GiB of memory, {kernel}, TCP {}", tcp.trim()))
 }
 
 #[cfg(test)]

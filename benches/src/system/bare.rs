@@ -92,7 +92,7 @@ impl Servers for Model {
     }
 
     fn supports(&self, workload: &Workload) -> bool {
-        matches!(workload.volume, Volume::Filled | Volume::Cached)
+        matches!(workload.volume, Volume::Filled | Volume::Cached) && !workload.has_log
     }
 }
 
