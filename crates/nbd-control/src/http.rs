@@ -63,12 +63,14 @@ use self::problem::ErrorResponse;
 use crate::cluster::Cluster;
 use crate::config::HostName;
 use crate::limits::{BODY_BYTES_MAX, LIST_DEADLINE, STREAMS_MAX};
+use crate::overview::volume_health::RecentHealth;
 use crate::tokens::Tokens;
 
 /// State shared by all handlers.
 #[derive(Debug)]
 pub(crate) struct Api {
     cluster: Cluster,
+    health: RecentHealth,
     /// `None` without a token file.
     tokens: Option<Tokens>,
     /// Its policy decides whether callers need a certificate when there is no token file.
@@ -101,6 +103,7 @@ impl Api {
         let streams = Arc::new(Semaphore::new(STREAMS_MAX));
         Self {
             cluster,
+            health: RecentHealth::default(),
             tokens,
             tls: None,
             ca: None,

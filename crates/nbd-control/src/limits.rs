@@ -62,6 +62,13 @@ pub const NODE_DEADLINE: Duration = Duration::from_secs(1);
 /// lists volumes, and gives up after half a second.
 pub(crate) const QUICK_NODE_DEADLINE: Duration = Duration::from_millis(200);
 
+/// So many requests about the volumes of one shard get the shard's health anew in each second.
+/// People and most scripts stay below this rate.
+pub const OWN_HEALTH_PER_SECOND: u32 = 10;
+
+/// Further requests share a result that is at most this old. An election takes longer.
+pub const SHARED_HEALTH_AGE_MAX: Duration = Duration::from_millis(100);
+
 /// The value of `Retry-After`, in seconds. A shard with a majority elects a leader within this
 /// time.
 pub const RETRY_AFTER_S: u32 = 1;

@@ -7,6 +7,7 @@ mod majority;
 pub(crate) mod placement;
 mod splits;
 mod upgrade;
+pub(crate) mod volume_health;
 mod warnings;
 
 use std::collections::BTreeMap;
@@ -29,7 +30,7 @@ use nbd_service::trace::in_current_trace;
 use self::warnings::clocks::{ClockOffset, RoundTrip};
 use self::warnings::configuration::OwnConfiguration;
 use crate::cluster::{CallError, Cluster, NewShard};
-use crate::limits::{QUICK_NODE_DEADLINE, SHARDS_AT_ONCE};
+use crate::limits::SHARDS_AT_ONCE;
 
 /// A snapshot of the status of shards and nodes.
 #[derive(Debug, Default)]
@@ -146,17 +147,6 @@ impl Overview {
     ) -> Self {
         let mut overview = Self::of_shards(cluster, shards, time).await;
         overview.ask_nodes(cluster).await;
-        overview
-    }
-
-    /// Like [`of`](Self::of), but has only the leaders' view if a node is slow to answer.
-    pub(crate) async fn quick(
-        cluster: &Cluster,
-        shards: impl IntoIterator<Item = ShardId>,
-        time: Duration,
-    ) -> Self {
-        let mut overview = Self::of_shards(cluster, shards, time).await;
-        _ = tokio::time::timeout(QUICK_NODE_DEADLINE, overview.ask_nodes(cluster)).await;
         overview
     }
 

@@ -470,6 +470,9 @@ impl Control for ControlService {
         let subject = Subject::read();
         at_leader!(self, request, get_shard, subject, |leader, message, _shard| {
             let mut reply = leader.shard(&self.parts.admin, self.parts.identity.level_max).await?;
+            if !message.without_allocated {
+                reply.allocated = leader.allocated_total().await?;
+            }
             if message.with_largest_family {
                 reply.largest_family = leader.largest_family().await?;
             }

@@ -3648,6 +3648,9 @@ pub struct GetShardRequest {
     /// Asks for `largest_family`, for which the leader visits all volumes.
     #[prost(bool, tag = "2")]
     pub with_largest_family: bool,
+    /// The leader may leave `allocated` at 0. To count it, the leader visits all changed chunks.
+    #[prost(bool, tag = "3")]
+    pub without_allocated: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetShardReply {
@@ -3658,7 +3661,8 @@ pub struct GetShardReply {
     /// Total size of all volumes, in bytes.
     #[prost(uint64, tag = "3")]
     pub provisioned: u64,
-    /// Bytes that the volumes use in the leader's data file, as of the last checkpoint.
+    /// Bytes that the volumes use in the leader's data file. Includes writes since the last
+    /// checkpoint.
     #[prost(uint64, tag = "4")]
     pub allocated: u64,
     #[prost(uint32, tag = "5")]

@@ -220,9 +220,18 @@ impl Cluster {
         route: impl Into<Route>,
         time: Duration,
     ) -> Result<v1::GetShardReply, CallError> {
-        let route = route.into();
+        self.shard_with(route.into(), time, v1::GetShardRequest::default()).await
+    }
+
+    /// Like [`shard`](Self::shard), with a choice of fields.
+    pub(crate) async fn shard_with(
+        &self,
+        route: Route,
+        time: Duration,
+        request: v1::GetShardRequest,
+    ) -> Result<v1::GetShardReply, CallError> {
         let shard = route.shard;
-        let reply = self.get_shard(route, time, v1::GetShardRequest::default()).await?;
+        let reply = self.get_shard(route, time, request).await?;
         match &reply.members {
             Some(members) => self.update_contacts(shard, members),
             None => {

@@ -1,7 +1,7 @@
 //! The handler that lists `/volumes`, with its filters and orders.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 
 use axum::Json;
 use nbd_access::Principal;
@@ -19,7 +19,7 @@ use super::snapshots::usage;
 use super::volumes::view;
 use super::{activity, clones, require_any_shard};
 use crate::limits::OVERVIEW_DEADLINE;
-use crate::overview::Overview;
+
 use crate::paging::{cursor, merge_shards};
 
 /// A listed volume, with its usage if the shard reports it.
@@ -56,11 +56,9 @@ fn listed_view(caller: &Principal, listed: Listed, health: Option<HealthStatus>)
 /// Converts listed volumes. The cost of their health depends only on the number of their shards.
 async fn with_health(api: &Scope, volumes: Vec<Listed>) -> Vec<ListedVolume> {
     let shards = BTreeSet::from_iter(volumes.iter().map(|listed| listed.shard));
-    let overview = Overview::quick(&api.cluster, shards, OVERVIEW_DEADLINE).await;
-    let health_of = |shard: &ShardId| Some((*shard, overview.shard(*shard)?.ok()?.health));
-    let health = BTreeMap::from_iter(overview.shards.keys().filter_map(health_of));
+    let health = api.health.of(&api.cluster, shards, OVERVIEW_DEADLINE).await;
     let convert = |listed: Listed| {
-        let health = health.get(&listed.shard).copied();
+        let health = health.get(&listed.shard).map(|it| it.health);
         listed_view(&api.caller, listed, health)
     };
     volumes.into_iter().map(convert).collect()

@@ -27,7 +27,6 @@ use super::snapshots::usage;
 use super::{Deadline, clones, now_ms, percent_encode, redirects, with_location};
 use crate::cluster::{CallError, Conflict};
 use crate::limits::TRACED_MAX;
-use crate::overview::Overview;
 
 /// Converts a volume from gRPC to the API type.
 pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
@@ -295,11 +294,10 @@ pub(super) async fn get(
     params.none()?;
     let home = api.cluster.shard_of(&name);
     // The shard's state is optional in the response, so a failed lookup is ignored.
-    let status_of = |shard| Overview::quick(&api.cluster, [shard], api.list_deadline());
+    let status_of = |shard| api.health.of(&api.cluster, [shard], api.list_deadline());
     let (found, status) = tokio::join!(find(&api, &name, api.deadline()), status_of(home));
     let (shard, reply) = found?;
-    let status = if shard == home { status } else { status_of(shard).await };
-    let status = status.shard(shard).and_then(Result::ok);
+    let status = if shard == home { status } else { status_of(shard).await }.remove(&shard);
     Ok(Json(VolumeDetails {
         volume: view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
         allocated: reply.allocated,

@@ -31,7 +31,7 @@ impl Overview {
         let large: Vec<_> = large.map(|(shard, _)| shard).collect();
         let replies = fan_out(large, |shard| {
             let cluster = cluster.clone();
-            let request = v1::GetShardRequest { target: None, with_largest_family: true };
+            let request = v1::GetShardRequest { with_largest_family: true, ..Default::default() };
             async move { (shard, cluster.get_shard(shard, NODE_DEADLINE, request).await) }
         });
         for (shard, reply) in replies.await {

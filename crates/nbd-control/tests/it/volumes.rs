@@ -1,5 +1,8 @@
 //! The life of a volume.
 
+use std::time::Instant;
+
+use nbd_control::limits::{OWN_HEALTH_PER_SECOND, SHARED_HEALTH_AGE_MAX};
 use serde_json::json;
 
 use crate::fake::{Fixture, Mode};
@@ -38,6 +41,25 @@ fn a_volume_is_created_changed_and_deleted() {
     assert_eq!((deleted.status, deleted.body.as_str()), (204, ""));
     assert_eq!(fixture.get(&location).status, 404);
     assert_eq!(fixture.send("DELETE", &location, &[], "").status, 404);
+}
+
+#[test]
+fn frequent_requests_share_the_health_of_their_shard() {
+    const REQUESTS: u128 = 200;
+    let fixture = Fixture::new(1, &[]);
+    fixture.post("/api/v1/volumes", r#"{"name":"v","size":4096}"#);
+    let (began, before) = (Instant::now(), fixture.calls());
+    for _ in 0..REQUESTS {
+        assert_eq!(fixture.get("/api/v1/volumes/v").json()["leader"], "a");
+    }
+    let (took, queries) = (began.elapsed(), (fixture.calls() - before) as u128 - REQUESTS);
+    let own = u128::from(OWN_HEALTH_PER_SECOND) * u128::from(took.as_secs() + 1);
+    let shared = took.as_millis().div_ceil(SHARED_HEALTH_AGE_MAX.as_millis()) + 1;
+    assert!(queries <= own + shared, "{queries} queries in {took:?}");
+
+    fixture.world.lock().shards.get_mut(&0).unwrap().leader += 1;
+    std::thread::sleep(SHARED_HEALTH_AGE_MAX);
+    assert_eq!(fixture.get("/api/v1/volumes/v").json()["leader"], "b");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use nbd_model::{
 use nbd_rpc::{conflict, v1};
 use nbd_service::LiveCluster;
 use nbd_service::workers::run_blocking;
-use nbd_store::{ListQuery, ReadError, ReservationKind, ShardReader, VolumeOrder};
+use nbd_store::{ListQuery, ReservationKind, ShardReader, VolumeOrder};
 use prost::Message as _;
 use tonic::Status;
 use tracing::info;
@@ -119,12 +119,9 @@ impl ControlLeader<'_> {
         self.shard.read_as_leader(|| read(self.reader())).await.map_err(|error| run_error(&error))
     }
 
-    /// Counts allocated bytes, which may wait for the disk.
-    async fn allocated(
-        &self,
-        read: impl FnOnce(&ShardReader) -> Result<u64, ReadError> + Send + 'static,
-    ) -> Result<u64, Status> {
-        let result = self.read_blocking(read).await;
+    /// Counts the allocated bytes of the shard, which may wait for the disk.
+    pub(super) async fn allocated_total(&self) -> Result<u64, Status> {
+        let result = self.read_blocking(|reader| reader.stored().allocated_total()).await;
         result.map_err(|error| Status::internal(error.to_string()))
     }
 
@@ -252,9 +249,12 @@ impl ControlLeader<'_> {
             .await?;
         let (info, sessions) = found.ok_or_else(|| self.not_here(&request.name))?;
         let id = info.id;
-        let allocated = self.allocated(move |reader| reader.stored().allocated_bytes(id)).await;
+        let space = move |reader: &ShardReader| {
+            (reader.stored().allocated_bytes(id), Some(snapshot_use(reader, id)))
+        };
+        let (allocated, snapshots) = self.read_blocking(space).await;
+        let allocated = allocated.map_err(|error| Status::internal(error.to_string()));
         let attached = Some(self.shard.attached.count_of(id));
-        let snapshots = Some(self.read_blocking(move |reader| snapshot_use(reader, id)).await);
         let reply = allocated.map(|allocated| v1::GetVolumeReply {
             volume: Some(wire::volume(&info)),
             allocated,
@@ -533,14 +533,14 @@ impl ControlLeader<'_> {
         Ok(v1::ActivityReply { incarnation, total, volumes: activity, recent, recent_ms })
     }
 
-    /// `level_max` is the highest format level of this node.
+    /// `level_max` is the highest format level of this node. Leaves out the fields that the caller
+    /// can choose, because they take long.
     pub(super) async fn shard(
         &self,
         admin: &AdminService,
         level_max: FormatLevel,
     ) -> Result<v1::GetShardReply, Status> {
         let members = admin.members_of(&self.shard.group).await?;
-        let allocated = self.allocated(|reader| reader.stored().allocated_total()).await?;
         let reader = self.reader();
         let copies = match reader.has_copied_volumes() {
             true => self.read_blocking(copy_ages::of).await,
@@ -567,7 +567,7 @@ impl ControlLeader<'_> {
             uses_projects: reader.has_access_rules() || self.shard.attached.has_project_client(),
             volumes: reader.volume_count() as u64,
             provisioned: reader.provisioned_bytes(),
-            allocated,
+            allocated: 0,
             sessions: count(reader.session_count()),
             cordoned,
             replacements: reader.replacements().into_iter().map(replacement).collect(),

@@ -127,6 +127,13 @@ fn forced_deletion_disconnects_clients_and_frees_space() {
     }
     wait_until("the writes to be flushed", || caller.shard().allocated >= 16 * MIB);
     assert!(caller.get("v").unwrap().allocated >= 16 * MIB);
+    let quick =
+        v1::GetShardRequest { target: target(), without_allocated: true, ..Default::default() };
+    let reply = caller.call(|mut client| {
+        let request = quick.clone();
+        async move { client.get_shard(request).await }
+    });
+    assert_eq!(reply.map(|it| (it.volumes > 0, it.allocated)).unwrap(), (true, 0));
     let (kind, detail) = conflict(&caller.delete(volume, false).unwrap_err());
     assert_eq!((kind, detail.sessions), (v1::Conflict::Attached, 3));
     assert_eq!(clients[1].read(0, 4096).unwrap(), [7; 4096], "the volume must be unchanged");
