@@ -359,6 +359,8 @@ impl World {
             Fault::Panic => self.panic_in_helper(self.damaged_node)?,
             Fault::LongOutage => self.begin_long_outage(machine, false),
             Fault::ZoneOutage => self.begin_long_outage(machine, true),
+            Fault::DeadNode | Fault::WipedNode | Fault::RetiredNode
+                if self.is_last_way_to_map(machine) => {}
             Fault::DeadNode => self.destroy_node(machine),
             Fault::WipedNode => self.wipe_node(machine, until),
             Fault::RetiredNode => self.retire_node(machine)?,

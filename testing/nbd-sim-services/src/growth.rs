@@ -19,6 +19,7 @@ use anyhow::ensure;
 use nbd_log::io::MemoryDisk;
 use nbd_sim::random::Draw as _;
 use nbd_sim::time::{SECOND, SimTime};
+use nbd_store::MapFile;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -113,14 +114,16 @@ impl Absences {
         self.away.contains(&node) || self.dead.contains(&node)
     }
 
-    /// Whether the planner can still give each shard three zones, and the old file leads to a map.
+    fn stays(&self, node: usize) -> bool {
+        !self.dead.contains(&node) && !self.retired.contains(&node)
+    }
+
+    /// Whether the planner can still give each shard three zones.
     fn are_bearable(&self, sites: &[Site]) -> bool {
-        let stays = |node: &usize| !self.dead.contains(node) && !self.retired.contains(node);
-        let staying = (1..=sites.len()).filter(stays).map(|node| sites[node - 1]);
-        let ample = staying.clone().filter(|site| site.room == Room::Ample);
+        let staying = (1..=sites.len()).filter(|node| self.stays(*node));
+        let ample = staying.clone().map(|node| sites[node - 1]).filter(|it| it.room == Room::Ample);
         ample.map(|site| site.zone).collect::<BTreeSet<_>>().len() >= 3
             && 2 * self.dead.len() <= staying.count()
-            && (1..=FOUNDERS).any(|node| stays(&node))
     }
 }
 
@@ -224,6 +227,18 @@ impl World {
     pub(crate) fn bring_in(&mut self, node: usize) -> anyhow::Result<()> {
         self.records.absences.lock().away.remove(&node);
         self.restart(node)
+    }
+
+    /// Whether the founders' file would lead to no map without the disk of `node`. A process that
+    /// starts with only this file could then never find the cluster.
+    pub(crate) fn is_last_way_to_map(&self, node: usize) -> bool {
+        let absences = self.records.absences.lock();
+        let has_map = |other: usize| {
+            let file = MapFile::new(Arc::new(self.disks[other - 1].clone()));
+            file.read().is_ok_and(|map| map.is_some())
+        };
+        let mut others = (1..=FOUNDERS).filter(|other| *other != node && absences.stays(*other));
+        node <= FOUNDERS && !others.any(has_map)
     }
 
     /// Ends a node for good, unless the cluster could not heal.
