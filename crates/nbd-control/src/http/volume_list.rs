@@ -19,7 +19,6 @@ use super::snapshots::usage;
 use super::volumes::view;
 use super::{activity, clones, require_any_shard};
 use crate::limits::OVERVIEW_DEADLINE;
-
 use crate::paging::{cursor, merge_shards};
 
 /// A listed volume, with its usage if the shard reports it.
