@@ -97,6 +97,9 @@ fn a_deleted_volume_frees_its_name_and_returns_with_its_snapshots() {
 
     cluster.node_mut().kill_9();
     cluster.node_mut().start();
+    // The space counts after a checkpoint. A request for digests saves the 30 s until the next one.
+    cluster.wait_until_serving();
+    _ = cluster.node().digests();
     wait_for(&operator.0, "cluster/capacity", |it| it["nodes"][0]["deleted"] == 2 * MIB);
     assert_shows(&run("volume list --deleted"), &["db 8MiB 2MiB 1", &id]);
     assert_shows(&operator.run("volume undelete db", 3), &["2 deleted volumes", "--id"]);
