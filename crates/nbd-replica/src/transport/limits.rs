@@ -38,7 +38,7 @@ pub const COPY_BYTES_MAX: usize = 4 << 10;
 
 /// Pieces of a message up to this size are copied into their frame. A piece that is not copied
 /// needs a system call of its own, which costs about as much as copying this size.
-pub const COPIED_PIECE_BYTES_MAX: usize = 128 << 10;
+pub const COPIED_PIECE_BYTES_MAX: usize = 32 << 10;
 
 /// The sender's own thread writes messages up to this total size to their sockets. Larger ones
 /// would delay the sender, and gain from being sent by several threads.
