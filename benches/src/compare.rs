@@ -79,6 +79,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
         disk: Disk::of(&paths.dir)?,
         filled_bytes: VOLUME_BYTES,
         reference_seconds: args.reference_seconds,
+        interleaves: false,
     };
     let attachments = attachments(&args.server)?;
     fs::create_dir_all(&args.out).with_context(|| format!("create {}", args.out.display()))?;

@@ -1,14 +1,17 @@
 //! Runs fio as the client.
 
+mod running;
+
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use serde_json::Value;
 use tempfile::TempDir;
 
+pub(crate) use self::running::Running;
 use crate::server::{EXPORT, VOLUME_BYTES, directory};
 
 /// One fio job.
@@ -121,22 +124,30 @@ impl Target {
 
     /// Writes the first `bytes`.
     pub(crate) fn fill(&self, bytes: u64) -> Result<()> {
-        self.fio(bytes, &["--name=fill", "--rw=write", "--bs=1M", "--iodepth=8"]).map(drop)
+        self.fio(bytes, &["--name=fill", "--rw=write", "--bs=1M", "--iodepth=8"])?
+            .report()
+            .map(drop)
     }
 
     /// Reads the first `bytes` twice, so that the server caches them.
     pub(crate) fn warm(&self, bytes: u64) -> Result<()> {
         let read = ["--name=warm", "--rw=read", "--bs=1M", "--iodepth=8", "--loops=2"];
-        self.fio(bytes, &read).map(drop)
+        self.fio(bytes, &read)?.report().map(drop)
     }
 
     /// Discards the first `bytes`.
     pub(crate) fn trim(&self, bytes: u64) -> Result<()> {
-        self.fio(bytes, &["--name=trim", "--rw=trim", "--bs=32M", "--iodepth=4"]).map(drop)
+        self.fio(bytes, &["--name=trim", "--rw=trim", "--bs=32M", "--iodepth=4"])?
+            .report()
+            .map(drop)
     }
 
     /// Runs a job on the first `bytes`.
     pub(crate) fn run(&self, job: &Job, bytes: u64, flags: &[&str]) -> Result<Transferred> {
+        self.start(job, bytes, flags)?.finish(job)
+    }
+
+    pub(crate) fn start(&self, job: &Job, bytes: u64, flags: &[&str]) -> Result<Running> {
         let own = [
             &*format!("--rw={}", job.rw),
             "--rwmixread=70",
@@ -147,16 +158,16 @@ impl Target {
         // The flags before the first name apply to all clients.
         let (shared, others) = flags.split_at(flags.iter().take_while(|it| !is_name(it)).count());
         let name = format!("--name={}", job.name);
-        let report = self.fio(bytes, &[&own[..], shared, &[&name], others].concat())?;
-        let transferred = transferred(&report, if job.reads() { "read" } else { "write" });
-        transferred.with_context(|| format!("fio completed no request of {}", job.name))
+        self.fio(bytes, &[&own[..], shared, &[&name], others].concat())
     }
 
-    fn fio(&self, bytes: u64, args: &[&str]) -> Result<Value> {
+    fn fio(&self, bytes: u64, args: &[&str]) -> Result<Running> {
         let mut fio = self.command();
+        // A signal must reach all clients, so they share one process.
+        fio.arg("--thread");
         match self {
             Self::Nbd(uri) => fio.args(["--ioengine=nbd", &format!("--uri={uri}")]),
-            Self::Volumes(_) => fio.args(["--ioengine=nbd", "--thread", "--group_reporting"]),
+            Self::Volumes(_) => fio.args(["--ioengine=nbd", "--group_reporting"]),
             Self::NbdTls { uri, home } => {
                 fio.env("HOME", home.path()).args(["--ioengine=nbd", &format!("--uri={uri}")])
             }
@@ -181,14 +192,7 @@ impl Target {
         } else {
             fio.args(args);
         }
-        let output = fio.output().context("run fio (package fio)")?;
-        let text = String::from_utf8_lossy(&output.stdout);
-        let (notices, report) = text.split_at(text.find('{').unwrap_or(text.len()));
-        if !output.status.success() {
-            bail!("fio failed on {self:?}: {notices}{}", String::from_utf8_lossy(&output.stderr));
-        }
-        ensure!(!report.is_empty(), "fio printed no report: {notices}");
-        serde_json::from_str(report).context("parse fio's report")
+        Running::start(&mut fio, format!("{self:?}"))
     }
 }
 

@@ -12,6 +12,7 @@
 //! snapshots, clones and rollback. [`restart`] compares the replay of a log with the raw disk.
 //! [`shares`] checks the bounds of limits and fair shares, and [`backup`] those of backups.
 //! [`growth`] measures a join and a repair, and [`scale`] what more nodes gain.
+//! [`pgbench`] runs a database through a real kernel.
 
 mod backup;
 mod bounds;
@@ -27,6 +28,7 @@ mod first_build;
 mod growth;
 mod idle;
 mod memory;
+mod pgbench;
 mod restart;
 mod rounds;
 mod scale;
@@ -79,6 +81,8 @@ struct Paths {
 
 #[derive(Debug, Subcommand)]
 enum Measurement {
+    /// PostgreSQL on ext4 in a Linux guest, against qemu-nbd.
+    Pgbench(pgbench::Args),
     /// Client stalls when the leader fails.
     Failover(failover::Args),
     /// Time that a killed replica needs to replay a full log.
@@ -126,6 +130,7 @@ fn main() -> Result<()> {
     }
     match measurement {
         None => compare::run(&compare, &paths),
+        Some(Measurement::Pgbench(args)) => pgbench::run(&args, &paths),
         Some(Measurement::Failover(args)) => failover::run(&args, &paths),
         Some(Measurement::Restart(args)) => restart::run(&args, &paths),
         Some(Measurement::Idle(args)) => idle::run(&args, &paths),

@@ -4,13 +4,15 @@
 //! to the run that caused it, and must not slow the next system down. So each run ends with
 //! [`Rounds::settle`].
 
+mod interleave;
+
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 
 use crate::counters::{Counters, Disk, bytes_written_by};
-use crate::fio::{Job, LOG, REPEAT, Transferred};
+use crate::fio::{Job, LOG, REPEAT, Running, Target, Transferred};
 use crate::server::VOLUME_BYTES;
 use crate::spread::Spread;
 use crate::system::{Client, System};
@@ -35,6 +37,8 @@ pub(crate) struct Rounds {
     pub(crate) filled_bytes: u64,
     /// The longest run of each system after the first.
     pub(crate) reference_seconds: Option<u32>,
+    /// Whether the systems take short turns within a round. See [`interleave`].
+    pub(crate) interleaves: bool,
 }
 
 /// The flag for [`Rounds::filled_bytes`].
@@ -90,6 +94,11 @@ impl Rounds {
         let series = |system: &&mut System| Series { system: system.name.clone(), runs: vec![] };
         let mut series: Vec<Series> = systems.iter().map(series).collect();
         for round in 0..self.count {
+            if self.interleaves {
+                let runs = self.run_interleaved(workload, &systems, writes_max)?;
+                series.iter_mut().zip(runs).for_each(|(series, run)| series.runs.push(run));
+                continue;
+            }
             for index in order(round, systems.len()) {
                 let system = &*systems[index];
                 let run = self.run_once(&self.workload_of(index, workload), system, writes_max);
@@ -122,8 +131,8 @@ impl Rounds {
         Ok(())
     }
 
-    fn run_once(&self, workload: &Workload, system: &System, writes_max: u64) -> Result<Run> {
-        let Workload { job, volume, has_log, .. } = *workload;
+    /// Does what each run needs.
+    fn prepare_run(&self, volume: Volume, system: &System) -> Result<()> {
         if let (Client::Fio(target), Volume::JustWritten | Volume::Empty) = (&system.client, volume)
         {
             if volume == Volume::Empty {
@@ -138,20 +147,37 @@ impl Rounds {
             // Some machines evict pages within seconds, while the other systems have their turn.
             target.warm(self.filled_bytes)?;
         }
-        let servers = &system.servers;
+        Ok(())
+    }
+
+    fn start_client(
+        &self,
+        workload: &Workload,
+        target: &Target,
+        writes_max: u64,
+    ) -> Result<Running> {
+        let Workload { job, volume, has_log, .. } = *workload;
+        match volume {
+            Volume::Filled | Volume::Cached => {
+                let log: &[&str] = if has_log { &LOG } else { &[] };
+                target.start(&job, self.filled_bytes, &[&REPEAT, log].concat())
+            }
+            Volume::JustWritten => target.start(&job, VOLUME_BYTES, &[]),
+            Volume::Empty => {
+                let limit = format!("--io_size={}k", writes_max * u64::from(job.block_kib));
+                target.start(&job, LARGE_VOLUME_BYTES, &["--norandommap", &limit])
+            }
+        }
+    }
+
+    fn run_once(&self, workload: &Workload, system: &System, writes_max: u64) -> Result<Run> {
+        self.prepare_run(workload.volume, system)?;
+        let (job, servers) = (workload.job, &system.servers);
         let (term, checkpoints) = (servers.term(), servers.checkpoints());
         let before = Counters::read(&self.disk, &servers.pids())?;
-        let client = match (&system.client, volume) {
-            (Client::Etcd(members), _) => members.run(&job),
-            (Client::Fio(target), Volume::Filled | Volume::Cached) => {
-                let log: &[&str] = if has_log { &LOG } else { &[] };
-                target.run(&job, self.filled_bytes, &[&REPEAT, log].concat())
-            }
-            (Client::Fio(target), Volume::JustWritten) => target.run(&job, VOLUME_BYTES, &[]),
-            (Client::Fio(target), Volume::Empty) => {
-                let limit = format!("--io_size={}k", writes_max * u64::from(job.block_kib));
-                target.run(&job, LARGE_VOLUME_BYTES, &["--norandommap", &limit])
-            }
+        let client = match &system.client {
+            Client::Etcd(members) => members.run(&job),
+            Client::Fio(target) => self.start_client(workload, target, writes_max)?.finish(&job),
         }?;
         let checkpoints = servers.checkpoints().zip(checkpoints).map(|(now, then)| now - then);
         let after = if job.reads() {
@@ -334,7 +360,13 @@ pub(crate) mod tests {
     #[test]
     fn only_the_long_runs_of_references_are_shortened() {
         let disk = Disk::of(&std::env::temp_dir()).unwrap();
-        let rounds = Rounds { count: 1, disk, filled_bytes: 0, reference_seconds: Some(20) };
+        let rounds = Rounds {
+            count: 1,
+            disk,
+            filled_bytes: 0,
+            reference_seconds: Some(20),
+            interleaves: false,
+        };
         let seconds = |index, job| {
             rounds.workload_of(index, &select(job, Seconds::FULL).unwrap()[0]).job.seconds
         };

@@ -78,6 +78,7 @@ fn rates(args: &Args, paths: &Paths) -> Result<()> {
         disk: Disk::of(&paths.dir)?,
         filled_bytes: args.filled.bytes(),
         reference_seconds: None,
+        interleaves: false,
     };
     let mut systems = Vec::new();
     for encryption in [Encryption::None, Encryption::Clients, Encryption::All] {

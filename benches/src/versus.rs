@@ -33,6 +33,10 @@ pub(crate) struct Args {
     /// Runs only these jobs: names or parts of names, with commas between them.
     #[arg(long, default_value = "")]
     only: String,
+    /// Lets the two clients take turns of 60 ms. This shows smaller differences in rates and CPU
+    /// times, but no latencies or disk bytes.
+    #[arg(long)]
+    interleave: bool,
     #[command(flatten)]
     filled: FilledSize,
 }
@@ -44,6 +48,7 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
         disk: Disk::of(&paths.dir)?,
         filled_bytes: args.filled.bytes(),
         reference_seconds: None,
+        interleaves: args.interleave,
     };
     let (old, new) =
         (Services::link(&args.old, &paths.dir)?, Services::link(&args.new, &paths.dir)?);
@@ -58,18 +63,22 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
         let ratios = |series: &Series| {
             if series.system == old.system { Vec::new() } else { series.ratios(old, Run::rate) }
         };
-        println!("{}", table::details(&outcome, "new/old", &ratios));
+        if args.interleave {
+            outcome.warnings().iter().for_each(|warning| println!("{warning}"));
+        } else {
+            println!("{}", table::details(&outcome, "new/old", &ratios));
+        }
         outcomes.push(outcome);
     }
     println!("Each ratio has the 95 % confidence interval of its median in parentheses.\n");
-    print!("{}", summary(&outcomes));
+    print!("{}", summary(&outcomes, args.interleave));
     Ok(())
 }
 
-fn summary(outcomes: &[Outcome]) -> String {
+fn summary(outcomes: &[Outcome], is_interleaved: bool) -> String {
     let head =
         "job,unit,old,new,new/old,CPU µs: old,new,new/old,p99.9 ms: old,new,written: old,new";
-    let mut rows = vec![head.split(',').map(String::from).collect()];
+    let mut rows: Vec<Vec<_>> = vec![head.split(',').map(String::from).collect()];
     for Outcome { workload, series } in outcomes {
         let (old, new) = (&series[0], &series[1]);
         let mut row = vec![workload.job.name.to_owned(), workload.job.unit().to_owned()];
@@ -83,6 +92,10 @@ fn summary(outcomes: &[Outcome]) -> String {
         }
         rows.push(row);
     }
+    if is_interleaved {
+        // The last four columns have latencies and disk bytes.
+        rows.iter_mut().for_each(|row| row.truncate(row.len() - 4));
+    }
     table::markdown(&rows)
 }
 
@@ -93,9 +106,15 @@ mod tests {
 
     #[test]
     fn a_faster_new_program_has_a_ratio_above_one() {
-        let table = summary(&[outcome(&[("old", &[1000.0]), ("new", &[2000.0])])]);
+        let table = summary(&[outcome(&[("old", &[1000.0]), ("new", &[2000.0])])], false);
         let expected = "4k-randwrite-qd16;IOPS;1,000;2,000;2.00 (2.00 to 2.00);\
                         100;100;1.00 (1.00 to 1.00);40.0;40.0;3.00;3.00";
         assert_eq!(table::row(&table, "4k"), expected);
+    }
+
+    #[test]
+    fn interleaved_runs_show_no_latencies() {
+        let table = summary(&[outcome(&[("old", &[1000.0]), ("new", &[2000.0])])], true);
+        assert!(table::row(&table, "4k").ends_with(";100;100;1.00 (1.00 to 1.00)"), "{table}");
     }
 }
