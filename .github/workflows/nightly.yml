@@ -25,9 +25,10 @@ jobs:
           - name: chaos
             command: cargo xtask chaos --minutes 20 --balancers 2
           - name: containers
+            setup: rustup component add llvm-tools
             command: cargo xtask compose-test
           - name: packages
-            setup: sudo apt-get install --yes debian-archive-keyring
+            setup: rustup component add llvm-tools && sudo apt-get install --yes debian-archive-keyring
             command: cargo xtask install-test
           - name: coverage
             setup: rustup component add llvm-tools
@@ -40,7 +41,7 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install
-      - run: sudo apt-get update && sudo apt-get install --yes fio libnbd-bin qemu-utils
+      - run: sudo apt-get update && sudo apt-get install --yes fio libnbd-bin nbdkit qemu-utils time
       - if: matrix.setup
         run: ${{ matrix.setup }}
       # Without root, the commands skip disk faults and the installation in Debian.

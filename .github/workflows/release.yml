@@ -21,6 +21,10 @@ jobs:
           rustup target add aarch64-unknown-linux-gnu
           sudo apt-get update
           sudo apt-get install --yes gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+      - name: Install the tools for profile-guided optimization
+        run: |
+          rustup component add llvm-tools
+          sudo apt-get install --yes fio nbdkit time
       - run: docker pull debian:bookworm-slim
       - run: cargo xtask dist
       - uses: actions/upload-artifact@v4

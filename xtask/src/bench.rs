@@ -1,6 +1,6 @@
 //! `cargo xtask bench`: runs the benchmarks against the program that ships.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::test::{BIN_DIR, target_directory};
@@ -23,26 +23,38 @@ enum Servers {
 /// Builds the benchmarks and the servers that they need, and runs the benchmarks with `args`.
 pub(crate) fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     let servers = servers_to_build(args);
-    let mut build = process::cargo(root);
-    build.args(["build", "--locked", "--release", "--workspace", "--bin", PROGRAM]);
     let release_servers: &[&str] = match servers {
         Servers::Separate => &["nbd-replica", "nbd-lb", "nbd-control"],
         Servers::Quick => &["nbdctl"],
         Servers::None | Servers::Shipped => &[],
     };
-    for server in release_servers {
-        build.args(["--bin", server]);
-    }
-    process::run(&mut build)?;
-    let binaries = target_directory(root)?.join("release");
-    let mut program = Command::new(binaries.join(PROGRAM));
-    program.current_dir(root).env(BIN_DIR, &binaries);
+    let binaries = build(root, release_servers)?;
+    let mut program = command(&binaries);
+    program.current_dir(root);
     if servers == Servers::Shipped {
         program.arg("--nbdctl").arg(dist::build_static(root, &process::host()?)?);
     } else if servers == Servers::Quick {
         program.arg("--nbdctl").arg(binaries.join("nbdctl"));
     }
     process::run(program.args(args))
+}
+
+/// Builds the benchmarks and `servers` with the profile `release`. Returns their directory.
+pub(crate) fn build(root: &Path, servers: &[&str]) -> anyhow::Result<PathBuf> {
+    let mut build = process::cargo(root);
+    build.args(["build", "--locked", "--release", "--workspace", "--bin", PROGRAM]);
+    for server in servers {
+        build.args(["--bin", server]);
+    }
+    process::run(&mut build)?;
+    Ok(target_directory(root)?.join("release"))
+}
+
+/// The command for the benchmarks in `binaries`.
+pub(crate) fn command(binaries: &Path) -> Command {
+    let mut program = Command::new(binaries.join(PROGRAM));
+    program.env(BIN_DIR, binaries);
+    program
 }
 
 fn servers_to_build(args: &[String]) -> Servers {

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context as _;
 
 use crate::process;
 use crate::test::target_directory;
+use crate::tools::llvm;
 
 const PROGRAM: &str = "nbd-sim-services";
 
@@ -65,7 +66,7 @@ pub(crate) fn wrap_rustc() -> anyhow::Result<()> {
 /// Runs the simulation with `args`, and prints the coverage of each part. Returns whether all seeds
 /// passed and all parts reached [`PERCENT_MIN`].
 pub(crate) fn run(root: &Path, args: &[String]) -> anyhow::Result<bool> {
-    let (profdata, cov) = (llvm_tool("llvm-profdata")?, llvm_tool("llvm-cov")?);
+    let (profdata, cov) = (llvm::find("llvm-profdata")?, llvm::find("llvm-cov")?);
     let target = target_directory(root)?;
     let directory = target.join("coverage");
     if directory.exists() {
@@ -84,8 +85,7 @@ pub(crate) fn run(root: &Path, args: &[String]) -> anyhow::Result<bool> {
     let is_clean = simulation.status().context("start the simulation")?.success();
 
     let profile = directory.join("merged.profdata");
-    process::output(Command::new(profdata).args(["merge", "-o"]).arg(&profile).arg(raw))
-        .context("merge the counts; llvm-profdata must match the LLVM version in `rustc -vV`")?;
+    llvm::merge(&profdata, &raw, &profile)?;
     let mut export = Command::new(cov);
     export.args(["export", "--format=lcov", "--instr-profile"]).arg(profile).arg(program);
     let lcov = process::output(&mut export)?;
@@ -111,16 +111,6 @@ fn build(root: &Path, directory: &Path) -> anyhow::Result<()> {
     // With `--examples`, dependencies get the same features as in `cargo xtask test`.
     build.args(["build", "--locked", "--workspace", "--examples", "--bin", PROGRAM]);
     process::run(&mut build)
-}
-
-/// Finds a program of rustup's component `llvm-tools`, or else on `PATH`.
-fn llvm_tool(name: &str) -> anyhow::Result<PathBuf> {
-    let libraries = process::output(Command::new("rustc").args(["--print", "target-libdir"]))?;
-    let bundled = Path::new(String::from_utf8_lossy(&libraries).trim()).join("../bin").join(name);
-    let tool = if bundled.exists() { bundled } else { name.into() };
-    process::output(Command::new(&tool).arg("--help"))
-        .with_context(|| format!("{name} is missing: run `rustup component add llvm-tools`"))?;
-    Ok(tool)
 }
 
 /// Adds up the lines of each of the [`PARTS`] in an LCOV report.

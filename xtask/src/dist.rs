@@ -1,6 +1,6 @@
 //! `cargo xtask dist`: makes the packages of a release.
 //!
-//! - `program` builds the static program, or inspects a given one.
+//! - `program` builds the static program, or inspects a given one. `pgo` trains it first.
 //! - `manual` and `licences` generate man pages, completions and the list of licences.
 //! - `tree` lays out the files that the archive and the deb share.
 //! - `archive`, `deb`, `image` and `chart` each make one kind of package.
@@ -11,6 +11,7 @@ mod deb;
 mod image;
 mod licences;
 mod manual;
+mod pgo;
 mod program;
 #[cfg(test)]
 mod tests;

@@ -9,6 +9,7 @@ use crate::process;
 use crate::test::{self, Tier};
 
 mod conda;
+pub(crate) mod llvm;
 pub(crate) mod nextest;
 mod python;
 

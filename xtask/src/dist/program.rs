@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, ensure};
 
+use super::pgo;
 use crate::{process, test};
 
 pub(super) const ARM: &str = "aarch64-unknown-linux-gnu";
@@ -71,8 +72,19 @@ impl Program {
 
 /// Builds the static `nbdctl` for `target`, as it ships. Returns its path.
 pub(crate) fn build_static(root: &Path, target: &str) -> anyhow::Result<PathBuf> {
+    compile(root, target, pgo::flags(root, target)?.iter().map(String::as_str))
+}
+
+/// Builds a static `nbdctl` with the profile `dist` and further `flags` for rustc.
+pub(super) fn compile<'a>(
+    root: &Path,
+    target: &str,
+    flags: impl Iterator<Item = &'a str>,
+) -> anyhow::Result<PathBuf> {
+    let flags: Vec<_> = flags.chain(["-Ctarget-feature=+crt-static"]).collect();
     let mut build = process::cargo(root);
-    build.env("RUSTFLAGS", "-C target-feature=+crt-static").env_remove("CARGO_ENCODED_RUSTFLAGS");
+    // Unlike `RUSTFLAGS`, this variable allows spaces in paths.
+    build.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     build.envs(revision(root).map(|revision| ("CINDERBLOCK_COMMIT", revision)));
     let is_cross = target == ARM && process::host()? != ARM;
     if is_cross && std::env::var_os(ARM_LINKER_VARIABLE).is_none() {
