@@ -78,6 +78,8 @@ fn df_divides_the_disk_and_names_the_largest_volume() {
     write("b", 3);
     operator.run("snapshot create b monday", 0);
     write("b", 2);
+    // The space counts after a checkpoint. A request for digests saves the 30 s until the next one.
+    _ = cluster.node().digests();
     wait_for(&operator.0, "cluster/capacity", |it| {
         let node = &it["nodes"][0];
         node["volumes"] == 4 << 20 && node["snapshots"] == 2 << 20 && it["used"] == 6 << 20
