@@ -12,8 +12,8 @@ use anyhow::Context as _;
 use super::program::compile;
 use crate::{bench, process, test, tools};
 
-/// The benchmarks that train the program. The compiler optimizes all code for size that they do not
-/// reach, so each path whose speed matters needs a line.
+/// The benchmarks that train the program. Code that they do not reach is optimized for size, so
+/// each path whose speed matters needs a line.
 const TRAINING: [&str; 8] = [
     "--no-baselines --no-etcd --rounds 1 --seconds 3 --only 4k-randwrite-qd1,4k-randwrite-qd16,\
      16k-,64k-,1m-write-qd8,8k-mix-qd16,read",
