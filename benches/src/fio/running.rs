@@ -63,3 +63,27 @@ impl Drop for Running {
         _ = self.child.wait();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn a_client_pauses_and_resumes_and_ends_even_if_paused() {
+        let client = Running::start(Command::new("sleep").arg("600"), String::new()).unwrap();
+        let status = format!("/proc/{}/status", client.child.id());
+        let wait_for = |state| {
+            let has_state = || fs::read_to_string(&status).unwrap().contains(state);
+            nbd_testkit::wait_until(state, has_state);
+        };
+        client.pause().unwrap();
+        wait_for("(stopped)");
+        client.resume().unwrap();
+        wait_for("(sleeping)");
+        client.pause().unwrap();
+        drop(client);
+        assert!(!Path::new(&status).exists());
+    }
+}
