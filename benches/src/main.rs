@@ -150,3 +150,17 @@ fn main() -> Result<()> {
         Some(Measurement::FirstBuild(args)) => first_build::run(&args, &paths),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise a renamed flag would show only in the middle of a release build.
+    #[test]
+    fn the_training_of_the_shipped_program_has_valid_arguments() {
+        for line in include_str!("../training.txt").lines().filter(|line| !line.starts_with('#')) {
+            let parsed = Args::try_parse_from(["bench"].into_iter().chain(line.split(' ')));
+            assert_eq!(parsed.err().map(|error| error.to_string()), None, "{line}");
+        }
+    }
+}

@@ -12,20 +12,8 @@ use anyhow::Context as _;
 use super::program::compile;
 use crate::{bench, process, test, tools};
 
-/// The benchmarks that train the program. Code that they do not reach is optimized for size, so
-/// each path whose speed matters needs a line.
-const TRAINING: [&str; 8] = [
-    "--no-baselines --no-etcd --rounds 1 --seconds 3 --only 4k-randwrite-qd1,4k-randwrite-qd16,\
-     16k-,64k-,1m-write-qd8,8k-mix-qd16,read",
-    "--no-baselines --no-etcd --rounds 1 --seconds 1 --only 64g,8k-mix-qd16 --server leader",
-    "tls --rounds 1 --seconds 1 --filled-mib 16 --only 8k-mix-qd16,1m-read --idle-clients 20 \
-     --kills 1 --clients 4",
-    "control --volumes 100 --rounds 1 --seconds 2",
-    "snapshots --only writes,history --region 16MiB --snapshots 8 --rounds 1",
-    "backup --only full --data 256MiB",
-    "restart --log-mib 64 --rounds 1",
-    "wiped --clients 1",
-];
+/// The benchmarks that train the program. Their own tests check these arguments.
+const TRAINING: &str = include_str!("../../../benches/training.txt");
 
 /// The programs that these benchmarks run. Debian's packages have the same names.
 const CLIENTS: [&str; 3] = ["fio", "nbdkit", "time"];
@@ -38,6 +26,9 @@ const COUNTS_FILE: &str = "%m%c.profraw";
 
 /// A mapped file has no room for value profiles. Both builds must agree on that.
 const NO_VALUES: &str = "-Cllvm-args=-disable-vp";
+
+/// Most of the program runs rarely. By default, the compiler still lets inlining enlarge that code.
+const SMALL_COLD_CODE: &str = "-Cllvm-args=-inline-cold-callsite-threshold=0";
 
 /// Returns the flags for rustc that optimize with a current profile. Returns no flag, and says why,
 /// if this machine cannot train the program.
@@ -62,7 +53,8 @@ pub(super) fn flags(root: &Path, target: &str) -> anyhow::Result<Vec<String>> {
     if !profile.exists() {
         fs::rename(train(root, &program, &merger, scratch.path())?, &profile)?;
     }
-    Ok(vec![format!("-Cprofile-use={}", profile.display()), NO_VALUES.to_owned()])
+    let use_profile = format!("-Cprofile-use={}", profile.display());
+    Ok([&use_profile, NO_VALUES, SMALL_COLD_CODE].map(String::from).into())
 }
 
 /// Returns the path of `llvm-profdata`.
@@ -78,7 +70,7 @@ fn check_tools(target: &str) -> anyhow::Result<PathBuf> {
 fn train(root: &Path, program: &Path, merger: &Path, scratch: &Path) -> anyhow::Result<PathBuf> {
     let (counts, profile) = (scratch.join("counts"), scratch.join("merged.profdata"));
     let binaries = bench::build(root, &[])?;
-    for arguments in TRAINING {
+    for arguments in TRAINING.lines().filter(|line| !line.starts_with('#')) {
         println!("training with the benchmark: {arguments}");
         let mut benchmark = bench::command(&binaries);
         // The benchmarks write their data and results below the current directory.
