@@ -1,25 +1,22 @@
-//! The API reference at `/docs/`: Swagger UI, served from its archive inside the program.
-//!
-//! The crate `utoipa-swagger-ui` would unpack the same archive in a build script. Its dependencies
-//! would make the first build 3 % longer.
+//! The API reference at `/docs/`: Swagger UI, served from files inside the program.
 
 use std::collections::HashMap;
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::sync::LazyLock;
 
-use anyhow::{Result, ensure};
 use axum::Router;
 use axum::extract::Path;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::get;
 use flate2::bufread::DeflateDecoder;
-use rawzip::{CompressionMethod, ZipArchive};
-use utoipa_swagger_ui_vendored::SWAGGER_UI_VENDORED;
 
 use super::problem::ErrorResponse;
 
-/// Replaces the start script of the archive. Without `validatorUrl: null`, the page would send the
+/// From the build script: the name of each file, whether it is deflated, and its bytes.
+const PACKED: &[(&str, bool, &[u8])] = include!(concat!(env!("OUT_DIR"), "/reference.rs"));
+
+/// Replaces the start script of Swagger UI. Without `validatorUrl: null`, the page would send the
 /// address of the API to a public validator.
 const INITIALIZER: &str = r##"window.onload = () => {
   window.ui = SwaggerUIBundle({
@@ -34,8 +31,8 @@ const INITIALIZER: &str = r##"window.onload = () => {
 "##;
 
 /// The files of the page, by name. The first request unpacks them.
-static FILES: LazyLock<HashMap<String, Vec<u8>>> =
-    LazyLock::new(|| unpack().expect("the archive is constant, and a test unpacks it"));
+static FILES: LazyLock<HashMap<&str, Vec<u8>>> =
+    LazyLock::new(|| unpack().expect("the files are constant, and a test unpacks them"));
 
 pub(super) fn router() -> Router {
     Router::new()
@@ -66,25 +63,34 @@ fn file(name: &str) -> Response {
     }
 }
 
-/// Unpacks the folder `dist`. The rest of the archive is source code.
-fn unpack() -> Result<HashMap<String, Vec<u8>>> {
-    let archive = ZipArchive::from_slice(SWAGGER_UI_VENDORED)?;
+fn unpack() -> io::Result<HashMap<&'static str, Vec<u8>>> {
     let mut files = HashMap::new();
-    for record in archive.entries() {
-        let record = record?;
-        let path = String::from_utf8_lossy(record.file_path().as_bytes());
-        let name = path.split_once('/').and_then(|(_, path)| path.strip_prefix("dist/"));
-        let Some(name) = name.filter(|_| !record.is_dir()) else { continue };
-        let packed = archive.get_entry(record.wayfinder())?.data();
+    for &(name, is_deflated, packed) in PACKED {
         let mut content = Vec::new();
-        if record.compression_method() == CompressionMethod::STORE {
-            content.extend_from_slice(packed);
-        } else {
+        if is_deflated {
             DeflateDecoder::new(packed).read_to_end(&mut content)?;
+        } else {
+            content.extend_from_slice(packed);
         }
-        ensure!(content.len() as u64 == record.uncompressed_size_hint(), "{name} is incomplete");
-        files.insert(name.to_owned(), content);
+        files.insert(name, content);
     }
-    files.insert("swagger-initializer.js".to_owned(), INITIALIZER.into());
+    files.insert("swagger-initializer.js", INITIALIZER.into());
     Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_has_all_its_files_and_adds_little_to_the_program() {
+        let page = String::from_utf8_lossy(&FILES["index.html"]);
+        let links = page.split(" src=\"").skip(1).chain(page.split(" href=\"").skip(1));
+        let links = Vec::from_iter(links.filter_map(|rest| rest.split('"').next()));
+        assert_eq!(links.len(), 7);
+        for link in links {
+            assert!(FILES.contains_key(link.trim_start_matches("./")), "{link}");
+        }
+        assert!(PACKED.iter().map(|(.., bytes)| bytes.len()).sum::<usize>() < 600_000);
+    }
 }
