@@ -88,10 +88,14 @@ fn a_limit_holds_over_all_connections_and_outlasts_its_leader() {
     cluster.at_mut(leader).kill_9();
     early.write(0, &[1; 4096]).unwrap();
     api.limit("v", 0, 0);
-    for cookie in cookies {
-        let (answered, result) = client.receive().unwrap();
-        assert!(answered == cookie && result.is_ok());
-    }
+    // The reads now run concurrently, and NBD allows their replies in any order.
+    let mut answered = cookies.map(|_| {
+        let (cookie, result) = client.receive().unwrap();
+        assert_eq!(result.err(), None);
+        cookie
+    });
+    answered.sort_unstable();
+    assert_eq!(answered, cookies);
 }
 
 #[test]
