@@ -130,8 +130,6 @@ fn failovers(args: &Args, secured: &mut Secured) -> Result<()> {
         depth: 1,
         region_bytes: 256 << 10,
         pace: 10,
-        // The program can be an earlier release, whose trims keep partly covered blocks.
-        aligns_trims: true,
         ..LoadOptions::default()
     };
     let load = Load::start(&[secured.balancer.target()], options);

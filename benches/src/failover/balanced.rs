@@ -32,9 +32,8 @@ pub(super) struct FailoverResult {
 pub(super) fn run(fault: &LeaderFault, times: usize, paths: &Paths) -> Result<FailoverResult> {
     let mut cluster = cluster(3, &paths.dir, &paths.replica);
     let balancer = cluster.balancer();
-    // The program can be an earlier release, whose trims keep partly covered blocks.
-    let options = LoadOptions { seed: seed(), aligns_trims: true, ..LoadOptions::default() };
-    let load = Load::start(&[balancer.target()], options);
+    let seed = seed();
+    let load = Load::start(&[balancer.target()], LoadOptions { seed, ..LoadOptions::default() });
     let mut begins = Vec::new();
     for _ in 0..times {
         cluster.wait_until_serving();
