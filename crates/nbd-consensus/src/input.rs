@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use std::time::Duration;
 
-use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, Term};
+use nbd_model::{EntryId, LogIndex, Membership, MembershipChange, ReplicaId, Term};
 
 /// Nanoseconds of a monotonic clock that includes suspended time (`CLOCK_BOOTTIME`). Timestamps are
 /// comparable only within one process.
@@ -145,6 +145,9 @@ pub enum Input {
     /// This follower cannot fetch the offered snapshot. The leader repeats the offer after the next
     /// heartbeat response. Ignored on a follower.
     SnapshotFailed(ReplicaId),
+    /// Some replica has applied this entry, so it is committed. A leader that has the entry from an
+    /// earlier term commits it at once. Otherwise ignored.
+    AppliedElsewhere(EntryId),
     /// The result of a [`Fetch`](crate::Fetch): a prefix of the requested entries. The prefix is
     /// empty only if the log could not be read.
     Fetched {

@@ -21,6 +21,15 @@ pub struct LogIndex(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Term(pub u64);
 
+/// Names an entry on all replicas. Logs that have this entry also agree on all earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct EntryId {
+    /// The entry's place in the log.
+    pub index: LogIndex,
+    /// The term in which a leader created the entry. 0 stands for an unknown term.
+    pub term: Term,
+}
+
 /// The permanent id of a volume. The upper 32 bits are the shard that has created it, and the lower
 /// 32 bits count that shard's volumes. Never 0, and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -77,8 +77,8 @@ pub use command::{
 pub use extent::{BlockStatus, Extent};
 pub use id_ranges::IdRanges;
 pub use ids::{
-    ChunkIndex, ClusterName, Epoch, InvalidName, LogIndex, NodeName, Owner, ReplicaId, SessionId,
-    ShardId, Term, VolumeId, Zone,
+    ChunkIndex, ClusterName, EntryId, Epoch, InvalidName, LogIndex, NodeName, Owner, ReplicaId,
+    SessionId, ShardId, Term, VolumeId, Zone,
 };
 pub use level::{FormatLevel, UnsupportedLevel};
 pub use lineage::{HashRange, Lineage, ShardOrigin, Split};

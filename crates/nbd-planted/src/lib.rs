@@ -269,6 +269,8 @@ faults! {
         ReverseWalk = "reverse-walk",
         /// A resync stores chunks that the source has read after a later flatten.
         FlattenUnnoticed = "flatten-unnoticed",
+        /// A new leader does not learn from a resync what its predecessor has committed.
+        EarlierSourceIgnored = "earlier-source-ignored",
         /// The changed ranges of two snapshots lack what no checkpoint has flushed yet.
         OverlayChangesMissed = "overlay-changes-missed",
         /// A purge that arrives after an undelete still frees the volume.

@@ -1115,6 +1115,12 @@ pub struct SnapshotRequest {
     /// chunks that these entries changed would be fetched twice.
     #[prost(bool, tag = "4")]
     pub fresh: bool,
+    /// The last entry of the newest snapshot for which the caller has copied chunks. A new leader may
+    /// not know yet that it is committed. The term is 0 if it is unknown.
+    #[prost(uint64, tag = "5")]
+    pub copied_index: u64,
+    #[prost(uint64, tag = "6")]
+    pub copied_term: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotReply {

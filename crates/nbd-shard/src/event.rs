@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nbd_consensus::{Entry, OutMessage, ReadyNumber, SnapshotOffer};
 use nbd_log::log::{HardState, LogPosition};
-use nbd_model::{LogIndex, MembershipChange, Outcome, ReplicaId, Term};
+use nbd_model::{EntryId, LogIndex, MembershipChange, Outcome, ReplicaId, Term};
 use nbd_store::{EntryLocation, ShardSnapshot, UnknownEntry};
 
 use crate::log_write::LogWrite;
@@ -54,6 +54,8 @@ pub enum ReplicaEvent<R> {
     Installed,
     /// The store rejected the snapshot of an [`InstallPlan`] and is unchanged.
     InstallRefused,
+    /// A peer needs a snapshot that covers this entry, which an earlier source has applied.
+    AppliedElsewhere(EntryId),
     /// A peer is copying a snapshot, and will need all later entries from the log.
     Copying {
         /// The peer that is resyncing.

@@ -30,7 +30,7 @@ mod passes;
 
 use std::time::Duration;
 
-use nbd_model::{LogIndex, VolumeId};
+use nbd_model::{EntryId, LogIndex, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use nbd_store::{ChunkKey, ChunkRun, ChunkVersion, ShardSnapshot};
 
@@ -84,14 +84,14 @@ pub enum ResyncStep {
         /// The chunks and their versions.
         chunks: Vec<ChunkVersion>,
         /// The last entry that the source's snapshot covers.
-        upto: LogIndex,
+        upto: EntryId,
     },
     /// Fetch and store these chunks, regardless of the local versions.
     Refetch {
         /// The chunks whose digests did not match, or that the source has trimmed.
         chunks: Vec<ChunkKey>,
         /// The last entry that the source's snapshot covers.
-        upto: LogIndex,
+        upto: EntryId,
     },
     /// Remove local chunks that the source does not have.
     Remove(SourceChunks),
@@ -107,7 +107,7 @@ pub enum ResyncStep {
         /// The chunks that a fetch did not find at the source.
         chunks: Vec<ChunkKey>,
         /// The last entry that the source's snapshot covers.
-        upto: LogIndex,
+        upto: EntryId,
     },
     /// Compare a page of digests, ignoring chunks that changed after `upto`.
     Compare {
@@ -194,7 +194,7 @@ pub enum ResyncStepResult {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceChunks {
     /// The last entry that the source's snapshot covers.
-    pub upto: LogIndex,
+    pub upto: EntryId,
     /// The exclusive start of the range, or `None` if unbounded.
     pub after: Option<ChunkKey>,
     /// The inclusive end of the range, or `None` if unbounded.
@@ -394,8 +394,8 @@ impl Resync {
         match result {
             ResyncStepResult::Outdated => Phase::AwaitingSnapshot { since: copy_pass.since },
             ResyncStepResult::Page { mut chunks, present, mut next, last_flatten } => {
-                let upto = copy_pass.snapshot.applied;
-                if is_outdated(last_flatten, upto) {
+                let upto = copy_pass.snapshot.last_entry();
+                if is_outdated(last_flatten, upto.index) {
                     return Phase::AwaitingSnapshot { since: copy_pass.since };
                 }
                 if let Some(end) = copy_pass.flattened.end() {
@@ -518,10 +518,10 @@ impl Resync {
     }
 
     /// The last entry that the source's snapshot covers, once the snapshot is known.
-    fn upto(&self) -> Option<LogIndex> {
+    fn upto(&self) -> Option<EntryId> {
         match &self.state {
             Phase::Copying(CopyPass { snapshot, .. })
-            | Phase::Comparing(Comparison { snapshot, .. }) => Some(snapshot.applied),
+            | Phase::Comparing(Comparison { snapshot, .. }) => Some(snapshot.last_entry()),
             Phase::Start
             | Phase::Flushing { .. }
             | Phase::AwaitingSnapshot { .. }
@@ -549,7 +549,7 @@ impl Resync {
                 }
                 Some((chunks, _)) => {
                     let chunks = chunks[..chunks.len().min(FETCH_CHUNKS_MAX)].to_vec();
-                    ResyncStep::Fetch { chunks, upto: copy_pass.snapshot.applied }
+                    ResyncStep::Fetch { chunks, upto: copy_pass.snapshot.last_entry() }
                 }
             },
             Phase::Comparing(comparison) if comparison.verified => {
@@ -558,7 +558,7 @@ impl Resync {
             Phase::Comparing(comparison) if !comparison.refetch.is_empty() => {
                 let chunks =
                     comparison.refetch[..comparison.refetch.len().min(FETCH_CHUNKS_MAX)].to_vec();
-                ResyncStep::Refetch { chunks, upto: comparison.snapshot.applied }
+                ResyncStep::Refetch { chunks, upto: comparison.snapshot.last_entry() }
             }
             Phase::Comparing(comparison) => {
                 ResyncStep::Compare { after: comparison.after, upto: comparison.snapshot.applied }

@@ -28,7 +28,7 @@ use nbd_model::checksum::crc32c;
 use nbd_model::limits::{
     BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNKS_PER_VOLUME_MAX, SNAPSHOTS_PER_VOLUME_MAX, to_usize,
 };
-use nbd_model::{ChunkIndex, LogIndex, Membership, Term, VolumeId};
+use nbd_model::{ChunkIndex, EntryId, LogIndex, Membership, Term, VolumeId};
 
 use crate::chunk::meta::{ChunkKey, ChunkMeta, Slot};
 
@@ -50,6 +50,14 @@ pub struct ShardSnapshot {
     /// The encoded state, including the other fields. [`crate::Checkpointer::install`] validates
     /// it.
     pub body: Bytes,
+}
+
+impl ShardSnapshot {
+    /// The last entry that the snapshot covers.
+    #[must_use]
+    pub const fn last_entry(&self) -> EntryId {
+        EntryId { index: self.applied, term: self.applied_term }
+    }
 }
 
 /// The version of one chunk in a manifest.
@@ -98,8 +106,8 @@ pub struct ManifestPage {
 /// How far the source of a resync was when it read a reply.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SourceIndexes {
-    /// The index of the source's snapshot. The reply has all changes up to this entry.
-    pub upto: LogIndex,
+    /// The last entry of the source's snapshot. The reply has all changes up to this entry.
+    pub upto: EntryId,
     /// The source's [`crate::ShardReader::content_index`]. The reply may lack what the entries up
     /// to this one have deleted. Releases without snapshots do not report it, so it may be 0.
     pub applied: LogIndex,
@@ -108,14 +116,21 @@ pub struct SourceIndexes {
 impl SourceIndexes {
     pub(crate) fn highest(self, other: Self) -> Self {
         let upto = self.upto.max(other.upto);
-        Self { upto, applied: self.applied.max(other.applied).max(upto) }
+        Self { upto, applied: self.applied.max(other.applied).max(upto.index) }
     }
 }
 
 /// A source that has applied nothing after its snapshot.
+impl From<EntryId> for SourceIndexes {
+    fn from(upto: EntryId) -> Self {
+        Self { upto, applied: upto.index }
+    }
+}
+
+/// Such a source, if the term of its snapshot is unknown.
 impl From<LogIndex> for SourceIndexes {
-    fn from(upto: LogIndex) -> Self {
-        Self { upto, applied: upto }
+    fn from(index: LogIndex) -> Self {
+        EntryId { index, term: Term::ZERO }.into()
     }
 }
 

@@ -87,6 +87,9 @@ pub enum FaultKind {
     FlappingLink,
     /// A node gets a new disk, even while another node is away. Its new replica may then lead.
     Replace,
+    /// The leader loses its disk while a follower copies from it. The other nodes may lose power,
+    /// and thus forget how far the log is committed.
+    WipeSource,
 }
 
 impl FaultKind {
@@ -118,6 +121,7 @@ impl FaultKind {
     /// The default mean time between two faults of this kind.
     const fn mean_interval(self) -> Nanos {
         match self {
+            Self::WipeSource => 30 * MILLISECOND,
             Self::Pause | Self::Reset | Self::Transfer => 700 * MILLISECOND,
             Self::Partition | Self::Crash | Self::Disconnect => SECOND,
             Self::CutLeader | Self::CornerLeader | Self::CutAfterRound | Self::PauseLeader => {
@@ -371,7 +375,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 34] = [
+    pub const NAMES: [&'static str; 35] = [
         "calm",
         "elections",
         "cut",
@@ -404,6 +408,7 @@ impl Profile {
         "histories",
         "flattens",
         "crowded",
+        "sources",
         "direct",
         "megabytes",
     ];
@@ -444,6 +449,7 @@ impl Profile {
     /// | `histories` | snapshots and clones come and go while a replica copies them |
     /// | `flattens` | clones are flattened during resyncs, which the log may overtake |
     /// | `crowded` | like `histories` or `flattens`, and resyncs often find their disk full |
+    /// | `sources` | like `histories` or `flattens`, and the source of a resync loses its disk |
     /// | `direct` | large and small writes while nodes lose power, and followers lag |
     /// | `megabytes` | like `direct`, with writes of up to 1 MiB |
     #[must_use]

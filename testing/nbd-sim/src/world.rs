@@ -11,6 +11,7 @@
 //! - `event`: the scheduled events, and their form in the trace.
 //! - `node`: starts and stops nodes. `log`: the log thread and checkpoints.
 //! - `server`: handles requests from front ends. `resync`: brings a replica up to date.
+//! - `joining`: makes a node with a new disk a voter again.
 //! - `front`: sessions and leader discovery. `clients`: the workload.
 //! - `writers`: clients that compete for a volume. `guests`: clients of snapshots and clones.
 //! - `snapshots`, `branches`: take, clone and restore snapshots. `levels`: raises the format level.
@@ -31,6 +32,7 @@ mod disks;
 mod event;
 mod front;
 mod guests;
+mod joining;
 mod leaks;
 mod levels;
 mod links;

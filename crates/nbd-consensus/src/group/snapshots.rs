@@ -4,7 +4,8 @@
 //! offer to its caller, which fetches the contents separately. raft-rs never receives a snapshot.
 //! After the installation, the group creates a new raft-rs node, as after a restart.
 
-use nbd_model::{LogIndex, Membership, ReplicaId, Term};
+use nbd_model::{EntryId, LogIndex, Membership, ReplicaId, Term};
+use nbd_planted::{Fault, is_planted};
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, StateRole, Storage as _};
 
@@ -64,6 +65,17 @@ impl Group {
             progress.state == ProgressState::Snapshot && progress.matched >= compacted
         }) {
             self.raw.report_snapshot(peer, SnapshotStatus::Failure);
+        }
+    }
+
+    /// A follower that has copied from the previous leader accepts no older snapshot. If the
+    /// majority needs that follower, this leader has no other way to commit as far.
+    pub(super) fn commit_applied_elsewhere(&mut self, EntryId { index, term }: EntryId) {
+        // raft-rs reports term 0 for each index beyond the log, so that term would match.
+        let is_earlier = (1..self.raw.raft.term).contains(&term.0);
+        if self.is_leader() && is_earlier && !is_planted(Fault::EarlierSourceIgnored) {
+            // This compares the term. A deposed leader may have another entry at the index.
+            self.raw.raft.raft_log.maybe_commit(index.0, term.0);
         }
     }
 

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use nbd_consensus::{RaftStatus, Role, Timestamp};
 use nbd_front::{GroupStopped, Route, RunError};
 use nbd_model::{
-    Formation, LogIndex, MembershipChange, NodeName, Outcome, Rejection, ReplicaId, ShardId, Term,
-    decode_all,
+    EntryId, Formation, LogIndex, MembershipChange, NodeName, Outcome, Rejection, ReplicaId,
+    ShardId, Term, decode_all,
 };
 use nbd_rpc::Credentials;
 use nbd_rpc::v1::{SpaceReport, TraceNote};
@@ -55,6 +55,7 @@ pub(super) enum ControlEvent {
     ResyncReady(Box<ShardSnapshot>),
     Installed,
     InstallRefused,
+    AppliedElsewhere(EntryId),
     Copying { peer: ReplicaId, upto: LogIndex },
     Renew(Box<Formation>),
     Status(oneshot::Sender<RaftStatus>),
@@ -380,6 +381,11 @@ impl GroupHandle {
         self.notify(ControlEvent::InstallRefused).await
     }
 
+    /// Reports that the source of an earlier resync has applied `entry`.
+    pub(crate) async fn applied_elsewhere(&self, entry: EntryId) -> Result<(), GroupStopped> {
+        self.notify(ControlEvent::AppliedElsewhere(entry)).await
+    }
+
     /// Reports that `peer` is copying the state as of `upto`, and will need all later entries.
     pub(crate) async fn copying(
         &self,
@@ -441,6 +447,15 @@ pub(crate) struct GroupMailbox {
 }
 
 impl GroupMailbox {
+    /// Removes the queued control events, up to the first [`GroupHandle::applied_elsewhere`].
+    #[cfg(test)]
+    pub(crate) fn next_applied_elsewhere(&mut self) -> Option<EntryId> {
+        std::iter::from_fn(|| self.control.try_recv().ok()).find_map(|event| match event {
+            ControlEvent::AppliedElsewhere(entry) => Some(entry),
+            _ => None,
+        })
+    }
+
     /// Discards queued control events, because they concern the previous replica.
     pub(crate) fn discard_control_events(&mut self) {
         while self.control.try_recv().is_ok() {}

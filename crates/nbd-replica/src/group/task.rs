@@ -308,6 +308,7 @@ impl GroupTask {
             ControlEvent::ResyncReady(snapshot) => self.step(ReplicaEvent::ResyncReady(*snapshot)),
             ControlEvent::Installed => self.step(ReplicaEvent::Installed),
             ControlEvent::InstallRefused => self.step(ReplicaEvent::InstallRefused),
+            ControlEvent::AppliedElsewhere(id) => self.step(ReplicaEvent::AppliedElsewhere(id)),
             ControlEvent::Copying { peer, upto } => self.step(ReplicaEvent::Copying { peer, upto }),
             ControlEvent::Renew(formation) => {
                 if formation.replica > self.parts.replica_id {

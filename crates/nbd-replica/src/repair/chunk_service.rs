@@ -11,7 +11,7 @@ pub(crate) mod snapshot;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nbd_model::{ChunkIndex, LogIndex, ReplicaId, ShardId, VolumeId};
+use nbd_model::{ChunkIndex, EntryId, LogIndex, ReplicaId, ShardId, Term, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::KnownCluster;
 use nbd_rpc::error::CallRefusal;
@@ -216,8 +216,17 @@ impl Chunks for ChunkService {
         &self,
         request: Request<v1::SnapshotRequest>,
     ) -> Result<Response<nbd_rpc::Replies<v1::SnapshotReply>>, Status> {
-        let v1::SnapshotRequest { to, at_least, since, fresh } = request.into_inner();
+        let v1::SnapshotRequest { to, at_least, since, fresh, copied_index, copied_term } =
+            request.into_inner();
         let call = self.admit(to)?;
+        let stopping = |_| Status::unavailable("the node is stopping");
+        // The snapshot must cover the earlier sources of both sides. If the majority needs the
+        // caller, Raft alone would never commit that far.
+        let copied = EntryId { index: LogIndex(copied_index), term: Term(copied_term) };
+        let needed = copied.max(call.reader.newest_source());
+        if needed.index > call.reader.applied() {
+            call.group.applied_elsewhere(needed).await.map_err(stopping)?;
+        }
         // A snapshot before the last flatten would be outdated at once.
         let at_least = LogIndex(at_least).max(call.reader.last_flatten());
         let snapshot = self.recent_snapshot(&call, at_least, fresh).await?;
@@ -233,8 +242,7 @@ impl Chunks for ChunkService {
         let copied_to = (since != u64::MAX).then_some(group);
         if let Some(group) = &copied_to {
             // The group must keep the entries after the snapshot until the copy finishes.
-            let notified = group.copying(from, snapshot.applied).await;
-            notified.map_err(|_| Status::unavailable("the node is stopping"))?;
+            group.copying(from, snapshot.applied).await.map_err(stopping)?;
             // The replica waits while this node measures, and must not count as idle.
             group.write_throttle().record_call(Instant::now() + MEASURE_MAX, from);
         }

@@ -10,7 +10,8 @@
 //! - A pass copies the flattened branches first, in descending order. A child has a higher id than
 //!   its ancestors.
 //! - No source is behind an earlier one, which would remove the child's chunks again. The store
-//!   enforces this, also after a restart; see [`nbd_store::SourceIndexes`].
+//!   enforces this, also after a restart; see [`nbd_store::SourceIndexes`]. A new leader may
+//!   have to learn from the receiver how far the log is committed.
 
 use nbd_model::limits::CHUNKS_PER_VOLUME_MAX;
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};

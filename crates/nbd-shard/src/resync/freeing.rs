@@ -121,14 +121,14 @@ impl Freeing {
             Stage::Remove { present, .. } => ResyncStep::Remove(present.clone()),
             Stage::Fetch { trimmed, .. } => {
                 let chunks = trimmed[..trimmed.len().min(FETCH_CHUNKS_MAX)].to_vec();
-                ResyncStep::Fetch { chunks, upto: self.snapshot.applied }
+                ResyncStep::Fetch { chunks, upto: self.snapshot.last_entry() }
             }
         }
     }
 
     /// Takes the result of the last step. Returns `None` at the end of the walk.
     pub(super) fn step(self, result: ResyncStepResult) -> Option<Self> {
-        let upto = self.snapshot.applied;
+        let upto = self.snapshot.last_entry();
         let continue_page = |trimmed: Vec<_>, next: Option<ChunkKey>| {
             if trimmed.is_empty() {
                 next.map(|next| Stage::Page { after: Some(next) })
@@ -146,7 +146,7 @@ impl Freeing {
             (
                 Stage::Page { after },
                 ResyncStepResult::Page { chunks, present, next, last_flatten },
-            ) if !is_outdated(last_flatten, upto) => {
+            ) if !is_outdated(last_flatten, upto.index) => {
                 let present = SourceChunks { upto, after, next, present };
                 Stage::Remove { present, trimmed: chunks }
             }

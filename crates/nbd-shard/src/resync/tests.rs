@@ -6,6 +6,7 @@ use super::passes::STAGNANT_PASSES_MAX;
 use super::*;
 
 const VOLUME: VolumeId = VolumeId(1);
+const UPTO: EntryId = EntryId { index: LogIndex(100), term: Term(1) };
 const SECOND: Duration = Duration::from_secs(1);
 const MIB: u64 = 1 << 20;
 
@@ -83,13 +84,13 @@ fn after_snapshot() -> Resync {
 
 /// A fetch step for the snapshot at index 100.
 fn fetch(chunks: &[u64]) -> ResyncStep {
-    ResyncStep::Fetch { chunks: stamps(chunks), upto: LogIndex(100) }
+    ResyncStep::Fetch { chunks: stamps(chunks), upto: UPTO }
 }
 
 /// A key range in which the source has no chunks.
 fn absent(after: Option<u64>, next: Option<u64>) -> SourceChunks {
     let (after, next) = (after.map(key), next.map(key));
-    SourceChunks { upto: LogIndex(100), after, next, present: Vec::new() }
+    SourceChunks { upto: UPTO, after, next, present: Vec::new() }
 }
 
 /// Like `after_snapshot`, after processing a one-page manifest.
@@ -138,7 +139,7 @@ fn a_large_page_is_fetched_in_parts() {
 fn a_chunk_that_is_asked_for_and_does_not_arrive_is_removed() {
     let mut resync = after_snapshot();
     resync.step(SECOND, page(&[1, 5, 7], None));
-    let discard = ResyncStep::Discard { chunks: vec![key(1), key(7)], upto: LogIndex(100) };
+    let discard = ResyncStep::Discard { chunks: vec![key(1), key(7)], upto: UPTO };
     assert_eq!(resync.step(SECOND, stored(&[1, 7])), discard);
     assert!(matches!(resync.step(SECOND, ResyncStepResult::Failed), ResyncStep::Pause(_)));
     assert_eq!(
@@ -155,7 +156,7 @@ fn a_chunk_that_is_asked_for_and_does_not_arrive_is_removed() {
 
     // Missing chunks are also discarded during a refetch.
     resync.step(SECOND, compared(&[3], false, None));
-    let discard = ResyncStep::Discard { chunks: vec![key(3)], upto: LogIndex(100) };
+    let discard = ResyncStep::Discard { chunks: vec![key(3)], upto: UPTO };
     assert_eq!(resync.step(SECOND, stored(&[3])), discard);
     assert_eq!(resync.step(SECOND, ResyncStepResult::Removed), compare);
     // A restart cancels the discard, because another source may have the chunks.
@@ -203,10 +204,7 @@ fn mismatched_chunks_are_refetched_and_compared_again() {
     let mut resync = after_copy_pass();
     resync.step(SECOND, compared(&[3], false, Some(1024)));
     let next_step = resync.step(SECOND, compared(&[2000], false, None));
-    assert_eq!(
-        next_step,
-        ResyncStep::Refetch { chunks: vec![key(3), key(2000)], upto: LogIndex(100) }
-    );
+    assert_eq!(next_step, ResyncStep::Refetch { chunks: vec![key(3), key(2000)], upto: UPTO });
     let next_step = resync.step(SECOND, stored(&[]));
     assert_eq!(next_step, ResyncStep::Compare { after: None, upto: LogIndex(100) });
     assert_eq!(resync.step(SECOND, compared(&[], false, None)), ResyncStep::Ready(snapshot(100)));
@@ -217,7 +215,7 @@ fn a_persistent_mismatch_restarts_the_resync() {
     let mut resync = after_copy_pass();
     for _ in 0..ROUNDS_MAX {
         let next_step = resync.step(SECOND, compared(&[3], false, None));
-        assert_eq!(next_step, ResyncStep::Refetch { chunks: vec![key(3)], upto: LogIndex(100) });
+        assert_eq!(next_step, ResyncStep::Refetch { chunks: vec![key(3)], upto: UPTO });
         resync.step(SECOND, stored(&[]));
     }
     let next_step = resync.step(SECOND, compared(&[3], false, None));
@@ -341,7 +339,7 @@ fn a_resync_finishes_while_clients_trim() {
 // one would lose the content over which the log takes the snapshot.
 #[test]
 fn a_trimmed_chunk_is_discarded_only_if_the_source_has_no_version() {
-    let (mut resync, upto, gone) = (after_copy_pass(), LogIndex(100), vec![key(1), key(2)]);
+    let (mut resync, upto, gone) = (after_copy_pass(), UPTO, vec![key(1), key(2)]);
     let found = compared_all(ChunkDifferences { differing: vec![], gone: gone.clone() }, 0);
     assert_eq!(resync.step(SECOND, found), ResyncStep::Refetch { chunks: gone, upto });
     assert_eq!(

@@ -53,7 +53,7 @@ impl Checkpointer {
         histories: &[ChunkHistory],
     ) -> Result<(), ReceiveError> {
         let source = source.into();
-        self.reject_stale_source(shard, source.upto)?;
+        self.reject_stale_source(shard, source.upto.index)?;
         self.admit_histories(shard, histories)?;
         self.receiving.entry(shard).or_default();
         self.attempt_from(shard, source, |this| this.put_histories(histories))?;

@@ -18,6 +18,7 @@ use crate::transfer::{ShardSnapshot, SourceIndexes};
 #[derive(Debug)]
 pub struct PruneScan {
     shard: ShardId,
+    source: SourceIndexes,
     known: KnownReferences,
     next: ChunkKey,
 }
@@ -35,7 +36,8 @@ impl PruneScan {
     ) -> Result<Self, ReceiveError> {
         let metadata = snapshot::decode(shard, snapshot).ok_or(ReceiveError::BadSnapshot)?;
         let next = (first.unwrap_or(VolumeId(0)), ChunkIndex(0));
-        Ok(Self { shard, known: metadata.known_references(), next })
+        let source = snapshot.last_entry().into();
+        Ok(Self { shard, source, known: metadata.known_references(), next })
     }
 }
 
@@ -48,8 +50,7 @@ impl Checkpointer {
         let upto = scan.known.as_of;
         self.reject_stale_source(scan.shard, upto)?;
         self.receiving.entry(scan.shard).or_default();
-        let source = SourceIndexes { upto, applied: upto };
-        let next = self.attempt_from(scan.shard, source, |this| this.prune_some(&scan))?;
+        let next = self.attempt_from(scan.shard, scan.source, |this| this.prune_some(&scan))?;
         Ok(next.map(|next| PruneScan { next, ..scan }))
     }
 

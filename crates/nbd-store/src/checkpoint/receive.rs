@@ -186,13 +186,13 @@ impl Checkpointer {
     /// durable on return. Skips a chunk if a newer version is already stored. An image with damaged
     /// blocks does not replace an intact copy of the same version.
     ///
-    /// The source's checkpoint covered the entry `source.upto` when the chunks were requested, so
+    /// The source's checkpoint covered the entry `source.upto.index` when the chunks were requested, so
     /// the images contain all changes up to it. See [`crate::transfer`]. The source must have no
     /// snapshots, so each image is a whole history.
     ///
     /// # Errors
     /// [`ReceiveError::BadChunk`]; [`ReceiveError::Stale`] if the checkpoint here or an earlier
-    /// source is beyond `source.upto`; or [`ReceiveError::Store`].
+    /// source is beyond `source.upto.index`; or [`ReceiveError::Store`].
     pub fn write_chunks(
         &mut self,
         shard: ShardId,
@@ -200,7 +200,7 @@ impl Checkpointer {
         images: Vec<ChunkImage>,
     ) -> Result<(), ReceiveError> {
         let source = source.into();
-        self.reject_stale_source(shard, source.upto)?;
+        self.reject_stale_source(shard, source.upto.index)?;
         if let Some(bad) =
             images.iter().find(|it| !self.owns(shard, it.volume) || !it.is_consistent())
         {
@@ -248,7 +248,7 @@ impl Checkpointer {
         present: &[ChunkRun],
     ) -> Result<u64, ReceiveError> {
         let source = source.into();
-        self.reject_stale_source(shard, source.upto)?;
+        self.reject_stale_source(shard, source.upto.index)?;
         self.receiving.entry(shard).or_default();
         let mut present = present.to_vec();
         present.sort_unstable_by_key(|run| (run.volume, run.start));
@@ -286,7 +286,7 @@ impl Checkpointer {
         chunks: &[ChunkKey],
     ) -> Result<(), ReceiveError> {
         let source = source.into();
-        self.reject_stale_source(shard, source.upto)?;
+        self.reject_stale_source(shard, source.upto.index)?;
         if let Some(&(volume, chunk)) = chunks.iter().find(|(volume, _)| !self.owns(shard, *volume))
         {
             return Err(ReceiveError::BadChunk { volume, chunk });
@@ -428,7 +428,7 @@ impl Checkpointer {
         upto: LogIndex,
     ) -> Result<(), ReceiveError> {
         let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
-        let applied = self.records[&shard].applied.max(target.state.read().sources.upto);
+        let applied = self.records[&shard].applied.max(target.state.read().sources.upto.index);
         if applied > upto && !is_planted(Fault::OvertakenTransferTaken) {
             return Err(ReceiveError::Stale { snapshot: upto, applied });
         }

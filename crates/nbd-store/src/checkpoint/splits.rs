@@ -174,7 +174,7 @@ impl Checkpointer {
             return None;
         }
         let (state, metadata) = (parent.state.read(), &outgoing.metadata);
-        if state.sources.upto >= metadata.applied {
+        if state.sources.upto.index >= metadata.applied {
             return Some(self.empty_record());
         }
         // The term of a recovery would make the real replicas of a lost split stop.

@@ -13,7 +13,7 @@
 //! | `unbacked` | region u32 | see [`super::unbacked`]; created when space is first returned |
 //!
 //! [`snapshots`] has the tables that only a store with snapshots contains. `claims`, [`redirects`],
-//! [`deleted`], [`sources`] and [`timelines`] have one more each.
+//! [`deleted`], [`sources`] and [`timelines`] have further ones.
 //!
 //! Commits have two phases and include redb's allocator state ("quick repair"). This costs one more
 //! sync per commit, but avoids a scan of the whole file after a crash.

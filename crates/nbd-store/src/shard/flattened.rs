@@ -1,6 +1,6 @@
 //! What a resync must know about finished flattens. `nbd_shard::resync` has the rules.
 
-use nbd_model::{FormatLevel, LogIndex, ShardId, VolumeId};
+use nbd_model::{EntryId, FormatLevel, LogIndex, ShardId, VolumeId};
 
 use super::reader::ShardReader;
 use super::snapshot;
@@ -15,7 +15,14 @@ impl ShardReader {
         let state = self.shard.state.read();
         let has_flattens = state.metadata.members.level >= FormatLevel::SNAPSHOTS;
         let own = if has_flattens { state.metadata.last_flatten } else { LogIndex::ZERO };
-        own.max(state.sources.upto)
+        own.max(state.sources.upto.index)
+    }
+
+    /// The last entry of the newest snapshot for which a resync has changed chunks here. It is
+    /// committed, although the current leader may not know that.
+    #[must_use]
+    pub fn newest_source(&self) -> EntryId {
+        self.shard.state.read().sources.upto
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, HardState, Record};
 use nbd_model::{
-    ChunkIndex, Epoch, LogIndex, Outcome, SessionId, Term, VolumeId, encode_add_counter,
+    ChunkIndex, EntryId, Epoch, LogIndex, Outcome, SessionId, Term, VolumeId, encode_add_counter,
     encode_create_volume, encode_delete_volume, encode_open_session, encode_resize_volume,
     encode_write,
 };
@@ -245,7 +245,7 @@ impl<'a> ResyncPass<'a> {
         &mut self,
         node: &mut Node,
         chunks: &[ChunkVersion],
-        upto: LogIndex,
+        upto: EntryId,
     ) -> Result<Vec<ChunkKey>, ReceiveError> {
         let (mut images, mut gone) = (Vec::new(), Vec::new());
         for &ChunkVersion { volume, chunk, last_index, .. } in chunks {

@@ -96,6 +96,11 @@ impl Profile {
                 self.fetch_no_space_ppm = 300_000;
                 &[]
             }
+            "sources" => {
+                self.add_situation(if rng.random() { "histories" } else { "flattens" }, rng);
+                self.transfer_delay_max = rng.span(5 * MILLISECOND, 60 * MILLISECOND);
+                &[FaultKind::WipeSource]
+            }
             "direct" => {
                 self.sectors = 128 * rng.random_range(3..=16);
                 (self.hot_sectors, self.large_writes_ppm) = (self.sectors, 400_000);

@@ -155,6 +155,7 @@ impl World {
             FaultKind::RemoveVoter => self.remove_voter(),
             FaultKind::FlappingLink => self.begin_flapping(),
             FaultKind::Replace => self.replace_one(),
+            FaultKind::WipeSource => self.wipe_source(),
         }
     }
 
@@ -562,10 +563,25 @@ impl World {
         }
     }
 
-    /// Wipes a node's disk, unless another node is down or still being replaced.
+    /// Whether no node is down or still being replaced.
+    fn survives_wipe(&self) -> bool {
+        (0..self.nodes.len()).all(|n| self.is_healthy_member(n)) && self.all_know_members()
+    }
+
+    fn wipe_source(&mut self) {
+        let mut readers = (0..self.nodes.len()).filter_map(|n| self.reader(n, ShardId(0)));
+        let copies = readers.any(|reader| reader.newest_source().index > reader.applied());
+        let leader = self.leader_of(ShardId(0)).filter(|_| copies && self.survives_wipe());
+        let Some(leader) = leader else { return };
+        self.record_fault(FaultKind::WipeSource, leader);
+        self.lose_disk(leader);
+        if self.nemesis.rng.chance(700_000) {
+            self.blackout();
+        }
+    }
+
     fn wipe_one(&mut self) {
-        let healthy =
-            (0..self.nodes.len()).all(|n| self.is_healthy_member(n)) && self.all_know_members();
+        let healthy = self.survives_wipe();
         let Some(n) = self.draw_node().filter(|_| healthy) else { return };
         self.record_fault(FaultKind::Wipe, n);
         self.lose_disk(n);

@@ -101,6 +101,15 @@ fn a_stagnant_resync_ends_once_writes_are_throttled() {
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
+// Bug: the follower waited for a snapshot as new as that of the lost leader. The new leader could
+// not commit that far without the follower.
+#[test]
+fn a_resync_outlasts_the_only_replica_that_knew_the_commit_index() {
+    let seed = 2_081_027_263;
+    let outcome = run(seed, Profile::draw(seed), None, false);
+    assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
+}
+
 /// Runs seeds 1 to `seeds` on two threads. A failure prints the command that replays it.
 fn all_clean(seeds: u64, draw: impl Fn(u64) -> Profile + Sync, options: &str) {
     seeds::for_each(1..seeds + 1, 2, |seed| {

@@ -1,5 +1,6 @@
 //! A follower that needs entries that its leader has compacted.
 
+use nbd_model::EntryId;
 use raft::eraftpb::{Message, MessageType};
 
 use super::*;
@@ -12,6 +13,20 @@ fn follower() -> Group {
     let mut group = Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap();
     group.step(NOW, Input::Tick);
     group.step(NOW, applied(3));
+    group
+}
+
+/// Leads in term 2. Entries 4 and 5 of term 1 are uncommitted, and so is its own entry 6.
+fn new_leader() -> Group {
+    let from = RecoveredGroup { membership: three(), ..recovered(3, 3, 5) };
+    let mut group = Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap();
+    let answer =
+        |kind, term| Message { msg_type: kind, from: 2, to: 1, term, ..Message::default() };
+    group.step(NOW, Input::Campaign);
+    let campaign = deliver(&mut group, &answer(MessageType::MsgRequestPreVoteResponse, 2));
+    group.step(NOW, Input::Persisted(campaign.appends[0].ready));
+    let leads = deliver(&mut group, &answer(MessageType::MsgRequestVoteResponse, 2));
+    group.step(NOW, Input::Persisted(leads.appends[0].ready));
     group
 }
 
@@ -183,17 +198,9 @@ fn a_checkpoint_cannot_exceed_the_applied_index() {
 // Goal: a deposed leader reports an unknown outcome for proposals that a snapshot covers.
 #[test]
 fn proposals_that_a_snapshot_covers_have_an_unknown_outcome() {
-    let from = RecoveredGroup { membership: three(), ..recovered(3, 3, 5) };
-    let mut group = Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap();
-    let answer =
-        |kind, term| Message { msg_type: kind, from: 2, to: 1, term, ..Message::default() };
-    group.step(NOW, Input::Campaign);
-    let campaign = deliver(&mut group, &answer(MessageType::MsgRequestPreVoteResponse, 2));
-    group.step(NOW, Input::Persisted(campaign.appends[0].ready));
-    let leads = deliver(&mut group, &answer(MessageType::MsgRequestVoteResponse, 2));
+    let mut group = new_leader();
     let logged = group.step(NOW, propose(&[(1, "a"), (2, "b"), (3, "c")]));
     assert_eq!(logged.appends[0].entries[0].index, LogIndex(7));
-    group.step(NOW, Input::Persisted(leads.appends[0].ready));
     group.step(NOW, Input::Persisted(logged.appends[0].ready));
 
     // The leader is deposed, and is offered a snapshot that covers two of its three proposals.
@@ -204,4 +211,27 @@ fn proposals_that_a_snapshot_covers_have_an_unknown_outcome() {
     let unknown = |ticket| (Ticket(ticket), RejectReason::Unknown);
     assert_eq!(rejected, [unknown(1), unknown(2), (Ticket(3), RejectReason::Superseded)]);
     assert_eq!(group.status().proposals_pending, 0);
+}
+
+const fn applied_elsewhere(index: u64, term: u64) -> Input {
+    Input::AppliedElsewhere(EntryId { index: LogIndex(index), term: Term(term) })
+}
+
+#[test]
+fn a_new_leader_commits_what_another_replica_has_applied() {
+    let mut group = new_leader();
+    let apply = group.step(NOW, applied_elsewhere(5, 1)).apply;
+    assert_eq!(apply.iter().map(|it| it.entry.index.0).collect::<Vec<_>>(), [4, 5]);
+    group.step(NOW, applied(5));
+    assert!(!group.status().serving);
+}
+
+#[test]
+fn an_entry_of_another_log_commits_nothing() {
+    let mut group = new_leader();
+    for (index, term) in [(2, 1), (5, 0), (5, 3), (6, 1), (6, 2), (7, 0), (u64::MAX, 1)] {
+        assert!(group.step(NOW, applied_elsewhere(index, term)).is_empty(), "{index} of {term}");
+        assert_eq!(group.status().committed, LogIndex(3));
+    }
+    assert!(follower().step(NOW, applied_elsewhere(5, 1)).is_empty());
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use nbd_model::{LogIndex, ShardId};
+use nbd_model::{EntryId, LogIndex, ShardId};
 use nbd_planted::{Fault, is_planted};
 use nbd_service::workers::run_blocking;
 use nbd_shard::InstallPlan;
@@ -342,7 +342,8 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             ResyncStep::Snapshot { since } => {
                 // The store rejects a source that is behind an earlier one.
                 let at_least = offer.snapshot.index.max(self.reader.last_flatten());
-                let (snapshot, bytes) = source.snapshot(at_least, since, true).await?;
+                let copied = self.reader.newest_source();
+                let (snapshot, bytes) = source.snapshot(at_least, since, copied).await?;
                 self.meter.begin_pass(bytes);
                 let checkpointed = self.checkpointed().await?;
                 let (shard, copy) = (self.shard, snapshot.clone());
@@ -378,7 +379,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                     self.parts.checkpoints.remove_absent(self.shard, absent, applied).await?;
                 debug!(shard = %self.shard, removed, "removed chunks that the source lacks");
                 // An older source lacks this call. Without an answer, the size of the pass decides.
-                if ends_pass && source.end_pass(upto).await.unwrap_or(false) {
+                if ends_pass && source.end_pass(upto.index).await.unwrap_or(false) {
                     return Ok(ResyncStepResult::LogSuffices);
                 }
                 Ok(ResyncStepResult::Removed)
@@ -410,7 +411,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         }
     }
 
-    fn source_indexes(&self, upto: LogIndex) -> SourceIndexes {
+    fn source_indexes(&self, upto: EntryId) -> SourceIndexes {
         SourceIndexes { upto, applied: LogIndex(self.source_applied.load(Ordering::Relaxed)) }
     }
 
@@ -451,7 +452,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     async fn fetch(
         &self,
         source: &ChunkSource,
-        upto: LogIndex,
+        upto: EntryId,
         chunks: Vec<ChunkKey>,
     ) -> Result<ResyncStepResult, StepError> {
         if chunks.is_empty() {
@@ -460,7 +461,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         let mut fetching = source.fetch_histories(&chunks).await?;
         let mut wanted: HashSet<ChunkKey> = chunks.into_iter().collect();
         let mut batch = self.receive_batch(&mut fetching, &mut wanted).await?;
-        while !is_outdated(fetching.last_flatten, upto) {
+        while !is_outdated(fetching.last_flatten, upto.index) {
             if batch.is_empty() {
                 return Ok(ResyncStepResult::Stored { gone: wanted.into_iter().collect() });
             }
@@ -502,7 +503,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         Ok(batch)
     }
 
-    async fn store(&self, upto: LogIndex, batch: Vec<ChunkHistory>) -> Result<(), StepError> {
+    async fn store(&self, upto: EntryId, batch: Vec<ChunkHistory>) -> Result<(), StepError> {
         self.meter.stored(batch.len(), batch.iter().map(ChunkHistory::bytes).sum());
         let images = || batch.iter().flat_map(ChunkHistory::images);
         if let Some(first) = images().flat_map(ChunkImage::wanted_blocks).next() {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use nbd_model::{ChunkIndex, LogIndex, NodeName, ReplicaId, ShardId, VolumeId};
+use nbd_model::{ChunkIndex, EntryId, LogIndex, NodeName, ReplicaId, ShardId, VolumeId};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::v1::chunks_client::ChunksClient;
 use nbd_rpc::{Channels, KnownCluster, MESSAGE_BYTES_MAX, v1, with_timeout};
@@ -120,15 +120,22 @@ impl ChunkSource {
     }
 
     /// Fetches a snapshot that covers `at_least`, and the size of the chunks changed after `since`.
-    /// With `fresh`, asks the source to include all entries that it has applied.
+    /// The source includes all entries that it has applied. `copied` is the caller's
+    /// [`nbd_store::ShardReader::newest_source`].
     pub(crate) async fn snapshot(
         &self,
         at_least: LogIndex,
         since: LogIndex,
-        fresh: bool,
+        copied: EntryId,
     ) -> Result<(ShardSnapshot, u64), SourceError> {
-        let (at_least, since) = (at_least.0, since.0);
-        let request = v1::SnapshotRequest { to: self.address(), at_least, since, fresh };
+        let request = v1::SnapshotRequest {
+            to: self.address(),
+            at_least: at_least.0,
+            since: since.0,
+            fresh: true,
+            copied_index: copied.index.0,
+            copied_term: copied.term.0,
+        };
         let request = with_timeout(SNAPSHOT_DEADLINE, request);
         // The deadline covers only the start of the stream, because a large body takes longer.
         let messages = self.client.clone().snapshot(request).await?.into_inner();
@@ -139,7 +146,8 @@ impl ChunkSource {
     pub(crate) async fn cover(&self, applied: LogIndex) -> Result<(), SourceError> {
         // No chunk changed after the highest possible index, so the source skips measuring.
         let (at_least, since) = (applied.0, u64::MAX);
-        let request = v1::SnapshotRequest { to: self.address(), at_least, since, fresh: false };
+        let request =
+            v1::SnapshotRequest { to: self.address(), at_least, since, ..Default::default() };
         let request = with_timeout(SNAPSHOT_DEADLINE, request);
         // The first message proves that the checkpoint exists. The body is not needed.
         let mut messages = self.client.clone().snapshot(request).await?.into_inner();

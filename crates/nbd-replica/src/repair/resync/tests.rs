@@ -12,7 +12,7 @@ use bytes::Bytes;
 use nbd_log::io::MemoryDisk;
 use nbd_log::log::{EntryKind, EntryRecord, HardState, LogPosition, LogWriter, Record};
 use nbd_model::{
-    Epoch, FormatLevel, Formation, LogIndex, Membership, Outcome, Owner, ReplicaAddresses,
+    EntryId, Epoch, FormatLevel, Formation, LogIndex, Membership, Outcome, Owner, ReplicaAddresses,
     ReplicaId, SessionId, ShardId, Term, VolumeId, encode_create_volume, encode_open_session,
     encode_trim, encode_write, encode_write_zeroes,
 };
@@ -62,6 +62,10 @@ fn info(n: u64, grpc: &str) -> ReplicaInfo {
     ReplicaInfo { id: id(n), node, directory: u128::from(n), addresses }
 }
 
+const fn last_entry(offer: &Offer) -> EntryId {
+    EntryId { index: offer.snapshot.index, term: offer.snapshot.term }
+}
+
 /// A node without Raft, which commits every command at once.
 struct Node {
     disk: MemoryDisk,
@@ -70,7 +74,8 @@ struct Node {
     reader: ShardReader,
     checkpoints: CheckpointHandle,
     replicas: Replicas,
-    _group: (GroupKeeper, GroupMailbox),
+    _keeper: GroupKeeper,
+    mailbox: GroupMailbox,
     checkpointing: Option<Worker>,
     damaged: (mpsc::Sender<nbd_store::ChunkKey>, Option<mpsc::Receiver<nbd_store::ChunkKey>>),
     /// The configured addresses of the peers. At first no peer has one.
@@ -137,7 +142,8 @@ impl Node {
             writer: shard.writer,
             reader: shard.reader,
             replicas,
-            _group: (keeper, mailbox),
+            _keeper: keeper,
+            mailbox,
             checkpoints,
             checkpointing: Some(checkpointing),
             damaged: (sender, Some(receiver)),
@@ -450,7 +456,7 @@ async fn a_chunk_that_the_source_lost_after_it_was_listed_is_removed() {
     let offer = source.offer(1, address).await;
     let (driver, _) = receiver.driver(0);
     let key = |chunk| (volume, nbd_model::ChunkIndex(chunk));
-    let upto = offer.snapshot.index;
+    let upto = last_entry(&offer);
     let fetch = ResyncStep::Refetch { chunks: vec![key(0), key(1)], upto };
     let got = driver.execute(&offer, fetch, false).await.unwrap();
     assert_eq!(got, ResyncStepResult::Stored { gone: vec![key(1)] });
@@ -695,7 +701,7 @@ mod long {
         let (address, _stop) = source.serve().await;
         let offer = source.offer(1, address).await;
         let (driver, _) = receiver.driver(0);
-        let (chunks, upto) = (vec![(volume, nbd_model::ChunkIndex(0))], offer.snapshot.index);
+        let (chunks, upto) = (vec![(volume, nbd_model::ChunkIndex(0))], last_entry(&offer));
         driver.execute(&offer, ResyncStep::Refetch { chunks, upto }, false).await.unwrap();
         let huge = 17 << 30;
         let created = receiver.apply(&encode_create_volume("huge", huge, "").unwrap());

@@ -1,10 +1,12 @@
-//! The table `sources`: how far the replicas were whose chunks a resync has taken. Only format
-//! level 4 has it, and it is never sent. See `checkpoint/sources.rs` for its use.
+//! The tables `sources` and `source_terms`: how far the replicas were whose chunks a resync has
+//! taken. They exist from format level 4 on, and are never sent. See `checkpoint/sources.rs`.
 //!
-//! The key is the shard u32. The value is `| upto u64 | applied u64 |`, sealed.
+//! Each key is the shard u32. The values are `| upto u64 | applied u64 |` and
+//! `| upto u64 | term u64 |`, sealed. Earlier releases change only `sources`, so the term counts
+//! only if both rows have the same index.
 
 use nbd_model::input::Input;
-use nbd_model::{LogIndex, ShardId};
+use nbd_model::{EntryId, LogIndex, ShardId, Term};
 use redb::{ReadableDatabase as _, TableDefinition, TableHandle as _, WriteTransaction};
 
 use super::snapshots::open_if_present;
@@ -13,16 +15,30 @@ use crate::chunk::record::{seal, unseal};
 use crate::transfer::SourceIndexes;
 
 const SOURCES: TableDefinition<u32, &[u8]> = TableDefinition::new("sources");
+const TERMS: TableDefinition<u32, &[u8]> = TableDefinition::new("source_terms");
 
 impl Database {
     /// The highest indexes of all sources of the shard, or 0 if it had none.
     pub(crate) fn sources(&self, shard: ShardId) -> Result<SourceIndexes, MetadataError> {
-        let table = open_if_present(&self.0.begin_read()?, SOURCES)?;
-        let Some(value) = table.map(|table| table.get(shard.0)).transpose()?.flatten() else {
-            return Ok(SourceIndexes::default());
+        let txn = self.0.begin_read()?;
+        let read = |definition, table| {
+            let rows = open_if_present(&txn, definition)?;
+            let Some(value) = rows.map(|rows| rows.get(shard.0)).transpose()?.flatten() else {
+                return Ok([0; 2]);
+            };
+            decode(shard, value.value()).ok_or(MetadataError::Damaged { table })
         };
-        decode(shard, value.value()).ok_or(MetadataError::Damaged { table: "sources" })
+        Ok(from_rows(read(SOURCES, "sources")?, read(TERMS, "source_terms")?))
     }
+}
+
+fn from_rows([upto, applied]: [u64; 2], [index, term]: [u64; 2]) -> SourceIndexes {
+    let term = if index == upto { Term(term) } else { Term::ZERO };
+    SourceIndexes { upto: EntryId { index: LogIndex(upto), term }, applied: LogIndex(applied) }
+}
+
+fn to_rows(SourceIndexes { upto, applied }: SourceIndexes) -> [[u64; 2]; 2] {
+    [[upto.index.0, applied.0], [upto.index.0, upto.term.0]]
 }
 
 pub(crate) fn put_sources(
@@ -30,26 +46,30 @@ pub(crate) fn put_sources(
     shard: ShardId,
     sources: SourceIndexes,
 ) -> Result<(), MetadataError> {
-    txn.open_table(SOURCES)?.insert(shard.0, &*encode(shard, sources))?;
-    Ok(())
-}
-
-/// Removes the row of a shard whose indexes may name other entries from now on.
-pub(crate) fn remove_sources(txn: &WriteTransaction, shard: ShardId) -> Result<(), MetadataError> {
-    if txn.list_tables()?.any(|table| table.name() == SOURCES.name()) {
-        txn.open_table(SOURCES)?.remove(shard.0)?;
+    for (table, row) in [SOURCES, TERMS].into_iter().zip(to_rows(sources)) {
+        txn.open_table(table)?.insert(shard.0, &*encode(shard, row))?;
     }
     Ok(())
 }
 
-fn encode(shard: ShardId, SourceIndexes { upto, applied }: SourceIndexes) -> Vec<u8> {
-    seal(&shard.0.to_le_bytes(), [upto.0.to_le_bytes(), applied.0.to_le_bytes()].concat())
+/// Removes the rows of a shard whose indexes may name other entries from now on.
+pub(crate) fn remove_sources(txn: &WriteTransaction, shard: ShardId) -> Result<(), MetadataError> {
+    for table in [SOURCES, TERMS] {
+        if txn.list_tables()?.any(|present| present.name() == table.name()) {
+            txn.open_table(table)?.remove(shard.0)?;
+        }
+    }
+    Ok(())
 }
 
-fn decode(shard: ShardId, value: &[u8]) -> Option<SourceIndexes> {
+fn encode(shard: ShardId, row: [u64; 2]) -> Vec<u8> {
+    seal(&shard.0.to_le_bytes(), row.map(u64::to_le_bytes).concat())
+}
+
+fn decode(shard: ShardId, value: &[u8]) -> Option<[u64; 2]> {
     let mut body = Input(unseal(&shard.0.to_le_bytes(), value)?);
-    let (upto, applied) = (LogIndex(body.u64()?), LogIndex(body.u64()?));
-    body.0.is_empty().then_some(SourceIndexes { upto, applied })
+    let row = [body.u64()?, body.u64()?];
+    body.0.is_empty().then_some(row)
 }
 
 #[cfg(test)]
@@ -59,11 +79,21 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let sources = SourceIndexes { upto: LogIndex(0x0102), applied: LogIndex(0x0304) };
-        let value = encode(ShardId(5), sources);
-        let golden = include_str!("../../../tests/golden/snapshots.txt");
-        assert_eq!(value, golden::bytes(golden, "sources"));
-        assert_eq!(decode(ShardId(5), &value), Some(sources));
-        assert_eq!(decode(ShardId(6), &value), None);
+        let upto = EntryId { index: LogIndex(0x0102), term: Term(7) };
+        let sources = SourceIndexes { upto, applied: LogIndex(0x0304) };
+        let (rows, golden) =
+            (to_rows(sources), include_str!("../../../tests/golden/snapshots.txt"));
+        for (name, row) in ["sources", "source_terms"].into_iter().zip(rows) {
+            let value = encode(ShardId(5), row);
+            assert_eq!(value, golden::bytes(golden, name));
+            assert_eq!(decode(ShardId(5), &value), Some(row));
+            assert_eq!(decode(ShardId(6), &value), None);
+        }
+        assert_eq!(from_rows(rows[0], rows[1]), sources);
+    }
+
+    #[test]
+    fn the_term_is_unknown_after_a_resync_of_an_earlier_release() {
+        assert_eq!(from_rows([9, 9], [8, 2]), LogIndex(9).into());
     }
 }

@@ -18,7 +18,8 @@ fn unfinished_resync() -> (Store, Store) {
     let read =
         |n| source.node.reader.stored().read_for_resync((source.volume(n), ChunkIndex(0))).unwrap();
     let histories = vec![read(1), read(0)];
-    receiver.node.checkpointer.write_fetched(SHARD, source.node.index, histories).unwrap();
+    let upto = source.node.reader.stored().snapshot().unwrap().last_entry();
+    receiver.node.checkpointer.write_fetched(SHARD, upto, histories).unwrap();
     (source, receiver.restart(MemoryDisk::clone))
 }
 
@@ -41,4 +42,11 @@ fn a_receiver_reports_the_flatten_of_its_source() {
     let page = receiver.node.reader.stored().manifest(LogIndex::ZERO, None, 9).unwrap();
     assert!(page.last_flatten >= source.node.reader.last_flatten());
     assert_eq!(page.content_index, source.node.index);
+}
+
+#[test]
+fn a_restarted_receiver_knows_the_last_entry_of_its_source() {
+    let (source, receiver) = unfinished_resync();
+    let snapshot = source.node.reader.stored().snapshot().unwrap();
+    assert_eq!(receiver.node.reader.newest_source(), snapshot.last_entry());
 }

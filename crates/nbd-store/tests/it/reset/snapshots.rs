@@ -114,7 +114,7 @@ fn ahead_by_a_deletion() -> Store {
     source.run(&[whole(0, 2), Step::Checkpoint, Step::Delete(0)]);
     let history =
         source.node.reader.stored().read_for_resync((source.expected.volume, ChunkIndex(0)));
-    let indexes = SourceIndexes { upto: store.node.index, applied: source.node.index };
+    let indexes = SourceIndexes { applied: source.node.index, ..store.node.index.into() };
     store.node.checkpointer.write_fetched(SHARD, indexes, vec![history.unwrap()]).unwrap();
     store
 }

@@ -59,9 +59,10 @@ const CASES: [(&str, &str, u64); 43] = [
 
 /// Like [`CASES`], for the faults of snapshots and format levels. The other cases take no
 /// snapshots, so that changes of this workload do not move their seeds.
-const SNAPSHOT_CASES: [(&str, &str, u64); 13] = [
+const SNAPSHOT_CASES: [(&str, &str, u64); 14] = [
     ("deleted-volume-usable", "snapshots", 2),
     ("direct-unprepared", "direct", 1),
+    ("earlier-source-ignored", "sources", 53),
     ("early-reclaim", "histories", 11),
     ("flatten-unnoticed", "flattens", 82),
     ("late-purge-deletes", "snapshots", 5),

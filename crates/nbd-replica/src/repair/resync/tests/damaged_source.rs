@@ -80,7 +80,7 @@ async fn a_damaged_copy_does_not_replace_an_intact_one_of_the_same_version() {
     let (source, volume) = damaged_source().await;
     let (receiver, _) = filled(2).await;
     let offer = source.offer(1, source.serve().await.0).await;
-    let (chunks, upto) = (vec![(volume, ChunkIndex(0))], offer.snapshot.index);
+    let (chunks, upto) = (vec![(volume, ChunkIndex(0))], last_entry(&offer));
     let (driver, _) = receiver.driver(0);
     driver.execute(&offer, ResyncStep::Refetch { chunks, upto }, false).await.unwrap();
     assert_eq!(read(&receiver, volume).0, [0; 0]);

@@ -388,7 +388,7 @@ async fn a_resync_from_another_source_completes_the_histories() {
     let (behind, oldest) = (leader.follower(3).await, leader.snapshots[0]);
     let (offer, (driver, _)) = (leader.offer().await, receiver.driver(0));
     leader.delete_oldest();
-    let fetch = ResyncStep::Refetch { chunks: vec![leader.key(0)], upto: offer.snapshot.index };
+    let fetch = ResyncStep::Refetch { chunks: vec![leader.key(0)], upto: last_entry(&offer) };
     driver.execute(&offer, fetch, false).await.unwrap();
     assert_eq!(receiver.reader.content_index(), leader.node.reader.applied());
 
@@ -414,15 +414,20 @@ async fn around_a_flatten() -> (Leader, Node, Vec<ChunkKey>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resync_waits_until_a_second_source_has_reached_the_first() {
-    let ((leader, mut behind, chunks), receiver) = (around_a_flatten().await, Node::new(2));
+    let ((leader, mut behind, chunks), mut receiver) = (around_a_flatten().await, Node::new(2));
     receiver.checkpoints.prepare(FormatLevel::SNAPSHOTS).await.unwrap();
     let (first, (driver, _)) = (leader.offer().await, receiver.driver(0));
-    let fetch = ResyncStep::Refetch { chunks, upto: first.snapshot.index };
+    let fetch = ResyncStep::Refetch { chunks, upto: last_entry(&first) };
     driver.execute(&first, fetch, false).await.unwrap();
 
     let second = behind.offer(3, behind.serve().await.0).await;
     let begin_pass = ResyncStep::Snapshot { since: LogIndex::ZERO };
-    assert!(driver.execute(&second, begin_pass, false).await.is_err());
+    assert!(driver.execute(&second, begin_pass.clone(), false).await.is_err());
+    // Whichever of the two leads, its group learns how far the log is committed.
+    assert_eq!(behind.mailbox.next_applied_elsewhere(), Some(last_entry(&first)));
+    let reverse = receiver.offer(2, receiver.serve().await.0).await;
+    assert!(behind.driver(0).0.execute(&reverse, begin_pass, false).await.is_err());
+    assert_eq!(receiver.mailbox.next_applied_elsewhere(), Some(last_entry(&first)));
     leader.catch_up(&mut behind).await;
     resync(&driver, second).await;
     leader.assert_equal(&receiver);
@@ -436,8 +441,9 @@ async fn a_removal_records_what_the_source_has_applied() {
     leader.trim(0);
     (0..2).for_each(|_| leader.delete_oldest());
     leader.node.checkpoints.attempt().await;
-    let ((driver, _), upto) = (receiver.driver(0), offer.snapshot.index);
-    let page = driver.execute(&offer, ResyncStep::Page { since: upto, after: None }, false).await;
+    let ((driver, _), upto) = (receiver.driver(0), last_entry(&offer));
+    let page =
+        driver.execute(&offer, ResyncStep::Page { since: upto.index, after: None }, false).await;
     let Ok(ResyncStepResult::Page { present, next, .. }) = page else { panic!("{page:?}") };
     let absent = nbd_shard::resync::SourceChunks { upto, after: None, next, present };
     driver.execute(&offer, ResyncStep::Remove(absent), false).await.unwrap();
@@ -633,7 +639,7 @@ async fn a_learner_ahead_of_the_leaders_checkpoint_finds_its_lost_chunk() {
     let mut leader = Leader::with_versions().await;
     leader.write(1, 4);
     let (mut learner, offer) = (leader.follower(2).await, leader.offer().await);
-    let upto = offer.snapshot.index;
+    let upto = last_entry(&offer);
     learner.checkpoints.discard_chunks(SHARD, upto.into(), vec![leader.key(1)]).await.unwrap();
     leader.write(2, 5);
     let fetch = ResyncStep::Refetch { chunks: vec![leader.key(0)], upto };
