@@ -183,16 +183,18 @@ impl Checkpointer {
     }
 
     /// Stores chunks from another replica, even if their volumes are unknown here. Atomic, and
-    /// durable on return. Skips a chunk if a newer version is already stored. An image with damaged
-    /// blocks does not replace an intact copy of the same version.
+    /// durable on return. An image with damaged blocks replaces only an older or damaged copy.
     ///
-    /// The source's checkpoint covered the entry `source.upto.index` when the chunks were requested, so
+    /// An image replaces a newer chunk from an earlier source, because a snapshot of this source
+    /// may still read the older one. Newer chunks stay if the local log may have changed them.
+    ///
+    /// The source's checkpoint covered the entry `source.upto` when the chunks were requested, so
     /// the images contain all changes up to it. See [`crate::transfer`]. The source must have no
     /// snapshots, so each image is a whole history.
     ///
     /// # Errors
     /// [`ReceiveError::BadChunk`]; [`ReceiveError::Stale`] if the checkpoint here or an earlier
-    /// source is beyond `source.upto.index`; or [`ReceiveError::Store`].
+    /// source is beyond `source.upto`; or [`ReceiveError::Store`].
     pub fn write_chunks(
         &mut self,
         shard: ShardId,
@@ -216,12 +218,13 @@ impl Checkpointer {
             .map(|image| (image.volume, image.chunk))
             .filter(|&(volume, chunk)| reader.stored().is_undamaged(volume, chunk).unwrap_or(false))
             .collect();
+        let is_ahead = reader.applied() > source.upto.index;
         self.receiving.entry(shard).or_default();
         self.attempt_from(shard, source, |this| {
             this.put_images(&images, |stored, image| {
                 let is_better = stored.is_some_and(|stored| {
-                    stored.last_index > image.last_index
-                        || stored.last_index == image.last_index
+                    stored.last_index > image.last_index && is_ahead
+                        || stored.last_index >= image.last_index
                             && intact_here.contains(&(image.volume, image.chunk))
                 });
                 (!is_better).then_some(image.last_index)

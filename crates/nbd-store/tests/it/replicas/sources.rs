@@ -1,7 +1,7 @@
 //! A resync stays unfinished, and the replica then meets one that is behind the source.
 
 use nbd_log::io::MemoryDisk;
-use nbd_model::{ChunkIndex, LogIndex};
+use nbd_model::{ChunkIndex, FormatLevel, LogIndex};
 use nbd_store::ReceiveError;
 
 use crate::common::SHARD;
@@ -49,4 +49,21 @@ fn a_restarted_receiver_knows_the_last_entry_of_its_source() {
     let (source, receiver) = unfinished_resync();
     let snapshot = source.node.reader.stored().snapshot().unwrap();
     assert_eq!(receiver.node.reader.newest_source(), snapshot.last_entry());
+}
+
+// Bug: the receiver kept the newer chunk, so the comparison never passed. The second source could
+// not commit the snapshot's deletion without the receiver.
+#[test]
+fn a_refetch_restores_what_a_snapshot_of_the_second_source_reads() {
+    let common = [whole(0, 0, 1), Step::Snapshot(0), Step::Checkpoint];
+    let (mut first, second) = (Store::after(&common), Store::after(&common));
+    let (mut receiver, key) = (Store::new(2), (first.volume(0), ChunkIndex(0)));
+    let upto = first.node.reader.stored().snapshot().unwrap().last_entry();
+    receiver.node.checkpointer.prepare(FormatLevel::SNAPSHOTS).unwrap();
+    first.run(&[Step::DeleteSnapshot(0), whole(0, 0, 2), Step::Checkpoint]);
+    for source in [&first, &second] {
+        let history = source.node.reader.stored().read_for_resync(key).unwrap();
+        receiver.node.checkpointer.write_fetched(SHARD, upto, vec![history]).unwrap();
+    }
+    assert_eq!(receiver.digests(), second.digests());
 }
