@@ -696,24 +696,62 @@ pub mod identity_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use nbd_rpc::server::{HttpReply, HttpRequest, Server, unimplemented};
-    #[tonic::async_trait]
+    use nbd_rpc::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     pub trait Identity: Send + Sync + 'static {
-        async fn get_plugin_info(
+        fn get_plugin_info(
             &self,
             request: Request<super::GetPluginInfoRequest>,
-        ) -> Result<Response<super::GetPluginInfoResponse>, Status>;
-        async fn get_plugin_capabilities(
+        ) -> impl Future<
+            Output = Result<Response<super::GetPluginInfoResponse>, Status>,
+        > + Send;
+        fn get_plugin_capabilities(
             &self,
             request: Request<super::GetPluginCapabilitiesRequest>,
-        ) -> Result<Response<super::GetPluginCapabilitiesResponse>, Status>;
-        async fn probe(
+        ) -> impl Future<
+            Output = Result<Response<super::GetPluginCapabilitiesResponse>, Status>,
+        > + Send;
+        fn probe(
             &self,
             request: Request<super::ProbeRequest>,
-        ) -> Result<Response<super::ProbeResponse>, Status>;
+        ) -> impl Future<Output = Result<Response<super::ProbeResponse>, Status>> + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn get_plugin_info(
+            &self,
+            request: Request<super::GetPluginInfoRequest>,
+        ) -> Reply<'_, super::GetPluginInfoResponse>;
+        fn get_plugin_capabilities(
+            &self,
+            request: Request<super::GetPluginCapabilitiesRequest>,
+        ) -> Reply<'_, super::GetPluginCapabilitiesResponse>;
+        fn probe(
+            &self,
+            request: Request<super::ProbeRequest>,
+        ) -> Reply<'_, super::ProbeResponse>;
+    }
+    impl<S: Identity> Boxed for S {
+        fn get_plugin_info(
+            &self,
+            request: Request<super::GetPluginInfoRequest>,
+        ) -> Reply<'_, super::GetPluginInfoResponse> {
+            Box::pin(Identity::get_plugin_info(self, request))
+        }
+        fn get_plugin_capabilities(
+            &self,
+            request: Request<super::GetPluginCapabilitiesRequest>,
+        ) -> Reply<'_, super::GetPluginCapabilitiesResponse> {
+            Box::pin(Identity::get_plugin_capabilities(self, request))
+        }
+        fn probe(
+            &self,
+            request: Request<super::ProbeRequest>,
+        ) -> Reply<'_, super::ProbeResponse> {
+            Box::pin(Identity::probe(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct IdentityServer(Server<dyn Identity>);
+    pub struct IdentityServer(Server<dyn Boxed>);
     impl IdentityServer {
         pub fn new(service: impl Identity) -> Self {
             Self(Server::new(Arc::new(service)))
@@ -768,48 +806,160 @@ pub mod controller_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use nbd_rpc::server::{HttpReply, HttpRequest, Server, unimplemented};
-    #[tonic::async_trait]
+    use nbd_rpc::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     pub trait Controller: Send + Sync + 'static {
-        async fn controller_get_capabilities(
+        fn controller_get_capabilities(
             &self,
             request: Request<super::ControllerGetCapabilitiesRequest>,
-        ) -> Result<Response<super::ControllerGetCapabilitiesResponse>, Status>;
-        async fn create_volume(
+        ) -> impl Future<
+            Output = Result<Response<super::ControllerGetCapabilitiesResponse>, Status>,
+        > + Send;
+        fn create_volume(
             &self,
             request: Request<super::CreateVolumeRequest>,
-        ) -> Result<Response<super::CreateVolumeResponse>, Status>;
-        async fn delete_volume(
+        ) -> impl Future<
+            Output = Result<Response<super::CreateVolumeResponse>, Status>,
+        > + Send;
+        fn delete_volume(
             &self,
             request: Request<super::DeleteVolumeRequest>,
-        ) -> Result<Response<super::DeleteVolumeResponse>, Status>;
-        async fn validate_volume_capabilities(
+        ) -> impl Future<
+            Output = Result<Response<super::DeleteVolumeResponse>, Status>,
+        > + Send;
+        fn validate_volume_capabilities(
             &self,
             request: Request<super::ValidateVolumeCapabilitiesRequest>,
-        ) -> Result<Response<super::ValidateVolumeCapabilitiesResponse>, Status>;
-        async fn controller_expand_volume(
+        ) -> impl Future<
+            Output = Result<Response<super::ValidateVolumeCapabilitiesResponse>, Status>,
+        > + Send;
+        fn controller_expand_volume(
             &self,
             request: Request<super::ControllerExpandVolumeRequest>,
-        ) -> Result<Response<super::ControllerExpandVolumeResponse>, Status>;
-        async fn controller_modify_volume(
+        ) -> impl Future<
+            Output = Result<Response<super::ControllerExpandVolumeResponse>, Status>,
+        > + Send;
+        fn controller_modify_volume(
             &self,
             request: Request<super::ControllerModifyVolumeRequest>,
-        ) -> Result<Response<super::ControllerModifyVolumeResponse>, Status>;
-        async fn create_snapshot(
+        ) -> impl Future<
+            Output = Result<Response<super::ControllerModifyVolumeResponse>, Status>,
+        > + Send;
+        fn create_snapshot(
             &self,
             request: Request<super::CreateSnapshotRequest>,
-        ) -> Result<Response<super::CreateSnapshotResponse>, Status>;
-        async fn delete_snapshot(
+        ) -> impl Future<
+            Output = Result<Response<super::CreateSnapshotResponse>, Status>,
+        > + Send;
+        fn delete_snapshot(
             &self,
             request: Request<super::DeleteSnapshotRequest>,
-        ) -> Result<Response<super::DeleteSnapshotResponse>, Status>;
-        async fn list_snapshots(
+        ) -> impl Future<
+            Output = Result<Response<super::DeleteSnapshotResponse>, Status>,
+        > + Send;
+        fn list_snapshots(
             &self,
             request: Request<super::ListSnapshotsRequest>,
-        ) -> Result<Response<super::ListSnapshotsResponse>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ListSnapshotsResponse>, Status>,
+        > + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn controller_get_capabilities(
+            &self,
+            request: Request<super::ControllerGetCapabilitiesRequest>,
+        ) -> Reply<'_, super::ControllerGetCapabilitiesResponse>;
+        fn create_volume(
+            &self,
+            request: Request<super::CreateVolumeRequest>,
+        ) -> Reply<'_, super::CreateVolumeResponse>;
+        fn delete_volume(
+            &self,
+            request: Request<super::DeleteVolumeRequest>,
+        ) -> Reply<'_, super::DeleteVolumeResponse>;
+        fn validate_volume_capabilities(
+            &self,
+            request: Request<super::ValidateVolumeCapabilitiesRequest>,
+        ) -> Reply<'_, super::ValidateVolumeCapabilitiesResponse>;
+        fn controller_expand_volume(
+            &self,
+            request: Request<super::ControllerExpandVolumeRequest>,
+        ) -> Reply<'_, super::ControllerExpandVolumeResponse>;
+        fn controller_modify_volume(
+            &self,
+            request: Request<super::ControllerModifyVolumeRequest>,
+        ) -> Reply<'_, super::ControllerModifyVolumeResponse>;
+        fn create_snapshot(
+            &self,
+            request: Request<super::CreateSnapshotRequest>,
+        ) -> Reply<'_, super::CreateSnapshotResponse>;
+        fn delete_snapshot(
+            &self,
+            request: Request<super::DeleteSnapshotRequest>,
+        ) -> Reply<'_, super::DeleteSnapshotResponse>;
+        fn list_snapshots(
+            &self,
+            request: Request<super::ListSnapshotsRequest>,
+        ) -> Reply<'_, super::ListSnapshotsResponse>;
+    }
+    impl<S: Controller> Boxed for S {
+        fn controller_get_capabilities(
+            &self,
+            request: Request<super::ControllerGetCapabilitiesRequest>,
+        ) -> Reply<'_, super::ControllerGetCapabilitiesResponse> {
+            Box::pin(Controller::controller_get_capabilities(self, request))
+        }
+        fn create_volume(
+            &self,
+            request: Request<super::CreateVolumeRequest>,
+        ) -> Reply<'_, super::CreateVolumeResponse> {
+            Box::pin(Controller::create_volume(self, request))
+        }
+        fn delete_volume(
+            &self,
+            request: Request<super::DeleteVolumeRequest>,
+        ) -> Reply<'_, super::DeleteVolumeResponse> {
+            Box::pin(Controller::delete_volume(self, request))
+        }
+        fn validate_volume_capabilities(
+            &self,
+            request: Request<super::ValidateVolumeCapabilitiesRequest>,
+        ) -> Reply<'_, super::ValidateVolumeCapabilitiesResponse> {
+            Box::pin(Controller::validate_volume_capabilities(self, request))
+        }
+        fn controller_expand_volume(
+            &self,
+            request: Request<super::ControllerExpandVolumeRequest>,
+        ) -> Reply<'_, super::ControllerExpandVolumeResponse> {
+            Box::pin(Controller::controller_expand_volume(self, request))
+        }
+        fn controller_modify_volume(
+            &self,
+            request: Request<super::ControllerModifyVolumeRequest>,
+        ) -> Reply<'_, super::ControllerModifyVolumeResponse> {
+            Box::pin(Controller::controller_modify_volume(self, request))
+        }
+        fn create_snapshot(
+            &self,
+            request: Request<super::CreateSnapshotRequest>,
+        ) -> Reply<'_, super::CreateSnapshotResponse> {
+            Box::pin(Controller::create_snapshot(self, request))
+        }
+        fn delete_snapshot(
+            &self,
+            request: Request<super::DeleteSnapshotRequest>,
+        ) -> Reply<'_, super::DeleteSnapshotResponse> {
+            Box::pin(Controller::delete_snapshot(self, request))
+        }
+        fn list_snapshots(
+            &self,
+            request: Request<super::ListSnapshotsRequest>,
+        ) -> Reply<'_, super::ListSnapshotsResponse> {
+            Box::pin(Controller::list_snapshots(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct ControllerServer(Server<dyn Controller>);
+    pub struct ControllerServer(Server<dyn Boxed>);
     impl ControllerServer {
         pub fn new(service: impl Controller) -> Self {
             Self(Server::new(Arc::new(service)))
@@ -914,44 +1064,144 @@ pub mod node_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use nbd_rpc::server::{HttpReply, HttpRequest, Server, unimplemented};
-    #[tonic::async_trait]
+    use nbd_rpc::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     pub trait Node: Send + Sync + 'static {
-        async fn node_get_capabilities(
+        fn node_get_capabilities(
             &self,
             request: Request<super::NodeGetCapabilitiesRequest>,
-        ) -> Result<Response<super::NodeGetCapabilitiesResponse>, Status>;
-        async fn node_get_info(
+        ) -> impl Future<
+            Output = Result<Response<super::NodeGetCapabilitiesResponse>, Status>,
+        > + Send;
+        fn node_get_info(
             &self,
             request: Request<super::NodeGetInfoRequest>,
-        ) -> Result<Response<super::NodeGetInfoResponse>, Status>;
-        async fn node_stage_volume(
+        ) -> impl Future<
+            Output = Result<Response<super::NodeGetInfoResponse>, Status>,
+        > + Send;
+        fn node_stage_volume(
             &self,
             request: Request<super::NodeStageVolumeRequest>,
-        ) -> Result<Response<super::NodeStageVolumeResponse>, Status>;
-        async fn node_unstage_volume(
+        ) -> impl Future<
+            Output = Result<Response<super::NodeStageVolumeResponse>, Status>,
+        > + Send;
+        fn node_unstage_volume(
             &self,
             request: Request<super::NodeUnstageVolumeRequest>,
-        ) -> Result<Response<super::NodeUnstageVolumeResponse>, Status>;
-        async fn node_publish_volume(
+        ) -> impl Future<
+            Output = Result<Response<super::NodeUnstageVolumeResponse>, Status>,
+        > + Send;
+        fn node_publish_volume(
             &self,
             request: Request<super::NodePublishVolumeRequest>,
-        ) -> Result<Response<super::NodePublishVolumeResponse>, Status>;
-        async fn node_unpublish_volume(
+        ) -> impl Future<
+            Output = Result<Response<super::NodePublishVolumeResponse>, Status>,
+        > + Send;
+        fn node_unpublish_volume(
             &self,
             request: Request<super::NodeUnpublishVolumeRequest>,
-        ) -> Result<Response<super::NodeUnpublishVolumeResponse>, Status>;
-        async fn node_get_volume_stats(
+        ) -> impl Future<
+            Output = Result<Response<super::NodeUnpublishVolumeResponse>, Status>,
+        > + Send;
+        fn node_get_volume_stats(
             &self,
             request: Request<super::NodeGetVolumeStatsRequest>,
-        ) -> Result<Response<super::NodeGetVolumeStatsResponse>, Status>;
-        async fn node_expand_volume(
+        ) -> impl Future<
+            Output = Result<Response<super::NodeGetVolumeStatsResponse>, Status>,
+        > + Send;
+        fn node_expand_volume(
             &self,
             request: Request<super::NodeExpandVolumeRequest>,
-        ) -> Result<Response<super::NodeExpandVolumeResponse>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::NodeExpandVolumeResponse>, Status>,
+        > + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn node_get_capabilities(
+            &self,
+            request: Request<super::NodeGetCapabilitiesRequest>,
+        ) -> Reply<'_, super::NodeGetCapabilitiesResponse>;
+        fn node_get_info(
+            &self,
+            request: Request<super::NodeGetInfoRequest>,
+        ) -> Reply<'_, super::NodeGetInfoResponse>;
+        fn node_stage_volume(
+            &self,
+            request: Request<super::NodeStageVolumeRequest>,
+        ) -> Reply<'_, super::NodeStageVolumeResponse>;
+        fn node_unstage_volume(
+            &self,
+            request: Request<super::NodeUnstageVolumeRequest>,
+        ) -> Reply<'_, super::NodeUnstageVolumeResponse>;
+        fn node_publish_volume(
+            &self,
+            request: Request<super::NodePublishVolumeRequest>,
+        ) -> Reply<'_, super::NodePublishVolumeResponse>;
+        fn node_unpublish_volume(
+            &self,
+            request: Request<super::NodeUnpublishVolumeRequest>,
+        ) -> Reply<'_, super::NodeUnpublishVolumeResponse>;
+        fn node_get_volume_stats(
+            &self,
+            request: Request<super::NodeGetVolumeStatsRequest>,
+        ) -> Reply<'_, super::NodeGetVolumeStatsResponse>;
+        fn node_expand_volume(
+            &self,
+            request: Request<super::NodeExpandVolumeRequest>,
+        ) -> Reply<'_, super::NodeExpandVolumeResponse>;
+    }
+    impl<S: Node> Boxed for S {
+        fn node_get_capabilities(
+            &self,
+            request: Request<super::NodeGetCapabilitiesRequest>,
+        ) -> Reply<'_, super::NodeGetCapabilitiesResponse> {
+            Box::pin(Node::node_get_capabilities(self, request))
+        }
+        fn node_get_info(
+            &self,
+            request: Request<super::NodeGetInfoRequest>,
+        ) -> Reply<'_, super::NodeGetInfoResponse> {
+            Box::pin(Node::node_get_info(self, request))
+        }
+        fn node_stage_volume(
+            &self,
+            request: Request<super::NodeStageVolumeRequest>,
+        ) -> Reply<'_, super::NodeStageVolumeResponse> {
+            Box::pin(Node::node_stage_volume(self, request))
+        }
+        fn node_unstage_volume(
+            &self,
+            request: Request<super::NodeUnstageVolumeRequest>,
+        ) -> Reply<'_, super::NodeUnstageVolumeResponse> {
+            Box::pin(Node::node_unstage_volume(self, request))
+        }
+        fn node_publish_volume(
+            &self,
+            request: Request<super::NodePublishVolumeRequest>,
+        ) -> Reply<'_, super::NodePublishVolumeResponse> {
+            Box::pin(Node::node_publish_volume(self, request))
+        }
+        fn node_unpublish_volume(
+            &self,
+            request: Request<super::NodeUnpublishVolumeRequest>,
+        ) -> Reply<'_, super::NodeUnpublishVolumeResponse> {
+            Box::pin(Node::node_unpublish_volume(self, request))
+        }
+        fn node_get_volume_stats(
+            &self,
+            request: Request<super::NodeGetVolumeStatsRequest>,
+        ) -> Reply<'_, super::NodeGetVolumeStatsResponse> {
+            Box::pin(Node::node_get_volume_stats(self, request))
+        }
+        fn node_expand_volume(
+            &self,
+            request: Request<super::NodeExpandVolumeRequest>,
+        ) -> Reply<'_, super::NodeExpandVolumeResponse> {
+            Box::pin(Node::node_expand_volume(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct NodeServer(Server<dyn Node>);
+    pub struct NodeServer(Server<dyn Boxed>);
     impl NodeServer {
         pub fn new(service: impl Node) -> Self {
             Self(Server::new(Arc::new(service)))

@@ -34,7 +34,6 @@ fn log_failure(call: &str, status: &Status) {
 /// Implements each call of a generated service by a blocking method.
 macro_rules! serve {
     ($api:path => $service:ty; $($call:ident($input:ident) -> $reply:ident = $by:ident;)*) => {
-        #[tonic::async_trait]
         impl $api for Arc<$service> {
             $(async fn $call(&self, request: Request<v1::$input>) -> Result<Response<v1::$reply>> {
                 let service = Self::clone(self);

@@ -10,7 +10,6 @@ pub(crate) struct Identity {
     pub(crate) name: String,
 }
 
-#[tonic::async_trait]
 impl v1::identity_server::Identity for Identity {
     async fn get_plugin_info(
         &self,

@@ -86,7 +86,6 @@ impl BalancerReports {
     }
 }
 
-#[tonic::async_trait]
 impl TlsReports for BalancerReports {
     async fn report_tls(
         &self,

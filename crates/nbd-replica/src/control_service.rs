@@ -211,7 +211,6 @@ macro_rules! at_leader {
     }};
 }
 
-#[tonic::async_trait]
 impl Control for ControlService {
     async fn create_volume(
         &self,

@@ -854,118 +854,314 @@ pub mod admin_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    use crate::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     /// Every replica serves this API. The shard's leader answers calls that change state or read
     /// committed state. Other replicas forward such a call, at most once.
-    #[tonic::async_trait]
     pub trait Admin: Send + Sync + 'static {
         /// Reports whether this node has formed its replica of a shard. The node answers as soon as it
         /// listens, and never forwards the call. The reply changes once, from fresh to formed.
-        async fn formation(
+        fn formation(
             &self,
             request: Request<super::FormationRequest>,
-        ) -> Result<Response<super::FormationReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::FormationReply>, Status>,
+        > + Send;
         /// A shard's leader asks this node to start an empty replica, which then calls `Join`. Changes
         /// nothing if the node has a replica. Never forwarded. Fails with UNAVAILABLE while the node deletes
         /// an earlier replica. Fails with FAILED_PRECONDITION if the node does not follow the map, has too
         /// many replicas, or keeps a removed replica.
-        async fn host(
+        fn host(
             &self,
             request: Request<super::HostRequest>,
-        ) -> Result<Response<super::HostReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::HostReply>, Status>> + Send;
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
         /// a live replica in another directory, or lacks the shard's format level. Also fails after an
         /// operator has removed the node, until `AddReplica` or `ReplaceReplica` names it.
-        async fn join(
+        fn join(
             &self,
             request: Request<super::JoinRequest>,
-        ) -> Result<Response<super::JoinReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::JoinReply>, Status>> + Send;
         /// A learner asks to become a voter, after catching up and comparing its data with the leader's.
         /// If the learner replaces a dead replica of the same node, the dead replica is removed first.
-        async fn promote(
+        fn promote(
             &self,
             request: Request<super::PromoteRequest>,
-        ) -> Result<Response<super::PromoteReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::PromoteReply>, Status>> + Send;
         /// Returns the committed membership of the group, and the progress of each member.
-        async fn members(
+        fn members(
             &self,
             request: Request<super::MembersRequest>,
-        ) -> Result<Response<super::MembersReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::MembersReply>, Status>> + Send;
         /// Adds a replica on a running node that has an empty directory and lists the shard in its
         /// configuration. The replica becomes a voter automatically once it has caught up. Such a node
         /// also joins at start-up without this call. A cluster that follows its map accepts any node.
-        async fn add_replica(
+        fn add_replica(
             &self,
             request: Request<super::AddReplicaRequest>,
-        ) -> Result<Response<super::AddReplicaReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::AddReplicaReply>, Status>,
+        > + Send;
         /// Removes a replica permanently. Fails with FAILED_PRECONDITION if the remaining live voters
         /// would not be a majority.
-        async fn remove_replica(
+        fn remove_replica(
             &self,
             request: Request<super::RemoveReplicaRequest>,
-        ) -> Result<Response<super::RemoveReplicaReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::RemoveReplicaReply>, Status>,
+        > + Send;
         /// Adds a replica on another node. Once the new replica votes, the old one is removed, even if it
         /// is alive.
-        async fn replace_replica(
+        fn replace_replica(
             &self,
             request: Request<super::ReplaceReplicaRequest>,
-        ) -> Result<Response<super::ReplaceReplicaReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ReplaceReplicaReply>, Status>,
+        > + Send;
         /// Begins a replacement that the planner has chosen. Fails with FAILED_PRECONDITION if the order
         /// is stale, breaks the rule of zones, or repairs a replica that the leader has heard.
-        async fn move_replica(
+        fn move_replica(
             &self,
             request: Request<super::MoveReplicaRequest>,
-        ) -> Result<Response<super::MoveReplicaReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::MoveReplicaReply>, Status>,
+        > + Send;
         /// Removes the learner of a move. Fails with FAILED_PRECONDITION if the replica is none.
-        async fn cancel_move(
+        fn cancel_move(
             &self,
             request: Request<super::CancelMoveRequest>,
-        ) -> Result<Response<super::CancelMoveReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::CancelMoveReply>, Status>,
+        > + Send;
         /// Splits the shard, and answers once the entry is applied. Fails with FAILED_PRECONDITION if the
         /// shard cannot be split now.
-        async fn split(
+        fn split(
             &self,
             request: Request<super::SplitRequest>,
-        ) -> Result<Response<super::SplitReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::SplitReply>, Status>> + Send;
         /// The leader asks each voter to run a checkpoint, so that the one of the split is short. Fails
         /// with FAILED_PRECONDITION if the node cannot host another replica.
-        async fn prepare_split(
+        fn prepare_split(
             &self,
             request: Request<super::PrepareSplitRequest>,
-        ) -> Result<Response<super::PrepareSplitReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::PrepareSplitReply>, Status>,
+        > + Send;
         /// Transfers leadership to the given replica, or to the most up-to-date other voter.
-        async fn transfer_leadership(
+        fn transfer_leadership(
             &self,
             request: Request<super::TransferLeadershipRequest>,
-        ) -> Result<Response<super::TransferLeadershipReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::TransferLeadershipReply>, Status>,
+        > + Send;
         /// Returns the status of this node's own replica. Never forwarded.
-        async fn status(
+        fn status(
             &self,
             request: Request<super::StatusRequest>,
-        ) -> Result<Response<super::StatusReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::StatusReply>, Status>> + Send;
         /// An isolated node asks for permission to exit, so that its supervisor restarts it. The leader
         /// allows one node at a time, and never a node that the majority needs.
-        async fn may_restart(
+        fn may_restart(
             &self,
             request: Request<super::MayRestartRequest>,
-        ) -> Result<Response<super::MayRestartReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::MayRestartReply>, Status>,
+        > + Send;
         /// Raises the shard's format level by one, after preparing every member. A level that is already
         /// reached changes nothing. Fails with FAILED_PRECONDITION if a member or an attached front end
         /// lacks the level, and with UNAVAILABLE if a member does not answer.
-        async fn raise_format_level(
+        fn raise_format_level(
             &self,
             request: Request<super::RaiseFormatLevelRequest>,
-        ) -> Result<Response<super::RaiseFormatLevelReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::RaiseFormatLevelReply>, Status>,
+        > + Send;
         /// Makes programs that lack a format level refuse this node's data directory. This cannot be
         /// undone. Never forwarded.
-        async fn prepare_format_level(
+        fn prepare_format_level(
             &self,
             request: Request<super::PrepareFormatLevelRequest>,
-        ) -> Result<Response<super::PrepareFormatLevelReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::PrepareFormatLevelReply>, Status>,
+        > + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn formation(
+            &self,
+            request: Request<super::FormationRequest>,
+        ) -> Reply<'_, super::FormationReply>;
+        fn host(
+            &self,
+            request: Request<super::HostRequest>,
+        ) -> Reply<'_, super::HostReply>;
+        fn join(
+            &self,
+            request: Request<super::JoinRequest>,
+        ) -> Reply<'_, super::JoinReply>;
+        fn promote(
+            &self,
+            request: Request<super::PromoteRequest>,
+        ) -> Reply<'_, super::PromoteReply>;
+        fn members(
+            &self,
+            request: Request<super::MembersRequest>,
+        ) -> Reply<'_, super::MembersReply>;
+        fn add_replica(
+            &self,
+            request: Request<super::AddReplicaRequest>,
+        ) -> Reply<'_, super::AddReplicaReply>;
+        fn remove_replica(
+            &self,
+            request: Request<super::RemoveReplicaRequest>,
+        ) -> Reply<'_, super::RemoveReplicaReply>;
+        fn replace_replica(
+            &self,
+            request: Request<super::ReplaceReplicaRequest>,
+        ) -> Reply<'_, super::ReplaceReplicaReply>;
+        fn move_replica(
+            &self,
+            request: Request<super::MoveReplicaRequest>,
+        ) -> Reply<'_, super::MoveReplicaReply>;
+        fn cancel_move(
+            &self,
+            request: Request<super::CancelMoveRequest>,
+        ) -> Reply<'_, super::CancelMoveReply>;
+        fn split(
+            &self,
+            request: Request<super::SplitRequest>,
+        ) -> Reply<'_, super::SplitReply>;
+        fn prepare_split(
+            &self,
+            request: Request<super::PrepareSplitRequest>,
+        ) -> Reply<'_, super::PrepareSplitReply>;
+        fn transfer_leadership(
+            &self,
+            request: Request<super::TransferLeadershipRequest>,
+        ) -> Reply<'_, super::TransferLeadershipReply>;
+        fn status(
+            &self,
+            request: Request<super::StatusRequest>,
+        ) -> Reply<'_, super::StatusReply>;
+        fn may_restart(
+            &self,
+            request: Request<super::MayRestartRequest>,
+        ) -> Reply<'_, super::MayRestartReply>;
+        fn raise_format_level(
+            &self,
+            request: Request<super::RaiseFormatLevelRequest>,
+        ) -> Reply<'_, super::RaiseFormatLevelReply>;
+        fn prepare_format_level(
+            &self,
+            request: Request<super::PrepareFormatLevelRequest>,
+        ) -> Reply<'_, super::PrepareFormatLevelReply>;
+    }
+    impl<S: Admin> Boxed for S {
+        fn formation(
+            &self,
+            request: Request<super::FormationRequest>,
+        ) -> Reply<'_, super::FormationReply> {
+            Box::pin(Admin::formation(self, request))
+        }
+        fn host(
+            &self,
+            request: Request<super::HostRequest>,
+        ) -> Reply<'_, super::HostReply> {
+            Box::pin(Admin::host(self, request))
+        }
+        fn join(
+            &self,
+            request: Request<super::JoinRequest>,
+        ) -> Reply<'_, super::JoinReply> {
+            Box::pin(Admin::join(self, request))
+        }
+        fn promote(
+            &self,
+            request: Request<super::PromoteRequest>,
+        ) -> Reply<'_, super::PromoteReply> {
+            Box::pin(Admin::promote(self, request))
+        }
+        fn members(
+            &self,
+            request: Request<super::MembersRequest>,
+        ) -> Reply<'_, super::MembersReply> {
+            Box::pin(Admin::members(self, request))
+        }
+        fn add_replica(
+            &self,
+            request: Request<super::AddReplicaRequest>,
+        ) -> Reply<'_, super::AddReplicaReply> {
+            Box::pin(Admin::add_replica(self, request))
+        }
+        fn remove_replica(
+            &self,
+            request: Request<super::RemoveReplicaRequest>,
+        ) -> Reply<'_, super::RemoveReplicaReply> {
+            Box::pin(Admin::remove_replica(self, request))
+        }
+        fn replace_replica(
+            &self,
+            request: Request<super::ReplaceReplicaRequest>,
+        ) -> Reply<'_, super::ReplaceReplicaReply> {
+            Box::pin(Admin::replace_replica(self, request))
+        }
+        fn move_replica(
+            &self,
+            request: Request<super::MoveReplicaRequest>,
+        ) -> Reply<'_, super::MoveReplicaReply> {
+            Box::pin(Admin::move_replica(self, request))
+        }
+        fn cancel_move(
+            &self,
+            request: Request<super::CancelMoveRequest>,
+        ) -> Reply<'_, super::CancelMoveReply> {
+            Box::pin(Admin::cancel_move(self, request))
+        }
+        fn split(
+            &self,
+            request: Request<super::SplitRequest>,
+        ) -> Reply<'_, super::SplitReply> {
+            Box::pin(Admin::split(self, request))
+        }
+        fn prepare_split(
+            &self,
+            request: Request<super::PrepareSplitRequest>,
+        ) -> Reply<'_, super::PrepareSplitReply> {
+            Box::pin(Admin::prepare_split(self, request))
+        }
+        fn transfer_leadership(
+            &self,
+            request: Request<super::TransferLeadershipRequest>,
+        ) -> Reply<'_, super::TransferLeadershipReply> {
+            Box::pin(Admin::transfer_leadership(self, request))
+        }
+        fn status(
+            &self,
+            request: Request<super::StatusRequest>,
+        ) -> Reply<'_, super::StatusReply> {
+            Box::pin(Admin::status(self, request))
+        }
+        fn may_restart(
+            &self,
+            request: Request<super::MayRestartRequest>,
+        ) -> Reply<'_, super::MayRestartReply> {
+            Box::pin(Admin::may_restart(self, request))
+        }
+        fn raise_format_level(
+            &self,
+            request: Request<super::RaiseFormatLevelRequest>,
+        ) -> Reply<'_, super::RaiseFormatLevelReply> {
+            Box::pin(Admin::raise_format_level(self, request))
+        }
+        fn prepare_format_level(
+            &self,
+            request: Request<super::PrepareFormatLevelRequest>,
+        ) -> Reply<'_, super::PrepareFormatLevelReply> {
+            Box::pin(Admin::prepare_format_level(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct AdminServer(Server<dyn Admin>);
+    pub struct AdminServer(Server<dyn Boxed>);
     impl AdminServer {
         pub fn new(service: impl Admin) -> Self {
             Self(Server::new(Arc::new(service)))
@@ -1535,50 +1731,130 @@ pub mod chunks_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    use crate::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     /// Replies reflect the source's last checkpoint, which can advance between calls. Every block
     /// carries its CRC32C, which both sender and receiver verify.
-    #[tonic::async_trait]
     pub trait Chunks: Send + Sync + 'static {
         /// Streams the shard's state, excluding chunks, at an exact index: first the head, then the body
         /// in pieces. An interrupted call must start again.
-        async fn snapshot(
+        fn snapshot(
             &self,
             request: Request<super::SnapshotRequest>,
-        ) -> Result<Response<crate::Replies<super::SnapshotReply>>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<crate::Replies<super::SnapshotReply>>, Status>,
+        > + Send;
         /// Lists one page of the existing chunks, ordered by volume and chunk index.
-        async fn manifest(
+        fn manifest(
             &self,
             request: Request<super::ManifestRequest>,
-        ) -> Result<Response<super::ManifestReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::ManifestReply>, Status>> + Send;
         /// Streams the content of chunks in the requested order. Omits chunks that no longer exist.
-        async fn fetch(
+        fn fetch(
             &self,
             request: Request<super::FetchRequest>,
-        ) -> Result<Response<crate::Replies<super::FetchReply>>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<crate::Replies<super::FetchReply>>, Status>,
+        > + Send;
         /// Reports that the caller has copied all chunks of a snapshot. Older sources lack this call.
-        async fn end_pass(
+        fn end_pass(
             &self,
             request: Request<super::EndPassRequest>,
-        ) -> Result<Response<super::EndPassReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::EndPassReply>, Status>> + Send;
         /// Digests of ranges of 1024 chunks, a page at a time.
-        async fn digests(
+        fn digests(
             &self,
             request: Request<super::DigestsRequest>,
-        ) -> Result<Response<super::DigestsReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::DigestsReply>, Status>> + Send;
         /// Digests of the chunks of one range.
-        async fn chunk_digests(
+        fn chunk_digests(
             &self,
             request: Request<super::ChunkDigestsRequest>,
-        ) -> Result<Response<super::ChunkDigestsReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ChunkDigestsReply>, Status>,
+        > + Send;
         /// Returns single blocks of the current or a preserved version, if they match the checksum.
-        async fn blocks(
+        fn blocks(
             &self,
             request: Request<super::BlocksRequest>,
-        ) -> Result<Response<super::BlocksReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::BlocksReply>, Status>> + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn snapshot(
+            &self,
+            request: Request<super::SnapshotRequest>,
+        ) -> Reply<'_, crate::Replies<super::SnapshotReply>>;
+        fn manifest(
+            &self,
+            request: Request<super::ManifestRequest>,
+        ) -> Reply<'_, super::ManifestReply>;
+        fn fetch(
+            &self,
+            request: Request<super::FetchRequest>,
+        ) -> Reply<'_, crate::Replies<super::FetchReply>>;
+        fn end_pass(
+            &self,
+            request: Request<super::EndPassRequest>,
+        ) -> Reply<'_, super::EndPassReply>;
+        fn digests(
+            &self,
+            request: Request<super::DigestsRequest>,
+        ) -> Reply<'_, super::DigestsReply>;
+        fn chunk_digests(
+            &self,
+            request: Request<super::ChunkDigestsRequest>,
+        ) -> Reply<'_, super::ChunkDigestsReply>;
+        fn blocks(
+            &self,
+            request: Request<super::BlocksRequest>,
+        ) -> Reply<'_, super::BlocksReply>;
+    }
+    impl<S: Chunks> Boxed for S {
+        fn snapshot(
+            &self,
+            request: Request<super::SnapshotRequest>,
+        ) -> Reply<'_, crate::Replies<super::SnapshotReply>> {
+            Box::pin(Chunks::snapshot(self, request))
+        }
+        fn manifest(
+            &self,
+            request: Request<super::ManifestRequest>,
+        ) -> Reply<'_, super::ManifestReply> {
+            Box::pin(Chunks::manifest(self, request))
+        }
+        fn fetch(
+            &self,
+            request: Request<super::FetchRequest>,
+        ) -> Reply<'_, crate::Replies<super::FetchReply>> {
+            Box::pin(Chunks::fetch(self, request))
+        }
+        fn end_pass(
+            &self,
+            request: Request<super::EndPassRequest>,
+        ) -> Reply<'_, super::EndPassReply> {
+            Box::pin(Chunks::end_pass(self, request))
+        }
+        fn digests(
+            &self,
+            request: Request<super::DigestsRequest>,
+        ) -> Reply<'_, super::DigestsReply> {
+            Box::pin(Chunks::digests(self, request))
+        }
+        fn chunk_digests(
+            &self,
+            request: Request<super::ChunkDigestsRequest>,
+        ) -> Reply<'_, super::ChunkDigestsReply> {
+            Box::pin(Chunks::chunk_digests(self, request))
+        }
+        fn blocks(
+            &self,
+            request: Request<super::BlocksRequest>,
+        ) -> Reply<'_, super::BlocksReply> {
+            Box::pin(Chunks::blocks(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct ChunksServer(Server<dyn Chunks>);
+    pub struct ChunksServer(Server<dyn Boxed>);
     impl ChunksServer {
         pub fn new(service: impl Chunks) -> Self {
             Self(Server::new(Arc::new(service)))
@@ -2225,7 +2501,7 @@ pub mod session_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    use crate::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     /// Calls to the leader of a shard, and `Watch` to find the leader. Every call names a cluster and a
     /// shard. Error codes:
     ///
@@ -2239,7 +2515,6 @@ pub mod session_server {
     /// A caller that cannot reach the leader sets the metadata key `cinderblock-forward`. A node that
     /// does not lead then passes the call on to the leader, without the key, and returns the leader's
     /// replies. Earlier releases ignore the key.
-    #[tonic::async_trait]
     pub trait Session: Send + Sync + 'static {
         /// Proposes one command that belongs to no attachment. The command changes the counter, creates a
         /// volume, opens the session of a reader or a single writer, closes a session, or ends the
@@ -2247,48 +2522,128 @@ pub mod session_server {
         /// name belongs to another shard, a volume with `@` in its name from format level 4 on, and a
         /// command above the shard's format level. In the first minutes after a recovery, a new volume is
         /// rejected as unknown.
-        async fn run(
+        fn run(
             &self,
             request: Request<super::RunRequest>,
-        ) -> Result<Response<super::RunReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::RunReply>, Status>> + Send;
         /// Finds a volume by its name.
-        async fn describe(
+        fn describe(
             &self,
             request: Request<super::DescribeRequest>,
-        ) -> Result<Response<super::DescribeReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::DescribeReply>, Status>> + Send;
         /// Finds a snapshot of a volume by its name. Releases below format level 4 answer UNIMPLEMENTED.
-        async fn describe_snapshot(
+        fn describe_snapshot(
             &self,
             request: Request<super::DescribeSnapshotRequest>,
-        ) -> Result<Response<super::DescribeSnapshotReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::DescribeSnapshotReply>, Status>,
+        > + Send;
         /// Lists one page of the shard's volumes, in order of creation.
-        async fn list(
+        fn list(
             &self,
             request: Request<super::ListRequest>,
-        ) -> Result<Response<super::ListReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::ListReply>, Status>> + Send;
         /// Streams this node's view of a shard, immediately and after every change. Rapid changes may be
         /// coalesced. Every node that hosts a replica answers, whether it leads or not. The stream ends
         /// with UNAVAILABLE when the node stops. There are no keep-alive messages; HTTP/2 pings detect a
         /// dead node.
-        async fn watch(
+        fn watch(
             &self,
             request: Request<super::WatchRequest>,
-        ) -> Result<Response<crate::Replies<super::ShardView>>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<crate::Replies<super::ShardView>>, Status>,
+        > + Send;
         /// Returns what a front end must know before it opens a reader or a single writer. Releases below
         /// format level 3 answer UNIMPLEMENTED.
-        async fn get_writer(
+        fn get_writer(
             &self,
             request: Request<super::GetWriterRequest>,
-        ) -> Result<Response<super::GetWriterReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::GetWriterReply>, Status>,
+        > + Send;
         /// Reports that the client of a single writer's session is still there, or has left. Has no effect
         /// for other sessions. Releases below format level 3 answer UNIMPLEMENTED.
-        async fn report_writer(
+        fn report_writer(
             &self,
             request: Request<super::ReportWriterRequest>,
-        ) -> Result<Response<super::ReportWriterReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ReportWriterReply>, Status>,
+        > + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn run(&self, request: Request<super::RunRequest>) -> Reply<'_, super::RunReply>;
+        fn describe(
+            &self,
+            request: Request<super::DescribeRequest>,
+        ) -> Reply<'_, super::DescribeReply>;
+        fn describe_snapshot(
+            &self,
+            request: Request<super::DescribeSnapshotRequest>,
+        ) -> Reply<'_, super::DescribeSnapshotReply>;
+        fn list(
+            &self,
+            request: Request<super::ListRequest>,
+        ) -> Reply<'_, super::ListReply>;
+        fn watch(
+            &self,
+            request: Request<super::WatchRequest>,
+        ) -> Reply<'_, crate::Replies<super::ShardView>>;
+        fn get_writer(
+            &self,
+            request: Request<super::GetWriterRequest>,
+        ) -> Reply<'_, super::GetWriterReply>;
+        fn report_writer(
+            &self,
+            request: Request<super::ReportWriterRequest>,
+        ) -> Reply<'_, super::ReportWriterReply>;
+    }
+    impl<S: Session> Boxed for S {
+        fn run(
+            &self,
+            request: Request<super::RunRequest>,
+        ) -> Reply<'_, super::RunReply> {
+            Box::pin(Session::run(self, request))
+        }
+        fn describe(
+            &self,
+            request: Request<super::DescribeRequest>,
+        ) -> Reply<'_, super::DescribeReply> {
+            Box::pin(Session::describe(self, request))
+        }
+        fn describe_snapshot(
+            &self,
+            request: Request<super::DescribeSnapshotRequest>,
+        ) -> Reply<'_, super::DescribeSnapshotReply> {
+            Box::pin(Session::describe_snapshot(self, request))
+        }
+        fn list(
+            &self,
+            request: Request<super::ListRequest>,
+        ) -> Reply<'_, super::ListReply> {
+            Box::pin(Session::list(self, request))
+        }
+        fn watch(
+            &self,
+            request: Request<super::WatchRequest>,
+        ) -> Reply<'_, crate::Replies<super::ShardView>> {
+            Box::pin(Session::watch(self, request))
+        }
+        fn get_writer(
+            &self,
+            request: Request<super::GetWriterRequest>,
+        ) -> Reply<'_, super::GetWriterReply> {
+            Box::pin(Session::get_writer(self, request))
+        }
+        fn report_writer(
+            &self,
+            request: Request<super::ReportWriterRequest>,
+        ) -> Reply<'_, super::ReportWriterReply> {
+            Box::pin(Session::report_writer(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct SessionServer(Server<dyn Session>);
+    pub struct SessionServer(Server<dyn Boxed>);
     impl SessionServer {
         pub fn new(service: impl Session) -> Self {
             Self(Server::new(Arc::new(service)))
@@ -3007,20 +3362,36 @@ pub mod tls_reports_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    use crate::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     /// The control API does not know the load balancers. They therefore report to the nodes of shard 0,
     /// which repeat the reports in `GetNodeReply`. Load balancers of earlier releases report only with a
     /// TLS directory, which explains the names. Nodes of the first release answer UNIMPLEMENTED.
-    #[tonic::async_trait]
     pub trait TlsReports: Send + Sync + 'static {
         /// Replaces the caller's previous report.
-        async fn report_tls(
+        fn report_tls(
             &self,
             request: Request<super::ReportTlsRequest>,
-        ) -> Result<Response<super::ReportTlsReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ReportTlsReply>, Status>,
+        > + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn report_tls(
+            &self,
+            request: Request<super::ReportTlsRequest>,
+        ) -> Reply<'_, super::ReportTlsReply>;
+    }
+    impl<S: TlsReports> Boxed for S {
+        fn report_tls(
+            &self,
+            request: Request<super::ReportTlsRequest>,
+        ) -> Reply<'_, super::ReportTlsReply> {
+            Box::pin(TlsReports::report_tls(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct TlsReportsServer(Server<dyn TlsReports>);
+    pub struct TlsReportsServer(Server<dyn Boxed>);
     impl TlsReportsServer {
         pub fn new(service: impl TlsReports) -> Self {
             Self(Server::new(Arc::new(service)))
@@ -4463,7 +4834,7 @@ pub mod control_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    use crate::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     /// Every replica serves this API. The shard's leader answers calls that name a shard. Other replicas
     /// forward such a call, at most once. Error codes:
     ///
@@ -4477,172 +4848,518 @@ pub mod control_server {
     ///
     /// If a call was not started, the status details are a `NotBegunDetail` with the reason. After a
     /// split, they name the shard that has received the call's name or id.
-    #[tonic::async_trait]
     pub trait Control: Send + Sync + 'static {
         /// Creates a volume. A retry with the same key gets the same reply and creates nothing. Fails with
         /// FAILED_PRECONDITION if the name belongs to another shard.
-        async fn create_volume(
+        fn create_volume(
             &self,
             request: Request<super::CreateVolumeRequest>,
-        ) -> Result<Response<super::CreateVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::CreateVolumeReply>, Status>,
+        > + Send;
         /// Looks up a volume by name, including its disk usage.
-        async fn get_volume(
+        fn get_volume(
             &self,
             request: Request<super::GetVolumeRequest>,
-        ) -> Result<Response<super::GetVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::GetVolumeReply>, Status>,
+        > + Send;
         /// Lists one page of a shard's volumes, in the requested order.
-        async fn list_volumes(
+        fn list_volumes(
             &self,
             request: Request<super::ListVolumesRequest>,
-        ) -> Result<Response<super::ListVolumesReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ListVolumesReply>, Status>,
+        > + Send;
         /// Changes a volume's description and labels.
-        async fn update_volume(
+        fn update_volume(
             &self,
             request: Request<super::UpdateVolumeRequest>,
-        ) -> Result<Response<super::UpdateVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::UpdateVolumeReply>, Status>,
+        > + Send;
         /// Creates a volume with the content of a snapshot or of another volume, in the same shard. A retry
         /// with the same key gets the same reply and creates nothing.
-        async fn clone_volume(
+        fn clone_volume(
             &self,
             request: Request<super::CloneVolumeRequest>,
-        ) -> Result<Response<super::CreateVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::CreateVolumeReply>, Status>,
+        > + Send;
         /// Gives a volume the content and the size of one of its snapshots. A retry with the same key
         /// changes nothing.
-        async fn rollback_volume(
+        fn rollback_volume(
             &self,
             request: Request<super::RollbackVolumeRequest>,
-        ) -> Result<Response<super::RollbackVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::RollbackVolumeReply>, Status>,
+        > + Send;
         /// Begins to copy the data that a volume inherits from its parent. `GetVolume` reports the
         /// progress.
-        async fn flatten_volume(
+        fn flatten_volume(
             &self,
             request: Request<super::FlattenVolumeRequest>,
-        ) -> Result<Response<super::FlattenVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::FlattenVolumeReply>, Status>,
+        > + Send;
         /// Changes a volume's size. Unwritten ranges read as zeroes, and so do ranges that were removed by
         /// shrinking and added again.
-        async fn resize_volume(
+        fn resize_volume(
             &self,
             request: Request<super::ResizeVolumeRequest>,
-        ) -> Result<Response<super::ResizeVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ResizeVolumeReply>, Status>,
+        > + Send;
         /// Deletes a volume and ends its sessions. Later checkpoints free its space, unless the cluster
         /// keeps deleted volumes. Fails with NOT_FOUND if the volume does not exist.
-        async fn delete_volume(
+        fn delete_volume(
             &self,
             request: Request<super::DeleteVolumeRequest>,
-        ) -> Result<Response<super::DeleteVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::DeleteVolumeReply>, Status>,
+        > + Send;
         /// Renames a volume without clients, or undeletes one. Needs format level 6. With
         /// `needs_redirect`, the volume only waits for the name, and the caller must take the other steps.
-        async fn name_volume(
+        fn name_volume(
             &self,
             request: Request<super::NameVolumeRequest>,
-        ) -> Result<Response<super::NameVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::NameVolumeReply>, Status>,
+        > + Send;
         /// Sets or removes a volume's snapshot schedule. Earlier releases answer UNIMPLEMENTED to this
         /// call and to the calls about snapshots.
-        async fn configure_volume(
+        fn configure_volume(
             &self,
             request: Request<super::ConfigureVolumeRequest>,
-        ) -> Result<Response<super::ConfigureVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ConfigureVolumeReply>, Status>,
+        > + Send;
         /// Sets or removes a volume's limits. Needs format level 6. Earlier releases answer UNIMPLEMENTED.
-        async fn limit_volume(
+        fn limit_volume(
             &self,
             request: Request<super::LimitVolumeRequest>,
-        ) -> Result<Response<super::LimitVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::LimitVolumeReply>, Status>,
+        > + Send;
         /// Takes a snapshot of a volume. A retry with the same key gets the same snapshot.
-        async fn create_snapshot(
+        fn create_snapshot(
             &self,
             request: Request<super::CreateSnapshotRequest>,
-        ) -> Result<Response<super::CreateSnapshotReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::CreateSnapshotReply>, Status>,
+        > + Send;
         /// Looks up a snapshot by id.
-        async fn get_snapshot(
+        fn get_snapshot(
             &self,
             request: Request<super::GetSnapshotRequest>,
-        ) -> Result<Response<super::GetSnapshotReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::GetSnapshotReply>, Status>,
+        > + Send;
         /// Lists one page of a shard's snapshots, by the name of the volume and then oldest first.
-        async fn list_snapshots(
+        fn list_snapshots(
             &self,
             request: Request<super::ListSnapshotsRequest>,
-        ) -> Result<Response<super::ListSnapshotsReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ListSnapshotsReply>, Status>,
+        > + Send;
         /// Lists one page of the ranges in which two snapshots differ. Earlier releases answer
         /// UNIMPLEMENTED.
-        async fn list_changes(
+        fn list_changes(
             &self,
             request: Request<super::ListChangesRequest>,
-        ) -> Result<Response<super::ListChangesReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ListChangesReply>, Status>,
+        > + Send;
         /// Changes a snapshot's labels.
-        async fn update_snapshot(
+        fn update_snapshot(
             &self,
             request: Request<super::UpdateSnapshotRequest>,
-        ) -> Result<Response<super::UpdateSnapshotReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::UpdateSnapshotReply>, Status>,
+        > + Send;
         /// Deletes a snapshot. Its name is free at once, and its space soon after. Fails with NOT_FOUND if
         /// the snapshot does not exist.
-        async fn delete_snapshot(
+        fn delete_snapshot(
             &self,
             request: Request<super::DeleteSnapshotRequest>,
-        ) -> Result<Response<super::DeleteSnapshotReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::DeleteSnapshotReply>, Status>,
+        > + Send;
         /// Returns what some names mean in a shard. Unlike other calls, this one shows pending clones.
-        async fn look_up_names(
+        fn look_up_names(
             &self,
             request: Request<super::LookUpNamesRequest>,
-        ) -> Result<Response<super::LookUpNamesReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::LookUpNamesReply>, Status>,
+        > + Send;
         /// Takes one step in the life of a redirect. Needs format level 4.
-        async fn step_redirect(
+        fn step_redirect(
             &self,
             request: Request<super::StepRedirectRequest>,
-        ) -> Result<Response<super::StepRedirectReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::StepRedirectReply>, Status>,
+        > + Send;
         /// Lists one page of a shard's sessions, ordered by id.
-        async fn list_sessions(
+        fn list_sessions(
             &self,
             request: Request<super::ListSessionsRequest>,
-        ) -> Result<Response<super::ListSessionsReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ListSessionsReply>, Status>,
+        > + Send;
         /// Ends a session and disconnects its client. Fails with NOT_FOUND if the session does not exist.
-        async fn end_session(
+        fn end_session(
             &self,
             request: Request<super::EndSessionRequest>,
-        ) -> Result<Response<super::EndSessionReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::EndSessionReply>, Status>,
+        > + Send;
         /// Ends the session and the right of a volume's last single writer, so that it cannot resume. A
         /// repeated call can hit the next writer. Fails with NOT_FOUND if the volume does not exist.
         /// Earlier releases answer UNIMPLEMENTED.
-        async fn fence_volume(
+        fn fence_volume(
             &self,
             request: Request<super::FenceVolumeRequest>,
-        ) -> Result<Response<super::FenceVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::FenceVolumeReply>, Status>,
+        > + Send;
         /// Makes front ends trace the next requests of a volume's sessions, regardless of sampling. Counts
         /// of repeated calls do not add up; the larger one applies. Has no effect where no collector is
         /// configured. Fails with NOT_FOUND if the volume does not exist.
-        async fn trace_volume(
+        fn trace_volume(
             &self,
             request: Request<super::TraceVolumeRequest>,
-        ) -> Result<Response<super::TraceVolumeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::TraceVolumeReply>, Status>,
+        > + Send;
         /// Returns I/O counters for the shard's volumes that are attached, or were recently.
-        async fn activity(
+        fn activity(
             &self,
             request: Request<super::ActivityRequest>,
-        ) -> Result<Response<super::ActivityReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::ActivityReply>, Status>> + Send;
         /// Returns the overall status of a shard.
-        async fn get_shard(
+        fn get_shard(
             &self,
             request: Request<super::GetShardRequest>,
-        ) -> Result<Response<super::GetShardReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::GetShardReply>, Status>> + Send;
         /// Cordons or uncordons a node for one shard. A cordoned node leads the shard only if no other
         /// replica can, and gets no new replica. The node need not be alive.
-        async fn cordon_node(
+        fn cordon_node(
             &self,
             request: Request<super::CordonNodeRequest>,
-        ) -> Result<Response<super::CordonNodeReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::CordonNodeReply>, Status>,
+        > + Send;
         /// Returns the status of this node. Never forwarded.
-        async fn get_node(
+        fn get_node(
             &self,
             request: Request<super::GetNodeRequest>,
-        ) -> Result<Response<super::GetNodeReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::GetNodeReply>, Status>> + Send;
         /// Returns the settings, metrics and recent log lines of this node. Never forwarded. Earlier
         /// releases answer UNIMPLEMENTED.
-        async fn get_diagnostics(
+        fn get_diagnostics(
             &self,
             request: Request<super::GetDiagnosticsRequest>,
-        ) -> Result<Response<super::GetDiagnosticsReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::GetDiagnosticsReply>, Status>,
+        > + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn create_volume(
+            &self,
+            request: Request<super::CreateVolumeRequest>,
+        ) -> Reply<'_, super::CreateVolumeReply>;
+        fn get_volume(
+            &self,
+            request: Request<super::GetVolumeRequest>,
+        ) -> Reply<'_, super::GetVolumeReply>;
+        fn list_volumes(
+            &self,
+            request: Request<super::ListVolumesRequest>,
+        ) -> Reply<'_, super::ListVolumesReply>;
+        fn update_volume(
+            &self,
+            request: Request<super::UpdateVolumeRequest>,
+        ) -> Reply<'_, super::UpdateVolumeReply>;
+        fn clone_volume(
+            &self,
+            request: Request<super::CloneVolumeRequest>,
+        ) -> Reply<'_, super::CreateVolumeReply>;
+        fn rollback_volume(
+            &self,
+            request: Request<super::RollbackVolumeRequest>,
+        ) -> Reply<'_, super::RollbackVolumeReply>;
+        fn flatten_volume(
+            &self,
+            request: Request<super::FlattenVolumeRequest>,
+        ) -> Reply<'_, super::FlattenVolumeReply>;
+        fn resize_volume(
+            &self,
+            request: Request<super::ResizeVolumeRequest>,
+        ) -> Reply<'_, super::ResizeVolumeReply>;
+        fn delete_volume(
+            &self,
+            request: Request<super::DeleteVolumeRequest>,
+        ) -> Reply<'_, super::DeleteVolumeReply>;
+        fn name_volume(
+            &self,
+            request: Request<super::NameVolumeRequest>,
+        ) -> Reply<'_, super::NameVolumeReply>;
+        fn configure_volume(
+            &self,
+            request: Request<super::ConfigureVolumeRequest>,
+        ) -> Reply<'_, super::ConfigureVolumeReply>;
+        fn limit_volume(
+            &self,
+            request: Request<super::LimitVolumeRequest>,
+        ) -> Reply<'_, super::LimitVolumeReply>;
+        fn create_snapshot(
+            &self,
+            request: Request<super::CreateSnapshotRequest>,
+        ) -> Reply<'_, super::CreateSnapshotReply>;
+        fn get_snapshot(
+            &self,
+            request: Request<super::GetSnapshotRequest>,
+        ) -> Reply<'_, super::GetSnapshotReply>;
+        fn list_snapshots(
+            &self,
+            request: Request<super::ListSnapshotsRequest>,
+        ) -> Reply<'_, super::ListSnapshotsReply>;
+        fn list_changes(
+            &self,
+            request: Request<super::ListChangesRequest>,
+        ) -> Reply<'_, super::ListChangesReply>;
+        fn update_snapshot(
+            &self,
+            request: Request<super::UpdateSnapshotRequest>,
+        ) -> Reply<'_, super::UpdateSnapshotReply>;
+        fn delete_snapshot(
+            &self,
+            request: Request<super::DeleteSnapshotRequest>,
+        ) -> Reply<'_, super::DeleteSnapshotReply>;
+        fn look_up_names(
+            &self,
+            request: Request<super::LookUpNamesRequest>,
+        ) -> Reply<'_, super::LookUpNamesReply>;
+        fn step_redirect(
+            &self,
+            request: Request<super::StepRedirectRequest>,
+        ) -> Reply<'_, super::StepRedirectReply>;
+        fn list_sessions(
+            &self,
+            request: Request<super::ListSessionsRequest>,
+        ) -> Reply<'_, super::ListSessionsReply>;
+        fn end_session(
+            &self,
+            request: Request<super::EndSessionRequest>,
+        ) -> Reply<'_, super::EndSessionReply>;
+        fn fence_volume(
+            &self,
+            request: Request<super::FenceVolumeRequest>,
+        ) -> Reply<'_, super::FenceVolumeReply>;
+        fn trace_volume(
+            &self,
+            request: Request<super::TraceVolumeRequest>,
+        ) -> Reply<'_, super::TraceVolumeReply>;
+        fn activity(
+            &self,
+            request: Request<super::ActivityRequest>,
+        ) -> Reply<'_, super::ActivityReply>;
+        fn get_shard(
+            &self,
+            request: Request<super::GetShardRequest>,
+        ) -> Reply<'_, super::GetShardReply>;
+        fn cordon_node(
+            &self,
+            request: Request<super::CordonNodeRequest>,
+        ) -> Reply<'_, super::CordonNodeReply>;
+        fn get_node(
+            &self,
+            request: Request<super::GetNodeRequest>,
+        ) -> Reply<'_, super::GetNodeReply>;
+        fn get_diagnostics(
+            &self,
+            request: Request<super::GetDiagnosticsRequest>,
+        ) -> Reply<'_, super::GetDiagnosticsReply>;
+    }
+    impl<S: Control> Boxed for S {
+        fn create_volume(
+            &self,
+            request: Request<super::CreateVolumeRequest>,
+        ) -> Reply<'_, super::CreateVolumeReply> {
+            Box::pin(Control::create_volume(self, request))
+        }
+        fn get_volume(
+            &self,
+            request: Request<super::GetVolumeRequest>,
+        ) -> Reply<'_, super::GetVolumeReply> {
+            Box::pin(Control::get_volume(self, request))
+        }
+        fn list_volumes(
+            &self,
+            request: Request<super::ListVolumesRequest>,
+        ) -> Reply<'_, super::ListVolumesReply> {
+            Box::pin(Control::list_volumes(self, request))
+        }
+        fn update_volume(
+            &self,
+            request: Request<super::UpdateVolumeRequest>,
+        ) -> Reply<'_, super::UpdateVolumeReply> {
+            Box::pin(Control::update_volume(self, request))
+        }
+        fn clone_volume(
+            &self,
+            request: Request<super::CloneVolumeRequest>,
+        ) -> Reply<'_, super::CreateVolumeReply> {
+            Box::pin(Control::clone_volume(self, request))
+        }
+        fn rollback_volume(
+            &self,
+            request: Request<super::RollbackVolumeRequest>,
+        ) -> Reply<'_, super::RollbackVolumeReply> {
+            Box::pin(Control::rollback_volume(self, request))
+        }
+        fn flatten_volume(
+            &self,
+            request: Request<super::FlattenVolumeRequest>,
+        ) -> Reply<'_, super::FlattenVolumeReply> {
+            Box::pin(Control::flatten_volume(self, request))
+        }
+        fn resize_volume(
+            &self,
+            request: Request<super::ResizeVolumeRequest>,
+        ) -> Reply<'_, super::ResizeVolumeReply> {
+            Box::pin(Control::resize_volume(self, request))
+        }
+        fn delete_volume(
+            &self,
+            request: Request<super::DeleteVolumeRequest>,
+        ) -> Reply<'_, super::DeleteVolumeReply> {
+            Box::pin(Control::delete_volume(self, request))
+        }
+        fn name_volume(
+            &self,
+            request: Request<super::NameVolumeRequest>,
+        ) -> Reply<'_, super::NameVolumeReply> {
+            Box::pin(Control::name_volume(self, request))
+        }
+        fn configure_volume(
+            &self,
+            request: Request<super::ConfigureVolumeRequest>,
+        ) -> Reply<'_, super::ConfigureVolumeReply> {
+            Box::pin(Control::configure_volume(self, request))
+        }
+        fn limit_volume(
+            &self,
+            request: Request<super::LimitVolumeRequest>,
+        ) -> Reply<'_, super::LimitVolumeReply> {
+            Box::pin(Control::limit_volume(self, request))
+        }
+        fn create_snapshot(
+            &self,
+            request: Request<super::CreateSnapshotRequest>,
+        ) -> Reply<'_, super::CreateSnapshotReply> {
+            Box::pin(Control::create_snapshot(self, request))
+        }
+        fn get_snapshot(
+            &self,
+            request: Request<super::GetSnapshotRequest>,
+        ) -> Reply<'_, super::GetSnapshotReply> {
+            Box::pin(Control::get_snapshot(self, request))
+        }
+        fn list_snapshots(
+            &self,
+            request: Request<super::ListSnapshotsRequest>,
+        ) -> Reply<'_, super::ListSnapshotsReply> {
+            Box::pin(Control::list_snapshots(self, request))
+        }
+        fn list_changes(
+            &self,
+            request: Request<super::ListChangesRequest>,
+        ) -> Reply<'_, super::ListChangesReply> {
+            Box::pin(Control::list_changes(self, request))
+        }
+        fn update_snapshot(
+            &self,
+            request: Request<super::UpdateSnapshotRequest>,
+        ) -> Reply<'_, super::UpdateSnapshotReply> {
+            Box::pin(Control::update_snapshot(self, request))
+        }
+        fn delete_snapshot(
+            &self,
+            request: Request<super::DeleteSnapshotRequest>,
+        ) -> Reply<'_, super::DeleteSnapshotReply> {
+            Box::pin(Control::delete_snapshot(self, request))
+        }
+        fn look_up_names(
+            &self,
+            request: Request<super::LookUpNamesRequest>,
+        ) -> Reply<'_, super::LookUpNamesReply> {
+            Box::pin(Control::look_up_names(self, request))
+        }
+        fn step_redirect(
+            &self,
+            request: Request<super::StepRedirectRequest>,
+        ) -> Reply<'_, super::StepRedirectReply> {
+            Box::pin(Control::step_redirect(self, request))
+        }
+        fn list_sessions(
+            &self,
+            request: Request<super::ListSessionsRequest>,
+        ) -> Reply<'_, super::ListSessionsReply> {
+            Box::pin(Control::list_sessions(self, request))
+        }
+        fn end_session(
+            &self,
+            request: Request<super::EndSessionRequest>,
+        ) -> Reply<'_, super::EndSessionReply> {
+            Box::pin(Control::end_session(self, request))
+        }
+        fn fence_volume(
+            &self,
+            request: Request<super::FenceVolumeRequest>,
+        ) -> Reply<'_, super::FenceVolumeReply> {
+            Box::pin(Control::fence_volume(self, request))
+        }
+        fn trace_volume(
+            &self,
+            request: Request<super::TraceVolumeRequest>,
+        ) -> Reply<'_, super::TraceVolumeReply> {
+            Box::pin(Control::trace_volume(self, request))
+        }
+        fn activity(
+            &self,
+            request: Request<super::ActivityRequest>,
+        ) -> Reply<'_, super::ActivityReply> {
+            Box::pin(Control::activity(self, request))
+        }
+        fn get_shard(
+            &self,
+            request: Request<super::GetShardRequest>,
+        ) -> Reply<'_, super::GetShardReply> {
+            Box::pin(Control::get_shard(self, request))
+        }
+        fn cordon_node(
+            &self,
+            request: Request<super::CordonNodeRequest>,
+        ) -> Reply<'_, super::CordonNodeReply> {
+            Box::pin(Control::cordon_node(self, request))
+        }
+        fn get_node(
+            &self,
+            request: Request<super::GetNodeRequest>,
+        ) -> Reply<'_, super::GetNodeReply> {
+            Box::pin(Control::get_node(self, request))
+        }
+        fn get_diagnostics(
+            &self,
+            request: Request<super::GetDiagnosticsRequest>,
+        ) -> Reply<'_, super::GetDiagnosticsReply> {
+            Box::pin(Control::get_diagnostics(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct ControlServer(Server<dyn Control>);
+    pub struct ControlServer(Server<dyn Boxed>);
     impl ControlServer {
         pub fn new(service: impl Control) -> Self {
             Self(Server::new(Arc::new(service)))
@@ -5104,33 +5821,83 @@ pub mod history_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    use crate::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     /// Earlier releases, and nodes with `--history false`, answer UNIMPLEMENTED. No call is forwarded.
-    #[tonic::async_trait]
     pub trait History: Send + Sync + 'static {
         /// Stores copies of a node's new records. Without records, it only tests that this node answers.
-        async fn copy_records(
+        fn copy_records(
             &self,
             request: Request<super::CopyRecordsRequest>,
-        ) -> Result<Response<super::CopyRecordsReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::CopyRecordsReply>, Status>,
+        > + Send;
         /// Records an event of the control API.
-        async fn add_event(
+        fn add_event(
             &self,
             request: Request<super::AddEventRequest>,
-        ) -> Result<Response<super::AddEventReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::AddEventReply>, Status>> + Send;
         /// Lists the newest matching events that this node has.
-        async fn list_events(
+        fn list_events(
             &self,
             request: Request<super::ListEventsRequest>,
-        ) -> Result<Response<super::ListEventsReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ListEventsReply>, Status>,
+        > + Send;
         /// Lists the samples that this node has, of itself and of other nodes.
-        async fn list_samples(
+        fn list_samples(
             &self,
             request: Request<super::ListSamplesRequest>,
-        ) -> Result<Response<super::ListSamplesReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::ListSamplesReply>, Status>,
+        > + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn copy_records(
+            &self,
+            request: Request<super::CopyRecordsRequest>,
+        ) -> Reply<'_, super::CopyRecordsReply>;
+        fn add_event(
+            &self,
+            request: Request<super::AddEventRequest>,
+        ) -> Reply<'_, super::AddEventReply>;
+        fn list_events(
+            &self,
+            request: Request<super::ListEventsRequest>,
+        ) -> Reply<'_, super::ListEventsReply>;
+        fn list_samples(
+            &self,
+            request: Request<super::ListSamplesRequest>,
+        ) -> Reply<'_, super::ListSamplesReply>;
+    }
+    impl<S: History> Boxed for S {
+        fn copy_records(
+            &self,
+            request: Request<super::CopyRecordsRequest>,
+        ) -> Reply<'_, super::CopyRecordsReply> {
+            Box::pin(History::copy_records(self, request))
+        }
+        fn add_event(
+            &self,
+            request: Request<super::AddEventRequest>,
+        ) -> Reply<'_, super::AddEventReply> {
+            Box::pin(History::add_event(self, request))
+        }
+        fn list_events(
+            &self,
+            request: Request<super::ListEventsRequest>,
+        ) -> Reply<'_, super::ListEventsReply> {
+            Box::pin(History::list_events(self, request))
+        }
+        fn list_samples(
+            &self,
+            request: Request<super::ListSamplesRequest>,
+        ) -> Reply<'_, super::ListSamplesReply> {
+            Box::pin(History::list_samples(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct HistoryServer(Server<dyn History>);
+    pub struct HistoryServer(Server<dyn Boxed>);
     impl HistoryServer {
         pub fn new(service: impl History) -> Self {
             Self(Server::new(Arc::new(service)))
@@ -5376,35 +6143,79 @@ pub mod map_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    use crate::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     /// Every node serves this API, also one without replicas. The leader of shard 0 answers the calls
     /// that change the map, and other nodes forward them. These calls fail with FAILED_PRECONDITION
     /// while the cluster has no map.
-    #[tonic::async_trait]
     pub trait Map: Send + Sync + 'static {
         /// Returns the newest map that this node has. Never forwarded, so it works while shard 0 is down.
-        async fn get_map(
+        fn get_map(
             &self,
             request: Request<super::GetMapRequest>,
-        ) -> Result<Response<super::GetMapReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::GetMapReply>, Status>> + Send;
         /// Adds the calling node to the map, or updates its entry. Only the leader of shard 0 accepts the
         /// call. It fails with FAILED_PRECONDITION if the node may not join.
-        async fn register(
+        fn register(
             &self,
             request: Request<super::RegisterRequest>,
-        ) -> Result<Response<super::MapChanged>, Status>;
-        async fn set_cluster(
+        ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send;
+        fn set_cluster(
             &self,
             request: Request<super::SetClusterRequest>,
-        ) -> Result<Response<super::MapChanged>, Status>;
+        ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send;
         /// Fails with NOT_FOUND for a node that the map lacks.
-        async fn set_node(
+        fn set_node(
             &self,
             request: Request<super::SetNodeRequest>,
-        ) -> Result<Response<super::MapChanged>, Status>;
+        ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn get_map(
+            &self,
+            request: Request<super::GetMapRequest>,
+        ) -> Reply<'_, super::GetMapReply>;
+        fn register(
+            &self,
+            request: Request<super::RegisterRequest>,
+        ) -> Reply<'_, super::MapChanged>;
+        fn set_cluster(
+            &self,
+            request: Request<super::SetClusterRequest>,
+        ) -> Reply<'_, super::MapChanged>;
+        fn set_node(
+            &self,
+            request: Request<super::SetNodeRequest>,
+        ) -> Reply<'_, super::MapChanged>;
+    }
+    impl<S: Map> Boxed for S {
+        fn get_map(
+            &self,
+            request: Request<super::GetMapRequest>,
+        ) -> Reply<'_, super::GetMapReply> {
+            Box::pin(Map::get_map(self, request))
+        }
+        fn register(
+            &self,
+            request: Request<super::RegisterRequest>,
+        ) -> Reply<'_, super::MapChanged> {
+            Box::pin(Map::register(self, request))
+        }
+        fn set_cluster(
+            &self,
+            request: Request<super::SetClusterRequest>,
+        ) -> Reply<'_, super::MapChanged> {
+            Box::pin(Map::set_cluster(self, request))
+        }
+        fn set_node(
+            &self,
+            request: Request<super::SetNodeRequest>,
+        ) -> Reply<'_, super::MapChanged> {
+            Box::pin(Map::set_node(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct MapServer(Server<dyn Map>);
+    pub struct MapServer(Server<dyn Boxed>);
     impl MapServer {
         pub fn new(service: impl Map) -> Self {
             Self(Server::new(Arc::new(service)))
@@ -5770,38 +6581,84 @@ pub mod planner_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    use crate::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     /// Every node serves this API. The leader of shard 0 answers, and other nodes forward the calls.
     /// All calls fail with FAILED_PRECONDITION while the cluster has no map.
-    #[tonic::async_trait]
     pub trait Planner: Send + Sync + 'static {
         /// A node describes its disk and its replicas.
-        async fn report(
+        fn report(
             &self,
             request: Request<super::NodeReport>,
-        ) -> Result<Response<super::ReportReply>, Status>;
+        ) -> impl Future<Output = Result<Response<super::ReportReply>, Status>> + Send;
         /// Returns the settings, the nodes, and what the planner does. Also works with manual placement.
-        async fn get_plan(
+        fn get_plan(
             &self,
             request: Request<super::GetPlanRequest>,
-        ) -> Result<Response<super::Plan>, Status>;
+        ) -> impl Future<Output = Result<Response<super::Plan>, Status>> + Send;
         /// Marks a node as leaving. The planner moves its replicas away, and then takes it out of the map.
         /// Fails with NOT_FOUND for an unknown node, and with FAILED_PRECONDITION if placement is manual,
         /// or if the other nodes cannot take the replicas.
-        async fn remove_node(
+        fn remove_node(
             &self,
             request: Request<super::RemoveNodeRequest>,
-        ) -> Result<Response<super::MapChanged>, Status>;
+        ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send;
         /// Splits a shard at the median of its bytes. Answers once the map lists the new shard. Fails with
         /// NOT_FOUND for an unknown shard, and with FAILED_PRECONDITION if the shard cannot be split now.
         /// A repeated call splits again, so no node forwards it: others answer NOT_BEGUN_NOT_LEADER.
-        async fn split_shard(
+        fn split_shard(
             &self,
             request: Request<super::SplitShardRequest>,
-        ) -> Result<Response<super::SplitShardReply>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<super::SplitShardReply>, Status>,
+        > + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn report(
+            &self,
+            request: Request<super::NodeReport>,
+        ) -> Reply<'_, super::ReportReply>;
+        fn get_plan(
+            &self,
+            request: Request<super::GetPlanRequest>,
+        ) -> Reply<'_, super::Plan>;
+        fn remove_node(
+            &self,
+            request: Request<super::RemoveNodeRequest>,
+        ) -> Reply<'_, super::MapChanged>;
+        fn split_shard(
+            &self,
+            request: Request<super::SplitShardRequest>,
+        ) -> Reply<'_, super::SplitShardReply>;
+    }
+    impl<S: Planner> Boxed for S {
+        fn report(
+            &self,
+            request: Request<super::NodeReport>,
+        ) -> Reply<'_, super::ReportReply> {
+            Box::pin(Planner::report(self, request))
+        }
+        fn get_plan(
+            &self,
+            request: Request<super::GetPlanRequest>,
+        ) -> Reply<'_, super::Plan> {
+            Box::pin(Planner::get_plan(self, request))
+        }
+        fn remove_node(
+            &self,
+            request: Request<super::RemoveNodeRequest>,
+        ) -> Reply<'_, super::MapChanged> {
+            Box::pin(Planner::remove_node(self, request))
+        }
+        fn split_shard(
+            &self,
+            request: Request<super::SplitShardRequest>,
+        ) -> Reply<'_, super::SplitShardReply> {
+            Box::pin(Planner::split_shard(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct PlannerServer(Server<dyn Planner>);
+    pub struct PlannerServer(Server<dyn Boxed>);
     impl PlannerServer {
         pub fn new(service: impl Planner) -> Self {
             Self(Server::new(Arc::new(service)))
@@ -6118,9 +6975,8 @@ pub mod raft_transport_server {
     use std::sync::Arc;
     use std::task::{Context, Poll};
     use tonic::{Request, Response, Status};
-    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    use crate::server::{HttpReply, HttpRequest, Reply, Server, unimplemented};
     /// Carries Raft messages of all groups from one node to another.
-    #[tonic::async_trait]
     pub trait RaftTransport: Send + Sync + 'static {
         /// There is one stream for each pair of nodes, direction and lane. The first frame is a
         /// `DeliverHello`, and all others are `DeliverBatch`. The receiver answers the hello with one
@@ -6134,13 +6990,30 @@ pub mod raft_transport_server {
         ///    ABORTED              a newer stream of the same node and lane replaced this one
         ///    UNAVAILABLE          the receiver is stopping
         /// Any other status means that the connection broke. Undelivered messages are lost.
-        async fn deliver(
+        fn deliver(
             &self,
             request: Request<tonic::Streaming<super::DeliverFrame>>,
-        ) -> Result<Response<crate::Replies<super::DeliverAck>>, Status>;
+        ) -> impl Future<
+            Output = Result<Response<crate::Replies<super::DeliverAck>>, Status>,
+        > + Send;
+    }
+    /// The same methods for a trait object.
+    trait Boxed: Send + Sync + 'static {
+        fn deliver(
+            &self,
+            request: Request<tonic::Streaming<super::DeliverFrame>>,
+        ) -> Reply<'_, crate::Replies<super::DeliverAck>>;
+    }
+    impl<S: RaftTransport> Boxed for S {
+        fn deliver(
+            &self,
+            request: Request<tonic::Streaming<super::DeliverFrame>>,
+        ) -> Reply<'_, crate::Replies<super::DeliverAck>> {
+            Box::pin(RaftTransport::deliver(self, request))
+        }
     }
     #[derive(Debug, Clone)]
-    pub struct RaftTransportServer(Server<dyn RaftTransport>);
+    pub struct RaftTransportServer(Server<dyn Boxed>);
     impl RaftTransportServer {
         pub fn new(service: impl RaftTransport) -> Self {
             Self(Server::new(Arc::new(service)))

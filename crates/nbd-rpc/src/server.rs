@@ -19,8 +19,7 @@ use crate::{BoxFuture, Replies};
 
 pub type HttpRequest = http::Request<Body>;
 pub type HttpReply = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
-
-type Reply<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
+pub type Reply<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
 
 /// A method of the service `S`.
 type Method<S, Q, R> = for<'a> fn(&'a S, Request<Q>) -> Reply<'a, R>;

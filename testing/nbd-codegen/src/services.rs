@@ -2,6 +2,9 @@
 //!
 //! The code looks like that of tonic's generator to its users, but it is not generic. Each method
 //! only calls `nbd-rpc/src/client.rs` or `server.rs`, and is compiled once, in `nbd-rpc`.
+//!
+//! A service implements its trait with plain `async fn`. The lifetime bounds of `async_trait` would
+//! keep rustc from caching its proofs of `Send`, which then take much of a service's build time.
 
 use prost_build::{Comments, Method, Service, ServiceGenerator};
 
@@ -85,7 +88,8 @@ fn client_method(service: &Service, call: &Method) -> String {
 fn server(service: &Service, rpc_crate: &str) -> String {
     let (name, module, doc) = (&service.name, snake_case(&service.name), doc(&service.comments));
     let full_name = format!("{}.{}", service.package, service.proto_name);
-    let methods: String = service.methods.iter().map(trait_method).collect();
+    let (methods, boxed, boxing): (String, String, String) =
+        service.methods.iter().map(|call| trait_methods(name, call)).collect();
     let routes: String = service.methods.iter().map(|call| route(service, call)).collect();
     format!(
         "pub mod {module}_server {{
@@ -93,16 +97,24 @@ fn server(service: &Service, rpc_crate: &str) -> String {
             use std::sync::Arc;
             use std::task::{{Context, Poll}};
             use tonic::{{Request, Response, Status}};
-            use {rpc_crate}::server::{{HttpReply, HttpRequest, Server, unimplemented}};
+            use {rpc_crate}::server::{{HttpReply, HttpRequest, Reply, Server, unimplemented}};
 
             {doc}
-            #[tonic::async_trait]
             pub trait {name}: Send + Sync + 'static {{
                 {methods}
             }}
 
+            /// The same methods for a trait object.
+            trait Boxed: Send + Sync + 'static {{
+                {boxed}
+            }}
+
+            impl<S: {name}> Boxed for S {{
+                {boxing}
+            }}
+
             #[derive(Debug, Clone)]
-            pub struct {name}Server(Server<dyn {name}>);
+            pub struct {name}Server(Server<dyn Boxed>);
 
             impl {name}Server {{
                 pub fn new(service: impl {name}) -> Self {{
@@ -136,7 +148,8 @@ fn server(service: &Service, rpc_crate: &str) -> String {
     )
 }
 
-fn trait_method(call: &Method) -> String {
+/// The method of the public trait, that of the trait object, and the latter's implementation.
+fn trait_methods(service: &str, call: &Method) -> (String, String, String) {
     let (name, doc) = (&call.name, doc(&call.comments));
     let mut request = format!("super::{}", call.input_type);
     if call.client_streaming {
@@ -146,10 +159,11 @@ fn trait_method(call: &Method) -> String {
     if call.server_streaming {
         reply = format!("crate::Replies<{reply}>");
     }
-    format!(
-        "{doc}
-        async fn {name}(&self, request: Request<{request}>) -> Result<Response<{reply}>, Status>;
-        "
+    let head = format!("fn {name}(&self, request: Request<{request}>)");
+    (
+        format!("{doc}{head} -> impl Future<Output = Result<Response<{reply}>, Status>> + Send;\n"),
+        format!("{head} -> Reply<'_, {reply}>;\n"),
+        format!("{head} -> Reply<'_, {reply}> {{ Box::pin({service}::{name}(self, request)) }}\n"),
     )
 }
 

@@ -264,7 +264,6 @@ fn by_id(shard: &mut Shard, id: u64) -> Result<&mut v1::Volume, Status> {
     found.ok_or_else(|| Status::not_found("no such volume"))
 }
 
-#[tonic::async_trait]
 impl Control for Node {
     async fn create_volume(
         &self,
@@ -703,7 +702,6 @@ impl Node {
     }
 }
 
-#[tonic::async_trait]
 impl Admin for Node {
     async fn raise_format_level(
         &self,

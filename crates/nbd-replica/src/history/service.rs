@@ -28,7 +28,6 @@ impl HistoryService {
     }
 }
 
-#[tonic::async_trait]
 impl history_server::History for HistoryService {
     async fn copy_records(
         &self,

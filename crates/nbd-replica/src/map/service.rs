@@ -92,7 +92,6 @@ impl MapService {
     }
 }
 
-#[tonic::async_trait]
 impl Map for MapService {
     async fn get_map(
         &self,

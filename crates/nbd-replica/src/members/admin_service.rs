@@ -280,7 +280,6 @@ macro_rules! at_leader {
     }};
 }
 
-#[tonic::async_trait]
 impl Admin for AdminService {
     async fn formation(
         &self,

@@ -11,7 +11,6 @@ use tracing::info;
 use super::{ORDER_TIMEOUT, PlannerService, unknown_node, wire};
 use crate::members::admin_service::not_leader;
 
-#[tonic::async_trait]
 impl Planner for PlannerService {
     async fn report(
         &self,

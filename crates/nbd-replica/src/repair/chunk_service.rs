@@ -210,7 +210,6 @@ fn page_size(asked: u32, max: usize) -> usize {
     usize::try_from(asked).unwrap_or(max).clamp(1, max)
 }
 
-#[tonic::async_trait]
 impl Chunks for ChunkService {
     async fn snapshot(
         &self,

@@ -172,7 +172,6 @@ fn page(volumes: &[VolumeInfo]) -> v1::VolumePage {
     v1::VolumePage { volumes: fitting.collect() }
 }
 
-#[tonic::async_trait]
 impl Session for SessionService {
     async fn run(
         &self,

@@ -160,7 +160,6 @@ impl TransportService {
     }
 }
 
-#[tonic::async_trait]
 impl RaftTransport for TransportService {
     async fn deliver(
         &self,

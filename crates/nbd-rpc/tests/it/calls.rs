@@ -23,7 +23,6 @@ const LIMIT: usize = 1 << 20;
 
 struct Echo;
 
-#[tonic::async_trait]
 impl Session for Echo {
     /// Replies with a name that holds the command twice, and with the metadata `note`.
     async fn run(
@@ -79,7 +78,6 @@ impl Session for Echo {
     }
 }
 
-#[tonic::async_trait]
 impl RaftTransport for Echo {
     async fn deliver(
         &self,

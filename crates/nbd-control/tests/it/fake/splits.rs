@@ -65,7 +65,6 @@ impl ClusterState {
     }
 }
 
-#[tonic::async_trait]
 impl Planner for Node {
     async fn split_shard(
         &self,
