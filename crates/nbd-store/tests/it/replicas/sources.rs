@@ -67,3 +67,18 @@ fn a_refetch_restores_what_a_snapshot_of_the_second_source_reads() {
     }
     assert_eq!(receiver.digests(), second.digests());
 }
+
+// Goal: an unfinished checkpoint may have relied on the newer chunk for the receiver's own entries.
+#[test]
+fn a_newer_chunk_stays_once_the_log_has_passed_the_source() {
+    let [mut first, second, mut receiver] =
+        [(); 3].map(|()| Store::after(&[whole(0, 0, 1), Step::Checkpoint]));
+    let (key, upto) = ((first.volume(0), ChunkIndex(0)), second.node.index);
+    first.run(&[whole(0, 0, 2), Step::Checkpoint]);
+    receiver.run(&[whole(0, 0, 2)]);
+    for source in [&first, &second] {
+        let history = source.node.reader.stored().read_for_resync(key).unwrap();
+        receiver.node.checkpointer.write_fetched(SHARD, upto, vec![history]).unwrap();
+    }
+    assert!(receiver.node.reader.stored().has_chunk(key.0, key.1, first.node.index).unwrap());
+}
