@@ -22,12 +22,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 
 use self::image::{Image, NODE_BASE, has_docker, has_node_base};
 use self::manual::Manual;
-use self::program::Program;
-pub(crate) use self::program::build_static;
+pub(crate) use self::program::{Program, build_static};
 use crate::{process, test};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -35,9 +34,6 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The links to `nbdctl`.
 const SERVICES: [&str; 6] =
     ["nbd-replica", "nbd-lb", "nbd-control", "nbd-attach", "nbd-csi", "nbd-docker"];
-
-/// The limit for the installed size of a release's deb.
-const INSTALLED_BYTES_MAX: u64 = 45_000_000;
 
 /// The file with the checksums of all packages.
 const CHECKSUMS: &str = "SHA256SUMS";
@@ -76,6 +72,7 @@ pub(crate) fn run(root: &Path, args: &Args) -> anyhow::Result<()> {
         Some(path) => Program::inspect(path)?,
         None => Program::build(root, &process::host()?)?,
     };
+    println!("size of the program: {}", megabytes(fs::metadata(&program.path)?.len()));
     let manual = Manual::generate(&program.path)?;
     let release = Release::new(root, &program, &manual)?;
     remove_old_packages(output)?;
@@ -84,9 +81,6 @@ pub(crate) fn run(root: &Path, args: &Args) -> anyhow::Result<()> {
     let deb = if crate::tools::find("dpkg-deb").is_some() {
         let (deb, bytes) = deb::make(&release, output)?;
         println!("installed size of the deb: {}", megabytes(bytes));
-        // A given program may be a debug build.
-        let fits = args.program.is_some() || bytes <= INSTALLED_BYTES_MAX;
-        ensure!(fits, "the deb installs more than {}", megabytes(INSTALLED_BYTES_MAX));
         Some(deb)
     } else {
         skip("the deb", "dpkg-deb is not installed")

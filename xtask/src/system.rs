@@ -18,7 +18,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ComposeArgs {
-    /// Path of a statically linked `nbdctl`. Default: a new build with the profile `dist`.
+    /// Path of a static `nbdctl` without symbols. Default: a new build with the profile `dist`.
     #[arg(long)]
     program: Option<PathBuf>,
 }
@@ -36,12 +36,13 @@ pub(crate) fn run(
     Ok(status.context("start nbd-system")?.success())
 }
 
-/// Tests the static program that ships, and checks the size of its image.
+/// Tests the static program that ships.
 pub(crate) fn compose(root: &Path, args: ComposeArgs) -> anyhow::Result<()> {
     let nbdctl = match args.program {
         Some(program) => program,
         None => dist::build_static(root, &process::host()?)?,
     };
+    dist::Program::inspect(&nbdctl)?.check_for_release()?;
     process::run(program(root)?.args(["compose-test", "--shipped", "--program"]).arg(nbdctl))
 }
 

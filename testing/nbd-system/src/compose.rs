@@ -42,7 +42,7 @@ pub struct TestArgs {
     /// The `nbdctl` binary for the image. Shared libraries are copied too.
     #[arg(long)]
     pub program: PathBuf,
-    /// Check the release requirements: a static binary, and an image below the size limit.
+    /// Require a static binary, as in a release.
     #[arg(long)]
     pub shipped: bool,
     /// Run only the case with TLS.

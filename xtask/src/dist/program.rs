@@ -19,7 +19,7 @@ const ARM_LINKER_VARIABLE: &str = "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER
 
 /// A built `nbdctl`.
 #[derive(Debug)]
-pub(super) struct Program {
+pub(crate) struct Program {
     /// An absolute path without links.
     pub(super) path: PathBuf,
     /// As `uname -m` prints it.
@@ -27,16 +27,28 @@ pub(super) struct Program {
     /// The name of the processor in Debian and Docker.
     pub(super) architecture: &'static str,
     pub(super) is_static: bool,
+    has_symbols: bool,
 }
 
 impl Program {
     pub(super) fn build(root: &Path, target: &str) -> anyhow::Result<Self> {
         let program = Self::inspect(&build_static(root, target)?)?;
-        ensure!(program.is_static, "{} is not statically linked", program.path.display());
+        program.check_for_release()?;
         Ok(program)
     }
 
-    pub(super) fn inspect(path: &Path) -> anyhow::Result<Self> {
+    /// Refuses a program that must not ship. Cargo can drop `strip` from a profile without warning.
+    pub(crate) fn check_for_release(&self) -> anyhow::Result<()> {
+        let path = self.path.display();
+        ensure!(
+            self.is_static,
+            "{path} is not statically linked; build it with `cargo xtask dist`"
+        );
+        ensure!(!self.has_symbols, "{path} has symbols; check `strip` in the profile `dist`");
+        Ok(())
+    }
+
+    pub(crate) fn inspect(path: &Path) -> anyhow::Result<Self> {
         let file = fs::read(path).with_context(|| format!("read {}", path.display()))?;
         Self::from_elf(path.canonicalize()?, &file).with_context(|| {
             format!("{} is not a Linux program for x86_64 or aarch64", path.display())
@@ -48,6 +60,8 @@ impl Program {
         const MAGIC: &[u8] = b"\x7fELF\x02\x01";
         /// The type of the segment that names the dynamic loader.
         const PT_INTERP: usize = 3;
+        /// The type of the section that `strip` removes.
+        const SHT_SYMTAB: usize = 2;
         let number = |offset: usize, bytes: usize| {
             let bytes = file.get(offset..)?.get(..bytes)?;
             Some(bytes.iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte)))
@@ -62,7 +76,12 @@ impl Program {
         for entry in 0..entries {
             is_static &= number(table.checked_add(entry * entry_bytes)?, 4)? != PT_INTERP;
         }
-        Some(Self { path, processor, architecture, is_static })
+        let (table, entry_bytes, entries) = (number(40, 8)?, number(58, 2)?, number(60, 2)?);
+        let mut has_symbols = false;
+        for entry in 0..entries {
+            has_symbols |= number(table.checked_add(entry * entry_bytes + 4)?, 4)? == SHT_SYMTAB;
+        }
+        Some(Self { path, processor, architecture, is_static, has_symbols })
     }
 
     pub(super) fn target(&self) -> String {
@@ -128,6 +147,23 @@ pub(super) fn git(root: &Path, arguments: &[&str]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_static_program_without_symbols_may_ship() {
+        nbd_testkit::require_tools!["strip"];
+        let check = |path: &Path, is_static| {
+            let program = Program { is_static, ..Program::inspect(path).unwrap() };
+            program.check_for_release().map_err(|error| error.to_string())
+        };
+        let original = std::env::current_exe().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let stripped = directory.path().join("stripped");
+        process::output(Command::new("strip").arg(&original).arg("-o").arg(&stripped)).unwrap();
+
+        assert_eq!(check(&stripped, true), Ok(()));
+        assert!(check(&original, true).unwrap_err().contains("has symbols"));
+        assert!(check(&stripped, false).unwrap_err().contains("is not statically linked"));
+    }
 
     #[test]
     fn the_header_gives_the_processor_and_the_kind_of_linking() {

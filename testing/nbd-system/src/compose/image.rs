@@ -45,7 +45,7 @@ pub(crate) fn build(root: &Path, program: &Path, tag: &str) -> anyhow::Result<Im
     fs::copy(&dockerfile, at("Dockerfile"))
         .with_context(|| format!("copy {}", dockerfile.display()))?;
     let (libraries, copy) = (libraries(program)?, at("deploy/dist/nbdctl"));
-    // Do not strip a static release binary, because its size is checked against the limit.
+    // A static binary stays as it is, so that the test runs the bytes that ship.
     if libraries.is_empty() || !strip(program, &copy) {
         fs::copy(program, &copy).with_context(|| format!("copy {}", program.display()))?;
     }

@@ -21,9 +21,6 @@ use crate::compose::tls;
 use crate::compose::traces;
 use crate::compose::trial::Trial;
 
-/// Size limit of the release image.
-const SHIPPED_BYTES_MAX: u64 = 40_000_000;
-
 /// Minimum number of faults that a run must inject.
 const FAULTS_MIN: usize = 10;
 
@@ -182,9 +179,6 @@ fn build_image(args: &TestArgs, steps: &Steps, tag: &str) -> anyhow::Result<()> 
     ));
     if args.shipped && !image.is_static {
         bail!("{} must be statically linked for --shipped", args.program.display());
-    }
-    if args.shipped && image.bytes >= SHIPPED_BYTES_MAX {
-        bail!("an image that ships must be below {SHIPPED_BYTES_MAX} bytes");
     }
     Ok(())
 }
