@@ -1,13 +1,16 @@
 //! Tests of the current program against an earlier release: its program and its data.
 //!
 //! - [`open_data`]: the current program serves the data that the release wrote.
+//! - [`open_backups`]: it restores the backups of the release, and continues them.
 //! - [`roll`]: a cluster under load changes between the two versions, one process at a time.
 //!
-//! Both panic if a check fails. `docs/internals/TESTING.md` describes the files of a [`Release`].
+//! All panic if a check fails. `docs/internals/TESTING.md` describes the files of a [`Release`].
 
+mod backups;
 mod clients;
 mod cluster;
 mod commands;
+mod content;
 mod data;
 mod holes;
 mod level;
@@ -15,6 +18,7 @@ mod release;
 mod report;
 mod rolling;
 
+pub use self::backups::open_backups;
 pub use self::data::open_data;
 pub use self::release::{Release, TOOLS, releases_directory};
 pub use self::report::Report;

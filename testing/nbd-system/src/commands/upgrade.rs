@@ -43,6 +43,10 @@ pub(crate) fn run(args: Args) -> anyhow::Result<()> {
         println!("upgrade from {}, seed {seed}", release.name());
         upgrade::open_data(release, &program);
         println!("each replica serves the data of {}", release.name());
+        if release.has_backups() {
+            upgrade::open_backups(release, &program);
+            println!("each backup of {} is restored", release.name());
+        }
         println!("{}", upgrade::roll(release, &program, &options));
     }
     Ok(())

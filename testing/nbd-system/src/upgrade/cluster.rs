@@ -42,6 +42,7 @@ pub(super) struct MixedCluster {
     control: Process<ServerProcess>,
     /// The number of load balancer processes so far, used to name their logs.
     balancers_started: usize,
+    /// Known once a replica has started, because `cluster.toml` lacks the shards of splits.
     shards: usize,
     _ports: ReleasePorts,
     directory: TempDir,
@@ -75,7 +76,7 @@ impl MixedCluster {
         release.unpack_data(root);
         let cluster_file = root.join("cluster.toml");
         let text = fs::read_to_string(&cluster_file).expect("read cluster.toml");
-        let (nodes, shards) = (parse_nodes(&text), text.matches("[[shards]]").count());
+        let nodes = parse_nodes(&text);
         assert_eq!(nodes.len(), REPLICAS, "the nodes in the data of {}", release.name());
         let replica = |(name, own): (String, Ports)| {
             ports.check(own);
@@ -117,7 +118,7 @@ impl MixedCluster {
             balancers,
             control,
             balancers_started: 0,
-            shards,
+            shards: 0,
             _ports: ports,
             directory,
         }
@@ -129,6 +130,31 @@ impl MixedCluster {
         indexes.iter().for_each(|index| self.replicas[*index].server.spawn());
         indexes.iter().for_each(|index| self.replicas[*index].server.wait_ready());
         self.control.server.wait_ready();
+        let replica = self.replica(indexes[0]);
+        self.shards = replica.health().expect("a ready node reports its shards").shards.len();
+    }
+
+    /// Whether the planner acts. Releases and format levels without a planner refuse the request.
+    pub(super) fn has_automatic_placement(&self) -> bool {
+        wait_for("the settings of placement", || {
+            let response = self.control().send("GET", "/api/v1/cluster/plan", &[], "");
+            match response.status {
+                200 => Ok(response.json()["placement"] == "auto"),
+                404 | 409 => Ok(false),
+                _ => Err(format!("{response:?}")),
+            }
+        })
+    }
+
+    /// Keeps the planner from moving leaders and from splitting shards.
+    pub(super) fn pause_planner(&self) {
+        if self.has_automatic_placement() {
+            self.set_placement("paused");
+        }
+    }
+
+    pub(super) fn set_placement(&self, mode: &str) {
+        self.nbdctl(self.control.version, &["cluster", "set", "--placement", mode]);
     }
 
     pub(super) fn start_balancers(&mut self, version: Version) {

@@ -1,15 +1,15 @@
 //! The files of an earlier release.
 
 use std::collections::BTreeMap;
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::{env, fs};
 
 use serde_json::Value;
 
-use nbd_testkit::NbdClient;
+use super::content::Content;
 
 /// The programs that unpack a release and check its data.
 pub const TOOLS: [&str; 3] = ["zstd", "tar", "sha256sum"];
@@ -17,8 +17,7 @@ pub const TOOLS: [&str; 3] = ["zstd", "tar", "sha256sum"];
 /// Environment variable that overrides [`releases_directory`].
 const RELEASES: &str = "CINDERBLOCK_RELEASES";
 
-/// Size of each read of a volume.
-const READ_BYTES: u64 = 1 << 20;
+const REPOSITORY: &str = "repository.tar.zst";
 
 /// The directory with one subdirectory for each earlier release. It may not exist.
 pub fn releases_directory() -> PathBuf {
@@ -34,13 +33,8 @@ pub struct Release {
     volumes: BTreeMap<String, Content>,
     /// By export name.
     snapshots: BTreeMap<String, Content>,
-}
-
-/// The content of a volume or snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Content {
-    size: u64,
-    sha256: String,
+    /// The newest backup of each volume.
+    pub(super) backups: BTreeMap<String, Content>,
 }
 
 impl Release {
@@ -62,10 +56,14 @@ impl Release {
 
     fn read(directory: PathBuf) -> Self {
         let volumes = read_expected(&directory.join("expected.json"));
-        let file = directory.join("expected-snapshots.json");
-        let snapshots = if file.exists() { read_expected(&file) } else { BTreeMap::new() };
+        let read_if_present = |name| {
+            let file = directory.join(name);
+            if file.exists() { read_expected(&file) } else { BTreeMap::new() }
+        };
+        let snapshots = read_if_present("expected-snapshots.json");
+        let backups = read_if_present("expected-backups.json");
         let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Self { name, directory, volumes, snapshots }
+        Self { name, directory, volumes, snapshots, backups }
     }
 
     pub fn name(&self) -> &str {
@@ -81,6 +79,10 @@ impl Release {
         !self.snapshots.is_empty()
     }
 
+    pub fn has_backups(&self) -> bool {
+        self.directory.join(REPOSITORY).exists()
+    }
+
     /// Writes the release's `nbdctl` to `path`.
     pub fn unpack_program(&self, path: &Path) {
         let packed = self.directory.join("nbdctl.zst");
@@ -92,7 +94,16 @@ impl Release {
 
     /// Writes `cluster.toml` and one data directory for each node into `directory`.
     pub(super) fn unpack_data(&self, directory: &Path) {
-        let packed = self.directory.join("data.tar.zst");
+        self.unpack("data.tar.zst", directory);
+    }
+
+    /// Writes `repository` and `repository.key` into `directory`.
+    pub(super) fn unpack_repository(&self, directory: &Path) {
+        self.unpack(REPOSITORY, directory);
+    }
+
+    fn unpack(&self, archive: &str, directory: &Path) {
+        let packed = self.directory.join(archive);
         let flags = ["--zstd", "--no-same-owner", "--extract", "--file"];
         run(Command::new("tar").args(flags).arg(packed).current_dir(directory));
     }
@@ -100,10 +111,7 @@ impl Release {
     /// Checks every volume and snapshot of the release through the NBD server at `address`.
     pub(super) fn check_content(&self, address: (&str, u16)) {
         for (name, expected) in self.volumes.iter().chain(&self.snapshots) {
-            let client = NbdClient::connect(address, name);
-            let mut client = client.unwrap_or_else(|error| panic!("attach {name:?}: {error}"));
-            assert_eq!(&read_content(&mut client), expected, "the content of {name:?} differs");
-            client.disconnect().expect("disconnect");
+            expected.check(address, name);
         }
     }
 }
@@ -121,24 +129,6 @@ fn parse_expected(text: &[u8]) -> Option<BTreeMap<String, Content>> {
         Some((name, Content { size, sha256 }))
     };
     volumes.into_iter().map(parse).collect()
-}
-
-fn read_content(client: &mut NbdClient) -> Content {
-    let hasher = Command::new("sha256sum").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-    let mut hasher = hasher.expect("start sha256sum");
-    let mut input = hasher.stdin.take().expect("the input is a pipe");
-    let (size, mut offset) = (client.size(), 0);
-    while offset < size {
-        let len = READ_BYTES.min(size - offset);
-        let data = client.read(offset, usize::try_from(len).expect("at most 1 MiB"));
-        let data = data.unwrap_or_else(|error| panic!("read at {offset}: {error}"));
-        input.write_all(&data).expect("write to sha256sum");
-        offset += len;
-    }
-    drop(input);
-    let output = hasher.wait_with_output().expect("wait for sha256sum");
-    let printed = String::from_utf8_lossy(&output.stdout);
-    Content { size, sha256: printed.split(' ').next().unwrap_or_default().to_owned() }
 }
 
 fn run(command: &mut Command) {

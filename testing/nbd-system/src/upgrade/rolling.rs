@@ -51,6 +51,9 @@ pub fn roll(release: &Release, program: &Path, options: &RollOptions) -> Report 
     let mut cluster = MixedCluster::prepare(release, program, Old);
     cluster.start_replicas(&[0, 1, 2]);
     cluster.start_balancers(Old);
+    let is_automatic = cluster.has_automatic_placement();
+    // The steps choose which version leads, and the planner would undo that within a second.
+    cluster.pause_planner();
     release.check_content(cluster.balancer(0).nbd_address());
     let volumes = catalogue(&cluster, release);
     let load = LoadOptions { seed: options.seed, pace: options.pace, ..LoadOptions::default() };
@@ -60,7 +63,12 @@ pub fn roll(release: &Release, program: &Path, options: &RollOptions) -> Report 
     run.go_half_way();
     run.go_back();
     run.take_random_steps();
+    // Users upgrade beside the planner. With the large volume for holes, it would split shards.
+    if is_automatic && !options.with_holes {
+        run.step("resume automatic placement", |cluster| cluster.set_placement("auto"));
+    }
     run.go_forward();
+    run.cluster.pause_planner();
     if let Some(from) = level::below_target(&run.cluster) {
         run.try_early_raise(from);
         run.raise_level(from);

@@ -8,9 +8,10 @@ use std::path::Path;
 use nbd_system::upgrade::{self, Release, RollOptions};
 use nbd_testkit::{seed, tools};
 
-/// Calls `test` with each release and the program under test, or skips the calling test.
-fn for_each_release(test: impl Fn(&Release, &Path)) {
-    let (releases, missing) = (Release::all(), tools::missing(&upgrade::TOOLS));
+/// Calls `test` with each of `releases` and the program under test, or skips the calling test.
+fn for_each(releases: impl IntoIterator<Item = Release>, test: impl Fn(&Release, &Path)) {
+    let releases = Vec::from_iter(releases);
+    let missing = tools::missing(&upgrade::TOOLS);
     if releases.is_empty() || !cfg!(target_arch = "x86_64") {
         return tools::skip(file!(), "needs earlier releases, which run on x86-64");
     }
@@ -23,14 +24,42 @@ fn for_each_release(test: impl Fn(&Release, &Path)) {
     }
 }
 
-#[test]
-fn each_replica_serves_the_data_of_earlier_releases() {
-    for_each_release(upgrade::open_data);
+/// Each release takes about a minute, so three tests divide them.
+mod clients_notice_no_rolling_upgrade_and_no_return {
+    use super::*;
+
+    fn roll_every_third_release(first: usize) {
+        for_each(Release::all().into_iter().skip(first).step_by(3), |release, program| {
+            println!("{}", upgrade::roll(release, program, &RollOptions::short(seed())));
+        });
+    }
+
+    #[test]
+    fn part_1() {
+        roll_every_third_release(0);
+    }
+
+    #[test]
+    fn part_2() {
+        roll_every_third_release(1);
+    }
+
+    #[test]
+    fn part_3() {
+        roll_every_third_release(2);
+    }
 }
 
-#[test]
-fn clients_notice_no_rolling_upgrade_and_no_return() {
-    for_each_release(|release, program| {
-        println!("{}", upgrade::roll(release, program, &RollOptions::short(seed())));
-    });
+mod every_run {
+    use super::*;
+
+    #[test]
+    fn each_replica_serves_the_data_of_earlier_releases() {
+        for_each(Release::all(), upgrade::open_data);
+    }
+
+    #[test]
+    fn the_backups_of_earlier_releases_are_restored_and_continued() {
+        for_each(Release::all().into_iter().filter(Release::has_backups), upgrade::open_backups);
+    }
 }
