@@ -60,18 +60,23 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use tracing::field::{Field, Visit};
+    use tracing::level_filters::LevelFilter;
     use tracing::span::{Attributes, Id, Record as SpanRecord};
     use tracing::{Event, Metadata, Subscriber};
 
     use super::*;
 
-    /// Collects what is logged above TRACE.
-    #[derive(Clone, Default)]
-    struct Lines(Arc<Mutex<Vec<String>>>);
+    /// Collects what is logged up to a level.
+    #[derive(Clone)]
+    struct Lines(Arc<Mutex<Vec<String>>>, LevelFilter);
 
     impl Subscriber for Lines {
         fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-            *metadata.level() < tracing::Level::TRACE
+            *metadata.level() <= self.1
+        }
+
+        fn max_level_hint(&self) -> Option<LevelFilter> {
+            Some(self.1)
         }
 
         fn event(&self, event: &Event<'_>) {
@@ -98,8 +103,12 @@ mod tests {
 
     #[test]
     fn lines_arrive_one_level_down_with_their_fields() {
-        let lines = Lines::default();
+        // With only one subscriber, the first thread at a call site turns it off for all threads.
+        let _second = tracing::Dispatch::new(Lines(Arc::default(), LevelFilter::OFF));
+        let lines = Lines(Arc::default(), LevelFilter::DEBUG);
         tracing::subscriber::with_default(lines.clone(), || {
+            // Another test of this process can reach a call site first.
+            std::thread::spawn(|| slog::info!(logger(ShardId(0)), "not ours")).join().unwrap();
             let logger = logger(ShardId(3)).new(o!("raft_id" => 7));
             slog::error!(logger, "error {}", 1);
             slog::warn!(logger, "warning"; "term" => 9);
