@@ -1,18 +1,15 @@
 //! Proves that the checks work: the simulation must detect each defect of an earlier version.
 
-use std::collections::BTreeSet;
 use std::process::Command;
 
 use nbd_planted::Fault;
-use nbd_sim::seeds;
-use parking_lot::Mutex;
 
 /// A profile, and one of its faults.
 type World = (&'static str, &'static str);
 
 /// A planted fault, the world that exposes it, and a part of the failure that users would see.
 struct Case {
-    plant: &'static str,
+    plant: String,
     world: World,
     /// A seed that is known to fail. A change of the services can make it pass, so the search
     /// continues with the following seeds.
@@ -20,66 +17,76 @@ struct Case {
     symptom: &'static str,
 }
 
-const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'static str) -> Case {
-    Case { plant, world, first_seed, symptom }
+/// Defines one test for each fault, so that the shares of the long tier can divide them.
+macro_rules! cases {
+    ($($name:ident: $world:expr, $first_seed:literal, $symptom:literal;)*) => {
+        const TESTED: &[&str] = &[$(stringify!($name)),*];
+
+        mod every_planted_fault_is_detected {$(
+            #[test]
+            fn $name() {
+                let plant = super::plant_of(stringify!($name));
+                super::Case { plant, world: $world, first_seed: $first_seed, symptom: $symptom }
+                    .check();
+            }
+        )*}
+    };
 }
 
-const CASES: [Case; 49] = [
-    case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
-    case("bad-sector-is-fatal", ("damage", "bad-sector"), 29, "input/output error"),
-    case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
-    case("delete-by-map", ("incident", "unconfirmed-removal"), 1, "without a confirmed removal"),
-    case("divergence-unnoticed", ("incident", "forked-history"), 1, "must be named"),
-    case("exit-without-turn", ("incident", "two-isolated-nodes"), 1, "exited together"),
-    case("failover-waits-for-resolver", ("outage", "lost-resolver"), 8, "has a healthy majority"),
-    case("family-split", ("incident", "repeated-write"), 1, "separated from its family"),
-    case("few-blocks-repaired", ("damage", "damaged-range"), 10, "input/output error"),
-    case("first-address-only", ("outage", "lost-resolver"), 6, "the work did not end"),
-    case("format-early", ("upgrade", "downgrade"), 1, "locked out before"),
-    case("founders-form-again", ("incident", "removed-founders"), 1, "formed shard 0 again"),
-    case("held-volume-deleted", ("incident", "second-instance"), 1, "was deleted"),
-    case("install-ignores-stop", ("incident", "full-disk-in-resync"), 19, "after SIGTERM"),
-    case("late-address-is-fatal", ("incident", "late-network"), 1, "cannot listen"),
-    case("left-client-unnoticed", ("outage", "cut-off-balancer"), 40, "not linearizable"),
-    case("limit-starves", ("incident", "limited-volume"), 1, "must not delay another volume"),
-    case("lost-successor-ignored", ("incident", "lost-successor"), 1, "disconnected client"),
-    case("map-on-io-path", ("incident", "lost-first-shard"), 1, "must serve without shard 0"),
-    case("missing-chunk-unrepaired", ("incident", "lost-chunk"), 1, "replicas differ"),
-    case("new-address-ignored", ("incident", "moved-node"), 1, "must pass /readyz"),
-    case("own-disk-only", ("outage", "small-disk"), 10, "has the members"),
-    case("own-log-only", ("incident", "shared-disk"), 41, "overwrites must continue"),
-    case("panic-ignored", ("incident", "panic"), 1, "must end after a panic"),
-    case("partial-block-unrepaired", ("damage", "damaged-range"), 10, "input/output error"),
-    case("raise-unprepared", ("upgrade", "downgrade"), 4, "not locked out"),
-    case("read-after-split", ("incident", "late-leader"), 1, "has read a moved volume"),
-    case("readiness-needs-all-shards", ("incident", "new-balancer"), 1, "must pass /readyz"),
-    case("recovered-overlap", ("incident", "lost-split"), 1, "serves a moved volume"),
-    case("rejoin-loses-place", ("incident", "missed-split"), 1, "fewer than three nodes"),
-    case("remove-before-copy", ("incident", "bad-orders"), 1, "had its copy"),
-    case("removed-replica-stays-out", ("membership", "kill"), 1, "has the members"),
-    case("removed-replica-strands-clients", ("outage", "removed-node"), 1, "the work did not end"),
-    case("repair-storm", ("incident", "bad-orders"), 1, "replaces the live node"),
-    case("resync-frees-last", ("incident", "reused-space"), 1, "must catch up"),
-    case("resync-past-split", ("incident", "missed-split"), 1, "has passed the split"),
-    case("sessions-survive-loss", ("incident", "discarded-log"), 1, "on older data"),
-    case("shards-share-memory", ("outage", "lost-majority"), 3, "has a healthy majority"),
-    case("short-accept-queue", ("incident", "crowd"), 1, "must be attached"),
-    case("spliced-clients-kept", ("incident", "lost-successor"), 1, "disconnected client"),
-    case("stale-map-creates", ("incident", "bad-orders"), 1, "a volume of shard 0"),
-    case("stale-order", ("incident", "bad-orders"), 1, "have changed"),
-    case("surplus-segments-kept", ("incident", "smaller-log"), 1, "must shrink"),
-    case("target-overfilled", ("incident", "bad-orders"), 1, "overfills"),
-    case("two-owners", ("incident", "lost-split"), 1, "overlap on node 3"),
-    case("unknown-rejected", ("upgrade", "forced-downgrade"), 5, "has diverged"),
-    case("window-left-behind", ("incident", "repeated-write"), 1, "taken effect twice"),
-    case("writer-id-reused", ("incident", "second-instance"), 1, "both instances"),
-    case("zone-ignored", ("incident", "bad-orders"), 1, "share a zone"),
-];
+cases! {
+    abandoned_relay_delivers: ("outage", "cut-off-balancer"), 1, "not linearizable";
+    bad_sector_is_fatal: ("damage", "bad-sector"), 29, "input/output error";
+    dead_learners_kept: ("incident", "many-new-disks"), 1, "must join with its new disk";
+    delete_by_map: ("incident", "unconfirmed-removal"), 1, "without a confirmed removal";
+    divergence_unnoticed: ("incident", "forked-history"), 1, "must be named";
+    exit_without_turn: ("incident", "two-isolated-nodes"), 1, "exited together";
+    failover_waits_for_resolver: ("outage", "lost-resolver"), 8, "has a healthy majority";
+    family_split: ("incident", "repeated-write"), 1, "separated from its family";
+    few_blocks_repaired: ("damage", "damaged-range"), 10, "input/output error";
+    first_address_only: ("outage", "lost-resolver"), 6, "the work did not end";
+    format_early: ("upgrade", "downgrade"), 1, "locked out before";
+    founders_form_again: ("incident", "removed-founders"), 1, "formed shard 0 again";
+    held_volume_deleted: ("incident", "second-instance"), 1, "was deleted";
+    install_ignores_stop: ("incident", "full-disk-in-resync"), 19, "after SIGTERM";
+    late_address_is_fatal: ("incident", "late-network"), 1, "cannot listen";
+    left_client_unnoticed: ("outage", "cut-off-balancer"), 40, "not linearizable";
+    limit_starves: ("incident", "limited-volume"), 1, "must not delay another volume";
+    lost_successor_ignored: ("incident", "lost-successor"), 1, "disconnected client";
+    map_on_io_path: ("incident", "lost-first-shard"), 1, "must serve without shard 0";
+    missing_chunk_unrepaired: ("incident", "lost-chunk"), 1, "replicas differ";
+    new_address_ignored: ("incident", "moved-node"), 1, "must pass /readyz";
+    own_disk_only: ("outage", "small-disk"), 10, "has the members";
+    own_log_only: ("incident", "shared-disk"), 41, "overwrites must continue";
+    panic_ignored: ("incident", "panic"), 1, "must end after a panic";
+    partial_block_unrepaired: ("damage", "damaged-range"), 10, "input/output error";
+    raise_unprepared: ("upgrade", "downgrade"), 4, "not locked out";
+    read_after_split: ("incident", "late-leader"), 1, "has read a moved volume";
+    readiness_needs_all_shards: ("incident", "new-balancer"), 1, "must pass /readyz";
+    recovered_overlap: ("incident", "lost-split"), 1, "serves a moved volume";
+    rejoin_loses_place: ("incident", "missed-split"), 1, "fewer than three nodes";
+    remove_before_copy: ("incident", "bad-orders"), 1, "had its copy";
+    removed_replica_stays_out: ("membership", "kill"), 1, "has the members";
+    removed_replica_strands_clients: ("outage", "removed-node"), 1, "the work did not end";
+    repair_storm: ("incident", "bad-orders"), 1, "replaces the live node";
+    resync_frees_last: ("incident", "reused-space"), 1, "must catch up";
+    resync_past_split: ("incident", "missed-split"), 1, "has passed the split";
+    sessions_survive_loss: ("incident", "discarded-log"), 1, "on older data";
+    shards_share_memory: ("outage", "lost-majority"), 3, "has a healthy majority";
+    short_accept_queue: ("incident", "crowd"), 1, "must be attached";
+    spliced_clients_kept: ("incident", "lost-successor"), 1, "disconnected client";
+    stale_map_creates: ("incident", "bad-orders"), 1, "a volume of shard 0";
+    stale_order: ("incident", "bad-orders"), 1, "have changed";
+    surplus_segments_kept: ("incident", "smaller-log"), 1, "must shrink";
+    target_overfilled: ("incident", "bad-orders"), 1, "overfills";
+    two_owners: ("incident", "lost-split"), 1, "overlap on node 3";
+    unknown_rejected: ("upgrade", "forced-downgrade"), 5, "has diverged";
+    window_left_behind: ("incident", "repeated-write"), 1, "taken effect twice";
+    writer_id_reused: ("incident", "second-instance"), 1, "both instances";
+    zone_ignored: ("incident", "bad-orders"), 1, "share a zone";
+}
 
 /// At least one of this many seeds must fail. Most faults need fewer than ten.
 const SEEDS: u64 = 200;
-
-const THREADS: u64 = 2;
 
 /// Returns the failure of a seed, if it fails.
 fn run((profile, fault): World, seed: u64, plant: Option<&str>) -> Option<String> {
@@ -93,12 +100,20 @@ fn run((profile, fault): World, seed: u64, plant: Option<&str>) -> Option<String
 }
 
 impl Case {
-    /// Finds a seed that shows the symptom with the planted fault.
-    fn failing_seed(&self) -> Option<u64> {
-        (self.first_seed..self.first_seed + SEEDS).find(|&seed| {
-            run(self.world, seed, Some(self.plant)).is_some_and(|text| text.contains(self.symptom))
-        })
+    /// Finds a seed that shows the symptom with the planted fault, and passes without it.
+    fn check(self) {
+        let Self { plant, world, first_seed, symptom } = self;
+        let shows_symptom =
+            |seed: &u64| run(world, *seed, Some(&plant)).is_some_and(|text| text.contains(symptom));
+        let seed = (first_seed..first_seed + SEEDS).find(shows_symptom);
+        let seed = seed.unwrap_or_else(|| panic!("{plant} is not detected"));
+        println!("{plant}: seed {seed} fails; the search began at {first_seed}");
+        assert_eq!(run(world, seed, None), None, "seed {seed} fails without {plant}");
     }
+}
+
+fn plant_of(test: &str) -> String {
+    test.replace('_', "-")
 }
 
 #[test]
@@ -106,20 +121,5 @@ fn every_planted_fault_has_a_case() {
     let mut all: Vec<_> = Fault::OF_SERVICES.iter().map(|(name, _)| *name).collect();
     all.extend(Fault::OF_GROWTH.iter().chain(Fault::OF_SPLITS).map(|(name, _)| *name));
     all.sort_unstable();
-    assert_eq!(CASES.map(|case| case.plant).to_vec(), all);
-}
-
-#[test]
-fn every_planted_fault_is_detected() {
-    let run_without_plant = Mutex::new(BTreeSet::new());
-    seeds::for_each(0..CASES.len() as u64, THREADS, |number| {
-        let case = &CASES[usize::try_from(number).expect("an index fits")];
-        let Case { plant, world, first_seed, .. } = *case;
-        let seed = case.failing_seed().unwrap_or_else(|| panic!("{plant} is not detected"));
-        println!("{plant}: seed {seed} fails; the search began at {first_seed}");
-        let is_new = run_without_plant.lock().insert((world, seed));
-        if is_new {
-            assert_eq!(run(world, seed, None), None, "seed {seed} fails without {plant}");
-        }
-    });
+    assert_eq!(TESTED.iter().map(|test| plant_of(test)).collect::<Vec<_>>(), all);
 }

@@ -2,127 +2,130 @@
 
 use std::sync::OnceLock;
 
-use nbd_planted::{Fault, is_planted};
+use nbd_planted::Fault;
 use nbd_sim::profile::{Profile, SnapshotProfile};
 use nbd_sim::run::{planted_faults, run};
 use nbd_sim::seeds;
 
-/// Each planted fault, the profile that is most likely to detect it, and a seed that does.
-///
-/// A change of the product or the simulation can make a seed pass. The test then searches the next
-/// seeds, and prints the one that fails. Enter that seed here, to keep the test quick.
-const CASES: [(&str, &str, u64); 43] = [
-    ("ack-before-persist", "elections", 7),
-    ("batch-before-payload", "direct", 2),
-    ("change-reported-early", "successors", 514),
-    ("checkpoint-while-installing", "transfers", 2),
-    ("copied-chunk-deleted", "trims", 263),
-    ("copying-voter-counted", "removals", 6),
-    ("damaged-entry-needed", "damages", 3),
-    ("data-not-synced", "direct", 1),
-    ("deleted-chunks-kept", "volumes", 1),
-    ("direct-in-place", "direct", 1),
-    ("direct-when-full", "direct", 1),
-    ("earlier-leader-unanswered", "returns", 5),
-    ("epoch-at-admission-only", "sessions", 4),
-    ("foreign-lease-ignored", "modes", 3),
-    ("front-end-decides", "writers", 1),
-    ("hung-leader-stays", "hangs", 1),
-    ("install-waits-for-idle-log", "busy", 1),
-    ("lease-not-checked-after-read", "pauses", 10),
-    ("lease-overlong", "leases", 2),
-    ("log-freed-before-sync", "log", 5),
-    ("log-not-kept-for-resync", "steady", 1),
-    ("log-queue-unbounded", "queues", 7),
-    ("log-slot-overwritten", "direct", 13),
-    ("lost-block-stops-resync", "losses", 7),
-    ("misread-log-cut", "misreads", 4),
-    ("no-result-window", "sessions", 3),
-    ("no-wait-after-restart", "corner", 26),
-    ("old-writer-accepted", "writers", 1),
-    ("overtaken-transfer-taken", "transfers", 8),
-    ("pace-ignores-fill", "direct", 13),
-    ("partial-block-in-place", "checkpoints", 2),
-    ("partial-read-restarted", "sessions", 6),
-    ("payload-unverified", "payloads", 1),
-    ("persisted-without-payload", "elections", 1),
-    ("references-forgotten", "direct", 2),
-    ("replay-reordered", "sessions", 3),
-    ("replay-without-resume", "sessions", 3),
-    ("shrunk-bytes-kept", "volumes", 1),
-    ("slot-reused-early", "checkpoints", 1),
-    ("stale-reply-forwarded", "sessions", 26),
-    ("vanished-chunk-kept", "holes", 14),
-    ("vote-before-persist", "elections", 48),
-    ("vote-inside-lease", "cut", 3),
-];
+/// Defines one test for each fault, so that the shares of the long tier can divide them.
+macro_rules! cases {
+    ($(snapshots: $snapshots:literal { $($name:ident: $profile:literal, $seed:literal;)* })*) => {
+        const TESTED: &[&str] = &[$($(stringify!($name),)*)*];
 
-/// Like [`CASES`], for the faults of snapshots and format levels. The other cases take no
-/// snapshots, so that changes of this workload do not move their seeds.
-const SNAPSHOT_CASES: [(&str, &str, u64); 14] = [
-    ("deleted-volume-usable", "snapshots", 2),
-    ("direct-unprepared", "direct", 1),
-    ("earlier-source-ignored", "sources", 53),
-    ("early-reclaim", "histories", 11),
-    ("flatten-unnoticed", "flattens", 82),
-    ("late-purge-deletes", "snapshots", 5),
-    ("layer-left-open", "snapshots", 1),
-    ("never-reclaimed", "snapshots", 1),
-    ("overlay-changes-missed", "snapshots", 3),
-    ("overwrite-first", "snapshots", 5),
-    ("parent-freed", "snapshots", 5),
-    ("partial-history", "histories", 3),
-    ("reverse-walk", "flattens", 13),
-    ("shared-freed", "snapshots", 4),
-];
+        mod every_planted_fault_is_detected {$($(
+            #[test]
+            fn $name() {
+                super::check(&super::plant_of(stringify!($name)), $profile, $seed, $snapshots);
+            }
+        )*)*}
+    };
+}
+
+// Each planted fault, the profile that is most likely to detect it, and a seed that does.
+//
+// A change of the product or the simulation can make a seed pass. The test then searches the next
+// seeds, and prints the one that fails. Enter that seed here, to keep the test quick.
+cases! {
+    // Without snapshots, changes of that workload do not move these seeds.
+    snapshots: false {
+        ack_before_persist: "elections", 7;
+        batch_before_payload: "direct", 2;
+        change_reported_early: "successors", 514;
+        checkpoint_while_installing: "transfers", 2;
+        copied_chunk_deleted: "trims", 263;
+        copying_voter_counted: "removals", 6;
+        damaged_entry_needed: "damages", 3;
+        data_not_synced: "direct", 1;
+        deleted_chunks_kept: "volumes", 1;
+        direct_in_place: "direct", 1;
+        direct_when_full: "direct", 1;
+        earlier_leader_unanswered: "returns", 5;
+        epoch_at_admission_only: "sessions", 4;
+        foreign_lease_ignored: "modes", 3;
+        front_end_decides: "writers", 1;
+        hung_leader_stays: "hangs", 1;
+        install_waits_for_idle_log: "busy", 1;
+        lease_not_checked_after_read: "pauses", 10;
+        lease_overlong: "leases", 2;
+        log_freed_before_sync: "log", 5;
+        log_not_kept_for_resync: "steady", 1;
+        log_queue_unbounded: "queues", 7;
+        log_slot_overwritten: "direct", 13;
+        lost_block_stops_resync: "losses", 7;
+        misread_log_cut: "misreads", 4;
+        no_result_window: "sessions", 3;
+        no_wait_after_restart: "corner", 26;
+        old_writer_accepted: "writers", 1;
+        overtaken_transfer_taken: "transfers", 8;
+        pace_ignores_fill: "direct", 13;
+        partial_block_in_place: "checkpoints", 2;
+        partial_read_restarted: "sessions", 6;
+        payload_unverified: "payloads", 1;
+        persisted_without_payload: "elections", 1;
+        references_forgotten: "direct", 2;
+        replay_reordered: "sessions", 3;
+        replay_without_resume: "sessions", 3;
+        shrunk_bytes_kept: "volumes", 1;
+        slot_reused_early: "checkpoints", 1;
+        stale_reply_forwarded: "sessions", 26;
+        vanished_chunk_kept: "holes", 14;
+        vote_before_persist: "elections", 48;
+        vote_inside_lease: "cut", 3;
+    }
+    // The faults of snapshots and format levels.
+    snapshots: true {
+        deleted_volume_usable: "snapshots", 2;
+        direct_unprepared: "direct", 1;
+        earlier_source_ignored: "sources", 53;
+        early_reclaim: "histories", 11;
+        flatten_unnoticed: "flattens", 82;
+        late_purge_deletes: "snapshots", 5;
+        layer_left_open: "snapshots", 1;
+        never_reclaimed: "snapshots", 1;
+        overlay_changes_missed: "snapshots", 3;
+        overwrite_first: "snapshots", 5;
+        parent_freed: "snapshots", 5;
+        partial_history: "histories", 3;
+        reverse_walk: "flattens", 13;
+        shared_freed: "snapshots", 4;
+    }
+}
 
 /// At least one of this many seeds must fail.
 const SEEDS: u64 = 1000;
 
 #[test]
 fn every_planted_fault_has_a_case() {
-    let mut covered: Vec<_> = CASES.iter().chain(&SNAPSHOT_CASES).map(|(name, ..)| *name).collect();
+    let mut covered: Vec<_> = TESTED.iter().map(|test| plant_of(test)).collect();
     covered.sort_unstable();
     let mut all: Vec<_> = planted_faults().map(|(name, _)| name).collect();
     all.sort_unstable();
     assert_eq!(covered, all);
 }
 
-#[test]
-fn every_planted_fault_is_detected() {
-    // A planted fault may trigger an assertion in the product. Do not print these panics.
-    // Other tests share the hook, so it must still print theirs.
-    let print = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        if !planted_faults().any(|(_, fault)| is_planted(fault)) {
-            print(panic);
-        }
-    }));
-    let mut missed = Vec::new();
-    for (name, profile, first) in CASES.into_iter().chain(SNAPSHOT_CASES) {
-        let (_, plant) = planted_faults().find(|(of, _)| *of == name).expect("the fault exists");
-        let takes_snapshots = SNAPSHOT_CASES.iter().any(|(of, ..)| *of == name);
-        let draw = |seed| {
-            let drawn = Profile::named(profile, seed).expect("the profile exists");
-            let large_writes_ppm = if profile == "direct" { drawn.large_writes_ppm } else { 0 };
-            let renames = matches!(plant, Fault::DeletedVolumeUsable | Fault::LatePurgeDeletes);
-            let snapshots = drawn.snapshots.filter(|_| takes_snapshots);
-            let snapshots = snapshots.map(|drawn| SnapshotProfile { renames, ..drawn });
-            Profile { large_writes_ppm, snapshots, ..drawn }
-        };
-        let Some((seed, failure)) = first_failure(plant, first, draw) else {
-            missed.push(format!("{name}: not detected in {SEEDS} seeds of {profile}"));
-            continue;
-        };
-        let what = failure.lines().next().unwrap_or_default();
-        println!("{name}: seed {seed} of {profile} fails {what}");
-        // The same seed must pass without the planted fault.
-        if let Some(failure) = run(seed, draw(seed), None, false).failure {
-            missed.push(format!("{name}: seed {seed} of {profile} fails without it: {failure}"));
-        }
+fn plant_of(test: &str) -> String {
+    test.replace('_', "-")
+}
+
+/// Checks that a seed from `first` on fails with the fault `name`, and passes without it.
+fn check(name: &str, profile: &str, first: u64, takes_snapshots: bool) {
+    let (_, plant) = planted_faults().find(|(of, _)| *of == name).expect("the fault exists");
+    let draw = |seed| {
+        let drawn = Profile::named(profile, seed).expect("the profile exists");
+        let large_writes_ppm = if profile == "direct" { drawn.large_writes_ppm } else { 0 };
+        let renames = matches!(plant, Fault::DeletedVolumeUsable | Fault::LatePurgeDeletes);
+        let snapshots = drawn.snapshots.filter(|_| takes_snapshots);
+        let snapshots = snapshots.map(|drawn| SnapshotProfile { renames, ..drawn });
+        Profile { large_writes_ppm, snapshots, ..drawn }
+    };
+    let Some((seed, failure)) = first_failure(plant, first, draw) else {
+        panic!("{name}: not detected in {SEEDS} seeds of {profile}");
+    };
+    let what = failure.lines().next().unwrap_or_default();
+    println!("{name}: seed {seed} of {profile} fails {what}");
+    if let Some(failure) = run(seed, draw(seed), None, false).failure {
+        panic!("{name}: seed {seed} of {profile} fails without it: {failure}");
     }
-    _ = std::panic::take_hook();
-    assert!(missed.is_empty(), "{missed:#?}");
 }
 
 /// Finds a seed that fails with the planted fault, among [`SEEDS`] seeds from `first`.
