@@ -63,3 +63,38 @@ pub fn parse_bandwidth(text: &str) -> Result<u64, String> {
     let size = text.strip_suffix("/s").unwrap_or(text).parse::<ByteSize>();
     size.map(ByteSize::bytes).map_err(|error| error.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use nbd_testkit::{ScriptedReply, ScriptedServer};
+
+    use super::*;
+
+    #[test]
+    fn each_request_has_the_current_token_of_the_file() {
+        let server = ScriptedServer::start(vec![ScriptedReply::new(200, ""); 2]);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let token_file = Some(file.path().to_owned());
+        let flags = Flags { server: server.url.parse().unwrap(), token_file, tls: None };
+        assert!(matches!(flags.client(), Err(Error::Token(_))), "the file is empty");
+
+        fs::write(&file, "first").unwrap();
+        let client = flags.client().unwrap();
+        for token in ["first", "second"] {
+            fs::write(&file, token).unwrap();
+            client.get(&crate::Url::new("/volumes")).unwrap();
+            assert!(server.requests()[0].contains(&format!("Bearer {token}\r\n")));
+        }
+    }
+
+    #[test]
+    fn a_bandwidth_is_a_size_with_an_optional_suffix() {
+        assert_eq!(parse_bandwidth("200MiB"), Ok(200 << 20));
+        assert_eq!(parse_bandwidth("200MiB/s"), Ok(200 << 20));
+        for text in ["", "/s", "fast", "-1MiB", "200MiB/h"] {
+            assert!(parse_bandwidth(text).is_err(), "{text}");
+        }
+    }
+}

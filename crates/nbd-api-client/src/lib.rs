@@ -11,6 +11,8 @@ mod error;
 mod flags;
 mod list;
 mod server;
+#[cfg(test)]
+mod tests;
 mod token;
 mod url;
 

@@ -84,3 +84,37 @@ pub fn read_small_file(path: &Path) -> io::Result<String> {
         false => Ok(text),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(bytes: &[u8]) -> Result<Token, String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, bytes).unwrap();
+        Token::read(file.path()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn files_work_as_editors_save_them() {
+        for text in ["secret", "secret\n", "\u{feff}secret\r\n", " secret\t\n# of Monday\n"] {
+            assert_eq!(read(text.as_bytes()).unwrap().header(), "Bearer secret", "{text:?}");
+        }
+    }
+
+    #[test]
+    fn an_unusable_file_is_refused_without_showing_its_content() {
+        let too_large = "secret\n".repeat(10_000);
+        for (bytes, reason) in [
+            (&b""[..], "has no token"),
+            (b"\nsecret", "has no token"),
+            (b"secret\rOther:1", "only visible ASCII"),
+            (b"secret\xff", "cannot read"),
+            (too_large.as_bytes(), "exceeds 65536 bytes"),
+        ] {
+            let error = read(bytes).unwrap_err();
+            assert!(error.contains(reason) && !error.contains("secret"), "{error}");
+        }
+        assert_eq!(format!("{:?}", read(b"secret").unwrap()), "Token(..)");
+    }
+}

@@ -87,3 +87,18 @@ fn encode(text: &str, into: &mut String) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_encoded() {
+        let url = Url::new("/volumes").then("a/b c%").with("label", "k=v&w").with("limit", 5);
+        assert_eq!(url.text(), "/api/v1/volumes/a%2Fb%20c%25?label=k%3Dv%26w&limit=5");
+        assert_eq!(Url::new("/volumes").then("..").text(), "/api/v1/volumes/%2E%2E");
+        let none = Url::new("/x").with_some("a", None::<u32>);
+        assert_eq!(none.text(), "/api/v1/x");
+        assert_eq!(Url::new("/v").then("ä").text(), "/api/v1/v/%C3%A4");
+    }
+}

@@ -158,3 +158,16 @@ fn volume_url(name: &str) -> Url {
 fn snapshots_url(volume: &str) -> Url {
     volume_url(volume).then("snapshots")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_id_of_a_snapshot_is_split_at_its_last_at_sign() {
+        assert_eq!(split_id("team/a@b@monday"), Some(("team/a@b", "monday")));
+        for id in ["", "db", "db@", "@monday", "db@a/b"] {
+            assert_eq!(split_id(id), None, "{id}");
+        }
+    }
+}

@@ -60,3 +60,58 @@ pub(crate) fn labels(parameters: &Parameters) -> Labels {
 fn invalid(name: &str, why: &str) -> Status {
     Status::invalid_argument(format!("invalid parameter {name}: {why}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn given(pairs: &[(&str, &str)]) -> Parameters {
+        pairs.iter().map(|&(name, value)| (name.into(), value.into())).collect()
+    }
+
+    fn refusal<T>(result: Result<T>) -> String {
+        let status = result.map(drop).unwrap_err();
+        assert_eq!(status.code(), tonic::Code::InvalidArgument);
+        status.message().to_owned()
+    }
+
+    #[test]
+    fn a_typing_error_is_refused_with_the_known_names() {
+        only(&given(&[("iops", "1"), ("csi.storage.k8s.io/fstype", "xfs")]), &SETTINGS).unwrap();
+        assert_eq!(
+            refusal(only(&given(&[("iop", "1"), ("zone", "a")]), &SETTINGS)),
+            "unknown parameter \"iop\": this class takes snapshots, iops, bandwidth"
+        );
+        assert!(refusal(only(&given(&[("iops", "1")]), &[])).ends_with("takes none"));
+    }
+
+    #[test]
+    fn only_the_given_settings_change() {
+        assert_eq!(settings(&given(&[])).unwrap(), UpdateVolume::default());
+        let all = given(&[("snapshots", "daily:7\n"), ("iops", " 0"), ("bandwidth", "2MiB/s")]);
+        let expected = UpdateVolume {
+            snapshot_schedule: Some("daily:7".to_owned()),
+            iops_limit: Some(0),
+            bandwidth_limit: Some(2 << 20),
+            ..UpdateVolume::default()
+        };
+        assert_eq!(settings(&all).unwrap(), expected);
+    }
+
+    #[test]
+    fn an_invalid_value_names_its_parameter() {
+        for (name, value) in [("iops", "-1"), ("iops", "1.5"), ("iops", ""), ("bandwidth", "fast")]
+        {
+            let message = refusal(settings(&given(&[(name, value)])));
+            assert!(message.starts_with(&format!("invalid parameter {name}: ")), "{message}");
+        }
+        assert!(refusal(project(&given(&[(PROJECT, "a/b")]))).contains("parameter project"));
+    }
+
+    #[test]
+    fn a_claim_gets_the_default_project_and_labels_with_its_name() {
+        let claim = given(&[("csi.storage.k8s.io/pvc/name", "db"), ("pvc/namespace", "other")]);
+        assert_eq!(project(&claim).unwrap().to_string(), "kubernetes");
+        assert_eq!(labels(&claim), Labels::from([("kubernetes/claim".into(), "db".into())]));
+    }
+}

@@ -108,3 +108,28 @@ fn driver_name(text: &str) -> Result<String, &'static str> {
         && text.chars().all(|it| it.is_ascii_alphanumeric() || "-.".contains(it));
     is_valid.then(|| text.to_owned()).ok_or("use a domain name of at most 63 characters")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_endpoint_is_a_unix_socket() {
+        for text in ["unix:///csi/csi.sock", "unix:/csi/csi.sock", "/csi/csi.sock"] {
+            assert_eq!(socket_path(text), Ok("/csi/csi.sock".into()));
+        }
+        for text in ["", "unix://", "tcp://127.0.0.1:9000"] {
+            assert!(socket_path(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_name_of_the_driver_is_a_domain_name() {
+        for text in ["csi.my-site.example", &"a".repeat(63)] {
+            assert_eq!(driver_name(text).as_deref(), Ok(text));
+        }
+        for text in ["", "-csi", "csi.", "a/b", &"a".repeat(64)] {
+            assert!(driver_name(text).is_err(), "{text}");
+        }
+    }
+}

@@ -125,3 +125,87 @@ fn within<'a>(bytes_max: usize, field: &str, text: &'a str) -> Result<&'a str> {
     }
     optional(text).ok_or_else(|| missing(field))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::v1::volume_capability::{AccessMode, BlockVolume, MountVolume};
+
+    const MIB: i64 = 1 << 20;
+
+    fn mount(mode: Mode, fs_type: &str) -> VolumeCapability {
+        let mount = MountVolume { fs_type: fs_type.to_owned(), mount_flags: Vec::new() };
+        VolumeCapability {
+            access_mode: Some(AccessMode { mode: mode.into() }),
+            access_type: Some(AccessType::Mount(mount)),
+        }
+    }
+
+    fn parse(given: &VolumeCapability) -> Result<Access<'_>, Code> {
+        Access::parse(Some(given), Code::FailedPrecondition).map_err(|status| status.code())
+    }
+
+    #[test]
+    fn no_mode_lets_two_machines_share_a_writable_volume() {
+        for (mode, read_only_and_shared) in [
+            (Mode::SingleNodeWriter, Ok((false, false))),
+            (Mode::SingleNodeSingleWriter, Ok((false, false))),
+            (Mode::SingleNodeMultiWriter, Ok((false, true))),
+            (Mode::SingleNodeReaderOnly, Ok((true, false))),
+            (Mode::MultiNodeReaderOnly, Ok((true, true))),
+            (Mode::MultiNodeSingleWriter, Err(Code::FailedPrecondition)),
+            (Mode::MultiNodeMultiWriter, Err(Code::FailedPrecondition)),
+            (Mode::Unknown, Err(Code::InvalidArgument)),
+        ] {
+            let found = parse(&mount(mode, "")).map(|access| (access.read_only, access.is_shared));
+            assert_eq!(found, read_only_and_shared, "{mode:?}");
+        }
+    }
+
+    #[test]
+    fn the_access_type_decides_the_file_system_and_the_smallest_size() {
+        let named = |name| mount(Mode::SingleNodeWriter, name);
+        let of_type = |access_type| VolumeCapability { access_type, ..named("") };
+        let file_system = |given| parse(&given).map(|access| access.file_system);
+        assert_eq!(file_system(named("")), Ok(Some(FileSystem::Ext4)));
+        assert_eq!(file_system(named("XFS")), Ok(Some(FileSystem::Xfs)));
+        assert_eq!(file_system(named("ntfs")), Err(Code::FailedPrecondition));
+        assert_eq!(file_system(of_type(Some(AccessType::Block(BlockVolume {})))), Ok(None));
+        assert_eq!(file_system(of_type(None)), Err(Code::InvalidArgument));
+        let size = Access::size_min(&[named("xfs"), named("ext4")], Code::InvalidArgument);
+        assert_eq!(size.unwrap(), FileSystem::Xfs.size_min());
+    }
+
+    #[test]
+    fn sizes_are_rounded_up_but_stay_within_their_range() {
+        for (required_bytes, limit_bytes, mib) in [
+            (0, 0, Ok(16)),
+            (20 * MIB, 20 * MIB, Ok(20)),
+            (20 * MIB + 1, 0, Ok(21)),
+            (20 * MIB + 1, 21 * MIB - 1, Err(Code::OutOfRange)),
+            (0, 15 * MIB, Err(Code::OutOfRange)),
+            (i64::MAX, i64::MAX, Err(Code::OutOfRange)),
+            (2, 1, Err(Code::InvalidArgument)),
+            (-1, 0, Err(Code::InvalidArgument)),
+            (0, -1, Err(Code::InvalidArgument)),
+        ] {
+            let range = CapacityRange { required_bytes, limit_bytes };
+            let size = Sizes::parse(Some(range)).and_then(|sizes| sizes.at_least(16 << 20, "ext4"));
+            assert_eq!(size.map_err(|it| it.code()), mib.map(|mib: u64| mib << 20), "{range:?}");
+        }
+    }
+
+    #[test]
+    fn stored_names_never_change() {
+        let plain = "a".repeat(48);
+        assert_eq!(stored_name(&plain).unwrap(), plain);
+        for name in ["a/b", "a@b", &"a".repeat(49), &"a".repeat(128)] {
+            assert_eq!(stored_name(name).unwrap(), digest(name));
+        }
+        // The published XXH128 of the empty input.
+        assert_eq!(digest(""), "csi-99aa06d3014798d86001c324468d497f");
+        for name in ["", &"a".repeat(129)] {
+            assert_eq!(stored_name(name).unwrap_err().code(), Code::InvalidArgument);
+        }
+    }
+}

@@ -46,3 +46,72 @@ pub(crate) fn of_mount(volume: &str) -> impl Fn(nbd_mount::Error) -> Status {
         Status::new(code, format!("volume {volume:?}: {error}"))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use nbd_api_client::{Client, Url};
+    use nbd_testkit::{ScriptedReply as Reply, ScriptedServer};
+
+    use super::*;
+
+    fn status_after(reply: Reply) -> Status {
+        let server = ScriptedServer::start([reply]);
+        let client = Client::new(server.url.parse().unwrap(), None, None).unwrap();
+        of_api(client.delete(&Url::new("/volumes").then("db")).unwrap_err())
+    }
+
+    #[test]
+    fn each_refusal_of_the_cluster_has_its_code() {
+        for (http, kind, code) in [
+            (400, "malformed", Code::InvalidArgument),
+            (401, "unauthorized", Code::Unauthenticated),
+            (403, "forbidden", Code::PermissionDenied),
+            (403, "tls-required", Code::PermissionDenied),
+            (404, "not-found", Code::NotFound),
+            (409, "limit-reached", Code::ResourceExhausted),
+            (409, "snapshot-exists", Code::AlreadyExists),
+            (409, "volume-exists", Code::Aborted),
+            (409, "volume-shrinks", Code::Aborted),
+            (409, "volume-attached", Code::FailedPrecondition),
+            (409, "of-a-later-release", Code::FailedPrecondition),
+            (422, "invalid", Code::InvalidArgument),
+            (422, "key-reused", Code::Aborted),
+        ] {
+            let status = status_after(Reply::problem(http, kind));
+            assert_eq!((status.code(), status.message()), (code, kind));
+        }
+    }
+
+    #[test]
+    fn an_unknown_outcome_is_never_final() {
+        for reply in [
+            Reply::problem(500, "internal"),
+            Reply::problem(503, "unavailable"),
+            Reply::new(404, "from a proxy"),
+            Reply::new(409, "from a proxy"),
+            Reply::default(),
+        ] {
+            let status = status_after(reply);
+            assert_eq!(status.code(), Code::Unavailable, "{status}");
+        }
+    }
+
+    #[test]
+    fn a_failed_mount_names_the_volume_and_has_its_code() {
+        use nbd_mount::Error;
+        let cause = std::io::Error::other("broken");
+        for (error, code) in [
+            (DialError::NoVolume.into(), Code::NotFound),
+            (DialError::Unavailable("no leader".into()).into(), Code::Unavailable),
+            (DialError::Refused("another writer".into()).into(), Code::FailedPrecondition),
+            (Error::NoManager, Code::Unavailable),
+            (Error::Occupied("/mnt".into()), Code::AlreadyExists),
+            (Error::UnknownData, Code::FailedPrecondition),
+            (Error::File { path: "/mnt".into(), cause }, Code::Internal),
+        ] {
+            let message = format!("volume \"db\": {error}");
+            let status = of_mount("db")(error);
+            assert_eq!((status.code(), status.message()), (code, message.as_str()));
+        }
+    }
+}

@@ -187,3 +187,6 @@ pub(crate) fn file_system(volume: &Volume) -> FileSystem {
 fn url(volume: &str) -> Url {
     Url::new("/volumes").then(volume)
 }
+
+#[cfg(test)]
+mod tests;

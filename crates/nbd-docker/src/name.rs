@@ -42,3 +42,22 @@ impl fmt::Display for Name {
         f.write_str(&self.0)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_name_leaves_its_directory_or_project() {
+        let project = "docker".parse().unwrap();
+        for text in ["db", "0_a.b-C", &"a".repeat(255)] {
+            assert_eq!(
+                text.parse::<Name>().unwrap().in_project(&project),
+                format!("docker/{text}")
+            );
+        }
+        for text in ["", "..", "a/b", "db@ro", "-f", "a b", "a\n", "höhe", &"a".repeat(256)] {
+            assert!(text.parse::<Name>().is_err(), "{text:?}");
+        }
+    }
+}

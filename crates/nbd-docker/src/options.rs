@@ -58,3 +58,52 @@ impl Options {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Parses `NAME=VALUE,NAME=VALUE`. The error is the text that Docker shows.
+    fn parse(line: &str) -> Result<Options, String> {
+        let pairs = line.split(',').map(|pair| pair.split_once('=').unwrap());
+        let given = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        Options::parse(&given).map_err(|error| format!("{error:#}"))
+    }
+
+    #[test]
+    fn each_option_is_read() {
+        let options =
+            parse("size= 1GiB ,fs=XFS,snapshots=daily:7,iops=50,bandwidth=2MiB/s").unwrap();
+        assert_eq!((options.size, options.file_system), (Some(1 << 30), Some(FileSystem::Xfs)));
+        assert_eq!((options.iops, options.bandwidth), (Some(50), Some(2 << 20)));
+        assert_eq!(options.snapshots.unwrap().to_string(), "daily:7");
+        assert_eq!(parse("from=db@monday,iops=50").unwrap().from.unwrap(), "db@monday");
+    }
+
+    #[test]
+    fn a_size_is_rounded_up_to_whole_mib() {
+        assert_eq!(parse("size=16MiB").unwrap().size, Some(16 << 20));
+        assert_eq!(parse("size=16385KiB").unwrap().size, Some(17 << 20));
+    }
+
+    #[test]
+    fn a_mistake_is_refused_with_its_cause() {
+        for (line, reason) in [
+            ("sise=1GiB", "invalid option \"sise\": the options are size, fs"),
+            ("size= ", "invalid option \"size\": it has no value"),
+            ("size=large", "invalid option \"size\""),
+            ("size=18446744073709551615", "too large"),
+            ("size=15MiB", "ext4 needs 16MiB"),
+            ("size=100MiB,fs=xfs", "xfs needs"),
+            ("fs=ntfs", "use ext4 or xfs"),
+            ("iops=-1", "use a whole number"),
+            ("bandwidth=fast", "invalid option \"bandwidth\""),
+            ("snapshots=often", "invalid option \"snapshots\""),
+            ("from=db,size=1GiB", "omit size and fs"),
+            ("from=db,fs=ext4", "omit size and fs"),
+        ] {
+            let error = parse(line).unwrap_err();
+            assert!(error.contains(reason), "{line}: {error}");
+        }
+    }
+}

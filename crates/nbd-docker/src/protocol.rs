@@ -129,3 +129,26 @@ fn parse(body: &[u8]) -> Result<Request> {
     let request: Option<Request> = serde_json::from_slice(body).context("invalid request")?;
     Ok(request.unwrap_or_default())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_may_lack_its_body_or_have_further_fields() {
+        for body in ["", "\n", "null\n", "{}", r#"{"Opts": null}"#] {
+            let request = parse(body.as_bytes()).unwrap();
+            assert_eq!((request.name.as_str(), request.options), ("", None), "{body}");
+        }
+        let body = br#"{"Name": "db", "ID": "7", "Opts": {"fs": "xfs"}, "Later": 1}"#;
+        let Request { name, id, options } = parse(body).unwrap();
+        assert_eq!([&name, &id, &options.unwrap()["fs"]], ["db", "7", "xfs"]);
+    }
+
+    #[test]
+    fn a_malformed_request_is_refused() {
+        for body in ["{", "7", r#"{"Name": 7}"#, r#"{"Opts": {"size": 7}}"#] {
+            assert_eq!(parse(body.as_bytes()).unwrap_err().to_string(), "invalid request");
+        }
+    }
+}

@@ -180,3 +180,41 @@ impl MapFollower {
         self.shared.clone().unwrap_or_else(|| Channels::new(self.cluster.security()))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use nbd_model::Placement;
+    use nbd_service::ClusterConfig;
+
+    use super::*;
+    use crate::sample::map;
+
+    /// The follower of a process that knows no cluster ID yet.
+    fn follower() -> MapFollower {
+        let config = ClusterConfig::from_map("prod".parse().unwrap(), &map(1, 1)).unwrap();
+        MapFollower::new(LiveCluster::fixed(config), "prod".parse().unwrap())
+    }
+
+    #[test]
+    fn only_newer_maps_of_the_first_cluster_are_taken() {
+        let follower = follower();
+        let version_after = |map: ClusterMap| {
+            follower.accept(map.into());
+            follower.live.map_version()
+        };
+        assert_eq!(version_after(map(1, 5)), 5);
+        assert_eq!(version_after(map(1, 4)), 5);
+        assert_eq!(version_after(map(2, 9)), 5);
+        assert_eq!(version_after(ClusterMap { placement: Placement::Manual, ..map(2, 9) }), 5);
+        assert_eq!(version_after(ClusterMap { cluster: None, ..map(1, 9) }), 5);
+        assert_eq!(version_after(map(1, 6)), 6);
+        assert_eq!(follower.cluster.id(), map(1, 6).cluster);
+    }
+
+    #[test]
+    fn a_map_with_manual_placement_gives_a_process_no_id() {
+        let follower = follower();
+        follower.accept(ClusterMap { placement: Placement::Manual, ..map(1, 5) }.into());
+        assert_eq!((follower.cluster.id(), follower.live.map_version()), (None, 0));
+    }
+}

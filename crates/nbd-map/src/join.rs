@@ -219,3 +219,72 @@ impl Join {
         found.ok_or(JoinError::NoMap(at))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sample;
+
+    fn parse(values: [&str; 3]) -> Result<Option<Join>, JoinError> {
+        let [join, cluster_name, cluster_id] = values.map(|value| Some(value.to_owned()));
+        JoinFlags { join, cluster_name, cluster_id }.parse()
+    }
+
+    /// What a process that expects the cluster `prod` makes of a reply.
+    fn check(reply: Result<v1::GetMapReply, Status>) -> Result<Found, JoinError> {
+        let join = parse(["a:2", "prod", ""]).unwrap().unwrap();
+        join.check(join.addresses[0].clone(), reply)
+    }
+
+    fn reply(cluster: &str, map: &[u8]) -> v1::GetMapReply {
+        v1::GetMapReply { cluster: cluster.into(), map: map.to_vec().into(), ..Default::default() }
+    }
+
+    #[test]
+    fn empty_values_and_spaces_are_ignored() {
+        assert!(JoinFlags::default().parse().unwrap().is_none());
+        assert!(parse([" , ", "prod", ""]).unwrap().is_none());
+        let join = parse(["a:1, [::1]:2,\r", " ", ""]).unwrap().unwrap();
+        let addresses: Vec<_> = join.addresses.iter().map(ToString::to_string).collect();
+        assert_eq!(addresses, ["a:1", "[::1]:2"]);
+        assert_eq!((join.name, join.id), (None, None));
+    }
+
+    #[test]
+    fn an_invalid_value_is_named_with_its_flag() {
+        for (values, start) in [
+            (["a:1,b:99999", "", ""], "--join is \"b:99999\": "),
+            (["a:1", "a/b", ""], "--cluster-name is \"a/b\": "),
+            (["a:1", "", "xyz"], "--cluster-id is \"xyz\": "),
+        ] {
+            let error = parse(values).unwrap_err().to_string();
+            assert!(error.starts_with(start), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_map_of_the_expected_cluster_becomes_the_configuration() {
+        let map = sample::map(1, 5);
+        let found = check(Ok(reply("prod", &map.encode().unwrap()))).unwrap();
+        assert_eq!(found.map, map);
+        assert_eq!(found.config.nodes()[0].addresses.grpc.to_string(), "a:2");
+    }
+
+    #[test]
+    fn only_a_refusal_ends_the_attempts() {
+        let map = sample::map(1, 5).encode().unwrap();
+        for (reply, message, may_pass) in [
+            (Err(Status::unavailable("down")), "cannot reach a node at a:2: down", true),
+            (Err(Status::unimplemented("")), "has no map yet", true),
+            (Ok(reply("prod", &[])), "has no map yet", true),
+            (Ok(reply("prod", &map[..map.len() / 2])), "has no map yet", true),
+            (Err(Status::permission_denied("revoked")), "revoked; check --tls", false),
+            (Err(Status::failed_precondition("other ID")), "another cluster: other ID", false),
+            (Ok(reply("test", &map)), "its name is test, and not prod", false),
+        ] {
+            let error = check(reply).unwrap_err();
+            assert!(error.to_string().contains(message), "{error}");
+            assert_eq!(error.may_pass(), may_pass, "{error}");
+        }
+    }
+}

@@ -5,6 +5,8 @@
 
 mod follower;
 mod join;
+#[cfg(test)]
+mod sample;
 
 use std::time::Duration;
 

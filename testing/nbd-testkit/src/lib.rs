@@ -14,6 +14,7 @@
 //!   access.
 //! - [`read_some()`]: a socket read that retries after signals.
 //! - [`http`]: a client for probes, metrics and the control API.
+//! - [`ScriptedServer`]: prepared HTTP replies, for clients of the control API.
 //! - [`Snapshots`]: takes snapshots, clones volumes and rolls them back.
 //! - [`schemathesis`]: requests generated from a server's OpenAPI document.
 //! - [`tools`]: finds programs, and skips tests that need a missing one ([`require_tools!`]).
@@ -44,6 +45,7 @@ mod network;
 mod node;
 mod ports;
 mod read_some;
+mod scripted;
 mod seed;
 mod server;
 mod silent;
@@ -70,6 +72,7 @@ pub use self::network::{Fault, Network};
 pub use self::node::{NodeProcess, NodeSetup};
 pub use self::ports::{Ports, ReleasePorts, free_port, free_ports_at};
 pub use self::read_some::read_some;
+pub use self::scripted::{ScriptedReply, ScriptedServer};
 pub use self::seed::seed;
 pub use self::server::{ServerProcess, ServerSetup, Target};
 pub use self::silent::SilentAddress;

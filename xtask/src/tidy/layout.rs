@@ -1,19 +1,12 @@
-//! Keeps the number of test binaries low. Each one links the whole crate again.
+//! Finds tests that never run, and modules that tests compile a second time.
 
 use std::fs;
 use std::path::Path;
 
-/// The one binary of a crate, that of `nbd-system`, and one for tests that measure the memory of
-/// their own process.
-const BINARIES: [&str; 3] = ["it", "system", "memory.rs"];
-
 /// Returns the rule, if any, that a file in the `tests` folder of a crate breaks.
 pub(super) fn broken_rule(file: &Path, text: &str) -> Option<&'static str> {
     let outside_sources = file.iter().take_while(|part| *part != "src");
-    let binary = outside_sources.skip_while(|part| *part != "tests").nth(1)?;
-    if !BINARIES.iter().any(|allowed| binary == *allowed) {
-        return Some("a crate has one test binary: make this file a module of tests/it/main.rs");
-    }
+    outside_sources.skip_while(|part| *part != "tests").nth(1)?;
     // Tests cannot import a build script in any other way.
     let copies_module = |line: &str| line.starts_with("#[path") && !line.contains("/build/");
     text.lines().any(copies_module).then_some("use an ordinary module instead of #[path]")
@@ -47,12 +40,11 @@ mod tests {
     }
 
     #[test]
-    fn further_binaries_and_copied_modules_are_found() {
+    fn copied_modules_are_found() {
         let is_fine = |file, text| broken_rule(Path::new(file), text).is_none();
         assert!(is_fine("crates/a/tests/it/crash.rs", "mod model;"));
         assert!(is_fine("crates/a/src/transport/tests/sending.rs", ""));
-        assert!(!is_fine("crates/a/tests/crash.rs", ""));
-        assert!(!is_fine("xtask/tests/crash/main.rs", ""));
+        assert!(is_fine("crates/a/tests/crash.rs", ""));
         assert!(!is_fine("crates/a/tests/it/main.rs", "#[path = \"../b.rs\"]\nmod b;"));
     }
 }

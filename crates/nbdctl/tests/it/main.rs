@@ -2,7 +2,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
-mod api_client;
 mod commands;
 mod errors;
 mod fake;

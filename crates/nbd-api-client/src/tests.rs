@@ -1,0 +1,110 @@
+//! How the client reads the replies of a control API, of a proxy, and of a server that fails.
+
+use nbd_testkit::{ScriptedReply as Reply, ScriptedServer, free_port};
+use serde_json::{Value, json};
+
+use crate::{Client, Error, ListScope, Url};
+
+fn client(url: &str) -> Client {
+    Client::new(url.parse().unwrap(), None, None).unwrap()
+}
+
+fn volumes() -> Url {
+    Url::new("/volumes")
+}
+
+fn find(reply: Reply) -> Result<Option<Value>, Error> {
+    client(&ScriptedServer::start([reply]).url).find(&volumes())
+}
+
+fn page(items: &[u32], next: Option<&str>) -> Reply {
+    Reply::ok(&json!({"items": items, "next": next}))
+}
+
+#[test]
+fn only_the_control_api_can_say_not_found() {
+    assert_eq!(find(Reply::problem(404, "not-found")).unwrap(), None);
+    let of_proxy = find(Reply::new(404, "\nno such route\nmore")).unwrap_err().to_string();
+    assert!(of_proxy.ends_with("returned 404 Not Found: no such route"), "{of_proxy}");
+    assert!(matches!(find(Reply::new(200, "<html>")), Err(Error::Unreadable(_))));
+}
+
+#[test]
+fn outages_differ_from_refusals() {
+    let cut_off = Reply("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n1".to_owned());
+    for (reply, is_outage) in [
+        (Reply::problem(503, "unavailable"), true),
+        (Reply::new(502, "no upstream"), true),
+        (Reply::new(504, ""), true),
+        (Reply::default(), true),
+        (cut_off, true),
+        (Reply::problem(401, "unauthorized"), false),
+        (Reply::problem(409, "of-a-later-release"), false),
+        (Reply::problem(500, "internal"), false),
+    ] {
+        let error = find(reply).unwrap_err();
+        assert_eq!(error.is_unavailable(), is_outage, "{error}");
+    }
+}
+
+#[test]
+fn only_a_change_that_was_sent_may_still_happen() {
+    let may_happen = |error: Error| error.to_string().ends_with("The change may still happen");
+    let silent = client(&ScriptedServer::start(vec![Reply::default(); 2]).url);
+    assert!(may_happen(silent.delete(&volumes()).unwrap_err()));
+    assert!(!may_happen(silent.get(&volumes()).unwrap_err()));
+    let down = client(&format!("127.0.0.1:{}", free_port()));
+    assert!(!may_happen(down.delete(&volumes()).unwrap_err()));
+}
+
+#[test]
+fn a_redirect_is_reported_and_not_followed() {
+    let other = ScriptedServer::start([Reply::ok(&json!({}))]);
+    let head = format!("HTTP/1.1 307 Moved\r\nLocation: {}\r\nContent-Length: 0", other.url);
+    let error = find(Reply(head + "\r\n\r\n")).unwrap_err().to_string();
+    assert!(error.ends_with(&format!("redirects to {}", other.url)), "{error}");
+    assert_eq!(other.requests(), [""; 0]);
+}
+
+#[test]
+fn the_message_names_each_invalid_field() {
+    let message = |kind: &str| {
+        let size = json!({"field": "/size", "detail": "too small"});
+        let name = json!({"field": "/name", "detail": "empty"});
+        let problem = json!({
+            "type": kind, "title": "", "status": 422, "detail": "refused", "errors": [size, name],
+        });
+        find(Reply::new(422, &problem.to_string())).unwrap_err().to_string()
+    };
+    assert_eq!(message("/problems/invalid"), "size: too small; name: empty");
+    assert_eq!(message("/problems/key-reused"), "refused");
+}
+
+#[test]
+fn a_list_follows_its_cursors() {
+    let server = ScriptedServer::start([page(&[1, 2], Some("a&b")), page(&[3], None)]);
+    assert_eq!(client(&server.url).list::<u32>(&volumes()).unwrap(), [1, 2, 3]);
+    assert!(server.requests()[1].starts_with("GET /api/v1/volumes?limit=1000&cursor=a%26b "));
+}
+
+#[test]
+fn a_limited_list_asks_only_for_the_rest() {
+    let server = ScriptedServer::start([page(&[1, 2], Some("a")), page(&[3, 4], Some("b"))]);
+    let items: Vec<u32> = client(&server.url)
+        .pages(&volumes(), ListScope::First(3))
+        .flat_map(|page| page.unwrap().items)
+        .collect();
+    assert_eq!(items, [1, 2, 3]);
+    assert!(server.requests()[1].contains("?limit=1&"));
+}
+
+#[test]
+fn an_incomplete_or_endless_list_is_an_error() {
+    let list = |second| {
+        let server = ScriptedServer::start([page(&[1], Some("a")), second]);
+        client(&server.url).list::<u32>(&volumes())
+    };
+    let incomplete = Reply::ok(&json!({"items": [2], "missing_shards": [7]}));
+    assert!(matches!(list(incomplete), Err(Error::MissingShard(7))));
+    assert!(matches!(list(page(&[1], Some("a"))), Err(Error::RepeatedPage)));
+}
