@@ -73,7 +73,7 @@ pub use self::node::{NodeProcess, NodeSetup};
 pub use self::ports::{Ports, ReleasePorts, free_port, free_ports_at};
 pub use self::read_some::read_some;
 pub use self::scripted::{ScriptedReply, ScriptedServer};
-pub use self::seed::seed;
+pub use self::seed::{first_new_seed, seed};
 pub use self::server::{ServerProcess, ServerSetup, Target};
 pub use self::silent::SilentAddress;
 pub use self::snapshots::Snapshots;

@@ -1,4 +1,6 @@
-//! Runs fixed seeds, and checks that all guarantees hold and that runs are deterministic.
+//! Checks that all guarantees hold for fixed and new seeds, and that runs are deterministic.
+
+use std::ops::Range;
 
 use nbd_sim::failure::FailureKind;
 use nbd_sim::profile::Profile;
@@ -110,9 +112,9 @@ fn a_resync_outlasts_the_only_replica_that_knew_the_commit_index() {
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
-/// Runs seeds 1 to `seeds` on two threads. A failure prints the command that replays it.
-fn all_clean(seeds: u64, draw: impl Fn(u64) -> Profile + Sync, options: &str) {
-    seeds::for_each(1..seeds + 1, 2, |seed| {
+/// Runs `seeds` on two threads. A failure prints the command that replays it.
+fn all_clean(seeds: Range<u64>, draw: impl Fn(u64) -> Profile + Sync, options: &str) {
+    seeds::for_each(seeds, 2, |seed| {
         let outcome = run(seed, draw(seed), None, false);
         if let Some(failure) = outcome.failure {
             panic!(
@@ -128,14 +130,26 @@ mod long {
 
     #[test]
     fn random_profiles_pass() {
-        all_clean(SEEDS, Profile::draw, "");
+        all_clean(1..SEEDS + 1, Profile::draw, "");
     }
 
     #[test]
     fn named_profiles_pass() {
         for name in Profile::NAMES {
             let draw = |seed| Profile::named(name, seed).expect("the profile exists");
-            all_clean(SEEDS_OF_PROFILE, draw, &format!(" --profile {name}"));
+            all_clean(1..SEEDS_OF_PROFILE + 1, draw, &format!(" --profile {name}"));
+        }
+    }
+
+    mod every_run {
+        use super::*;
+
+        const NEW_SEEDS: u64 = 200;
+
+        #[test]
+        fn new_seeds_pass() {
+            let first = nbd_testkit::first_new_seed();
+            all_clean(first..first + NEW_SEEDS, Profile::draw, "");
         }
     }
 }

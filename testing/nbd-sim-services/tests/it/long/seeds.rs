@@ -2,14 +2,18 @@
 
 use crate::seeds::simulate;
 
-/// Few seeds keep the suite fast. `cargo xtask sim --services --seeds N` runs more.
-const SEEDS: u64 = 16;
+mod every_run {
+    use super::*;
 
-#[test]
-fn new_seeds_pass() {
-    let from = nbd_testkit::seed() >> 1;
-    let output = simulate(&[&format!("--seeds={SEEDS}"), &format!("--from={from}")]);
-    assert!(output.status.success());
+    /// Few seeds keep the suite fast. `cargo xtask sim --services --seeds N` runs more.
+    const SEEDS: u64 = 16;
+
+    #[test]
+    fn new_seeds_pass() {
+        let from = nbd_testkit::first_new_seed();
+        let output = simulate(&[&format!("--seeds={SEEDS}"), &format!("--from={from}")]);
+        assert!(output.status.success());
+    }
 }
 
 /// In one seed, the registration gets no answer. In the other, it fails, and the node must exit.
