@@ -9,6 +9,11 @@ permissions:
   contents: read
 
 jobs:
+  full-tier:
+    uses: ./.github/workflows/ci.yml
+    with:
+      full: true
+
   check:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04

@@ -8,7 +8,13 @@ permissions:
   contents: read
 
 jobs:
+  full-tier:
+    uses: ./.github/workflows/ci.yml
+    with:
+      full: true
+
   packages:
+    needs: full-tier
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:

@@ -1,19 +1,38 @@
-//! `cargo xtask ci`: the checks and tests that must pass before a merge.
+//! `cargo xtask ci`: the gate before a merge, and with `--full` every check and test.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
 use std::time::Instant;
+use std::{fs, thread};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 
 use crate::process::{self, cargo, run as run_command};
-use crate::test::{self, Suite, Tier, Totals};
-use crate::{deps, drawings, scripts, tidy, tools};
+use crate::test::{self, Selection, Share, Suite, Tier, Totals};
+use crate::{deps, dist, drawings, scripts, tidy, tools};
 
-/// Runs all checks and both tiers, even after a failure. Each check counts as one test.
-pub(crate) fn run(root: &Path, no_install: bool) -> Totals {
-    let mut totals = check("format", || format(root));
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Run the whole long tier, instead of the share that the commit selects.
+    #[arg(long)]
+    full: bool,
+    /// Take the result of the quick tier from this output of `cargo xtask test`.
+    #[arg(long, value_name = "FILE")]
+    quick_output: Option<PathBuf>,
+    /// Do not install missing test tools; skip the tests that need them.
+    #[arg(long)]
+    no_install: bool,
+}
+
+/// Runs all checks and tests, even after a failure. Each check counts as one test.
+pub(crate) fn run(root: &Path, args: &Args) -> Totals {
+    let no_install = args.no_install;
+    let quick = match &args.quick_output {
+        Some(file) => test::or_one_failed(read_totals(file)),
+        None => test::quick::run(root),
+    };
+    let mut totals = quick;
+    totals += check("format", || format(root));
     totals += check("deps", || deps::check(root));
     totals += check("tidy", || tidy::check(root).and_then(|()| drawings::check(root)));
     totals += check("scripts", || scripts::lint(root, &tools::ensure_linters(root, !no_install)?));
@@ -21,10 +40,33 @@ pub(crate) fn run(root: &Path, no_install: bool) -> Totals {
     // Tests with processes mostly wait, so the slow checks use the idle time.
     thread::scope(|scope| {
         let checks = scope.spawn(|| slow_checks(root));
-        totals += test::or_one_failed(suite.and_then(|suite| suite.run(&[])));
+        let tests = suite.and_then(|suite| suite.run(&selections(root, args.full)?, &[]));
+        totals += test::or_one_failed(tests);
         totals += checks.join().unwrap_or(Totals::ONE_FAILED);
     });
+    // The suite has counted the tests of the quick tier as skipped.
+    totals.skipped = totals.skipped.saturating_sub(quick.passed + quick.failed + quick.skipped);
     totals
+}
+
+fn read_totals(file: &Path) -> anyhow::Result<Totals> {
+    let output = fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
+    let totals = output.lines().next_back().and_then(Totals::parse);
+    totals.context("`cargo xtask test` has ended without its totals; see its output above")
+}
+
+/// The commit decides the share and the new seeds, so that the gate can be repeated.
+fn selections(root: &Path, is_full: bool) -> anyhow::Result<Vec<Selection>> {
+    if is_full {
+        return Ok(vec![Selection::AfterQuick, Selection::Whole(Tier::Long)]);
+    }
+    let commit = dist::commit(root).and_then(|commit| u64::from_str_radix(&commit, 16).ok());
+    let hash = commit.context("git names no commit that could select a share; add --full")?;
+    Ok(vec![
+        Selection::AfterQuick,
+        Selection::EveryRun { first_seed: hash },
+        Selection::Share(Share::of_commit(hash)),
+    ])
 }
 
 fn check(name: &str, action: impl FnOnce() -> anyhow::Result<()>) -> Totals {
@@ -71,7 +113,7 @@ fn in_background(root: &Path, args: &[&str]) -> anyhow::Result<()> {
     let log = tempfile::NamedTempFile::new()?;
     nice.stdout(log.as_file().try_clone()?).stderr(log.as_file().try_clone()?);
     let status = nice.env("RUSTDOCFLAGS", "-D warnings").status()?;
-    let printed = std::fs::read(&log)?;
+    let printed = fs::read(&log)?;
     let printed = String::from_utf8_lossy(&printed);
     ensure!(status.success(), "cargo {}: {status}\n{printed}", args.join(" "));
     Ok(())

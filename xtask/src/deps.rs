@@ -27,7 +27,7 @@ const DEVELOPMENT_ONLY: [&str; 8] = [
 
 /// Crates without a runtime, transport or command line, so that tests and simulations can run them
 /// unchanged. Their errors are typed, because callers must distinguish failures.
-const PURE: [&str; 10] = [
+pub(crate) const PURE: [&str; 10] = [
     "nbd-access",
     "nbd-proto",
     "nbd-model",

@@ -26,7 +26,7 @@ use anyhow::Context as _;
 
 use self::image::{Image, NODE_BASE, has_docker, has_node_base};
 use self::manual::Manual;
-pub(crate) use self::program::{Program, build_static};
+pub(crate) use self::program::{Program, build_static, commit};
 use crate::{process, test};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");

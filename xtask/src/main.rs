@@ -1,10 +1,10 @@
 //! Developer commands: `cargo xtask <command>`.
 //!
-//! CI runs only `cargo xtask ci`, so a local run makes the same checks. Each command prints the
+//! CI runs only `test` and `ci`, so a local run makes the same checks. Each command prints the
 //! child processes that it runs.
 //!
-//! - [`mod@test`] installs missing test tools, runs a tier and prints the totals.
-//! - [`ci`] runs the static checks, then the tests.
+//! - [`mod@test`] runs a tier of tests, and prints the totals.
+//! - [`ci`] runs the static checks and the tests that must pass before a merge.
 //! - [`deps`] checks the dependency rules.
 //! - [`tidy`] checks style rules and links. [`drawings`] compares drawings in pages and modules.
 //! - [`scripts`] lints the Python and shell scripts.
@@ -44,14 +44,10 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run the standard tier; the last line is `N passed, N failed, N skipped`.
+    /// Run the quick tier, or a larger one; the last line is `N passed, N failed, N skipped`.
     Test(test::Args),
-    /// Check format, lints, docs, deps and tidy, and run both tiers. Each check counts as one test.
-    Ci {
-        /// Do not install missing test tools; skip the tests that need them.
-        #[arg(long)]
-        no_install: bool,
-    },
+    /// Run the static checks, the quick and the standard tier, and a share of the long tier.
+    Ci(ci::Args),
     /// Check the layer order, and restricted and banned dependencies.
     Deps,
     /// Check file sizes, line widths, comment wraps, markers, crate docs, drawings and links.
@@ -110,7 +106,7 @@ fn run(command: Command) -> anyhow::Result<bool> {
     let root = process::workspace_root();
     match command {
         Command::Test(args) => Ok(test::run(&root, &args).report()),
-        Command::Ci { no_install } => Ok(ci::run(&root, no_install).report()),
+        Command::Ci(args) => Ok(ci::run(&root, &args).report()),
         Command::Deps => deps::check(&root).map(|()| true),
         Command::Tidy => tidy::check(&root).and_then(|()| drawings::check(&root)).map(|()| true),
         Command::Proto => proto::run(&root).map(|()| true),

@@ -49,7 +49,7 @@ pub fn isolated(test: impl FnOnce()) {
 pub fn run(server: SocketAddr, arguments: &[&str]) {
     assert!(env::var_os(ISOLATED).is_some(), "call this within `isolated`");
     let Some(program) = tools::python_tool("schemathesis") else {
-        tools::skip(file!(), "needs schemathesis: cargo xtask test installs it");
+        tools::skip(file!(), "needs schemathesis: cargo xtask test --long installs it");
         return;
     };
     let directory = tempfile::tempdir().expect("create a directory for schemathesis");

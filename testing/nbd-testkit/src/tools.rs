@@ -23,18 +23,18 @@ pub fn tool(name: &str) -> Option<PathBuf> {
     directories.map(|directory| directory.join(name)).find(|path| is_executable(path))
 }
 
-/// Finds a Python tool that `cargo xtask test` installed in the target directory. Searches upwards
+/// Finds a Python tool that the long tier has installed in the target directory. Searches upwards
 /// from the running test binary.
 pub fn python_tool(name: &str) -> Option<PathBuf> {
     in_environment(name, name)
 }
 
-/// Finds the Python interpreter for which `cargo xtask test` installed the library `name`.
+/// Finds the Python interpreter for which the long tier has installed the library `name`.
 pub fn python_with(name: &str) -> Option<PathBuf> {
     in_environment(name, "python")
 }
 
-/// Finds a program that `cargo xtask test` installed from conda-forge.
+/// Finds a program that the long tier has installed from conda-forge.
 pub fn conda_tool(name: &str) -> Option<PathBuf> {
     in_environment("conda", name)
 }

@@ -127,7 +127,7 @@ pub(super) fn missing_for_arm() -> Option<String> {
 }
 
 /// The commit of the checkout, abbreviated as in `nbdctl --version`.
-fn commit(root: &Path) -> Option<String> {
+pub(crate) fn commit(root: &Path) -> Option<String> {
     Some(git(root, &["rev-parse", "HEAD"])?.get(..12)?.to_owned())
 }
 

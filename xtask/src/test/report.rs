@@ -12,8 +12,16 @@ const SLOWEST_SHOWN: usize = 10;
 #[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) totals: Totals,
-    /// The seconds and the name of each test, the slowest first.
-    times: Vec<(f64, String)>,
+    /// The slowest first.
+    pub(super) tests: Vec<TestResult>,
+}
+
+#[derive(Debug)]
+pub(super) struct TestResult {
+    pub(super) binary: String,
+    pub(super) name: String,
+    pub(super) seconds: f64,
+    pub(super) has_failed: bool,
 }
 
 impl Report {
@@ -28,18 +36,24 @@ impl Report {
             let has_failed = has("failure") || has("error");
             report.totals += if has_failed { Totals::ONE_FAILED } else { Totals::ONE_PASSED };
             let get = |key| test.attribute(key).with_context(|| format!("a test has no {key}"));
-            let name = format!("{} {}", get("classname")?, get("name")?);
-            report.times.push((get("time")?.parse()?, name));
+            report.tests.push(TestResult {
+                binary: get("classname")?.to_owned(),
+                name: get("name")?.to_owned(),
+                seconds: get("time")?.parse()?,
+                has_failed,
+            });
         }
-        report.times.sort_by(|one, other| other.0.total_cmp(&one.0));
+        report.tests.sort_by(|one, other| other.seconds.total_cmp(&one.seconds));
         Ok(report)
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut slowest = self.times.iter().take(SLOWEST_SHOWN);
-        slowest.try_for_each(|(seconds, name)| writeln!(f, "{seconds:8.1} s  {name}"))
+        for TestResult { seconds, binary, name, .. } in self.tests.iter().take(SLOWEST_SHOWN) {
+            writeln!(f, "{seconds:8.1} s  {binary} {name}")?;
+        }
+        Ok(())
     }
 }
 

@@ -14,6 +14,13 @@ impl Totals {
     pub(crate) const ONE_PASSED: Self = Self { passed: 1, failed: 0, skipped: 0 };
     pub(crate) const ONE_FAILED: Self = Self { passed: 0, failed: 1, skipped: 0 };
 
+    /// Reads the line of [`report`](Self::report), or the summary of a test binary.
+    pub(crate) fn parse(line: &str) -> Option<Self> {
+        let count = |word| line.split_once(word)?.0.rsplit(' ').next()?.parse().ok();
+        let skipped = count(" skipped").or_else(|| count(" ignored"))?;
+        Some(Self { passed: count(" passed")?, failed: count(" failed")?, skipped })
+    }
+
     /// Whether at least one test ran and none failed.
     pub(crate) const fn is_success(self) -> bool {
         self.failed == 0 && self.passed > 0
@@ -53,6 +60,15 @@ pub(super) fn account_for_skips(totals: &mut Totals, skips: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn both_kinds_of_summary_are_read() {
+        let totals = Some(Totals { passed: 12, failed: 1, skipped: 3 });
+        assert_eq!(Totals::parse("12 passed, 1 failed, 3 skipped"), totals);
+        let of_binary = "test result: FAILED. 12 passed; 1 failed; 3 ignored; 9 filtered out";
+        assert_eq!(Totals::parse(of_binary), totals);
+        assert_eq!(Totals::parse("error: the build failed"), None);
+    }
 
     #[test]
     fn a_test_that_skips_itself_is_not_passed() {

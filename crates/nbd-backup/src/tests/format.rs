@@ -12,7 +12,7 @@ use crate::store::Location;
 use crate::testing::{CHUNK, PAGE, SECTION, World};
 use crate::{Error, Key, Progress, Repository, Settings};
 
-/// Only Debian's own Python sees the packages that `cargo xtask test` installs.
+/// Only Debian's own Python sees the packages that `cargo xtask` installs.
 const PYTHON: &str = "/usr/bin/python3";
 
 const GOLDEN_SIZE: u64 = SECTION + CHUNK + 512;

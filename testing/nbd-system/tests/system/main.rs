@@ -1,5 +1,5 @@
 //! Tests with real processes, ordered by subject. `docs/internals/TESTING.md` explains the modules
-//! `long` and `timed`.
+//! `long`, `every_run` and `timed`.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 

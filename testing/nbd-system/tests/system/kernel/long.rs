@@ -23,7 +23,7 @@ const MARKS: [&str; 4] = ["resize", "idle-restart", "busy-restart", "fs-restart"
 const UNSUPPORTED: i32 = 77;
 
 /// The rig's program, or `None` if the test is skipped. Builds the guest image, unless
-/// `cargo xtask test` has done so.
+/// `cargo xtask test --long` has done so.
 fn rig() -> Option<&'static Path> {
     let program = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../kernel-nbd/kernel-nbd"));
     let Some(python) = tools::tool("python3") else {

@@ -14,7 +14,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/control/
 fn browse(mode: &str) {
     require_tools!["chromium", "chromedriver"];
     let Some(python) = tools::python_with("selenium") else {
-        tools::skip(file!(), "needs selenium: cargo xtask test installs it");
+        tools::skip(file!(), "needs selenium: cargo xtask test --long installs it");
         return;
     };
     let mut cluster = Cluster::builder().shards(&[&["nbd-1-1", "nbd-1-2", "nbd-1-3"]]).start();
