@@ -47,7 +47,7 @@ const PARTS: [Part; 3] = [
 const LONG: &str = "long::";
 
 /// Unlike nextest, cargo would wait forever for a test that hangs.
-const TIME_LIMIT: &str = r#"target.'cfg(unix)'.runner=["timeout", "--foreground", "10m"]"#;
+const TIME_LIMIT: &str = r#"target.'cfg(unix)'.runner=["timeout", "--foreground", "2m"]"#;
 
 const LARGER_TIERS: &str = "\
 The larger tiers need more time and tools:
