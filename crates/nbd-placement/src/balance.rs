@@ -89,9 +89,8 @@ impl<'a> View<'a> {
         let target = &self.nodes[to];
         let suitable = replicas.iter().copied().filter(|(shard, old)| {
             let shard = &self.shards[*shard];
-            // A shard that overshoots would pass a part of itself on after its split.
             !shard.is_busy
-                && (!shard.awaits_split || shard.bytes <= target.below_fair_part)
+                && (!shard.awaits_split || !overshoots(&self.nodes[old.node], target, shard.bytes))
                 && goal.is_served(&self.nodes[old.node], target, shard.bytes, scale)
                 && self.fit(shard, old.node, to) == Fit::Now
         });
@@ -108,6 +107,12 @@ impl<'a> View<'a> {
         let best = ranked.min_by(|(a, _), (b, _)| a.0.cmp(&b.0).then_with(|| a.1.total_cmp(&b.1)));
         best.map(|(_, replica)| replica)
     }
+}
+
+/// Whether a shard of `bytes` would cause further moves after its split. The target would pass a
+/// part on, or the source would need much back.
+fn overshoots(from: &Node<'_>, to: &Node<'_>, bytes: f64) -> bool {
+    bytes > to.below_fair_part || from.below_fair_part + bytes > to.below_fair_part / 4.0
 }
 
 impl Goal {

@@ -34,6 +34,10 @@ pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(600);
 /// It is also the longest pause between refused splits, each of which can load three disks.
 pub(crate) const REST: Duration = Duration::from_secs(3600);
 
+/// A refused split stays due during a pause up to this length. Busy disks refuse a few in a row,
+/// and a large shard that moves whole costs far more than this wait.
+pub(crate) const SPLIT_AWAITED_MAX: Duration = Duration::from_secs(200);
+
 /// Each transfer of leadership pauses the clients of a shard, so transfers are this far apart.
 pub(crate) const TRANSFER_INTERVAL: Duration = Duration::from_secs(600);
 

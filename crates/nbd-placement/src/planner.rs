@@ -159,7 +159,6 @@ impl Planner {
                 let Some(shard) = self.shards.get_mut(shard) else { return };
                 let Some(order) = &mut shard.split else { return };
                 (order.has_failed, shard.splits_until) = (true, now + SILENT_AFTER);
-                // The first pause ends with the order, so one refusal lets no large shard move.
                 shard.split_pause = (shard.split_pause * 2).clamp(SILENT_AFTER, REST);
                 shard.stays_whole_until = now + shard.split_pause;
             }

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use nbd_model::cluster_map::{MAP_SHARDS_MAX, NODE_REPLICAS_MAX};
 
-use crate::limits::{NODE_PARTS, SPLIT_BYTES_MIN};
+use crate::limits::{NODE_PARTS, SPLIT_AWAITED_MAX, SPLIT_BYTES_MIN};
 use crate::plan::{Action, SplitReason};
-use crate::view::{Shard, View};
+use crate::view::{Node, Shard, View};
 
 impl View<'_> {
     /// Starts the due splits, the largest first. A node takes part in one at a time, because each
@@ -25,7 +25,8 @@ impl View<'_> {
                 let node = &self.nodes[*home];
                 !node.is_splitting && node.peak.replicas < NODE_REPLICAS_MAX
             };
-            if count < MAP_SHARDS_MAX && self.is_steady(shard) && shard.homes.iter().all(is_free) {
+            let is_ready = shard.memory.stays_whole_until <= self.now && self.is_steady(shard);
+            if count < MAP_SHARDS_MAX && is_ready && shard.homes.iter().all(is_free) {
                 count += 1;
                 self.start_split(index, reason);
             }
@@ -87,7 +88,8 @@ impl View<'_> {
         // A leader with a learner always reports that it cannot split.
         (report.can_split || !report.moves.is_empty())
             && report.bytes >= SPLIT_BYTES_MIN
-            && shard.memory.stays_whole_until <= self.now
+            && (shard.memory.stays_whole_until <= self.now
+                || shard.memory.split_pause <= SPLIT_AWAITED_MAX)
             && shard.homes.iter().all(|n| self.nodes[*n].settled.replicas < NODE_REPLICAS_MAX)
     }
 
@@ -102,14 +104,15 @@ impl View<'_> {
         for node in self.nodes.iter().filter(|node| node.is_open()) {
             *zones.entry(node.zone_number).or_insert(0.0) += node.capacity;
         }
-        let data: f64 = self.shards.iter().map(|shard| shard.bytes).sum();
-        let copies: f64 = self.shards.iter().map(|it| it.bytes * it.homes.len() as f64).sum();
+        // During a split, the reports of shards count some bytes twice, or not at all. The sum on
+        // a node stays the same.
+        let copies: f64 = self.nodes.iter().map(Node::replica_bytes).sum();
+        let homes: usize = self.shards.iter().map(|shard| shard.homes.len()).sum();
+        let data = copies * self.shards.len() as f64 / homes as f64;
         let level = copies / zones.values().sum::<f64>();
         for node in self.nodes.iter_mut().filter(|node| node.is_open()) {
-            node.below_fair_part = node.capacity * level.min(data / zones[&node.zone_number]);
-        }
-        for shard in &self.shards {
-            shard.homes.iter().for_each(|home| self.nodes[*home].below_fair_part -= shard.bytes);
+            let fair_part = node.capacity * level.min(data / zones[&node.zone_number]);
+            node.below_fair_part = fair_part - node.replica_bytes();
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::memory::{Backoff, ShardMemory};
 use crate::obstacle::{Blocker, Obstacle};
 use crate::plan::{Action, Plan, RunningMove, RunningSplit};
 use crate::planner::Planner;
-use crate::report::MemberReport;
+use crate::report::{MemberReport, NodeReport};
 
 pub(crate) struct View<'a> {
     pub planner: &'a Planner,
@@ -54,6 +54,8 @@ pub(crate) struct Node<'a> {
     pub peak: Usage,
     /// The usage when the old replicas are deleted too.
     pub settled: Usage,
+    /// The settled bytes that belong to no replica.
+    other_bytes: f64,
     /// The bytes that the node lacks of its fair part. Only known while a split is due.
     pub below_fair_part: f64,
     pub receives: usize,
@@ -207,6 +209,7 @@ impl<'a> View<'a> {
             self.nodes[to].peak.add(shard.bytes);
         }
         self.nodes[to].settled.add(shard.bytes);
+        self.nodes[from].below_fair_part += shard.bytes;
         let source = &mut self.nodes[from].settled;
         source.bytes -= shard.bytes;
         source.replicas = source.replicas.saturating_sub(1);
@@ -271,6 +274,7 @@ impl<'a> View<'a> {
                 capacity: capacity as f64,
                 peak: usage,
                 settled: Usage { bytes: usage.bytes - freeing, ..usage },
+                other_bytes: report.map_or(0.0, NodeReport::other_bytes) - freeing,
                 below_fair_part: 0.0,
                 receives: 0,
                 sends: 0,
@@ -426,6 +430,11 @@ impl Node<'_> {
     /// `bytes` as a percentage of the disk.
     pub(crate) fn points(&self, bytes: f64) -> f64 {
         bytes * 100.0 / self.capacity.max(1.0)
+    }
+
+    /// The bytes of the node's replicas after all moves.
+    pub(crate) fn replica_bytes(&self) -> f64 {
+        self.settled.bytes - self.other_bytes
     }
 
     pub(crate) fn fill(&self) -> f64 {

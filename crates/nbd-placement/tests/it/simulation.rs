@@ -353,6 +353,13 @@ fn a_cluster_grows_to_100_nodes_and_heals() {
 }
 
 #[test]
+fn late_reports_and_refused_splits_let_no_join_overshoot() {
+    for seed in [27, 847, 1175, 1183, 2_076_540_111] {
+        Simulation::new(seed).grow(4);
+    }
+}
+
+#[test]
 fn the_simulation_finds_the_planted_faults() {
     let faults = [
         (Fault::ZoneIgnored, "zones:"),
@@ -373,9 +380,14 @@ mod long {
         super::simulate(7058, 0);
     }
 
-    #[test]
-    fn fresh_seeds_pass() {
-        let first = u64::from(rand::random::<u32>());
-        super::seeds(first..first + 4).for_each(|seed| drop(super::simulate(seed, 1000)));
+    mod every_run {
+        use crate::simulation::{seeds, simulate};
+
+        #[test]
+        fn fresh_seeds_pass() {
+            let first = std::env::var("CINDERBLOCK_FIRST_SEED").map(|it| it.parse().unwrap());
+            let first = first.unwrap_or_else(|_| u64::from(rand::random::<u32>()));
+            seeds(first..first + 4).for_each(|seed| drop(simulate(seed, 1000)));
+        }
     }
 }
