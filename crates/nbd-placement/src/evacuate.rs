@@ -10,14 +10,14 @@ use crate::limits::{DEAD_AFTER_MIN, SENDS_MAX};
 use crate::obstacle::{Blocker, Obstacle};
 use crate::plan::Action;
 use crate::targets::Fit;
-use crate::view::{Member, Shard, View};
+use crate::view::{Member, Node, Shard, View};
 
 impl View<'_> {
     /// Replaces dead members, first in the shards that are closest to losing their majority.
-    pub(crate) fn repair(&mut self) {
+    pub(crate) fn repair(&mut self, is_selected: fn(&Node<'_>) -> bool) {
         let mut missed = Vec::new();
         for (index, shard) in self.shards.iter().enumerate().filter(|(_, s)| s.has_majority) {
-            for &old in &shard.members {
+            for &old in shard.members.iter().filter(|old| is_selected(&self.nodes[old.node])) {
                 // After the change of a disk, the voter stands for both members of its node.
                 let has_voter = |m: &Member<'_>| m.node == old.node && m.report.is_voter;
                 if old.report.is_voter || !shard.members.iter().any(has_voter) {
@@ -65,8 +65,8 @@ impl View<'_> {
     }
 
     /// Moves live replicas out of shared zones, and off leaving and full nodes.
-    pub(crate) fn evacuate(&mut self) {
-        for reason in [MoveReason::Zone, MoveReason::Removal, MoveReason::Full] {
+    pub(crate) fn evacuate(&mut self, reasons: &[MoveReason]) {
+        for &reason in reasons {
             let mut blocked = Vec::new();
             for index in 0..self.shards.len() {
                 let shard = &self.shards[index];

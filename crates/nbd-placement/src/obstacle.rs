@@ -12,7 +12,7 @@ pub enum Obstacle {
     Starting,
     #[error(
         "nothing moves, because {silent} of {nodes} nodes are silent, which is more than a third: \
-         check the network, start these nodes, or add nodes"
+         check the network, start these nodes, or give lost ones up with `nbdctl node remove`"
     )]
     ManySilent { silent: usize, nodes: usize },
     #[error(

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use nbd_model::{ClusterMap, NodeName, ShardId};
+use nbd_model::{ClusterMap, MoveReason, NodeName, ShardId};
 
 use crate::limits::{DELAY_MAX, REPORT_INTERVAL, REST, SILENT_AFTER, TRANSFER_INTERVAL};
 use crate::memory::{Backoff, NodeMemory, Order, ShardMemory, SplitOrder, Transfer};
@@ -73,10 +73,13 @@ impl Planner {
         let halt = view.halt();
         let is_outage = matches!(halt, Some(Obstacle::ManySilent { .. }));
         if halt.is_none() {
-            view.repair();
-            view.evacuate();
+            view.repair(|_| true);
+            view.evacuate(&[MoveReason::Zone, MoveReason::Removal, MoveReason::Full]);
             view.split();
             view.balance_data();
+        } else if is_outage {
+            view.repair(|node| node.is_leaving);
+            view.evacuate(&[MoveReason::Removal]);
         }
         let Plan { actions, running, splitting, .. } = &view.plan;
         let is_idle = actions.is_empty() && running.is_empty() && splitting.is_empty();

@@ -167,10 +167,15 @@ impl<'a> View<'a> {
                 || self.map.nodes.keys().any(|name| self.planner.node(name).is_none()))
     }
 
-    /// The reason why nothing may start.
+    /// The reason why nothing may start, except the removals that an operator has asked for.
     pub(crate) fn halt(&self) -> Option<Obstacle> {
-        let nodes = self.map.nodes.len();
-        let silent = self.nodes[..nodes].iter().filter(|node| node.silent_for.is_some()).count();
+        let listed = &self.nodes[..self.map.nodes.len()];
+        // A node that was replaced or given up is no sign of a present outage.
+        let is_missed = |node: &&Node<'_>| {
+            node.silent_for.is_some() && !node.is_leaving && self.map.has_replica_on(node.name)
+        };
+        let silent = listed.iter().filter(is_missed).count();
+        let nodes = silent + listed.iter().filter(|node| node.silent_for.is_none()).count();
         if silent * 3 > nodes && !is_planted(Fault::RepairStorm) {
             return Some(Obstacle::ManySilent { silent, nodes });
         }

@@ -5,13 +5,18 @@ use std::time::Duration;
 use nbd_model::{MoveReason, ShardId};
 use nbd_placement::{Action, SplitReason};
 
-use crate::world::{Order, Shard, World, index};
+use crate::world::{Order, Shard, World, index, name};
 
 impl World {
     pub(crate) fn check(&self, action: &Action) {
         match action {
             Action::Move { shard: id, members, from, to, reason, bytes, .. } => {
-                let shard = self.check_quorums(*id);
+                let shard = if *reason == MoveReason::Removal {
+                    self.check_majority(*id);
+                    &self.shards[id.0 as usize]
+                } else {
+                    self.check_quorums(*id)
+                };
                 assert!(self.awaited().all(|(other, _)| other != *id), "one move: {action:?}");
                 assert!(!self.map.nodes[to].is_leaving, "leaving target: {action:?}");
                 // The leader of a shard with a silent member refuses the split.
@@ -149,8 +154,11 @@ impl World {
     fn check_quorums(&self, id: ShardId) -> &Shard {
         self.check_majority(id);
         let is_silent = |n: &usize| self.nodes[*n].heard_at + Duration::from_secs(15) <= self.now;
-        let silent = self.listed().into_iter().filter(is_silent).count();
-        assert!(silent * 3 <= self.map.nodes.len(), "dead nodes: {silent} are silent");
+        let (silent, heard): (Vec<_>, Vec<_>) = self.listed().into_iter().partition(is_silent);
+        let is_missed =
+            |node: &_| self.map.has_replica_on(node) && !self.map.nodes[node].is_leaving;
+        let silent = silent.into_iter().map(name).filter(is_missed).count();
+        assert!(silent * 2 <= heard.len(), "dead nodes: {silent} are silent");
         &self.shards[id.0 as usize]
     }
 

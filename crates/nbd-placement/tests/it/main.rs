@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod checks;
+mod healing;
 mod rules;
 mod simulation;
 mod splits;

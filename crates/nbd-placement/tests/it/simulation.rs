@@ -206,7 +206,8 @@ impl Simulation {
         world.nodes[node].is_muted = true;
         world.run(100);
         world.nodes[node].is_muted = false;
-        let many = 0..world.nodes.len() / 3 + 1;
+        let hosts = (0..world.nodes.len()).filter(|node| !world.nodes[*node].replicas.is_empty());
+        let many = Vec::from_iter(hosts.take(world.nodes.len() / 3 + 1)).into_iter();
         many.clone().for_each(|node| world.stop(node));
         world.run(150);
         for half in [0, 1] {
