@@ -75,3 +75,6 @@ pub(crate) const NODE_PARTS: usize = 8;
 /// A smaller shard is never split. It moves in about a second, and each further replica costs CPU
 /// time for ever, because shards never merge.
 pub(crate) const SPLIT_BYTES_MIN: u64 = 64 << 20;
+
+/// No shard is split on a node with this many replicas, so that repairs keep room.
+pub(crate) const SPLIT_REPLICAS_MAX: usize = nbd_model::cluster_map::NODE_REPLICAS_MAX * 3 / 4;

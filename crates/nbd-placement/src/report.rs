@@ -44,7 +44,7 @@ pub struct ShardReport {
     pub splits: Vec<ShardId>,
     /// The last split has not ended, so `bytes` may still include the new shard.
     pub is_splitting: bool,
-    /// The shard has several families, and no learner, split, pending clone or flatten.
+    /// The shard has two large parts, and no learner, split, pending clone or flatten.
     pub can_split: bool,
 }
 

@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use nbd_model::cluster_map::{MAP_SHARDS_MAX, NODE_REPLICAS_MAX};
+use nbd_model::cluster_map::MAP_SHARDS_MAX;
 
-use crate::limits::{NODE_PARTS, SPLIT_AWAITED_MAX, SPLIT_BYTES_MIN};
+use crate::limits::{NODE_PARTS, SPLIT_AWAITED_MAX, SPLIT_BYTES_MIN, SPLIT_REPLICAS_MAX};
 use crate::plan::{Action, SplitReason};
 use crate::view::{Node, Shard, View};
 
@@ -23,7 +23,7 @@ impl View<'_> {
             let shard = &self.shards[index];
             let is_free = |home: &usize| {
                 let node = &self.nodes[*home];
-                !node.is_splitting && node.peak.replicas < NODE_REPLICAS_MAX
+                !node.is_splitting && node.peak.replicas < SPLIT_REPLICAS_MAX
             };
             let is_ready = shard.memory.stays_whole_until <= self.now && self.is_steady(shard);
             if count < MAP_SHARDS_MAX && is_ready && shard.homes.iter().all(is_free) {
@@ -90,7 +90,7 @@ impl View<'_> {
             && report.bytes >= SPLIT_BYTES_MIN
             && (shard.memory.stays_whole_until <= self.now
                 || shard.memory.split_pause <= SPLIT_AWAITED_MAX)
-            && shard.homes.iter().all(|n| self.nodes[*n].settled.replicas < NODE_REPLICAS_MAX)
+            && shard.homes.iter().all(|n| self.nodes[*n].settled.replicas < SPLIT_REPLICAS_MAX)
     }
 
     fn is_too_large(&self, shard: &Shard<'_>) -> bool {

@@ -149,7 +149,7 @@ impl Simulation {
         let World { nodes, shards, map, .. } = &self.world;
         for (number, shard) in shards.iter().enumerate().filter(|(_, shard)| shard.can_split()) {
             let homes = shard.members.iter().map(|member| &nodes[member.node]);
-            if homes.clone().all(|node| node.replicas.len() < 64) {
+            if homes.clone().all(|node| node.replicas.len() < 48) {
                 assert!(3 * shards.len() >= 8 * map.nodes.len(), "{} shards", shards.len());
                 let smallest = homes.map(|node| node.capacity).min().unwrap();
                 assert!(8 * shard.bytes <= smallest, "shard {number} is too large");

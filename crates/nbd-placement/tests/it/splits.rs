@@ -67,7 +67,7 @@ fn tiny_indivisible_and_degraded_shards_stay_whole() {
 
 #[test]
 fn splits_keep_the_limits_of_a_node_and_of_the_map() {
-    let mut world = cluster(&[0, 1, 2], &[[0, 1, 2]; 63]);
+    let mut world = cluster(&[0, 1, 2], &[[0, 1, 2]; 47]);
     world.shards.iter_mut().for_each(|shard| shard.bytes = GIB);
     (world.shards[0].bytes, world.shards[0].families) = (600 * GIB, vec![1; 64]);
     assert_eq!(run(&mut world, 60), ["large_shard 0"]);

@@ -104,7 +104,8 @@ impl Reporter {
             report.replicas.push(v1::ReplicaUsage { shard: shard.0, bytes, progress });
             let total = replica.hosted.attached.totals(|_| true).total.writes;
             writes.insert(shard, total);
-            if let Some(led) = self.describe(&replica.group).await {
+            let part_min = split_part_min(bytes, usage.capacity);
+            if let Some(led) = self.describe(&replica.group, part_min).await {
                 let new = total.saturating_sub(last.writes.get(&shard).copied().unwrap_or(0));
                 let writes_per_second = new * 1000 / millis(last.at.elapsed()).max(1);
                 report.led.push(v1::LedShard { bytes, writes_per_second, ..led });
@@ -118,7 +119,7 @@ impl Reporter {
     }
 
     /// Returns `None` unless this node leads the shard.
-    async fn describe(&self, group: &GroupHandle) -> Option<v1::LedShard> {
+    async fn describe(&self, group: &GroupHandle, part_min: u64) -> Option<v1::LedShard> {
         // A group without the ID has formed again on empty disks. The map must not follow it.
         if group.reader().cluster_id().is_none() || !group.route().borrow().serving {
             return None;
@@ -151,7 +152,7 @@ impl Reporter {
         let copy = reader.clone();
         let can_split = self.service.live.follows_map()
             && run_blocking(move || {
-                copy.check_settled().is_ok() && copy.stored().split_point().is_some()
+                copy.check_settled().is_ok() && copy.stored().smaller_part_bytes() >= Some(part_min)
             })
             .await;
         // A recovered shard 0 can have lost the split of this shard, and so can its parent.
@@ -204,4 +205,10 @@ impl Reporter {
         let leader = self.service.admin(&find_leader(group).await?.node)?;
         self.service.cancel(leader, group.shard(), learner).await
     }
+}
+
+/// The least bytes on each side of a planned split. Shards never merge, so a side must be a good
+/// part of its shard, or of a disk.
+fn split_part_min(shard_bytes: u64, capacity: u64) -> u64 {
+    (shard_bytes / 5).min((capacity / 16).max(64 << 20))
 }

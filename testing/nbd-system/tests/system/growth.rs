@@ -1,7 +1,9 @@
 //! Clusters that grow, shrink and heal while they run.
 
 mod commands;
+mod healing;
 mod hosting;
 mod join;
 mod moves;
 mod splits;
+mod steps;

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use nbd_model::limits::CHUNK_BYTES;
+
 use super::StoredShard;
 use crate::shard::families::Family;
 use crate::shard::plan::ReadError;
@@ -27,6 +29,17 @@ impl StoredShard<'_> {
     /// split leaves a family on each side. Takes a while with many volumes.
     #[must_use]
     pub fn split_point(&self) -> Option<u64> {
+        self.best_split().map(|(hash, _)| hash)
+    }
+
+    /// The checkpointed bytes on the smaller side of [`Self::split_point`].
+    #[must_use]
+    pub fn smaller_part_bytes(&self) -> Option<u64> {
+        self.best_split().map(|(_, chunks)| chunks * CHUNK_BYTES)
+    }
+
+    /// The split point, and the chunks on its smaller side.
+    fn best_split(&self) -> Option<(u64, u64)> {
         let (base, range) = (&self.shard.base, self.reader.lineage().hashes(self.shard.id));
         let weigh = |family: Family| {
             let rows = |id: &_| base.counts().of(*id) + base.preserved_counts().of(*id);
@@ -41,7 +54,10 @@ impl StoredShard<'_> {
             // The middle of the gap shares the future names between both sides.
             (lower < upper).then(|| (below.abs_diff(total - below), lower.midpoint(upper) + 1))
         });
-        gaps.min().map(|(_, hash)| hash)
+        let (_, hash) = gaps.min()?;
+        let (lower, upper) = families.split_at(families.partition_point(|it| it.0 < hash));
+        let chunks = |side: &[(u64, u64)]| side.iter().map(|(_, weight)| weight - 1).sum::<u64>();
+        Some((hash, chunks(lower).min(chunks(upper))))
     }
 
     fn families(&self) -> Vec<Family> {
