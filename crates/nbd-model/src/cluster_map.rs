@@ -35,6 +35,12 @@ pub const NODE_REPLICAS_MAX: usize = 64;
 /// A node gets no replica that would fill more than this percentage of its disk.
 pub const FILL_PERCENT_MAX: u64 = 85;
 
+/// The space that a node keeps free even if a shard lacks a copy, and has no better target.
+#[must_use]
+pub fn spare_bytes_min(capacity: u64) -> u64 {
+    (capacity / 10).min(10 << 30)
+}
+
 /// Longer than the reboot of a server, so that a reboot moves no data.
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(600);
 

@@ -92,7 +92,7 @@ impl<'a> View<'a> {
             !shard.is_busy
                 && (!shard.awaits_split || !overshoots(&self.nodes[old.node], target, shard.bytes))
                 && goal.is_served(&self.nodes[old.node], target, shard.bytes, scale)
-                && self.fit(shard, old.node, to) == Fit::Now
+                && self.fit(shard, Some(old.node), to) == Fit::Now
         });
         let rank = |(index, old): &Replica<'_>| {
             let (shard, source) = (&self.shards[*index], &self.nodes[old.node]);

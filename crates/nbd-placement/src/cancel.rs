@@ -112,7 +112,7 @@ impl View<'_> {
         }
         let old = unreplaced(shard, running)?;
         let is_dead = |member: &Member<'_>| self.verdict(shard, *member).is_some_and(|v| v.is_ok());
-        if node.is_leaving || !self.has_free_zone(shard, target, target) {
+        if node.is_leaving || !self.has_free_zone(shard, Some(target), target) {
             Some(CancelReason::TargetUnfit)
         } else if reason == MoveReason::Repair
             && old.report.has_caught_up

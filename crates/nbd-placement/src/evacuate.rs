@@ -13,7 +13,8 @@ use crate::targets::Fit;
 use crate::view::{Member, Node, Shard, View};
 
 impl View<'_> {
-    /// Replaces dead members, first in the shards that are closest to losing their majority.
+    /// Replaces dead members and stuck learners. The shards closest to losing their majority come
+    /// first.
     pub(crate) fn repair(&mut self, is_selected: fn(&Node<'_>) -> bool) {
         let mut missed = Vec::new();
         for (index, shard) in self.shards.iter().enumerate().filter(|(_, s)| s.has_majority) {
@@ -21,7 +22,9 @@ impl View<'_> {
                 // After the change of a disk, the voter stands for both members of its node.
                 let has_voter = |m: &Member<'_>| m.node == old.node && m.report.is_voter;
                 if old.report.is_voter || !shard.members.iter().any(has_voter) {
-                    missed.extend(self.verdict(shard, old).map(|verdict| (index, old, verdict)));
+                    let stuck = self.is_stuck(shard, old).then_some(Ok(()));
+                    let verdict = stuck.or_else(|| self.verdict(shard, old));
+                    missed.extend(verdict.map(|verdict| (index, old, verdict)));
                 }
             }
         }
@@ -30,8 +33,12 @@ impl View<'_> {
             if !self.stays(&self.shards[shard], old) {
                 continue;
             }
-            let is_leaving = self.nodes[old.node].is_leaving;
-            let reason = if is_leaving { MoveReason::Removal } else { MoveReason::Repair };
+            let reason = match old.report.silent_for {
+                _ if self.nodes[old.node].is_leaving => MoveReason::Removal,
+                // The leader refuses to repair a member that it hears.
+                None if !old.report.is_voter => MoveReason::Full,
+                _ => MoveReason::Repair,
+            };
             if let Err(by) = verdict.and_then(|()| self.relocate(shard, old, reason, true)) {
                 self.plan.obstacles.push(self.blocked(shard, old.node, reason, by));
             }
@@ -49,9 +56,14 @@ impl View<'_> {
         let by_leader = member.report.silent_for.or(planted)?;
         let at_least = if node.is_cordoned { REPLACE_CORDONED_AFTER } else { Duration::ZERO };
         let wait = self.map.replace_after.max(at_least);
-        let Some(by_planner) = node.silent_for else {
-            let is_disputed = node.is_leaving || by_leader >= wait.max(DEAD_AFTER_MIN);
-            return (is_disputed && by_leader >= DEAD_AFTER_MIN && !shard.is_busy)
+        // The second witness is the planner, the node itself, or the operator who removes it.
+        let is_confirmed = node.is_disk_hung
+            || self.has_stopped(shard, member.node)
+            || shard.members.iter().any(|m| m.node == member.node && self.is_stuck(shard, *m))
+            || node.is_leaving && by_leader >= DEAD_AFTER_MIN;
+        let by_witness = is_confirmed.then_some(by_leader);
+        let Some(by_planner) = node.silent_for.or(by_witness) else {
+            return (by_leader >= wait.max(DEAD_AFTER_MIN) && !shard.is_busy)
                 .then(|| Err(Blocker::Disputed { leader: self.name(shard.leader) }));
         };
         let silence =
@@ -128,7 +140,7 @@ impl View<'_> {
             // One move can free the zone that another needs, so each gets a second try.
             for is_last_try in [false, true] {
                 for from in std::mem::take(&mut leaving) {
-                    match self.choose_target(&self.shards[shard], from, Fit::Resting, |_| 0) {
+                    match self.choose_target(&self.shards[shard], Some(from), Fit::Resting, |_| 0) {
                         Ok(to) => self.assign(shard, from, to),
                         Err(by) if is_last_try => {
                             blocked
@@ -146,7 +158,7 @@ impl View<'_> {
         let Member { node, report } = member;
         let applies = match reason {
             MoveReason::Zone => {
-                self.nodes[node].zone.is_some() && !self.has_free_zone(shard, node, node)
+                self.nodes[node].zone.is_some() && !self.has_free_zone(shard, Some(node), node)
             }
             MoveReason::Removal => self.nodes[node].is_leaving,
             MoveReason::Full => self.is_full(node),
@@ -177,9 +189,11 @@ impl View<'_> {
         if shard.is_busy {
             return Err(Blocker::ShardBusy);
         }
-        // A repair takes any free node. Others wait for the best one, which saves a later move.
-        let delay = |to| if is_dead { self.repair_delay(to) } else { 0 };
-        let to = self.choose_target(shard, old.node, Fit::Now, delay)?;
+        let to = if is_dead {
+            self.choose_urgently(shard, Some(old.node))?
+        } else {
+            self.choose_target(shard, Some(old.node), Fit::Now, |_| 0)?
+        };
         // A replica on a full or failing disk may never catch up, and its move does not need it.
         let may_lag = self.nodes[old.node].silent_for.is_none().then_some(old.report.replica);
         let is_weak = |m: &&Member<'_>| Some(m.report.replica) != may_lag && !self.is_healthy(**m);

@@ -33,7 +33,7 @@ pub(crate) struct ShardMemory {
     /// The moves that no report shows yet. At most one of them can still happen.
     pub orders: Vec<Order>,
     pub transfer: Option<Transfer>,
-    /// The new replica of each running move.
+    /// Each learner, and the new replica of each running move.
     pub progress: BTreeMap<ReplicaId, Progress>,
     pub backoff: Backoff,
     pub rests_until: Duration,
@@ -147,12 +147,11 @@ impl ShardMemory {
         self.heard_at = now;
 
         // A copy cannot advance without a leader, which is no fault of its target.
-        self.progress.retain(|new, _| {
-            silence <= SILENT_AFTER && report.moves.iter().any(|running| running.new == *new)
-        });
-        for running in &report.moves {
+        self.progress
+            .retain(|new, _| silence <= SILENT_AFTER && report.copies().any(|(id, _)| id == *new));
+        for (new, _) in report.copies() {
             let begun = Progress { changed_at: now, ..Progress::default() };
-            self.progress.entry(running.new).or_insert(begun);
+            self.progress.entry(new).or_insert(begun);
         }
 
         let ended = self.transfer.take_if(|transfer| {

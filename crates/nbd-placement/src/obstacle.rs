@@ -43,8 +43,8 @@ pub enum Blocker {
     #[error("no other node is in a free zone: add a node {}", place(vacant.as_ref(), taken))]
     NoZone { vacant: Option<Zone>, taken: Vec<Zone> },
     #[error(
-        "each possible target is silent or cordoned: start or uncordon node {node}, or add a node \
-         in zone {zone}"
+        "each possible target is silent or cordoned, or its disk hangs: start or uncordon node \
+         {node}, or add a node in zone {zone}"
     )]
     Unavailable { node: NodeName, zone: Zone },
     #[error("each possible target has {NODE_REPLICAS_MAX} replicas: add a node in zone {zone}")]
@@ -59,6 +59,11 @@ pub enum Blocker {
     Resting { node: NodeName },
     #[error("node {node} must first delete an old replica: wait, or read its log")]
     OldReplica { node: NodeName },
+    #[error(
+        "node {node} keeps old data of the shard, which may have lost writes: read its log, and \
+         discard the data with `nbdctl shard add`, or add a node"
+    )]
+    KeptReplica { node: NodeName },
     #[error("node {node} is busy with other copies: wait for them")]
     NodeBusy { node: NodeName },
     #[error("another change of the shard comes first: wait for it")]
@@ -90,6 +95,7 @@ impl Obstacle {
                 Blocker::ReplicaLimit { .. } => "replica_limit",
                 Blocker::NoSpace { .. } => "no_space",
                 Blocker::Resting { .. } => "target_rests",
+                Blocker::KeptReplica { .. } => "kept_replica",
                 Blocker::OldReplica { .. } => "old_replica",
                 Blocker::NodeBusy { .. } | Blocker::ShardBusy => "busy",
                 Blocker::Degraded { .. } => "degraded",

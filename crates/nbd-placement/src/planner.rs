@@ -53,8 +53,8 @@ impl Planner {
         }
         for replica in &report.replicas {
             let Some(shard) = self.shards.get_mut(&replica.shard) else { continue };
-            for running in shard.report.moves.iter().filter(|running| running.to == report.node) {
-                if let Some(progress) = shard.progress.get_mut(&running.new)
+            for (new, _) in shard.report.copies().filter(|(_, node)| **node == report.node) {
+                if let Some(progress) = shard.progress.get_mut(&new)
                     && progress.value.replace(replica.progress) != Some(replica.progress)
                 {
                     progress.changed_at = now;

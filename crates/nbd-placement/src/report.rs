@@ -9,6 +9,8 @@ pub struct NodeReport {
     pub node: NodeName,
     pub capacity_bytes: u64,
     pub free_bytes: u64,
+    /// The process runs, but its disk finishes no write.
+    pub is_disk_hung: bool,
     /// All replicas on the node's disk, also removed ones that it has not deleted yet.
     pub replicas: Vec<ReplicaReport>,
     /// The shards that the node leads.
@@ -22,6 +24,8 @@ pub struct ReplicaReport {
     pub bytes: u64,
     /// A number that changes while the replica catches up.
     pub progress: u64,
+    /// The replica is superseded or removed, and keeps its data.
+    pub has_stopped: bool,
 }
 
 /// A shard as its leader sees it.
@@ -73,6 +77,10 @@ pub struct MoveReport {
 }
 
 impl NodeReport {
+    pub(crate) fn replica(&self, shard: ShardId) -> Option<&ReplicaReport> {
+        self.replicas.iter().find(|replica| replica.shard == shard)
+    }
+
     /// The used space that belongs to no replica.
     pub(crate) fn other_bytes(&self) -> f64 {
         let replicas: f64 = self.replicas.iter().map(|replica| replica.bytes as f64).sum();
@@ -85,6 +93,13 @@ impl ShardReport {
         let mut ids: Vec<_> = self.members.iter().map(|member| member.replica).collect();
         ids.sort_unstable();
         ids
+    }
+
+    /// The learners and the new replicas of moves, with their nodes and with repeats.
+    pub(crate) fn copies(&self) -> impl Iterator<Item = (ReplicaId, &NodeName)> {
+        let learners = self.members.iter().filter(|member| !member.is_voter);
+        let targets = self.moves.iter().map(|running| (running.new, &running.to));
+        learners.map(|learner| (learner.replica, &learner.node)).chain(targets)
     }
 
     /// The nodes of members and moves, with repeats. A move begins before its learner is a member.

@@ -1,6 +1,6 @@
 //! Which nodes may take a replica, and which of them is best.
 
-use nbd_model::cluster_map::{FILL_PERCENT_MAX, NODE_REPLICAS_MAX};
+use nbd_model::cluster_map::{FILL_PERCENT_MAX, NODE_REPLICAS_MAX, spare_bytes_min};
 use nbd_model::{ClusterMap, NodeName};
 use nbd_planted::{Fault, is_planted};
 
@@ -23,15 +23,18 @@ pub fn zone_allows<'a>(
 pub(crate) enum Fit {
     Never,
     Unavailable,
+    KeptReplica,
     ReplicaLimit,
     NoSpace,
+    /// The replica fits now, but only a missing copy is worth such a full disk.
+    Tight,
     Resting,
     AfterDeletion,
     Now,
 }
 
 impl View<'_> {
-    pub(crate) fn fit(&self, shard: &Shard<'_>, from: usize, to: usize) -> Fit {
+    pub(crate) fn fit(&self, shard: &Shard<'_>, from: Option<usize>, to: usize) -> Fit {
         let node = &self.nodes[to];
         let has_space = |usage: Usage| {
             node.points(usage.bytes + shard.bytes) < FILL_PERCENT_MAX as f64
@@ -41,20 +44,22 @@ impl View<'_> {
         if shard.reserved.contains(&to) {
             peak = Usage { bytes: peak.bytes - shard.bytes, replicas: peak.replicas - 1 };
         }
+        let must_delete = shard.holders.contains(&to) || peak.replicas >= NODE_REPLICAS_MAX;
         if node.is_leaving || shard.homes.contains(&to) || !self.has_free_zone(shard, from, to) {
             Fit::Never
         } else if !node.is_open() {
             Fit::Unavailable
+        } else if must_delete && self.has_stopped(shard, to) {
+            Fit::KeptReplica
         } else if node.settled.replicas >= NODE_REPLICAS_MAX {
             Fit::ReplicaLimit
         } else if !has_space(node.settled) {
-            Fit::NoSpace
+            let capacity = self.planner.node(node.name).map_or(0, |it| it.capacity_bytes);
+            let fits = peak.bytes + shard.bytes + spare_bytes_min(capacity) as f64 <= node.capacity;
+            if fits && !node.is_resting && !must_delete { Fit::Tight } else { Fit::NoSpace }
         } else if node.is_resting {
             Fit::Resting
-        } else if shard.holders.contains(&to)
-            || peak.replicas >= NODE_REPLICAS_MAX
-            || !has_space(peak)
-        {
+        } else if must_delete || !has_space(peak) {
             Fit::AfterDeletion
         } else {
             Fit::Now
@@ -62,9 +67,23 @@ impl View<'_> {
     }
 
     /// Whether `to` is in another zone than each node of the shard except `from`.
-    pub(crate) fn has_free_zone(&self, shard: &Shard<'_>, from: usize, to: usize) -> bool {
+    pub(crate) fn has_free_zone(&self, shard: &Shard<'_>, from: Option<usize>, to: usize) -> bool {
         let zone = |node: usize| self.nodes[node].zone_number;
         is_free(zone(to), shard.staying(from).filter_map(zone))
+    }
+
+    /// The node for a missing copy, which takes any free one. Other moves wait for the best node,
+    /// which saves a later move.
+    pub(crate) fn choose_urgently(
+        &self,
+        shard: &Shard<'_>,
+        from: Option<usize>,
+    ) -> Result<usize, Blocker> {
+        let choose = |needed| self.choose_target(shard, from, needed, |to| self.repair_delay(to));
+        match choose(Fit::Now) {
+            Err(Blocker::NoSpace { .. } | Blocker::Resting { .. }) => choose(Fit::Tight),
+            chosen => chosen,
+        }
     }
 
     /// The best node with the `needed` fit. The lowest `delay` decides first, then the fewest
@@ -72,13 +91,14 @@ impl View<'_> {
     pub(crate) fn choose_target(
         &self,
         shard: &Shard<'_>,
-        from: usize,
+        from: Option<usize>,
         needed: Fit,
         delay: impl Fn(usize) -> u8,
     ) -> Result<usize, Blocker> {
         let fits: Vec<_> = (0..self.nodes.len()).map(|to| self.fit(shard, from, to)).collect();
         let fits = fits.iter().copied().zip(0..);
-        let mut targets: Vec<_> = (fits.clone().filter(|(fit, _)| *fit >= needed))
+        let suffices = |fit| fit == needed || fit > needed && needed != Fit::Tight;
+        let mut targets: Vec<_> = (fits.clone().filter(|(fit, _)| suffices(*fit)))
             .map(|(_, to)| ((delay(to), self.nodes[to].backoff.failures(self.now)), to))
             .collect();
         let first = targets.iter().map(|(rank, _)| *rank).min();
@@ -89,10 +109,17 @@ impl View<'_> {
         targets
             .filter(|to| fill(*to) <= lowest + FILL_GAP_EVEN)
             .min_by(|a, b| self.nodes[*a].density(0.5).total_cmp(&self.nodes[*b].density(0.5)))
-            .ok_or_else(|| self.blocker(shard, from, fits.max().unwrap_or((Fit::Never, from))))
+            .ok_or_else(|| {
+                self.blocker(shard, from, fits.max().unwrap_or((Fit::Never, shard.leader)))
+            })
     }
 
-    fn blocker(&self, shard: &Shard<'_>, from: usize, (fit, closest): (Fit, usize)) -> Blocker {
+    fn blocker(
+        &self,
+        shard: &Shard<'_>,
+        from: Option<usize>,
+        (fit, closest): (Fit, usize),
+    ) -> Blocker {
         let (node, bytes) = (self.name(closest), shard.memory.report.bytes);
         match (fit, self.nodes[closest].zone.cloned()) {
             (Fit::Never, _) | (_, None) => {
@@ -100,12 +127,13 @@ impl View<'_> {
                 let mut taken: Vec<_> = shard.staying(from).filter_map(zone).collect();
                 taken.sort();
                 taken.dedup();
-                let vacant = zone(from).filter(|zone| !taken.contains(zone));
+                let vacant = from.and_then(zone).filter(|zone| !taken.contains(zone));
                 Blocker::NoZone { vacant, taken }
             }
             (Fit::Unavailable, Some(zone)) => Blocker::Unavailable { node, zone },
             (Fit::ReplicaLimit, Some(zone)) => Blocker::ReplicaLimit { zone },
-            (Fit::NoSpace, Some(zone)) => Blocker::NoSpace { bytes, zone },
+            (Fit::NoSpace | Fit::Tight, Some(zone)) => Blocker::NoSpace { bytes, zone },
+            (Fit::KeptReplica, _) => Blocker::KeptReplica { node },
             (Fit::Resting, _) => Blocker::Resting { node },
             (Fit::AfterDeletion | Fit::Now, _) => Blocker::OldReplica { node },
         }

@@ -10,7 +10,7 @@ use nbd_model::{ClusterMap, MoveReason, NodeName, ReplicaId, ShardId, ShardOrigi
 use nbd_planted::{Fault, is_planted};
 
 use crate::cancel::Preemptible;
-use crate::limits::{DELAY_MAX, FAILURES_REPORTED, SHARD_BACKOFF_MAX, SILENT_AFTER};
+use crate::limits::{DELAY_MAX, FAILURES_REPORTED, SHARD_BACKOFF_MAX, SILENT_AFTER, STALLED_AFTER};
 use crate::memory::{Backoff, ShardMemory};
 use crate::obstacle::{Blocker, Obstacle};
 use crate::plan::{Action, Plan, RunningMove, RunningSplit};
@@ -41,6 +41,7 @@ pub(crate) struct Node<'a> {
     pub is_leaving: bool,
     pub is_cordoned: bool,
     pub is_resting: bool,
+    pub is_disk_hung: bool,
     /// An urgent move waits for the node, so balancing must not occupy it.
     pub is_wanted: bool,
     /// A split is running or planned on the node.
@@ -189,6 +190,28 @@ impl<'a> View<'a> {
             && self.nodes[member.node].silent_for.is_none()
     }
 
+    /// Whether `member` is a learner that answers, but lacks room or makes no progress. The rules
+    /// for cancellations cover the learner of a move.
+    pub(crate) fn is_stuck(&self, shard: &Shard<'_>, member: Member<'_>) -> bool {
+        let (ShardMemory { report, progress, .. }, learner) = (shard.memory, member.report);
+        if learner.is_voter
+            || learner.silent_for.is_some()
+            || report.moves.iter().any(|running| running.new == learner.replica)
+        {
+            return false;
+        }
+        let node = self.planner.node(&learner.node);
+        let room = node.and_then(|it| it.replica(shard.id)?.bytes.checked_add(it.free_bytes));
+        let idle = progress.get(&learner.replica).map(|it| self.now.saturating_sub(it.changed_at));
+        room.is_some_and(|room| room < report.bytes) || idle >= Some(STALLED_AFTER)
+    }
+
+    /// Whether `node` reports a replica of the shard that has stopped for good.
+    pub(crate) fn has_stopped(&self, shard: &Shard<'_>, node: usize) -> bool {
+        let report = self.planner.node(self.nodes[node].name);
+        report.and_then(|it| it.replica(shard.id)).is_some_and(|replica| replica.has_stopped)
+    }
+
     /// Whether balancing or a split may touch the shard.
     pub(crate) fn is_steady(&self, shard: &Shard<'_>) -> bool {
         // A new leader of shard 0 would begin the wait for each silent node again.
@@ -272,6 +295,7 @@ impl<'a> View<'a> {
                 is_leaving: entry.is_some_and(|entry| entry.is_leaving),
                 is_cordoned: false,
                 is_resting: memory.is_some_and(|memory| self.now < memory.rests_until),
+                is_disk_hung: report.is_some_and(|report| report.is_disk_hung),
                 is_wanted: false,
                 is_splitting: false,
                 has_unlisted: false,
@@ -393,7 +417,9 @@ impl<'a> View<'a> {
     /// Counts the moves, orders and learners of `shard`.
     fn add_copies(&mut self, shard: &mut Shard<'a>) {
         let ShardMemory { report, orders, heard_at, .. } = shard.memory;
-        let is_copying = |m: &&Member<'_>| !m.report.is_voter && m.report.silent_for.is_none();
+        let is_copying = |m: &&Member<'_>| {
+            !m.report.is_voter && m.report.silent_for.is_none() && !self.is_stuck(shard, **m)
+        };
         let mut targets: Vec<_> = shard.members.iter().filter(is_copying).map(|m| m.node).collect();
         let shown = report.moves.iter().map(|running| (&running.from, &running.to, running.reason));
         let ordered = orders.iter().filter(|order| !order.has_failed);
@@ -429,7 +455,11 @@ impl<'a> View<'a> {
 impl Node<'_> {
     /// Whether the node may get replicas and leaders.
     pub(crate) fn is_open(&self) -> bool {
-        self.capacity > 0.0 && self.silent_for.is_none() && !self.is_leaving && !self.is_cordoned
+        self.capacity > 0.0
+            && self.silent_for.is_none()
+            && !self.is_leaving
+            && !self.is_cordoned
+            && !self.is_disk_hung
     }
 
     /// `bytes` as a percentage of the disk.
@@ -466,8 +496,8 @@ impl<'a> Shard<'a> {
     }
 
     /// The nodes that keep the shard if it leaves `from`.
-    pub(crate) fn staying(&self, from: usize) -> impl Iterator<Item = usize> {
-        self.homes.iter().copied().filter(move |home| *home != from)
+    pub(crate) fn staying(&self, from: Option<usize>) -> impl Iterator<Item = usize> {
+        self.homes.iter().copied().filter(move |home| Some(*home) != from)
     }
 
     /// The voters that the leader hears, minus those that it misses.

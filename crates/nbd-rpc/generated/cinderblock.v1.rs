@@ -94,6 +94,9 @@ pub struct HostRequest {
     /// The space that the replica will need, or 0 if that is unknown.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
+    /// The shard lacks a copy, so the node may become fuller than usual.
+    #[prost(bool, tag = "4")]
+    pub is_urgent: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HostReply {
@@ -323,6 +326,9 @@ pub struct CancelMoveRequest {
     /// The new replica of the move.
     #[prost(uint64, tag = "2")]
     pub replica: u64,
+    /// The move continues if the shard lacks a copy without it.
+    #[prost(bool, tag = "3")]
+    pub unless_urgent: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelMoveReply {}
@@ -6278,6 +6284,9 @@ pub struct NodeReport {
     pub replicas: ::prost::alloc::vec::Vec<ReplicaUsage>,
     #[prost(message, repeated, tag = "7")]
     pub led: ::prost::alloc::vec::Vec<LedShard>,
+    /// A write of the log has been running for several seconds.
+    #[prost(bool, tag = "8")]
+    pub is_disk_hung: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicaUsage {
@@ -6288,6 +6297,9 @@ pub struct ReplicaUsage {
     /// A number that changes while the replica catches up.
     #[prost(uint64, tag = "3")]
     pub progress: u64,
+    /// The replica is superseded or removed, and keeps its data.
+    #[prost(bool, tag = "4")]
+    pub has_stopped: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LedShard {
@@ -6315,7 +6327,7 @@ pub struct LedShard {
     /// The last split has not ended.
     #[prost(bool, tag = "11")]
     pub is_splitting: bool,
-    /// The shard seems to have several families, and no pending clone or flatten.
+    /// The shard seems to have two large parts, and no pending clone or flatten.
     #[prost(bool, tag = "12")]
     pub can_split: bool,
 }

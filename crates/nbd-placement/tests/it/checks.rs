@@ -5,7 +5,7 @@ use std::time::Duration;
 use nbd_model::{MoveReason, ShardId};
 use nbd_placement::{Action, SplitReason};
 
-use crate::world::{Order, Shard, World, index, name};
+use crate::world::{GIB, Order, Shard, World, index, name};
 
 impl World {
     pub(crate) fn check(&self, action: &Action) {
@@ -33,7 +33,8 @@ impl World {
                 let shares_zone = |node: usize| self.nodes[node].zone == self.nodes[to].zone;
                 let mut staying = shard.nodes().into_iter().filter(|node| *node != from);
                 assert!(!staying.any(shares_zone), "zones: {action:?}");
-                self.check_space(*id, to);
+                let is_silent_removal = *reason == MoveReason::Removal && is_silent;
+                self.check_space(*id, to, *reason == MoveReason::Repair || is_silent_removal);
                 if *reason == MoveReason::Repair {
                     self.check_death(shard, from);
                 }
@@ -164,7 +165,8 @@ impl World {
 
     fn check_death(&self, shard: &Shard, number: usize) {
         let (node, wait) = (&self.nodes[number], self.map.replace_after);
-        assert!(node.heard_at + wait <= self.now, "dead nodes: the planner has heard {number}");
+        let is_confirmed = node.admits_failure() || node.heard_at + wait <= self.now;
+        assert!(is_confirmed, "dead nodes: the planner has heard {number}");
         let missed = [node.down_since.map(|since| (since, self.now)), Some(node.outage)];
         let is_long = |(start, end)| start + wait <= end && self.now <= end + self.lag();
         assert!(missed.into_iter().flatten().any(is_long), "dead nodes: {number} is alive");
@@ -172,14 +174,15 @@ impl World {
         assert!(led_for >= wait || led_for <= self.lag(), "dead nodes: the leader is new");
     }
 
-    fn check_space(&self, id: ShardId, to: usize) {
+    fn check_space(&self, id: ShardId, to: usize, is_urgent: bool) {
         let node = &self.nodes[to];
         let is_known = |shard: &Shard| shard.nodes().contains(&to) && !self.may_be_unknown(shard);
         let ordered = self.awaited().filter(|(_, target)| *target == to).map(|(shard, _)| shard);
         let ordered = ordered.chain([id]).map(|id| &self.shards[id.0 as usize]);
         let shards: Vec<_> = self.shards.iter().filter(|s| is_known(s)).chain(ordered).collect();
         let bytes = node.other_bytes + shards.iter().map(|shard| shard.bytes).sum::<u64>();
-        assert!(bytes * 100 < node.capacity * 85, "space: shard {id} overfills node {to}");
+        let fits = is_urgent && bytes + (10 * GIB).min(node.capacity / 10) <= node.capacity;
+        assert!(fits || bytes * 100 < node.capacity * 85, "space: shard {id} overfills node {to}");
         assert!(shards.len() <= 64, "space: node {to} has too many replicas");
     }
 

@@ -245,7 +245,7 @@ fn a_repair_cancels_the_balancing_move_of_its_target_or_shard() {
     let mut world = balancing();
     world.stop(1);
     world.join(1, 1000 * GIB);
-    world.shards[1].bytes = 900 * GIB;
+    world.shards[1].bytes = 995 * GIB;
     assert_eq!(run(&mut world, 700), ["preempted 0", "repair 0 n1>n4"]);
 }
 

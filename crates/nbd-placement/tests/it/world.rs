@@ -66,6 +66,9 @@ pub(crate) struct Node {
     pub outage: (Duration, Duration),
     /// The shards reach the node, but its reports are lost.
     pub is_muted: bool,
+    /// With either of these, the node reports although its replicas are down.
+    pub is_disk_hung: bool,
+    pub has_stopped: bool,
     /// Copies to the node make no progress.
     pub is_stuck: bool,
     pub refuses: bool,
@@ -440,7 +443,7 @@ impl World {
         let cordoned = (0..self.nodes.len()).filter(|node| self.nodes[*node].is_cordoned);
         let cordoned: Vec<_> = cordoned.map(name).collect();
         for node in self.listed() {
-            if self.nodes[node].is_up() && !self.nodes[node].is_muted && !self.happens(0.02) {
+            if self.nodes[node].reports() && !self.happens(0.02) {
                 let arrival = self.arrival();
                 self.reports.push((arrival, self.report(node, &cordoned)));
             }
@@ -461,12 +464,17 @@ impl World {
 
     pub(crate) fn report(&self, number: usize, cordoned: &[NodeName]) -> NodeReport {
         let node = &self.nodes[number];
-        let replica =
-            |(&shard, &bytes)| ReplicaReport { shard: shard_id(shard), bytes, progress: bytes };
+        let replica = |(&shard, &bytes)| ReplicaReport {
+            shard: shard_id(shard),
+            bytes,
+            progress: bytes,
+            has_stopped: node.has_stopped,
+        };
         let led = node.replicas.keys().filter(|shard| self.shards[**shard].leader == Some(number));
         NodeReport {
             node: name(number),
             capacity_bytes: node.capacity,
+            is_disk_hung: node.is_disk_hung,
             free_bytes: node.capacity.saturating_sub(node.used()),
             replicas: node.replicas.iter().map(replica).collect(),
             led: led.map(|shard| self.shard_report(*shard, number, cordoned)).collect(),
@@ -509,6 +517,14 @@ impl World {
 impl Node {
     pub(crate) fn is_up(&self) -> bool {
         self.down_since.is_none()
+    }
+
+    pub(crate) fn admits_failure(&self) -> bool {
+        self.is_disk_hung || self.has_stopped
+    }
+
+    fn reports(&self) -> bool {
+        (self.is_up() || self.admits_failure()) && !self.is_muted
     }
 
     fn runs(&self, shard: usize) -> bool {

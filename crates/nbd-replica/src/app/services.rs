@@ -34,6 +34,7 @@ use crate::diagnostics::{self, Diagnostics};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::disk::failure::Failure;
 use crate::disk::usage::UsageMeter;
+use crate::disk::write_times::WriteTimes;
 use crate::group::gauges;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::{Addresses, GroupEvents};
@@ -461,7 +462,7 @@ impl Services {
             checkpoints: self.checkpoints.clone(),
         });
         let writes = Arc::clone(&parts.diagnostics.writes);
-        self.spawn(diagnostics::watch_pending_write(writes, self.stop.clone()));
+        self.spawn(diagnostics::watch_pending_write(Arc::clone(&writes), self.stop.clone()));
         let balancers = BalancerReports::new(self.identity.cluster.clone());
         let control = control_service::service(ControlParts {
             balancers: balancers.clone(),
@@ -493,7 +494,7 @@ impl Services {
             .add_service(history::service::server(self.history(), self.identity.cluster.clone()))
             .add_service(parts.sessions)
             .add_service(control)
-            .add_service(PlannerServer::new(self.start_planner(meter)))
+            .add_service(PlannerServer::new(self.start_planner(meter, writes)))
             .add_service(map::service::server(self.map(), self.stop.clone()))
             .add_service(
                 TlsReportsServer::new(balancers)
@@ -541,7 +542,7 @@ impl Services {
         self.spawn_until_stop(gauges::watch_disk(config.data_dir.clone()));
     }
 
-    fn start_planner(&self, meter: UsageMeter) -> PlannerService {
+    fn start_planner(&self, meter: UsageMeter, writes: Arc<WriteTimes>) -> PlannerService {
         let (identity, peers) = (Arc::clone(&self.identity), Arc::clone(&self.admin_peers));
         let service = PlannerService::new(
             identity,
@@ -551,9 +552,10 @@ impl Services {
             self.history(),
         );
         let (replicas, chunk_peers) = (self.replicas.clone(), Arc::clone(&self.chunk_peers));
-        self.spawn_until_stop(
-            Reporter { service: service.clone(), replicas, meter, chunk_peers }.run(),
-        );
+        let removed = self.removed.clone();
+        let reporter =
+            Reporter { service: service.clone(), replicas, meter, chunk_peers, writes, removed };
+        self.spawn_until_stop(reporter.run());
         self.spawn_until_stop(service.clone().drive());
         service
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use nbd_model::ShardId;
-use nbd_model::cluster_map::FILL_PERCENT_MAX;
+use nbd_model::cluster_map::{FILL_PERCENT_MAX, spare_bytes_min};
 use nbd_model::limits::CHUNK_BYTES;
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1;
@@ -55,8 +55,9 @@ impl Usage {
     }
 
     /// Fails unless the node has room for a new replica of `bytes`.
-    pub(crate) fn check_room(&self, bytes: u64) -> Result<(), Status> {
-        if bytes > 0 && self.exceeds(FILL_PERCENT_MAX, bytes) {
+    pub(crate) fn check_room(&self, bytes: u64, is_urgent: bool) -> Result<(), Status> {
+        let fits = self.free >= bytes.saturating_add(spare_bytes_min(self.capacity));
+        if bytes > 0 && !(is_urgent && fits) && self.exceeds(FILL_PERCENT_MAX, bytes) {
             return Err(Status::failed_precondition(format!(
                 "the replica would fill the node beyond {FILL_PERCENT_MAX} %: choose another node"
             )));

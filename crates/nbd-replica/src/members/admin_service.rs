@@ -416,7 +416,8 @@ impl Admin for AdminService {
         request: Request<v1::CancelMoveRequest>,
     ) -> Result<Response<v1::CancelMoveReply>, Status> {
         at_leader!(self, request, cancel_move, |leader, message| {
-            leader.cancel_move(replica_id(message.replica)?).await?;
+            let (learner, map) = (replica_id(message.replica)?, self.followed_map());
+            leader.cancel_move(learner, message.unless_urgent, map.as_deref()).await?;
             v1::CancelMoveReply {}
         })
     }

@@ -159,7 +159,7 @@ impl PlannerService {
                 self.leader_of(*shard).await?.move_replica(request).await.map(drop)
             }
             Action::Cancel { shard, new, .. } => {
-                self.cancel(self.leader_of(*shard).await?, *shard, *new).await
+                self.cancel(self.leader_of(*shard).await?, *shard, *new, false).await
             }
             Action::Split { shard, members, leader, .. } => {
                 self.split(*shard, leader, members).await.map(drop)
@@ -179,10 +179,11 @@ impl PlannerService {
         mut leader: AdminClient<Channel>,
         shard: ShardId,
         learner: ReplicaId,
+        unless_urgent: bool,
     ) -> Result<(), Status> {
         let (to, replica) = (self.identity.address(shard), learner.get());
-        let request = with_timeout(ORDER_TIMEOUT, v1::CancelMoveRequest { to, replica });
-        leader.cancel_move(request).await.map(drop)
+        let request = v1::CancelMoveRequest { to, replica, unless_urgent };
+        leader.cancel_move(with_timeout(ORDER_TIMEOUT, request)).await.map(drop)
     }
 
     async fn leader_of(&self, shard: ShardId) -> Result<AdminClient<Channel>, Status> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::counter;
+use nbd_model::cluster_map::spare_bytes_min;
 use nbd_model::{ReplicaId, ShardId};
 use nbd_placement::REPORT_INTERVAL;
 use nbd_rpc::identity::directory_to_bytes;
@@ -18,9 +19,11 @@ use tracing::{debug, warn};
 
 use super::PlannerService;
 use super::wire::millis;
-use crate::disk::usage::UsageMeter;
+use crate::disk::usage::{Usage, UsageMeter};
+use crate::disk::write_times::WriteTimes;
 use crate::group::handle::GroupHandle;
 use crate::members::admin_service::{find_leader, has_caught_up};
+use crate::members::join::RemovedShards;
 use crate::registry::Replicas;
 use crate::repair::resync::ChunkPeers;
 
@@ -38,6 +41,8 @@ pub(crate) struct Reporter {
     pub(crate) replicas: Replicas,
     pub(crate) meter: UsageMeter,
     pub(crate) chunk_peers: Arc<ChunkPeers>,
+    pub(crate) writes: Arc<WriteTimes>,
+    pub(crate) removed: RemovedShards,
 }
 
 /// The last report that the planner has accepted.
@@ -95,13 +100,15 @@ impl Reporter {
             directory: directory_to_bytes(identity.directory),
             capacity_bytes: usage.capacity,
             free_bytes: usage.free,
+            is_disk_hung: self.writes.pending() >= REPORT_INTERVAL,
             ..v1::NodeReport::default()
         };
         let mut writes = BTreeMap::new();
         for (replica, &(shard, bytes)) in replicas.iter().zip(&usage.replicas) {
             let copied = replica.resync.borrow().map_or(0, |progress| progress.bytes_done);
             let progress = copied + self.chunk_peers.pages_read(shard);
-            report.replicas.push(v1::ReplicaUsage { shard: shard.0, bytes, progress });
+            let has_stopped = self.removed.contains(shard);
+            report.replicas.push(v1::ReplicaUsage { shard: shard.0, bytes, progress, has_stopped });
             let total = replica.hosted.attached.totals(|_| true).total.writes;
             writes.insert(shard, total);
             let part_min = split_part_min(bytes, usage.capacity);
@@ -186,12 +193,9 @@ impl Reporter {
                 if self.service.live.follows_map()
                     && let Some(me) = group.reader().formation()
                     && me.membership.learners().contains(&me.replica)
-                    && self
-                        .meter
-                        .measure(&replicas)
-                        .await
-                        .is_ok_and(|it| it.exceeds(GIVE_UP_PERCENT, 0))
-                    && self.give_up(group, me.replica).await.is_ok()
+                    && let Ok(usage) = self.meter.measure(&replicas).await
+                    && usage.exceeds(GIVE_UP_PERCENT, 0)
+                    && self.give_up(group, me.replica, &usage).await.is_ok()
                 {
                     warn!(shard = %group.shard(), "move cancelled: this node is nearly full");
                     let labels = [("action", "cancel"), ("reason", "full")];
@@ -201,9 +205,15 @@ impl Reporter {
         }
     }
 
-    async fn give_up(&self, group: &GroupHandle, learner: ReplicaId) -> Result<(), Status> {
+    async fn give_up(
+        &self,
+        group: &GroupHandle,
+        learner: ReplicaId,
+        usage: &Usage,
+    ) -> Result<(), Status> {
         let leader = self.service.admin(&find_leader(group).await?.node)?;
-        self.service.cancel(leader, group.shard(), learner).await
+        let unless_urgent = usage.free >= spare_bytes_min(usage.capacity) / 2;
+        self.service.cancel(leader, group.shard(), learner, unless_urgent).await
     }
 }
 

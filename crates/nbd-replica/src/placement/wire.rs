@@ -12,15 +12,17 @@ use nbd_rpc::v1::planned_action::Kind;
 use nbd_rpc::{CallRefusal, v1};
 
 pub(super) fn report(report: &v1::NodeReport) -> Result<NodeReport, CallRefusal> {
-    let replica = |&v1::ReplicaUsage { shard, bytes, progress }| ReplicaReport {
+    let replica = |&v1::ReplicaUsage { shard, bytes, progress, has_stopped }| ReplicaReport {
         shard: ShardId(shard),
         bytes,
         progress,
+        has_stopped,
     };
     Ok(NodeReport {
         node: node_name(&report.node)?,
         capacity_bytes: report.capacity_bytes,
         free_bytes: report.free_bytes.min(report.capacity_bytes),
+        is_disk_hung: report.is_disk_hung,
         replicas: report.replicas.iter().map(replica).collect(),
         led: report.led.iter().map(shard).collect::<Result<_, _>>()?,
     })

@@ -218,10 +218,14 @@ impl Census {
         self.copies.values_mut().for_each(|copy| copy.is_lost |= copy.node == node);
     }
 
-    /// Whether more than a third of the map's nodes have been down for this long.
+    /// Whether more than a third of the map's nodes have been down for this long. Replaced and
+    /// leaving nodes do not count.
     pub(crate) fn are_many_down_for(&self, duration: u64) -> bool {
-        let nodes = self.map.iter().flat_map(|map| map.nodes.keys()).map(machine);
-        3 * nodes.clone().filter(|node| self.is_down_for(*node, duration)).count() > nodes.count()
+        let Some(map) = &self.map else { return false };
+        let (mut down, up): (Vec<_>, Vec<_>) =
+            map.nodes.iter().partition(|(name, _)| self.is_down_for(machine(name), duration));
+        down.retain(|(name, node)| !node.is_leaving && map.has_replica_on(name));
+        2 * down.len() > up.len()
     }
 
     /// The nodes of the shards whose members have changed in the last step. The newest member
@@ -398,7 +402,9 @@ impl Census {
         let hosted = shards.filter(|it| it.members.nodes.values().any(|node| *node == to));
         let ballast = hosted.flat_map(|it| &it.names).filter(|it| it.starts_with(FILLED)).count();
         let percent = ballast as u64 * BALLAST_MIB * 100 / self.sites[to - 1].room.mebibytes();
-        ensure!(percent < 85, "a move overfills node {to}, to at least {percent} %");
+        let is_urgent = matches!(step.reason, MoveReason::Repair | MoveReason::Removal);
+        let limit = if is_urgent { 91 } else { 85 };
+        ensure!(percent < limit, "a move overfills node {to}, to at least {percent} %");
         Ok(())
     }
 
@@ -413,7 +419,8 @@ impl Census {
             let was_silent = old.returned_at.is_some_and(|at| is_recent(at.max(minority_at)));
             ensure!(is_silent || was_silent, "a repair replaces the live node {}", old.node);
         }
-        let is_halted = self.are_many_down_for(SILENT_AFTER + DECISION_AGE_MAX);
+        let is_halted = step.reason != MoveReason::Removal
+            && self.are_many_down_for(SILENT_AFTER + DECISION_AGE_MAX);
         ensure!(!is_halted || is_recent(minority_at), "a move begins while many nodes are down");
         Ok(())
     }

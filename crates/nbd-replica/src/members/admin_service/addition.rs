@@ -66,7 +66,7 @@ impl AdminService {
     ) -> Result<Candidate, Status> {
         let (shard, name) = (leader.group.shard(), node_name(node)?);
         // An operator may fill a node further than the planner, such as after a recovery.
-        let request_host = || self.request_host(leader, &name, grpc, 0);
+        let request_host = || self.request_host(leader, &name, grpc, 0, false);
         let follows_map = self.parts.addresses.cluster().follows_map();
         let mut refusal = None;
         if follows_map {

@@ -23,6 +23,7 @@ impl AdminService {
         node: &NodeName,
         grpc: &str,
         bytes: u64,
+        is_urgent: bool,
     ) -> Result<v1::ReplicaInfo, Status> {
         let (shard, reader) = (leader.group.shard(), leader.group.reader());
         let mut members = self.parts.addresses.resolve(reader.replicas());
@@ -31,7 +32,8 @@ impl AdminService {
         let contacts = members.into_iter().take(CONTACTS_MAX).map(|it| it.addresses.grpc).collect();
         let client = self.parts.peers.client(Some(node), grpc);
         let mut client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let request = v1::HostRequest { to: self.parts.identity.address(shard), contacts, bytes };
+        let to = self.parts.identity.address(shard);
+        let request = v1::HostRequest { to, contacts, bytes, is_urgent };
         let reply = client.host(with_timeout(CALL_TIMEOUT, request)).await.map_err(|status| {
             let is_final = nbd_rpc::is_refusal(&status) || nbd_rpc::never_sent(&status);
             let code = if is_final { Code::FailedPrecondition } else { Code::Unavailable };
@@ -55,7 +57,7 @@ impl AdminService {
         &self,
         request: v1::HostRequest,
     ) -> Result<v1::ReplicaInfo, Status> {
-        let v1::HostRequest { to, contacts, bytes } = request;
+        let v1::HostRequest { to, contacts, bytes, is_urgent } = request;
         let to = to.ok_or(CallRefusal::Malformed("no address"))?;
         let (identity, live) = (&self.parts.identity, self.parts.addresses.cluster());
         let (shard, node) = (ShardId(to.shard), &identity.node);
@@ -91,7 +93,11 @@ impl AdminService {
             return Err(Status::failed_precondition(text));
         }
         if self.parts.shards.reader(shard).is_none_or(|reader| reader.formation().is_none()) {
-            self.parts.meter.measure(&self.parts.shards.all()).await?.check_room(bytes)?;
+            self.parts
+                .meter
+                .measure(&self.parts.shards.all())
+                .await?
+                .check_room(bytes, is_urgent)?;
         }
         let stopping = || Status::unavailable(format!("node {node} is stopping"));
         let (reply, answer) = oneshot::channel();

@@ -93,12 +93,18 @@ impl AdminService {
             return Err(Refusal::Stale.into());
         }
         let grpc = leader.check_target(&map, Some(&from.node), &node)?;
-        let host = self.request_host(leader, &node, grpc, replica_bytes(reader).await?).await?;
+        let (me, bytes) = (leader.me()?.replica, replica_bytes(reader).await?);
+        let is_urgent = !is_working_voter(&status, me, old);
+        let host = self.request_host(leader, &node, grpc, bytes, is_urgent).await?;
         check_level(shard, reader.format_level(), &node, FormatLevel::reported(host.level_max))?;
         leader.remove_leftovers(&from).await?;
         // The promotion of the node's new disk would end the move, and both nodes would vote.
-        if leader.member_infos().iter().any(|info| info.node == from.node && info.id != old) {
-            return Err(Refusal::Stale.into());
+        for other in leader.member_infos().iter().filter(|it| it.node == from.node && it.id != old)
+        {
+            if !is_urgent || status.membership.is_voter(other.id) {
+                return Err(Refusal::Stale.into());
+            }
+            leader.remove_replica(other.id, false).await?;
         }
 
         let step = Move { old, new: replica_id(leader.me()?.next_replica)?, reason };
@@ -298,12 +304,23 @@ impl AdminLeader {
         self.remove_replica(step.old, true).await
     }
 
-    pub(super) async fn cancel_move(&self, learner: ReplicaId) -> Result<(), Status> {
+    pub(super) async fn cancel_move(
+        &self,
+        learner: ReplicaId,
+        unless_urgent: bool,
+        map: Option<&ClusterMap>,
+    ) -> Result<(), Status> {
         let _lock = self.group.lock_membership().await;
         self.wait_for_proposals().await?;
         let (me, status) = (self.me()?.replica, self.status().await?);
+        if !unless_urgent && map.is_some_and(|map| self.is_refill(&status, map, learner)) {
+            return self.remove_replica(learner, true).await;
+        }
         let is_done = status.membership.is_voter(learner) && is_alive(&status, me, learner);
         let step = self.move_to(learner).filter(|_| !is_done).ok_or(Refusal::NoLearner(learner))?;
+        if unless_urgent && !is_working_voter(&status, me, step.old) {
+            return Err(Status::failed_precondition("the shard lacks a copy, so the move goes on"));
+        }
         // Only the removal of a member deletes its registration, with which it could join.
         self.add_learner_of(step).await?;
         self.remove_replica(learner, true).await?;
@@ -311,7 +328,22 @@ impl AdminLeader {
         Ok(())
     }
 
+    /// Whether `learner` belongs to no move, and the planner would add another one without it.
+    fn is_refill(&self, status: &RaftStatus, map: &ClusterMap, learner: ReplicaId) -> bool {
+        let (members, mut others) = (&status.membership, self.member_infos());
+        others.retain(|info| info.id != learner);
+        let staying = others.iter().map(|info| (info.node.as_str(), members.is_voter(info.id)));
+        let copies = map.copies_of(self.group.shard()).after(status.term, staying);
+        members.learners().contains(&learner)
+            && self.group.reader().replacements().is_empty()
+            && others.len() < map.wanted_voters(copies)
+    }
+
     fn move_to(&self, new: ReplicaId) -> Option<Move> {
         self.group.reader().running_move().filter(|step| step.new == new)
     }
+}
+
+fn is_working_voter(status: &RaftStatus, me: ReplicaId, replica: ReplicaId) -> bool {
+    status.membership.is_voter(replica) && is_alive(status, me, replica)
 }

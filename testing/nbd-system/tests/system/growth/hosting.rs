@@ -40,7 +40,7 @@ fn a_node_hosts_on_request_and_drops_what_no_leader_admits() {
     let mut cluster = builder(&[&["a"], &["b"]]).start();
     let host = |cluster: &Cluster, name: &str, shard, contacts: &[String]| {
         let to = Some(v1::ShardAddress { cluster: name.into(), shard, forwarded: false });
-        let request = v1::HostRequest { to, contacts: contacts.into(), bytes: 0 };
+        let request = v1::HostRequest { to, contacts: contacts.into(), ..Default::default() };
         tokio::runtime::Runtime::new().unwrap().block_on(async {
             let channel = nbd_rpc::channel(&grpc(cluster.at(0))).unwrap().connect_lazy();
             let reply = v1::admin_client::AdminClient::new(channel).host(request).await;

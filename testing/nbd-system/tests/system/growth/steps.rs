@@ -1,6 +1,6 @@
 //! Steps in the life of a cluster, which several tests share.
 
-use nbd_testkit::{Cluster, ServerProcess, noise, wait_for};
+use nbd_testkit::{Cluster, Layout, ServerProcess, noise, wait_for};
 
 use crate::views::Operator;
 
@@ -16,4 +16,21 @@ pub(super) fn fill(server: &ServerProcess, volume: &str, mebibytes: u64, seed: u
     let mut client = wait_for(volume, || server.connect(volume).map_err(|it| it.to_string()));
     let data = noise(seed, 1 << 20);
     (0..mebibytes).for_each(|mib| client.write(mib << 20, &data).unwrap());
+}
+
+/// Checks the first MiB that [`fill`] has written.
+#[track_caller]
+pub(super) fn assert_filled(server: &ServerProcess, volume: &str, seed: u64) {
+    let mut client = wait_for(volume, || server.connect(volume).map_err(|it| it.to_string()));
+    assert!(client.read(0, 1 << 20).unwrap() == noise(seed, 1 << 20), "{volume} has other data");
+}
+
+/// Waits until the shard has no other members than `voters`, which are sorted.
+pub(super) fn wait_for_voters(operator: &Operator, shard: u64, voters: &[&str]) {
+    wait_for("the voters", || {
+        let Layout(shards) = Layout::of(&operator.0)?;
+        let found = shards.iter().find(|it| it.number == shard && it.learners.is_empty());
+        let found = found.filter(|it| it.voters.iter().eq(voters)).map(drop);
+        found.ok_or_else(|| format!("{shards:?}\n{}", operator.0.get("/api/v1/cluster/plan").body))
+    });
 }
