@@ -37,6 +37,9 @@ pub struct ClusterSettings {
     /// How long a deleted volume can be undeleted. 0 makes deletions final.
     #[serde(default)]
     pub keep_deleted_seconds: u64,
+    /// The planner gives each shard at least this many voters. With 0, each keeps its own number.
+    #[serde(default)]
+    pub replicas: u32,
 }
 
 /// A request to change the settings of the cluster. An absent field keeps its value.
@@ -54,6 +57,10 @@ pub struct UpdateCluster {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, maximum = 31_536_000)]
     pub keep_deleted_seconds: Option<u64>,
+    /// The least number of voters in each shard, or 0. Needs format level 7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false, maximum = 6)]
+    pub replicas: Option<u32>,
 }
 
 /// What the planner does next, and what blocks it.
@@ -85,12 +92,12 @@ impl Plan {
 /// One step of the planner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedAction {
-    /// `move` for a replica, `cancel` for a running move, `transfer` for a leadership, or `split`
-    /// for a shard. Later versions can add kinds.
+    /// `move` or `add` for a replica, `cancel` for a running move, `transfer` for a leadership, or
+    /// `split` for a shard. Later versions can add kinds.
     pub kind: String,
     /// The shard's number.
     pub shard: u32,
-    /// The node that gives up the replica or the leadership.
+    /// The node that gives up the replica or the leadership. Empty for `add`.
     pub from: String,
     /// The node that takes over. Empty for a split.
     pub to: String,

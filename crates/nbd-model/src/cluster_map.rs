@@ -3,6 +3,7 @@
 //! Shard 0 stores the map. The log of each shard decides its members, and the map follows with a
 //! delay. So the map says where to ask, and proves nothing about a replica.
 
+mod copies;
 mod encoding;
 #[cfg(test)]
 mod tests;
@@ -11,6 +12,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+pub use self::copies::{REPLICAS_MAX, ShardCopies};
 use crate::cluster_id::ClusterId;
 use crate::ids::{NAME_BYTES_MAX, NodeName, ShardId, Term, Zone};
 use crate::limits::TERM_JUMP_MIN;
@@ -61,6 +63,10 @@ pub struct ClusterMap {
     pub replace_after: Duration,
     /// How long a deleted volume can be undeleted. Zero makes deletions final.
     pub keep_deleted: Duration,
+    /// Each shard should have at least this many voters. With 0, each keeps its own number.
+    pub replicas: u8,
+    /// The shards whose record differs from the default. See [`Self::copies_of`].
+    pub copies: BTreeMap<ShardId, ShardCopies>,
     /// All nodes, also those without replicas.
     pub nodes: BTreeMap<NodeName, MapNode>,
     /// The nodes of each shard's voters and learners.
@@ -146,6 +152,9 @@ impl ClusterMap {
         {
             self.shards.insert(origin.shard, nodes);
             self.origins.insert(origin.shard, origin);
+            // The split may be older than a recovery of the parent.
+            let copies = ShardCopies { recovery: 0, ..self.copies_of(origin.parent) };
+            self.set_copies(origin.shard, copies);
             self.next_shard = self.next_shard.max(origin.shard.0.saturating_add(1));
         }
     }

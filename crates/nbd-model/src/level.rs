@@ -33,8 +33,12 @@ impl FormatLevel {
     /// snapshot 7, and the commands from 34 on.
     pub const GROWTH: Self = Self(6);
 
+    /// Adds the wanted copies and the recovery numbers of shards to the map: `meta.redb` 9 and
+    /// shard snapshot 8.
+    pub const HEALING: Self = Self(7);
+
     /// The highest level that this release supports.
-    pub const LATEST: Self = Self::GROWTH;
+    pub const LATEST: Self = Self::HEALING;
 
     /// A level for tests of upgrades, which no release supports.
     pub const TRIAL: Self = Self::LATEST.next();

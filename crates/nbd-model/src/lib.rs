@@ -54,7 +54,7 @@ pub mod volume_limits;
 pub mod writer;
 
 pub use cluster_id::{ClusterId, InvalidClusterId};
-pub use cluster_map::{ClusterMap, MapNode, MapPolicy, NodeFlags, Placement};
+pub use cluster_map::{ClusterMap, MapNode, MapPolicy, NodeFlags, Placement, ShardCopies};
 pub use command::{
     Command, CommandError, CommandHeader, CommandKind, DecodedCommand, EntryDefect, Mutation,
     MutationKind, NewVolume, VolumeResize, VolumeUpdate, WriteBuilder, WriterClaim, decode_all,

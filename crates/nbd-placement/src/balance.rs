@@ -35,7 +35,9 @@ impl<'a> View<'a> {
     pub(crate) fn balance_data(&mut self) {
         let mut movable = vec![Vec::new(); self.nodes.len()];
         for (index, shard) in self.shards.iter().enumerate() {
-            if self.is_steady(shard) && shard.memory.rests_until <= self.now {
+            // With scattered single copies, the loss of any node would lose volumes.
+            let may_spread = shard.homes.len() > 1 || self.map.replicas == 1;
+            if may_spread && self.is_steady(shard) && shard.memory.rests_until <= self.now {
                 for &member in shard.members.iter().filter(|member| !shard.prefers(**member)) {
                     movable[member.node].push((index, member));
                 }

@@ -200,16 +200,28 @@ impl View<'_> {
         if !is_dead && let Some(weak) = shard.members.iter().find(is_weak) {
             return Err(Blocker::Degraded { node: self.name(weak.node) });
         }
-        let sender = shard.leader;
+        let turn = self.take_turn(shard.leader, to, is_dead);
+        match turn {
+            Ok(()) => self.start_move(index, old, to, reason),
+            Err(_) => self.assign(index, old.node, to),
+        }
+        turn
+    }
+
+    /// Succeeds if `sender` can copy to `to` now. Otherwise keeps balancing away from both.
+    pub(crate) fn take_turn(
+        &mut self,
+        sender: usize,
+        to: usize,
+        is_urgent: bool,
+    ) -> Result<(), Blocker> {
         let is_receiving = self.nodes[to].receives > 0;
         if !is_receiving && self.nodes[sender].sends < SENDS_MAX {
-            self.start_move(index, old, to, reason);
             return Ok(());
         }
-        if is_dead {
+        if is_urgent {
             self.preempt(sender, to);
         }
-        self.assign(index, old.node, to);
         (self.nodes[sender].is_wanted, self.nodes[to].is_wanted) = (true, true);
         Err(Blocker::NodeBusy { node: self.name(if is_receiving { to } else { sender }) })
     }

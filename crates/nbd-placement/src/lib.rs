@@ -14,6 +14,7 @@ mod memory;
 mod obstacle;
 mod plan;
 mod planner;
+mod refill;
 mod report;
 mod split;
 mod targets;

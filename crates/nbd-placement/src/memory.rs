@@ -57,7 +57,8 @@ pub(crate) struct SplitOrder {
 #[derive(Debug)]
 pub(crate) struct Order {
     pub members: Vec<ReplicaId>,
-    pub from: NodeName,
+    /// `None` if the order adds a replica.
+    pub from: Option<NodeName>,
     pub to: NodeName,
     pub reason: MoveReason,
     pub at: Duration,
@@ -122,6 +123,18 @@ impl ShardMemory {
             split_pause: Duration::ZERO,
             stays_whole_until: Duration::ZERO,
         }
+    }
+
+    pub(crate) fn order(
+        &mut self,
+        at: Duration,
+        members: &[ReplicaId],
+        (from, to): (Option<&NodeName>, &NodeName),
+        reason: MoveReason,
+    ) {
+        self.orders.retain(|order| order.to != *to);
+        let (members, from, to) = (members.to_vec(), from.cloned(), to.clone());
+        self.orders.push(Order { members, from, to, reason, at, has_failed: false });
     }
 
     /// Takes `report` unless it is outdated. Returns the target of an order that has taken effect.

@@ -34,9 +34,11 @@ pub enum Obstacle {
     OrdersFail { node: NodeName, failures: u32 },
     #[error("shard {shard} cannot leave node {from} ({}), because {by}", reason.as_str())]
     Blocked { shard: ShardId, from: NodeName, reason: MoveReason, by: Blocker },
+    #[error("shard {shard} has fewer than its {wanted} voters, because {by}")]
+    FewVoters { shard: ShardId, wanted: usize, by: Blocker },
 }
 
-/// Why a replica stays on a node that it should leave.
+/// Why a replica stays on a node that it should leave, or why a shard gets no further one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Blocker {
     /// `vacant` is the zone that the replica leaves, and `taken` has those of the other members.
@@ -89,7 +91,7 @@ impl Obstacle {
             Self::NewShard { .. } => "new_shard",
             Self::Stalled { .. } => "stalled",
             Self::OrdersFail { .. } => "orders_fail",
-            Self::Blocked { by, .. } => match by {
+            Self::Blocked { by, .. } | Self::FewVoters { by, .. } => match by {
                 Blocker::NoZone { .. } => "no_zone",
                 Blocker::Unavailable { .. } => "target_unavailable",
                 Blocker::ReplicaLimit { .. } => "replica_limit",
@@ -112,7 +114,8 @@ impl Obstacle {
             Self::NoMajority { shard }
             | Self::NewShard { shard }
             | Self::Stalled { shard, .. }
-            | Self::Blocked { shard, .. } => Some(*shard),
+            | Self::Blocked { shard, .. }
+            | Self::FewVoters { shard, .. } => Some(*shard),
         }
     }
 
@@ -122,7 +125,7 @@ impl Obstacle {
         use Blocker::{Degraded, MayReturn, NodeBusy, OldReplica, ShardBusy};
         match self {
             Self::Starting | Self::NewShard { .. } => false,
-            Self::Blocked { by, .. } => !matches!(
+            Self::Blocked { by, .. } | Self::FewVoters { by, .. } => !matches!(
                 by,
                 OldReplica { .. }
                     | NodeBusy { .. }

@@ -29,6 +29,14 @@ pub enum Action {
         reason: MoveReason,
         bytes: u64,
     },
+    /// Gives a shard with too few voters a further replica on the node `to`.
+    Add {
+        shard: ShardId,
+        /// As in a move.
+        members: Vec<ReplicaId>,
+        to: NodeName,
+        bytes: u64,
+    },
     /// Ends a move that the planner has started.
     Cancel {
         shard: ShardId,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use nbd_model::{ClusterMap, MoveReason, NodeName, ShardId};
 
 use crate::limits::{DELAY_MAX, REPORT_INTERVAL, REST, SILENT_AFTER, TRANSFER_INTERVAL};
-use crate::memory::{Backoff, NodeMemory, Order, ShardMemory, SplitOrder, Transfer};
+use crate::memory::{Backoff, NodeMemory, ShardMemory, SplitOrder, Transfer};
 use crate::obstacle::Obstacle;
 use crate::plan::{Action, CancelReason, Plan};
 use crate::report::{NodeReport, ShardReport};
@@ -74,6 +74,7 @@ impl Planner {
         let is_outage = matches!(halt, Some(Obstacle::ManySilent { .. }));
         if halt.is_none() {
             view.repair(|_| true);
+            view.refill();
             view.evacuate(&[MoveReason::Zone, MoveReason::Removal, MoveReason::Full]);
             view.split();
             view.balance_data();
@@ -103,15 +104,11 @@ impl Planner {
         match action {
             Action::Move { shard, members, from, to, reason, .. } => {
                 let Some(shard) = self.shards.get_mut(shard) else { return };
-                shard.orders.retain(|order| order.to != *to);
-                shard.orders.push(Order {
-                    members: members.clone(),
-                    from: from.clone(),
-                    to: to.clone(),
-                    reason: *reason,
-                    at: now,
-                    has_failed: false,
-                });
+                shard.order(now, members, (Some(from), to), *reason);
+            }
+            Action::Add { shard, members, to, .. } => {
+                let Some(shard) = self.shards.get_mut(shard) else { return };
+                shard.order(now, members, (None, to), MoveReason::Repair);
             }
             Action::Cancel { shard, new, to, reason, .. } => {
                 let Some(shard) = self.shards.get_mut(shard) else { return };
@@ -147,7 +144,7 @@ impl Planner {
     /// Records that a started action was refused, or has timed out and may still happen.
     pub fn failed(&mut self, now: Duration, action: &Action) {
         match action {
-            Action::Move { shard, to, .. } => {
+            Action::Move { shard, to, .. } | Action::Add { shard, to, .. } => {
                 let Some(shard) = self.shards.get_mut(shard) else { return };
                 let Some(order) = shard.orders.iter_mut().find(|order| order.to == *to) else {
                     return;

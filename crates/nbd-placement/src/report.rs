@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use nbd_model::{LogIndex, MoveReason, NodeName, ReplicaId, ShardId, Term};
+use nbd_model::{
+    ClusterMap, LogIndex, MoveReason, NodeName, ReplicaId, ShardCopies, ShardId, Term,
+};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeReport {
@@ -89,6 +91,16 @@ impl NodeReport {
 }
 
 impl ShardReport {
+    /// The record that `map` should have of this shard.
+    #[must_use]
+    pub fn copies_in(&self, map: &ClusterMap) -> ShardCopies {
+        let is_member = |id| self.members.iter().any(|member| member.replica == id);
+        let is_replaced = |id| self.moves.iter().any(|it| it.old == id && is_member(it.new));
+        let staying = self.members.iter().filter(|member| !is_replaced(member.replica));
+        map.copies_of(self.shard)
+            .after(self.term, staying.map(|it| (it.node.as_str(), it.is_voter)))
+    }
+
     pub(crate) fn member_ids(&self) -> Vec<ReplicaId> {
         let mut ids: Vec<_> = self.members.iter().map(|member| member.replica).collect();
         ids.sort_unstable();

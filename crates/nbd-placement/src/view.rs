@@ -69,6 +69,7 @@ pub(crate) struct Usage {
     pub replicas: usize,
 }
 
+#[derive(Clone)]
 pub(crate) struct Shard<'a> {
     pub id: ShardId,
     pub memory: &'a ShardMemory,
@@ -77,6 +78,8 @@ pub(crate) struct Shard<'a> {
     pub members: Vec<Member<'a>>,
     /// The nodes of the members after all moves.
     pub homes: Vec<usize>,
+    /// The number of voters that the shard should have.
+    pub wanted: usize,
     /// The nodes that report a replica.
     pub holders: Vec<usize>,
     /// The nodes whose peak usage includes the shard.
@@ -222,25 +225,31 @@ impl<'a> View<'a> {
         shard.has_majority
             && !shard.is_busy
             && !shard.is_unsound
+            && shard.homes.len() >= shard.wanted
             && !awaits_node()
             && shard.members.iter().all(|member| self.is_healthy(*member))
     }
 
     /// Counts a move that starts now or later.
     pub(crate) fn assign(&mut self, shard: usize, from: usize, to: usize) {
+        self.shards[shard].homes.retain(|home| *home != from);
+        self.add_home(shard, to);
+        let (source, bytes) = (&mut self.nodes[from], self.shards[shard].bytes);
+        source.below_fair_part += bytes;
+        source.settled.bytes -= bytes;
+        source.settled.replicas = source.settled.replicas.saturating_sub(1);
+    }
+
+    /// Counts a copy that starts now or later.
+    pub(crate) fn add_home(&mut self, shard: usize, to: usize) {
         let shard = &mut self.shards[shard];
         shard.is_busy = true;
-        shard.homes.retain(|home| *home != from);
         shard.homes.push(to);
         if !shard.reserved.contains(&to) {
             shard.reserved.push(to);
             self.nodes[to].peak.add(shard.bytes);
         }
         self.nodes[to].settled.add(shard.bytes);
-        self.nodes[from].below_fair_part += shard.bytes;
-        let source = &mut self.nodes[from].settled;
-        source.bytes -= shard.bytes;
-        source.replicas = source.replicas.saturating_sub(1);
     }
 
     pub(crate) fn start_move(&mut self, shard: usize, old: Member<'_>, to: usize, why: MoveReason) {
@@ -359,6 +368,7 @@ impl<'a> View<'a> {
             reserved: [&homes[..], &holders[..]].concat(),
             homes,
             holders,
+            wanted: self.map.wanted_voters(report.copies_in(self.map)),
             has_majority: false,
             is_busy: memory.backoff.is_pausing(self.now, SHARD_BACKOFF_MAX)
                 || memory.transfer.as_ref().is_some_and(|transfer| !transfer.has_failed),
@@ -421,13 +431,15 @@ impl<'a> View<'a> {
             !m.report.is_voter && m.report.silent_for.is_none() && !self.is_stuck(shard, **m)
         };
         let mut targets: Vec<_> = shard.members.iter().filter(is_copying).map(|m| m.node).collect();
-        let shown = report.moves.iter().map(|running| (&running.from, &running.to, running.reason));
+        let shown = report.moves.iter().map(|it| (Some(&it.from), &it.to, it.reason));
         let ordered = orders.iter().filter(|order| !order.has_failed);
-        for (from, to, reason) in shown.chain(ordered.map(|o| (&o.from, &o.to, Some(o.reason)))) {
-            let (source, target) = (self.index_of(from), self.add_node(to));
+        let ordered = ordered.map(|it| (it.from.as_ref(), &it.to, Some(it.reason)));
+        for (from, to, reason) in shown.chain(ordered) {
+            let (source, target) = (from.and_then(|from| self.index_of(from)), self.add_node(to));
             shard.homes.retain(|home| Some(*home) != source);
             shard.homes.push(target);
             targets.push(target);
+            let Some(from) = from else { continue };
             let (from, to, bytes) = (from.clone(), to.clone(), report.bytes);
             self.plan.running.push(RunningMove { shard: shard.id, from, to, reason, bytes });
         }

@@ -306,6 +306,7 @@ pub struct MoveReplicaRequest {
     /// The voters and learners for which the move was planned.
     #[prost(uint64, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<u64>,
+    /// With 0, the shard gets a further replica. Earlier releases refuse that.
     #[prost(uint64, tag = "3")]
     pub old: u64,
     /// The node that gets the new replica.
@@ -5963,6 +5964,9 @@ pub struct SetClusterRequest {
     /// Here, 0 is a value. Absent leaves the setting as it is.
     #[prost(uint64, optional, tag = "4")]
     pub keep_deleted_ms: ::core::option::Option<u64>,
+    /// Likewise. Needs format level 7.
+    #[prost(uint32, optional, tag = "5")]
+    pub replicas: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetNodeRequest {
@@ -6379,6 +6383,8 @@ pub struct Plan {
     pub replace_after_ms: u64,
     #[prost(uint64, tag = "20")]
     pub keep_deleted_ms: u64,
+    #[prost(uint32, tag = "21")]
+    pub replicas: u32,
     #[prost(message, repeated, tag = "4")]
     pub nodes: ::prost::alloc::vec::Vec<PlannedNode>,
     /// Running moves come first. With manual or paused placement, the others do not start.
@@ -6443,6 +6449,7 @@ pub mod planned_action {
         Cancel = 2,
         Transfer = 3,
         Split = 4,
+        Add = 5,
     }
     impl Kind {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -6456,6 +6463,7 @@ pub mod planned_action {
                 Self::Cancel => "KIND_CANCEL",
                 Self::Transfer => "KIND_TRANSFER",
                 Self::Split => "KIND_SPLIT",
+                Self::Add => "KIND_ADD",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -6466,6 +6474,7 @@ pub mod planned_action {
                 "KIND_CANCEL" => Some(Self::Cancel),
                 "KIND_TRANSFER" => Some(Self::Transfer),
                 "KIND_SPLIT" => Some(Self::Split),
+                "KIND_ADD" => Some(Self::Add),
                 _ => None,
             }
         }

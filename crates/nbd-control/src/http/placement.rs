@@ -10,6 +10,7 @@ use axum::response::Response;
 use nbd_api::{
     ClusterSettings, Node, Operation, PREFIX, Placement, Plan, UpdateCluster, UpdateNode,
 };
+use nbd_model::cluster_map::REPLICAS_MAX;
 use nbd_model::{ClusterMap, NodeName, Zone};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::HumanDuration;
@@ -65,18 +66,26 @@ pub(super) async fn update_cluster(
     let placement = placement(&mut fields).into();
     let seconds = fields.count("replace_after_seconds", REPLACE_AFTER_SECONDS);
     let keep = fields.count("keep_deleted_seconds", 0..=*REPLACE_AFTER_SECONDS.end());
+    let replicas = fields.count("replicas", 0..=REPLICAS_MAX.into());
     fields.finish()?;
     let replace_after_ms = seconds.map_or(0, u64::from) * 1000;
     let keep_deleted_ms = keep.map(|seconds| u64::from(seconds) * 1000);
-    let request = v1::SetClusterRequest { to: None, placement, replace_after_ms, keep_deleted_ms };
+    let request =
+        v1::SetClusterRequest { to: None, placement, replace_after_ms, keep_deleted_ms, replicas };
     let deadline = api.deadline();
     let changed = api.cluster.set_cluster(MAP_SHARD, deadline.left(), request).await?;
     let map = api.cluster.await_map(changed.version, deadline.left()).await?;
+    // The leader of an earlier release ignores the field.
+    if map.version == changed.version && replicas.is_some_and(|it| it != u32::from(map.replicas)) {
+        let text = "the setting replicas needs format level 7: run `nbdctl cluster upgrade`";
+        return Err(ErrorResponse::conflict(text.to_owned()));
+    }
     let time = |name, time| format!("{name} to {}", HumanDuration::new(time));
     let changes = [
         (placement != 0).then(|| format!("placement to {}", settings(&map).placement.as_str())),
         seconds.map(|_| time("replace-after", map.replace_after)),
         keep.map(|_| time("keep-deleted", map.keep_deleted)),
+        replicas.map(|_| format!("replicas to {}", map.replicas)),
     ];
     let changes = Vec::from_iter(changes.into_iter().flatten());
     if !changes.is_empty() {
@@ -105,6 +114,7 @@ const fn settings(map: &ClusterMap) -> ClusterSettings {
         placement,
         replace_after_seconds: map.replace_after.as_secs(),
         keep_deleted_seconds: map.keep_deleted.as_secs(),
+        replicas: map.replicas as u32,
     }
 }
 

@@ -15,7 +15,7 @@ impl Overview {
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner);
         let problem = |member| member_problem(member, !self.nodes.is_empty());
         let mut reasons: Vec<String> = voters.clone().filter_map(problem).collect();
-        let (voters, wanted) = (voters.count(), self.configured.get(&shard).map_or(0, Vec::len));
+        let (voters, wanted) = (voters.count(), self.wanted_voters(shard));
         if voters < wanted {
             let vote = if voters == 1 { "replica votes" } else { "replicas vote" };
             reasons.push(format!("{voters} {vote}, and {wanted} are configured"));
@@ -39,8 +39,12 @@ impl Overview {
             advice.push(format!("start {}, or {}", down.join(", "), self.remedy_for_loss(&down)));
         }
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();
-        let wanted = self.configured.get(&shard).map_or(0, Vec::len);
-        if voters < wanted {
+        let wanted = self.wanted_voters(shard);
+        if voters < wanted && self.followed_map().is_some() {
+            let text = "the planner adds replicas (see `nbdctl cluster plan`), unless you accept \
+                        fewer with `nbdctl cluster set --replicas`";
+            advice.push(text.to_owned());
+        } else if voters < wanted {
             let running =
                 self.nodes_without_replica(shard, members).filter(|it| !down.contains(it));
             advice.extend(running.map(|node| {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use nbd_api::{ClusterSettings, Placement, Plan, PlanObstacle, PlannedAction};
-use nbd_model::{ClusterMap, MapNode, NodeName};
+use nbd_model::{ClusterMap, MapNode, NodeName, ShardId, Term};
 use nbd_rpc::v1;
 use nbd_rpc::v1::planned_action::Kind;
 
@@ -55,6 +55,20 @@ impl Overview {
         self.map.as_deref().filter(|map| map.placement.follows_map())
     }
 
+    /// The number of voters that `shard` should have.
+    pub(super) fn wanted_voters(&self, shard: ShardId) -> usize {
+        let configured = self.configured.get(&shard).map_or(0, Vec::len);
+        let (Some(map), Some(Ok(reply))) = (self.followed_map(), self.shards.get(&shard)) else {
+            return configured;
+        };
+        let begun = reply.replacements.iter().filter(|it| member(reply, it.new).is_some());
+        let replaced: Vec<_> = begun.filter_map(|it| member(reply, it.old)).collect();
+        let staying = members(reply).filter(|it| !replaced.contains(it));
+        let term = Term(reply.members.as_ref().map_or(0, |it| it.term));
+        let copies = map.copies_of(shard).after(term, staying.map(|it| (node_of(it), it.voter)));
+        map.wanted_voters(copies).max(configured)
+    }
+
     pub(crate) fn map_node(&self, name: &str) -> Option<&MapNode> {
         self.map.as_ref()?.nodes.get(&name.parse::<NodeName>().ok()?)
     }
@@ -94,6 +108,7 @@ pub(crate) async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan
             placement,
             replace_after_seconds: plan.replace_after_ms / 1000,
             keep_deleted_seconds: plan.keep_deleted_ms / 1000,
+            replicas: plan.replicas,
         },
         actions: plan.actions.into_iter().map(action).collect(),
         obstacles: plan.obstacles.into_iter().map(obstacle).collect(),
@@ -103,6 +118,7 @@ pub(crate) async fn fetch_plan(cluster: &Cluster, time: Duration) -> Result<Plan
 fn action(action: v1::PlannedAction) -> PlannedAction {
     let kind = match action.kind() {
         Kind::Move => "move",
+        Kind::Add => "add",
         Kind::Cancel => "cancel",
         Kind::Transfer => "transfer",
         Kind::Split => "split",

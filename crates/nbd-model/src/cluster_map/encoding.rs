@@ -12,7 +12,9 @@
 //! preferred leaders: as shards
 //! Only after a split was ordered, or before the next field:
 //!             | next shard u32 | count u16 | origins, as in `lineage` |
-//! Unless it is zero: | keep deleted, ms u64 |
+//! Unless it is zero and the last field: | keep deleted, ms u64 |
+//! From format level 7 on, unless both numbers are zero: | replicas u8 | count u16 |
+//! copies:     | shard u32 | voters u8 | recovery number u64 | is refilling u8 |
 //! A name or zone: | length u8 | text |
 //! ```
 
@@ -22,6 +24,7 @@ use std::time::Duration;
 
 use super::{
     ClusterMap, MAP_BYTES_MAX, MAP_SHARDS_MAX, MapNode, MapPolicy, NODES_MAX, NodeFlags, Placement,
+    ShardCopies,
 };
 use crate::cluster_id::ClusterId;
 use crate::ids::{NodeName, ShardId, Zone};
@@ -67,13 +70,25 @@ impl ClusterMap {
         put_count(&mut out, names.len(), NAMES_MAX)?;
         names.iter().try_for_each(|name| put_name(&mut out, name.as_str()))?;
         lists.iter().try_for_each(|lists| put_lists(&mut out, lists, &names))?;
-        if self.next_shard != 0 || !self.keep_deleted.is_zero() {
+        let has_copies = self.replicas != 0 || !self.copies.is_empty();
+        let has_keep_deleted = has_copies || !self.keep_deleted.is_zero();
+        if self.next_shard != 0 || has_keep_deleted {
             out.extend(self.next_shard.to_le_bytes());
             put_count(&mut out, self.origins.len(), MAP_SHARDS_MAX)?;
             self.origins.values().for_each(|origin| origin.encode(&mut out));
         }
-        if !self.keep_deleted.is_zero() {
+        if has_keep_deleted {
             out.extend(u64::try_from(self.keep_deleted.as_millis()).ok()?.to_le_bytes());
+        }
+        if has_copies {
+            out.push(self.replicas);
+            put_count(&mut out, self.copies.len(), MAP_SHARDS_MAX)?;
+            for (shard, ShardCopies { voters, recovery, is_refilling }) in &self.copies {
+                out.extend(shard.0.to_le_bytes());
+                out.push(*voters);
+                out.extend(recovery.to_le_bytes());
+                out.push((*is_refilling).into());
+            }
         }
         (out.len() <= MAP_BYTES_MAX).then_some(out)
     }
@@ -99,11 +114,18 @@ impl ClusterMap {
             Some(next) => (next, take_list(rest, MAP_SHARDS_MAX, take_origin)?),
             None => Default::default(),
         };
+        let keep_deleted = Duration::from_millis(rest.u64().unwrap_or(0));
+        let (replicas, copies) = match rest.u8() {
+            Some(replicas) => (replicas, take_list(rest, MAP_SHARDS_MAX, take_copies)?),
+            None => Default::default(),
+        };
         let map = Self {
             version,
             placement,
             replace_after,
-            keep_deleted: Duration::from_millis(rest.u64().unwrap_or(0)),
+            keep_deleted,
+            replicas,
+            copies,
             nodes,
             shards,
             origins,
@@ -157,6 +179,12 @@ fn take_node(rest: &mut Input<'_>) -> Option<(NodeName, MapNode)> {
     let (zone, flag, is_leaving) = (take_name(rest)?, take_name(rest), rest.u8()? != 0);
     let flags = NodeFlags { zone: flag, has_joined: rest.u8()? != 0 };
     Some((name, MapNode { directory, addresses, zone, is_leaving, flags }))
+}
+
+fn take_copies(rest: &mut Input<'_>) -> Option<(ShardId, ShardCopies)> {
+    let (shard, voters) = (ShardId(rest.u32()?), rest.u8()?);
+    let recovery = rest.u64().filter(|it| u32::try_from(*it).is_ok())?;
+    Some((shard, ShardCopies { voters, recovery, is_refilling: rest.u8()? != 0 }))
 }
 
 fn take_lists(rest: &mut Input<'_>, names: &[NodeName]) -> Option<NodeLists> {

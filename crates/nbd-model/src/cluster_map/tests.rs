@@ -22,6 +22,8 @@ fn sample() -> ClusterMap {
         version: 7,
         placement: Placement::Paused,
         replace_after: Duration::from_secs(2),
+        replicas: 0,
+        copies: BTreeMap::new(),
         keep_deleted: Duration::ZERO,
         nodes: [(name("a"), kept), (name("c"), node(0xc1, [""; 3]))].into(),
         shards: [(ShardId(3), ["b", "c", "a"].map(name).into())].into(),

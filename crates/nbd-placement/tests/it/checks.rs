@@ -62,6 +62,13 @@ impl World {
                     .any(|(_, a)| matches!(a, Action::Transfer { shard: s, .. } if s == shard));
                 assert!(self.is_lossy || !is_repeat, "early transfer: {action:?}");
             }
+            Action::Add { shard, to, .. } => {
+                let (nodes, to) = (self.check_quorums(*shard).nodes(), index(to));
+                let is_free =
+                    nodes.iter().all(|node| self.nodes[*node].zone != self.nodes[to].zone);
+                assert!(is_free, "zones: {action:?}");
+                self.check_space(*shard, to, true);
+            }
             Action::Cancel { shard, .. } => self.check_majority(*shard),
             Action::Forget { node } => {
                 let is_used = |shard: &Shard| {

@@ -55,3 +55,41 @@ fn a_repair_takes_a_well_filled_node_if_there_is_no_other() {
     world.nodes[3].other_bytes = 900 * GIB;
     assert_eq!(run(&mut world, 60), ["repair 0 n2>n3"]);
 }
+
+#[test]
+fn a_recovered_shard_stays_whole_until_three_zones_can_take_it() {
+    let mut world = cluster(&[0, 1, 1], &[]);
+    let shard = world.add_shard(&[0], 200 * GIB);
+    (shard.term, shard.families) = (1 << 32, vec![1; 64]);
+    assert_eq!(run(&mut world, 60), NOTHING);
+    assert_eq!(obstacles(&world), ["no_zone"]);
+    world.join(2, 1000 * GIB);
+    assert_eq!(run(&mut world, 15), ["add 0 n1", "add 0 n3", "large_shard 0"]);
+}
+
+#[test]
+fn single_copies_spread_only_on_request() {
+    let mut world = cluster(&[0, 1], &[]);
+    (0..2).for_each(|_| _ = world.add_shard(&[0], 10 * GIB));
+    assert_eq!(run(&mut world, 60), NOTHING);
+    world.map.replicas = 1;
+    assert_eq!(run(&mut world, 60), ["balance 0 n0>n1"]);
+}
+
+#[test]
+fn no_shard_gets_a_second_voter_without_room_for_its_third() {
+    let mut world = cluster(&[0, 1], &[]);
+    world.join(2, 25 * GIB);
+    (0..4).for_each(|_| _ = world.add_shard(&[0], 10 * GIB));
+    world.map.replicas = 3;
+    world.run(100);
+    assert_eq!(Vec::from_iter(world.shards.iter().map(|it| it.members.len())), [3, 3, 1, 1]);
+}
+
+#[test]
+fn a_stalling_target_hides_no_well_filled_one() {
+    let mut world = cluster(&[0, 1, 2, 3, 4], &[[0, 1, 2]]);
+    (world.nodes[3].is_stuck, world.nodes[4].other_bytes) = (true, 860 * GIB);
+    world.stop(2);
+    assert_eq!(run(&mut world, 1400), ["repair 0 n2>n3", "stalled 0", "repair 0 n2>n4"]);
+}

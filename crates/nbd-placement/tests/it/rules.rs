@@ -29,6 +29,7 @@ pub(crate) fn run(world: &mut World, seconds: u64) -> Vec<String> {
         }
         Action::Cancel { shard, reason, .. } => Some(format!("{} {shard}", reason.as_str())),
         Action::Split { shard, reason, .. } => Some(format!("{} {shard}", reason.as_str())),
+        Action::Add { shard, to, .. } => Some(format!("add {shard} {to}")),
         Action::Forget { node } => Some(format!("forget {node}")),
         Action::Transfer { .. } => None,
     });

@@ -98,7 +98,7 @@ pub(crate) struct Shard {
     pub is_split_unanswered: bool,
     /// The nodes that still store the last split's new shard as a part of this one.
     undivided: Vec<usize>,
-    term: u64,
+    pub term: u64,
     applied: u64,
 }
 
@@ -298,6 +298,11 @@ impl World {
                 let running = MoveReport { old, new, from, to, reason, is_outpaced: false };
                 self.shards[shard].running = Some(running);
                 self.shards[shard].running_since = self.now;
+            }
+            Action::Add { shard, members, to, .. } => {
+                let shard = shard.0 as usize;
+                self.shards[shard].leader.filter(|_| self.shards[shard].has(&members))?;
+                self.add_member(shard, index(&to), true);
             }
             Action::Cancel { shard, new, .. } => {
                 let shard = &mut self.shards[shard.0 as usize];

@@ -106,12 +106,27 @@ impl MapEditor {
         }
         change(&mut map)?;
         self.forget_retired_nodes(&mut map);
+        if !self.records_copies(&map) {
+            map.copies.clear();
+        }
         if stored.as_deref() != Some(&map) || map.version < version_min {
             map.version = map.version.saturating_add(1).max(version_min);
             commit(&group, stored.map_or(0, |old| old.version), &map).await?;
             self.publish();
         }
         Ok(map.version)
+    }
+
+    /// Whether `map` has a record of each shard's copies. With manual placement, the file decides.
+    pub(crate) fn records_copies(&self, map: &ClusterMap) -> bool {
+        // A recovery can lose the raise of the level, and must not erase the records.
+        map.placement.follows_map()
+            && (self.has_level(FormatLevel::HEALING)
+                || self.live.map().is_some_and(|it| !it.copies.is_empty()))
+    }
+
+    pub(super) fn has_level(&self, level: FormatLevel) -> bool {
+        self.replicas.reader(FIRST_SHARD).is_some_and(|reader| reader.format_level() >= level)
     }
 
     /// Whether the local replica of shard 0 gets each new map.

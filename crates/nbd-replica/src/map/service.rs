@@ -4,8 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use nbd_map::WAIT_MAX;
-use nbd_model::cluster_map::KEEP_DELETED_MAX;
-use nbd_model::cluster_map::MAP_BYTES_MAX;
+use nbd_model::cluster_map::{KEEP_DELETED_MAX, MAP_BYTES_MAX, REPLICAS_MAX};
 use nbd_model::{
     ClusterMap, FormatLevel, MapNode, NodeFlags, Placement, ReplicaRegistration, Zone,
 };
@@ -178,6 +177,7 @@ impl Map for MapService {
         let message = request.into_inner();
         let placement = parse_placement(message.placement)?;
         let replace_after = parse_replace_after(message.replace_after_ms)?;
+        let replicas = message.replicas.map(parse_replicas).transpose()?;
         let keep_deleted = message.keep_deleted_ms.map(Duration::from_millis);
         if keep_deleted > Some(KEEP_DELETED_MAX) {
             return Err(Status::invalid_argument("keep-deleted is longer than a year"));
@@ -199,6 +199,15 @@ impl Map for MapService {
             map.placement = placement.unwrap_or(map.placement);
             map.replace_after = replace_after.unwrap_or(map.replace_after);
             map.keep_deleted = keep_deleted.unwrap_or(map.keep_deleted);
+            if let Some(replicas) = replicas {
+                if !self.editor.has_level(FormatLevel::HEALING) {
+                    return Err(Status::failed_precondition(format!(
+                        "the setting replicas needs format level {}: run `nbdctl cluster upgrade`",
+                        FormatLevel::HEALING
+                    )));
+                }
+                map.set_replicas(replicas);
+            }
             Ok(())
         });
         changed.await
@@ -228,6 +237,13 @@ impl Map for MapService {
 
 fn parse_zone(text: &str) -> Result<Zone, CallRefusal> {
     Ok(text.parse()?)
+}
+
+fn parse_replicas(number: u32) -> Result<u8, Status> {
+    let replicas = u8::try_from(number).ok().filter(|it| *it <= REPLICAS_MAX);
+    replicas.ok_or_else(|| {
+        Status::invalid_argument(format!("replicas is {number}: use 0 to {REPLICAS_MAX}"))
+    })
 }
 
 fn parse_placement(number: i32) -> Result<Option<Placement>, CallRefusal> {

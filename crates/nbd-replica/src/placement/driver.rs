@@ -99,17 +99,22 @@ impl PlannerService {
     /// is at most one move behind, and always names a member that knows the others.
     async fn follow_members(&self) -> Result<(), Status> {
         let (map, planner) = (self.map()?, self.lock().await?);
+        let records_copies = self.editor.records_copies(&map);
         let changed = |(&shard, listed): (&ShardId, &Vec<NodeName>)| {
-            let members = &planner.shard(shard)?.1.members;
-            let nodes: BTreeSet<_> = members.iter().map(|member| &member.node).collect();
-            (nodes != listed.iter().collect())
-                .then(|| (shard, nodes.into_iter().cloned().collect()))
+            let (_, report) = planner.shard(shard)?;
+            let nodes: BTreeSet<_> = report.members.iter().map(|member| &member.node).collect();
+            let differs = nodes != listed.iter().collect()
+                || records_copies && report.copies_in(&map) != map.copies_of(shard);
+            differs.then(|| (report.clone(), nodes.into_iter().cloned().collect()))
         };
         let changes: Vec<_> = map.shards.iter().filter_map(changed).collect();
         drop(planner);
         if !changes.is_empty() {
             let change = |map: &mut ClusterMap| {
-                map.shards.extend(changes);
+                for (report, nodes) in changes {
+                    map.shards.insert(report.shard, nodes);
+                    map.set_copies(report.shard, report.copies_in(map));
+                }
                 Ok(())
             };
             self.editor.update(change).await?;
@@ -145,18 +150,24 @@ impl PlannerService {
     }
 
     async fn order(&self, action: &Action, map_version: u64) -> Result<(), Status> {
+        let copy = |shard, members: &[ReplicaId], old, to: &NodeName, reason: MoveReason| {
+            let request = v1::MoveReplicaRequest {
+                to: self.identity.address(shard),
+                members: members.iter().map(|member| member.get()).collect(),
+                old,
+                node: to.to_string(),
+                reason: reason as i32,
+                map_version,
+            };
+            let request = with_timeout(ORDER_TIMEOUT, request);
+            async move { self.leader_of(shard).await?.move_replica(request).await.map(drop) }
+        };
         match action {
             Action::Move { shard, members, old, to, reason, .. } => {
-                let request = v1::MoveReplicaRequest {
-                    to: self.identity.address(*shard),
-                    members: members.iter().map(|member| member.get()).collect(),
-                    old: old.get(),
-                    node: to.to_string(),
-                    reason: *reason as i32,
-                    map_version,
-                };
-                let request = with_timeout(ORDER_TIMEOUT, request);
-                self.leader_of(*shard).await?.move_replica(request).await.map(drop)
+                copy(*shard, members, old.get(), to, *reason).await
+            }
+            Action::Add { shard, members, to, .. } => {
+                copy(*shard, members, 0, to, MoveReason::Repair).await
             }
             Action::Cancel { shard, new, .. } => {
                 self.cancel(self.leader_of(*shard).await?, *shard, *new, false).await
@@ -198,6 +209,7 @@ fn event(action: &Action, reason: &str) -> v1::Event {
         Action::Move { .. } => {
             (&to, format!("moves a replica of shard {shard} from {from} to {to}"))
         }
+        Action::Add { .. } => (&to, format!("adds a replica of shard {shard} on {to}")),
         Action::Cancel { .. } => {
             (&to, format!("cancels the move of shard {shard} from {from} to {to}"))
         }

@@ -111,6 +111,7 @@ pub(super) fn plan(map: &ClusterMap, planner: &Planner, now: Duration, plan: &Pl
         placement: placement.into(),
         replace_after_ms: millis(map.replace_after),
         keep_deleted_ms: millis(map.keep_deleted),
+        replicas: map.replicas.into(),
         nodes: map.nodes.iter().map(node).collect(),
         actions: begun.chain(plan.actions.iter().filter_map(action)).collect(),
         obstacles: plan.obstacles.iter().map(obstacle).collect(),
@@ -121,21 +122,24 @@ pub(super) fn plan(map: &ClusterMap, planner: &Planner, now: Duration, plan: &Pl
 pub(super) fn action(action: &Action) -> Option<v1::PlannedAction> {
     let (kind, shard, from, to, reason, bytes) = match action {
         Action::Move { shard, from, to, reason, bytes, .. } => {
-            (Kind::Move, shard, from, to, reason.as_str(), *bytes)
+            (Kind::Move, shard, Some(from), to, reason.as_str(), *bytes)
         }
+        Action::Add { shard, to, bytes, .. } => (Kind::Add, shard, None, to, "repair", *bytes),
         Action::Cancel { shard, from, to, reason, .. } => {
-            (Kind::Cancel, shard, from, to, reason.as_str(), 0)
+            (Kind::Cancel, shard, Some(from), to, reason.as_str(), 0)
         }
         Action::Split { shard, leader, reason, bytes, .. } => {
-            (Kind::Split, shard, leader, leader, reason.as_str(), *bytes)
+            (Kind::Split, shard, Some(leader), leader, reason.as_str(), *bytes)
         }
-        Action::Transfer { shard, from, to, .. } => (Kind::Transfer, shard, from, to, "balance", 0),
+        Action::Transfer { shard, from, to, .. } => {
+            (Kind::Transfer, shard, Some(from), to, "balance", 0)
+        }
         Action::Forget { .. } => return None,
     };
     Some(v1::PlannedAction {
         kind: kind.into(),
         shard: shard.0,
-        from: from.to_string(),
+        from: from.map(ToString::to_string).unwrap_or_default(),
         to: to.to_string(),
         reason: reason.to_owned(),
         bytes,
@@ -146,6 +150,7 @@ pub(super) fn action(action: &Action) -> Option<v1::PlannedAction> {
 pub(super) const fn action_name(action: &Action) -> &'static str {
     match action {
         Action::Move { .. } => "move",
+        Action::Add { .. } => "add",
         Action::Cancel { .. } => "cancel",
         Action::Split { .. } => "split",
         Action::Transfer { .. } => "transfer",

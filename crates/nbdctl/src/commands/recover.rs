@@ -165,7 +165,7 @@ fn carry_out(
     change(&args.data_dir, confirmed)?;
     report.mark_recovered();
     let refill = match data_dir::followed_map(&args.data_dir) {
-        Some(_) => "Join new nodes, and run `nbdctl shard add` for each missing replica",
+        Some(_) => "Join new nodes. The planner, or `nbdctl shard add`, gives them replicas",
         None => "Start the other nodes with empty directories",
     };
     out.print_message(&format!(

@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use super::Version::{New, Old};
 use super::cluster::{End, MixedCluster};
 
-const TARGET_LEVEL: u64 = 6;
+const TARGET_LEVEL: u64 = 7;
 
 /// The version of the metadata database at [`TARGET_LEVEL`], which the release does not know.
-const LOCKED_FORMAT: &str = "format version 8";
+const LOCKED_FORMAT: &str = "format version 9";
 
 /// The exit code of `nbdctl` for a conflict.
 const CONFLICT: i32 = 3;
@@ -62,7 +62,11 @@ pub(super) fn raise(cluster: &MixedCluster, from: u64) {
             other => panic!("level 1 has no single writers: {other:?}"),
         }
     }
-    let output = cluster.try_nbdctl(New, &["volume", "create", "limited", "--iops=100"]);
+    let too_new: &[&str] = match from {
+        ..6 => &["volume", "create", "limited", "--iops=100"],
+        _ => &["cluster", "set", "--replicas=3"],
+    };
+    let output = cluster.try_nbdctl(New, too_new);
     let names_remedy = [&output.stdout, &output.stderr]
         .iter()
         .any(|text| String::from_utf8_lossy(text).contains("nbdctl cluster upgrade"));

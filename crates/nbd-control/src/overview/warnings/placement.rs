@@ -65,8 +65,7 @@ fn blocked(overview: &Overview) -> Vec<HealthWarning> {
     blockers.chunk_by(|one, other| one.kind == other.kind).map(describe).collect()
 }
 
-/// The planner keeps the number of voters, also the single one that a recovery leaves. A cluster
-/// without a further zone is small by design.
+/// A cluster without a further zone, or with the setting `replicas`, is small by design.
 fn few_voters(
     overview: &Overview,
     map: &ClusterMap,
@@ -74,7 +73,7 @@ fn few_voters(
     reply: &v1::GetShardReply,
 ) -> Option<HealthWarning> {
     let count = members(reply).count();
-    if count >= SAFE_VOTERS_MIN {
+    if count.max(overview.wanted_voters(shard)) >= SAFE_VOTERS_MIN || map.replicas > 0 {
         return None;
     }
     let hosts: Vec<_> = members(reply).filter_map(|it| overview.map_node(node_of(it))).collect();
@@ -84,7 +83,8 @@ fn few_voters(
     let (node, _) = free.max_by_key(|(name, _)| space(name.as_str()))?;
     let replicas = if count == 1 { "replica" } else { "replicas" };
     let message = format!("shard {shard} has only {count} {replicas}, and the planner adds none");
-    let advice = format!("add one, such as with `nbdctl shard add {shard} {node}`");
+    let advice =
+        format!("run `nbdctl cluster set --replicas 3`, or `nbdctl shard add {shard} {node}`");
     Some(warning("few_voters", None, message, advice))
 }
 

@@ -72,7 +72,7 @@ impl AdminService {
         leader: &AdminLeader,
         request: &v1::MoveReplicaRequest,
     ) -> Result<(), Status> {
-        let (old, node) = (replica_id(request.old)?, node_name(&request.node)?);
+        let (old, node) = (ReplicaId::new(request.old), node_name(&request.node)?);
         let reason = MoveReason::from_number(request.reason);
         let reason = reason.ok_or(CallRefusal::Malformed("a move without a reason"))?;
         let arrival =
@@ -85,18 +85,22 @@ impl AdminService {
         let _lock = leader.group.lock_membership().await;
         leader.wait_for_proposals().await?;
         let status = leader.status().await?;
-        let from = leader.check_order(&status, &request.members, old)?;
-        if reason == MoveReason::Repair {
-            leader.check_dead(&status, &map, &from)?;
-        }
+        leader.check_order(&status, &request.members)?;
         if leader.member_infos().iter().any(|info| info.node == node) {
             return Err(Refusal::Stale.into());
         }
-        let grpc = leader.check_target(&map, Some(&from.node), &node)?;
-        let (me, bytes) = (leader.me()?.replica, replica_bytes(reader).await?);
-        let is_urgent = !is_working_voter(&status, me, old);
-        let host = self.request_host(leader, &node, grpc, bytes, is_urgent).await?;
-        check_level(shard, reader.format_level(), &node, FormatLevel::reported(host.level_max))?;
+        let Some(old) = old else {
+            let new = self.prepare_target(leader, &map, (None, &node), true).await?;
+            leader.unbar(&node).await?;
+            return leader.join(new).await.map(drop);
+        };
+        let from = leader.check_source(&status, old)?;
+        if reason == MoveReason::Repair {
+            leader.check_dead(&status, &map, &from)?;
+        }
+        let is_urgent = !is_working_voter(&status, leader.me()?.replica, old);
+        let target =
+            self.prepare_target(leader, &map, (Some(&from.node), &node), is_urgent).await?;
         leader.remove_leftovers(&from).await?;
         // The promotion of the node's new disk would end the move, and both nodes would vote.
         for other in leader.member_infos().iter().filter(|it| it.node == from.node && it.id != old)
@@ -110,7 +114,7 @@ impl AdminService {
         let step = Move { old, new: replica_id(leader.me()?.next_replica)?, reason };
         let left = reader.membership();
         let members = status.membership.all().filter(|id| left.contains(*id)).collect();
-        let order = MoveOrder { step, members, target: registration_from_wire(host)? };
+        let order = MoveOrder { step, members, target };
         let command = order.encode().ok_or(CallRefusal::Malformed("an address is too long"))?;
         match leader.group.run(command).await {
             Ok(Outcome::Done) => {}
@@ -119,6 +123,22 @@ impl AdminService {
         }
         info!(%shard, from = %from.node, to = %node, reason = reason.as_str(), "move started");
         leader.add_learner_of(step).await
+    }
+
+    /// Makes the node `to` start an empty replica, if it may have one once that of `from` goes.
+    async fn prepare_target(
+        &self,
+        leader: &AdminLeader,
+        map: &ClusterMap,
+        (from, to): (Option<&NodeName>, &NodeName),
+        is_urgent: bool,
+    ) -> Result<ReplicaRegistration, Status> {
+        let (grpc, reader) = (leader.check_target(map, from, to)?, leader.group.reader());
+        let bytes = replica_bytes(reader).await?;
+        let host = self.request_host(leader, to, grpc, bytes, is_urgent).await?;
+        let level_max = FormatLevel::reported(host.level_max);
+        check_level(leader.group.shard(), reader.format_level(), to, level_max)?;
+        Ok(registration_from_wire(host)?)
     }
 
     /// Checks an operator's request for a replica on `node`, which may replace `old`.
@@ -155,13 +175,8 @@ impl AdminLeader {
         self.group.reader().lineage().running_split().map_or(Ok(()), |_| Err(Refusal::Splitting))
     }
 
-    /// Returns the member `old`, if the shard has the `expected` members and is free for a move.
-    fn check_order(
-        &self,
-        status: &RaftStatus,
-        expected: &[u64],
-        old: ReplicaId,
-    ) -> Result<ReplicaInfo, Status> {
+    /// Checks that the shard has the `expected` members and is free for a move.
+    fn check_order(&self, status: &RaftStatus, expected: &[u64]) -> Result<(), Status> {
         let members = &status.membership;
         if !is_planted(Fault::StaleOrder) {
             if !self.group.reader().replacements().is_empty() {
@@ -173,7 +188,13 @@ impl AdminLeader {
                 return Err(Refusal::Stale.into());
             }
         }
-        if members.voters().len() >= VOTERS_MAX && is_alive(status, self.me()?.replica, old) {
+        Ok(())
+    }
+
+    /// Returns the member `old`, if it can move.
+    fn check_source(&self, status: &RaftStatus, old: ReplicaId) -> Result<ReplicaInfo, Status> {
+        let voters = status.membership.voters().len();
+        if voters >= VOTERS_MAX && is_alive(status, self.me()?.replica, old) {
             return Err(Refusal::TooManyVoters.into());
         }
         Ok(self.member_infos().into_iter().find(|info| info.id == old).ok_or(Refusal::Stale)?)

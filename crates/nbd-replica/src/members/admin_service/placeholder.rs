@@ -1,7 +1,7 @@
 //! Keeps a node's place in the group while the node exchanges its replica for a new one.
 //!
 //! A data directory has one id at a time, so the old replica must leave before the new one joins.
-//! With automatic placement, only the members say how many replicas a shard should have. If the
+//! With automatic placement, a shard's wanted number of replicas follows its members. If the
 //! node died between the two steps, nothing would replace it.
 //!
 //! The leader therefore first adds a placeholder: a learner on the same node that never answers.

@@ -23,6 +23,7 @@ Examples:
   nbdctl cluster set --placement auto
   nbdctl cluster set --placement paused
   nbdctl cluster set --replace-after 30m
+  nbdctl cluster set --replicas 3
   nbdctl cluster set --keep-deleted 24h";
 
 /// Flags of `nbdctl cluster set`.
@@ -40,6 +41,10 @@ pub(super) struct Settings {
     /// How long a deleted volume can be undeleted. At first 0s, which makes deletions final.
     #[arg(long, value_name = "TIME")]
     keep_deleted: Option<HumanDuration>,
+
+    /// The planner gives each shard at least this many copies. At first 0: each keeps its number.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=6))]
+    replicas: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
@@ -62,7 +67,12 @@ pub(super) fn set(settings: &Settings, api_flags: &ApiFlags) -> Result<(), Failu
     });
     let replace_after_seconds = settings.replace_after.map(|time| time.get().as_secs());
     let keep_deleted_seconds = settings.keep_deleted.map(|time| time.get().as_secs());
-    let update = UpdateCluster { placement, replace_after_seconds, keep_deleted_seconds };
+    let update = UpdateCluster {
+        placement,
+        replace_after_seconds,
+        keep_deleted_seconds,
+        replicas: settings.replicas,
+    };
     let response = context.client.patch(&Url::new("/cluster"), &update)?;
     context.out.print_response(&response, settings_text)
 }
@@ -70,6 +80,7 @@ pub(super) fn set(settings: &Settings, api_flags: &ApiFlags) -> Result<(), Failu
 fn settings_text(out: &Output, settings: &ClusterSettings) -> String {
     let replace_after = HumanDuration::new(Duration::from_secs(settings.replace_after_seconds));
     let keep = Some(Duration::from_secs(settings.keep_deleted_seconds)).filter(|it| !it.is_zero());
+    let replicas = (settings.replicas > 0).then(|| settings.replicas.to_string().into());
     out.details(&[
         ("Placement", vec![settings.placement.as_str().into()]),
         ("Replace after", vec![replace_after.to_string().into()]),
@@ -77,6 +88,7 @@ fn settings_text(out: &Output, settings: &ClusterSettings) -> String {
             "Keep deleted",
             Vec::from_iter(keep.map(|time| HumanDuration::new(time).to_string().into())),
         ),
+        ("Replicas", Vec::from_iter(replicas)),
     ])
 }
 

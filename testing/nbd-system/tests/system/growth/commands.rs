@@ -108,7 +108,7 @@ mod long {
         operator.wait_for_warnings("node_down", &["node_down"; 2]);
         cluster.add_node("newer", &[]);
         wait_for(&operator.0, "nodes/newer", |node| node["state"] == "up");
-        assert_shows(&operator.run("health", 0), &["only 1 replica", "shard add 0 newer"]);
+        assert_shows(&operator.run("health", 1), &["1 replica votes, and 3 are configured"]);
         operator.run("shard add 0 newer --wait", 0);
         operator.run("node remove nbd-1-1 --wait", 0);
         assert_eq!(cluster.at(new).connect("db").unwrap().read(0, 4096).unwrap(), [7; 4096]);

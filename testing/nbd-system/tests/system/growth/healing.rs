@@ -2,11 +2,50 @@
 
 mod long {
     use nbd_system::chaos::Disks;
-    use nbd_testkit::{Layout, tools};
+    use nbd_testkit::{Layout, tools, wait_until};
 
-    use crate::growth::join::builder;
-    use crate::growth::steps::{assert_filled, automatic, fill, wait_for_voters};
+    use crate::growth::join::{builder, map_with};
+    use crate::growth::steps::{assert_filled, automatic, fill, recover, wait_for_voters};
     use crate::support::small_disk::SmallDisk;
+    use crate::views::assert_shows;
+
+    #[test]
+    fn a_recovered_shard_is_degraded_until_the_planner_has_restored_its_number_of_copies() {
+        let nodes = ["a", "b", "c", "d"];
+        let mut cluster = builder(&[&nodes]).start();
+        let operator = automatic(&mut cluster, "auto");
+        fill(cluster.at(0), "v", 1, 1);
+        map_with(cluster.at(0), |map| !map.copies.is_empty());
+        cluster.wait_until_equal();
+        cluster.nodes().iter_mut().for_each(|node| node.kill_9());
+        recover(cluster.at(0), "--yes", 0);
+        cluster.at_mut(0).start();
+        wait_for_voters(&operator, 0, &["a"]);
+        assert_shows(&operator.run("health", 1), &["1 replica votes, and 4 are configured"]);
+        for node in &mut cluster.nodes()[1..] {
+            node.wipe();
+            node.spawn();
+        }
+        wait_for_voters(&operator, 0, &nodes);
+        wait_until("health", || operator.try_run("health").0 == Some(0));
+        cluster.at_mut(0).kill_9();
+        assert_filled(cluster.at(1), "v", 1);
+    }
+
+    #[test]
+    fn one_machine_grows_to_three_copies_and_scatters_no_single_one() {
+        let mut cluster = builder(&[&["a"], &["a"], &["a"]]).start();
+        let operator = automatic(&mut cluster, "auto");
+        fill(cluster.at(0), "v", 1, 1);
+        let [b, _] = ["b", "c"].map(|name| cluster.add_node(name, &[]));
+        assert_eq!(Layout::at_rest(&operator.0, |_| true).voters_on("a"), 3);
+        assert_shows(&operator.run("health", 0), &["cluster set --replicas 3"]);
+        operator.run("cluster set --replicas 8", 64);
+        assert_shows(&operator.run("cluster set --replicas 3", 0), &["Replicas: 3"]);
+        (0..3).for_each(|shard| wait_for_voters(&operator, shard, &["a", "b", "c"]));
+        cluster.at_mut(0).kill_9();
+        assert_filled(cluster.at(b), "v", 1);
+    }
 
     #[test]
     fn a_node_with_a_hung_disk_is_replaced() {

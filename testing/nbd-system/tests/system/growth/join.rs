@@ -49,7 +49,7 @@ fn set_cluster(node: &NodeProcess, placement: v1::Placement, replace_after_ms: u
         to: first_shard(),
         placement: placement.into(),
         replace_after_ms,
-        keep_deleted_ms: None,
+        ..Default::default()
     };
     call(node, async |mut it| it.set_cluster(request).await)
         .map_or_else(|it| it.code(), |_| Code::Ok)

@@ -1,7 +1,8 @@
 //! Steps in the life of a cluster, which several tests share.
 
-use nbd_testkit::{Cluster, Layout, ServerProcess, noise, wait_for};
+use nbd_testkit::{Cluster, Layout, NodeProcess, ServerProcess, nbdctl, noise, wait_for};
 
+use crate::up::support::exits;
 use crate::views::Operator;
 
 /// Ends manual placement. `placement` is `auto` or `paused`.
@@ -33,4 +34,12 @@ pub(super) fn wait_for_voters(operator: &Operator, shard: u64, voters: &[&str]) 
         let found = found.filter(|it| it.voters.iter().eq(voters)).map(drop);
         found.ok_or_else(|| format!("{shards:?}\n{}", operator.0.get("/api/v1/cluster/plan").body))
     });
+}
+
+/// Runs `nbdctl recover` on a stopped node, and returns its standard error.
+#[track_caller]
+pub(super) fn recover(node: &NodeProcess, flags: &str, code: i32) -> String {
+    let mut command = nbdctl();
+    command.args(["recover", "--data-dir"]).arg(node.data_directory()).args(flags.split(' '));
+    exits(&mut command, code).1
 }
