@@ -3,8 +3,11 @@
 //! The process waits for the next map at one node of shard 0, while that node knows a leader.
 //! Otherwise it asks random nodes, so the newest map also spreads while shard 0 is down.
 
+mod search;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use metrics::{describe_gauge, gauge};
@@ -17,6 +20,7 @@ use rand::seq::IndexedRandom as _;
 use tokio::time::sleep;
 use tracing::{debug, info};
 
+use self::search::OwnNode;
 use crate::get_map;
 
 /// How long a node delays its reply if it has no newer map. A caller leaves a node that has lost
@@ -36,12 +40,14 @@ pub struct MapFollower {
     cluster: KnownCluster,
     /// Without these, each connection closes after its use.
     shared: Option<Channels>,
+    /// `None` unless the process is a node.
+    node: Option<Arc<OwnNode>>,
 }
 
 impl MapFollower {
     #[must_use]
     pub const fn new(live: LiveCluster, cluster: KnownCluster) -> Self {
-        Self { live, cluster, shared: None }
+        Self { live, cluster, shared: None, node: None }
     }
 
     /// Uses the connections that the process keeps to the nodes anyway.
@@ -114,22 +120,32 @@ impl MapFollower {
     ) -> BoxFuture<'static, ()> {
         describe_gauge!("cluster_map_version", "Version of the newest known cluster map, or 0.");
         gauge!("cluster_map_version").set(self.live.map_version() as f64);
+        // A map from the start, such as a stored one, gives the process its cluster ID.
+        self.live.map().into_iter().for_each(|map| self.accept(map));
         Box::pin(async move {
-            let mut pause = PAUSE_MIN;
-            for round in 0_u64.. {
-                let is_first = round == 0 && self.live.map().is_none();
-                if !is_current() && (self.cluster.id().is_none() || is_first) {
-                    self.ask_all().await;
-                }
-                if let Some(address) = self.cluster.id().and_then(|_| self.pick(round % 2 == 0)) {
-                    let channels = self.channels();
-                    while !is_current() && self.wait_at(&channels, &address).await {
-                        pause = PAUSE_MIN;
+            let is_served = AtomicBool::new(false);
+            let is_lost = || !is_current() && !is_served.load(Ordering::Relaxed);
+            let follow = async {
+                let mut pause = PAUSE_MIN;
+                for round in 0_u64.. {
+                    let is_first = round == 0 && self.live.map().is_none();
+                    if !is_current() && (self.cluster.id().is_none() || is_first) {
+                        self.ask_all().await;
                     }
+                    if let Some(address) = self.cluster.id().and_then(|_| self.pick(round % 2 == 0))
+                    {
+                        let channels = self.channels();
+                        while !is_current() && self.wait_at(&channels, &address).await {
+                            is_served.store(true, Ordering::Relaxed);
+                            pause = PAUSE_MIN;
+                        }
+                        is_served.store(false, Ordering::Relaxed);
+                    }
+                    sleep(pause).await;
+                    pause = (pause * 2).min(PAUSE_MAX);
                 }
-                sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_MAX);
-            }
+            };
+            tokio::join!(follow, self.search_while(is_lost), self.answer_callers());
         })
     }
 
@@ -173,7 +189,12 @@ impl MapFollower {
 
     fn request(&self, wait: bool) -> v1::GetMapRequest {
         let (cluster, version) = (self.cluster.node_label(), self.live.map_version());
-        v1::GetMapRequest { cluster, version, wait }
+        v1::GetMapRequest {
+            cluster,
+            version,
+            wait,
+            caller: self.node.as_ref().map(|it| it.me.clone()),
+        }
     }
 
     fn channels(&self) -> Channels {

@@ -14,7 +14,7 @@ use nbd_service::tls::Tls;
 use nbd_service::{ClusterConfig, HostPort};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::get_map;
 
@@ -140,6 +140,36 @@ impl Join {
         })
     }
 
+    /// Like [`Self::find`]. A process with a `stored` map of its cluster needs no answer, because
+    /// the addresses may be years old.
+    ///
+    /// # Errors
+    /// No map is stored, and no node has one.
+    pub async fn find_or(
+        &self,
+        stored: Option<Found>,
+        tls: Option<Tls>,
+        role: OwnRole,
+    ) -> Result<Found, JoinError> {
+        let Some(stored) = stored else { return self.find(tls, role).await };
+        let (name, id) = (Some(stored.config.name().clone()), stored.map.cluster);
+        match (Self { name, id, ..self.clone() }).ask(tls, role.clone()).await {
+            Ok(found) if found.map.version > stored.map.version => return Ok(found),
+            Ok(_) => {}
+            // Such a node has never joined, so its flag is a new mistake.
+            Err(error @ JoinError::OtherCluster(..))
+                if matches!(role, OwnRole::Node(_)) && !stored.map.placement.follows_map() =>
+            {
+                return Err(error);
+            }
+            Err(why @ JoinError::OtherCluster(..)) => {
+                warn!(%why, "ignoring --join, and starting with the stored cluster map")
+            }
+            Err(why) => info!(%why, "starting with the stored cluster map"),
+        }
+        Ok(stored)
+    }
+
     /// Asks each address once, and returns the newest map. The error is a refusal only if all nodes
     /// refuse, or if they belong to several clusters.
     #[must_use]
@@ -149,7 +179,7 @@ impl Join {
             let (channels, mut calls) = (Channels::new(&security), TaskSet::new());
             // The name is compared here, because the process may not know it.
             let cluster = self.id.map(|id| format!("/{id}")).unwrap_or_default();
-            let request = v1::GetMapRequest { cluster, version: 0, wait: false };
+            let request = v1::GetMapRequest { cluster, ..Default::default() };
             for at in self.addresses.iter().cloned() {
                 let timeout = security.connect_timeout();
                 let call = get_map(&channels, &at.to_string(), request.clone(), timeout);

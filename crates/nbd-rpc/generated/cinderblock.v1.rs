@@ -5994,6 +5994,9 @@ pub struct GetMapRequest {
     /// A node that is current delays its reply for some seconds, unless it gets a newer map.
     #[prost(bool, tag = "3")]
     pub wait: bool,
+    /// Set by a node, with the id 0. The callee asks back if that node has moved, or has a newer map.
+    #[prost(message, optional, tag = "4")]
+    pub caller: ::core::option::Option<ReplicaInfo>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetMapReply {
@@ -6014,6 +6017,9 @@ pub struct GetMapReply {
     /// The node has a replica of shard 0 that knows a leader, so it gets each new map at once.
     #[prost(bool, tag = "6")]
     pub is_current: bool,
+    /// The directory and the present addresses of the node, with the id 0.
+    #[prost(message, optional, tag = "7")]
+    pub me: ::core::option::Option<ReplicaInfo>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegisterRequest {

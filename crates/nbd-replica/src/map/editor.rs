@@ -31,7 +31,7 @@ const SHARD_NUMBERS_SKIPPED: u32 = 10_000;
 pub(crate) struct MapEditor {
     pub(super) identity: Arc<NodeIdentity>,
     pub(super) live: LiveCluster,
-    pub(super) follower: MapFollower,
+    pub(crate) follower: MapFollower,
     /// Tells this process from another one with the same name.
     pub(super) instance: u64,
     replicas: Replicas,
@@ -43,7 +43,8 @@ pub(crate) struct MapEditor {
 impl MapEditor {
     pub(crate) fn new(identity: Arc<NodeIdentity>, live: LiveCluster, replicas: Replicas) -> Self {
         Self {
-            follower: MapFollower::new(live.clone(), identity.cluster.clone()),
+            follower: MapFollower::new(live.clone(), identity.cluster.clone())
+                .of_node(identity.to_wire(None)),
             link: LeaderLink::new(live.clone(), identity.cluster.clone()),
             instance: rand::random(),
             asked_in: Arc::default(),

@@ -11,7 +11,6 @@ use nbd_rpc::{OwnRole, v1};
 use nbd_service::tasks::BoxFuture;
 use nbd_service::tls::Tls;
 use nbd_service::{ClusterConfig, HostPort, LiveCluster, NodeAddresses, NodeConfig};
-use tracing::info;
 
 use super::leader_link::LeaderLink;
 use super::registration::{insist, register, request};
@@ -68,6 +67,7 @@ impl Config {
                 && map.nodes.get(&node).is_none_or(|known| known.directory != directory);
             let cluster = config.with_node(NodeConfig::new(node.clone(), addresses));
             let live = LiveCluster::of_joining_node(cluster.clone(), map);
+            live.set_seeds(join.addresses);
             let config = Self { live, is_new, tls, ..Self::new(cluster, node, data_dir, tuning)? };
             if is_new {
                 check(&config, directory).await.map_err(StartError::Refused)?;
@@ -91,15 +91,7 @@ async fn find(
     let own = stored.map.clone().filter(|map| map.cluster == id).and_then(|map| {
         Some(Found { config: ClusterConfig::from_map(join.name.clone()?, &map)?, map })
     });
-    let Some(own) = own else { return join.find(tls, role).await };
-    match join.ask(tls, role).await {
-        Ok(found) => Ok(if found.map.version > own.map.version { found } else { own }),
-        Err(error @ JoinError::OtherCluster(..)) => Err(error),
-        Err(why) => {
-            info!(%why, "starting with the stored cluster map");
-            Ok(own)
-        }
-    }
+    join.find_or(own, tls, role).await
 }
 
 /// Asks whether the node may register, before its directory is bound to a name and a cluster.

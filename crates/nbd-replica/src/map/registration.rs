@@ -82,6 +82,8 @@ impl Registration {
     async fn renew(&mut self, map: &ClusterMap) -> Result<(), Status> {
         let (me, file) = (self.editor.identity.registration(), self.editor.live.file());
         let (entry, policy) = (entry_for(map, &me, &self.flags)?, file.policy());
+        // The node may lead shard 0, and must then reach itself.
+        self.editor.live.learn_addresses(&me.node, &me.addresses);
         if !file.has_joined() && map.policy != policy && self.sent.as_ref() != Some(&policy) {
             self.send(file.to_toml()).await?;
         } else if map.nodes.get(&me.node) != Some(&entry) {

@@ -96,7 +96,8 @@ impl Map for MapService {
         &self,
         request: Request<v1::GetMapRequest>,
     ) -> Result<Response<v1::GetMapReply>, Status> {
-        let v1::GetMapRequest { cluster: mut label, version, wait } = request.into_inner();
+        let credentials = Credentials::of(&request);
+        let v1::GetMapRequest { cluster: mut label, version, wait, caller } = request.into_inner();
         let MapEditor { identity, live, instance, .. } = &self.editor;
         let cluster = identity.cluster.name().to_string();
         if label.is_empty() || label.starts_with('/') {
@@ -104,6 +105,9 @@ impl Map for MapService {
         }
         identity.cluster.check_observer(&label)?;
         self.editor.publish();
+        if let Some(caller) = caller.filter(|it| credentials.check_node(&it.node).is_ok()) {
+            self.editor.follower.note_caller(&caller, version);
+        }
         if wait && self.editor.is_current() {
             self.stop.run_until_cancelled(timeout(WAIT_MAX, live.map_after(version))).await;
         }
@@ -113,6 +117,7 @@ impl Map for MapService {
             cluster_id: id_to_wire(identity.cluster.id()),
             node: identity.node.to_string(),
             instance: *instance,
+            me: Some(identity.to_wire(None)),
             map: newer.and_then(|map| map.encode()).unwrap_or_default().into(),
             is_current: self.editor.is_current() && !self.stop.is_cancelled(),
         }))

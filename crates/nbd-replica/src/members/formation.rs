@@ -125,7 +125,7 @@ impl NodeIdentity {
         time: Duration,
     ) -> Result<v1::GetMapReply, Status> {
         let cluster = self.cluster.node_label();
-        let request = v1::GetMapRequest { cluster, version: u64::MAX, wait: false };
+        let request = v1::GetMapRequest { cluster, version: u64::MAX, ..Default::default() };
         nbd_map::get_map(&Channels::new(self.cluster.security()), grpc, request, time).await
     }
 

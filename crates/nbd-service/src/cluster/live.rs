@@ -5,10 +5,11 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use nbd_model::cluster_map::MAP_SHARDS_MAX;
-use nbd_model::{ClusterId, ClusterMap, ShardId, ShardOrigin};
+use nbd_model::{ClusterId, ClusterMap, NodeName, ReplicaAddresses, ShardId, ShardOrigin};
 use tokio::sync::watch;
 
 use super::ClusterConfig;
+use crate::HostPort;
 
 /// The current configuration of a process. Clones share it.
 ///
@@ -30,7 +31,11 @@ struct State {
     map: Option<Arc<ClusterMap>>,
     /// The splits that shards have reported to this process. The map lists them a little later.
     splits: BTreeMap<ShardId, ShardOrigin>,
-    /// Follows from `file`, `map` and `splits`.
+    /// Nodes that answer elsewhere: their addresses in the map, and their present ones.
+    moved: BTreeMap<NodeName, (ReplicaAddresses, ReplicaAddresses)>,
+    /// The addresses of `--join`.
+    seeds: Vec<HostPort>,
+    /// Follows from `file`, `map`, `splits` and `moved`.
     config: Arc<ClusterConfig>,
     /// The registration of such a node ends manual placement.
     is_joining_node: bool,
@@ -45,9 +50,14 @@ impl State {
 
     /// Updates the configuration in effect, and returns whether it has changed.
     fn combine(&mut self) -> bool {
-        let map = self.map.as_ref().filter(|_| self.follows_map() || self.file.has_joined());
+        let mut map = self.map.clone().filter(|_| self.follows_map() || self.file.has_joined());
+        self.moved.retain(|name, (mapped, present)| {
+            let node = map.as_mut().and_then(|map| Arc::make_mut(map).nodes.get_mut(name));
+            let node = node.filter(|node| node.addresses == *mapped && mapped != present);
+            node.map(|node| node.addresses = present.clone()).is_some()
+        });
         let mut new =
-            map.map_or_else(|| Arc::clone(&self.file), |map| self.file.overlaid(map).into());
+            map.map_or_else(|| Arc::clone(&self.file), |map| self.file.overlaid(&map).into());
         if !self.splits.is_empty() {
             new = Arc::unwrap_or_clone(new).with_splits(self.splits.values().copied()).into();
         }
@@ -70,6 +80,8 @@ impl LiveCluster {
             file: Arc::clone(&config),
             map: None,
             splits: BTreeMap::new(),
+            moved: BTreeMap::new(),
+            seeds: Vec::new(),
             config,
             is_joining_node: false,
             reload_error: None,
@@ -144,6 +156,42 @@ impl LiveCluster {
                 && state.splits.len() < MAP_SHARDS_MAX;
             is_new && state.splits.insert(origin.shard, origin).is_none() && state.combine()
         });
+    }
+
+    /// Uses `addresses` for a node of the map, until its entry changes. That needs a leader of
+    /// shard 0, whose voters must first find each other. Returns whether this is a change.
+    pub fn learn_addresses(&self, node: &NodeName, addresses: &ReplicaAddresses) -> bool {
+        self.state.send_if_modified(|state| {
+            let Some(entry) = state.map.as_ref().and_then(|map| map.nodes.get(node)) else {
+                return false;
+            };
+            let change = (entry.addresses.clone(), addresses.clone());
+            if state.moved.get(node).map_or(&entry.addresses, |it| &it.1) == addresses {
+                return false;
+            }
+            state.moved.insert(node.clone(), change);
+            state.combine()
+        })
+    }
+
+    /// Whether [`Self::learn_addresses`] overrides the map for any node.
+    #[must_use]
+    pub fn has_moved_nodes(&self) -> bool {
+        !self.state.borrow().moved.is_empty()
+    }
+
+    /// Remembers the addresses of `--join`, for a time when those of the map fail.
+    pub fn set_seeds(&self, seeds: Vec<HostPort>) {
+        self.state.send_if_modified(|state| {
+            state.seeds = seeds;
+            false
+        });
+    }
+
+    /// See [`Self::set_seeds`].
+    #[must_use]
+    pub fn seeds(&self) -> Vec<HostPort> {
+        self.state.borrow().seeds.clone()
     }
 
     /// Waits for a map that is newer than `version`. Cancel safe.

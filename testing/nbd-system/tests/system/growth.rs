@@ -1,5 +1,6 @@
 //! Clusters that grow, shrink and heal while they run.
 
+mod addresses;
 mod commands;
 mod healing;
 mod hosting;

@@ -1,5 +1,10 @@
 //! Steps in the life of a cluster, which several tests share.
 
+use std::sync::Arc;
+
+use nbd_log::io::FileDisk;
+use nbd_model::ClusterMap;
+use nbd_store::MapFile;
 use nbd_testkit::{Cluster, Layout, NodeProcess, ServerProcess, nbdctl, noise, wait_for};
 
 use crate::up::support::exits;
@@ -42,4 +47,13 @@ pub(super) fn recover(node: &NodeProcess, flags: &str, code: i32) -> String {
     let mut command = nbdctl();
     command.args(["recover", "--data-dir"]).arg(node.data_directory()).args(flags.split(' '));
     exits(&mut command, code).1
+}
+
+/// Waits until the map with which the node would start satisfies `holds`.
+pub(super) fn wait_for_stored_map(node: &NodeProcess, holds: impl Fn(&ClusterMap) -> bool) {
+    let file = MapFile::new(Arc::new(FileDisk::open(node.data_directory()).unwrap()));
+    wait_for("a stored map", || match file.read() {
+        Ok(Some(map)) if holds(&map) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
 }
