@@ -20,7 +20,7 @@ use nbd_api::{
     ClusterHealth, HealthStatus, Member, MemberRole, Node, NodeShard, NodeState, Plan, Resync,
     Shard, ShardHealth,
 };
-use nbd_model::{ClusterMap, ShardId};
+use nbd_model::{ClusterMap, ShardId, Term};
 use nbd_rpc::v1;
 use nbd_rpc::v1::status_reply::Role;
 use nbd_service::panics::contained;
@@ -256,10 +256,15 @@ impl Overview {
         let members: Vec<_> =
             at.members.iter().map(|member| self.member(shard, at.leader, member)).collect();
         let reason = self.degraded_reason(shard, &members).filter(|_| !self.is_starting(shard));
+        let (health, reason) = match (self.second_group(shard, Term(at.term)), reason) {
+            (Some(reason), _) => (HealthStatus::Down, Some(reason)),
+            (None, Some(reason)) => (HealthStatus::Degraded, Some(reason)),
+            (None, None) => (HealthStatus::Ok, None),
+        };
         Shard {
             shard: shard.0,
             parent: self.new_shards.get(&shard).map(|new| new.parent.0),
-            health: if reason.is_some() { HealthStatus::Degraded } else { HealthStatus::Ok },
+            health,
             reason,
             leader: leader(reply),
             term: at.term,

@@ -330,6 +330,9 @@ impl ShardTask {
                     self.routes.configure(&self.configured);
                 }
             }
+            if let Some(map) = live.as_ref().and_then(LiveCluster::map) {
+                self.routes.require_recovery(map.copies_of(self.shard).recovery);
+            }
             self.publish();
         }
     }

@@ -13,14 +13,16 @@ use std::sync::Arc;
 
 use nbd_log::io::Disk;
 use nbd_log::limits::SEGMENTS_MIN;
-use nbd_model::{FormatLevel, LogIndex, MembershipChange, ShardId, Term};
+use nbd_model::{ClusterMap, FormatLevel, LogIndex, MembershipChange, ShardId, Term};
 
 use crate::chunk::record::ShardRecord;
 use crate::damaged::segment_files;
 use crate::identity::{IDENTITY_FILE, Identity};
 use crate::node::io_error;
 use crate::offline::{OfflineShard, ReplayLimit, replay_tail};
-use crate::{CheckpointError, NodeStore, OpenError, ReadError, StoreOptions, Supersession};
+use crate::{
+    CheckpointError, MapFile, NodeStore, OpenError, ReadError, StoreOptions, Supersession,
+};
 
 /// Whether a replica can become the only voter of its shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,6 +81,15 @@ impl OfflineShard {
     /// # Errors
     /// A failure of the metadata database.
     pub fn fitness(&self) -> Result<Fitness, ReadError> {
+        self.fitness_under(None)
+    }
+
+    /// Like [`Self::fitness`]. An only voter needs another recovery if `map` records a later one.
+    ///
+    /// # Errors
+    /// A failure of the metadata database.
+    pub fn fitness_under(&self, map: Option<&ClusterMap>) -> Result<Fitness, ReadError> {
+        let is_old = map.is_some_and(|map| map.supersedes(self.shard, self.last_term));
         let Some(formation) = self.reader.formation() else { return Ok(Fitness::Unformed) };
         let is_lost_split = self.supersession == Some(Supersession::LostSplit);
         Ok(if self.has_unfinished_recovery {
@@ -91,7 +102,7 @@ impl OfflineShard {
             Fitness::Learner
         } else if self.is_ahead_of_log()? {
             Fitness::Resyncing
-        } else if self.voters == 1 && self.committed_voters == 1 && !is_lost_split {
+        } else if self.voters == 1 && self.committed_voters == 1 && !is_lost_split && !is_old {
             Fitness::Alone
         } else {
             Fitness::Fit
@@ -108,6 +119,20 @@ impl OfflineShard {
 /// # Errors
 /// See [`RecoverError`]. The call can be repeated after any error.
 pub fn recover(
+    disk: &Arc<dyn Disk>,
+    shards: &[ConfirmedShard],
+    level_max: FormatLevel,
+    decode_change: fn(&[u8]) -> Option<MembershipChange>,
+) -> Result<(), RecoverError> {
+    recover_under(None, disk, shards, level_max, decode_change)
+}
+
+/// Like [`recover`], and first stores the newest `map`. Its recoveries are superseded too.
+///
+/// # Errors
+/// See [`recover`].
+pub fn recover_under(
+    map: Option<&ClusterMap>,
     disk: &Arc<dyn Disk>,
     shards: &[ConfirmedShard],
     level_max: FormatLevel,
@@ -132,7 +157,7 @@ pub fn recover(
         let shard = replay_tail(&**disk, recovered, ReplayLimit::End, decode_change)?;
         found.push(shard.shard);
         found.extend(shard.reader.unstored_splits());
-        match shard.fitness()? {
+        match shard.fitness_under(map)? {
             Fitness::Fit if (shard.last_term, shard.last) == confirmed.last => {
                 fit.push(shard.shard)
             }
@@ -145,13 +170,16 @@ pub fn recover(
     if let Some(unknown) = shards.iter().find(|it| !found.contains(&it.shard)) {
         return Err(RecoverError::Changed(unknown.shard));
     }
-    store.checkpointer.begin_recovery(&fit)?;
+    if let Some(map) = map {
+        MapFile::new(Arc::clone(disk)).write(map).map_err(io_error("write the file map"))?;
+    }
+    store.checkpointer.begin_recovery(&fit, map)?;
     store.checkpointer.finish_recoveries()?;
     // The tail of a log can have a split, whose shard exists only now.
     let new = store.checkpointer.take_new_shards().into_iter().map(|new| new.shard);
     let new: Vec<_> = new.filter(|new| shards.iter().any(|it| it.shard == *new)).collect();
     if !new.is_empty() {
-        store.checkpointer.begin_recovery(&new)?;
+        store.checkpointer.begin_recovery(&new, map)?;
         store.checkpointer.finish_recoveries()?;
     }
     Ok(())

@@ -95,9 +95,13 @@ impl DataDirFlags {
 /// The cluster map in a data directory, unless placement is manual. A damaged map counts as none,
 /// because it only says where to ask.
 pub(crate) fn followed_map(dir: &Path) -> Option<ClusterMap> {
+    stored_map(dir).filter(|map| map.placement.follows_map())
+}
+
+pub(crate) fn stored_map(dir: &Path) -> Option<ClusterMap> {
     // Opening would create a missing directory.
     let disk = dir.is_dir().then(|| FileDisk::open(dir))?.ok()?;
-    MapFile::new(Arc::new(disk)).read().ok()?.filter(|map| map.placement.follows_map())
+    MapFile::new(Arc::new(disk)).read().ok()?
 }
 
 /// A line about the replica of a shard.

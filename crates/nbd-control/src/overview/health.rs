@@ -2,7 +2,8 @@
 
 use nbd_api::{Member, MemberRole};
 use nbd_model::cluster_map::REPLACE_CORDONED_AFTER;
-use nbd_model::{Placement, ShardId};
+use nbd_model::{Placement, ShardId, Term};
+use nbd_rpc::v1::status_reply::Role;
 use nbd_service::{ByteSize, HumanDuration};
 
 use super::Overview;
@@ -10,6 +11,17 @@ use super::majority::spare_voters;
 use crate::limits::{LAG_MAX, WRITABLE_MIN};
 
 impl Overview {
+    /// Says so if a group from before a recovery serves. The shard's leader has answered in `term`.
+    pub(super) fn second_group(&self, shard: ShardId, term: Term) -> Option<String> {
+        let statuses = self.nodes.keys().filter_map(|node| self.replica_status(node, shard));
+        let mut leaders = statuses.filter(|status| status.role() == Role::Leader);
+        let is_split = leaders.any(|leader| Term(leader.term).recovery() != term.recovery())
+            || self.map.as_ref().is_some_and(|map| map.supersedes(shard, term));
+        is_split.then(|| {
+            "a group from before a recovery has a leader: stop the nodes that were lost".to_owned()
+        })
+    }
+
     /// Why a serving shard is degraded, or `None` if it is healthy.
     pub(super) fn degraded_reason(&self, shard: ShardId, members: &[Member]) -> Option<String> {
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner);

@@ -176,6 +176,14 @@ impl Routes {
         self.update();
     }
 
+    /// Avoids the groups from before the recovery with this number.
+    pub fn require_recovery(&mut self, recovery: u64) {
+        if recovery > self.recovery {
+            self.recovery = recovery;
+            self.update();
+        }
+    }
+
     /// Records that the stream from `address` broke or could not be opened.
     pub fn lost(&mut self, address: &str) {
         if let Some(contact) = self.contacts.get_mut(address) {

@@ -6,7 +6,7 @@ use nbd_front::RunError;
 use nbd_map::MapFollower;
 use nbd_model::cluster_map::{MAP_SHARDS_MAX, NODES_MAX, REPLACE_AFTER_DEFAULT};
 use nbd_model::command::encode_set_map;
-use nbd_model::{ClusterMap, FormatLevel, Outcome, Term};
+use nbd_model::{ClusterMap, FormatLevel, Outcome, ShardCopies, Term};
 use nbd_rpc::v1::{self, NotBegun};
 use nbd_rpc::{CallRefusal, not_begun};
 use nbd_service::LiveCluster;
@@ -100,6 +100,15 @@ impl MapEditor {
             Some(newest) => ClusterMap::clone(&newest),
             None => self.first_map(&group).await?,
         };
+        if map.supersedes(FIRST_SHARD, term) {
+            return Err(not_leader());
+        }
+        // The first map of a recovered shard must stop the old group, so it waits for no report.
+        let copies = map.copies_of(FIRST_SHARD);
+        if copies.recovery < term.recovery() {
+            let recovered = ShardCopies { recovery: term.recovery(), is_refilling: true, ..copies };
+            map.set_copies(FIRST_SHARD, recovered);
+        }
         let version_min = ClusterMap::first_version_in(term);
         if (1..version_min).contains(&map.version) {
             // The lost entries may have given numbers to splits.

@@ -4,7 +4,7 @@
 //! again, in two cases:
 //!
 //! - An operator has recovered the shard without it. Another node then has a higher
-//!   [recovery number](Term::recovery), and does not list the replica.
+//!   [recovery number](Term::recovery), and does not list the replica. Or the map has that number.
 //! - Its [`Timeline`] conflicts with those of a majority of the voters. Until so many have
 //!   answered, the replica only ignores those with which it conflicts.
 //!
@@ -56,6 +56,9 @@ const COMPARISON_AGE_MAX: Duration = Duration::from_secs(10);
 /// Time for a node to answer. An unreachable node can delay the start of a group by this much.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Enough for other nodes to call this one twice, which they do while they miss it or shard 0.
+const NEWER_MAPS_WAIT: Duration = Duration::from_secs(6);
+
 /// Watches one shard.
 #[derive(Debug)]
 pub(crate) struct SupersessionWatch {
@@ -83,6 +86,10 @@ impl SupersessionWatch {
         if let Some(why) = self.on_disk(move |it| it.superseded().get(shard, me)).await.flatten() {
             self.group.standing().supersede(me, why);
             warn!(%shard, replica = %me, "{}", Removal::Superseded(why).advice());
+            return;
+        }
+        self.wait_for_newer_maps().await;
+        if self.check_map().await {
             return;
         }
         if self.on_disk(move |it| it.origins().is_copy(shard)).await == Some(true) {
@@ -134,6 +141,9 @@ impl SupersessionWatch {
             let Some(me) = self.replica().filter(|_| self.group.supersession().is_none()) else {
                 continue;
             };
+            if self.check_map().await {
+                continue;
+            }
             let Route { term, leader, .. } = routes.borrow_and_update().clone();
             let mut calls = match leader.as_ref().filter(|_| !standing.has_conflicts()) {
                 None => self.ask(me, |_| true),
@@ -156,6 +166,36 @@ impl SupersessionWatch {
         }
     }
 
+    /// Stops a voter from before a recovery that the map records. The recovered shard may have
+    /// moved to nodes that this replica has never heard of. Returns whether it has stopped.
+    async fn check_map(&self) -> bool {
+        let (map, group) = (self.addresses.cluster().map(), self.group.reader().formation());
+        // A replica that has just joined does not know its group's term yet.
+        let Some(group) = group.filter(|it| it.membership.is_voter(it.replica)) else {
+            return false;
+        };
+        let term = self.group.status().term;
+        let is_old =
+            term != Term::ZERO && map.is_some_and(|it| it.supersedes(self.group.shard(), term));
+        if is_old {
+            self.supersede(group.replica, "the cluster map", Supersession::Recovered).await;
+        }
+        is_old
+    }
+
+    /// Delays the start of a replica that was just recovered. It may be older than a split, and
+    /// would serve the volumes of another shard until a newer map arrives.
+    async fn wait_for_newer_maps(&self) {
+        let Some(map) = self.addresses.cluster().map() else { return };
+        let term = self.group.status().term;
+        // No election has the term of a recovery. With manual placement, a map can be old too.
+        if term.recovery() > 0 && term.since_recovery() == 0 {
+            let (shard, version) = (self.group.shard(), map.version);
+            info!(%shard, version, "the recovered shard waits for newer cluster maps");
+            tokio::time::sleep(NEWER_MAPS_WAIT).await;
+        }
+    }
+
     /// Acts on the answer of `node`. Returns the last term in which the two replicas are known to
     /// have the same leader. A node of an earlier release agrees with all terms.
     async fn judge(&self, me: ReplicaId, node: &NodeName, answer: Answer) -> Option<Term> {
@@ -163,7 +203,7 @@ impl SupersessionWatch {
             Answer::Peer(status) => status,
             Answer::Other => return None,
             Answer::Recovered => {
-                self.supersede(me, node, Supersession::Recovered).await;
+                self.supersede(me, node.as_str(), Supersession::Recovered).await;
                 return None;
             }
         };
@@ -197,7 +237,7 @@ impl SupersessionWatch {
         // The other history may have replaced voters, so each peer says whether it votes. Two sole
         // voters must not stop each other.
         if standing.conflicting_voters() >= group.membership.majority().max(2) {
-            self.supersede(me, node, Supersession::Diverged).await;
+            self.supersede(me, node.as_str(), Supersession::Diverged).await;
         }
         None
     }
@@ -242,7 +282,7 @@ impl SupersessionWatch {
         calls
     }
 
-    async fn supersede(&self, me: ReplicaId, by: &NodeName, why: Supersession) {
+    async fn supersede(&self, me: ReplicaId, by: &str, why: Supersession) {
         let shard = self.group.shard();
         self.group.standing().supersede(me, why);
         self.on_disk(move |it| it.superseded().record(shard, me, why)).await;

@@ -28,6 +28,9 @@ use crate::metrics::float;
 /// replica soon after the last one.
 const PAUSE: Duration = Duration::from_millis(500);
 
+/// Pause between the calls to nodes that do not report.
+const CALL_PAUSE: Duration = Duration::from_secs(1);
+
 /// A pause is at least this many times as long as the last plan took.
 const PAUSE_FACTOR: u32 = 20;
 
@@ -48,6 +51,28 @@ pub(crate) fn describe_metrics() {
 impl PlannerService {
     /// Runs until it is dropped.
     pub(crate) async fn drive(self) {
+        tokio::join!(self.keep_planning(), self.call_missing_nodes());
+    }
+
+    /// Nodes that do not report may follow another leader of shard 0. One of the two groups is then
+    /// from before a recovery, and stops when it gets the other's map.
+    async fn call_missing_nodes(&self) {
+        loop {
+            tokio::time::sleep(CALL_PAUSE).await;
+            let Some(map) = self.live.map().filter(|map| map.placement.follows_map()) else {
+                continue;
+            };
+            let Ok(planner) = self.lock().await else { continue };
+            let is_missing = |node: &&NodeName| {
+                planner.node(node).is_none() || planner.silent_for(self.now(), node).is_some()
+            };
+            let missing: Vec<_> = map.nodes.keys().filter(is_missing).cloned().collect();
+            drop(planner);
+            self.editor.follower.call_on(&missing).await;
+        }
+    }
+
+    async fn keep_planning(&self) {
         let (mut logged, mut splits) = (BTreeSet::new(), TaskSet::new());
         loop {
             let (obstacles, pause) = self.round(&mut splits).await.unwrap_or_else(|status| {

@@ -1,6 +1,6 @@
 //! The gRPC service [`Planner`].
 
-use nbd_model::{ClusterMap, NodeName, ShardId};
+use nbd_model::{ClusterMap, NodeName, ShardId, Term};
 use nbd_rpc::identity::{directory_to_bytes, node_name};
 use nbd_rpc::v1::planner_client::PlannerClient;
 use nbd_rpc::v1::planner_server::Planner;
@@ -27,9 +27,13 @@ impl Planner for PlannerService {
         if node.is_none_or(|node| directory_to_bytes(node.directory) != message.directory) {
             return Err(unknown_node(&report.node));
         }
-        report.led.retain(|led| map.shards.contains_key(&led.shard));
+        report.led.retain(|led| {
+            map.shards.contains_key(&led.shard) && !map.supersedes(led.shard, led.term)
+        });
         self.lock().await?.report(self.now(), report);
-        let splits = message.led.iter().flat_map(|led| &led.splits).copied();
+        let current =
+            message.led.iter().filter(|it| !map.supersedes(ShardId(it.shard), Term(it.term)));
+        let splits = current.flat_map(|led| &led.splits).copied();
         self.list_splits(&splits.filter_map(nbd_rpc::origin_from_wire).collect::<Vec<_>>()).await?;
         Ok(Response::new(v1::ReportReply {}))
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nbd_log::log::HardState;
-use nbd_model::{Membership, ShardId, Term, WriteRight};
+use nbd_model::{ClusterMap, Membership, ShardId, Term, WriteRight};
 
 use super::error::data_error;
 use super::{CheckpointError, Checkpointer};
@@ -19,7 +19,11 @@ use crate::superseded::SupersededMarkers;
 
 impl Checkpointer {
     /// Decides the recovery of `shards` in one transaction. Each must have applied its whole log.
-    pub(crate) fn begin_recovery(&mut self, shards: &[ShardId]) -> Result<(), CheckpointError> {
+    pub(crate) fn begin_recovery(
+        &mut self,
+        shards: &[ShardId],
+        map: Option<&ClusterMap>,
+    ) -> Result<(), CheckpointError> {
         let mut records = self.records.clone();
         for target in self.shards.iter().filter(|target| shards.contains(&target.id)) {
             let state = target.state.read();
@@ -28,7 +32,10 @@ impl Checkpointer {
             };
             // If two survivors are recovered by mistake, one must supersede the other.
             let rank = state.metadata.members.membership.voters().range(..replica).count();
-            let term = record.hard_state.term.after_recovery(1 + rank as u64);
+            // The replica may have missed a recovery, whose group is lost too.
+            let known = map.map_or(0, |map| map.copies_of(target.id).recovery);
+            let term = record.hard_state.term.max(Term::ZERO.after_recovery(known));
+            let term = term.after_recovery(1 + rank as u64);
             let commit = state.metadata.applied;
             record.hard_state = HardState { term, vote: replica.get(), commit };
         }

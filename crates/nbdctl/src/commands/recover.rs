@@ -15,12 +15,15 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use nbd_log::io::{Disk, FileDisk};
+use nbd_map::JoinFlags;
+use nbd_model::ClusterMap;
 use nbd_service::ClusterConfig;
 use nbd_store::forced::{self, ConfirmedShard, RecoverError};
 use nbd_store::offline::{OfflineError, OfflineShard, OfflineStore, ReplayLimit};
 use nbd_store::{CheckpointError, Damage, OpenError};
 
 use self::report::{Report, ShardReport, State};
+use self::verdict::Verdict;
 use crate::api::{ApiFlags, Settings};
 use crate::data_dir;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
@@ -54,6 +57,10 @@ pub(crate) struct Args {
     #[arg(long, env = "NBD_CLUSTER_FILE", value_name = "FILE")]
     cluster: Option<PathBuf>,
 
+    /// The gRPC addresses of running nodes that the directory may not know.
+    #[arg(long, env = "NBD_JOIN", value_name = "ADDR[,ADDR]")]
+    join: Option<String>,
+
     /// Recover only this shard. Can be repeated. Default: all shards of the node.
     #[arg(long = "shard", value_name = "N", value_delimiter = ',')]
     shards: Vec<u32>,
@@ -76,23 +83,23 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let cluster =
         cluster.map_err(|error| Failure::usage(format!("{:#}", anyhow::anyhow!(error))))?;
     let tls = Settings::load(api_flags)?.tls;
-    let (mut report, confirmed) = inspect(args, cluster.as_ref(), tls.as_deref())?;
+    let (mut report, confirmed, map) = inspect(args, cluster.as_ref(), tls.as_deref())?;
     if !out.is_json() {
         out.print(&report.text(&out))?;
     }
-    let done = carry_out(args, &mut report, &confirmed, &mut out);
+    let done = carry_out(args, &mut report, &confirmed, map.as_ref(), &mut out);
     if out.is_json() {
         out.print(&(serde_json::to_string(&report).context("encode the report")? + "\n"))?;
     }
     done
 }
 
-/// Reads the directory without changing it, and asks the other nodes.
+/// Reads the directory without changing it, and asks the other nodes. Also returns the newest map.
 fn inspect(
     args: &Args,
     cluster: Option<&ClusterConfig>,
     tls: Option<&Path>,
-) -> Result<(Report, Vec<ConfirmedShard>), Failure> {
+) -> Result<(Report, Vec<ConfirmedShard>, Option<ClusterMap>), Failure> {
     let dir = &args.data_dir;
     let level_max = nbd_service::format_level_max();
     let store = OfflineStore::open(dir, ReplayLimit::End, level_max, nbd_consensus::decode_change)
@@ -108,24 +115,45 @@ fn inspect(
         return Err(Failure::usage(message).hint("check --cluster"));
     }
     let selected = select(&store, &args.shards)?;
-    let (map, security) =
-        (data_dir::followed_map(dir), crate::commands::replica::security(tls, name)?);
+    let security = crate::commands::replica::security(tls, name)?;
+    let join = JoinFlags { join: args.join.clone(), ..JoinFlags::default() };
+    let seeds = join
+        .parse()
+        .map_err(|error| Failure::usage(error.to_string()))?
+        .unwrap_or_default()
+        .addresses;
+    let map =
+        peers::newest_map(&store, cluster, data_dir::stored_map(dir), &seeds, security.clone())?;
     let peers = peers::ask(&store, &selected, cluster, map.as_ref(), security)?;
     let (mut report, mut confirmed) = (Report::new(&store.identity, dir), Vec::new());
     for (shard, peers) in selected.into_iter().zip(peers) {
-        let fitness = shard.fitness().map_err(|error| {
+        let fitness = shard.fitness_under(map.as_ref()).map_err(|error| {
             let message = format!("cannot read shard {}: {error}", shard.shard);
             Failure::new(FAILED, message).hint(DAMAGED_METADATA)
         })?;
-        let verdict = verdict::judge(shard, fitness, &peers);
-        let shown = ShardReport::new(shard, verdict, peers);
+        let moved =
+            map.as_ref().and_then(|map| verdict::moved(map, shard.shard, &store.identity.node));
+        let verdict = match (verdict::judge(shard, fitness, &peers), &moved) {
+            (Verdict::Recover, Some(moved)) if args.shards.is_empty() => Verdict::Refuse(format!(
+                "{moved}; start these nodes, or name the shard with --shard if all are lost"
+            )),
+            (verdict, _) => verdict,
+        };
+        let is_blind = map.is_some() && peers.iter().all(|peer| peer.answer.is_err());
+        let mut shown = ShardReport::new(shard, verdict, peers);
+        shown.warnings.extend(moved);
+        if is_blind && seeds.is_empty() {
+            let text = "no other replica answers; if nodes have joined since this one stopped, \
+                        name one with --join";
+            shown.warnings.push(text.to_owned());
+        }
         if matches!(shown.state, State::Recoverable | State::Unfinished) {
             let last = (shard.last_term, shard.last);
             confirmed.push(ConfirmedShard { shard: shard.shard, last });
         }
         report.shards.push(shown);
     }
-    Ok((report, confirmed))
+    Ok((report, confirmed, map))
 }
 
 fn select<'a>(store: &'a OfflineStore, numbers: &[u32]) -> Result<Vec<&'a OfflineShard>, Failure> {
@@ -144,6 +172,7 @@ fn carry_out(
     args: &Args,
     report: &mut Report,
     confirmed: &[ConfirmedShard],
+    map: Option<&ClusterMap>,
     out: &mut Output,
 ) -> Result<(), Failure> {
     let numbers: Vec<u32> = confirmed.iter().map(|it| it.shard.0).collect();
@@ -162,9 +191,9 @@ fn carry_out(
     }
     let question = format!("Make {node} the only voter of {shards}, and give up these writes?");
     terminal::confirm(&question, args.yes)?;
-    change(&args.data_dir, confirmed)?;
+    change(&args.data_dir, confirmed, map)?;
     report.mark_recovered();
-    let refill = match data_dir::followed_map(&args.data_dir) {
+    let refill = match map {
         Some(_) => "Join new nodes. The planner, or `nbdctl shard add`, gives them replicas",
         None => "Start the other nodes with empty directories",
     };
@@ -194,11 +223,16 @@ fn check_refusals(report: &Report, possible: &[u32]) -> Result<(), Failure> {
     Err(failure)
 }
 
-fn change(dir: &Path, shards: &[ConfirmedShard]) -> Result<(), Failure> {
+fn change(dir: &Path, shards: &[ConfirmedShard], map: Option<&ClusterMap>) -> Result<(), Failure> {
     let failed = || format!("cannot recover {}", dir.display());
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(dir).with_context(failed)?);
     let level_max = nbd_service::format_level_max();
-    forced::recover(&disk, shards, level_max, nbd_consensus::decode_change).map_err(|error| {
+    let result = forced::recover_under(map, &disk, shards, level_max, nbd_consensus::decode_change);
+    // Root runs this command, and the node must be able to read and replace its map.
+    for file in ["map", "map.new"].map(|name| dir.join(name)).iter().filter(|it| it.exists()) {
+        nbd_sys::attributes::inherit(file, &dir.join("identity")).with_context(failed)?;
+    }
+    result.map_err(|error| {
         let (code, hint) = match &error {
             RecoverError::Changed(_)
             | RecoverError::Unfit(..)

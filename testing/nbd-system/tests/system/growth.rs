@@ -6,5 +6,6 @@ mod healing;
 mod hosting;
 mod join;
 mod moves;
+mod recovery;
 mod splits;
 mod steps;

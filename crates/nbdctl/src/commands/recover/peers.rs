@@ -1,14 +1,14 @@
 //! Asks the other nodes of a shard about their replicas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
 use nbd_model::{ClusterMap, NodeName};
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::{Channels, KnownCluster, Security, v1};
-use nbd_service::ClusterConfig;
 use nbd_service::tasks::TaskSet;
+use nbd_service::{ClusterConfig, HostPort};
 use nbd_store::offline::{OfflineShard, OfflineStore};
 use tonic::Status;
 use tonic::transport::Channel;
@@ -25,6 +25,52 @@ pub(super) struct Peer {
     pub(super) answer: Result<v1::StatusReply, String>,
     /// The node runs, but does not answer without another certificate.
     pub(super) is_denied: bool,
+}
+
+/// The newest map that any reachable node has, unless placement is manual. The shards may have
+/// moved to nodes that the `stored` map lacks.
+pub(super) fn newest_map(
+    store: &OfflineStore,
+    cluster: Option<&ClusterConfig>,
+    stored: Option<ClusterMap>,
+    seeds: &[HostPort],
+    security: Security,
+) -> io::Result<Option<ClusterMap>> {
+    let of_shards = || store.shards.iter().find_map(|shard| shard.reader.cluster_id());
+    let id = store.assigned_id.or_else(|| stored.as_ref()?.cluster).or_else(of_shards);
+    let known = KnownCluster::new(store.identity.cluster.clone(), id, security);
+    let mut next: Vec<_> = seeds.iter().map(ToString::to_string).collect();
+    next.extend(cluster.into_iter().flat_map(ClusterConfig::grpc_addresses).flatten());
+    // The members of a restored copy have the addresses of the original.
+    for shard in store.shards.iter().filter(|_| store.assigned_id.is_none()) {
+        next.extend(addresses(shard, cluster).into_values());
+    }
+    let (mut newest, mut asked) = (stored, BTreeSet::new());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let (channels, mut calls) = (Channels::new(known.security()), TaskSet::new());
+        loop {
+            let version = newest.as_ref().map_or(0, |map| map.version);
+            next.extend(
+                newest.iter().flat_map(|map| mapped_addresses(store, map, cluster).into_values()),
+            );
+            for grpc in next.drain(..).filter(|grpc| asked.insert(grpc.clone())) {
+                let request = v1::GetMapRequest {
+                    cluster: known.node_label(),
+                    version,
+                    ..Default::default()
+                };
+                calls.spawn(nbd_map::get_map(&channels, &grpc, request, CALL_TIMEOUT));
+            }
+            let Some(reply) = calls.join_next().await else { return };
+            let map = reply.ok().and_then(|reply| ClusterMap::decode(&reply.ok()?.map));
+            if let Some(map) = map.filter(|map| map.cluster == id && map.version > version) {
+                newest = Some(map);
+            }
+        }
+    });
+    runtime.shutdown_background();
+    Ok(newest.filter(|map| map.placement.follows_map()))
 }
 
 /// Returns the peers of each shard, sorted by name. These are its members and its configured nodes.

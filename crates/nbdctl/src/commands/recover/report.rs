@@ -45,7 +45,7 @@ pub(super) struct ShardReport {
     sessions: usize,
     volumes: Vec<Volume>,
     may_be_lost: Option<String>,
-    warnings: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]

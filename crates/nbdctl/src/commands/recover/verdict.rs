@@ -1,6 +1,6 @@
 //! Decides whether a shard may be recovered from this node. Pure: no clock, no I/O.
 
-use nbd_model::{LogIndex, Membership, ReplicaId, Term};
+use nbd_model::{ClusterMap, LogIndex, Membership, NodeName, ReplicaId, ShardId, Term};
 use nbd_rpc::v1::status_reply::Role;
 use nbd_store::forced::Fitness;
 use nbd_store::offline::OfflineShard;
@@ -51,6 +51,13 @@ pub(super) fn judge(shard: &OfflineShard, fitness: Fitness, peers: &[Peer]) -> V
     Verdict::Refuse(format!(
         "{unfit}; use another node, or save what is here with `nbdctl export --data-dir`"
     ))
+}
+
+/// Says so if the shard has left the node `me`.
+pub(super) fn moved(map: &ClusterMap, shard: ShardId, me: &NodeName) -> Option<String> {
+    let nodes = map.shards.get(&shard).filter(|nodes| !nodes.contains(me))?;
+    let nodes: Vec<_> = nodes.iter().map(NodeName::as_str).collect();
+    Some(format!("the shard has moved to {}, so this node has old data", nodes.join(", ")))
 }
 
 /// What the running nodes show against a recovery.

@@ -57,3 +57,32 @@ pub(super) fn wait_for_stored_map(node: &NodeProcess, holds: impl Fn(&ClusterMap
         other => Err(format!("{other:?}")),
     });
 }
+
+/// Moves a replica of `shard` by hand.
+pub(super) fn replace(operator: &Operator, shard: u32, old: &str, new: &str) {
+    let old = replica_on(operator, shard, old);
+    when_ready(operator, &format!("shard replace {shard} {old} {new} --wait"));
+}
+
+pub(super) fn remove(operator: &Operator, shard: u32, node: &str) {
+    let replica = replica_on(operator, shard, node);
+    when_ready(operator, &format!("shard remove {shard} {replica} --yes"));
+}
+
+fn replica_on(operator: &Operator, shard: u32, node: &str) -> u64 {
+    wait_for("a member", || {
+        let shown = operator.0.get(&format!("/api/v1/shards/{shard}")).json();
+        let mut members = shown["members"].as_array().into_iter().flatten();
+        let replica = members.find(|it| it["node"] == node).and_then(|it| it["replica"].as_u64());
+        replica.ok_or_else(|| shown.to_string())
+    })
+}
+
+/// Repeats a command while it is refused, because the cluster has not finished the last change.
+pub(super) fn when_ready(operator: &Operator, words: &str) {
+    wait_for(words, || match operator.try_run(words) {
+        (Some(0), _) => Ok(()),
+        (Some(2..=4), text) => Err(text),
+        failure => panic!("{words}: {failure:?}"),
+    });
+}

@@ -1,0 +1,127 @@
+//! Recoveries and old disks in a cluster whose shards have moved or split.
+
+mod long {
+    use nbd_model::ShardId;
+    use nbd_testkit::{Cluster, NodeProcess, wait_for, wait_until};
+
+    use crate::control::api::get;
+    use crate::growth::join::{builder, grpc};
+    use crate::growth::steps::{
+        assert_filled, automatic, fill, recover, remove, replace, wait_for_stored_map,
+        wait_for_voters, when_ready,
+    };
+    use crate::views::{Operator, assert_shows};
+
+    fn wait_for_log(node: &NodeProcess, text: &str) {
+        wait_for(text, || node.stderr().contains(text).then_some(()).ok_or_else(|| node.tail()));
+    }
+
+    /// The nodes a, b and c have the volumes v and w. The planner is paused.
+    fn start() -> (Cluster, Operator) {
+        let mut cluster = builder(&[&["a", "b", "c"]]).start();
+        let operator = automatic(&mut cluster, "paused");
+        ["v", "w"].into_iter().for_each(|volume| fill(cluster.at(0), volume, 1, 1));
+        cluster.wait_until_equal();
+        for node in cluster.nodes() {
+            wait_for_stored_map(node, |map| map.placement.follows_map());
+        }
+        (cluster, operator)
+    }
+
+    /// Node c is down, and has missed a split. Shard 0 is on a and b, and shard 1 on d alone.
+    /// Returns the volume of shard 1, which has new data.
+    fn split_without_c(cluster: &mut Cluster, operator: &Operator) -> &'static str {
+        cluster.at_mut(2).terminate();
+        remove(operator, 0, "c");
+        when_ready(operator, "shard split 0");
+        let d = cluster.add_node("d", &[]);
+        replace(operator, 1, "a", "d");
+        remove(operator, 1, "b");
+        wait_for_voters(operator, 1, &["d"]);
+        wait_for_stored_map(cluster.at(d), |map| map.shards[&ShardId(1)].len() == 1);
+        let moved = if get(&operator.0, "volumes/v")["shard"] == 1 { "v" } else { "w" };
+        fill(cluster.at(d), moved, 1, 2);
+        moved
+    }
+
+    #[test]
+    fn a_lost_majority_stops_although_the_recovered_shard_has_moved() {
+        // The old nodes get the new map from the survivor, or from a node that they do not know.
+        for informant in [0, 3] {
+            let (mut cluster, operator) = start();
+            cluster.nodes().iter_mut().for_each(|node| node.kill_9());
+            recover(cluster.at(0), "--yes", 0);
+            cluster.at_mut(0).start();
+            let d = cluster.add_node("d", &[]);
+            replace(&operator, 0, "a", "d");
+            fill(cluster.at(d), "v", 1, 2);
+            crate::growth::hosting::wait_deleted(cluster.at(0), "removed");
+            [0, d].into_iter().for_each(|index| cluster.at_mut(index).kill_9());
+
+            (1..3).for_each(|index| cluster.at_mut(index).spawn());
+            assert_filled(cluster.at(1), "v", 1);
+            cluster.at_mut(informant).spawn();
+            (1..3).for_each(|it| wait_for_log(cluster.at(it), "recovered without this replica"));
+            cluster.at_mut(3 - informant).spawn();
+            assert_filled(&cluster.balancer(), "v", 2);
+        }
+    }
+
+    #[test]
+    fn recover_spares_a_shard_that_has_moved_to_unknown_nodes() {
+        let (mut cluster, operator) = start();
+        cluster.at_mut(2).terminate();
+        let d = cluster.add_node("d", &[]);
+        replace(&operator, 0, "c", "d");
+        for (index, node) in ["a", "b"].into_iter().enumerate() {
+            remove(&operator, 0, node);
+            crate::growth::hosting::wait_deleted(cluster.at(index), "removed");
+        }
+        assert_shows(&recover(cluster.at(2), "--shard 0 --yes", 3), &["still has a leader"]);
+        (0..2).for_each(|index| _ = cluster.at_mut(index).terminate());
+        let flags = format!("--yes --join {}", grpc(cluster.at(d)));
+        assert_shows(&recover(cluster.at(2), &flags, 3), &["still has a leader"]);
+
+        cluster.at_mut(0).start();
+        cluster.at_mut(d).kill_9();
+        assert_shows(&recover(cluster.at(2), "--yes", 3), &["has moved to", "--shard"]);
+        recover(cluster.at(2), "--shard 0 --yes", 0);
+        cluster.at_mut(2).start();
+        assert_filled(cluster.at(2), "v", 1);
+    }
+
+    #[test]
+    fn a_second_recovery_supersedes_the_first_whichever_survivor_it_has() {
+        let (mut cluster, _) = start();
+        let d = cluster.add_node("d", &[]);
+        (0..3).for_each(|index| cluster.at_mut(index).kill_9());
+        recover(cluster.at(2), "--yes", 0);
+        cluster.at_mut(2).start();
+        wait_for_stored_map(cluster.at(d), |map| map.shards[&ShardId(0)].len() == 1);
+        cluster.at_mut(2).kill_9();
+        recover(cluster.at(0), &format!("--shard 0 --yes --join {}", grpc(cluster.at(d))), 0);
+        cluster.at_mut(0).start();
+        fill(cluster.at(0), "v", 1, 2);
+        cluster.at_mut(2).spawn();
+        wait_for_log(cluster.at(2), "recovered without this replica");
+        assert_filled(cluster.at(0), "v", 2);
+    }
+
+    #[test]
+    fn a_survivor_from_before_a_split_never_serves_the_moved_volumes() {
+        let (mut cluster, operator) = start();
+        let moved = split_without_c(&mut cluster, &operator);
+        (0..2).for_each(|index| cluster.at_mut(index).kill_9());
+        recover(cluster.at(2), "--yes", 0);
+        cluster.at_mut(2).spawn();
+        wait_until("the repeated split", || {
+            let read = cluster.at(2).connect(moved).and_then(|mut it| it.read(0, 1 << 20));
+            assert!(
+                read.ok().is_none_or(|it| it == nbd_testkit::noise(2, 1 << 20)),
+                "a stale read"
+            );
+            cluster.at(2).stderr().contains("has lost a split")
+        });
+        assert_filled(&cluster.balancer(), moved, 2);
+    }
+}
