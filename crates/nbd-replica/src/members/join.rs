@@ -1,6 +1,7 @@
 //! Joins an existing group: a new replica gets an id, catches up and becomes a voter. This module
 //! also detects that the local replica was removed.
 
+mod deletion;
 mod given_up;
 
 use std::collections::BTreeMap;
@@ -25,7 +26,6 @@ use crate::members::admin_service::{BARRED_MARK, placeholder_of};
 use crate::members::cluster_id;
 use crate::members::formation::{AdminPeers, NodeIdentity, ShardFormer, record_from_wire};
 use crate::members::invitation::Invitation;
-use crate::members::majority_check::check_deletion;
 use crate::repair::resync::ResyncProgress;
 use crate::repair::scrub::Comparer;
 
@@ -397,7 +397,7 @@ impl MemberWatch {
                                     info!(%shard, ?reasons, "cannot rejoin the group yet");
                                 }
                             }
-                            Listing::Absent if self.may_delete(id, &reply) => {
+                            Listing::Absent if self.may_delete(id, &reply).await => {
                                 return self.group.ended().cancel();
                             }
                             Listing::Absent => self.note_removal(id, &reply),
@@ -437,7 +437,7 @@ impl MemberWatch {
         }
         let Ok(reply) = self.members().await else { return false };
         listed(&reply, id, self.identity.directory) == Listing::Absent
-            && self.may_delete(id, &reply)
+            && self.may_delete(id, &reply).await
     }
 
     /// Whether the removed learner `id` must still replace the voter of this node's earlier disk. A
@@ -450,30 +450,6 @@ impl MemberWatch {
             && own.map(|replica| replica.id).max().is_some_and(|newest| newest < id.get())
             // A replica that a recovery has left out keeps its data.
             && (term == Term::ZERO || term.recovery() == Term(reply.term).recovery())
-    }
-
-    /// Whether the removed replica `id` should end, according to the leader's list of `members`.
-    fn may_delete(&self, id: ReplicaId, members: &v1::MembersReply) -> bool {
-        let (group, shard) = (&self.group, self.group.shard());
-        if !self.addresses.cluster().follows_map() {
-            return false;
-        }
-        let verdict = if group.supersession().is_some() || group.standing().has_conflicts() {
-            Err("it has another history than the group")
-        } else {
-            check_deletion(
-                members,
-                &self.identity.node,
-                group.status().term,
-                group.reader().applied(),
-            )
-        };
-        if let Err(reason) = verdict
-            && !self.removed.contains(shard)
-        {
-            warn!(%shard, replica = %id, reason, "removed replica keeps its data");
-        }
-        verdict.is_ok()
     }
 
     /// Records that the group has removed the replica `id`, and logs this once.

@@ -188,6 +188,17 @@ pub(crate) fn check_deletion(
     if reply.members.iter().any(|it| it.replica.as_ref().is_none_or(|it| it.node == me.as_str())) {
         return Err("the group has a replica on this node");
     }
+    check_holders(reply, me, term, applied)
+}
+
+/// Checks that other nodes hold all that a replica has stored up to `term` and `applied`. The shard
+/// of `reply` may also stem from a later split, which continues terms and indexes.
+pub(crate) fn check_holders(
+    reply: &v1::MembersReply,
+    me: &NodeName,
+    term: Term,
+    applied: LogIndex,
+) -> Result<(), &'static str> {
     // A recovery and a discarded log both make the term jump. A replica without a term is empty.
     if term != Term::ZERO && term.0 / TERMS_SKIPPED != reply.term / TERMS_SKIPPED {
         return Err(

@@ -13,9 +13,28 @@ pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
         for v1::NodeShard { shard, status, .. } in &reply.shards {
             let is_down = overview.shards.get(&ShardId(*shard)).is_some_and(Result::is_err);
             warnings.extend(status.as_ref().and_then(|it| of_replica(node, *shard, it, is_down)));
+            if status.as_ref().is_some_and(|it| it.role() == v1::status_reply::Role::Removed) {
+                warnings.extend(old_copy(overview, node, ShardId(*shard)));
+            }
         }
     }
     warnings
+}
+
+/// Names a removed replica of `kept` if that shard is down, or one that was split from it.
+fn old_copy(overview: &Overview, node: &str, kept: ShardId) -> Option<HealthWarning> {
+    let origins = &overview.followed_map()?.origins;
+    let stems_from_kept = |shard: &u32| {
+        let parent = |shard: &ShardId| Some(origins.get(shard)?.parent);
+        std::iter::successors(Some(ShardId(*shard)), parent)
+            .take(origins.len() + 1)
+            .any(|it| it == kept)
+    };
+    let down = overview.missing().into_iter().find(stems_from_kept)?;
+    let message = format!("{node} keeps an old replica that may have volumes of shard {down}");
+    let advice = "if that shard is lost, stop the node, and save them with `nbdctl export \
+                  --data-dir`";
+    Some(warning("old_copy", Some(node), message, advice.to_owned()))
 }
 
 fn of_replica(

@@ -108,6 +108,18 @@ mod long {
     }
 
     #[test]
+    fn a_returning_node_keeps_the_volumes_of_a_shard_that_is_down() {
+        let (mut cluster, operator) = start();
+        split_without_c(&mut cluster, &operator);
+        cluster.at_mut(3).kill_9();
+        cluster.at_mut(2).spawn();
+        wait_for_log(cluster.at(2), "it has volumes of shard 1");
+        operator.wait_for_warnings("old_copy", &["old_copy"]);
+        cluster.at_mut(3).start();
+        crate::growth::hosting::wait_deleted(cluster.at(2), "removed");
+    }
+
+    #[test]
     fn a_survivor_from_before_a_split_never_serves_the_moved_volumes() {
         let (mut cluster, operator) = start();
         let moved = split_without_c(&mut cluster, &operator);
