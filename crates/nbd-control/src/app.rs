@@ -97,6 +97,11 @@ impl ControlApi {
         let (readiness, []) = Readiness::new([]);
         let security =
             Security::new(config.tls.clone(), config.live.current().name(), OwnRole::Control);
+        if let Some(saved) = config.saved_map {
+            saved.restore(&config.live);
+            shutdown
+                .spawn(shutdown.token().run_until_cancelled_owned(saved.keep(config.live.clone())));
+        }
         let cluster = Cluster::new(config.live, security, config.deadline);
         shutdown
             .spawn(shutdown.token().run_until_cancelled_owned(cluster.clone().follow_reloads()));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use nbd_ca::Authority;
-use nbd_map::JoinFlags;
+use nbd_map::{JoinFlags, SavedMap};
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE};
 use nbd_service::tls::{self, LoadError, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
@@ -40,6 +40,11 @@ pub struct Args {
 
     #[command(flatten)]
     pub join: JoinFlags,
+
+    /// A directory for the last cluster map. With it, the process finds its cluster after all nodes
+    /// of its file or of --join have left.
+    #[arg(long, env = "NBD_CONTROL_STATE_DIR", value_name = "DIR")]
+    pub state_dir: Option<PathBuf>,
 
     /// Listen address of the API. Default: 127.0.0.1:8080, or 0.0.0.0:8080 with --token-file.
     #[arg(long, env = "NBD_CONTROL_HTTP", value_name = "ADDR")]
@@ -143,6 +148,7 @@ pub struct Config {
     /// The configuration at the start. Use it only for settings that a reload cannot change.
     pub(crate) cluster: ClusterConfig,
     pub(crate) live: LiveCluster,
+    pub(crate) saved_map: Option<SavedMap>,
     pub(crate) http: HostPort,
     pub(crate) token_file: Option<PathBuf>,
     pub(crate) allowed_hosts: Vec<HostName>,
@@ -217,6 +223,7 @@ impl Config {
         let tls = args.tls.open()?;
         let ca = args.ca.map(|dir| open_ca(&dir, tls.as_ref())).transpose()?;
         Ok(Self {
+            saved_map: args.state_dir.as_deref().map(SavedMap::in_directory),
             live: LiveCluster::fixed(cluster.clone()),
             cluster,
             http,

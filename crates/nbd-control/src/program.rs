@@ -30,9 +30,11 @@ pub fn run(args: Args) -> Result<(), Failure> {
     if let Some(join) = args.join.parse().map_err(Failure::usage)? {
         let tls = args.tls.open().map_err(Failure::usage)?;
         return program::run(log_format, |metrics| async move {
-            let found = join.find(tls, OwnRole::Control).await?;
+            let found =
+                join.find_or_saved(args.state_dir.as_deref(), tls, OwnRole::Control).await?;
             let config = Config::new(found.config, args).map_err(Failure::usage)?;
             config.live.offer(found.map.into());
+            config.live.set_seeds(join.addresses);
             if check_config { check(&config) } else { serve(config, None, metrics).await }
         });
     }

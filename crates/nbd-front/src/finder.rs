@@ -205,6 +205,12 @@ impl Finder {
         };
         Some(self.shards.lock().entry(shard).or_insert_with(start).clone())
     }
+
+    /// Whether any node of any shard answers.
+    #[must_use]
+    pub fn reaches_a_node(&self) -> bool {
+        self.shards.lock().values().any(|shard| shard.status.borrow().streams > 0)
+    }
 }
 
 impl ShardFinder {

@@ -7,7 +7,7 @@
 //!  adoption      the predecessor has no more clients to hand over, or shutdown begins
 //!  connections   the client leaves or is handed off; or shutdown begins and in-flight requests are
 //!                answered
-//!  readiness     each shard's leader was reached, or 10 s have passed, or shutdown begins
+//!  readiness     each shard's leader was reached, or any node after 10 s, or shutdown begins
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
 //!  reloads       shutdown begins (a task for the cluster file, and one for the TLS directory)
 //!  map           shutdown begins
@@ -28,7 +28,7 @@ use std::time::Duration;
 use nbd_front::{
     ClusterAccess, ConnectionLimit, Finder, Front, NodeChannels, ShardCountCheck, Takeover,
 };
-use nbd_map::MapFollower;
+use nbd_map::{MapFollower, SavedMap};
 use nbd_model::Owner;
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::{OwnRole, Security};
@@ -45,7 +45,7 @@ use crate::config::{Config, Mode};
 use crate::metrics::ShardMetrics;
 use crate::report::Reporter;
 use crate::serving::{Serving, Sockets};
-use crate::sockets::{self, AcquiredSockets};
+use crate::sockets::{self, AcquiredSockets, SocketSource};
 use crate::takeover::{ClusterIdentity, ServingState, TakeoverError, adopt};
 
 /// A running load balancer.
@@ -106,6 +106,7 @@ impl LoadBalancer {
         let shutdown = Shutdown::new();
         let undo = shutdown.token().drop_guard();
         nbd_service::tls::follow(config.tls.as_ref(), &shutdown);
+        restore_map(&config, &found);
         let finder_stop = CancellationToken::new();
         let security = Security::new(config.tls.clone(), config.cluster.name(), OwnRole::Balancer);
         let finder = Finder::start(&config.live, security, ShardMetrics::observer, &finder_stop);
@@ -118,7 +119,11 @@ impl LoadBalancer {
         shutdown.spawn(shutdown.token().run_until_cancelled_owned(maps));
         let readiness = readiness(&finder, &shard_count, &shutdown);
         let AcquiredSockets { nbd, http, takeover, predecessor } =
-            found.acquire(&config, &identity, &known, leaders_reached(&finder)).await?;
+            found.acquire(&config, &identity, &finder).await?;
+        for file in config.saved_map.iter().cloned().chain(passed_map(&config)) {
+            shutdown
+                .spawn(shutdown.token().run_until_cancelled_owned(file.keep(config.live.clone())));
+        }
 
         let draining = shutdown.token().child_token();
         let reporter = Reporter::new(&config, nbd.address, &finder);
@@ -281,13 +286,19 @@ fn front(config: &Config, finder: &Finder, shutdown: &Shutdown) -> Front {
     }
 }
 
-/// Waits until the leader of every shard has been reached.
-async fn leaders_reached(finder: &Finder) {
-    for mut status in finder.statuses() {
-        if status.wait_for(|status| status.is_confirmed).await.is_err() {
-            return;
-        }
+/// The file through which a successor gets the map.
+fn passed_map(config: &Config) -> Option<SavedMap> {
+    config.takeover.as_ref().map(|socket| SavedMap::new(socket.with_added_extension("map")))
+}
+
+fn restore_map(config: &Config, sockets: &SocketSource) {
+    // The file may be left over from a process that served another cluster.
+    if let (SocketSource::Inherited(running), Some(passed)) = (sockets, passed_map(config))
+        && running.cluster_id().is_some_and(|id| passed.load(None, Some(id)).is_some())
+    {
+        passed.restore(&config.live);
     }
+    config.saved_map.iter().for_each(|saved| saved.restore(&config.live));
 }
 
 /// How long readiness waits for a shard's leader. One failed shard must not block the clients of
@@ -325,7 +336,7 @@ fn follow_shard_count(check: &ShardCountCheck, latch: ReadyLatch, shutdown: &Shu
 }
 
 /// Ready once the leader of every shard has been reached, or [`LEADER_TIMEOUT`] has passed. A load
-/// balancer with a wrong number of shards does not become ready.
+/// balancer with a wrong number of shards, or one that reaches no node, does not become ready.
 fn readiness(finder: &Finder, shard_count: &ShardCountCheck, shutdown: &Shutdown) -> Readiness {
     let (readiness, [counted, latch]) = Readiness::new([
         "the nodes to report the configured number of shards",
@@ -333,13 +344,19 @@ fn readiness(finder: &Finder, shard_count: &ShardCountCheck, shutdown: &Shutdown
     ]);
     follow_shard_count(shard_count, counted, shutdown);
     for mut status in finder.statuses() {
-        let (latch, stop) = (latch.clone(), shutdown.started());
+        let (latch, stop, finder) = (latch.clone(), shutdown.started(), finder.clone());
         shutdown.spawn(async move {
             let shard = status.borrow().shard;
             let has_timeout = !is_planted(Fault::ReadinessNeedsAllShards);
+            let give_up = async {
+                tokio::time::sleep(LEADER_TIMEOUT).await;
+                while !finder.reaches_a_node() {
+                    tokio::time::sleep(Duration::from_millis(250)).await;
+                }
+            };
             let is_ready = tokio::select! {
                 status = status.wait_for(|status| status.is_confirmed) => status.is_ok(),
-                () = tokio::time::sleep(LEADER_TIMEOUT), if has_timeout => {
+                () = give_up, if has_timeout => {
                     let within = LEADER_TIMEOUT;
                     warn!(%shard, ?within, "no leader found: ready without this shard");
                     true
@@ -362,7 +379,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_shard_without_a_leader_delays_readiness_and_does_not_prevent_it() {
+    async fn a_process_that_reaches_no_node_is_not_ready() {
         let port = nbd_testkit::free_ports_at(&[0, 1, 2]);
         let [nbd, grpc, http] = [port, port + 1, port + 2].map(|port| format!("127.0.0.1:{port}"));
         let text = format!(
@@ -378,7 +395,7 @@ mod tests {
         tokio::time::sleep(LEADER_TIMEOUT / 2).await;
         assert!(!readiness.is_ready());
         tokio::time::sleep(LEADER_TIMEOUT).await;
-        assert!(readiness.is_ready());
+        assert!(!readiness.is_ready());
         stop.cancel();
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Parser;
 use nbd_front::limits::PROCESS_NAME_BYTES_MAX;
 use nbd_front::{InvalidDefaultSize, check_default_size};
-use nbd_map::JoinFlags;
+use nbd_map::{JoinFlags, SavedMap};
 use nbd_model::FormatLevel;
 use nbd_service::tls::{self, LoadError, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
@@ -32,6 +32,11 @@ pub struct Args {
 
     #[command(flatten)]
     pub join: JoinFlags,
+
+    /// A directory for the last cluster map. With it, the process finds its cluster after all nodes
+    /// of its file or of --join have left.
+    #[arg(long, env = "NBD_LB_STATE_DIR", value_name = "DIR")]
+    pub state_dir: Option<PathBuf>,
 
     /// Name of this load balancer in the control API's session list: 1 to 255 bytes without control
     /// characters. Default: the host name.
@@ -134,6 +139,7 @@ pub struct Config {
     /// The configuration at the start. Use it only for settings that a reload cannot change.
     pub(crate) cluster: ClusterConfig,
     pub(crate) live: LiveCluster,
+    pub(crate) saved_map: Option<SavedMap>,
     pub(crate) name: Arc<str>,
     pub(crate) nbd: HostPort,
     pub(crate) http: HostPort,
@@ -211,6 +217,7 @@ impl Config {
         check_default_size(cluster.volumes())?;
         let (drain_deadline, shutdown_deadline) = (drain_deadline.get(), shutdown_deadline.get());
         Ok(Self {
+            saved_map: args.state_dir.as_deref().map(SavedMap::in_directory),
             live: LiveCluster::fixed(cluster.clone()),
             cluster,
             name,

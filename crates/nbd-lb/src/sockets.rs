@@ -1,9 +1,8 @@
 //! Binds the listening sockets, or inherits them from a running load balancer.
 
-use std::future::Future;
 use std::time::{Duration, Instant};
 
-use nbd_rpc::known_cluster::KnownCluster;
+use nbd_front::Finder;
 use nbd_service::HostPort;
 use nbd_service::listen::{BoundListener, bind};
 use tokio::net::{TcpListener, UnixListener};
@@ -74,14 +73,13 @@ async fn bind_all(config: &Config) -> Result<SocketSource, StartError> {
 }
 
 impl SocketSource {
-    /// Takes exclusive ownership of the sockets. If another process owns them, waits for `ready`
-    /// and then replaces that process.
+    /// Takes exclusive ownership of the sockets. If another process owns them, waits for the
+    /// leaders and then replaces that process.
     pub(crate) async fn acquire(
         self,
         config: &Config,
         identity: &ClusterIdentity,
-        cluster: &KnownCluster,
-        ready: impl Future<Output = ()>,
+        finder: &Finder,
     ) -> Result<AcquiredSockets, StartError> {
         let running = match self {
             Self::Own { nbd, http } => {
@@ -90,7 +88,7 @@ impl SocketSource {
             }
             Self::Inherited(running) => running,
         };
-        let (nbd, http, succession) = running.replace(cluster, ready).await?;
+        let (nbd, http, succession) = running.replace(finder).await?;
         let (nbd, http) = (with_address(nbd)?, with_address(http)?);
         let (takeover, predecessor) = match succession {
             TakeoverResult::Orderly { channel, takeover } => (Some(takeover), Some(channel)),

@@ -109,6 +109,11 @@ pub enum TakeoverError {
          configuration, or stop that load balancer first"
     )]
     OtherClusterId { running: ClusterId, configured: ClusterId },
+    #[error(
+        "no node answers, so the running load balancer keeps its clients: name running nodes in \
+         the cluster file or in --join"
+    )]
+    NoNode,
     #[error("the running load balancer broke the protocol")]
     UnexpectedMessage,
     /// The running process closed the channel before `Yours`, but still serves.

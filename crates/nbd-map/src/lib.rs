@@ -2,11 +2,13 @@
 //!
 //! - [`JoinFlags`] and [`Join`]: the first map of a process that has no `cluster.toml`.
 //! - [`MapFollower`]: all later maps.
+//! - [`SavedMap`]: the last map, for the next start.
 
 mod follower;
 mod join;
 #[cfg(test)]
 mod sample;
+mod saved;
 
 use std::time::Duration;
 
@@ -16,6 +18,7 @@ use tonic::Status;
 
 pub use self::follower::{MapFollower, WAIT_MAX};
 pub use self::join::{Found, JOIN_TIMEOUT, Join, JoinError, JoinFlags};
+pub use self::saved::SavedMap;
 
 /// Calls `Map.GetMap` at whichever node listens at `address`.
 #[must_use]

@@ -1,12 +1,12 @@
 //! The new process's side of a takeover.
 
-use std::future::Future;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
+use nbd_front::Finder;
 use nbd_model::{ClusterId, ShardId};
-use nbd_rpc::known_cluster::{KnownCluster, parse_id};
+use nbd_rpc::known_cluster::parse_id;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::time::timeout;
 use tracing::warn;
@@ -101,27 +101,34 @@ impl RunningBalancer {
         &self.http
     }
 
-    /// Takes over when `ready` completes or [`READY_TIMEOUT`] passes. Returns the NBD and HTTP
-    /// listeners, from which only this process now accepts.
+    pub(crate) const fn cluster_id(&self) -> Option<ClusterId> {
+        self.cluster_id
+    }
+
+    /// Takes over when all leaders are reached or [`READY_TIMEOUT`] passes. Returns the NBD and
+    /// HTTP listeners, from which only this process now accepts.
     ///
     /// Refuses the clients of another cluster, because a restored copy would resume their sessions
-    /// on older data. If `cluster` has no ID yet, it gets the ID of the running process.
+    /// on older data. If this process has no ID yet, it gets the ID of the running process.
     pub(crate) async fn replace(
         self,
-        cluster: &KnownCluster,
-        ready: impl Future<Output = ()>,
+        finder: &Finder,
     ) -> Result<(TcpListener, TcpListener, TakeoverResult), TakeoverError> {
         let Self { mut channel, nbd, http, cluster_id } = self;
+        let cluster = finder.id_search().cluster();
         let answer = tokio::select! {
             // The predecessor sends nothing before `Take`, so this branch detects a disconnect.
             early = channel.receive() => early,
-            became_ready = timeout(READY_TIMEOUT, ready) => {
+            became_ready = timeout(READY_TIMEOUT, leaders_reached(finder)) => {
                 if let Some(running) = cluster_id {
                     // Shard 0 is the first to have the ID.
                     let other = |configured| TakeoverError::OtherClusterId { running, configured };
                     cluster.learn(ShardId(0), running).map_err(other)?;
                 }
                 if became_ready.is_err() {
+                    if !finder.reaches_a_node() {
+                        return Err(TakeoverError::NoNode);
+                    }
                     let within = READY_TIMEOUT;
                     warn!(?within, "not every leader is reached: taking over anyway");
                 }
@@ -165,4 +172,12 @@ impl RunningBalancer {
 async fn close_and_receive(channel: &mut Channel) -> Option<Message> {
     channel.close();
     channel.receive().await.ok().flatten()
+}
+
+async fn leaders_reached(finder: &Finder) {
+    for mut status in finder.statuses() {
+        if status.wait_for(|status| status.is_confirmed).await.is_err() {
+            return;
+        }
+    }
 }

@@ -1,7 +1,9 @@
 //! Processes find their cluster after its addresses have changed, or have gone to another cluster.
 
+use nbd_testkit::wait_until;
+
 use super::join::{builder, grpc, map_with};
-use super::steps::{assert_filled, automatic, fill, wait_for_stored_map};
+use super::steps::{assert_filled, automatic, fill, wait_for_stored_map, when_ready};
 
 #[test]
 fn a_node_starts_although_its_first_contact_belongs_to_another_cluster() {
@@ -30,6 +32,67 @@ fn a_changed_join_flag_overrules_the_saved_map() {
 
 mod long {
     use super::*;
+
+    #[test]
+    fn load_balancers_and_control_apis_outlast_their_first_contacts() {
+        let mut cluster = builder(&[&["a"]]).start();
+        let (operator, join) = (automatic(&mut cluster, "auto"), cluster.join_flag());
+        let directory = cluster.directory().to_owned();
+        let state = |name: &str| format!("--state-dir={}", directory.join(name).display());
+        let takeover = format!("--takeover={}", directory.join("lb.sock").display());
+        let mut running = cluster.balancer_with(&[&takeover]);
+        let mut balancers =
+            [cluster.balancer_with(&[&state("0")]), cluster.balancer_with(&[&state("1"), &join])];
+        let mut controls =
+            [cluster.control_with(&[&state("2")]), cluster.control_with(&[&state("3"), &join])];
+        fill(&running, "v", 1, 1);
+        let mut client = running.connect("v").unwrap();
+        cluster.add_node("b", &[]);
+        when_ready(&operator, "node remove a --wait");
+        cluster.at_mut(0).kill_9();
+
+        let successor = || {
+            let mut successor = cluster.prepare_balancer(&[&takeover]);
+            successor.set_argument("--nbd=127.0.0.1:0");
+            successor.set_argument("--http=127.0.0.1:0");
+            successor.spawn();
+            successor
+        };
+        let _next = successor();
+        assert!(running.wait_exit().success());
+        client.read(0, 4096).unwrap();
+        // An earlier release passes no map on, and must then keep its clients.
+        let mut lost = cluster.prepare_balancer(&[]);
+        lost.spawn();
+        let passed = directory.join("lb.sock.map");
+        wait_until("a blocked file", || {
+            std::fs::remove_file(&passed).is_ok() && std::fs::create_dir(&passed).is_ok()
+        });
+        let mut blind = successor();
+        assert_eq!(blind.wait_exit().code(), Some(1));
+        assert!(
+            blind.stderr().contains("keeps its clients") && !lost.is_ready(),
+            "{}",
+            blind.tail()
+        );
+        client.read(0, 4096).unwrap();
+
+        for is_address_reused in [false, true] {
+            if is_address_reused {
+                cluster.at_mut(0).wipe();
+                cluster.at_mut(0).start();
+                fill(cluster.at(0), "v", 1, 2);
+                fill(cluster.at(0), "foreign", 1, 2);
+                wait_for_stored_map(cluster.at(0), |_| true);
+            }
+            for (balancer, control) in balancers.iter_mut().zip(&mut controls) {
+                balancer.restart();
+                assert_filled(balancer, "v", 1);
+                control.restart();
+                assert_eq!(control.get("/api/v1/volumes/foreign").status, 404);
+            }
+        }
+    }
 
     #[test]
     fn a_cluster_starts_after_all_its_addresses_have_changed() {
