@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use nbd_model::{ClusterId, ClusterMap, ClusterName};
-use nbd_net::Connector;
+use nbd_net::{Connector, own_address};
 use nbd_rpc::{BoxFuture, CONNECT_TIMEOUT, Channels, OwnRole, Security, is_denied, reason, v1};
 use nbd_service::cluster::CLUSTER_DEFAULT;
 use nbd_service::tasks::TaskSet;
@@ -214,7 +214,7 @@ impl Join {
             let connector = Connector::default();
             for address in self.addresses.iter().map(ToString::to_string) {
                 if let Ok(Ok(tcp)) = timeout(CONNECT_TIMEOUT, connector.connect(&address)).await {
-                    return Some(tcp.local_addr().ok()?.ip().to_canonical());
+                    return Some(own_address::lasting(tcp.local_addr().ok()?.ip().to_canonical()));
                 }
             }
             None

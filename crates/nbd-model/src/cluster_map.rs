@@ -200,11 +200,20 @@ impl MapNode {
 /// The zone of a node without `--zone`: the host of its gRPC address, or its name on loopback.
 #[must_use]
 pub fn default_zone(node: &NodeName, grpc: &str) -> Zone {
-    let host = grpc.rsplit_once(':').map_or(grpc, |(host, _)| host).trim_matches(['[', ']']);
-    let is_loopback = host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-        || host.rsplit('.').next() == Some("localhost");
-    let label: String = host.replace(':', "-").chars().take(NAME_BYTES_MAX).collect();
-    label.parse().ok().filter(|_| !is_loopback).unwrap_or_else(|| node.into())
+    let label: String = host_of(grpc).replace(':', "-").chars().take(NAME_BYTES_MAX).collect();
+    label.parse().ok().filter(|_| !is_loopback(grpc)).unwrap_or_else(|| node.into())
+}
+
+/// Whether an address of the form host:port plainly stays on its machine.
+#[must_use]
+pub fn is_loopback(address: &str) -> bool {
+    let host = host_of(address);
+    host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        || host.rsplit('.').next() == Some("localhost")
+}
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 impl Placement {

@@ -4,6 +4,7 @@
 //!   to cached ones when the resolver does not answer.
 //! - [`mod@listen`]: [`listen()`] opens a listening socket, and waits until the machine has the
 //!   address.
+//! - [`own_address`]: the addresses of this machine.
 //! - [`splice`]: forwards bytes between two connections within the kernel.
 //! - [`set_options`]: socket options for client traffic.
 //! - [`PeerWatch`]: detects that the peer's machine is dead.
@@ -13,6 +14,7 @@
 
 pub mod connect;
 pub mod listen;
+pub mod own_address;
 mod pauses;
 mod peer_watch;
 mod socket_diag;

@@ -557,6 +557,7 @@ impl Control for ControlService {
             started_ms: parts.started_ms,
             facts: Some(parts.diagnostics.facts()),
             disk_bytes,
+            machine_id: *crate::diagnostics::MACHINE_ID,
             disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize).min(free_max),
             writable_bytes: parts.meter.space.available_bytes().min(free_max),
             has_spare_file: parts.meter.space.has_spare_file(),

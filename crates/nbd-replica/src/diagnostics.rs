@@ -1,7 +1,7 @@
 //! What a node reports about itself for health warnings and support bundles. The node only
 //! measures, and the control API judges.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use metrics::gauge;
@@ -19,6 +19,17 @@ use crate::transport::TransportHandle;
 
 /// Interval between updates of `log_write_pending_seconds`. Shorter than a scrape interval.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Cloned machines can share any one of these parts. A container with a network of its own counts
+/// as a machine, as it does for zones.
+pub(crate) static MACHINE_ID: LazyLock<u64> = LazyLock::new(|| {
+    let files = ["/etc/machine-id", "/proc/sys/kernel/random/boot_id"];
+    let mut parts = files.map(|file| std::fs::read(file).unwrap_or_default()).concat();
+    let network = std::fs::read_link("/proc/self/ns/net").unwrap_or_default();
+    parts.extend(network.as_os_str().as_encoded_bytes());
+    parts.extend(rustix::system::uname().nodename().to_bytes());
+    xxhash_rust::xxh3::xxh3_64(&parts)
+});
 
 /// The sources of the reports. None of them waits for the disk or for a majority.
 #[derive(Debug)]

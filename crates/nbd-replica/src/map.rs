@@ -1,6 +1,7 @@
 //! The cluster map on a node. "The map" in docs/internals/PLACEMENT.md explains its rules.
 //!
 //! - [`start`], [`joining`]: the map with which a node starts, with a file or with `--join`.
+//! - [`machine`]: the zone and the address that its machine gives a node.
 //! - [`editor`]: changes the map at the leader of shard 0, which [`leader_link`] finds.
 //! - [`census`]: asks all shards for their members.
 //! - [`service`]: the gRPC service `Map`. [`admission`] decides which nodes may register.
@@ -12,6 +13,7 @@ mod census;
 mod editor;
 pub(crate) mod joining;
 mod leader_link;
+pub(crate) mod machine;
 pub(crate) mod registration;
 pub(crate) mod service;
 pub(crate) mod start;

@@ -9,9 +9,10 @@ use anyhow::Context;
 use nbd_map::JoinFlags;
 use nbd_service::exit::{parse_args, report};
 use nbd_service::telemetry::PrometheusHandle;
-use nbd_service::{ClusterConfig, Failure, Reloader, program, shutdown};
+use nbd_service::{ClusterConfig, Failure, HostPort, Reloader, program, shutdown};
 
 use crate::app::last_resort;
+use crate::map::machine;
 use crate::{Args, Config, InvalidConfig, JoinSettings, Replica, StartError};
 
 /// Parses the command line, serves until shutdown, and returns the exit code.
@@ -41,12 +42,21 @@ pub fn run(args: Args) -> Result<(), Failure> {
     let tls = || args.tls.open().map_err(Failure::usage);
     if let Some(join) = args.join.parse().map_err(Failure::usage)? {
         let advertise = args.advertise.filter(|host| !host.is_empty());
+        let chooses_address = advertise.is_none();
         let ports = [args.nbd_port, args.grpc_port, args.http_port];
         let settings = JoinSettings { join, node: args.node, advertise, ports };
         let joining = Config::joining(settings, None, args.data_dir, args.tuning, tls()?);
         return program::run(args.log_format, |metrics| async move {
-            let config = complete(joining.await.map_err(failure)?)?;
-            if args.check_config { check(&config) } else { serve(config, None, metrics).await }
+            let mut config = complete(joining.await.map_err(failure)?)?;
+            if config.zone.is_none() {
+                config.zone = machine::shared_zone(&config).await;
+            }
+            let chosen = chooses_address.then(|| config.addresses.grpc.clone());
+            if args.check_config {
+                check(&config)
+            } else {
+                serve(config, None, chosen, metrics).await
+            }
         });
     }
     let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
@@ -55,7 +65,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
     if args.check_config {
         return check(&config);
     }
-    program::run(args.log_format, |metrics| serve(config, args.cluster, metrics))
+    program::run(args.log_format, |metrics| serve(config, args.cluster, None, metrics))
 }
 
 /// Implements `--check-config`.
@@ -75,6 +85,7 @@ fn failure(error: StartError) -> Failure {
 async fn serve(
     config: Config,
     file: Option<PathBuf>,
+    chosen_address: Option<HostPort>,
     metrics: PrometheusHandle,
 ) -> Result<(), Failure> {
     let reloader = Reloader::install(config.live.clone(), file)?;
@@ -100,6 +111,13 @@ async fn serve(
             // Stop gracefully, so that all data is flushed before the next process starts.
             replica.stop().await.map_err(|reason| anyhow::anyhow!(reason))?;
             Err(Failure::restart(anyhow::anyhow!(reason)))
+        }
+        address = machine::lost_address(chosen_address) => {
+            replica.stop().await.map_err(|reason| anyhow::anyhow!(reason))?;
+            Err(Failure::restart(anyhow::anyhow!(
+                "the machine has lost the node's address {address}: start the node again, so that \
+                 it registers another one, or set --advertise"
+            )))
         }
         reason = replica.failed() => {
             replica.abandon();

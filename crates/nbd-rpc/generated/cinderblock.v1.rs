@@ -4188,6 +4188,9 @@ pub struct GetNodeReply {
     /// Absent unless it was requested, and from earlier releases.
     #[prost(message, optional, tag = "51")]
     pub space: ::core::option::Option<NodeSpace>,
+    /// Equal for the nodes of one machine or container. 0 if unknown.
+    #[prost(fixed64, tag = "52")]
+    pub machine_id: u64,
 }
 /// What takes the disk space of a node, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -14,6 +14,7 @@ mod links;
 mod placement;
 mod projects;
 mod schedules;
+mod zones;
 
 use nbd_api::HealthWarning;
 use nbd_rpc::v1;
@@ -32,6 +33,7 @@ impl Overview {
         warnings.extend(disks::warnings(self));
         warnings.extend(placement::stuck_splits(self));
         warnings.extend(placement::warnings(self));
+        warnings.extend(zones::warnings(self));
         warnings.extend(certificates::warnings(self));
         warnings.extend(projects::warnings(self));
         warnings.extend(schedules::warnings(self));

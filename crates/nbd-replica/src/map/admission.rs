@@ -1,8 +1,6 @@
 //! Decides whether a node may register, and what the map then says about it. Pure: no I/O.
 
-use std::net::SocketAddr;
-
-use nbd_model::cluster_map::{NODES_MAX, default_zone};
+use nbd_model::cluster_map::{NODES_MAX, default_zone, is_loopback};
 use nbd_model::{ClusterMap, MapNode, NodeFlags, NodeName, ReplicaAddresses, ReplicaRegistration};
 use tonic::Status;
 
@@ -77,11 +75,6 @@ pub(super) fn entry_for(
         is_leaving: old.is_some_and(|old| old.is_leaving),
         flags: flags.clone(),
     })
-}
-
-fn is_loopback(address: &str) -> bool {
-    address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback())
-        || address.contains("localhost:")
 }
 
 fn check_addresses(map: &ClusterMap, new: &ReplicaAddresses) -> Result<(), Refusal> {

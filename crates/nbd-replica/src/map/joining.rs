@@ -13,6 +13,7 @@ use nbd_service::tls::Tls;
 use nbd_service::{ClusterConfig, HostPort, LiveCluster, NodeAddresses, NodeConfig};
 
 use super::leader_link::LeaderLink;
+use super::machine::fallback_host;
 use super::registration::{insist, register, request};
 use super::start::Stored;
 use crate::members::formation::NodeIdentity;
@@ -57,9 +58,14 @@ impl Config {
             let addresses = match advertised {
                 Some(addresses) => addresses,
                 None => {
-                    let before = || Some(config.node(&node)?.addresses.grpc.host().to_owned());
-                    let host = join.own_address().await.map(|ip| ip.to_string()).or_else(before);
-                    addresses_at(&host.ok_or(InvalidConfig::NoAddress)?, ports)?
+                    let host = match (join.own_address().await, config.node(&node)) {
+                        (Some(own), _) => own.to_string(),
+                        (None, Some(me)) => {
+                            fallback_host(&me.addresses.grpc, &join.addresses).await
+                        }
+                        (None, None) => return Err(InvalidConfig::NoAddress.into()),
+                    };
+                    addresses_at(&host, ports)?
                 }
             };
             let directory = stored.identity.as_ref().map_or(0, |identity| identity.directory);

@@ -1,6 +1,8 @@
 //! Processes find their cluster after its addresses have changed, or have gone to another cluster.
 
-use nbd_testkit::wait_until;
+use std::process::Command;
+
+use nbd_testkit::{binary, tools, wait_until};
 
 use super::join::{builder, grpc, map_with};
 use super::steps::{assert_filled, automatic, fill, wait_for_stored_map, when_ready};
@@ -32,6 +34,20 @@ fn a_changed_join_flag_overrules_the_saved_map() {
 
 mod long {
     use super::*;
+
+    #[test]
+    fn a_node_takes_the_zone_and_a_lasting_address_of_its_machine() {
+        let probe = ["--net", "ip", "-6", "address", "add", "fd00:9::5", "dev", "lo"];
+        if !Command::new("unshare").args(probe).status().is_ok_and(|it| it.success()) {
+            return tools::skip(file!(), "needs network namespaces with IPv6, and ip");
+        }
+        let [programs, ..] = ["nbdctl", "nbd-replica", "nbd-control"].map(binary);
+        let (mut script, directory) = (Command::new("unshare"), tempfile::tempdir().unwrap());
+        script.args(["--net", "--mount", "bash", "-c", include_str!("machine.sh"), "machine.sh"]);
+        script.arg(programs.parent().unwrap()).current_dir(&directory);
+        let (_, log) = crate::up::support::exits(&mut script, 0);
+        assert!(log.contains("has lost the node's address 192.0.2.2"), "{log}");
+    }
 
     #[test]
     fn load_balancers_and_control_apis_outlast_their_first_contacts() {
