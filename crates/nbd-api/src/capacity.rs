@@ -16,6 +16,9 @@ pub struct Capacity {
     pub provisioned: u64,
     /// When the first node is full. Null if no node fills within 10 years.
     pub days_until_full: Option<f64>,
+    /// The samples do not suffice for `days_until_full` yet.
+    #[serde(default)]
+    pub is_trend_unknown: bool,
     /// The nodes that answer, by name.
     pub nodes: Vec<NodeCapacity>,
     /// The 10 volumes that use the most space.
@@ -52,7 +55,28 @@ pub struct NodeCapacity {
     /// When the node is full, at the growth of the last day. Null without growth, or with less than
     /// half an hour of samples.
     pub days_until_full: Option<f64>,
+    /// The samples do not suffice for `days_until_full` yet.
+    #[serde(default)]
+    pub is_trend_unknown: bool,
 }
+
+impl Capacity {
+    /// When the first node is full, for people.
+    #[must_use]
+    pub fn forecast(&self) -> String {
+        if self.is_trend_unknown { UNKNOWN.to_owned() } else { forecast(self.days_until_full) }
+    }
+}
+
+impl NodeCapacity {
+    /// When the node is full, for people.
+    #[must_use]
+    pub fn forecast(&self) -> String {
+        if self.is_trend_unknown { UNKNOWN.to_owned() } else { forecast(self.days_until_full) }
+    }
+}
+
+const UNKNOWN: &str = "not known yet";
 
 /// Says when a disk is full, for people.
 #[must_use]

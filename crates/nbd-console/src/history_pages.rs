@@ -3,7 +3,6 @@
 #![expect(missing_docs, reason = "most fields hold a resource of the control API, by its name")]
 
 use askama::Template;
-use nbd_api::capacity::forecast;
 use nbd_api::{
     Capacity, DeletedVolume, Event, Events, HealthWarning, History, HistoryRange, Node,
     NodeCapacity, NodeDiagnostics, Page, TlsSettings,
@@ -154,10 +153,6 @@ impl CapacityPage {
         let Capacity { provisioned, usable, .. } = self.capacity;
         (u128::from(provisioned) * 100).checked_div(usable.into())?.try_into().ok()
     }
-}
-
-fn full(days: Option<&f64>) -> String {
-    forecast(days.copied())
 }
 
 /// One page of the deleted volumes that are kept.

@@ -60,6 +60,7 @@ pub(crate) struct ControlParts {
     pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) shards: Replicas,
     pub(crate) meter: UsageMeter,
+    pub(crate) disk_id: u64,
     pub(crate) tracer: Tracer,
     /// Provides the status of the node's replicas.
     pub(crate) admin: AdminService,
@@ -557,6 +558,7 @@ impl Control for ControlService {
             started_ms: parts.started_ms,
             facts: Some(parts.diagnostics.facts()),
             disk_bytes,
+            disk_id: if parts.meter.capacity.is_some() { 0 } else { parts.disk_id },
             machine_id: *crate::diagnostics::MACHINE_ID,
             disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize).min(free_max),
             writable_bytes: parts.meter.space.available_bytes().min(free_max),

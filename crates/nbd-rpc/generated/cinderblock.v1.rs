@@ -4191,6 +4191,9 @@ pub struct GetNodeReply {
     /// Equal for the nodes of one machine or container. 0 if unknown.
     #[prost(fixed64, tag = "52")]
     pub machine_id: u64,
+    /// Equal for nodes that count the same free space. 0 if unknown, or with `--capacity`.
+    #[prost(fixed64, tag = "53")]
+    pub disk_id: u64,
 }
 /// What takes the disk space of a node, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -420,7 +420,9 @@ fn history_examples() -> [Example; 5] {
         usable: 244 << 30,
         provisioned,
         days_until_full,
+        is_trend_unknown: false,
         nodes: vec![NodeCapacity {
+            is_trend_unknown: false,
             node,
             size,
             volumes,

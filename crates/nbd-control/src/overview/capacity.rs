@@ -1,5 +1,7 @@
 //! Divides the disk of each node, and estimates when it is full.
 
+use std::collections::BTreeMap;
+
 use nbd_api::{Capacity, NodeCapacity};
 use nbd_rpc::v1;
 
@@ -28,17 +30,10 @@ impl Overview {
             self.answering().fold(0_u64, |sum, (_, reply)| sum.saturating_add(of(reply)))
         };
         let (used, provisioned) = (sum(|it| it.allocated), sum(|it| it.provisioned));
-        let voters = |(_, reply)| members(reply).filter(|member| member.voter).count();
-        let copies = self.answering().map(voters).min().unwrap_or(1);
-        let may_get_data = |node: &str| match self.followed_map() {
-            Some(_) => self.map_node(node).is_some_and(|node| !node.is_leaving),
-            None => !self.shards_of(node).is_empty(),
-        };
-        let free = self.reports().filter(|(node, _)| may_get_data(node));
-        let free = replicated(free.map(|(_, reply)| reply.writable_bytes).collect(), copies);
         Capacity {
             used,
-            usable: used.saturating_add(free),
+            usable: used.saturating_add(self.free_bytes()),
+            is_trend_unknown: nodes.iter().all(|it| it.is_trend_unknown),
             provisioned,
             days_until_full: nodes
                 .iter()
@@ -50,6 +45,39 @@ impl Overview {
             missing_nodes,
         }
     }
+
+    /// The new data for which all copies have space. A node that does not answer has none.
+    fn free_bytes(&self) -> u64 {
+        let voters = |(_, reply)| members(reply).filter(|member| member.voter).count();
+        let wanted = self.shards.keys().map(|shard| self.wanted_voters(*shard));
+        let copies = match self.followed_map() {
+            Some(_) => wanted.min(),
+            None => self.answering().map(voters).min().max(wanted.min()),
+        };
+        let may_get_data = |node: &str| match self.followed_map() {
+            Some(_) => self.map_node(node).is_some_and(|node| !node.is_leaving),
+            None => !self.shards_of(node).is_empty(),
+        };
+        // Cloned machines can have the same disk ID.
+        let sharing = |own: &v1::GetNodeReply| {
+            let others = self.reports().filter(|(node, _)| may_get_data(node));
+            let is_same = |it: &v1::GetNodeReply| {
+                (it.disk_id, it.machine_id) == (own.disk_id, own.machine_id)
+            };
+            others.filter(|(_, it)| own.disk_id != 0 && is_same(it)).count().max(1) as u64
+        };
+        let (mut nodes, mut zones) = (Vec::new(), BTreeMap::<_, u64>::new());
+        for (name, node) in self.nodes.iter().filter(|(name, _)| may_get_data(name)) {
+            let free = node.answer.as_ref().map_or(0, |it| it.writable_bytes / sharing(it));
+            let zone = zones.entry(self.map_node(name).map(|it| &it.zone)).or_default();
+            *zone = zone.saturating_add(free);
+            nodes.push(free);
+        }
+        let copies = copies.unwrap_or(1).max(1);
+        // With too few zones, the planner leaves the copies that share one.
+        let is_zoned = self.followed_map().is_some() && zones.len() >= copies;
+        replicated(if is_zoned { zones.into_values().collect() } else { nodes }, copies)
+    }
 }
 
 fn of_node<'a>(
@@ -59,7 +87,7 @@ fn of_node<'a>(
     let v1::NodeSpace { volumes, snapshots, deleted, log, provisioned } = reply.space?;
     let (size, free) = (reply.disk_bytes, reply.writable_bytes);
     let known = [volumes, snapshots, deleted, log, free].into_iter().fold(0, u64::saturating_add);
-
+    let growth = growth(&Vec::from_iter(samples));
     Some(NodeCapacity {
         node: reply.node.clone(),
         // With --capacity, the log does not count towards the size.
@@ -71,7 +99,8 @@ fn of_node<'a>(
         other: size.saturating_sub(known),
         free,
         provisioned,
-        days_until_full: days_until_full(&growth(&Vec::from_iter(samples)), free),
+        days_until_full: days_until_full(&growth, free),
+        is_trend_unknown: !has_trend(&growth),
     })
 }
 
@@ -90,7 +119,7 @@ fn growth(samples: &[&v1::Sample]) -> Vec<(u64, i64)> {
     samples.iter().take(1).chain(samples).zip(samples).map(add).collect()
 }
 
-/// The most bytes that fit `copies` times, with at most one copy on each node.
+/// The most bytes that fit `copies` times, with at most one copy on each node or zone.
 fn replicated(mut free: Vec<u64>, copies: usize) -> u64 {
     free.sort_unstable();
     // The largest nodes hold one copy each, and the rest must hold all others.
@@ -102,13 +131,14 @@ fn replicated(mut free: Vec<u64>, copies: usize) -> u64 {
     (0..copies.min(free.len())).map(bound).min().unwrap_or(0)
 }
 
+fn has_trend(used: &[(u64, i64)]) -> bool {
+    matches!(used, [(start, _), .., (end, _)] if *end >= start.saturating_add(TREND_S_MIN))
+}
+
 /// Fits a line to the bytes `used` at each time, by least squares.
 #[expect(clippy::cast_precision_loss, reason = "an estimate needs few digits")]
 fn days_until_full(used: &[(u64, i64)], free: u64) -> Option<f64> {
-    let (start, _) = *used.first()?;
-    if used.last()?.0 < start.saturating_add(TREND_S_MIN) {
-        return None;
-    }
+    let (start, _) = *used.first().filter(|_| has_trend(used))?;
     let points = || used.iter().map(|(time, bytes)| ((time - start) as f64 / DAY_S, *bytes as f64));
     let mean = |of: fn((f64, f64)) -> f64| points().map(of).sum::<f64>() / used.len() as f64;
     let (day, bytes) = (mean(|it| it.0), mean(|it| it.1));

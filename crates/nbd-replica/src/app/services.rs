@@ -33,6 +33,7 @@ use crate::control_service::{self, ControlParts};
 use crate::diagnostics::{self, Diagnostics};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::disk::failure::Failure;
+use crate::disk::space::disk_id;
 use crate::disk::usage::UsageMeter;
 use crate::disk::write_times::WriteTimes;
 use crate::group::gauges;
@@ -466,6 +467,7 @@ impl Services {
         let balancers = BalancerReports::new(self.identity.cluster.clone());
         let control = control_service::service(ControlParts {
             balancers: balancers.clone(),
+            disk_id: config.disk_id.unwrap_or_else(|| disk_id(&config.data_dir)),
             diagnostics: parts.diagnostics,
             identity: Arc::clone(&self.identity),
             shards: self.replicas.clone(),

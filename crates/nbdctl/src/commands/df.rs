@@ -1,6 +1,5 @@
 //! `nbdctl df`: shows what uses the disk space, and how long the rest lasts.
 
-use nbd_api::capacity::forecast;
 use nbd_api::{Capacity, ListedVolume, NodeCapacity};
 
 use crate::api::{ApiFlags, Url};
@@ -27,9 +26,7 @@ pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
 }
 
 fn text(out: &Output, capacity: &Capacity) -> String {
-    let Capacity {
-        used, usable, provisioned, days_until_full, nodes, largest, missing_nodes, ..
-    } = capacity;
+    let Capacity { used, usable, provisioned, nodes, largest, missing_nodes, .. } = capacity;
     let share = |bytes: u64| {
         let percent = (u128::from(bytes) * 100).checked_div((*usable).into()).unwrap_or(0);
         vec![format!("{} ({percent} % of usable)", amount(bytes)).into()]
@@ -39,7 +36,7 @@ fn text(out: &Output, capacity: &Capacity) -> String {
         ("Usable", vec![amount(*usable).into()]),
         ("Used", share(*used)),
         ("Promised", share(*provisioned)),
-        ("Full", vec![forecast(*days_until_full).into()]),
+        ("Full", vec![capacity.forecast().into()]),
         ("No figures", missing.collect()),
     ]);
     let mut columns = vec![Column::left("NODE")];
@@ -66,7 +63,7 @@ fn node_row(node: &NodeCapacity) -> Vec<Cell> {
     row.extend(
         [size, volumes, snapshots, deleted, log, other, free].map(|it| Cell::from(amount(it))),
     );
-    row.push(forecast(node.days_until_full).into());
+    row.push(node.forecast().into());
     row
 }
 

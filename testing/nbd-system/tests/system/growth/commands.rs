@@ -54,6 +54,28 @@ fn settings_show_at_once_and_health_warns_only_after_manual_placement() {
 }
 
 #[test]
+fn usable_space_respects_zones_and_never_rises_in_an_outage() {
+    let (mut cluster, operator) = start();
+    for (name, zone) in [("d", "--zone=nbd-1-1"), ("e", "--zone=nbd-1-2")] {
+        cluster.add_node(name, &[zone]);
+    }
+    let capacity =
+        wait_for(&operator.0, "cluster/capacity", |it| it["nodes"].as_array().unwrap().len() == 5);
+    assert_eq!(capacity["usable"], 256 << 20);
+    assert_shows(&operator.run("df", 0), &["Full: not known yet"]);
+    cluster.at_mut(2).kill_9();
+    assert!(get(&operator.0, "cluster/capacity")["usable"].as_u64().unwrap() <= 256 << 20);
+}
+
+#[test]
+fn a_shared_disk_counts_once() {
+    let cluster = Cluster::builder().replicas(3).start();
+    let capacity = get(&Operator::of(&cluster).0, "cluster/capacity");
+    let free = capacity["nodes"].as_array().unwrap().iter().map(|it| it["free"].as_u64().unwrap());
+    assert_eq!(capacity["usable"], free.min().unwrap() / 3);
+}
+
+#[test]
 fn up_restarts_a_cluster_with_automatic_placement() {
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--replicas=1"]);

@@ -84,7 +84,7 @@ fn df_divides_the_disk_and_names_the_largest_volume() {
         let node = &it["nodes"][0];
         node["volumes"] == 4 << 20 && node["snapshots"] == 2 << 20 && it["used"] == 6 << 20
     });
-    let parts = ["Used: 6MiB", "Promised: 2GiB", "not in sight", "SIZE b 3MiB 2MiB 1GiB a 1MiB"];
+    let parts = ["Used: 6MiB", "Promised: 2GiB", "not known yet", "SIZE b 3MiB 2MiB 1GiB a 1MiB"];
     assert_shows(&operator.run("df", 0), &parts);
     assert_shows(&operator.page("/capacity"), &["nbd-1-1", "name=b"]);
 }
