@@ -292,6 +292,13 @@ pub struct NodesPage {
 }
 
 impl NodesPage {
+    /// Whether the planner waits for the node. A drain would make it wait longer.
+    fn needs_repair(&self, node: &Node) -> bool {
+        let is_automatic =
+            self.plan.as_ref().is_some_and(|it| it.settings.placement == nbd_api::Placement::Auto);
+        is_automatic && node.reason.is_some() && !node.leaving && !node.shards.is_empty()
+    }
+
     /// Why the cordoned nodes must keep running. Names only the first shard, to stay short.
     fn stop_refusal(&self) -> Option<String> {
         let blocker = self.stop.blockers.iter().find(|blocker| blocker.hosted)?;

@@ -244,7 +244,16 @@ impl Overview {
         } else if open.is_empty() {
             let fails = self.check_stop(&[node].into()).blockers.iter().any(|it| it.fails_drain());
             let warning = if fails { ", but is not safe to stop" } else { "" };
-            (OperationState::Done, format!("node {node} leads no shard{warning}"))
+            let is_down = self.nodes.get(node).is_some_and(|it| it.answer.is_err());
+            let delay = if is_down && !shards.is_empty() && self.followed_map().is_some() {
+                format!(
+                    "; it is down, and the drain puts off its repair for a day: `nbdctl node \
+                     remove {node}` repairs now"
+                )
+            } else {
+                String::new()
+            };
+            (OperationState::Done, format!("node {node} leads no shard{warning}{delay}"))
         } else {
             (OperationState::Running, open.join("; "))
         };

@@ -76,6 +76,16 @@ fn a_shared_disk_counts_once() {
 }
 
 #[test]
+fn the_drain_of_a_dead_node_names_the_way_to_a_repair() {
+    let (mut cluster, operator) = start();
+    operator.run("cluster set --placement auto", 0);
+    assert!(!operator.page("/nodes").contains("Repair now"));
+    cluster.at_mut(2).kill_9();
+    wait_until("the button", || operator.page("/nodes").contains("Repair now"));
+    assert_shows(&operator.run("node drain nbd-1-3", 0), &["`nbdctl node remove nbd-1-3`"]);
+}
+
+#[test]
 fn up_restarts_a_cluster_with_automatic_placement() {
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--replicas=1"]);
