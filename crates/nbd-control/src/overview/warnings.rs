@@ -10,6 +10,7 @@ pub(super) mod configuration;
 mod copies;
 mod disks;
 mod histories;
+mod level;
 mod links;
 mod placement;
 mod projects;
@@ -40,6 +41,7 @@ impl Overview {
         warnings.extend(copies::warnings(self));
         warnings.extend(configuration::warnings(self));
         warnings.extend(clocks::warnings(self));
+        warnings.extend(level::pending(self));
         warnings
     }
 

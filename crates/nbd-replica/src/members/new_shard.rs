@@ -12,9 +12,10 @@ use nbd_rpc::{v1, with_timeout};
 use tonic::Status;
 use tracing::info;
 
+use crate::members::admin_service::{OLD_DATA_MARK, TOO_OLD_MARK};
 use crate::members::formation::{AdminPeers, Founders, NodeIdentity, ShardFormer};
 
-/// How long a founder tries. After that, an operator may rely on the shard keeping its level.
+/// How long a raise usually takes at most. A founder tries for as long as its process runs.
 pub(crate) const RAISE_MAX: Duration = Duration::from_secs(30);
 
 const RETRY_WAIT: Duration = Duration::from_millis(200);
@@ -29,18 +30,14 @@ impl ShardFormer {
             return;
         }
         nbd_service::tasks::spawn(self.stop.clone().run_until_cancelled_owned(async move {
-            let raised = tokio::time::timeout(RAISE_MAX, raise(&identity, &peers, shard, &grpc));
-            let reason = match raised.await {
-                Ok(Ok(())) => return,
-                Ok(Err(refusal)) => nbd_rpc::reason(&refusal),
-                Err(_) => "a member does not answer".to_owned(),
-            };
+            let Err(refusal) = raise(&identity, &peers, shard, &grpc).await else { return };
+            let reason = nbd_rpc::reason(&refusal);
             info!(%shard, reason, "new shard keeps its format level: run `nbdctl cluster upgrade`");
         }));
     }
 }
 
-/// Retries until the shard has the node's highest level, or the leader refuses.
+/// Retries until the shard has the node's highest level, or an earlier release is in the way.
 async fn raise(
     identity: &NodeIdentity,
     peers: &AdminPeers,
@@ -55,9 +52,15 @@ async fn raise(
         let request = v1::RaiseFormatLevelRequest { to, level: next.get(), only_new_nodes: true };
         match client.raise_format_level(with_timeout(RAISE_MAX, request)).await {
             Ok(_) => level = next,
-            Err(status) if nbd_rpc::is_refusal(&status) => return Err(status),
+            Err(status) if is_final(&status) => return Err(status),
             Err(_) => tokio::time::sleep(RETRY_WAIT).await,
         }
     }
     Ok(())
+}
+
+/// Other refusals pass, such as that of a node which has not learned the new cluster ID yet.
+fn is_final(status: &Status) -> bool {
+    status.code() == tonic::Code::Unimplemented
+        || [OLD_DATA_MARK, TOO_OLD_MARK].iter().any(|mark| status.message().contains(mark))
 }

@@ -140,6 +140,9 @@ async fn watch(
     loop {
         if !welcomed && is_up(supervisor, usable) {
             welcomed = true;
+            if plan.is_new {
+                welcome::wait_until_whole(plan).await;
+            }
             let volumes = if plan.is_new { None } else { welcome::volumes(plan).await };
             print_out(&welcome::text(plan, supervisor, volumes));
         }

@@ -24,13 +24,17 @@ use super::{AdminLeader, AdminService, CALL_TIMEOUT, FORWARD_DEADLINE, not_leade
 use crate::disk::checkpoint_thread::JobError;
 use crate::registry::HostedReplica;
 
+/// The words by which a founder recognizes the refusals that last.
+pub(crate) const TOO_OLD_MARK: &str = "supports only format levels up to";
+pub(crate) const OLD_DATA_MARK: &str = "has data that an earlier release may need";
+
 pub(super) fn parse_level(level: u32) -> Result<FormatLevel, CallRefusal> {
     FormatLevel::new(level).ok_or(CallRefusal::Malformed("a format level is at least 1"))
 }
 
 fn too_old(process: &str, level: FormatLevel, level_max: FormatLevel) -> Status {
     Status::failed_precondition(format!(
-        "{process} supports only format levels up to {level_max}, not {level}: upgrade it first"
+        "{process} {TOO_OLD_MARK} {level_max}, not {level}: upgrade it first"
     ))
 }
 
@@ -71,8 +75,7 @@ impl AdminService {
         for member in &members {
             let is_new_node = self.check_member(shard, member, level).await?;
             if only_new_nodes && !is_new_node {
-                let text =
-                    format!("node {} has data that an earlier release may need", member.node);
+                let text = format!("node {} {OLD_DATA_MARK}", member.node);
                 return Err(Status::failed_precondition(text));
             }
         }

@@ -1,17 +1,20 @@
 //! The message that is printed once the cluster is up.
 
 use std::fmt::Write as _;
-use std::thread;
 use std::time::{Duration, Instant};
 
-use nbd_api::{Cluster, HealthStatus};
+use nbd_api::{Cluster, HealthStatus, Upgrade};
 use nbd_service::HostPort;
+use serde::de::DeserializeOwned;
 
 use super::plan::Plan;
 use super::shape::counted;
 use super::supervisor::{BALANCER, ServiceState, Supervisor};
 use crate::commands::attach::example_device;
 use crate::shell;
+
+/// Only a failure delays a new cluster for longer, and `nbdctl health` then names it.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for counting the volumes.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,27 +24,41 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// The number of volumes, if all shards answer in time.
 pub(super) async fn volumes(plan: &Plan) -> Option<u64> {
-    let url = format!("http://{}{}/cluster", plan.api, nbd_api::PREFIX);
+    // The count is incomplete while a shard is down.
+    let is_whole = |cluster: &Cluster| cluster.health != HealthStatus::Down;
+    Some(poll(plan, "/cluster", COUNT_TIMEOUT, is_whole).await?.volumes)
+}
+
+/// Waits for the format level and the map of a new cluster, which many commands need.
+pub(super) async fn wait_until_whole(plan: &Plan) {
+    let is_raised = |it: &Upgrade| it.level == it.target_level && it.blockers.is_empty();
+    if poll(plan, "/cluster/upgrade", START_TIMEOUT, is_raised).await.is_some() {
+        poll(plan, "/cluster/plan", START_TIMEOUT, |_: &nbd_api::Plan| true).await;
+    }
+}
+
+/// Asks the control API until its answer satisfies `holds`.
+async fn poll<T: DeserializeOwned>(
+    plan: &Plan,
+    path: &str,
+    within: Duration,
+    holds: fn(&T) -> bool,
+) -> Option<T> {
     let config = ureq::Agent::config_builder().proxy(None).timeout_global(Some(COUNT_TIMEOUT));
-    let agent = ureq::Agent::from(config.build());
-    let count = move || {
-        let started_at = Instant::now();
-        while started_at.elapsed() < COUNT_TIMEOUT {
-            let text = agent
-                .get(&url)
-                .call()
-                .ok()
-                .and_then(|mut answer| answer.body_mut().read_to_string().ok());
-            let cluster = text.and_then(|text| serde_json::from_str::<Cluster>(&text).ok());
-            // The count is incomplete while a shard is down.
-            match cluster.filter(|cluster| cluster.health != HealthStatus::Down) {
-                Some(cluster) => return Some(cluster.volumes),
-                None => thread::sleep(PAUSE),
-            }
+    let (agent, started_at) = (ureq::Agent::from(config.build()), Instant::now());
+    while started_at.elapsed() < within {
+        let request = agent.get(format!("http://{}{}{path}", plan.api, nbd_api::PREFIX));
+        let call = move || request.call()?.body_mut().read_to_string();
+        let answer = match tokio::task::spawn_blocking(call).await.ok()? {
+            Err(ureq::Error::StatusCode(400..=403)) => return None,
+            text => text.ok().and_then(|text| serde_json::from_str(&text).ok()),
+        };
+        if let Some(answer) = answer.filter(holds) {
+            return Some(answer);
         }
-        None
-    };
-    tokio::task::spawn_blocking(count).await.ok().flatten()
+        tokio::time::sleep(PAUSE).await;
+    }
+    None
 }
 
 /// Builds the message. `volumes` is the number of volumes, if known.

@@ -89,9 +89,8 @@ fn the_drain_of_a_dead_node_names_the_way_to_a_repair() {
 fn up_restarts_a_cluster_with_automatic_placement() {
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--replicas=1"]);
+    exits(&mut up.nbdctl(&["cluster", "set", "--placement=auto", "--replicas=1"]), 0);
     up.connect("db").write(0, &[7; 4096]).unwrap();
-    let mut turn_on = up.nbdctl(&["cluster", "set", "--placement=auto"]);
-    wait_until("automatic placement", || turn_on.output().unwrap().status.success());
     up.stop(Signal::INT);
 
     let up = Up::start(directory.path(), &[]);
@@ -105,6 +104,20 @@ fn up_restarts_a_cluster_with_automatic_placement() {
 
 mod long {
     use super::*;
+
+    #[test]
+    fn a_new_cluster_reaches_its_level_however_slow_a_founder_is() {
+        let mut cluster = Cluster::builder().replicas(3).prepare();
+        cluster.nodes().iter_mut().for_each(|node| node.spawn());
+        wait_until("a founder", || {
+            cluster.nodes().iter().any(|it| it.stderr().contains("shard formed"))
+        });
+        cluster.at_mut(2).pause();
+        std::thread::sleep(std::time::Duration::from_secs(35));
+        cluster.at_mut(2).resume();
+        let operator = Operator::of(&cluster);
+        operator.wait_for_warnings("upgrade", &[]);
+    }
 
     #[test]
     fn an_operator_unblocks_the_planner_removes_a_node_and_recovers_without_a_file() {
