@@ -3,10 +3,12 @@
 //! A name hashes to its home shard. A volume lives in the shard of its family. If that is another
 //! one, the home shard answers with a redirect; see [`nbd_model::redirect`].
 
+use std::time::Duration;
+
 use nbd_access::{Permission, Principal};
 use nbd_model::{ShardId, VolumeId, VolumeInfo};
 use nbd_proto::ExportRefusal;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Front;
 use crate::limits::CLONE_SEARCH_MAX;
@@ -17,6 +19,9 @@ use crate::shard_client::ShardClient;
 pub(super) const OTHER_SHARD: ExportRefusal = ExportRefusal::Platform(
     "this node does not host the volume's shard: attach through a load balancer",
 );
+
+/// Each waiting client asks all shards, so its searches become rare.
+const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The result of looking for a volume by its exact name.
 pub(super) enum Lookup {
@@ -35,6 +40,26 @@ pub(super) async fn look_up(
     who: &Principal,
     name: &str,
 ) -> Result<Lookup, ExportRefusal> {
+    // The shards on the way may be down, although that of the volume works.
+    let search = async {
+        let mut pause = CLONE_SEARCH_MAX;
+        loop {
+            sleep(pause).await;
+            if let found @ Lookup::Found(..) = search_clone(front, who, name).await {
+                return found;
+            }
+            pause = (pause * 2).min(SEARCH_PAUSE_MAX);
+        }
+    };
+    let has_others = front.cluster.current().shard_map().shards().nth(1).is_some();
+    tokio::select! {
+        biased;
+        found = ask_home(front, who, name) => found,
+        found = search, if has_others => Ok(found),
+    }
+}
+
+async fn ask_home(front: &Front, who: &Principal, name: &str) -> Result<Lookup, ExportRefusal> {
     let home = front.cluster.current().shard_map().shard_of(name.as_bytes());
     let Some(home) = front.shards.get(home) else {
         return Ok(search_clone(front, who, name).await);

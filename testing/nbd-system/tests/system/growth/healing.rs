@@ -2,7 +2,7 @@
 
 mod long {
     use nbd_system::chaos::Disks;
-    use nbd_testkit::{Layout, tools, wait_until};
+    use nbd_testkit::{Layout, name_in_shard, tools, wait_until};
 
     use crate::growth::join::{builder, map_with};
     use crate::growth::steps::{assert_filled, automatic, fill, recover, wait_for_voters};
@@ -48,6 +48,19 @@ mod long {
     }
 
     #[test]
+    fn a_clone_attaches_while_the_shard_of_its_name_is_down() {
+        let mut cluster = builder(&[&["a"], &["b"]]).start();
+        let (operator, balancer) = (automatic(&mut cluster, "paused"), cluster.balancer());
+        let [source, clone] = [0, 1].map(|shard| name_in_shard("v", shard, 2));
+        fill(&balancer, &source, 1, 1);
+        operator.run(&format!("volume clone {source} {clone}"), 0);
+        cluster.at_mut(1).kill_9();
+        assert_filled(&balancer, &clone, 1);
+        // A new load balancer becomes ready without that shard.
+        assert_filled(&cluster.balancer(), &clone, 1);
+    }
+
+    #[test]
     fn a_node_with_a_hung_disk_is_replaced() {
         let mut cluster = builder(&[&["a", "b", "c"]]).prepare();
         let mut disks = match Disks::mount(1, None) {
@@ -73,6 +86,7 @@ mod long {
         };
         let mut cluster = builder(&[&["a", "b", "c"]])
             .argument("--log-bytes-max=16MiB")
+            .argument("--checkpoint-log-bytes=4MiB")
             .argument("--space-reserve=4MiB")
             .start();
         let operator = automatic(&mut cluster, "auto");
