@@ -152,12 +152,14 @@ fn uncordon_accepts_a_node_of_which_only_the_cordon_remains() {
     assert_eq!(add(), 202);
     drain_and_remove(&fixture, "n4", 1);
     assert_eq!(add(), 409);
-
-    fixture.shard_mode(1, Mode::NoLeader);
-    assert_eq!(uncordon().status, 503, "the unreachable shard keeps the cordon");
-    fixture.shard_mode(1, Mode::Serve);
     assert_eq!(uncordon().json()["cordoned"], false);
     assert_eq!(add(), 202);
+
+    // This comes last, because an attempt can still reach the shard after its timeout.
+    drain_and_remove(&fixture, "n4", 1);
+    fixture.shard_mode(1, Mode::NoLeader);
+    assert_eq!(uncordon().status, 503, "the unreachable shard keeps the cordon");
+    assert_eq!(cordon_count(&fixture), 1);
 }
 
 #[test]
