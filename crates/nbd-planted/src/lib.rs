@@ -344,6 +344,24 @@ faults! {
         /// A recovered shard that has lost a split serves the range of the newer shard.
         RecoveredOverlap = "recovered-overlap",
     }
+
+    /// The faults of healing and recovery, with their names.
+    OF_HEALING {
+        /// A recovered shard counts as whole with the voters that it has.
+        CopiesForgotten = "copies-forgotten",
+        /// A group from before a recovery continues, although the map records that recovery.
+        OldGroupContinues = "old-group-continues",
+        /// The planner repairs no node that still reports, even if its disk hangs.
+        HungDiskKept = "hung-disk-kept",
+        /// A recovery asks only the nodes that its directory knows.
+        RecoveryByOldMap = "recovery-by-old-map",
+        /// A dead node counts as part of an outage even after its repair.
+        ReplacedNodeCounted = "replaced-node-counted",
+        /// A voter that passes a split by a resync has no vote in the new shard.
+        SplitLosesVote = "split-loses-vote",
+        /// A node deletes a replica without asking the shards that were split from it.
+        LastCopyDeleted = "last-copy-deleted",
+    }
 }
 
 #[cfg(feature = "planted-faults")]

@@ -84,7 +84,7 @@ pub struct OfflineStore {
     pub is_log_discarded: bool,
     /// The ID in the file `cluster-id`, if the directory is a restored copy and the file is intact.
     pub assigned_id: Option<ClusterId>,
-    _lock: Box<dyn DiskLock>,
+    _lock: Option<Box<dyn DiskLock>>,
 }
 
 /// The replica of one shard.
@@ -142,7 +142,21 @@ impl OfflineStore {
         decode_change: fn(&[u8]) -> Option<MembershipChange>,
     ) -> Result<Self, OfflineError> {
         let disk = Arc::new(CopyOnWriteDisk::open(dir).map_err(OfflineError::Directory)?);
-        let lock = take_lock(&*disk)?;
+        let lock = Some(take_lock(&*disk)?);
+        Ok(Self { _lock: lock, ..Self::open_copy(&(disk as _), limit, level_max, decode_change)? })
+    }
+
+    /// Like [`Self::open`], for a copy of a directory. It changes `disk`, which is useless later.
+    ///
+    /// # Errors
+    /// The store is missing or damaged.
+    pub fn open_copy(
+        disk: &Arc<dyn Disk>,
+        limit: ReplayLimit,
+        level_max: FormatLevel,
+        decode_change: fn(&[u8]) -> Option<MembershipChange>,
+    ) -> Result<Self, OfflineError> {
+        let disk = Arc::clone(disk);
         let exists = |name| disk.exists(name).map_err(io_error("list the data directory"));
         if !exists(IDENTITY_FILE)? && !exists(DISCARD_LOG_FILE)? {
             let is_discarded = exists(DISCARD_ALL_FILE)?;
@@ -187,7 +201,7 @@ impl OfflineStore {
             shards.sort_by_key(|shard| shard.shard);
         }
         let assigned_id = store.assigned_id.read().unwrap_or_default();
-        Ok(Self { identity: store.identity, shards, is_log_discarded, assigned_id, _lock: lock })
+        Ok(Self { identity: store.identity, shards, is_log_discarded, assigned_id, _lock: None })
     }
 
     /// The volume with this name, and its shard.

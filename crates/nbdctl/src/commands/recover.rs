@@ -1,13 +1,10 @@
 //! `nbdctl recover`: makes a stopped node the only voter of shards that have lost their majority.
 //!
-//! - `peers` asks the other nodes of a shard.
-//! - `verdict` decides whether a shard may be recovered.
+//! - [`nbd_recover`] decides whether a shard may be recovered.
 //! - `report` shows what the directory holds, and what may be lost.
 //! - [`nbd_store::forced`] changes the directory.
 
-mod peers;
 mod report;
-mod verdict;
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
@@ -17,13 +14,13 @@ use anyhow::Context as _;
 use nbd_log::io::{Disk, FileDisk};
 use nbd_map::JoinFlags;
 use nbd_model::ClusterMap;
+use nbd_recover::Verdict;
 use nbd_service::ClusterConfig;
 use nbd_store::forced::{self, ConfirmedShard, RecoverError};
 use nbd_store::offline::{OfflineError, OfflineShard, OfflineStore, ReplayLimit};
 use nbd_store::{CheckpointError, Damage, OpenError};
 
 use self::report::{Report, ShardReport, State};
-use self::verdict::Verdict;
 use crate::api::{ApiFlags, Settings};
 use crate::data_dir;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
@@ -122,9 +119,15 @@ fn inspect(
         .map_err(|error| Failure::usage(error.to_string()))?
         .unwrap_or_default()
         .addresses;
-    let map =
-        peers::newest_map(&store, cluster, data_dir::stored_map(dir), &seeds, security.clone())?;
-    let peers = peers::ask(&store, &selected, cluster, map.as_ref(), security)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (map, peers) = runtime.block_on(async {
+        let stored = data_dir::stored_map(dir);
+        let map = nbd_recover::newest_map(&store, cluster, stored, &seeds, security.clone()).await;
+        let peers = nbd_recover::ask(&store, &selected, cluster, map.as_ref(), security).await;
+        (map, peers)
+    });
+    // The look-up of a lost machine's name may still hang.
+    runtime.shutdown_background();
     let (mut report, mut confirmed) = (Report::new(&store.identity, dir), Vec::new());
     for (shard, peers) in selected.into_iter().zip(peers) {
         let fitness = shard.fitness_under(map.as_ref()).map_err(|error| {
@@ -132,8 +135,8 @@ fn inspect(
             Failure::new(FAILED, message).hint(DAMAGED_METADATA)
         })?;
         let moved =
-            map.as_ref().and_then(|map| verdict::moved(map, shard.shard, &store.identity.node));
-        let verdict = match (verdict::judge(shard, fitness, &peers), &moved) {
+            map.as_ref().and_then(|map| nbd_recover::moved(map, shard.shard, &store.identity.node));
+        let verdict = match (nbd_recover::judge(shard, fitness, &peers), &moved) {
             (Verdict::Recover, Some(moved)) if args.shards.is_empty() => Verdict::Refuse(format!(
                 "{moved}; start these nodes, or name the shard with --shard if all are lost"
             )),

@@ -5,13 +5,12 @@ use std::path::Path;
 
 use nbd_api::Timestamp;
 use nbd_log::log::pool::LOG_DIR;
+use nbd_recover::{Peer, Verdict};
 use nbd_rpc::v1::status_reply::Role;
 use nbd_store::Identity;
 use nbd_store::offline::OfflineShard;
 use serde::Serialize;
 
-use super::peers::Peer;
-use super::verdict::Verdict;
 use crate::output::{Cell, Output};
 use crate::{human, shell};
 

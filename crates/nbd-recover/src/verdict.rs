@@ -5,11 +5,11 @@ use nbd_rpc::v1::status_reply::Role;
 use nbd_store::forced::Fitness;
 use nbd_store::offline::OfflineShard;
 
-use super::peers::Peer;
+use crate::peers::Peer;
 
 /// What the command does with a shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub enum Verdict {
     Recover,
     /// An earlier run has decided the recovery, and was interrupted.
     Finish,
@@ -27,7 +27,9 @@ struct Survivor {
     last_term: Term,
 }
 
-pub(super) fn judge(shard: &OfflineShard, fitness: Fitness, peers: &[Peer]) -> Verdict {
+/// Weighs the local replica against what its `peers` have answered.
+#[must_use]
+pub fn judge(shard: &OfflineShard, fitness: Fitness, peers: &[Peer]) -> Verdict {
     let unfit = match (fitness, shard.reader.formation()) {
         (Fitness::Alone, _) => return Verdict::Leave,
         (Fitness::Unfinished, _) => return Verdict::Finish,
@@ -54,7 +56,8 @@ pub(super) fn judge(shard: &OfflineShard, fitness: Fitness, peers: &[Peer]) -> V
 }
 
 /// Says so if the shard has left the node `me`.
-pub(super) fn moved(map: &ClusterMap, shard: ShardId, me: &NodeName) -> Option<String> {
+#[must_use]
+pub fn moved(map: &ClusterMap, shard: ShardId, me: &NodeName) -> Option<String> {
     let nodes = map.shards.get(&shard).filter(|nodes| !nodes.contains(me))?;
     let nodes: Vec<_> = nodes.iter().map(NodeName::as_str).collect();
     Some(format!("the shard has moved to {}, so this node has old data", nodes.join(", ")))
