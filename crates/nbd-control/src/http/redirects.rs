@@ -3,14 +3,21 @@
 //! A clone lives in the shard of its source. [`protocol`] gives it a name that hashes to another
 //! shard, the name's home shard. A volume in its home shard needs no additional call.
 
+use std::time::Duration;
+
 use nbd_model::redirect::protocol::{self, Publication, Shards};
 use nbd_model::redirect::{Answer, Side};
 use nbd_model::{NameHolder, Redirect, RedirectStep, ShardId, VolumeId};
 use nbd_rpc::redirect::{answer_of, answers_of, look_up_request, step_request};
 use nbd_rpc::v1;
+use nbd_service::tasks::TaskSet;
 
 use super::{Api, Deadline};
 use crate::cluster::{CallError, Cluster, Conflict, Route};
+use crate::limits::SHARDS_AT_ONCE;
+
+/// A home shard that only elects a leader answers sooner.
+const SEARCH_AFTER: Duration = Duration::from_secs(1);
 
 /// The leaders of all shards, for the duration of one request.
 struct Leaders<'a> {
@@ -82,6 +89,46 @@ pub(super) async fn by_name<T, F: Future<Output = Result<T, CallError>>>(
     let Some(redirect) = referral(&answer) else { return answer };
     api.cluster.discover(redirect.shard, api.list_deadline()).await?;
     call(Route::from(&redirect)).await
+}
+
+/// Like [`by_name`], also while a shard on the way is down. After a recovery, the search can find a
+/// clone that has lost the name. So no change of the volume may rest on it.
+pub(super) async fn by_name_or_search<T, F: Future<Output = Result<T, CallError>>>(
+    api: &Api,
+    name: &str,
+    call: impl Fn(Route) -> F,
+) -> Result<T, CallError> {
+    let direct = async {
+        tokio::time::sleep(SEARCH_AFTER).await;
+        call(search(api, name).await?).await.ok()
+    };
+    tokio::select! {
+        biased;
+        answer = by_name(api, name, &call) => answer,
+        Some(answer) = direct => Ok(answer),
+    }
+}
+
+/// Looks for a volume outside its home shard.
+async fn search(api: &Api, name: &str) -> Option<Route> {
+    let (all, home) = (api.cluster.shards(), api.cluster.shard_of(name));
+    let mut others = all.ids().into_iter().filter(|shard| *shard != home);
+    // The list is sorted by name, so the exact name comes first.
+    let request =
+        v1::ListVolumesRequest { prefix: name.to_owned(), limit: 1, ..Default::default() };
+    let (mut calls, time) = (TaskSet::new(), api.list_deadline());
+    loop {
+        for shard in others.by_ref().take(SHARDS_AT_ONCE - calls.len()) {
+            let (cluster, route, request) =
+                (api.cluster.clone(), all.route(shard), request.clone());
+            calls.spawn(async move { (shard, cluster.list_volumes(route, time, request).await) });
+        }
+        if let Ok((shard, Ok(page))) = calls.join_next().await?
+            && let Some(volume) = page.volumes.iter().find(|volume| volume.name == name)
+        {
+            return Some(Route::from(shard).following(VolumeId(volume.id)));
+        }
+    }
 }
 
 /// Runs `create`, which creates the volume `name` in its home shard. The redirect of a deleted

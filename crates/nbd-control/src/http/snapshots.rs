@@ -21,7 +21,7 @@ use super::input::{Body, OptionalBody, Params, Segments};
 use super::problem::ErrorResponse;
 use super::scope::Scope;
 use super::volume_list::labels_of;
-use super::volumes::{id_of, id_text, incomplete, split_labels};
+use super::volumes::{find_with, id_text, incomplete, split_labels};
 use super::{Deadline, now_ms, require_any_shard, with_location};
 use crate::cluster::{CallError, Cluster, Conflict, Route};
 use crate::paging::{cursor, merge_shards};
@@ -170,6 +170,16 @@ pub(super) async fn own_id(api: &Scope, id: &str) -> Result<(ShardId, u64), Erro
         find(api, id).await?;
     }
     parse_id(api, id).await
+}
+
+/// Backups take and list snapshots, and must work while the shard of the volume's name is down.
+async fn id_of(
+    api: &Scope,
+    name: &str,
+    deadline: Deadline,
+) -> Result<(ShardId, u64), ErrorResponse> {
+    let (shard, reply) = find_with(api, name, Permission::Manage, deadline).await?;
+    Ok((shard, reply.volume.ok_or_else(|| incomplete(shard))?.id))
 }
 
 /// Finds the id of a volume, or of the snapshot `VOLUME@NAME`.

@@ -232,15 +232,26 @@ pub(super) async fn find(
     name: &str,
     deadline: Deadline,
 ) -> Result<(ShardId, v1::GetVolumeReply), ErrorResponse> {
-    find_with(api, name, Permission::Manage, deadline).await
+    look_up(api, name, Permission::Manage, deadline, false).await
 }
 
-/// Finds a volume by its name. Without the permission `needed`, it looks like a missing one.
+/// Finds a volume that the request does not change, even if the shard of its name is down.
 pub(super) async fn find_with(
     api: &Scope,
     name: &str,
     needed: Permission,
     deadline: Deadline,
+) -> Result<(ShardId, v1::GetVolumeReply), ErrorResponse> {
+    look_up(api, name, needed, deadline, true).await
+}
+
+/// Finds a volume by its name. Without the permission `needed`, it looks like a missing one.
+async fn look_up(
+    api: &Scope,
+    name: &str,
+    needed: Permission,
+    deadline: Deadline,
+    may_search: bool,
 ) -> Result<(ShardId, v1::GetVolumeReply), ErrorResponse> {
     if needed == Permission::Manage {
         check_managed(api, name)?;
@@ -251,7 +262,12 @@ pub(super) async fn find_with(
     };
     let request = v1::GetVolumeRequest { name: name.to_owned(), ..Default::default() };
     let ask = |route| api.cluster.get_volume(route, deadline.left(), request.clone());
-    match redirects::by_name(api, name, ask).await {
+    let found = if may_search {
+        redirects::by_name_or_search(api, name, ask).await
+    } else {
+        redirects::by_name(api, name, ask).await
+    };
+    match found {
         Ok((shard, reply)) if is_allowed(&reply) => Ok((shard, reply)),
         Ok(_) | Err(CallError::NotFound { .. } | CallError::Invalid { .. }) => Err(unknown(name)),
         Err(error) => Err(error.into()),
@@ -295,7 +311,8 @@ pub(super) async fn get(
     let home = api.cluster.shard_of(&name);
     // The shard's state is optional in the response, so a failed lookup is ignored.
     let status_of = |shard| api.health.of(&api.cluster, [shard], api.list_deadline());
-    let (found, status) = tokio::join!(find(&api, &name, api.deadline()), status_of(home));
+    let (found, status) =
+        tokio::join!(find_with(&api, &name, Permission::Manage, api.deadline()), status_of(home));
     let (shard, reply) = found?;
     let status = if shard == home { status } else { status_of(shard).await }.remove(&shard);
     Ok(Json(VolumeDetails {

@@ -20,6 +20,9 @@ pub(super) const OTHER_SHARD: ExportRefusal = ExportRefusal::Platform(
     "this node does not host the volume's shard: attach through a load balancer",
 );
 
+/// A handshake can look a name up twice, and a load balancer in `splice` mode gives a node 2 s.
+const SEARCH_PAUSE_MIN: Duration = Duration::from_millis(600);
+
 /// Each waiting client asks all shards, so its searches become rare.
 const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -42,7 +45,7 @@ pub(super) async fn look_up(
 ) -> Result<Lookup, ExportRefusal> {
     // The shards on the way may be down, although that of the volume works.
     let search = async {
-        let mut pause = CLONE_SEARCH_MAX;
+        let mut pause = SEARCH_PAUSE_MIN;
         loop {
             sleep(pause).await;
             if let found @ Lookup::Found(..) = search_clone(front, who, name).await {

@@ -49,15 +49,34 @@ mod long {
 
     #[test]
     fn a_clone_attaches_while_the_shard_of_its_name_is_down() {
-        let mut cluster = builder(&[&["a"], &["b"]]).start();
+        let mut cluster = builder(&[&["a"], &["a", "b"]]).start();
         let (operator, balancer) = (automatic(&mut cluster, "paused"), cluster.balancer());
         let [source, clone] = [0, 1].map(|shard| name_in_shard("v", shard, 2));
         fill(&balancer, &source, 1, 1);
         operator.run(&format!("volume clone {source} {clone}"), 0);
         cluster.at_mut(1).kill_9();
+        wait_until("the outage", || operator.try_run("health").0 == Some(4));
         assert_filled(&balancer, &clone, 1);
         // A new load balancer becomes ready without that shard.
         assert_filled(&cluster.balancer(), &clone, 1);
+        assert_filled(&cluster.balancer_with(&["--mode=splice"]), &clone, 1);
+
+        operator.run(&format!("volume show {clone}"), 0);
+        let (directory, (host, port)) =
+            (cluster.directory().join("backup"), balancer.nbd_address());
+        let text = operator.run(&format!("backup {} --nbd {host}:{port}", directory.display()), 4);
+        assert_shows(&text, &[&source, &clone, "shard 1"]);
+        let files = std::fs::read_dir(directory).unwrap().map(|file| file.unwrap().path());
+        assert_eq!(files.filter(|it| it.extension().is_some_and(|it| it == "img")).count(), 2);
+    }
+
+    #[test]
+    fn the_wanted_copies_count_with_manual_placement_too() {
+        let mut cluster = builder(&[&["a"]]).start();
+        let operator = crate::views::Operator::of(&cluster);
+        cluster.wait_for_map();
+        crate::growth::steps::when_ready(&operator, "cluster set --replicas 3");
+        assert_shows(&operator.run("health", 1), &["1 replica votes", "join further nodes"]);
     }
 
     #[test]
