@@ -57,6 +57,11 @@ impl Overview {
                         fewer with `nbdctl cluster set --replicas`";
             advice.push(text.to_owned());
         } else if voters < wanted {
+            if self.configured.get(&shard).is_some_and(|nodes| nodes.len() < wanted) {
+                advice.push(
+                    "join further nodes, or lower `nbdctl cluster set --replicas`".to_owned(),
+                );
+            }
             let running =
                 self.nodes_without_replica(shard, members).filter(|it| !down.contains(it));
             advice.extend(running.map(|node| {

@@ -59,7 +59,7 @@ impl Overview {
     pub(super) fn wanted_voters(&self, shard: ShardId) -> usize {
         let configured = self.configured.get(&shard).map_or(0, Vec::len);
         let (Some(map), Some(Ok(reply))) = (self.followed_map(), self.shards.get(&shard)) else {
-            return configured;
+            return configured.max(self.map.as_ref().map_or(0, |map| map.replicas.into()));
         };
         let begun = reply.replacements.iter().filter(|it| member(reply, it.new).is_some());
         let replaced: Vec<_> = begun.filter_map(|it| member(reply, it.old)).collect();

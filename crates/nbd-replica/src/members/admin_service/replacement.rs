@@ -37,7 +37,7 @@ type Plans = BTreeMap<ReplicaId, ReplicaId>;
 #[derive(Debug, Clone, Copy)]
 enum Needed {
     Configured(usize),
-    /// With automatic placement, only the members say how many there should be.
+    /// With automatic placement, a replacement keeps the number, and the planner raises it.
     Present,
 }
 
