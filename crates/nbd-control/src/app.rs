@@ -97,7 +97,7 @@ impl ControlApi {
         let (readiness, []) = Readiness::new([]);
         let security =
             Security::new(config.tls.clone(), config.live.current().name(), OwnRole::Control);
-        if let Some(saved) = config.saved_map {
+        if let Some(saved) = config.saved_map.clone() {
             saved.restore(&config.live);
             shutdown
                 .spawn(shutdown.token().run_until_cancelled_owned(saved.keep(config.live.clone())));
@@ -106,6 +106,10 @@ impl ControlApi {
         shutdown
             .spawn(shutdown.token().run_until_cancelled_owned(cluster.clone().follow_reloads()));
         shutdown.spawn(shutdown.token().run_until_cancelled_owned(cluster.maps().follow()));
+        if config.saved_map.is_none() {
+            let watch = cluster.start_contacts().clone().watch(cluster.maps());
+            shutdown.spawn(shutdown.token().run_until_cancelled_owned(watch));
+        }
         follow_shard_count(&cluster, &shutdown);
         let (id_search, stop) = (cluster.id_search().clone().follow(), shutdown.token());
         shutdown.spawn(async move { _ = stop.run_until_cancelled(id_search).await });

@@ -23,7 +23,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_map::MapFollower;
+use nbd_map::{MapFollower, StartContacts};
 use nbd_model::ShardId;
 use nbd_rpc::{Channels, IdSearch, KnownCluster, Security, ShardCountCheck, v1};
 use nbd_service::{ClusterConfig, LiveCluster};
@@ -45,6 +45,7 @@ struct Inner {
     channels: Channels,
     shard_count: ShardCountCheck,
     id_search: IdSearch,
+    start_contacts: StartContacts,
     /// A leaf lock, never held across I/O.
     discovered: Mutex<HashMap<ShardId, ShardContacts>>,
     /// A leaf lock.
@@ -72,8 +73,16 @@ impl Cluster {
         let id_search =
             IdSearch::following(known, Box::new(move || nodes.current().grpc_addresses()));
         let sightings = Mutex::default();
-        let inner =
-            Inner { live, deadline, channels, shard_count, id_search, discovered, sightings };
+        let inner = Inner {
+            live,
+            deadline,
+            channels,
+            shard_count,
+            id_search,
+            start_contacts: StartContacts::default(),
+            discovered,
+            sightings,
+        };
         Self { inner: Arc::new(inner) }
     }
 
@@ -81,6 +90,10 @@ impl Cluster {
     pub(crate) fn maps(&self) -> MapFollower {
         MapFollower::new(self.inner.live.clone(), self.id_search().cluster().clone())
             .through(self.inner.channels.clone())
+    }
+
+    pub(crate) fn start_contacts(&self) -> &StartContacts {
+        &self.inner.start_contacts
     }
 
     /// Learns and keeps the cluster ID.

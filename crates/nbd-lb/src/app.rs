@@ -115,6 +115,11 @@ impl LoadBalancer {
         let shard_count = ShardCountCheck::new(known.clone(), config.cluster.grpc_addresses());
         follow_reloads(config.live.clone(), shard_count.clone(), &shutdown);
         let maps = MapFollower::new(config.live.clone(), known.clone());
+        let contacts = nbd_map::StartContacts::default();
+        if config.saved_map.is_none() {
+            let watch = contacts.clone().watch(maps.clone());
+            shutdown.spawn(shutdown.token().run_until_cancelled_owned(watch));
+        }
         let maps = maps.through(finder.links().channels().clone()).follow();
         shutdown.spawn(shutdown.token().run_until_cancelled_owned(maps));
         let readiness = readiness(&finder, &shard_count, &shutdown);
@@ -126,7 +131,7 @@ impl LoadBalancer {
         }
 
         let draining = shutdown.token().child_token();
-        let reporter = Reporter::new(&config, nbd.address, &finder);
+        let reporter = Reporter::new(&config, nbd.address, &finder, contacts);
         shutdown.spawn(reporter.run(draining.clone(), shutdown.token()));
         let service =
             Service { name: "nbd-lb", instance: &config.name, version: env!("CARGO_PKG_VERSION") };

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use nbd_front::Finder;
+use nbd_map::StartContacts;
 use nbd_model::ShardId;
 use nbd_rpc::limits::BALANCER_REPORT_INTERVAL;
 use nbd_rpc::v1::tls_reports_client::TlsReportsClient;
@@ -26,16 +27,23 @@ pub(crate) struct Reporter {
     live: LiveCluster,
     /// Those of the leader watches, so the reports need no connections of their own.
     channels: Channels,
+    contacts: StartContacts,
 }
 
 impl Reporter {
-    pub(crate) fn new(config: &Config, nbd: SocketAddr, finder: &Finder) -> Self {
+    pub(crate) fn new(
+        config: &Config,
+        nbd: SocketAddr,
+        finder: &Finder,
+        contacts: StartContacts,
+    ) -> Self {
         let (name, address, instance) = (config.name.to_string(), nbd.to_string(), rand::random());
         Self {
             report: v1::BalancerTls { name, instance, address, ..Default::default() },
             cluster: finder.id_search().cluster().clone(),
             live: config.live.clone(),
             channels: finder.links().channels().clone(),
+            contacts,
         }
     }
 
@@ -57,7 +65,9 @@ impl Reporter {
 
     fn send(&self, is_stopping: bool) -> TaskSet<()> {
         let tls = self.cluster.security().status();
-        let balancer = Some(v1::BalancerTls { tls, is_stopping, ..self.report.clone() });
+        let has_stale_contacts = self.contacts.are_stale();
+        let balancer =
+            Some(v1::BalancerTls { tls, is_stopping, has_stale_contacts, ..self.report.clone() });
         let request = v1::ReportTlsRequest { cluster: self.cluster.peer_label(), balancer };
         let (config, mut calls) = (self.live.current(), TaskSet::new());
         for node in config.replicas(ShardId(0)).iter().filter_map(|name| config.node(name)) {

@@ -3,6 +3,7 @@
 //! The process waits for the next map at one node of shard 0, while that node knows a leader.
 //! Otherwise it asks random nodes, so the newest map also spreads while shard 0 is down.
 
+mod contacts;
 mod search;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use rand::seq::IndexedRandom as _;
 use tokio::time::sleep;
 use tracing::{debug, info};
 
+pub use self::contacts::StartContacts;
 use self::search::OwnNode;
 use crate::get_map;
 

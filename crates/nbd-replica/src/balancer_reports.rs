@@ -55,6 +55,7 @@ impl BalancerReports {
             instance: report.instance,
             address: report.address.clone(),
             is_stopping: report.is_stopping,
+            has_stale_contacts: report.has_stale_contacts,
             silent_ms: since(*last),
             known_ms: since(*first),
         };

@@ -3245,6 +3245,9 @@ pub struct BalancerTls {
     /// The process is stopping on purpose, and accepts no more clients.
     #[prost(bool, tag = "5")]
     pub is_stopping: bool,
+    /// The process keeps no map, and its file or `--join` names no node that stays in the cluster.
+    #[prost(bool, tag = "6")]
+    pub has_stale_contacts: bool,
 }
 /// What a node remembers of a load balancer's process. The first four fields are from its reports.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3263,6 +3266,8 @@ pub struct KnownBalancer {
     /// Time since the first report of any process with this name and address.
     #[prost(uint64, tag = "6")]
     pub known_ms: u64,
+    #[prost(bool, tag = "7")]
+    pub has_stale_contacts: bool,
 }
 /// The state of a process that has a TLS directory.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -4,7 +4,7 @@
 //! returns, or until one with a new name or address appears, as the successor of a pod does.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use nbd_api::{Balancer, BalancerState};
@@ -18,6 +18,11 @@ impl Overview {
     /// The load balancers that run or are missing, by name.
     pub(crate) fn balancers(&self) -> Vec<Balancer> {
         list(self.reports().flat_map(|(_, reply)| reply.known_balancers.clone()).collect())
+    }
+
+    pub(super) fn balancers_with_stale_contacts(&self) -> BTreeSet<&str> {
+        let known = self.reports().flat_map(|(_, reply)| &reply.known_balancers);
+        known.filter(|it| it.has_stale_contacts && is_up(it)).map(|it| it.name.as_str()).collect()
     }
 }
 
@@ -92,7 +97,7 @@ mod tests {
     fn seen(name: &str, instance: u64, first: u64, last: u64) -> KnownBalancer {
         let (name, address) = (name.to_owned(), "0.0.0.0:10809".to_owned());
         let (known_ms, silent_ms) = (first * 1000, last * 1000);
-        KnownBalancer { name, instance, address, is_stopping: false, silent_ms, known_ms }
+        KnownBalancer { name, instance, address, silent_ms, known_ms, ..KnownBalancer::default() }
     }
 
     #[test]

@@ -4,6 +4,8 @@
 
 mod stop;
 
+use std::io::Write as _;
+
 use clap::Subcommand;
 use nbd_api::{MemberRole, Node, NodeState, UpdateNode};
 
@@ -140,7 +142,15 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 
 fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Failure> {
     let response = context.client.delete(&url(node))?;
-    operation::report_started(&mut context, &response, wait)
+    operation::report_started(&mut context, &response, wait)?;
+    // The node may be the last one that a process knows at its start.
+    let health = context.client.fetch::<nbd_api::ClusterHealth>(&Url::new("/cluster/health"));
+    let warnings = health.iter().flat_map(|health| &health.warnings);
+    for warning in warnings.filter(|warning| warning.kind == "stale_contacts") {
+        let text = format!("warning: {}: {}", warning.message, warning.advice);
+        _ = writeln!(std::io::stderr(), "{}", human::visible(&text));
+    }
+    Ok(())
 }
 
 fn cordon(mut context: CommandContext, node: &str, action: &str) -> Result<(), Failure> {

@@ -16,13 +16,26 @@ pub(crate) struct OwnConfiguration {
     digest: u32,
     /// Empty if the last reload did not fail.
     reload_error: String,
+    has_stale_contacts: bool,
 }
 
 impl OwnConfiguration {
     pub(crate) fn of(cluster: &Cluster) -> Self {
         let reload_error = cluster.reload_error().unwrap_or_default();
-        Self { digest: cluster.config().digest(), reload_error }
+        let has_stale_contacts = cluster.start_contacts().are_stale();
+        Self { digest: cluster.config().digest(), reload_error, has_stale_contacts }
     }
+}
+
+/// The processes that run only as long as nobody restarts them.
+pub(super) fn stale_contacts(overview: &Overview) -> impl Iterator<Item = HealthWarning> {
+    let balancers = overview.balancers_with_stale_contacts().into_iter();
+    let own = overview.own_configuration.has_stale_contacts.then(|| CONTROL_API.to_owned());
+    balancers.map(|name| format!("the load balancer {name}")).chain(own).map(|who| {
+        let message = format!("{who} would not find the cluster after a restart");
+        let advice = "name a node that stays in its file or in --join, and give it --state-dir";
+        warning("stale_contacts", None, message, advice.to_owned())
+    })
 }
 
 pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
@@ -67,7 +80,8 @@ mod tests {
     /// The messages for nodes with these digests and errors. The control API has the digest 1.
     fn found(nodes: &[(u32, &str)], own_error: &str) -> Vec<String> {
         let mut overview = overview(nodes.iter().map(|_| None));
-        overview.own_configuration = OwnConfiguration { digest: 1, reload_error: own_error.into() };
+        overview.own_configuration =
+            OwnConfiguration { digest: 1, reload_error: own_error.into(), ..Default::default() };
         for (node, (digest, error)) in overview.nodes.values_mut().zip(nodes) {
             let reply = node.answer.as_mut().unwrap();
             (reply.config_digest, reply.reload_error) = (*digest, (*error).to_owned());

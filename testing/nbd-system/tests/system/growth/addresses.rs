@@ -64,7 +64,11 @@ mod long {
         fill(&running, "v", 1, 1);
         let mut client = running.connect("v").unwrap();
         cluster.add_node("b", &[]);
-        when_ready(&operator, "node remove a --wait");
+        operator.wait_for_warnings("stale_contacts", &[]);
+        when_ready(&operator, "node remove a");
+        // Of all processes, only `running` and the operator's control API keep no map.
+        operator.wait_for_warnings("stale_contacts", &["stale_contacts"; 2]);
+        operator.run("operation watch remove-a", 0);
         cluster.at_mut(0).kill_9();
 
         let successor = || {
@@ -108,6 +112,19 @@ mod long {
                 assert_eq!(control.get("/api/v1/volumes/foreign").status, 404);
             }
         }
+    }
+
+    #[test]
+    fn the_removal_of_the_last_start_contact_causes_a_warning() {
+        let mut cluster = builder(&[&["a"]]).start();
+        automatic(&mut cluster, "auto");
+        let join = cluster.join_flag().replace("127.0.0.1", "localhost");
+        let operator = crate::views::Operator(cluster.control_with(&[&join]));
+        ["b", "c"].into_iter().for_each(|node| _ = cluster.add_node(node, &[]));
+        when_ready(&operator, "node remove c --wait");
+        operator.wait_for_warnings("stale_contacts", &[]);
+        let text = operator.run("node remove a --wait", 0);
+        assert!(text.contains("the control API would not find the cluster"), "{text}");
     }
 
     #[test]
