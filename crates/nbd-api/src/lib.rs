@@ -69,8 +69,8 @@ pub use placement::{ClusterSettings, Placement, Plan, PlanObstacle, PlannedActio
 pub use problem::{FieldProblem, Problem, ProblemType};
 pub use session::{Attachment, IoCounts, LostSession, Session};
 pub use shard::{
-    Activity, AddMember, ClusterActivity, Member, MemberRole, RecentIo, RecentRequests,
-    ReplaceMember, Resync, Shard, TransferLeadership, VolumeActivity,
+    Activity, AddMember, ClusterActivity, GiveUpShard, Member, MemberRole, RecentIo,
+    RecentRequests, ReplaceMember, Resync, Shard, TransferLeadership, VolumeActivity,
 };
 pub use snapshot::{CreateSnapshot, Snapshot, SnapshotUse, UpdateSnapshot};
 pub use time::Timestamp;

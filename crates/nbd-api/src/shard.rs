@@ -97,6 +97,17 @@ pub struct TransferLeadership {
     pub node: Option<String>,
 }
 
+/// A request to give up the volumes of a shard that has lost all its disks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct GiveUpShard {
+    /// Must be `true`: the shard continues without its volumes.
+    pub lose_volumes: bool,
+    /// Lost shards that were split from this one. Give them up afterwards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub also_lost: Vec<u32>,
+}
+
 /// A request to add a replica. The node must be running. With manual placement, it must also have
 /// an empty data directory, and be listed for the shard in its own configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -198,6 +198,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(shards::get))
         .routes(routes!(shards::transfer))
         .routes(routes!(shards::split))
+        .routes(routes!(shards::give_up))
         .routes(routes!(shards::add_member))
         .routes(routes!(shards::remove_member))
         .routes(routes!(shards::replace_member))

@@ -162,6 +162,9 @@ pub(crate) const FAMILY_PERCENT_MAX: u64 = 25;
 /// How long the request for a split may take. The voters first run checkpoints.
 pub(crate) const SPLIT_DEADLINE: Duration = Duration::from_secs(28);
 
+/// How long the request that gives up a shard may take. The new leader first waits for newer maps.
+pub(crate) const GIVE_UP_DEADLINE: Duration = SPLIT_DEADLINE;
+
 /// A new shard has a leader and all its replicas within this time after its split.
 pub(crate) const SHARD_START_MAX: Duration = Duration::from_secs(5);
 

@@ -2,6 +2,7 @@
 
 mod balancers;
 mod capacity;
+mod give_up;
 mod health;
 mod majority;
 pub(crate) mod placement;

@@ -139,6 +139,12 @@ impl From<ShardOrigin> for HashRange {
 }
 
 impl Lineage {
+    /// A shard that a split has just created, with the `ids` that it has received.
+    #[must_use]
+    pub fn of_new_shard(origin: ShardOrigin, ids: IdRanges, roots: NonZeroU32) -> Self {
+        Self { roots: Some(roots), birth: Some(Birth { origin, ids }), ..Self::default() }
+    }
+
     /// Whether the shard is a root that was never split.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
@@ -219,10 +225,10 @@ impl Lineage {
     /// Records a split, and returns the lineage of the new shard. It must take an upper part of
     /// [`Self::hashes`].
     pub fn split(&mut self, split: Split, roots: NonZeroU32) -> Self {
-        let birth = Birth { origin: split.origin, ids: split.ids.clone() };
+        let new = Self::of_new_shard(split.origin, split.ids.clone(), roots);
         self.splits.push(split);
         (self.roots, self.is_splitting) = (Some(roots), true);
-        Self { roots: self.roots, birth: Some(birth), ..Self::default() }
+        new
     }
 
     /// Ends the [running split](Self::running_split).

@@ -1,5 +1,6 @@
 //! The rules for replicas that must leave their nodes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use nbd_model::MoveReason;
@@ -57,7 +58,7 @@ impl View<'_> {
         let at_least = if node.is_cordoned { REPLACE_CORDONED_AFTER } else { Duration::ZERO };
         let wait = self.map.replace_after.max(at_least);
         // The second witness is the planner, the node itself, or the operator who removes it.
-        let is_confirmed = node.is_disk_hung
+        let is_confirmed = node.is_disk_hung && !is_planted(Fault::HungDiskKept)
             || self.has_stopped(shard, member.node)
             || shard.members.iter().any(|m| m.node == member.node && self.is_stuck(shard, *m))
             || node.is_leaving && by_leader >= DEAD_AFTER_MIN;
@@ -116,10 +117,19 @@ impl View<'_> {
 
     /// Takes leaving nodes out of the map once no shard has, or can still get, a member there.
     pub(crate) fn forget_nodes(&mut self) {
-        if self.shards.iter().filter(|shard| shard.has_majority).count() < self.map.shards.len() {
+        if self.is_starting() {
             return;
         }
+        let serving = self.shards.iter().filter(|shard| shard.has_majority);
+        let serving: BTreeSet<_> = serving.map(|shard| shard.id).collect();
         for node in self.nodes.iter().filter(|node| node.is_leaving) {
+            // No leader tells the members of such a shard, so each trace of a replica counts.
+            let mut down = self.map.shards.iter().filter(|(id, _)| !serving.contains(*id));
+            let stores =
+                |id| self.planner.node(node.name).is_some_and(|it| it.replica(id).is_some());
+            if down.any(|(id, nodes)| nodes.contains(node.name) || stores(*id)) {
+                continue;
+            }
             let is_used = self.shards.iter().any(|Shard { memory, .. }| {
                 let ordered = memory.orders.iter().map(|order| &order.to);
                 memory.report.nodes().chain(ordered).any(|name| name == node.name)

@@ -14,6 +14,7 @@ mod editor;
 pub(crate) mod joining;
 mod leader_link;
 pub(crate) mod machine;
+mod recoveries;
 pub(crate) mod registration;
 pub(crate) mod service;
 pub(crate) mod start;

@@ -552,6 +552,20 @@ pub struct PrepareSplitRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PrepareSplitReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GiveUpRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    /// The highest recovery number that the caller has found. Of two callers with the same view, only
+    /// one succeeds.
+    #[prost(uint32, tag = "2")]
+    pub known_recovery: u32,
+    /// Other shards that are lost too, and cannot say which volumes they have received.
+    #[prost(uint32, repeated, tag = "3")]
+    pub also_lost: ::prost::alloc::vec::Vec<u32>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GiveUpReply {}
 /// The numbers are those of `nbd_model::MoveReason`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -643,6 +657,20 @@ pub mod admin_client {
             request: Request<super::HostRequest>,
         ) -> BoxFuture<'_, Result<Response<super::HostReply>, Status>> {
             self.0.unary("/cinderblock.v1.Admin/Host", request)
+        }
+        /// Forms a lost shard anew on this node, without volumes. This supersedes all earlier replicas.
+        /// Never forwarded. Fails with RESOURCE_EXHAUSTED if only this node cannot host the shard.
+        pub fn give_up(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GiveUpRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GiveUpReply>, Status>> {
+            self.call_give_up(request.into_request())
+        }
+        fn call_give_up(
+            &mut self,
+            request: Request<super::GiveUpRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GiveUpReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/GiveUp", request)
         }
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
@@ -881,6 +909,12 @@ pub mod admin_server {
             &self,
             request: Request<super::HostRequest>,
         ) -> impl Future<Output = Result<Response<super::HostReply>, Status>> + Send;
+        /// Forms a lost shard anew on this node, without volumes. This supersedes all earlier replicas.
+        /// Never forwarded. Fails with RESOURCE_EXHAUSTED if only this node cannot host the shard.
+        fn give_up(
+            &self,
+            request: Request<super::GiveUpRequest>,
+        ) -> impl Future<Output = Result<Response<super::GiveUpReply>, Status>> + Send;
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
         /// a live replica in another directory, or lacks the shard's format level. Also fails after an
@@ -1002,6 +1036,10 @@ pub mod admin_server {
             &self,
             request: Request<super::HostRequest>,
         ) -> Reply<'_, super::HostReply>;
+        fn give_up(
+            &self,
+            request: Request<super::GiveUpRequest>,
+        ) -> Reply<'_, super::GiveUpReply>;
         fn join(
             &self,
             request: Request<super::JoinRequest>,
@@ -1075,6 +1113,12 @@ pub mod admin_server {
             request: Request<super::HostRequest>,
         ) -> Reply<'_, super::HostReply> {
             Box::pin(Admin::host(self, request))
+        }
+        fn give_up(
+            &self,
+            request: Request<super::GiveUpRequest>,
+        ) -> Reply<'_, super::GiveUpReply> {
+            Box::pin(Admin::give_up(self, request))
         }
         fn join(
             &self,
@@ -1201,6 +1245,9 @@ pub mod admin_server {
                 }
                 "/cinderblock.v1.Admin/Host" => {
                     self.0.unary(request, |service, request| service.host(request))
+                }
+                "/cinderblock.v1.Admin/GiveUp" => {
+                    self.0.unary(request, |service, request| service.give_up(request))
                 }
                 "/cinderblock.v1.Admin/Join" => {
                     self.0.unary(request, |service, request| service.join(request))
@@ -6055,6 +6102,15 @@ pub struct RegisterRequest {
     #[prost(string, tag = "7")]
     pub file: ::prost::alloc::string::String,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReserveRecoveryRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    #[prost(uint32, tag = "2")]
+    pub shard: u32,
+    #[prost(uint64, tag = "3")]
+    pub recovery: u64,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Placement {
@@ -6163,6 +6219,20 @@ pub mod map_client {
         ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
             self.0.unary("/cinderblock.v1.Map/SetNode", request)
         }
+        /// Records a new recovery number of a shard that is given up. Fails with FAILED_PRECONDITION if
+        /// the map has reached this number already.
+        pub fn reserve_recovery(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReserveRecoveryRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.call_reserve_recovery(request.into_request())
+        }
+        fn call_reserve_recovery(
+            &mut self,
+            request: Request<super::ReserveRecoveryRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::MapChanged>, Status>> {
+            self.0.unary("/cinderblock.v1.Map/ReserveRecovery", request)
+        }
     }
 }
 pub mod map_server {
@@ -6195,6 +6265,12 @@ pub mod map_server {
             &self,
             request: Request<super::SetNodeRequest>,
         ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send;
+        /// Records a new recovery number of a shard that is given up. Fails with FAILED_PRECONDITION if
+        /// the map has reached this number already.
+        fn reserve_recovery(
+            &self,
+            request: Request<super::ReserveRecoveryRequest>,
+        ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send;
     }
     /// The same methods for a trait object.
     trait Boxed: Send + Sync + 'static {
@@ -6213,6 +6289,10 @@ pub mod map_server {
         fn set_node(
             &self,
             request: Request<super::SetNodeRequest>,
+        ) -> Reply<'_, super::MapChanged>;
+        fn reserve_recovery(
+            &self,
+            request: Request<super::ReserveRecoveryRequest>,
         ) -> Reply<'_, super::MapChanged>;
     }
     impl<S: Map> Boxed for S {
@@ -6239,6 +6319,12 @@ pub mod map_server {
             request: Request<super::SetNodeRequest>,
         ) -> Reply<'_, super::MapChanged> {
             Box::pin(Map::set_node(self, request))
+        }
+        fn reserve_recovery(
+            &self,
+            request: Request<super::ReserveRecoveryRequest>,
+        ) -> Reply<'_, super::MapChanged> {
+            Box::pin(Map::reserve_recovery(self, request))
         }
     }
     #[derive(Debug, Clone)]
@@ -6282,6 +6368,13 @@ pub mod map_server {
                 }
                 "/cinderblock.v1.Map/SetNode" => {
                     self.0.unary(request, |service, request| service.set_node(request))
+                }
+                "/cinderblock.v1.Map/ReserveRecovery" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.reserve_recovery(request),
+                        )
                 }
                 _ => unimplemented(),
             }

@@ -195,6 +195,23 @@ impl Cluster {
         traced.end(answer)
     }
 
+    /// Asks the node `name` at `grpc` to form a lost shard anew, without retries.
+    pub(crate) async fn give_up(
+        &self,
+        (name, grpc): (&str, &str),
+        shard: ShardId,
+        time: Duration,
+        message: v1::GiveUpRequest,
+    ) -> Result<(), CallError> {
+        let unavailable = |why| CallError::Unavailable { shard, reason: format!("{name}: {why}") };
+        let mut client = admin(self.channel_to(name, grpc).map_err(unavailable)?);
+        let request = v1::GiveUpRequest { to: Some(self.address(&shard.into())), ..message };
+        let answer = client.give_up(with_timeout(time, request)).await.map_err(require_upgrade);
+        answer.map(drop).map_err(|status| {
+            CallError::from_status(&status, false).unwrap_or_else(|| unavailable(reason(&status)))
+        })
+    }
+
     fn channel_to(&self, name: &str, grpc: &str) -> Result<Channel, String> {
         let name = node_name(name).map_err(|error| error.to_string())?;
         self.inner.channels.to(Some(&name), grpc).map_err(|error| error.to_string())

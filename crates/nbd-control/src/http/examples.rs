@@ -589,6 +589,9 @@ pub(super) fn examples() -> Vec<Example> {
         shards("getShard").gets(&shard()),
         shards("transferLeadership").sends(&transfer).gets(&shard()),
         shards("splitShard").gets(&Shard { shard: 1, parent: Some(0), ..shard() }),
+        shards("giveUpShard")
+            .sends(&GiveUpShard { lose_volumes: true, also_lost: Vec::new() })
+            .gets(&shard()),
         shards("addMember").sends(&add).gets(&adding()),
         shards("removeMember").with("replica", 3),
         shards("replaceMember").with("replica", 2).sends(&replace).gets(&replacing),

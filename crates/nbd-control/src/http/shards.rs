@@ -7,7 +7,9 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use nbd_api::{AddMember, Operation, PREFIX, Page, ReplaceMember, Shard, TransferLeadership};
+use nbd_api::{
+    AddMember, GiveUpShard, Operation, PREFIX, Page, ReplaceMember, Shard, TransferLeadership,
+};
 use nbd_model::{ClusterMap, NodeName, ShardId};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::HostPort;
@@ -20,8 +22,8 @@ use super::scope::Scope;
 use super::volumes::incomplete;
 use super::{Api, Deadline, require_any_shard, with_location};
 use crate::cluster::map::MAP_SHARD;
-use crate::cluster::{CallError, Cluster};
-use crate::limits::{NODE_DEADLINE, SHARD_START_MAX, SPLIT_DEADLINE};
+use crate::cluster::{CallError, Cluster, Conflict};
+use crate::limits::{GIVE_UP_DEADLINE, NODE_DEADLINE, SHARD_START_MAX, SPLIT_DEADLINE};
 use crate::operations::OperationId;
 use crate::overview::{Overview, leader, members, node_of};
 
@@ -184,6 +186,70 @@ pub(super) async fn split(
     let done = format!("shard {shard} was split into shard {new}, so do not repeat the request");
     let Json(view) = view(&api, new, deadline).await.map_err(|error| error.after(&done))?;
     Ok(with_location(StatusCode::CREATED, format!("{PREFIX}/shards/{new}"), view))
+}
+
+/// Give up a lost shard
+///
+/// Starts a shard empty that has lost all its disks, so that its names can be used again. A disk
+/// that returns keeps its data, but never serves it. Fails if a running node has the data, if
+/// placement is manual, or if shard 0 is down too. Needs format level 7.
+#[utoipa::path(
+    post, path = "/shards/{shard}/give-up", tag = "shards", operation_id = "giveUpShard",
+    params(("shard" = u32, Path, description = "The shard's number.")),
+    request_body(content = GiveUpShard, description = "The confirmation."),
+    responses((status = 200, description = "The empty shard, which has a leader.", body = Shard))
+)]
+pub(super) async fn give_up(
+    api: Scope,
+    Segments(shard): Segments<String>,
+    params: Params,
+    Body(mut fields): Body,
+) -> Result<Json<Shard>, ErrorResponse> {
+    params.none()?;
+    let shard = input::shard(&shard, &api.cluster.shards())?;
+    let also_lost = fields.shards("also_lost");
+    if !fields.flag("lose_volumes") {
+        fields.reject("/lose_volumes", "must be true, to confirm the loss of the shard's volumes");
+    }
+    fields.finish()?;
+    let deadline = Deadline(Instant::now() + GIVE_UP_DEADLINE.saturating_sub(NODE_DEADLINE));
+    // The shard may have moved to nodes that only a newer map has.
+    api.cluster.maps().ask_all().await;
+    let overview = Overview::with_plan(&api.cluster, api.list_deadline()).await;
+    let refuse = |why| ErrorResponse::conflict(format!("cannot give up shard {shard}: {why}"));
+    let request = v1::GiveUpRequest { also_lost, ..overview.check_give_up(shard).map_err(refuse)? };
+    let mut reasons = vec!["no node can host it".to_owned()];
+    for node in overview.first_hosts(shard) {
+        match api.cluster.give_up(node, shard, deadline.left(), request.clone()).await {
+            Ok(()) => {
+                let message = format!("gave up the volumes of shard {shard}");
+                api.record(Event::new("shard_given_up", message).of_node(node.0).of_shard(shard));
+                let done = format!("shard {shard} begins empty on {}", node.0);
+                return await_leader(&api, shard, deadline)
+                    .await
+                    .map_err(|error| error.after(&done));
+            }
+            Err(CallError::Conflict { message, conflict: Conflict::LimitReached }) => {
+                reasons.push(format!("{}: {message}", node.0));
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(refuse(reasons.join("; ")))
+}
+
+/// Each attempt is short, because it asks only the nodes that the map lists at its start.
+async fn await_leader(
+    api: &Api,
+    shard: ShardId,
+    deadline: Deadline,
+) -> Result<Json<Shard>, ErrorResponse> {
+    while deadline.left() > 2 * NODE_DEADLINE
+        && api.cluster.shard(shard, NODE_DEADLINE).await.is_err()
+    {
+        tokio::time::sleep(TRANSFER_POLL).await;
+    }
+    view(api, shard, deadline).await
 }
 
 /// Chooses a transfer target among the live voters. Prefers nodes that are not cordoned, and then

@@ -13,6 +13,7 @@ impl Overview {
     pub(crate) fn check_stop(&self, nodes: &BTreeSet<&str>) -> StopCheck {
         let blockers = self.shards.iter().filter_map(|(shard, reply)| match reply {
             Ok(reply) => stop_blocker(*shard, &self.view(*shard, reply).members, nodes),
+            Err(_) if nodes.iter().all(|node| self.is_apart(node, *shard)) => None,
             Err(_) => {
                 let down = self.down_nodes(*shard).into_iter();
                 let down: Vec<String> = down.map(|node| format!("{node} is down")).collect();
@@ -29,6 +30,13 @@ impl Overview {
         StopCheck { ok: blockers.is_empty(), nodes, blockers }
     }
 
+    /// Whether `node` has no part in a shard that is down. A file can be too old to tell.
+    fn is_apart(&self, node: &str, shard: ShardId) -> bool {
+        self.followed_map().is_some()
+            && !self.shards_of(node).contains(&shard)
+            && self.replica_status(node, shard).is_none()
+    }
+
     /// Explains a shard that does not answer, if too few of its nodes do. If none does, the errors
     /// of the calls say more, because the control API may be the one that is cut off or refused.
     pub(super) fn missing_majority(&self, shard: ShardId) -> Option<String> {
@@ -42,14 +50,19 @@ impl Overview {
     /// What to do about a shard that does not answer.
     pub(super) fn advice_without_majority(&self, shard: ShardId) -> String {
         let down = self.down_nodes(shard);
+        let last_resort = self.followed_map().map_or_else(String::new, |_| {
+            format!(". If no disk is left, `nbdctl shard give-up {shard}` starts the shard empty")
+        });
         if down.is_empty() {
-            return "all configured nodes run: check their logs and the network between them"
-                .to_owned();
+            return format!(
+                "all configured nodes run: check their logs and the network between \
+                 them{last_resort}"
+            );
         }
         format!(
             "start {}; I/O continues once a majority is back. If the data of a majority is lost, \
              keep all remaining data directories and see \"Lost majority\" in RECOVERY.md \
-             for `nbdctl recover`",
+             for `nbdctl recover`{last_resort}",
             down.join(", ")
         )
     }

@@ -44,6 +44,7 @@ const OPERATIONS: &[&str] = &[
     "GET /api/v1/shards",
     "GET /api/v1/shards/{shard}",
     "GET /api/v1/shards/{shard}/activity",
+    "POST /api/v1/shards/{shard}/give-up",
     "POST /api/v1/shards/{shard}/members",
     "DELETE /api/v1/shards/{shard}/members/{replica}",
     "POST /api/v1/shards/{shard}/members/{replica}/replace",

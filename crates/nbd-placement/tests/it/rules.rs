@@ -193,15 +193,15 @@ fn a_removal_needs_room_beside_other_removals_and_no_wait_if_the_node_is_dead() 
 }
 
 #[test]
-fn no_node_is_forgotten_while_a_shard_is_silent() {
-    let mut world = cluster(&[0, 1, 2, 3], &[[0, 1, 2]]);
+fn a_silent_shard_holds_back_only_the_removal_of_its_own_nodes() {
+    let mut world = cluster(&[0, 1, 2, 3, 4], &[[0, 1, 2]]);
     world.step();
     world.nodes[0].is_muted = true;
     world.run(15);
-    world.remove(3).unwrap();
-    assert_eq!(run(&mut world, 60), NOTHING);
-    world.nodes[0].is_muted = false;
+    [3, 2].into_iter().for_each(|node| world.remove(node).unwrap());
     assert_eq!(run(&mut world, 60), ["forget n3"]);
+    world.nodes[0].is_muted = false;
+    assert_eq!(run(&mut world, 60), ["removal 0 n2>n4", "forget n2"]);
 }
 
 #[test]

@@ -17,8 +17,9 @@ use tracing::{info, warn};
 use super::shards::{Birth, ShardStarter};
 use crate::disk::checkpoint_thread::JobError;
 use crate::group::handle::GroupHandle;
+use crate::members::admin_service::{EmptyShard, may_have_data};
 use crate::members::formation::only_joins;
-use crate::members::invitation::HostOrder;
+use crate::members::invitation::{HostOrder, NewReplica};
 
 /// Interval between comparisons of the replicas with the map.
 const MAP_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,6 +27,11 @@ const MAP_INTERVAL: Duration = Duration::from_secs(1);
 /// The map lists a deleted replica for a few seconds more, which must not bring the replica back.
 /// Also the pause after a failed addition.
 const MAP_LAG_MAX: Duration = Duration::from_secs(30);
+
+/// The deletion of a replica without data takes less.
+const DELETION_MAX: Duration = Duration::from_secs(3);
+
+const DELETION_POLL: Duration = Duration::from_millis(100);
 
 impl ShardStarter {
     /// Runs until the shutdown begins.
@@ -36,8 +42,8 @@ impl ShardStarter {
         let work = async {
             loop {
                 tokio::select! {
-                    Some(HostOrder { shard, contacts, reply }) = orders.recv() => {
-                        let _ = reply.send(self.invite(shard, contacts).await);
+                    Some(HostOrder { replica, reply }) = orders.recv() => {
+                        let _ = reply.send(self.carry_out(replica).await);
                     }
                     _ = ticks.tick() => self.follow_map(&mut seen).await,
                 }
@@ -91,6 +97,34 @@ impl ShardStarter {
         origin.is_some_and(|origin| {
             self.services.replicas().groups().iter().any(|it| is_ancestor(it, origin))
         }) && !is_planted(Fault::TwoOwners)
+    }
+
+    async fn carry_out(&self, replica: NewReplica) -> Result<(), Status> {
+        match replica {
+            NewReplica::Joining(shard, contacts) => self.invite(shard, contacts).await,
+            NewReplica::First(shard) => self.form_anew(*shard).await,
+        }
+    }
+
+    /// Replaces a replica that only waits for the lost group.
+    async fn form_anew(&self, empty: EmptyShard) -> Result<(), Status> {
+        let (shard, replicas, began) = (empty.shard, self.services.replicas(), Instant::now());
+        if let Some(old) = replicas.get(shard).filter(|it| !may_have_data(it.group.reader())) {
+            old.group.ended().cancel();
+        }
+        let formed = loop {
+            match self.space.checkpoints.form_anew(empty.clone()).await {
+                Ok(formed) => break formed,
+                Err(JobError::Refused(FormError::Occupied)) if began.elapsed() < DELETION_MAX => {
+                    tokio::time::sleep(DELETION_POLL).await;
+                }
+                Err(error) => return Err(Status::unavailable(format!("{error}: try again"))),
+            }
+        };
+        warn!(%shard, "an operator has given up the volumes of the shard: it begins empty here");
+        counter!("replicas_added_total").increment(1);
+        self.start(vec![formed], Birth::Earlier);
+        Ok(())
     }
 
     async fn invite(&self, shard: ShardId, contacts: Vec<String>) -> Result<(), Status> {
@@ -148,6 +182,14 @@ impl ShardStarter {
         let added =
             self.space.checkpoints.add(shard, origin).await.map_err(|error| match error {
                 JobError::Refused(FormError::Occupied) => self.still_deleting(shard),
+                JobError::Refused(FormError::Overlaps(old))
+                    if self.services.removed().contains(old) =>
+                {
+                    Status::unavailable(format!(
+                        "node {node} keeps old volumes of shard {shard} in its replica of shard \
+                         {old}: `nbdctl shard add {old} {node}` deletes them"
+                    ))
+                }
                 JobError::Refused(error @ FormError::Overlaps(_)) => Status::unavailable(format!(
                     "node {node} cannot add shard {shard} yet: {error}"
                 )),

@@ -453,6 +453,7 @@ impl Services {
         let admin = AdminService::new(AdminParts {
             meter: meter.clone(),
             host: parts.host,
+            editor: self.map(),
             identity: Arc::clone(&self.identity),
             shards: self.replicas.clone(),
             peers: Arc::clone(&self.admin_peers),

@@ -160,6 +160,7 @@ impl ShardStarter {
             formed = self.services.form(replica) => formed,
             // An unformed replica has acknowledged nothing, so it can stop at once.
             () = replica.invitation.expire(handle, live, node) => return,
+            () = handle.ended().cancelled() => return,
             () = self.shutdown.started() => return,
         };
         let formation = match formed {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use nbd_map::WAIT_MAX;
 use nbd_model::cluster_map::{KEEP_DELETED_MAX, MAP_BYTES_MAX, REPLICAS_MAX};
 use nbd_model::{
-    ClusterMap, FormatLevel, MapNode, NodeFlags, Placement, ReplicaRegistration, Zone,
+    ClusterMap, FormatLevel, MapNode, NodeFlags, Placement, ReplicaRegistration, ShardId, Zone,
 };
 use nbd_rpc::identity::{check_level, node_name};
 use nbd_rpc::known_cluster::id_to_wire;
@@ -216,6 +216,16 @@ impl Map for MapService {
             Ok(())
         });
         changed.await
+    }
+
+    async fn reserve_recovery(
+        &self,
+        request: Request<v1::ReserveRecoveryRequest>,
+    ) -> Result<Response<v1::MapChanged>, Status> {
+        let v1::ReserveRecoveryRequest { to, shard, recovery } = request.into_inner();
+        self.editor.is_local(to.as_ref())?;
+        let version = self.editor.commit_recovery(ShardId(shard), recovery).await?;
+        Ok(Response::new(v1::MapChanged { version }))
     }
 
     async fn set_node(

@@ -6,6 +6,7 @@
 mod addition;
 mod barring;
 mod format_level;
+mod give_up;
 mod host;
 mod leader;
 mod moves;
@@ -37,6 +38,7 @@ use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::usage::UsageMeter;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
+use crate::map::MapEditor;
 use crate::members::formation::{
     AdminPeers, NO_NEW_CLUSTER, NodeIdentity, check_founders, formation_reply, only_joins,
     record_to_wire, registration_from_wire,
@@ -49,6 +51,7 @@ use crate::repair::scrub::ScrubState;
 
 pub(crate) use self::barring::BARRED_MARK;
 pub(crate) use self::format_level::{OLD_DATA_MARK, TOO_OLD_MARK};
+pub(crate) use self::give_up::{EmptyShard, may_have_data};
 pub(crate) use self::leader::{AdminLeader, find_leader, not_leader};
 pub(crate) use self::placeholder::placeholder_of;
 #[cfg(test)]
@@ -69,6 +72,7 @@ pub(crate) struct AdminParts {
     /// Reaches the task that adds replicas.
     pub(crate) host: mpsc::Sender<HostOrder>,
     pub(crate) meter: UsageMeter,
+    pub(crate) editor: MapEditor,
     pub(crate) peers: Arc<AdminPeers>,
     pub(crate) removed: RemovedShards,
     pub(crate) scrub: ScrubState,
@@ -318,6 +322,14 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::HostReply>, Status> {
         let me = self.host_replica(request.into_inner()).await?;
         Ok(Response::new(v1::HostReply { me: Some(me) }))
+    }
+
+    async fn give_up(
+        &self,
+        request: Request<v1::GiveUpRequest>,
+    ) -> Result<Response<v1::GiveUpReply>, Status> {
+        self.form_anew(request.into_inner()).await?;
+        Ok(Response::new(v1::GiveUpReply {}))
     }
 
     async fn join(

@@ -284,7 +284,7 @@ fn decide(
     FormationDecision::Form(formation)
 }
 
-fn with_id(id: ReplicaId, registration: ReplicaRegistration) -> ReplicaInfo {
+pub(crate) fn with_id(id: ReplicaId, registration: ReplicaRegistration) -> ReplicaInfo {
     let ReplicaRegistration { node, directory, addresses } = registration;
     ReplicaInfo { id, node, directory, addresses }
 }

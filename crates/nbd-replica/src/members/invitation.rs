@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use crate::group::handle::GroupHandle;
+use crate::members::admin_service::EmptyShard;
 
 /// How long a leader's request keeps a replica. The leader admits it within a few seconds.
 const VALID_FOR: Duration = Duration::from_secs(20);
@@ -19,11 +20,18 @@ const VALID_FOR: Duration = Duration::from_secs(20);
 /// Interval between checks. It gives a restarted replica time to join before the first one.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A leader's request to the task that starts replicas.
+/// What the task that starts replicas should start.
+#[derive(Debug)]
+pub(crate) enum NewReplica {
+    /// One that joins through these gRPC addresses.
+    Joining(ShardId, Vec<String>),
+    First(Box<EmptyShard>),
+}
+
+/// A request to the task that starts replicas.
 #[derive(Debug)]
 pub(crate) struct HostOrder {
-    pub(crate) shard: ShardId,
-    pub(crate) contacts: Vec<String>,
+    pub(crate) replica: NewReplica,
     pub(crate) reply: oneshot::Sender<Result<(), Status>>,
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_model::command::{SplitOrder, encode_finish_split};
-use nbd_model::{IdRanges, Lineage, Outcome, ShardId, ShardOrigin, Split};
+use nbd_model::{IdRanges, Lineage, Outcome, ShardId, ShardOrigin, Split, Term};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::{v1, with_timeout};
 use nbd_service::LiveCluster;
@@ -64,7 +64,12 @@ impl SplitKeeper {
             let Ok(mut client) = self.peers.client(None, &grpc) else { continue };
             let request = v1::MembersRequest { to: self.identity.address(new) };
             let reply = client.members(with_timeout(CALL_TIMEOUT, request)).await;
-            if reply.is_ok_and(|reply| reply.get_ref().committed > split.index.0) {
+            // A shard that was given up numbers its entries anew.
+            let has_begun = |new: &v1::MembersReply| {
+                new.committed > split.index.0
+                    || Term(new.term).recovery() > self.group.status().term.recovery()
+            };
+            if reply.is_ok_and(|reply| has_begun(reply.get_ref())) {
                 if self.group.run(encode_finish_split(new)).await.is_ok() {
                     info!(shard = %self.group.shard(), %new, "split finished");
                 }

@@ -149,6 +149,8 @@ pub(crate) struct HostedShard {
     pub(crate) detached: DetachedSessions,
     pub(crate) writers: SilentWriters,
     pub(crate) due: DueSnapshots,
+    /// The latest time at which the shard can have been recovered.
+    pub(crate) recovered_by: Instant,
     /// An automatic deletion holds this lock from its look at a snapshot's labels to its outcome.
     /// Changes of these labels share it. So no snapshot expires after a user has kept it.
     pub(crate) snapshot_expiry: Arc<RwLock<()>>,
@@ -160,7 +162,10 @@ pub(crate) struct HostedShard {
 
 impl HostedShard {
     pub(crate) fn new(group: GroupHandle, hosting: Arc<HostingContext>, config: &Config) -> Self {
+        let is_refilling =
+            config.live.map().is_some_and(|map| map.copies_of(group.shard()).is_refilling);
         Self {
+            recovered_by: if is_refilling { Instant::now() } else { hosting.started },
             group,
             attached: Attachments::default(),
             detached: DetachedSessions::new(config.tuning.session_expiry.get()),

@@ -141,6 +141,9 @@ impl LiveCluster {
         self.state.send_if_modified(|state| {
             is_newest = state.map.as_ref().is_none_or(|old| old.version < map.version);
             if is_newest {
+                // A recovery can lose a split. If the parent still has it, it names it again.
+                let known = |shard| state.map.as_ref().map_or(0, |it| it.copies_of(shard).recovery);
+                state.splits.retain(|_, it| map.copies_of(it.parent).recovery <= known(it.parent));
                 state.map = Some(map);
             }
             is_newest && state.combine()

@@ -5,19 +5,60 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nbd_log::log::HardState;
-use nbd_model::{ClusterMap, Membership, ShardId, Term, WriteRight};
+use nbd_model::{ClusterMap, Formation, LogIndex, Membership, ShardId, Term, WriteRight};
 
 use super::error::data_error;
-use super::{CheckpointError, Checkpointer};
+use super::{CheckpointError, Checkpointer, FormError};
 use crate::assigned_id::RestoredShard;
 use crate::chunk::database::{self, MetadataError};
 use crate::chunk::record::ShardRecord;
 use crate::forced::is_unfinished;
 use crate::limits::{REPLICA_IDS_SKIPPED, TERMS_SKIPPED_BY_COPY, VOLUME_IDS_SKIPPED};
+use crate::members::Members;
+use crate::recovery::RecoveredShard;
 use crate::shard::state::Metadata;
 use crate::superseded::SupersededMarkers;
 
 impl Checkpointer {
+    /// Adds a shard without volumes, as if a recovery in `term` had found none. Its new ids follow
+    /// `volumes_created`. Durable on return. A crash before that leaves an unformed shard at most.
+    ///
+    /// # Errors
+    /// As [`Self::add_shard`], or [`FormError::Overlaps`].
+    pub fn form_anew(
+        &mut self,
+        shard: ShardId,
+        formation: &Formation,
+        term: Term,
+        volumes_created: u32,
+    ) -> Result<RecoveredShard, FormError> {
+        let Formation { replica, lineage, level, .. } = formation;
+        let members = Members::from_formation(formation).ok_or(FormError::Invalid)?;
+        self.check_apart(shard, lineage.hashes(shard), &lineage.ids(shard))?;
+        self.prepare(*level)?;
+        self.add_shard(shard)?;
+        let target = self.find(shard).ok_or(FormError::UnknownShard)?;
+        // No log has the first entry, so further replicas start from a snapshot.
+        let applied = LogIndex::ZERO.next();
+        let record = ShardRecord {
+            applied,
+            applied_term: term,
+            hard_state: HardState { term, vote: replica.get(), commit: applied },
+            volumes_created,
+            replica: Some(*replica),
+            ..self.empty_record()
+        };
+        let mut metadata = Metadata::from_record(&record);
+        metadata.members = Arc::new(Members { id_in_all_shards: shard == ShardId(0), ..members });
+        let installed = self.claim(shard, lineage).and_then(|()| {
+            Ok(self.attempt(|this| this.try_install(&target, record, metadata, &[]))?)
+        });
+        // No replica runs for the unformed shard, which would keep each later one out.
+        installed.inspect_err(|_| _ = self.delete_shard(shard))?;
+        target.state.write().replica = record.replica;
+        Ok(self.without_entries(target))
+    }
+
     /// Decides the recovery of `shards` in one transaction. Each must have applied its whole log.
     pub(crate) fn begin_recovery(
         &mut self,

@@ -74,7 +74,7 @@ impl Checkpointer {
     }
 
     /// Only the stored state of the other replicas counts, because a crash returns to it.
-    fn check_apart(
+    pub(super) fn check_apart(
         &self,
         shard: ShardId,
         hashes: HashRange,

@@ -104,7 +104,7 @@ impl ShardState {
 }
 
 impl Members {
-    fn of_new_shard(&self, lineage: Lineage) -> Self {
+    pub(crate) fn of_new_shard(&self, lineage: Lineage) -> Self {
         let mut members = Self { lineage: Arc::new(lineage), ..self.clone() };
         (members.map, members.id_in_all_shards, members.running_move) = (None, false, None);
         members.replacements.clear();
@@ -198,6 +198,14 @@ impl Metadata {
     }
 }
 
+impl crate::ShardSnapshot {
+    /// `None` also if the snapshot is malformed, which its installation reports.
+    #[must_use]
+    pub fn running_split(&self, shard: ShardId) -> Option<Split> {
+        super::snapshot::decode(shard, self)?.members.lineage.running_split().cloned()
+    }
+}
+
 impl ShardReader {
     /// The splits as of the last entry applied. An id or a name that has moved never returns.
     #[must_use]
@@ -216,6 +224,22 @@ impl ShardReader {
     #[must_use]
     pub fn has_unstored_split(&self) -> bool {
         !self.shard.state.read().outgoing.is_empty()
+    }
+
+    /// Whether the replica has nothing yet, and can begin only with a resync. It may still vote.
+    #[must_use]
+    pub fn awaits_first_resync(&self) -> bool {
+        let metadata = &self.shard.state.read().metadata;
+        metadata.applied == LogIndex::ZERO && !metadata.members.lineage.is_empty()
+    }
+
+    /// Whether any rows of this empty replica are what a resync of its parent has left. The log may
+    /// have put single blocks into removed chunks, under the version of the whole chunk.
+    #[must_use]
+    pub fn may_have_partial_rows(&self) -> bool {
+        self.awaits_first_resync()
+            && self.newest_source().index == LogIndex::ZERO
+            && self.lineage().origin().is_some()
     }
 
     /// The shards that a checkpoint has yet to create.

@@ -1,14 +1,17 @@
 //! `nbdctl shard`: shows and splits shards, and changes their replicas and leaders.
 
+use std::io::{self, IsTerminal as _};
+
 use clap::Subcommand;
 use nbd_api::{
-    AddMember, HealthStatus, Member, MemberRole, ReplaceMember, Shard, TransferLeadership,
+    AddMember, GiveUpShard, HealthStatus, Member, MemberRole, ReplaceMember, Shard,
+    TransferLeadership,
 };
 use nbd_service::HostPort;
 
 use crate::api::{ApiFlags, ListScope, Url};
 use crate::commands::operation;
-use crate::failure::{CONFLICT, Failure, UNAVAILABLE};
+use crate::failure::{CONFLICT, FAILED, Failure, UNAVAILABLE};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, Style, terminal};
 
@@ -98,6 +101,16 @@ enum Command {
         /// The number of the shard.
         shard: u32,
     },
+    /// Start a shard empty that has lost all its disks. Its volumes are gone.
+    #[command(after_help = GIVE_UP_HELP)]
+    GiveUp {
+        /// The numbers of all lost shards.
+        #[arg(required = true)]
+        shard: Vec<u32>,
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
 }
 
 pub(crate) const HELP: &str = "\
@@ -126,6 +139,15 @@ If placement is manual, or the shard cannot be split now, the exit code is 3.
 
 Example:
   nbdctl shard split 0";
+
+const GIVE_UP_HELP: &str = "\
+If any disk of the shard is left, use `nbdctl recover` instead. Afterwards, `nbdctl restore` brings
+the volumes back from a backup. Without a terminal, nothing changes without --yes.
+
+If a running node has the shard's data, or placement is manual, the exit code is 3.
+
+Example:
+  nbdctl shard give-up 2";
 
 fn url(shard: u32) -> Url {
     Url::new("/shards").then(shard)
@@ -166,6 +188,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             let response = context.client.post(&url, &ReplaceMember { node, grpc })?;
             operation::report_started(&mut context, &response, wait)
         }
+        Command::GiveUp { shard, yes } => give_up(context, shard, yes),
         Command::Split { shard } => {
             let response = context.client.post_empty(&url(shard).then("split"));
             let response = response.map_err(warn_of_second_split)?;
@@ -175,6 +198,31 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             })
         }
     }
+}
+
+fn give_up(mut context: CommandContext, mut shards: Vec<u32>, yes: bool) -> Result<(), Failure> {
+    // The others need shard 0, and a shard's number is above that of its parent.
+    shards.sort_unstable();
+    shards.dedup();
+    let numbers = Vec::from_iter(shards.iter().map(u32::to_string)).join(" and ");
+    if !yes && !io::stdin().is_terminal() {
+        let hint = format!("add --yes to give up the volumes of shard {numbers}");
+        return Err(Failure::new(FAILED, "not confirmed; nothing was changed").hint(hint));
+    }
+    let question = format!("Is no disk of shard {numbers} left, and may all its volumes be lost?");
+    terminal::confirm(&question, yes)?;
+    for (done, &shard) in shards.iter().enumerate() {
+        let request = GiveUpShard { lose_volumes: true, also_lost: shards[done + 1..].to_vec() };
+        let response = context.client.post(&url(shard).then("give-up"), &request);
+        let response = response.map_err(|failure| match done {
+            0 => failure,
+            _ => failure.hint(format!("repeat the command from shard {shard} on")),
+        })?;
+        context.out.print_response(&response, |_, _: &Shard| {
+            format!("shard {shard} begins empty: restore its volumes with `nbdctl restore`\n")
+        })?;
+    }
+    Ok(())
 }
 
 /// The usual advice is to try again, but the first request may have taken effect.

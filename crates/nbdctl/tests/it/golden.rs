@@ -112,6 +112,7 @@ fn help_has_examples() {
         "shard remove",
         "shard replace",
         "shard split",
+        "shard give-up",
         "node",
         "node list",
         "node show",

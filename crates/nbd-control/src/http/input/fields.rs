@@ -191,6 +191,15 @@ impl Fields {
         count
     }
 
+    /// Takes a list of shard numbers, which defaults to none.
+    pub(crate) fn shards(&mut self, name: &str) -> Vec<u32> {
+        let Some(value) = self.left.remove(name) else { return Vec::new() };
+        serde_json::from_value(value).unwrap_or_else(|_| {
+            self.reject(&pointer(&[name]), "must be a list of shard numbers");
+            Vec::new()
+        })
+    }
+
     /// Takes a boolean, which defaults to false.
     pub(crate) fn flag(&mut self, name: &str) -> bool {
         match self.left.remove(name) {

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 use super::addition::still_holds;
 use super::{AdminLeader, AdminService, CALL_TIMEOUT};
-use crate::members::invitation::HostOrder;
+use crate::members::invitation::{HostOrder, NewReplica};
 
 /// Maximum number of addresses in a request. One that answers is enough.
 const CONTACTS_MAX: usize = 16;
@@ -50,6 +50,14 @@ impl AdminService {
             return Err(still_holds(node.as_str(), shard));
         }
         Ok(me)
+    }
+
+    pub(super) async fn start_replica(&self, replica: NewReplica) -> Result<(), Status> {
+        let node = &self.parts.identity.node;
+        let stopping = || Status::unavailable(format!("node {node} is stopping"));
+        let (reply, answer) = oneshot::channel();
+        self.parts.host.send(HostOrder { replica, reply }).await.map_err(|_| stopping())?;
+        answer.await.map_err(|_| stopping())?
     }
 
     /// Starts an unformed replica, unless this node has one of the shard.
@@ -99,10 +107,7 @@ impl AdminService {
                 .await?
                 .check_room(bytes, is_urgent)?;
         }
-        let stopping = || Status::unavailable(format!("node {node} is stopping"));
-        let (reply, answer) = oneshot::channel();
-        self.parts.host.send(HostOrder { shard, contacts, reply }).await.map_err(|_| stopping())?;
-        answer.await.map_err(|_| stopping())??;
+        self.start_replica(NewReplica::Joining(shard, contacts)).await?;
         // A removed replica may have ended just now.
         let reader = self.parts.shards.reader(shard);
         let formation = reader.ok_or_else(|| still_holds(node.as_str(), shard))?.formation();

@@ -225,6 +225,11 @@ mod loopback {
             let cluster = nbd_service::ClusterConfig::from_toml(&text, "cluster.toml".as_ref());
             let live = LiveCluster::fixed(cluster.unwrap());
             let service = AdminService::new(AdminParts {
+                editor: crate::map::MapEditor::new(
+                    Arc::clone(&identity),
+                    live.clone(),
+                    Replicas::default(),
+                ),
                 meter,
                 identity: Arc::clone(&identity),
                 shards: Replicas::only(shard),

@@ -3,8 +3,8 @@
 //! A recovered shard may lack the newest volumes. Their clients reconnect at once. They would read
 //! zeroes from a new, empty volume, which would also keep a restore from using the name.
 //!
-//! Nothing records the time of a recovery. But the survivor starts afterwards, as do most nodes
-//! that join it, and the term counts the elections since.
+//! Nothing records the time of a recovery. But the survivor starts afterwards, as do the replicas
+//! that refill the shard, and the term counts the elections since.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const ELECTIONS_MAX: u64 = 10;
 impl HostedShard {
     /// Whether an attach must not create the volume `name` now.
     pub(super) fn may_have_lost(&self, name: &str) -> bool {
-        let refuses = is_fresh_recovery(self.group.status().term, self.hosting.started.elapsed())
+        let refuses = is_fresh_recovery(self.group.status().term, self.recovered_by.elapsed())
             && self.group.reader().volume_by_name(name).is_none();
         if refuses {
             warn!(name, "refused to create a volume after a recovery: restore it, or create it");

@@ -120,6 +120,65 @@ mod long {
     }
 
     #[test]
+    fn a_lost_shard_is_given_up_and_the_other_one_keeps_its_volumes() {
+        for (lost, nodes) in [(1, &[3][..]), (0, &[0, 1])] {
+            let (mut cluster, operator) = start();
+            let moved = split_without_c(&mut cluster, &operator);
+            let volumes = [(if moved == "v" { "w" } else { "v" }, 1), (moved, 2)];
+            let (gone, (kept, seed)) = (volumes[lost].0, volumes[1 - lost]);
+            let clones = Vec::from_iter((0..6).map(|number| format!("clone-{number}")));
+            clones.iter().for_each(|it| _ = operator.run(&format!("volume clone {kept} {it}"), 0));
+            (0..2).for_each(|index| {
+                crate::growth::hosting::wait_deleted(cluster.at(index), "removed")
+            });
+            let (balancer, give_up) = (cluster.balancer(), format!("shard give-up {lost} --yes"));
+            assert_shows(&operator.run(&give_up, 3), &["it has a leader"]);
+            for &index in nodes {
+                cluster.at_mut(index).kill_9();
+                if index == 0 {
+                    wait_until("the outage", || operator.try_run("health").1.contains("give-up 0"));
+                    assert_shows(&operator.run(&give_up, 3), &["b has its data"]);
+                }
+            }
+            assert_shows(&operator.run(&format!("shard give-up {lost}"), 1), &["--yes"]);
+            operator.run("node ok-to-stop c", 0);
+            when_ready(&operator, &give_up);
+
+            assert!(balancer.connect(gone).is_err(), "an empty volume replaces the lost one");
+            operator.run(&format!("volume create {gone} --size 4MiB"), 0);
+            fill(&balancer, gone, 1, 3);
+            for &index in nodes {
+                cluster.at_mut(index).spawn();
+                wait_for_log(cluster.at(index), "recovered without this replica");
+            }
+            cluster.nodes().iter_mut().filter(|it| it.name() != "c").for_each(|it| it.kill_9());
+            cluster.nodes().iter_mut().for_each(|node| node.spawn());
+            assert_filled(&balancer, gone, 3);
+            assert_filled(&balancer, kept, seed);
+            clones.iter().for_each(|clone| assert_filled(&balancer, clone, seed));
+        }
+    }
+
+    #[test]
+    fn nodes_with_new_disks_host_a_shard_that_is_given_up() {
+        let mut cluster = builder(&[&["a"], &["b", "c", "d"]]).start();
+        let operator = automatic(&mut cluster, "auto");
+        cluster.add_node("e", &[]);
+        operator.run("node cordon a", 0);
+        wait_for_voters(&operator, 1, &["b", "c", "d"]);
+        cluster.nodes()[1..4].iter_mut().for_each(|node| node.kill_9());
+        for node in &mut cluster.nodes()[1..4] {
+            node.wipe();
+            node.spawn();
+            wait_for_log(node, "cannot join the group");
+        }
+        when_ready(&operator, "node remove e --wait");
+        when_ready(&operator, "shard give-up 1 --yes");
+        wait_for_voters(&operator, 1, &["b", "c", "d"]);
+        wait_until("health", || operator.try_run("health").0 == Some(0));
+    }
+
+    #[test]
     fn a_survivor_from_before_a_split_never_serves_the_moved_volumes() {
         let (mut cluster, operator) = start();
         let moved = split_without_c(&mut cluster, &operator);

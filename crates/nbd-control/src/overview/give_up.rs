@@ -1,0 +1,69 @@
+//! Decides whether the volumes of a shard may be given up, and where the shard begins again.
+
+use std::cmp::Reverse;
+
+use nbd_api::PlanObstacle;
+use nbd_model::{FormatLevel, ShardId, Term};
+use nbd_rpc::v1;
+use nbd_rpc::v1::status_reply::Role;
+
+use super::Overview;
+use crate::cluster::map::MAP_SHARD;
+
+impl Overview {
+    /// The request that gives `shard` up, or else the reason against it with its remedy.
+    pub(crate) fn check_give_up(&self, shard: ShardId) -> Result<v1::GiveUpRequest, String> {
+        let manual = "placement is manual: see \"Giving up data\" in RECOVERY.md";
+        let map = self.followed_map().ok_or(manual)?;
+        let is_down = |shard: ShardId| self.missing().contains(&shard.0);
+        if !is_down(shard) {
+            return Err("it has a leader".to_owned());
+        }
+        if shard != MAP_SHARD && is_down(MAP_SHARD) {
+            return Err("shard 0 is down: start, recover or give up that shard first".to_owned());
+        }
+        let levels = self.answering().map(|(_, shard)| shard.format_level);
+        let needed = FormatLevel::HEALING;
+        if levels.chain(self.reports().map(|(_, node)| node.level_max)).any(|it| it < needed.get())
+        {
+            return Err(format!("this needs format level {needed}: restore into a new cluster"));
+        }
+        // A new shard has the number of its parent before the map records it.
+        let ancestors = std::iter::successors(Some(shard), |it| Some(map.origins.get(it)?.parent));
+        let mut recovery = ancestors.map(|it| map.copies_of(it).recovery).max().unwrap_or(0);
+        for node in self.nodes.keys() {
+            let Some(status) = self.replica_status(node, shard) else { continue };
+            let votes = matches!(status.role(), Role::Leader | Role::Follower | Role::Candidate);
+            let is_old = map.supersedes(shard, Term(status.term));
+            if votes && status.applied > 0 && !is_old {
+                return Err(format!(
+                    "{node} has its data: start the other voters, or stop {node} and run `nbdctl \
+                     recover` there"
+                ));
+            }
+            recovery = recovery.max(Term(status.term).recovery());
+        }
+        let is_missed = |it: &PlanObstacle| it.kind == "no_majority" && it.shard == Some(shard.0);
+        if shard != MAP_SHARD && !self.plan.iter().flat_map(|plan| &plan.obstacles).any(is_missed) {
+            return Err("the planner does not miss it yet: try again in 15 s".to_owned());
+        }
+        let known_recovery = recovery.try_into().map_err(|_| "its recovery number is invalid")?;
+        Ok(v1::GiveUpRequest { known_recovery, ..Default::default() })
+    }
+
+    /// The names and gRPC addresses of the nodes that could take an only copy, best first.
+    pub(crate) fn first_hosts(&self, shard: ShardId) -> Vec<(&str, &str)> {
+        let mut nodes: Vec<_> = self.reports().collect();
+        nodes.sort_by_cached_key(|(name, reply)| {
+            let is_leaving = self.map_node(name).is_none_or(|node| node.is_leaving);
+            let has_old_data = self.replica_status(name, shard).is_some_and(|it| it.applied > 0);
+            (
+                has_old_data,
+                is_leaving,
+                self.is_cordoned_somewhere(name),
+                Reverse(reply.writable_bytes),
+            )
+        });
+        nodes.into_iter().map(|(name, _)| (name, self.nodes[name].grpc.as_str())).collect()
+    }
+}
