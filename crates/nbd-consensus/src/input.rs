@@ -148,6 +148,9 @@ pub enum Input {
     /// Some replica has applied this entry, so it is committed. A leader that has the entry from an
     /// earlier term commits it at once. Otherwise ignored.
     AppliedElsewhere(EntryId),
+    /// This entry is committed. A follower that has it commits it, although its leader can no
+    /// longer compare their logs. Otherwise ignored.
+    KnownCommitted(EntryId),
     /// The result of a [`Fetch`](crate::Fetch): a prefix of the requested entries. The prefix is
     /// empty only if the log could not be read.
     Fetched {

@@ -1371,6 +1371,10 @@ pub struct SnapshotRequest {
     pub copied_index: u64,
     #[prost(uint64, tag = "6")]
     pub copied_term: u64,
+    /// The caller stores a running split that its log has, before it copies anything. No other caller
+    /// may pass such a split.
+    #[prost(bool, tag = "7")]
+    pub stores_splits: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotReply {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nbd_consensus::{Entry, OutMessage, ReadyNumber, SnapshotOffer};
 use nbd_log::log::{HardState, LogPosition};
-use nbd_model::{EntryId, LogIndex, MembershipChange, Outcome, ReplicaId, Term};
+use nbd_model::{EntryId, LogIndex, MembershipChange, Outcome, ReplicaId, ShardId, Term};
 use nbd_store::{EntryLocation, ShardSnapshot, UnknownEntry};
 
 use crate::log_write::LogWrite;
@@ -56,6 +56,8 @@ pub enum ReplicaEvent<R> {
     InstallRefused,
     /// A peer needs a snapshot that covers this entry, which an earlier source has applied.
     AppliedElsewhere(EntryId),
+    /// The source of a resync has applied the running split with this index and new shard.
+    SplitElsewhere(LogIndex, ShardId),
     /// A peer is copying a snapshot, and will need all later entries from the log.
     Copying {
         /// The peer that is resyncing.

@@ -428,10 +428,10 @@ impl Checkpointer {
                     self.base.database().prepare(FormatLevel::SNAPSHOTS)?;
                 }
             }
-            self.prepare_new_shards(&freeze)?;
+            let new = self.prepare_new_shards(&freeze)?;
             self.store_commit_index(&freeze)?;
             self.reclaim_step()?;
-            let stored = self.flush(&freeze, partly_damaged, pace, &mut report)?;
+            let stored = self.flush(&freeze, new, partly_damaged, pace, &mut report)?;
             report.segments_freed = self.segments.free_through(&self.covered(), &stored);
         } else {
             self.reclaim_step()?;
@@ -521,6 +521,7 @@ impl Checkpointer {
     fn flush(
         &mut self,
         freeze: &Freeze,
+        new: Vec<splits::NewShard>,
         partly_damaged: PartialDamagePolicy,
         pace: &mut dyn Pace,
         report: &mut CheckpointReport,
@@ -565,7 +566,7 @@ impl Checkpointer {
             self.sync_data()?;
             self.write_allocation_tables(&txn)?;
             let metadata = if is_last { Some(self.put_metadata(&txn, freeze)?) } else { None };
-            let new = if is_last { self.put_new_shards(&txn, freeze)? } else { Vec::new() };
+            self.put_new_shards(&txn, if is_last { &new } else { &[] })?;
             let queued = if is_last { self.queue_parents(&txn, freeze)? } else { BTreeMap::new() };
             if !is_last {
                 freeze.mark_partly_flushed();
@@ -575,7 +576,7 @@ impl Checkpointer {
                 self.records = records;
                 let members = freeze.shards.iter().map(|(s, f)| (s.id, &f.metadata.members));
                 self.members.extend(members.map(|(id, members)| (id, Arc::clone(members))));
-                self.adopt_new_shards(freeze, new)?;
+                self.adopt_new_shards(new)?;
                 self.publish(freeze, progress, true)?;
                 self.release_parents(freeze, queued);
                 return Ok(stored);

@@ -33,7 +33,7 @@ pub enum Fitness {
     Alone,
     /// A crash has interrupted a recovery after its decision.
     Unfinished,
-    /// The node has never had a replica of the shard.
+    /// The node has never had the data of the shard.
     Unformed,
     /// The replica was still joining.
     Learner,
@@ -100,6 +100,8 @@ impl OfflineShard {
             Fitness::Removed
         } else if !self.is_voter {
             Fitness::Learner
+        } else if self.reader.awaits_first_resync() {
+            Fitness::Unformed
         } else if self.is_ahead_of_log()? {
             Fitness::Resyncing
         } else if self.voters == 1 && self.committed_voters == 1 && !is_lost_split && !is_old {

@@ -86,7 +86,12 @@ impl Group {
         } else {
             !self.election_timer.in_restart_wait() && !self.election_timer.in_lease()
         };
-        allowed && self.raw.raft.promotable() && !self.log_frozen && !self.is_campaign_paused()
+        // Two empty voters of a new shard must not elect each other.
+        allowed
+            && !self.awaits_first_resync()
+            && self.raw.raft.promotable()
+            && !self.log_frozen
+            && !self.is_campaign_paused()
     }
 
     pub(super) fn leader_lost(&mut self) {

@@ -82,11 +82,7 @@ impl Group {
     fn drop_reason(&self, message: &Message) -> Option<&'static str> {
         match message.msg_type {
             _ if self.is_too_risky_for_copy(message) => Some("this log is a copy, and may be old"),
-            MessageType::MsgAppend
-                if self.config.needs_first_resync
-                    && message.index == 0
-                    && self.raw.raft.raft_log.last_index() == 0 =>
-            {
+            MessageType::MsgAppend if message.index == 0 && self.awaits_first_resync() => {
                 Some("this replica must begin with a snapshot")
             }
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {

@@ -4,9 +4,10 @@
 //! offer to its caller, which fetches the contents separately. raft-rs never receives a snapshot.
 //! After the installation, the group creates a new raft-rs node, as after a restart.
 
+use bytes::Bytes;
 use nbd_model::{EntryId, LogIndex, Membership, ReplicaId, Term};
 use nbd_planted::{Fault, is_planted};
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{EntryType, Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, StateRole, Storage as _};
 
 use super::{Group, raw_node};
@@ -24,6 +25,11 @@ impl Group {
     pub fn wants_snapshot(&self, index: LogIndex, term: Term) -> bool {
         let known = term.0 <= self.raw.raft.term;
         known && !self.is_leader() && !self.log_covers(index.0, term.0)
+    }
+
+    /// Whether the shard has a state before its log, which this replica lacks.
+    pub(super) fn awaits_first_resync(&self) -> bool {
+        self.config.needs_first_resync && self.raw.raft.raft_log.last_index() == 0
     }
 
     fn log_covers(&self, index: u64, term: u64) -> bool {
@@ -75,6 +81,21 @@ impl Group {
         let is_earlier = (1..self.raw.raft.term).contains(&term.0);
         if self.is_leader() && is_earlier && !is_planted(Fault::EarlierSourceIgnored) {
             // This compares the term. A deposed leader may have another entry at the index.
+            self.raw.raft.raft_log.maybe_commit(index.0, term.0);
+        }
+    }
+
+    /// The term and the commands of the entry at `index`, unless it is known to be committed.
+    #[must_use]
+    pub fn uncommitted_commands(&self, index: LogIndex) -> Option<(Term, Bytes)> {
+        let mut entries = self.raw.store().cached_above(self.raw.raft.raft_log.committed);
+        let entry =
+            entries.find(|it| it.index == index.0 && it.entry_type == EntryType::EntryNormal)?;
+        Some((Term(entry.term), entry.data.clone()))
+    }
+
+    pub(super) fn commit_known(&mut self, EntryId { index, term }: EntryId) {
+        if !self.is_leader() && !self.log_frozen && term != Term::ZERO {
             self.raw.raft.raft_log.maybe_commit(index.0, term.0);
         }
     }

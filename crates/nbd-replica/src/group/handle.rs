@@ -11,7 +11,7 @@ use nbd_consensus::{RaftStatus, Role, Timestamp};
 use nbd_front::{GroupStopped, Route, RunError};
 use nbd_model::{
     EntryId, Formation, LogIndex, MembershipChange, NodeName, Outcome, Rejection, ReplicaId,
-    ShardId, Term, decode_all,
+    ShardId, Split, Term, decode_all,
 };
 use nbd_rpc::Credentials;
 use nbd_rpc::v1::{SpaceReport, TraceNote};
@@ -56,6 +56,7 @@ pub(super) enum ControlEvent {
     Installed,
     InstallRefused,
     AppliedElsewhere(EntryId),
+    SplitElsewhere(LogIndex, ShardId),
     Copying { peer: ReplicaId, upto: LogIndex },
     Renew(Box<Formation>),
     Status(oneshot::Sender<RaftStatus>),
@@ -379,6 +380,12 @@ impl GroupHandle {
     /// Reports that the store has rejected the requested snapshot.
     pub(crate) async fn install_refused(&self) -> Result<(), GroupStopped> {
         self.notify(ControlEvent::InstallRefused).await
+    }
+
+    /// Commits a running split if the log has it. Returns whether it is committed here.
+    pub(crate) async fn commit_split(&self, split: &Split) -> Result<bool, GroupStopped> {
+        self.notify(ControlEvent::SplitElsewhere(split.index, split.origin.shard)).await?;
+        Ok(self.details().await?.committed >= split.index)
     }
 
     /// Reports that the source of an earlier resync has applied `entry`.

@@ -309,6 +309,9 @@ impl GroupTask {
             ControlEvent::Installed => self.step(ReplicaEvent::Installed),
             ControlEvent::InstallRefused => self.step(ReplicaEvent::InstallRefused),
             ControlEvent::AppliedElsewhere(id) => self.step(ReplicaEvent::AppliedElsewhere(id)),
+            ControlEvent::SplitElsewhere(at, new) => {
+                self.step(ReplicaEvent::SplitElsewhere(at, new))
+            }
             ControlEvent::Copying { peer, upto } => self.step(ReplicaEvent::Copying { peer, upto }),
             ControlEvent::Renew(formation) => {
                 if formation.replica > self.parts.replica_id {

@@ -326,6 +326,10 @@ impl MemberWatch {
             let Some(me) = self.group.reader().formation() else { continue };
             let id = me.replica;
             if let Some(why) = self.group.standing().supersession(id) {
+                // An empty replica has no lost writes to keep.
+                if self.group.reader().awaits_first_resync() {
+                    return self.group.ended().cancel();
+                }
                 self.removed.add(shard, Removal::Superseded(why));
                 if settled_at.elapsed() >= DOUBT_AFTER {
                     self.rejoin_if_readmitted(id).await;

@@ -129,6 +129,9 @@ impl ChunkService {
         let Some(formation) = reader.formation() else {
             return Err(Status::unavailable(format!("shard {shard} is not formed here yet")));
         };
+        if reader.may_have_partial_rows() {
+            return Err(Status::unavailable(format!("shard {shard} has no data here yet")));
+        }
         if to.to != 0 {
             check_replica(shard, to.to, formation.replica)?;
         }
@@ -215,8 +218,15 @@ impl Chunks for ChunkService {
         &self,
         request: Request<v1::SnapshotRequest>,
     ) -> Result<Response<nbd_rpc::Replies<v1::SnapshotReply>>, Status> {
-        let v1::SnapshotRequest { to, at_least, since, fresh, copied_index, copied_term } =
-            request.into_inner();
+        let v1::SnapshotRequest {
+            to,
+            at_least,
+            since,
+            fresh,
+            copied_index,
+            copied_term,
+            stores_splits,
+        } = request.into_inner();
         let call = self.admit(to)?;
         let stopping = |_| Status::unavailable("the node is stopping");
         // The snapshot must cover the earlier sources of both sides. If the majority needs the
@@ -231,7 +241,9 @@ impl Chunks for ChunkService {
         let snapshot = self.recent_snapshot(&call, at_least, fresh).await?;
         let AdmittedCall { reader, group, from, permit, .. } = call;
         // The resync would delete the moved rows, which the new shard may need for its majority.
+        // Below that level, even a spare caller would lose its vote there.
         if reader.lineage().running_split().is_some_and(|split| since < split.index.0)
+            && !(stores_splits && reader.format_level() >= nbd_model::FormatLevel::HEALING)
             && !is_planted(Fault::ResyncPastSplit)
         {
             return Err(Status::unavailable("the shard is being split: ask again"));

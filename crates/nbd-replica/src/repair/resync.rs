@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use nbd_consensus::SnapshotOffer;
 use nbd_front::GroupStopped;
-use nbd_model::ReplicaInfo;
+use nbd_model::{ReplicaInfo, Split};
 use nbd_shard::InstallPlan;
 use nbd_store::{ShardReader, ShardSnapshot};
 use parking_lot::Mutex;
@@ -40,6 +40,12 @@ use crate::group::handle::GroupHandle;
 /// The driver's interface to its group. Tests use a fake.
 pub(crate) trait ResyncGroup: Send + Sync + 'static {
     fn reader(&self) -> &ShardReader;
+
+    /// Commits a running split if the log has it. Returns whether it is committed here.
+    fn commit_split(
+        &self,
+        split: &Split,
+    ) -> impl Future<Output = Result<bool, GroupStopped>> + Send;
 
     /// Reports that the store has all chunks of `snapshot`. The group then requests the
     /// installation, or drops the snapshot.
@@ -58,6 +64,10 @@ pub(crate) trait ResyncGroup: Send + Sync + 'static {
 impl ResyncGroup for GroupHandle {
     fn reader(&self) -> &ShardReader {
         self.reader()
+    }
+
+    async fn commit_split(&self, split: &Split) -> Result<bool, GroupStopped> {
+        self.commit_split(split).await
     }
 
     async fn resync_ready(&self, snapshot: ShardSnapshot) -> Result<(), GroupStopped> {

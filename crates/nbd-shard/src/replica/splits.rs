@@ -7,7 +7,8 @@
 //! - A node can host the new shard when it joins the old one. So no new replica may replay the
 //!   earlier entries, which change the rows of the new shard.
 
-use nbd_model::LogIndex;
+use nbd_consensus::{Input, Timestamp};
+use nbd_model::{Command, EntryId, LogIndex, ShardId, decode_all};
 use nbd_planted::{Fault, is_planted};
 
 use super::ShardReplica;
@@ -24,6 +25,25 @@ impl<R> ShardReplica<R> {
         self.leads()
             && (self.is_proposing_split() || is_running())
             && !is_planted(Fault::ResyncPastSplit)
+    }
+
+    /// Commits the entry at `index` if it creates the shard `new`. Each number is ordered once,
+    /// so that entry is the one that the leader has.
+    pub(super) fn commit_split(
+        &mut self,
+        now: Timestamp,
+        index: LogIndex,
+        new: ShardId,
+        actions: &mut Actions<R>,
+    ) {
+        let Some((term, data)) = self.group.uncommitted_commands(index) else { return };
+        let first = decode_all(&data).next().and_then(Result::ok);
+        if let Some(Command::SplitShard(order)) = first.and_then(|first| first.parse(&data))
+            && order.shard == new
+            && order.lost_ids.is_none()
+        {
+            self.step_group(now, Input::KnownCommitted(EntryId { index, term }), actions);
+        }
     }
 
     /// The entry up to which the log must be compacted, so that an empty replica gets a resync.

@@ -616,10 +616,15 @@ impl Checkpointer {
     ) -> Result<(), CheckpointError> {
         let shard = target.id;
         self.changes_max()?;
+        let is_new_replica = record.replica != self.records[&shard].replica;
+        let new_shards = if is_new_replica {
+            Vec::new()
+        } else {
+            self.prepare_passed_splits(target, &metadata.members)?
+        };
         let txn = self.base.database().write()?;
         let changed = self.remove_chunk_rows(&txn, stray.iter().copied())?;
         // A new replica may belong to a recovered group, whose entries reuse the indexes.
-        let is_new_replica = record.replica != self.records[&shard].replica;
         if is_new_replica {
             database::sources::remove_sources(&txn, shard)?;
         }
@@ -627,6 +632,7 @@ impl Checkpointer {
         self.replace_state(&txn, shard, &record, &metadata)?;
         let queued = self.queue_all(&txn, shard)?;
         self.write_allocation_tables(&txn)?;
+        self.put_new_shards(&txn, &new_shards)?;
         txn.commit().map_err(MetadataError::from)?;
         let retired = self.allocation_committed();
         self.records.insert(shard, record);
@@ -651,6 +657,7 @@ impl Checkpointer {
         self.base.evict_snapshots(|(id, _)| ids.contains(*id));
         self.base.update_cache(changed, None);
         drop(state);
+        self.adopt_new_shards(new_shards)?;
         let frozen = frozen.as_ref().map_or(0, |frozen| frozen.overlay.pending_chunks());
         self.gauge.space.pending_changed(active.pending_chunks() + frozen, 0);
         self.gauge.space.measure(self.slots.free()).map_err(data_error)?;

@@ -2,11 +2,18 @@
 //!
 //! A split moves no chunk. The old shard's overlay has the last changes to the moved volumes, so
 //! the last transaction of its next checkpoint creates the new shard. Until then a crash replays
-//! the split. A resync past the split removes the moved rows, so it leaves nothing to create the
-//! new shard from. The node then deletes their rest, and joins the new shard like any other node.
+//! the split.
+//!
+//! A resync past the split removes the moved rows. Such a voter has promised nothing in the new
+//! shard, so it keeps its id there, with an empty replica that votes and gets a resync of its own.
+
+use std::sync::Arc;
 
 use nbd_log::log::HardState;
-use nbd_model::{HashRange, IdRanges, Lineage, ShardId, ShardOrigin, Term};
+use nbd_model::{
+    FormatLevel, HashRange, IdRanges, Lineage, LogIndex, MembershipChange, ShardId, ShardOrigin,
+    Term,
+};
 use nbd_planted::{Fault, is_planted};
 use redb::WriteTransaction;
 
@@ -23,9 +30,9 @@ use crate::shard::split::Outgoing;
 use crate::shard::state::Metadata;
 use crate::superseded::{SupersededMarkers, Supersession};
 
-/// A new shard in the open transaction.
+/// A shard that the next transaction creates.
 pub(super) struct NewShard {
-    shard: ShardId,
+    outgoing: Arc<Outgoing>,
     /// `None` if the node has a record of the shard already.
     record: Option<ShardRecord>,
 }
@@ -93,61 +100,101 @@ impl Checkpointer {
         other.map_or(Ok(()), |other| Err(FormError::Overlaps(other)))
     }
 
-    /// Writes the files that must exist before the shards of the frozen splits do.
-    pub(super) fn prepare_new_shards(&self, freeze: &Freeze) -> Result<(), CheckpointError> {
+    /// Decides about the shards of the frozen splits, and writes the files that must precede them.
+    pub(super) fn prepare_new_shards(
+        &self,
+        freeze: &Freeze,
+    ) -> Result<Vec<NewShard>, CheckpointError> {
         let mut new = Vec::new();
-        for (parent, outgoing) in freeze.outgoing() {
-            let Some(replica) = self.new_record(parent, outgoing).and_then(|it| it.replica) else {
-                continue;
-            };
-            new.push(outgoing.origin.shard);
-            OriginFiles::new(self.disk.clone())
-                .inherit(parent.id, outgoing.origin.shard)
-                .map_err(data_error)?;
+        for (parent, frozen) in &freeze.shards {
+            for outgoing in frozen.metadata.outgoing.iter().cloned() {
+                new.push(NewShard { record: self.new_record(parent, &outgoing)?, outgoing });
+            }
+        }
+        self.write_files(&new).map(|()| new)
+    }
+
+    /// Like [`Self::prepare_new_shards`], for the splits that `parent` passes when a resync gives
+    /// it the members `next`.
+    pub(super) fn prepare_passed_splits(
+        &self,
+        parent: &Shard,
+        next: &Members,
+    ) -> Result<Vec<NewShard>, CheckpointError> {
+        // A split has no learners, so a member from before it that still votes has voted then.
+        let voter = parent.state.read().replica.filter(|id| next.membership.is_voter(*id));
+        let (stored, mut new) = (&self.members[&parent.id], Vec::new());
+        let Some((voter, roots)) = voter.zip(next.lineage.roots()) else { return Ok(new) };
+        for split in next.lineage.splits().iter().skip(stored.lineage.splits().len()) {
+            let origin = split.origin;
+            // Both shards assign the same ids after the split, so only the earlier members count.
+            let lineage = Lineage::of_new_shard(origin, split.ids.clone(), roots);
+            let mut members = Members { level: next.level, ..stored.of_new_shard(lineage) };
+            members.cluster_id = next.cluster_id;
+            // A replica that was only registered then may have become a voter.
+            members.replicas = stored.replicas.clone();
+            members.change(MembershipChange::AddVoter(voter));
+            let metadata = empty_metadata(origin.shard, members)?;
+            let outgoing = Arc::new(Outgoing { origin, metadata, was_lost: false });
+            let record = self.new_record(parent, &outgoing)?.filter(|it| it.replica.is_some());
+            new.extend(record.map(|_| NewShard { outgoing, record }));
+        }
+        self.write_files(&new).map(|()| new)
+    }
+
+    fn write_files(&self, new: &[NewShard]) -> Result<(), CheckpointError> {
+        let mut shards = Vec::new();
+        for NewShard { outgoing, record } in new {
+            let Some(replica) = record.and_then(|it| it.replica) else { continue };
+            let ShardOrigin { shard, parent, .. } = outgoing.origin;
+            shards.push(shard);
+            OriginFiles::new(self.disk.clone()).inherit(parent, shard).map_err(data_error)?;
             if outgoing.was_lost {
                 SupersededMarkers::new(self.disk.clone())
-                    .record(outgoing.origin.shard, replica, Supersession::LostSplit)
+                    .record(shard, replica, Supersession::LostSplit)
                     .map_err(data_error)?;
             }
         }
-        if new.is_empty() { Ok(()) } else { self.record_shards(&new) }
+        if shards.is_empty() { Ok(()) } else { self.record_shards(&shards) }
     }
 
-    /// Adds the shards of the frozen splits to a checkpoint's last transaction, after the changes
-    /// of their parents. The caller must commit it, and then call [`Self::adopt_new_shards`].
+    /// Adds the shards to a transaction, after the changes of their parents. The caller must commit
+    /// it, and then call [`Self::adopt_new_shards`].
     pub(super) fn put_new_shards(
         &self,
         txn: &WriteTransaction,
-        freeze: &Freeze,
-    ) -> Result<Vec<NewShard>, CheckpointError> {
-        let (database, mut new) = (self.base.database(), Vec::new());
-        for (parent, outgoing) in freeze.outgoing() {
-            let (shard, record) = (outgoing.origin.shard, self.new_record(parent, outgoing));
-            let ids = outgoing.metadata.members.lineage.ids(shard);
-            let moved = ids.without(&IdRanges::created_by(shard));
+        new: &[NewShard],
+    ) -> Result<(), CheckpointError> {
+        let database = self.base.database();
+        for NewShard { outgoing, record } in new {
+            let (shard, members) = (outgoing.origin.shard, &outgoing.metadata.members);
+            let moved = members.lineage.ids(shard).without(&IdRanges::created_by(shard));
             database.put_owners(txn, database.owners().with_claim(shard, &moved))?;
-            if let Some(record) = record.filter(|record| record.replica.is_some()) {
-                self.replace_state(txn, shard, &record, &outgoing.metadata)?;
-            } else {
-                let empty = empty_metadata(shard, Members::default())?;
-                let record = record.unwrap_or_else(|| self.records[&shard]);
-                self.replace_state(txn, shard, &record, &empty)?;
-                if !self.records.contains_key(&shard) {
-                    database::deleted::mark(txn, shard)?;
+            match record.filter(|record| record.replica.is_some()) {
+                Some(record) if record.applied > LogIndex::ZERO => {
+                    self.replace_state(txn, shard, &record, &outgoing.metadata)?;
+                }
+                Some(record) => {
+                    let empty = empty_metadata(shard, Members::clone(members))?;
+                    self.replace_state(txn, shard, &record, &empty)?;
+                }
+                None => {
+                    let empty = empty_metadata(shard, Members::default())?;
+                    let record = record.unwrap_or_else(|| self.records[&shard]);
+                    self.replace_state(txn, shard, &record, &empty)?;
+                    if !self.records.contains_key(&shard) {
+                        database::deleted::mark(txn, shard)?;
+                    }
                 }
             }
-            new.push(NewShard { shard, record });
         }
-        Ok(new)
+        Ok(())
     }
 
     /// Adds the committed shards in memory.
-    pub(super) fn adopt_new_shards(
-        &mut self,
-        freeze: &Freeze,
-        new: Vec<NewShard>,
-    ) -> Result<(), CheckpointError> {
-        for NewShard { shard, record } in new {
+    pub(super) fn adopt_new_shards(&mut self, new: Vec<NewShard>) -> Result<(), CheckpointError> {
+        for NewShard { outgoing, record } in new {
+            let ShardOrigin { shard, parent, .. } = outgoing.origin;
             let ids = self.base.ids_of(shard);
             self.receiving.values_mut().for_each(|resync| resync.forget(&ids));
             if let Some(record) = record {
@@ -161,38 +208,46 @@ impl Checkpointer {
                 }
             }
             self.deleting.extend(self.deleted.get(&shard));
-        }
-        for (shard, frozen) in &freeze.shards {
-            shard.state.write().outgoing.drain(..frozen.metadata.outgoing.len());
+            if let Some(parent) = self.shards.iter().find(|it| it.id == parent) {
+                parent.state.write().outgoing.retain(|it| it.origin.shard != shard);
+            }
         }
         Ok(())
     }
 
-    /// The first record of a new shard. It has no replica if the node lacks the shard's data.
-    fn new_record(&self, parent: &Shard, outgoing: &Outgoing) -> Option<ShardRecord> {
+    /// The first record of a new shard. It has no replica if the node must join the shard.
+    fn new_record(
+        &self,
+        parent: &Shard,
+        outgoing: &Outgoing,
+    ) -> Result<Option<ShardRecord>, CheckpointError> {
         if self.records.contains_key(&outgoing.origin.shard) {
-            return None;
+            return Ok(None);
         }
-        let (state, metadata) = (parent.state.read(), &outgoing.metadata);
-        if state.sources.upto.index >= metadata.applied {
-            return Some(self.empty_record());
+        let (replica, copied) = {
+            let state = parent.state.read();
+            (state.replica, state.sources.upto.index)
+        };
+        let Metadata { applied, applied_term, ref members, .. } = outgoing.metadata;
+        if copied >= applied {
+            // An earlier release would let the empty replica campaign. The original of a copied
+            // directory may have voted in the new shard.
+            let keeps_vote = members.level >= FormatLevel::HEALING
+                && !outgoing.was_lost
+                && !OriginFiles::new(self.disk.clone()).is_copy(parent.id).map_err(data_error)?
+                && !is_planted(Fault::SplitLosesVote);
+            let replica = replica.filter(|id| keeps_vote && members.membership.is_voter(*id));
+            return Ok(Some(ShardRecord { replica, ..self.empty_record() }));
         }
         // The term of a recovery would make the real replicas of a lost split stop.
-        let term = if outgoing.was_lost { Term(1) } else { metadata.applied_term };
-        Some(ShardRecord {
-            applied: metadata.applied,
+        let term = if outgoing.was_lost { Term(1) } else { applied_term };
+        let hard_state = HardState { term, vote: 0, commit: applied };
+        Ok(Some(ShardRecord {
+            applied,
             applied_term: term,
-            hard_state: HardState { term, vote: 0, commit: metadata.applied },
-            replica: state.replica,
+            hard_state,
+            replica,
             ..self.empty_record()
-        })
-    }
-}
-
-impl Freeze {
-    fn outgoing(&self) -> impl Iterator<Item = (&Shard, &Outgoing)> {
-        self.shards.iter().flat_map(|(shard, frozen)| {
-            frozen.metadata.outgoing.iter().map(|outgoing| (&**shard, &**outgoing))
-        })
+        }))
     }
 }

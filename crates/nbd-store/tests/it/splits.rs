@@ -37,16 +37,24 @@ fn formed() -> Formation {
 }
 
 fn empty(seed: u64) -> Store {
+    empty_at(FormatLevel::GROWTH, seed)
+}
+
+fn empty_at(level: FormatLevel, seed: u64) -> Store {
     let disk = MemoryDisk::new(seed);
     let mut node = Node::open(&disk).unwrap();
-    node.checkpointer.form(SHARD, &formed()).unwrap();
+    node.checkpointer.form(SHARD, &Formation { level, ..formed() }).unwrap();
     node.propose(Bytes::new()).unwrap();
     Store::on(disk, node)
 }
 
 /// Several families, whose last changes no checkpoint has stored.
 fn filled(seed: u64) -> Store {
-    let mut store = empty(seed);
+    filled_at(FormatLevel::GROWTH, seed)
+}
+
+fn filled_at(level: FormatLevel, seed: u64) -> Store {
+    let mut store = empty_at(level, seed);
     names().take(4).for_each(|name| store.add_volume(&name));
     let steps = workload(seed, 60);
     store.run(&steps[..steps.len() - 1]);
@@ -281,6 +289,46 @@ fn a_log_that_takes_over_from_such_a_resync_creates_no_shard_with_missing_chunks
     let mut restarted = restart(&receiver.disk.after_crash(1));
     check(&restarted, &part_of(&source.expected, &source.node.reader), 4);
     restarted.checkpointer.add_split_shard(origin).unwrap();
+}
+
+#[test]
+fn a_voter_that_passes_a_split_keeps_its_id_in_an_empty_replica() {
+    for seed in 0..10 {
+        let level = FormatLevel::HEALING;
+        let (mut source, mut receiver) = (filled_at(level, seed), empty_at(level, seed + 1));
+        receiver.follow(&source, source.node.index);
+        receiver.run(&[Step::Checkpoint]);
+        source.run(&Vec::from_iter(
+            (0..source.expected.volumes.len()).map(|at| whole(at, 1, seed + 6)),
+        ));
+        split(&mut source);
+        source.run(&[Step::Checkpoint]);
+        if seed % 2 == 0 {
+            resync(&mut source, &mut receiver, |_| ());
+        } else {
+            // The log takes over, after the resync has removed the moved rows.
+            let page =
+                source.node.reader.stored().manifest(LogIndex::ZERO, None, usize::MAX).unwrap();
+            let store = &mut receiver.node.checkpointer;
+            store.remove_absent(SHARD, source.node.index, None, None, &page.present).unwrap();
+            receiver.follow(&source, source.node.index);
+            receiver.run(&[Step::Checkpoint]);
+        }
+        let whole = source.node.checkpointer.take_new_shards().remove(0).formation;
+        assert_eq!(receiver.node.checkpointer.take_new_shards().remove(0).formation, whole);
+        let mut restarted = restart(&receiver.disk.after_crash(seed));
+        let new = restarted.shards.iter().find(|it| it.shard == NEW).unwrap();
+        assert!(new.formation == whole && new.reader.awaits_first_resync(), "seed {seed}");
+        // The log has brought rows back. Their removal must be due again after a crash.
+        let removed = restarted.checkpointer.remove_absent(NEW, LogIndex::ZERO, None, None, &[]);
+        assert_eq!(removed.unwrap() > 0, seed % 2 == 1, "seed {seed}");
+        assert!(new.reader.volumes().is_empty() && new.reader.may_have_partial_rows());
+
+        let shards = [ConfirmedShard { shard: NEW, last: Default::default() }];
+        let refusal =
+            recover(&receiver.disk.after_crash(seed).dyn_disk(), &shards, level, decode_change);
+        assert!(refusal.unwrap_err().to_string().contains("Unformed"));
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use nbd_client::Connection;
 use nbd_log::io::Disk;
 use nbd_model::{FormatLevel, ShardId};
+use nbd_rpc::v1::chunks_client::ChunksClient;
 use nbd_rpc::v1::control_client::ControlClient;
 use nbd_rpc::{v1, with_timeout};
 use nbd_sim::time::{MILLISECOND, SECOND};
@@ -90,28 +91,36 @@ impl World {
         Ok(())
     }
 
-    /// Node 3 passes the split by a resync, and joins the new shard. Then one node gets the new
-    /// shard before the old one, and another node gets them in the other order.
+    /// Node 3 passes a running split by a resync, and both shards need its vote. Later it starts
+    /// from an old copy of its disk. Then two nodes get both shards, in either order.
     pub(crate) fn resync_after_split(&mut self) -> anyhow::Result<()> {
-        self.prepare_split()?;
+        let (kept, moved) = self.prepare_split()?;
         self.split_without_node_3()?;
         // Node 2 has the entry, but does not know yet that it is committed.
         self.take_away(2);
         self.run_for(SECOND)?;
+        self.perform(STEP_MAX, "the leader must answer", check_refused_resync())?;
         self.bring_in(3)?;
-        self.run_for(TEMPTATION)?;
-        let lineage = self.records.census.lock().reader(3, OLD)?.lineage();
-        ensure!(
-            lineage.is_empty(),
-            "node 3 has passed the split before the new shard had a leader"
-        );
-        self.take_away(3);
+        let balancer = *self.scenario.balancer_machines().start();
+        self.attach_at(balancer, &kept)?;
+        self.attach_at(balancer, &moved)?;
         self.bring_in(2)?;
-        self.return_behind_split()?;
-        self.hold_both_ways(1, 3, false);
-        self.await_census("node 3 must join the new shard", |census| {
-            census.has_replica(3, NEW) && census.is_steady(NEW)
+        self.await_census("the split must end", |it| it.is_steady(NEW) && !it.is_splitting(OLD))?;
+        // The control API may wait for its next map at the node that was away.
+        self.run_for(STEP_MAX / 2)?;
+        (0..3).try_for_each(|shard| self.make_leader(shard, 2))?;
+
+        let members = self.records.census.lock().members(NEW);
+        let copy = self.disks[2].after_crash(0);
+        self.attach_at(balancer, &moved)?;
+        self.run_for(SECOND / 2)?;
+        self.take_away(3);
+        self.disks[2] = copy;
+        self.bring_in(3)?;
+        self.await_census("node 3 must join under a new id", |census| {
+            census.is_steady(NEW) && census.members(NEW) != members
         })?;
+        self.run_for(TEMPTATION)?;
         for (shard, from, to) in [(NEW, 1, 4), (OLD, 1, 4), (OLD, 2, 5), (NEW, 2, 5)] {
             self.move_replica(shard, from, to)?;
         }
@@ -197,6 +206,17 @@ impl World {
             Ok(attach(server..=server, &volume, Duration::from_secs(60), &mut rng).await?.1)
         })
     }
+}
+
+/// Asks for a resync as node 2 would without a look at its log. The new shard relies on its rows.
+async fn check_refused_resync() -> anyhow::Result<()> {
+    // The founders of this shard begin with node 2.
+    let to = v1::ChunksAddress { cluster: CLUSTER.into(), shard: OLD.0, from: 1, to: 0 };
+    let request = v1::SnapshotRequest { to: Some(to), ..Default::default() };
+    let refusal = ChunksClient::new(channel_to(1)?).snapshot(request).await.err();
+    let is_refused = refusal.is_some_and(|status| status.message().contains("being split"));
+    ensure!(is_refused, "a needed voter may pass the split before the new shard has a leader");
+    Ok(())
 }
 
 fn target(shard: ShardId) -> v1::ShardTarget {

@@ -12,8 +12,8 @@ use nbd_planted::{Fault, is_planted};
 use nbd_service::workers::run_blocking;
 use nbd_shard::InstallPlan;
 use nbd_shard::resync::{
-    Resync, ResyncStep, ResyncStepResult, compare_chunks, digest_range_from, is_outdated,
-    unequal_ranges,
+    Resync, ResyncStep, ResyncStepResult, SourceChunks, compare_chunks, digest_range_from,
+    is_outdated, unequal_ranges,
 };
 use nbd_store::{
     CheckpointError, ChunkHistory, ChunkImage, ChunkKey, ChunkVersion, ManifestPage, PruneScan,
@@ -85,6 +85,10 @@ pub(super) enum StepError {
     Read(#[from] ReadError),
     #[error("the shard is not formed")]
     NotFormed,
+    #[error("cannot remove the rows from before the split: {0}")]
+    PartialRows(JobError<ReceiveError>),
+    #[error("a checkpoint must first store the split of the shard: check the space on the disk")]
+    UnstoredSplit,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -340,10 +344,12 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 Ok(ResyncStepResult::Checkpoint { applied: self.checkpointed().await? })
             }
             ResyncStep::Snapshot { since } => {
+                self.remove_partial_rows().await?;
                 // The store rejects a source that is behind an earlier one.
                 let at_least = offer.snapshot.index.max(self.reader.last_flatten());
                 let copied = self.reader.newest_source();
                 let (snapshot, bytes) = source.snapshot(at_least, since, copied).await?;
+                self.store_running_split(&snapshot).await?;
                 self.meter.begin_pass(bytes);
                 let checkpointed = self.checkpointed().await?;
                 let (shard, copy) = (self.shard, snapshot.clone());
@@ -409,6 +415,37 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 Ok(ResyncStepResult::Paused)
             }
         }
+    }
+
+    /// A pass would take such rows for whole. No source is recorded, so a crash repeats this.
+    async fn remove_partial_rows(&self) -> Result<(), StepError> {
+        if self.reader.may_have_partial_rows() {
+            let none = SourceChunks {
+                upto: EntryId::default(),
+                after: None,
+                next: None,
+                present: Vec::new(),
+            };
+            let removed = self.parts.checkpoints.remove_absent(self.shard, none, LogIndex::ZERO);
+            removed.await.map_err(StepError::PartialRows)?;
+        }
+        Ok(())
+    }
+
+    /// A pass deletes the moved rows. Until its split has ended, the new shard relies on those of
+    /// the majority that has logged the split.
+    async fn store_running_split(&self, snapshot: &ShardSnapshot) -> Result<(), StepError> {
+        let (shard, snapshot) = (self.shard, snapshot.clone());
+        let Some(split) = run_blocking(move || snapshot.running_split(shard)).await else {
+            return Ok(());
+        };
+        if self.parts.group.commit_split(&split).await.map_err(|_| JobError::Stopped)? {
+            self.parts.checkpoints.attempt().await;
+            if self.checkpointed().await? < split.index {
+                return Err(StepError::UnstoredSplit);
+            }
+        }
+        Ok(())
     }
 
     fn source_indexes(&self, upto: EntryId) -> SourceIndexes {

@@ -135,6 +135,7 @@ impl ChunkSource {
             fresh: true,
             copied_index: copied.index.0,
             copied_term: copied.term.0,
+            stores_splits: true,
         };
         let request = with_timeout(SNAPSHOT_DEADLINE, request);
         // The deadline covers only the start of the stream, because a large body takes longer.

@@ -291,6 +291,10 @@ impl ResyncGroup for FakeGroup {
         &self.reader
     }
 
+    async fn commit_split(&self, split: &Split) -> Result<bool, GroupStopped> {
+        Ok(self.reader.applied() >= split.index)
+    }
+
     async fn resync_ready(&self, snapshot: ShardSnapshot) -> Result<(), GroupStopped> {
         let hard_state = HardState { term: TERM, vote: 0, commit: snapshot.applied };
         self.resync.install(InstallPlan { snapshot, hard_state });

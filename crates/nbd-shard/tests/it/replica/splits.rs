@@ -81,3 +81,34 @@ fn a_replica_that_joins_after_a_split_replays_no_earlier_entry() {
     assert_eq!(cluster.nodes[2].replica.applied(), LogIndex::ZERO);
     assert!(cluster.nodes[2].offered.is_some());
 }
+
+#[test]
+fn empty_voters_elect_only_a_replica_with_data() {
+    let (mut cluster, split) = splittable();
+    cluster.propose(0, vec![(split, 1)]);
+    cluster.settle();
+    cluster.cut.insert(0);
+    for node in [1, 2] {
+        let lineage = cluster.nodes[0].reader.lineage();
+        cluster.form_anew(node, |formation| formation.lineage = lineage);
+    }
+    cluster.run(200);
+    assert!(cluster.nodes[1..].iter().all(|node| node.replica.status().term.0 == 0));
+    cluster.cut.clear();
+    cluster.run(200);
+    assert!(cluster.nodes[1..].iter().all(|node| node.offered.is_some()));
+}
+
+#[test]
+fn a_follower_applies_a_logged_split_that_the_source_of_its_resync_names() {
+    let (mut cluster, split) = splittable();
+    cluster.cut.insert(1);
+    cluster.hung.insert(0);
+    cluster.propose(0, vec![(split, 1)]);
+    cluster.run(1);
+    let index = cluster.nodes[2].replica.status().last;
+    for (node, new, volumes) in [(1, NEW, 2), (2, ShardId(9), 2), (2, NEW, 1)] {
+        cluster.step(node, ReplicaEvent::SplitElsewhere(index, new));
+        assert_eq!(cluster.nodes[node].reader.volume_count(), volumes, "{node} {new}");
+    }
+}

@@ -69,7 +69,7 @@ cases! {
     removed_replica_strands_clients: ("outage", "removed-node"), 1, "the work did not end";
     repair_storm: ("incident", "bad-orders"), 1, "replaces the live node";
     resync_frees_last: ("incident", "reused-space"), 1, "must catch up";
-    resync_past_split: ("incident", "missed-split"), 1, "has passed the split";
+    resync_past_split: ("incident", "missed-split"), 1, "may pass the split";
     sessions_survive_loss: ("incident", "discarded-log"), 1, "on older data";
     shards_share_memory: ("outage", "lost-majority"), 3, "has a healthy majority";
     short_accept_queue: ("incident", "crowd"), 1, "must be attached";
