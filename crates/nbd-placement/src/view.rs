@@ -176,7 +176,9 @@ impl<'a> View<'a> {
         let listed = &self.nodes[..self.map.nodes.len()];
         // A node that was replaced or given up is no sign of a present outage.
         let is_missed = |node: &&Node<'_>| {
-            node.silent_for.is_some() && !node.is_leaving && self.map.has_replica_on(node.name)
+            let has_replica =
+                self.map.has_replica_on(node.name) || is_planted(Fault::ReplacedNodeCounted);
+            node.silent_for.is_some() && !node.is_leaving && has_replica
         };
         let silent = listed.iter().filter(is_missed).count();
         let nodes = silent + listed.iter().filter(|node| node.silent_for.is_none()).count();

@@ -205,6 +205,14 @@ impl Replica {
         self.replicas.0.all().iter().map(|replica| replica.group.reader().clone()).collect()
     }
 
+    /// The shards that this node serves as their leader, with its terms. For simulations.
+    #[must_use]
+    pub fn led_shards(&self) -> Vec<(ShardId, nbd_model::Term)> {
+        let groups = self.replicas.0.groups();
+        let led = groups.iter().filter(|group| group.route().borrow().serving);
+        led.map(|group| (group.shard(), group.status().term)).collect()
+    }
+
     /// What a reload of the configuration must know about this node.
     pub(crate) fn running_node(&self) -> RunningNode {
         let groups = self.replicas.0.groups();

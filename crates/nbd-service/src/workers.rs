@@ -128,6 +128,14 @@ pub async fn pause(duration: Duration) {
     }
 }
 
+/// Stands before a write of a [`Worker`], so that a simulation can make this write hang. The
+/// simulated disk gets `name`. Does nothing in a real process.
+pub async fn before_write(name: &str) {
+    if let Some(poll_disk) = SIMULATED_DISK.get() {
+        std::future::poll_fn(|context| poll_disk(context, name)).await;
+    }
+}
+
 /// Like [`pause`], for code that cannot await. Does nothing in a simulation, where a blocked worker
 /// would stop all other tasks.
 pub fn pause_blocking(duration: Duration) {

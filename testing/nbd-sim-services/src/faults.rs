@@ -141,6 +141,24 @@ pub(crate) enum Fault {
     MissedSplit,
     /// An operator recovers a shard from a replica that has missed a split.
     LostSplit,
+    /// The three oldest nodes are replaced, and another cluster may get an old address.
+    NewMachines,
+    /// All nodes but one get new addresses during a power cut.
+    NewAddresses,
+    /// A node dies, and another one dies after the repair.
+    TwoDeaths,
+    /// The disk of a running node hangs for good.
+    DyingDisk,
+    /// A node gets an empty disk that is too small for its replicas.
+    TinyDisk,
+    /// A voter misses a split, and returns when a second one fails.
+    SplitInOutage,
+    /// An operator recovers shards, and their lost majority returns after they have moved.
+    OldMajority,
+    /// An operator tries to recover healthy shards from a disk that they have long left.
+    OldSurvivor,
+    /// A shard loses all disks after a split, and a node from before that split returns.
+    LostShard,
 }
 
 impl Fault {
@@ -225,6 +243,17 @@ impl Fault {
                 Self::LateLeader,
                 Self::MissedSplit,
                 Self::LostSplit,
+            ],
+            Profile::Life => &[
+                Self::NewMachines,
+                Self::NewAddresses,
+                Self::TwoDeaths,
+                Self::DyingDisk,
+                Self::TinyDisk,
+                Self::SplitInOutage,
+                Self::OldMajority,
+                Self::OldSurvivor,
+                Self::LostShard,
             ],
             Profile::Growth => &[
                 Self::LongOutage,
@@ -373,6 +402,15 @@ impl World {
             Fault::LateLeader => self.split_ahead_of_leader()?,
             Fault::MissedSplit => self.resync_after_split()?,
             Fault::LostSplit => self.recover_behind_split()?,
+            Fault::NewMachines => self.replace_oldest_nodes()?,
+            Fault::NewAddresses => self.change_addresses()?,
+            Fault::TwoDeaths => self.lose_two_nodes()?,
+            Fault::DyingDisk => self.hang_disk()?,
+            Fault::TinyDisk => self.install_tiny_disk()?,
+            Fault::SplitInOutage => self.miss_split()?,
+            Fault::OldMajority => self.return_old_majority()?,
+            Fault::OldSurvivor => self.recover_old_disk()?,
+            Fault::LostShard => self.lose_shard()?,
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
-pub(crate) use self::census::{Census, Presence};
+pub(crate) use self::census::{Census, Presence, machine};
 pub(crate) use self::moves::channel_to;
 use crate::faults::Recovery;
 use crate::http::Api;
@@ -37,7 +37,7 @@ use crate::world::World;
 pub(crate) const FOUNDERS: usize = 3;
 
 /// Longer than a common fault.
-const REPLACE_AFTER: u64 = 5 * SECOND;
+pub(crate) const REPLACE_AFTER: u64 = 5 * SECOND;
 
 /// Each first shard gets a volume of this size that never changes. So sizes have a lower bound.
 const BALLAST_MIB: u64 = 3;
@@ -177,7 +177,7 @@ impl World {
     }
 
     /// Waits until the map has the first `nodes` nodes in their zones.
-    fn await_map(&mut self, nodes: usize) -> anyhow::Result<()> {
+    pub(crate) fn await_map(&mut self, nodes: usize) -> anyhow::Result<()> {
         self.run_until(STEP_MAX, &format!("the map must have {nodes} nodes"), |world| {
             let census = world.records.census.lock();
             (1..=nodes).zip(&world.scenario.sites).all(|(node, site)| {

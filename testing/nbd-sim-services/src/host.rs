@@ -55,7 +55,7 @@ impl Host {
         }
     }
 
-    /// Blocks or resumes all work that would run on a disk thread, or only that of the log.
+    /// Blocks or resumes all work that would run on a disk thread, or only the log's writes.
     pub(crate) fn set_disk_ready(&mut self, is_ready: bool, log_hangs: bool) {
         (self.is_disk_ready, self.log_hangs) = (is_ready, log_hangs);
         if is_ready {
@@ -84,7 +84,7 @@ fn with_current<T>(access: impl FnOnce(&mut Host) -> T) -> T {
 
 fn poll_disk(context: &Context<'_>, thread: &str) -> Poll<()> {
     with_current(|host| {
-        if host.is_disk_ready && !(host.log_hangs && thread.ends_with(":log")) {
+        if host.is_disk_ready && !(host.log_hangs && thread == "log write") {
             return Poll::Ready(());
         }
         host.disk_waiters.push(context.waker().clone());

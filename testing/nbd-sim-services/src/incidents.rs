@@ -68,7 +68,7 @@ impl World {
         self.run_for(SECOND / 2)
     }
 
-    fn run_for(&mut self, duration: u64) -> anyhow::Result<()> {
+    pub(crate) fn run_for(&mut self, duration: u64) -> anyhow::Result<()> {
         let end = self.now.plus(duration);
         while self.now < end {
             self.step()?;

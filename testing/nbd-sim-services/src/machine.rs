@@ -24,7 +24,7 @@ pub(crate) struct Machine {
     pub(crate) paused_until: SimTime,
     /// Disk threads run only when the time is a multiple of this period, in nanoseconds.
     pub(crate) disk_period: u64,
-    /// The thread of the log does not run, while all other disk threads do.
+    /// No write of the log ends, while all other disk threads run.
     pub(crate) log_hangs: bool,
     pub(crate) resolver: Resolver,
     /// Receives the panics of this machine. Without a watch, a panic ends the whole simulation.

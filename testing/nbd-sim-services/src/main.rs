@@ -10,7 +10,7 @@
 //! `volumes`, `snapshots` and `operator` use the cluster and check its answers. `convergence`
 //! checks the replicas at the end. `releases` mixes programs of two format levels. `incidents`
 //! plays fixed sequences of faults. `growth` lets nodes join and leave, and splits shards.
-//! `residents` must survive these splits.
+//! `residents` must survive these splits. `life` plays years of losses and repairs.
 
 mod bursts;
 mod client;
@@ -21,6 +21,7 @@ mod growth;
 mod host;
 mod http;
 mod incidents;
+mod life;
 mod machine;
 mod naming;
 mod network;

@@ -10,6 +10,9 @@ use crate::scenario::Profile;
 /// a range of seeds vary much.
 const GROWTH_PERIOD: u64 = 8;
 
+/// One seed in this many plays a whole life, for the same reason.
+const LIFE_PERIOD: u64 = 16;
+
 /// One seed in this many renames volumes, if its profile allows it.
 const RENAMES_PERIOD: u64 = 3;
 
@@ -45,11 +48,15 @@ impl WorldOptions {
         Err(format!("the profile {} has no fault {}", name(&profile), name(&fault)))
     }
 
-    /// Selects [`Profile::Growth`] for its seeds. All other profiles are drawn.
+    /// Selects [`Profile::Growth`] and [`Profile::Life`] for their seeds. All others are drawn.
     pub(crate) fn for_seed(self, seed: u64) -> Self {
-        let grows = seed.is_multiple_of(GROWTH_PERIOD) && self.plant != Some(Plant::ForgetfulDisks);
+        let long = match () {
+            () if self.plant == Some(Plant::ForgetfulDisks) => None,
+            () if seed % LIFE_PERIOD == GROWTH_PERIOD / 2 => Some(Profile::Life),
+            () => seed.is_multiple_of(GROWTH_PERIOD).then_some(Profile::Growth),
+        };
         let renames = seed.is_multiple_of(RENAMES_PERIOD) && self.fault.is_none();
-        Self { profile: self.profile.or_else(|| grows.then_some(Profile::Growth)), renames, ..self }
+        Self { profile: self.profile.or(long), renames, ..self }
     }
 
     /// The command line flags that select these options.

@@ -23,6 +23,7 @@ impl Plant {
                 Fault::OF_DIRECT_WRITES,
                 Fault::OF_GROWTH,
                 Fault::OF_SPLITS,
+                Fault::OF_HEALING,
             ];
             all.chain(lists.into_iter().flatten().map(|&(name, of)| (name, Self::Earlier(of))))
         };

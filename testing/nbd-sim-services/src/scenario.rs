@@ -10,6 +10,7 @@ use rand::rngs::StdRng;
 use crate::faults::Fault;
 use crate::growth::{FOUNDERS, Room, Site};
 use crate::host::Resolver;
+use crate::life;
 use crate::options::WorldOptions;
 
 /// Usual duration of the fault in [`Profile::Outage`]. Longer than any pause that clients accept.
@@ -39,6 +40,9 @@ pub(crate) enum Profile {
     /// Overlapping faults, and the planner moves replicas while nodes join, die and are removed.
     /// An operator splits shards.
     Growth,
+    /// Machines, disks, majorities and shards are lost one after another, and an operator follows
+    /// the manual. Health must be honest, and the cluster must heal.
+    Life,
 }
 
 /// The cluster, its load and its faults. Machines are numbered from 1: nodes, load balancers, the
@@ -102,6 +106,9 @@ impl Scenario {
             faults = vec![fault];
         } else if matches!(profile, Outage | Incident) {
             faults = vec![faults[rng.random_range(0..faults.len())]];
+        } else if profile == Profile::Life {
+            faults =
+                (0..life::EPISODES).map(|_| faults[rng.random_range(0..faults.len())]).collect();
         } else {
             faults.extend(Fault::COMMON.into_iter().filter(|_| rng.random()));
         }
@@ -151,6 +158,11 @@ impl Scenario {
         }
         if profile == Incident {
             scenario.fit_to_incident(rng);
+        }
+        if profile == Profile::Life {
+            scenario.grow_to(Site::in_zones(life::ZONES), rng.random_range(1..=2));
+            (scenario.balancers, scenario.splice, scenario.traces) = (1, false, false);
+            (scenario.network_delay_max, scenario.first_name) = (Duration::ZERO, rng.random());
         }
         if profile == Profile::Growth {
             scenario.grow_to(Site::draw_all(rng), rng.random_range(2..=3));
@@ -222,6 +234,9 @@ impl Scenario {
     /// The flags that replace the random settings of all nodes when the world begins.
     pub(crate) fn node_flags(&self) -> &'static [&'static str] {
         match self.faults[..] {
+            _ if self.profile == Profile::Life => {
+                &["--log-retention-bytes=0", "--checkpoint-log-bytes=1MiB", "--scrub-interval=1h"]
+            }
             [Fault::SmallerLog] => &["--log-bytes-max=48MiB", "--checkpoint-log-bytes=24MiB"],
             [Fault::FullDiskInResync] => {
                 &["--log-retention-bytes=0", "--checkpoint-log-bytes=1MiB"]

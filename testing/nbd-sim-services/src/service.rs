@@ -1,7 +1,8 @@
 //! Configures and runs the real services of a simulated cluster.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::ensure;
@@ -13,7 +14,7 @@ use nbd_map::{Join, JoinError};
 use nbd_model::FormatLevel;
 use nbd_replica::{JoinSettings, Replica, StartError, Tuning};
 use nbd_service::telemetry::PrometheusHandle;
-use nbd_service::{ClusterConfig, trace};
+use nbd_service::{ClusterConfig, HostPort, trace};
 use nbd_sim::history::SECTOR_BYTES;
 use nbd_sim::time::SECOND;
 use rand::RngExt as _;
@@ -29,7 +30,7 @@ use crate::growth::{Presence, Room};
 use crate::network::{GRPC, GRPC_MOVED, HTTP, NBD, endpoint};
 use crate::records::Records;
 use crate::releases::watch_levels;
-use crate::scenario::Scenario;
+use crate::scenario::{Profile, Scenario};
 
 pub(crate) const CLUSTER: &str = "simulated";
 
@@ -39,16 +40,28 @@ pub(crate) const SHORT_DRAIN: u64 = 3 * SECOND;
 /// A drain deadline that no world reaches, in nanoseconds.
 const LONG_DRAIN: u64 = 600 * SECOND;
 
+/// How an operator has set up a machine after the world began.
+#[derive(Debug, Clone)]
+pub(crate) enum Setup {
+    /// A node with this name, gRPC port and `--join`.
+    Joined { name: String, port: u16, join: Vec<HostPort> },
+    /// The only node of another cluster.
+    Stranger { port: u16 },
+}
+
 /// The settings that all services of a world share.
 #[derive(Clone)]
 pub(crate) struct Services {
     cluster: ClusterConfig,
+    pub(crate) setups: BTreeMap<usize, Setup>,
+    /// Whether load balancers and control APIs have a `--state-dir`.
+    saves_maps: bool,
     traces: trace::Settings,
     splice: bool,
     has_history: bool,
     /// How long a replaced load balancer keeps its clients, in nanoseconds.
     drain_deadline: u64,
-    /// Holds the Unix sockets for takeovers.
+    /// Holds the Unix sockets for takeovers, and the saved maps.
     sockets: Arc<TempDir>,
     metrics: PrometheusHandle,
 }
@@ -92,6 +105,8 @@ impl Services {
         };
         Ok(Self {
             cluster: cluster_config(scenario, None)?,
+            setups: BTreeMap::new(),
+            saves_maps: scenario.profile == Profile::Life,
             traces,
             splice: scenario.splice,
             has_history: scenario.renames,
@@ -129,7 +144,11 @@ impl Services {
             Ok(config) => config,
             Err(error) => return excuse_start(&records, machine, error),
         };
-        let config = config.with_traces(self.traces).with_isolation_exit("5s".parse()?)?;
+        let mut config = config.with_traces(self.traces);
+        // A node with a hung disk would exit, but must be replaced while it runs.
+        if records.scenario.profile != Profile::Life {
+            config = config.with_isolation_exit("5s".parse()?)?;
+        }
         let config =
             config.with_level_max(records.releases.lock().level_max(&records.scenario, machine));
         let config = config.with_scrub_at_start(records.scenario.faults == [Fault::LostChunk]);
@@ -145,10 +164,11 @@ impl Services {
         let is_kept = before.is_none() || before == damaged_log::identity(&disk);
         let may_discard = records.scenario.faults.contains(&Fault::DamagedLog);
         ensure!(is_kept || may_discard, "the node discarded its data, but no log was damaged");
+        let is_stranger = matches!(self.setups.get(&machine), Some(Setup::Stranger { .. }));
         let presence = Presence { records: &records, node: machine };
         let reason = tokio::select! {
             diverged = watch_levels(&replica, machine, &records) => diverged.to_string(),
-            never = presence.show(&replica) => match never {},
+            never = presence.show(&replica), if !is_stranger => match never {},
             reason = replica.failed() => reason,
             reason = replica.isolated() => {
                 ensure!(records.scenario.isolates_nodes(), reason);
@@ -174,24 +194,42 @@ impl Services {
         disk: &MemoryDisk,
         tuning: Tuning,
     ) -> anyhow::Result<nbd_replica::Config> {
-        let (name, site) = (format!("n{machine}"), scenario.sites.get(machine - 1));
+        let (host, site) = (format!("n{machine}"), scenario.sites.get(machine - 1));
         let room = site.map(|site| site.room).filter(|room| *room != Room::SmallDisk);
+        // Health counts a node with so little room as degraded.
+        let room = room.filter(|_| scenario.profile != Profile::Life);
         let capacity = room.map(|room| format!("{}MiB", room.mebibytes()).parse()).transpose()?;
         let capacity = capacity.unwrap_or(tuning.capacity);
-        let (node, tuning) = (name.parse()?, Tuning { capacity, ..tuning });
-        let config = if machine <= scenario.founders() {
-            nbd_replica::Config::new(self.cluster.clone(), node, "/".into(), tuning)?
-        } else {
-            let addresses = self.cluster.nodes().iter().map(|node| node.addresses.grpc.clone());
-            let address = endpoint(machine, GRPC).ip().to_string();
-            let settings = JoinSettings {
-                join: Join { addresses: addresses.collect(), ..Join::default() },
-                node: Some(node),
-                advertise: Some(if scenario.host_names { name } else { address }),
-                ports: [NBD, GRPC, HTTP],
-            };
-            let disk = Arc::new(disk.clone());
-            nbd_replica::Config::joining(settings, Some(disk), "/".into(), tuning, None).await?
+        let tuning = Tuning { capacity, ..tuning };
+        let setup = self.setups.get(&machine).cloned().or_else(|| {
+            let join = self.cluster.nodes().iter().map(|it| it.addresses.grpc.clone()).collect();
+            (machine > scenario.founders()).then(|| Setup::Joined {
+                name: host.clone(),
+                port: GRPC,
+                join,
+            })
+        });
+        let config = match setup {
+            None => {
+                nbd_replica::Config::new(self.cluster.clone(), host.parse()?, "/".into(), tuning)?
+            }
+            Some(Setup::Stranger { port }) => nbd_replica::Config::new(
+                other_cluster(machine, port)?,
+                host.parse()?,
+                "/".into(),
+                tuning,
+            )?,
+            Some(Setup::Joined { name, port, join }) => {
+                let address = endpoint(machine, GRPC).ip().to_string();
+                let settings = JoinSettings {
+                    join: Join { addresses: join, ..Join::default() },
+                    node: Some(name.parse()?),
+                    advertise: Some(if scenario.host_names { host } else { address }),
+                    ports: [NBD, port, HTTP],
+                };
+                let disk = Arc::new(disk.clone());
+                nbd_replica::Config::joining(settings, Some(disk), "/".into(), tuning, None).await?
+            }
         };
         Ok(config.with_zone(site.map(|site| site.zone.to_string().parse()).transpose()?))
     }
@@ -223,8 +261,12 @@ impl Services {
         Ok(())
     }
 
+    fn state_dir(&self, machine: usize) -> Option<PathBuf> {
+        self.saves_maps.then(|| self.sockets.path().join(format!("state-{machine}")))
+    }
+
     fn balancer_config(&self, machine: usize) -> anyhow::Result<nbd_lb::Config> {
-        let args = nbd_lb::Args::try_parse_from([
+        let mut args = nbd_lb::Args::try_parse_from([
             "nbd-lb",
             &format!("--name=lb{machine}"),
             &format!("--nbd={}", endpoint(machine, NBD)),
@@ -234,6 +276,7 @@ impl Services {
             "--request-bytes-max=64MiB",
             if self.splice { "--mode=splice" } else { "--mode=replay" },
         ])?;
+        args.state_dir = self.state_dir(machine);
         Ok(nbd_lb::Config::new(self.cluster.clone(), args)?.with_traces(self.traces.clone()))
     }
 
@@ -244,7 +287,8 @@ impl Services {
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
         let http = format!("--http={}", endpoint(machine, HTTP));
-        let args = nbd_control::Args::try_parse_from(["nbd-control", &http])?;
+        let mut args = nbd_control::Args::try_parse_from(["nbd-control", &http])?;
+        args.state_dir = self.state_dir(machine);
         let mut config = nbd_control::Config::new(self.cluster, args)?;
         config.records_events = self.has_history;
         let control = ControlApi::start(config, self.metrics).await?;
@@ -293,5 +337,15 @@ fn cluster_config(scenario: &Scenario, moved: Option<usize>) -> anyhow::Result<C
         }
     }
     writeln!(text, "[volumes]\ndefault_size = '{}'", VOLUME_SECTORS * SECTOR_BYTES)?;
+    Ok(ClusterConfig::from_toml(&text, Path::new("cluster.toml"))?)
+}
+
+/// A cluster of one node. Only its ID tells it from the real one.
+fn other_cluster(machine: usize, port: u16) -> anyhow::Result<ClusterConfig> {
+    let [nbd, grpc, http] = [NBD, port, HTTP].map(|port| endpoint(machine, port));
+    let text = format!(
+        "name = '{CLUSTER}'\n[[shards]]\nreplicas = ['n{machine}']\n[[nodes]]\n\
+         name = 'n{machine}'\nnbd = '{nbd}'\ngrpc = '{grpc}'\nhttp = '{http}'\n"
+    );
     Ok(ClusterConfig::from_toml(&text, Path::new("cluster.toml"))?)
 }

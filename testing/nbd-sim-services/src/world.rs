@@ -24,6 +24,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::client::Client;
 use crate::faults::{Fault, Recovery};
 use crate::incidents::{OWN_DISK_BYTES, share_space};
+use crate::life::Life;
 use crate::machine::Machine;
 use crate::network::Network;
 use crate::options::WorldOptions;
@@ -35,7 +36,7 @@ use crate::{
     bursts, convergence, host, naming, operator, releases, residents, snapshots, volumes, watchdog,
 };
 
-/// Simulated time per step: the resolution of tokio's timers.
+/// The usual length of a step: the resolution of tokio's timers.
 pub(crate) const STEP: u64 = MILLISECOND;
 
 /// Longest time for the cluster to recover after the last fault has ended.
@@ -64,6 +65,8 @@ pub(crate) struct World {
     /// Whether [`Plant::ForgetfulDisks`] is enabled.
     pub(crate) disks_forget: bool,
     pub(crate) now: SimTime,
+    /// Simulated time per step, in nanoseconds.
+    pub(crate) step_length: u64,
     pub(crate) machines: Vec<Machine>,
     /// Dropped after the machines, so that their ports are free when the subnet is released.
     pub(crate) network: Network,
@@ -89,6 +92,7 @@ pub(crate) struct World {
     /// The flags that replace random settings when a node starts.
     pub(crate) node_flags: &'static [&'static str],
     pub(crate) services: Services,
+    pub(crate) life: Life,
     rng: StdRng,
 }
 
@@ -103,6 +107,9 @@ impl World {
             host::install();
             nbd_planted::plant(options.plant.and_then(Plant::in_services));
             let mut world = Self::new(&Streams::new(seed), options.for_seed(seed), metrics)?;
+            if world.scenario.profile == Profile::Life {
+                return world.live();
+            }
             world.work()?;
             world.verify()
         };
@@ -138,6 +145,8 @@ impl World {
         let mut world = Self {
             disks_forget,
             now,
+            step_length: STEP,
+            life: Life::default(),
             network: Network::new(&scenario, streams.of(Purpose::Network))?,
             machines: machines.collect(),
             stops: vec![CancellationToken::new(); scenario.control_machine()],
@@ -386,7 +395,7 @@ impl World {
 
     pub(crate) fn step(&mut self) -> anyhow::Result<()> {
         watchdog::record_step();
-        self.now = self.now.plus(STEP);
+        self.now = self.now.plus(self.step_length);
         nbd_sim_os::enter(0, self.now.0);
         self.network.step();
         let mut order: Vec<&mut Machine> = self.machines.iter_mut().collect();

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use nbd_planted::{Fault, is_planted};
+
 use super::ClusterMap;
 use crate::ids::{ShardId, Term};
 
@@ -44,7 +46,8 @@ impl ShardCopies {
         }
         let [voting, nodes] = [voting, nodes].map(|it| u8::try_from(it.len()).unwrap_or(u8::MAX));
         let was_recovered = self.is_refilling || term.recovery() > self.recovery;
-        let is_refilling = was_recovered && voting < self.voters;
+        let is_refilling =
+            was_recovered && voting < self.voters && !is_planted(Fault::CopiesForgotten);
         // A learner keeps the place of a voter, but a further one counts only once it votes.
         let voters = if is_refilling { self.voters } else { self.voters.clamp(voting, nodes) };
         Self { voters, recovery: term.recovery(), is_refilling }
@@ -84,7 +87,7 @@ impl ClusterMap {
     /// Whether a group of `shard` in `term` is from before a recovery.
     #[must_use]
     pub fn supersedes(&self, shard: ShardId, term: Term) -> bool {
-        term.recovery() < self.copies_of(shard).recovery
+        term.recovery() < self.copies_of(shard).recovery && !is_planted(Fault::OldGroupContinues)
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use nbd_log::log::{LogWriter, SegmentPool};
 use nbd_model::{LogIndex, NodeName, ReplicaId, ShardId};
 use nbd_service::trace::Span;
-use nbd_service::workers::{Worker, pause};
+use nbd_service::workers::{Worker, before_write, pause};
 use nbd_shard::log_write::{AppendFn, QueuedWrite, take_copies, take_urgent, write_prefix};
 use nbd_shard::{LogTail, LogWrite, Persisted};
 use tokio::sync::mpsc::error::TrySendError;
@@ -253,6 +253,7 @@ impl LogThread {
     ) -> Option<bool> {
         let started = jobs.iter().any(|job| !job.traced.is_empty()).then(Instant::now);
         self.times.begin(began);
+        before_write("log write").await;
         let written = match write_prefix(&mut self.writer, append, jobs) {
             Ok(written) => written,
             Err(error) => {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use nbd_model::{
     ClusterMap, Formation, Lineage, LogIndex, MapNode, Move, MoveReason, NodeName, ReplicaId,
-    ShardId,
+    ShardId, Term,
 };
 use nbd_replica::Replica;
 use nbd_sim::time::{SECOND, SimTime};
@@ -38,7 +38,9 @@ pub(crate) struct Census {
     sites: Vec<Site>,
     now: SimTime,
     /// The replicas of each running node.
-    readers: BTreeMap<usize, Vec<ShardReader>>,
+    pub(crate) readers: BTreeMap<usize, Vec<ShardReader>>,
+    /// The shards that each running node serves, with its terms.
+    pub(crate) leaders: BTreeMap<usize, Vec<(ShardId, Term)>>,
     /// When each node last started or ended.
     switched_at: BTreeMap<usize, SimTime>,
     shards: BTreeMap<ShardId, Shard>,
@@ -99,6 +101,7 @@ impl Presence<'_> {
     pub(crate) async fn show(&self, replica: &Replica) -> Infallible {
         while self.records.scenario.grows() {
             self.records.census.lock().set_readers(self.node, Some(replica.readers()));
+            self.records.census.lock().leaders.insert(self.node, replica.led_shards());
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         std::future::pending().await
@@ -108,6 +111,7 @@ impl Presence<'_> {
 impl Drop for Presence<'_> {
     fn drop(&mut self) {
         self.records.census.lock().set_readers(self.node, None);
+        self.records.census.lock().leaders.remove(&self.node);
     }
 }
 
@@ -117,6 +121,7 @@ impl Census {
             sites,
             now: SimTime(0),
             readers: BTreeMap::new(),
+            leaders: BTreeMap::new(),
             switched_at: BTreeMap::new(),
             shards: BTreeMap::new(),
             copies: BTreeMap::new(),
@@ -182,7 +187,7 @@ impl Census {
     /// Whether each shard keeps a majority without the disk of `node`, also after its next change.
     pub(crate) fn can_spare(&self, node: usize) -> bool {
         self.shards.iter().all(|(&shard, Shard { members, lineage, voters_since, .. })| {
-            // A voter that has not stored a split may pass it by a resync, and so lose its vote.
+            // A voter that has not stored a split may pass it by a resync, and so lose its copy.
             let is_unborn = lineage
                 .running_split()
                 .is_some_and(|split| !self.shards.contains_key(&split.origin.shard));
@@ -386,7 +391,7 @@ impl Census {
         if let Some(step) = before.members.running {
             self.check_swap(id, &before, &members, step)?;
         }
-        // The planner replaces members, and would never add a missing one.
+        // A shard that loses a member in another way than by a recovery would want fewer voters.
         let nodes: BTreeSet<_> = members.nodes.values().collect();
         ensure!(nodes.len() >= 3, "fewer than three nodes have a member: {members:?}");
         Ok(())
@@ -486,6 +491,11 @@ impl Members {
     }
 }
 
-fn machine(node: &NodeName) -> usize {
-    node.as_str()[1..].parse().expect("a node is named after its machine")
+/// Later nodes on a machine have a suffix, as in `n2-9`.
+pub(crate) fn machine(node: &NodeName) -> usize {
+    node.as_str()[1..]
+        .split('-')
+        .next()
+        .and_then(|it| it.parse().ok())
+        .expect("a node is named after its machine")
 }

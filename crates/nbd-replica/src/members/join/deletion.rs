@@ -4,6 +4,7 @@
 //! So each shard that now owns a part of it must confirm its majority.
 
 use nbd_model::{Lineage, ReplicaId, ShardId};
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::{v1, with_timeout};
 use tracing::warn;
 
@@ -34,7 +35,9 @@ impl MemberWatch {
         check_deletion(members, me, term, applied)?;
         let hashes = group.reader().lineage().hashes(group.shard());
         let mut owners = vec![(group.shard(), members.clone())];
-        while let Some((shard, members)) = owners.pop() {
+        while let Some((shard, members)) = owners.pop()
+            && !is_planted(Fault::LastCopyDeleted)
+        {
             // The map of a node that has just returned can lack a split.
             let lineage = self.lineage_at_leader(shard, &members).await;
             let lineage =

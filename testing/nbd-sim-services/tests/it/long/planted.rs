@@ -36,6 +36,7 @@ macro_rules! cases {
 cases! {
     abandoned_relay_delivers: ("outage", "cut-off-balancer"), 1, "not linearizable";
     bad_sector_is_fatal: ("damage", "bad-sector"), 29, "input/output error";
+    copies_forgotten: ("life", "old-majority"), 1, "health says ok, but";
     dead_learners_kept: ("incident", "many-new-disks"), 1, "must join with its new disk";
     delete_by_map: ("incident", "unconfirmed-removal"), 1, "without a confirmed removal";
     divergence_unnoticed: ("incident", "forked-history"), 1, "must be named";
@@ -47,7 +48,9 @@ cases! {
     format_early: ("upgrade", "downgrade"), 1, "locked out before";
     founders_form_again: ("incident", "removed-founders"), 1, "formed shard 0 again";
     held_volume_deleted: ("incident", "second-instance"), 1, "was deleted";
+    hung_disk_kept: ("life", "dying-disk"), 1, "must heal";
     install_ignores_stop: ("incident", "full-disk-in-resync"), 19, "after SIGTERM";
+    last_copy_deleted: ("life", "lost-shard"), 6, "the last copy";
     late_address_is_fatal: ("incident", "late-network"), 1, "cannot listen";
     left_client_unnoticed: ("outage", "cut-off-balancer"), 40, "not linearizable";
     limit_starves: ("incident", "limited-volume"), 1, "must not delay another volume";
@@ -55,6 +58,7 @@ cases! {
     map_on_io_path: ("incident", "lost-first-shard"), 1, "must serve without shard 0";
     missing_chunk_unrepaired: ("incident", "lost-chunk"), 1, "replicas differ";
     new_address_ignored: ("incident", "moved-node"), 1, "must pass /readyz";
+    old_group_continues: ("life", "old-majority"), 1, "the old group";
     own_disk_only: ("outage", "small-disk"), 10, "has the members";
     own_log_only: ("incident", "shared-disk"), 41, "overwrites must continue";
     panic_ignored: ("incident", "panic"), 1, "must end after a panic";
@@ -63,17 +67,20 @@ cases! {
     read_after_split: ("incident", "late-leader"), 1, "has read a moved volume";
     readiness_needs_all_shards: ("incident", "new-balancer"), 1, "must pass /readyz";
     recovered_overlap: ("incident", "lost-split"), 1, "serves a moved volume";
+    recovery_by_old_map: ("life", "old-survivor"), 1, "has rolled back";
     rejoin_loses_place: ("incident", "missed-split"), 1, "fewer than three nodes";
     remove_before_copy: ("incident", "bad-orders"), 1, "had its copy";
     removed_replica_stays_out: ("membership", "kill"), 1, "has the members";
     removed_replica_strands_clients: ("outage", "removed-node"), 1, "the work did not end";
     repair_storm: ("incident", "bad-orders"), 1, "replaces the live node";
+    replaced_node_counted: ("life", "two-deaths"), 1, "must heal";
     resync_frees_last: ("incident", "reused-space"), 1, "must catch up";
     resync_past_split: ("incident", "missed-split"), 1, "may pass the split";
     sessions_survive_loss: ("incident", "discarded-log"), 1, "on older data";
     shards_share_memory: ("outage", "lost-majority"), 3, "has a healthy majority";
     short_accept_queue: ("incident", "crowd"), 1, "must be attached";
     spliced_clients_kept: ("incident", "lost-successor"), 1, "disconnected client";
+    split_loses_vote: ("life", "split-in-outage"), 1, "must serve";
     stale_map_creates: ("incident", "bad-orders"), 1, "a volume of shard 0";
     stale_order: ("incident", "bad-orders"), 1, "have changed";
     surplus_segments_kept: ("incident", "smaller-log"), 1, "must shrink";
@@ -119,7 +126,13 @@ fn plant_of(test: &str) -> String {
 #[test]
 fn every_planted_fault_has_a_case() {
     let mut all: Vec<_> = Fault::OF_SERVICES.iter().map(|(name, _)| *name).collect();
-    all.extend(Fault::OF_GROWTH.iter().chain(Fault::OF_SPLITS).map(|(name, _)| *name));
+    all.extend(
+        Fault::OF_GROWTH
+            .iter()
+            .chain(Fault::OF_SPLITS)
+            .chain(Fault::OF_HEALING)
+            .map(|(name, _)| *name),
+    );
     all.sort_unstable();
     assert_eq!(TESTED.iter().map(|test| plant_of(test)).collect::<Vec<_>>(), all);
 }
