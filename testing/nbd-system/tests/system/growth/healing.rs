@@ -66,7 +66,8 @@ mod long {
             (cluster.directory().join("backup"), balancer.nbd_address());
         let text = operator.run(&format!("backup {} --nbd {host}:{port}", directory.display()), 4);
         assert_shows(&text, &[&source, &clone, "shard 1"]);
-        let files = std::fs::read_dir(directory).unwrap().map(|file| file.unwrap().path());
+        let files =
+            std::fs::read_dir(directory.join("volumes")).unwrap().map(|file| file.unwrap().path());
         assert_eq!(files.filter(|it| it.extension().is_some_and(|it| it == "img")).count(), 2);
     }
 
