@@ -1,10 +1,9 @@
 //! The rules for replicas that must leave their nodes.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use nbd_model::MoveReason;
-use nbd_model::cluster_map::{FILL_PERCENT_MAX, REPLACE_CORDONED_AFTER};
+use nbd_model::cluster_map::FILL_PERCENT_MAX;
 use nbd_planted::{Fault, is_planted};
 
 use crate::limits::{DEAD_AFTER_MIN, SENDS_MAX};
@@ -14,8 +13,7 @@ use crate::targets::Fit;
 use crate::view::{Member, Node, Shard, View};
 
 impl View<'_> {
-    /// Replaces dead members and stuck learners. The shards closest to losing their majority come
-    /// first.
+    /// Replaces dead and stuck members. The shards closest to losing their majority come first.
     pub(crate) fn repair(&mut self, is_selected: fn(&Node<'_>) -> bool) {
         let mut missed = Vec::new();
         for (index, shard) in self.shards.iter().enumerate().filter(|(_, s)| s.has_majority) {
@@ -34,13 +32,16 @@ impl View<'_> {
             if !self.stays(&self.shards[shard], old) {
                 continue;
             }
-            let reason = match old.report.silent_for {
+            let is_stuck = self.is_stuck(&self.shards[shard], old);
+            let reason = match is_stuck {
                 _ if self.nodes[old.node].is_leaving => MoveReason::Removal,
                 // The leader refuses to repair a member that it hears.
-                None if !old.report.is_voter => MoveReason::Full,
-                _ => MoveReason::Repair,
+                true => MoveReason::Full,
+                false => MoveReason::Repair,
             };
-            if let Err(by) = verdict.and_then(|()| self.relocate(shard, old, reason, true)) {
+            // Nor does it let the successor of a voter that it hears take a well filled node.
+            let is_urgent = !(is_stuck && old.report.is_voter);
+            if let Err(by) = verdict.and_then(|()| self.relocate(shard, old, reason, is_urgent)) {
                 self.plan.obstacles.push(self.blocked(shard, old.node, reason, by));
             }
         }
@@ -55,8 +56,7 @@ impl View<'_> {
         let node = &self.nodes[member.node];
         let planted = node.silent_for.filter(|_| is_planted(Fault::RepairStorm));
         let by_leader = member.report.silent_for.or(planted)?;
-        let at_least = if node.is_cordoned { REPLACE_CORDONED_AFTER } else { Duration::ZERO };
-        let wait = self.map.replace_after.max(at_least);
+        let wait = self.patience(member.node);
         // The second witness is the planner, the node itself, or the operator who removes it.
         let is_confirmed = node.is_disk_hung && !is_planted(Fault::HungDiskKept)
             || self.has_stopped(shard, member.node)
@@ -206,7 +206,11 @@ impl View<'_> {
         };
         // A replica on a full or failing disk may never catch up, and its move does not need it.
         let may_lag = self.nodes[old.node].silent_for.is_none().then_some(old.report.replica);
-        let is_weak = |m: &&Member<'_>| Some(m.report.replica) != may_lag && !self.is_healthy(**m);
+        let is_weak = |m: &&Member<'_>| {
+            // Stuck members would wait for each other for ever.
+            let are_stuck = self.is_stuck(shard, old) && self.is_stuck(shard, **m);
+            Some(m.report.replica) != may_lag && !self.is_healthy(**m) && !are_stuck
+        };
         if !is_dead && let Some(weak) = shard.members.iter().find(is_weak) {
             return Err(Blocker::Degraded { node: self.name(weak.node) });
         }

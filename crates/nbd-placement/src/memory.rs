@@ -33,7 +33,7 @@ pub(crate) struct ShardMemory {
     /// The moves that no report shows yet. At most one of them can still happen.
     pub orders: Vec<Order>,
     pub transfer: Option<Transfer>,
-    /// Each learner, and the new replica of each running move.
+    /// Each learner, each voter that answers but lags, and the new replica of each running move.
     pub progress: BTreeMap<ReplicaId, Progress>,
     pub backoff: Backoff,
     pub rests_until: Duration,

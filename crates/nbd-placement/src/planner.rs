@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use nbd_model::{ClusterMap, MoveReason, NodeName, ShardId};
 
-use crate::limits::{DELAY_MAX, REPORT_INTERVAL, REST, SILENT_AFTER, TRANSFER_INTERVAL};
+use crate::limits::{
+    DELAY_MAX, REPORT_INTERVAL, REST, SILENT_AFTER, STALLED_AFTER, TRANSFER_INTERVAL,
+};
 use crate::memory::{Backoff, NodeMemory, ShardMemory, SplitOrder, Transfer};
 use crate::obstacle::Obstacle;
 use crate::plan::{Action, CancelReason, Plan};
@@ -102,8 +104,16 @@ impl Planner {
     /// Records that the caller is about to carry out `action`.
     pub fn started(&mut self, now: Duration, action: &Action) {
         match action {
-            Action::Move { shard, members, from, to, reason, .. } => {
+            Action::Move { shard, members, old, from, to, reason, .. } => {
                 let Some(shard) = self.shards.get_mut(shard) else { return };
+                // A node that has stopped catching up would stall as a target too.
+                let idle = shard.progress.get(old).map(|it| now.saturating_sub(it.changed_at));
+                if *reason == MoveReason::Full
+                    && idle >= Some(STALLED_AFTER)
+                    && let Some(source) = self.nodes.get_mut(from)
+                {
+                    source.rests_until = now + REST;
+                }
                 shard.order(now, members, (Some(from), to), *reason);
             }
             Action::Add { shard, members, to, .. } => {

@@ -107,11 +107,12 @@ impl ShardReport {
         ids
     }
 
-    /// The learners and the new replicas of moves, with their nodes and with repeats.
+    /// The members that should be catching up, with their nodes and with repeats.
     pub(crate) fn copies(&self) -> impl Iterator<Item = (ReplicaId, &NodeName)> {
-        let learners = self.members.iter().filter(|member| !member.is_voter);
+        let is_behind = |it: &MemberReport| !it.has_caught_up && it.silent_for.is_none();
+        let behind = self.members.iter().filter(move |it| !it.is_voter || is_behind(it));
         let targets = self.moves.iter().map(|running| (running.new, &running.to));
-        learners.map(|learner| (learner.replica, &learner.node)).chain(targets)
+        behind.map(|member| (member.replica, &member.node)).chain(targets)
     }
 
     /// The nodes of members and moves, with repeats. A move begins before its learner is a member.

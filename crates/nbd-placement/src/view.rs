@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use nbd_model::cluster_map::REPLACE_CORDONED_AFTER;
 use nbd_model::{ClusterMap, MoveReason, NodeName, ReplicaId, ShardId, ShardOrigin, Zone};
 use nbd_planted::{Fault, is_planted};
 
@@ -195,20 +196,30 @@ impl<'a> View<'a> {
             && self.nodes[member.node].silent_for.is_none()
     }
 
-    /// Whether `member` is a learner that answers, but lacks room or makes no progress. The rules
-    /// for cancellations cover the learner of a move.
+    /// Whether `member` answers, but does not catch up. The rules for cancellations cover the new
+    /// replica of a move.
     pub(crate) fn is_stuck(&self, shard: &Shard<'_>, member: Member<'_>) -> bool {
-        let (ShardMemory { report, progress, .. }, learner) = (shard.memory, member.report);
-        if learner.is_voter
-            || learner.silent_for.is_some()
-            || report.moves.iter().any(|running| running.new == learner.replica)
-        {
+        let ShardMemory { report, progress, .. } = shard.memory;
+        let MemberReport { replica, node, is_voter, silent_for, .. } = member.report;
+        if silent_for.is_some() || report.moves.iter().any(|running| running.new == *replica) {
             return false;
         }
-        let node = self.planner.node(&learner.node);
+        let progress = progress.get(replica);
+        let idle = progress.map(|it| self.now.saturating_sub(it.changed_at));
+        if *is_voter {
+            // A node that has not stored a split yet reports nothing about the new shard.
+            let is_reported = progress.is_some_and(|it| it.value.is_some());
+            return is_reported && idle >= Some(STALLED_AFTER.max(self.patience(member.node)));
+        }
+        let node = self.planner.node(node);
         let room = node.and_then(|it| it.replica(shard.id)?.bytes.checked_add(it.free_bytes));
-        let idle = progress.get(&learner.replica).map(|it| self.now.saturating_sub(it.changed_at));
         room.is_some_and(|room| room < report.bytes) || idle >= Some(STALLED_AFTER)
+    }
+
+    /// How long a voter on `node` may be out before it is replaced.
+    pub(crate) fn patience(&self, node: usize) -> Duration {
+        let wait = self.map.replace_after;
+        if self.nodes[node].is_cordoned { wait.max(REPLACE_CORDONED_AFTER) } else { wait }
     }
 
     /// Whether `node` reports a replica of the shard that has stopped for good.

@@ -47,6 +47,25 @@ fn a_learner_without_room_or_progress_moves_on() {
 }
 
 #[test]
+fn a_voter_that_answers_but_takes_no_entries_moves_on() {
+    for (rate, is_cordoned, moves) in [(0, false, true), (1, false, false), (0, true, false)] {
+        let mut world = cluster(&[0, 1, 2, 3], &[[0, 1, 2]]);
+        world.shards[0].leader = Some(0);
+        (world.nodes[2].lags_at, world.nodes[2].is_cordoned) = (Some(rate), is_cordoned);
+        assert_eq!(run(&mut world, 595), NOTHING);
+        assert_eq!(run(&mut world, 60), Vec::from_iter(moves.then_some("full 0 n2>n3")));
+    }
+}
+
+#[test]
+fn two_stuck_voters_of_five_do_not_wait_for_each_other() {
+    let mut world = cluster(&[0, 1, 2, 3, 4, 5, 6], &[]);
+    world.add_shard(&[0, 1, 2, 3, 4], 10 * GIB).leader = Some(0);
+    (world.nodes[3].lags_at, world.nodes[4].lags_at) = (Some(0), Some(0));
+    assert_eq!(run(&mut world, 700), ["full 0 n3>n5", "full 0 n4>n6"]);
+}
+
+#[test]
 fn a_repair_takes_a_well_filled_node_if_there_is_no_other() {
     let mut world = cluster(&[0, 1, 2, 3], &[[0, 1, 2]]);
     world.nodes[3].other_bytes = 985 * GIB;

@@ -71,6 +71,8 @@ pub(crate) struct Node {
     pub has_stopped: bool,
     /// Copies to the node make no progress.
     pub is_stuck: bool,
+    /// The node's voters answer but lag, and apply this many entries in a second.
+    pub lags_at: Option<u64>,
     pub refuses: bool,
     /// The node runs no checkpoint, so it does not create the shard of a split.
     pub is_slow: bool,
@@ -472,7 +474,7 @@ impl World {
         let replica = |(&shard, &bytes)| ReplicaReport {
             shard: shard_id(shard),
             bytes,
-            progress: bytes,
+            progress: bytes + node.lags_at.unwrap_or(0) * self.now.as_secs(),
             has_stopped: node.has_stopped,
         };
         let led = node.replicas.keys().filter(|shard| self.shards[**shard].leader == Some(number));
@@ -494,7 +496,9 @@ impl World {
                 replica: id,
                 node: name(node),
                 is_voter,
-                has_caught_up: is_voter && self.nodes[node].runs(number),
+                has_caught_up: is_voter
+                    && self.nodes[node].runs(number)
+                    && self.nodes[node].lags_at.is_none(),
                 silent_for: down_since.map(|since| self.now - since.max(shard.leader_since)),
             }
         };

@@ -106,7 +106,7 @@ impl Reporter {
         let mut writes = BTreeMap::new();
         for (replica, &(shard, bytes)) in replicas.iter().zip(&usage.replicas) {
             let copied = replica.resync.borrow().map_or(0, |progress| progress.bytes_done);
-            let progress = copied + self.chunk_peers.pages_read(shard);
+            let progress = copied + self.chunk_peers.pages_read(shard) + followed(&replica.group);
             let has_stopped = self.removed.contains(shard);
             report.replicas.push(v1::ReplicaUsage { shard: shard.0, bytes, progress, has_stopped });
             let total = replica.hosted.attached.totals(|_| true).total.writes;
@@ -215,6 +215,15 @@ impl Reporter {
         let unless_urgent = usage.free >= spare_bytes_min(usage.capacity) / 2;
         self.service.cancel(leader, group.shard(), learner, unless_urgent).await
     }
+}
+
+/// The entries that a voter has applied. They do not count for the new replica of a move, which can
+/// follow the log for ever without finishing.
+fn followed(group: &GroupHandle) -> u64 {
+    let (status, reader) = (group.status(), group.reader());
+    let me = reader.formation().map(|it| it.replica);
+    let is_new = reader.replacements().values().any(|new| Some(*new) == me);
+    if status.voter && !is_new { status.applied.0 } else { 0 }
 }
 
 /// The least bytes on each side of a planned split. Shards never merge, so a side must be a good
