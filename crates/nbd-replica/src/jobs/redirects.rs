@@ -4,9 +4,10 @@
 //!
 //! Each round checks one page of the shard's volumes, and one page of its redirects. A shard
 //! without such clones and redirects calls no other shard. [`protocol`] has the decisions, and
-//! [`leaders`] makes the calls.
+//! [`leaders`] makes the calls. [`lost_name`] renames a clone whose name has another volume.
 
 mod leaders;
+mod lost_name;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use nbd_rpc::KnownCluster;
 use nbd_rpc::redirect::NAMES_MAX;
 use nbd_store::ShardReader;
 use tokio::time::{Instant, sleep};
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use self::leaders::{CallFailed, Leaders};
 use crate::group::peers::Addresses;
@@ -30,6 +31,9 @@ const ROUND_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long a pending clone may wait for its redirect. A slower creator gets an error.
 const PENDING_MAX: Duration = Duration::from_secs(10);
+
+/// The pause between attempts to rename a clone that is in use. Each one takes a log entry.
+const RENAME_PAUSE: Duration = Duration::from_secs(5);
 
 /// Checks the clones and redirects of one shard while this node leads it.
 #[derive(Debug)]
@@ -42,8 +46,8 @@ pub(crate) struct RedirectKeeper {
     last_name: Arc<str>,
     /// Each pending name by its id, and when this task first saw it.
     pending_since: HashMap<VolumeId, (Arc<str>, Instant)>,
-    /// The clones whose lost name is in the log already.
-    nameless: HashMap<VolumeId, Arc<str>>,
+    /// The clones that have lost their name, and the last attempt to give them another.
+    nameless: HashMap<VolumeId, (Arc<str>, Instant)>,
 }
 
 impl RedirectKeeper {
@@ -85,7 +89,7 @@ impl RedirectKeeper {
         let (shard, reader) = (self.shard.group.shard(), self.shard.group.reader());
         self.pending_since
             .retain(|id, (name, _)| reader.name_holder(name) == NameHolder::Pending(*id));
-        self.nameless.retain(|id, name| reader.name_holder(name) == NameHolder::Volume(*id));
+        self.nameless.retain(|id, (name, _)| reader.name_holder(name) == NameHolder::Volume(*id));
         for (other, clones) in self.next_clones() {
             // During its rename, a volume has two names.
             for clones in clones.chunks(NAMES_MAX) {
@@ -131,18 +135,21 @@ impl RedirectKeeper {
             match protocol::settle(&self.leaders, clone, state, at_home).await? {
                 Settlement::Completed => info!(volume, name, "gave a clone its name"),
                 Settlement::Discarded => info!(volume, name, "discarded an unfinished clone"),
-                Settlement::NameLost
-                    if self.nameless.insert(clone.volume, name.into()).is_none() =>
-                {
-                    warn!(
-                        volume,
-                        name,
-                        "another volume took the name of this clone after a recovery: \
-                     export and delete that volume to reach the clone again"
-                    )
-                }
-                Settlement::NameLost | Settlement::Unchanged => {}
+                Settlement::NameLost => self.replace_name(clone).await?,
+                Settlement::Unchanged => {}
             }
+        }
+        Ok(())
+    }
+
+    async fn replace_name(&mut self, clone: &Redirect) -> Result<(), CallFailed> {
+        let last = self.nameless.get(&clone.volume).map(|(_, at)| at.elapsed());
+        if last.is_some_and(|elapsed| elapsed < RENAME_PAUSE) {
+            return Ok(());
+        }
+        self.nameless.insert(clone.volume, (Arc::clone(&clone.name), Instant::now()));
+        if !lost_name::replace(&self.shard, &self.leaders, clone).await? && last.is_none() {
+            lost_name::report_wait(&self.shard, clone);
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 mod long {
     use nbd_model::ShardId;
-    use nbd_testkit::{Cluster, NodeProcess, wait_for, wait_until};
+    use nbd_testkit::{Cluster, NodeProcess, list_exports, name_in_shard, wait_for, wait_until};
 
     use crate::control::api::get;
     use crate::growth::join::{builder, grpc};
@@ -157,6 +157,42 @@ mod long {
             assert_filled(&balancer, kept, seed);
             clones.iter().for_each(|clone| assert_filled(&balancer, clone, seed));
         }
+    }
+
+    #[test]
+    fn a_clone_that_a_recovery_revives_gives_way_to_the_volume_that_has_its_name() {
+        let mut cluster = builder(&[&["a"], &["b", "c", "d"]]).start();
+        let (operator, balancer) = (automatic(&mut cluster, "paused"), cluster.balancer());
+        let source = name_in_shard("v", 1, 2);
+        // With several clones, the new names belong to either shard.
+        let clones = ["c", "d", "e", "f", "g", "h"].map(|it| name_in_shard(it, 0, 2));
+        fill(&balancer, &source, 1, 1);
+        clones.iter().for_each(|it| _ = operator.run(&format!("volume clone {source} {it}"), 0));
+        wait_until("the clones on d", || {
+            let members = get(&operator.0, "shards/1")["members"].clone();
+            members.as_array().unwrap().iter().all(|member| member["lag"] == 0)
+        });
+        cluster.at_mut(3).terminate();
+        for clone in &clones {
+            operator.run(&format!("volume delete {clone} --yes"), 0);
+            fill(&balancer, clone, 1, 2);
+        }
+        (1..3).for_each(|index| cluster.at_mut(index).kill_9());
+        recover(cluster.at(3), "--yes", 0);
+        cluster.at_mut(3).start();
+
+        let renamed = wait_for("the new names", || {
+            let mut names = list_exports(balancer.nbd_address()).map_err(|it| it.to_string())?;
+            names.retain(|name| name.contains(".lost-"));
+            if names.len() == clones.len() { Ok(names) } else { Err(format!("{names:?}")) }
+        });
+        renamed.iter().for_each(|name| assert_filled(&balancer, name, 1));
+        clones.iter().for_each(|name| assert_filled(&balancer, name, 2));
+        wait_until("the event", || operator.run("events", 0).contains(&renamed[0]));
+        // Without the shard of a name, the control API searches the others.
+        cluster.at_mut(0).kill_9();
+        operator.run(&format!("volume show {}", renamed[0]), 0);
+        operator.run(&format!("volume show {}", clones[0]), 4);
     }
 
     #[test]
