@@ -70,16 +70,25 @@ impl AdminService {
 
         // The reservation stops all old disks, so each refusal must come before it.
         self.check_place(shard, &lineage).map_err(Status::resource_exhausted)?;
+        if self.parts.meter.measure(&self.parts.shards.all()).await?.free == 0 {
+            return Err(Status::resource_exhausted("its disk is full"));
+        }
+        let first_ids = |recovery| {
+            let ids = ids_used(shard, &lineage, recovery);
+            let ids =
+                ids.and_then(|ids| Some((ReplicaId::new(recovery * REPLICA_IDS_SKIPPED)?, ids)));
+            ids.ok_or_else(|| {
+                Status::failed_precondition(format!(
+                    "recoveries have used up the ids of shard {shard}: restore into a new cluster"
+                ))
+            })
+        };
         // The step exceeds that of a recovery which the map has missed.
         let at_least = u64::from(request.known_recovery) + VOTERS_MAX as u64 + 1;
+        // For shard 0, the node adds its rank in the map.
+        first_ids(at_least + map.nodes.len() as u64)?;
         let recovery = self.parts.editor.reserve_recovery(shard, at_least).await?;
-        let first_ids =
-            ReplicaId::new(recovery * REPLICA_IDS_SKIPPED).zip(ids_used(shard, &lineage, recovery));
-        let (replica, volumes_created) = first_ids.ok_or_else(|| {
-            Status::failed_precondition(format!(
-                "recoveries have used up the ids of shard {shard}: restore into a new cluster"
-            ))
-        })?;
+        let (replica, volumes_created) = first_ids(recovery)?;
         let formation = Formation {
             replica,
             membership: Membership::of_voters([replica]),

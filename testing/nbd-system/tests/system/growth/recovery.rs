@@ -196,6 +196,27 @@ mod long {
     }
 
     #[test]
+    fn a_give_up_that_finds_no_room_leaves_the_old_disks_in_service() {
+        let mut cluster = builder(&[&["a"], &["b"]]).start();
+        let operator = automatic(&mut cluster, "paused");
+        let [kept, lost] = [0, 1].map(|shard| name_in_shard("v", shard, 2));
+        fill(cluster.at(1), &lost, 1, 1);
+        fill(cluster.at(0), &kept, 16, 1);
+        // A stop runs a checkpoint, and only checkpointed bytes count.
+        cluster.at_mut(0).terminate();
+        cluster.at_mut(1).kill_9();
+        cluster.at_mut(0).set_argument("--capacity=16MiB");
+        cluster.at_mut(0).start();
+        wait_for("the refusal", || match operator.try_run("shard give-up 1 --yes") {
+            (Some(3), text) if text.contains("a: its disk is full") => Ok(()),
+            (Some(0), text) => panic!("{text}"),
+            (_, text) => Err(text),
+        });
+        cluster.at_mut(1).start();
+        assert_filled(&cluster.balancer(), &lost, 1);
+    }
+
+    #[test]
     fn nodes_with_new_disks_host_a_shard_that_is_given_up() {
         let mut cluster = builder(&[&["a"], &["b", "c", "d"]]).start();
         let operator = automatic(&mut cluster, "auto");
