@@ -22,10 +22,8 @@ impl Overview {
         if shard != MAP_SHARD && is_down(MAP_SHARD) {
             return Err("shard 0 is down: start, recover or give up that shard first".to_owned());
         }
-        let levels = self.answering().map(|(_, shard)| shard.format_level);
-        let needed = FormatLevel::HEALING;
-        if levels.chain(self.reports().map(|(_, node)| node.level_max)).any(|it| it < needed.get())
-        {
+        if !self.can_give_up() {
+            let needed = FormatLevel::HEALING;
             return Err(format!("this needs format level {needed}: restore into a new cluster"));
         }
         // A new shard has the number of its parent before the map records it.
@@ -51,6 +49,13 @@ impl Overview {
         Ok(v1::GiveUpRequest { known_recovery, ..Default::default() })
     }
 
+    /// Whether the placement and the known format levels allow a give-up.
+    pub(super) fn can_give_up(&self) -> bool {
+        let levels = self.answering().map(|(_, shard)| shard.format_level);
+        let mut levels = levels.chain(self.reports().map(|(_, node)| node.level_max));
+        self.followed_map().is_some() && levels.all(|it| it >= FormatLevel::HEALING.get())
+    }
+
     /// The names and gRPC addresses of the nodes that could take an only copy, best first.
     pub(crate) fn first_hosts(&self, shard: ShardId) -> Vec<(&str, &str)> {
         let mut nodes: Vec<_> = self.reports().collect();
@@ -65,5 +70,53 @@ impl Overview {
             )
         });
         nodes.into_iter().map(|(name, _)| (name, self.nodes[name].grpc.as_str())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nbd_api::{ClusterSettings, Plan};
+    use nbd_model::{ClusterMap, Placement};
+
+    use super::*;
+    use crate::cluster::CallError;
+
+    const LOST: ShardId = ShardId(1);
+
+    /// Shard 0 answers at `level`, and the planner reports the shard `missed`.
+    fn outage(level: FormatLevel, missed: u32) -> Overview {
+        let reply = v1::GetShardReply { format_level: level.get(), ..<_>::default() };
+        let silence = CallError::Unavailable { shard: LOST, reason: String::new() };
+        let (kind, message) = ("no_majority".to_owned(), String::new());
+        let obstacle = PlanObstacle { kind, shard: Some(missed), message, needs_operator: true };
+        let settings = ClusterSettings {
+            placement: nbd_api::Placement::Auto,
+            replace_after_seconds: 0,
+            keep_deleted_seconds: 0,
+            replicas: 0,
+        };
+        let (actions, obstacles) = (Vec::new(), vec![obstacle]);
+        Overview {
+            shards: [(MAP_SHARD, Ok(reply)), (LOST, Err(silence))].into(),
+            map: Some(ClusterMap { placement: Placement::Auto, ..<_>::default() }.into()),
+            plan: Some(Plan { map_version: 1, settings, actions, obstacles }),
+            ..Overview::default()
+        }
+    }
+
+    #[test]
+    fn the_planner_must_miss_the_shard_too() {
+        assert!(outage(FormatLevel::HEALING, LOST.0).check_give_up(LOST).is_ok());
+        let refusal = outage(FormatLevel::HEALING, 2).check_give_up(LOST).unwrap_err();
+        assert!(refusal.starts_with("the planner does not miss it"), "{refusal}");
+    }
+
+    #[test]
+    fn health_advises_a_give_up_only_where_it_works() {
+        for (level, works) in [(FormatLevel::GROWTH, false), (FormatLevel::HEALING, true)] {
+            let overview = outage(level, LOST.0);
+            assert_eq!(overview.check_give_up(LOST).is_ok(), works);
+            assert_eq!(overview.advice_without_majority(LOST).contains("give-up"), works);
+        }
     }
 }

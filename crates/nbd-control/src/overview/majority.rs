@@ -50,9 +50,11 @@ impl Overview {
     /// What to do about a shard that does not answer.
     pub(super) fn advice_without_majority(&self, shard: ShardId) -> String {
         let down = self.down_nodes(shard);
-        let last_resort = self.followed_map().map_or_else(String::new, |_| {
+        let last_resort = if self.can_give_up() {
             format!(". If no disk is left, `nbdctl shard give-up {shard}` starts the shard empty")
-        });
+        } else {
+            String::new()
+        };
         if down.is_empty() {
             return format!(
                 "all configured nodes run: check their logs and the network between \

@@ -80,7 +80,7 @@ fn few_voters(
     let free = map.nodes.iter().filter(|(_, node)| !node.is_leaving);
     let free = free.filter(|(_, node)| hosts.iter().all(|host| host.zone != node.zone));
     let space = |name: &str| Some(overview.nodes.get(name)?.answer.as_ref().ok()?.writable_bytes);
-    let (node, _) = free.max_by_key(|(name, _)| space(name.as_str()))?;
+    let (_, node) = free.filter_map(|(name, _)| Some((space(name.as_str())?, name))).max()?;
     let replicas = if count == 1 { "replica" } else { "replicas" };
     let message = format!("shard {shard} has only {count} {replicas}, and the planner adds none");
     let advice =

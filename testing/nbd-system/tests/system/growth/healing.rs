@@ -48,6 +48,16 @@ mod long {
     }
 
     #[test]
+    fn health_proposes_no_dead_node_for_a_further_copy() {
+        let mut cluster = builder(&[&["a"]]).start();
+        let operator = automatic(&mut cluster, "auto");
+        let b = cluster.add_node("b", &[]);
+        operator.wait_for_warnings("few_voters", &["few_voters"]);
+        cluster.at_mut(b).kill_9();
+        operator.wait_for_warnings("few_voters", &[]);
+    }
+
+    #[test]
     fn a_clone_attaches_while_the_shard_of_its_name_is_down() {
         let mut cluster = builder(&[&["a"], &["a", "b"]]).start();
         let (operator, balancer) = (automatic(&mut cluster, "paused"), cluster.balancer());
