@@ -392,6 +392,9 @@ pub struct StatusReply {
     /// The data directory is a copy, so the replica votes only if all other voters answer.
     #[prost(bool, tag = "23")]
     pub is_unchecked_copy: bool,
+    /// The shard continues with other data, so the replica has stopped for good. It keeps its own.
+    #[prost(bool, tag = "24")]
+    pub is_superseded: bool,
 }
 /// Nested message and enum types in `StatusReply`.
 pub mod status_reply {

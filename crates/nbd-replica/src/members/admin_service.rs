@@ -238,6 +238,7 @@ impl AdminService {
             conflicting_nodes: group.standing().conflicting_nodes(),
             is_diverged: group.supersession() == Some(Supersession::Diverged),
             is_unchecked_copy: group.standing().is_unchecked_copy(),
+            is_superseded: group.supersession().is_some(),
         }
     }
 }

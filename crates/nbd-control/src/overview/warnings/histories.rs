@@ -52,6 +52,15 @@ fn of_replica(
              an empty directory; see \"Different histories\" in RECOVERY.md"
                 .to_owned(),
         )
+    } else if status.is_superseded && !is_down {
+        (
+            "replica_superseded",
+            format!("{who} has stopped, because the shard was recovered without it"),
+            format!(
+                "it may hold lost writes, and {node} gets no new replica of the shard: see \"Old \
+                 disks that return\" in RECOVERY.md"
+            ),
+        )
     } else if !status.conflicting_nodes.is_empty() {
         (
             "history_differs",
@@ -90,6 +99,8 @@ mod tests {
         assert_eq!(kinds(diverged), [differs(), differs()]);
         let conflict = v1::StatusReply { conflicting_nodes: vec!["n2".into()], ..<_>::default() };
         assert_eq!(kinds(conflict), [differs(), differs()]);
+        let superseded = v1::StatusReply { is_superseded: true, ..<_>::default() };
+        assert_eq!(kinds(superseded), [Some("replica_superseded".to_owned()), None]);
         let copy = v1::StatusReply { is_unchecked_copy: true, ..<_>::default() };
         assert_eq!(kinds(copy), [None, Some("directory_copied".to_owned())]);
     }

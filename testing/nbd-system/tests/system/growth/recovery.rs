@@ -64,6 +64,7 @@ mod long {
             (1..3).for_each(|it| wait_for_log(cluster.at(it), "recovered without this replica"));
             cluster.at_mut(3 - informant).spawn();
             assert_filled(&cluster.balancer(), "v", 2);
+            operator.wait_for_warnings("superseded", &["replica_superseded"; 2]);
         }
     }
 
