@@ -917,7 +917,10 @@ pub mod admin_server {
         fn give_up(
             &self,
             request: Request<super::GiveUpRequest>,
-        ) -> impl Future<Output = Result<Response<super::GiveUpReply>, Status>> + Send;
+        ) -> impl Future<Output = Result<Response<super::GiveUpReply>, Status>> + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
         /// a live replica in another directory, or lacks the shard's format level. Also fails after an
@@ -6277,7 +6280,10 @@ pub mod map_server {
         fn reserve_recovery(
             &self,
             request: Request<super::ReserveRecoveryRequest>,
-        ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send;
+        ) -> impl Future<Output = Result<Response<super::MapChanged>, Status>> + Send {
+            drop(request);
+            async { Err(Status::unimplemented("")) }
+        }
     }
     /// The same methods for a trait object.
     trait Boxed: Send + Sync + 'static {

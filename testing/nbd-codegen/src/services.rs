@@ -8,6 +8,10 @@
 
 use prost_build::{Comments, Method, Service, ServiceGenerator};
 
+/// The calls that a service has gained since it was released. Their methods have a default, so that
+/// earlier implementations of the trait still compile.
+const LATER_CALLS: [&str; 2] = ["GiveUp", "ReserveRecovery"];
+
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Generator {
     /// For `nbd-rpc` itself.
@@ -160,8 +164,13 @@ fn trait_methods(service: &str, call: &Method) -> (String, String, String) {
         reply = format!("crate::Replies<{reply}>");
     }
     let head = format!("fn {name}(&self, request: Request<{request}>)");
+    let future = format!("impl Future<Output = Result<Response<{reply}>, Status>> + Send");
+    let body = match LATER_CALLS.contains(&call.proto_name.as_str()) {
+        true => "{ drop(request); async { Err(Status::unimplemented(\"\")) } }",
+        false => ";",
+    };
     (
-        format!("{doc}{head} -> impl Future<Output = Result<Response<{reply}>, Status>> + Send;\n"),
+        format!("{doc}{head} -> {future}{body}\n"),
         format!("{head} -> Reply<'_, {reply}>;\n"),
         format!("{head} -> Reply<'_, {reply}> {{ Box::pin({service}::{name}(self, request)) }}\n"),
     )

@@ -809,13 +809,6 @@ impl Admin for Node {
         unimplemented()
     }
 
-    async fn give_up(
-        &self,
-        _: Request<v1::GiveUpRequest>,
-    ) -> Result<GrpcResponse<v1::GiveUpReply>, Status> {
-        unimplemented()
-    }
-
     async fn host(
         &self,
         _: Request<v1::HostRequest>,
