@@ -16,7 +16,7 @@
 //! | --- | --- |
 //! | [`program`], [`config`] | the process and its settings |
 //! | [`app`] | starts and stops all tasks; documents the shutdown order |
-//! | `registry` | the replicas that run on this node now |
+//! | `registry`, `running` | the replicas that run on this node now |
 //! | `sessions` | serves front ends: in this process (`hosted`) and in others (`relay_service`) |
 //! | `group` | the task that owns one replica of a shard, and its handle |
 //! | `fairness` | fair shares among volumes and shards, and the token buckets of limits |
@@ -55,6 +55,7 @@ mod placement;
 pub mod program;
 mod registry;
 mod repair;
+mod running;
 mod sessions;
 pub mod transport;
 

@@ -1,19 +1,15 @@
-//! The replicas that run on this node now.
+//! The replicas that run on this node now, as management sees them.
 //!
-//! Only `app::shards` adds and removes replicas. Node-wide services look a replica up for each call
-//! or round. A replica that has ended meanwhile acts as one whose group has stopped.
+//! Only `app::shards` adds and removes replicas.
 
 #[cfg(test)]
 mod idle;
 
-use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use nbd_front::ByteBudget;
 use nbd_model::{ShardId, VolumeId};
 use nbd_store::ShardReader;
-use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use crate::group::handle::GroupHandle;
@@ -23,6 +19,7 @@ use crate::members::invitation::Invitation;
 use crate::members::restart_turns::RestartTurns;
 use crate::members::waker::ControllerWaker;
 use crate::repair::resync::ResyncProgress;
+use crate::running::{RunningReplica, RunningReplicas};
 use crate::sessions::hosted::HostedShard;
 
 /// What the node's services need of one replica.
@@ -39,15 +36,13 @@ pub(crate) struct HostedReplica {
     pub(crate) controller: ControllerWaker,
     /// Decides which isolated node may exit.
     pub(crate) turns: RestartTurns,
-    /// For relayed mutations. Each shard has its own, because mutations keep their share while a
-    /// full disk blocks them.
     pub(crate) relay_budget: ByteBudget,
     pub(crate) probe: Arc<ShardProbe>,
 }
 
-/// The registry. Clones share state, behind a leaf lock.
-#[derive(Clone, Default)]
-pub(crate) struct Replicas(Arc<RwLock<BTreeMap<ShardId, Arc<HostedReplica>>>>);
+/// The registry of the data path, with a [`HostedReplica`] in each entry. Clones share state.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Replicas(RunningReplicas);
 
 /// Empties the registry when it is dropped. Replicas refer to the registry, so their store would
 /// otherwise stay open.
@@ -55,56 +50,58 @@ pub(crate) struct Replicas(Arc<RwLock<BTreeMap<ShardId, Arc<HostedReplica>>>>);
 pub(crate) struct RegistryGuard(pub(crate) Replicas);
 
 impl Replicas {
+    /// The same replicas, for the data path.
+    pub(crate) fn running(&self) -> RunningReplicas {
+        self.0.clone()
+    }
+
     pub(crate) fn get(&self, shard: ShardId) -> Option<Arc<HostedReplica>> {
-        self.0.read().get(&shard).cloned()
+        self.0.get(shard).map(|replica| managed(&replica))
     }
 
     pub(crate) fn reader(&self, shard: ShardId) -> Option<ShardReader> {
-        Some(self.get(shard)?.group.reader().clone())
+        Some(self.0.get(shard)?.group.reader().clone())
     }
 
     /// The replica that has the stored rows of `id`.
     pub(crate) fn owner_of(&self, id: VolumeId) -> Option<ShardReader> {
-        let replicas = self.0.read();
-        replicas
-            .values()
-            .map(|it| it.group.reader())
-            .find(|reader| reader.owns_rows_of(id))
-            .cloned()
+        self.0.owner_of(id)
     }
 
     /// All replicas, in the order of their shards.
     pub(crate) fn all(&self) -> Vec<Arc<HostedReplica>> {
-        self.0.read().values().cloned().collect()
+        self.0.all().iter().map(|replica| managed(replica)).collect()
     }
 
     /// The groups of [`Self::all`].
     pub(crate) fn groups(&self) -> Vec<GroupHandle> {
-        self.0.read().values().map(|replica| replica.group.clone()).collect()
+        self.0.groups()
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.read().len()
+        self.0.count()
     }
 
     pub(crate) fn remove(&self, shard: ShardId) {
-        self.0.write().remove(&shard);
+        self.0.remove(shard);
     }
 
     pub(crate) fn insert(&self, replica: Arc<HostedReplica>) {
-        self.0.write().insert(replica.group.shard(), replica);
-    }
-}
-
-impl fmt::Debug for Replicas {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.0.read().keys()).finish()
+        self.0.insert(RunningReplica {
+            group: replica.group.clone(),
+            hosted: replica.hosted.clone(),
+            relay_budget: replica.relay_budget.clone(),
+            managed: replica,
+        });
     }
 }
 
 impl Drop for RegistryGuard {
     fn drop(&mut self) {
-        let replicas = std::mem::take(&mut *self.0.0.write());
-        drop(replicas);
+        self.0.0.clear();
     }
+}
+
+fn managed(replica: &RunningReplica) -> Arc<HostedReplica> {
+    Arc::clone(&replica.managed).downcast().expect("only `Replicas::insert` adds entries")
 }

@@ -152,7 +152,7 @@ impl Services {
             .with_addresses(addresses_to_wire(&own))
             .with_level_max(config.level_max);
         let events =
-            Arc::new(GroupEvents { replicas: replicas.clone(), addresses: addresses.clone() });
+            Arc::new(GroupEvents { replicas: replicas.running(), addresses: addresses.clone() });
         let transport = transport.spawn(events, stop.clone());
         let admin_peers = Arc::new(AdminPeers::new(cluster.security()));
         let chunk_peers = Arc::new(ChunkPeers::new(cluster.clone()));
@@ -446,7 +446,7 @@ impl Services {
         damaged: mpsc::Receiver<ChunkKey>,
     ) {
         let scrub = ScrubState::default();
-        self.spawn_until_stop(self.addresses().follow_reloads(self.replicas.clone()));
+        self.spawn_until_stop(self.addresses().follow_reloads(self.replicas.running()));
         let space = Arc::clone(&parts.hosting.reservations.space);
         let capacity = Some(config.tuning.capacity).filter(|capacity| capacity.bytes() > 0);
         let meter = UsageMeter { space, capacity };

@@ -240,7 +240,7 @@ impl<'a> NodeContext<'a> {
             checkpointer,
             segments,
             space: Arc::clone(&space),
-            replicas: replicas.clone(),
+            replicas: replicas.running(),
             handle: checkpoints.clone(),
             damaged: damaged_tx.clone(),
             failure: failure.clone(),
@@ -324,13 +324,13 @@ impl<'a> NodeContext<'a> {
     ) {
         let Self { config, shutdown, .. } = self;
         let ShardStarter { services, access, hosting, .. } = starter;
-        let hosted = services.replicas();
+        let hosted = services.replicas().running();
         let sessions = session_service::service(
             access.cluster.clone(),
             hosted.clone(),
             Some(services.addresses()),
         );
-        let relays = RelayService::new(access.cluster.clone(), hosted.clone(), shutdown.clone());
+        let relays = RelayService::new(access.cluster.clone(), hosted, shutdown.clone());
         let (port, connections) = NodePort::new(grpc, access.cluster.security().clone(), relays);
         let incarnation = access.owner.incarnation;
         let diagnostics = Diagnostics {

@@ -43,7 +43,7 @@ use crate::disk::space::recall::{RecallSignals, SlotRecall};
 use crate::disk::space::reclaim::ReclaimPace;
 use crate::disk::space::returns::SpaceReturns;
 use crate::metrics::CheckpointMetrics;
-use crate::registry::Replicas;
+use crate::running::RunningReplicas;
 
 /// Interval between checks of the log size and the free disk space.
 const POLL: Duration = Duration::from_millis(200);
@@ -202,7 +202,7 @@ pub(crate) struct CheckpointThread {
     pub(crate) checkpointer: Checkpointer,
     pub(crate) segments: Arc<SegmentPool>,
     pub(crate) space: Arc<SpaceGauge>,
-    pub(crate) replicas: Replicas,
+    pub(crate) replicas: RunningReplicas,
     pub(crate) handle: CheckpointHandle,
     /// The repair queue, for damaged chunks that a checkpoint finds.
     pub(crate) damaged: mpsc::Sender<ChunkKey>,

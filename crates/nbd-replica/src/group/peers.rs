@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 use tracing::info;
 
 use crate::group::handle::GroupHandle;
-use crate::registry::Replicas;
+use crate::running::RunningReplicas;
 use crate::transport::{PeerAddress, PeerEvents};
 
 /// Resolves node addresses. Precedence, highest first:
@@ -50,7 +50,7 @@ impl Addresses {
     }
 
     /// Makes the `replicas` use the addresses of each reloaded configuration. Never returns.
-    pub(crate) async fn follow_reloads(mut self, replicas: Replicas) {
+    pub(crate) async fn follow_reloads(mut self, replicas: RunningReplicas) {
         let mut old = self.cluster.current();
         loop {
             let new = self.cluster.changed().await;
@@ -150,7 +150,7 @@ pub(crate) fn peer_addresses(members: &[ReplicaInfo]) -> BTreeMap<ReplicaId, Pee
 /// Forwards transport events to the groups.
 #[derive(Debug)]
 pub(crate) struct GroupEvents {
-    pub(crate) replicas: Replicas,
+    pub(crate) replicas: RunningReplicas,
     pub(crate) addresses: Addresses,
 }
 

@@ -36,7 +36,7 @@ use tokio::sync::Semaphore;
 use tracing::debug;
 
 pub(crate) use self::caller::owner_number;
-use crate::registry::Replicas;
+use crate::running::RunningReplicas;
 
 /// Maximum number of open relays. An idle relay costs a few KiB.
 const RELAYS_MAX: usize = 16_384;
@@ -63,7 +63,7 @@ pub(crate) struct RelayService {
 #[derive(Debug)]
 struct Shared {
     cluster: KnownCluster,
-    shards: Replicas,
+    shards: RunningReplicas,
     query_budget: ByteBudget,
     read_buffers: SharedBufferPool,
     relays: Arc<Semaphore>,
@@ -74,7 +74,7 @@ struct Shared {
 }
 
 impl RelayService {
-    pub(crate) fn new(cluster: KnownCluster, shards: Replicas, shutdown: Shutdown) -> Self {
+    pub(crate) fn new(cluster: KnownCluster, shards: RunningReplicas, shutdown: Shutdown) -> Self {
         let shared = Shared {
             cluster,
             shards,

@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status};
 
 use self::watch::{VIEWS_MAX, WATCHERS_MAX, Watcher};
 use crate::group::peers::Addresses;
-use crate::registry::Replicas;
+use crate::running::RunningReplicas;
 use crate::sessions::hosted::HostedShard;
 
 /// Maximum size of a page of volumes.
@@ -46,7 +46,7 @@ pub(crate) struct SessionService {
 #[derive(Debug)]
 struct Shared {
     cluster: KnownCluster,
-    shards: Replicas,
+    shards: RunningReplicas,
     watchers: Arc<Semaphore>,
     /// Resolves node addresses. With `None`, the registered addresses are used.
     addresses: Option<Addresses>,
@@ -59,7 +59,7 @@ struct Shared {
 /// Watchers get node addresses from `addresses`, or the registered addresses if it is `None`.
 pub(crate) fn service(
     cluster: KnownCluster,
-    shards: Replicas,
+    shards: RunningReplicas,
     addresses: Option<Addresses>,
 ) -> SessionServer {
     let watchers = Arc::new(Semaphore::new(WATCHERS_MAX));

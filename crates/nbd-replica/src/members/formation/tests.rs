@@ -202,7 +202,7 @@ mod loopback {
                 checkpointer,
                 segments,
                 space,
-                replicas: Replicas::default(),
+                replicas: Replicas::default().running(),
                 handle: checkpoints.clone(),
                 damaged: tokio::sync::mpsc::channel(REPAIR_QUEUE_MAX).0,
                 failure: Failure::default(),

@@ -130,7 +130,7 @@ impl Node {
             checkpointer,
             segments,
             space,
-            replicas: Replicas::default(),
+            replicas: Replicas::default().running(),
             handle: checkpoints.clone(),
             damaged: sender.clone(),
             failure: failure.clone(),

@@ -35,7 +35,7 @@ use super::piece::CachedPiece;
 use super::query::{PieceContent, QueryTask, ReplyPiece};
 use super::{HELLO_TIMEOUT, RelayEnd, Shared, caller, send};
 use crate::group::clock;
-use crate::registry::HostedReplica;
+use crate::running::RunningReplica;
 use crate::sessions::hosted::read::CachedRead;
 use crate::sessions::hosted::{HostedAttachment, HostedShard, query_span_name};
 
@@ -142,7 +142,7 @@ fn receive(relay: &mut RelayStream, ready: Ready) -> Result<(), RelayEnd> {
 }
 
 /// Finds the addressed shard.
-fn shard(shared: &Shared, hello: &Hello) -> Result<Arc<HostedReplica>, CallRefusal> {
+fn shard(shared: &Shared, hello: &Hello) -> Result<Arc<RunningReplica>, CallRefusal> {
     let shard = ShardId(hello.shard);
     // Check the cluster first, because a wrong cluster also explains an unknown shard.
     shared.cluster.check(&hello.cluster, shard)?;
@@ -213,7 +213,7 @@ struct RelayAttachment<'a> {
 impl<'a> RelayAttachment<'a> {
     fn new(
         shared: &'a Shared,
-        replica: &HostedReplica,
+        replica: &RunningReplica,
         hello: &Hello,
         relay: &'a mut RelayStream,
     ) -> Self {

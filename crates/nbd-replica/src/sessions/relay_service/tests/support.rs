@@ -127,8 +127,8 @@ impl Leader {
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let cluster = "demo".parse().unwrap();
-        let service = session_service::service(cluster, replica.replicas.0.clone(), None);
-        let (cluster, shards) = (access().cluster.clone(), replica.replicas.0.clone());
+        let service = session_service::service(cluster, replica.replicas.0.running(), None);
+        let (cluster, shards) = (access().cluster.clone(), replica.replicas.0.running());
         let relays = RelayService::new(cluster, shards, hosted.hosting.shutdown.clone());
         let (port, callers) = NodePort::new(listener, nbd_rpc::Security::default(), relays.clone());
         tokio::spawn(port.run(stop.clone()));

@@ -80,7 +80,7 @@ impl Fixture {
         let route = channel::Sender::new(Route::default());
         let group = shard.group.with_route(route.subscribe());
         let hosted = HostedShard { group, ..shard.hosted.clone() };
-        let shards = Replicas::only(HostedReplica { hosted, ..(*shard).clone() });
+        let shards = Replicas::only(HostedReplica { hosted, ..(*shard).clone() }).running();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         // The node has moved since its shard was formed.
@@ -197,7 +197,7 @@ async fn watchers_of_other_clusters_and_shards_are_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_are_limited_and_release_their_permits() {
     let fixture = Fixture::start().await;
-    let shards = fixture.replica.replicas.0.clone();
+    let shards = fixture.replica.replicas.0.running();
     let shared = Shared {
         leaders: NodeChannels::default(),
         cluster: cluster_name(),
