@@ -10,6 +10,7 @@ pub(crate) mod newcomers;
 pub(crate) mod peers;
 pub(crate) mod recent;
 pub(crate) mod reply;
+pub(crate) mod resync;
 pub(crate) mod silences;
 pub(crate) mod stalls;
 pub(crate) mod standing;

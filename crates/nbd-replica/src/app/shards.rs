@@ -27,6 +27,7 @@ use crate::disk::space::NodeSpace;
 use crate::group::fetch::LogFetcher;
 use crate::group::gauges;
 use crate::group::handle::{self, GroupMailbox};
+use crate::group::resync::{self, ResyncHandle};
 use crate::group::stalls::Stalls;
 use crate::group::task::{GroupParts, GroupTask, Renewal};
 use crate::http::ShardProbe;
@@ -36,7 +37,7 @@ use crate::members::invitation::Invitation;
 use crate::members::restart_turns::RestartTurns;
 use crate::members::waker::ControllerWaker;
 use crate::registry::HostedReplica;
-use crate::repair::resync::{self, ResyncDriver, ResyncHandle};
+use crate::repair::resync::ResyncDriver;
 use crate::sessions::hosted::{HostedShard, HostingContext, end_attachments};
 use crate::sessions::leader_search;
 

@@ -48,11 +48,11 @@ use crate::group::fetch::LogFetcher;
 use crate::group::newcomers::Newcomers;
 use crate::group::peers::{Addresses, peer_addresses};
 use crate::group::reply::Reply;
+use crate::group::resync::ResyncHandle;
 use crate::group::stalls::Stalls;
 use crate::group::ticks::Ticks;
 use crate::group::trace::{Follower, GroupTrace};
 use crate::metrics::{GroupMetrics, ReplicationTimer};
-use crate::repair::resync::ResyncHandle;
 use crate::transport::{Piggyback, TransportHandle};
 
 /// Maximum number of requests in one iteration of the loop.

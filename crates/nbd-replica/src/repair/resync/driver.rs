@@ -23,12 +23,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use super::ResyncGroup;
 use super::compare::snapshot_mismatches;
 use super::progress::{ProgressMeter, ResyncProgress, ResyncTotals};
 use super::source::{ChunkPeers, ChunkSource, HistoryStream, SourceError};
-use super::{GroupMessage, Offer, ResyncGroup, ResyncInbox};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::disk::failure::Failure;
+use crate::group::resync::{GroupMessage, Offer, ResyncInbox};
 use crate::group::throttle::Throttle;
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
 

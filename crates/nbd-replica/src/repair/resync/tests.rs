@@ -6,21 +6,24 @@ mod repair;
 mod snapshots;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nbd_consensus::SnapshotOffer;
 use nbd_log::io::MemoryDisk;
 use nbd_log::log::{EntryKind, EntryRecord, HardState, LogPosition, LogWriter, Record};
 use nbd_model::{
     EntryId, Epoch, FormatLevel, Formation, LogIndex, Membership, Outcome, Owner, ReplicaAddresses,
-    ReplicaId, SessionId, ShardId, Term, VolumeId, encode_create_volume, encode_open_session,
-    encode_trim, encode_write, encode_write_zeroes,
+    ReplicaId, ReplicaInfo, SessionId, ShardId, Term, VolumeId, encode_create_volume,
+    encode_open_session, encode_trim, encode_write, encode_write_zeroes,
 };
 use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::snapshot_reply::Part;
 use nbd_service::ClusterConfig;
 use nbd_service::workers::Worker;
+use nbd_shard::InstallPlan;
 use nbd_shard::resync::{Resync, ResyncStep, ResyncStepResult};
 use nbd_store::{EntryContent, NodeStore, ShardWriter, StoreOptions};
 use tokio::sync::mpsc;
@@ -35,6 +38,7 @@ use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_
 use crate::disk::failure::Failure;
 use crate::group::handle::{self, GroupKeeper, GroupMailbox};
 use crate::group::peers::Addresses;
+use crate::group::resync::{Offer, ResyncHandle, inbox};
 use crate::group::throttle::Throttle;
 use crate::registry::{HostedReplica, Replicas};
 use crate::repair::blocks::{RepairParts, Repairer};
