@@ -13,6 +13,8 @@ use nbd_service::tls::{self, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
 
+use crate::sessions::hosted::HostingSettings;
+
 pub use crate::repair::scrub::pace::ScrubRate;
 
 /// Command line of `nbd-replica`. Environment variables can replace the flags.
@@ -534,6 +536,17 @@ impl Config {
         self.isolation_exit = (!after.get().is_zero()).then_some(after.get());
         Ok(self)
     }
+
+    pub(crate) fn hosting_settings(&self) -> HostingSettings {
+        HostingSettings {
+            shard_count: self.cluster.shard_count(),
+            live: self.live.clone(),
+            shares_lease: self.tuning.read_mode != ReadModeArg::Exclusive,
+            flatten_bytes_per_second: self.tuning.flatten_bytes_per_second.bytes(),
+            session_expiry: self.tuning.session_expiry.get(),
+            writer_timeout: self.tuning.writer_timeout.get(),
+        }
+    }
 }
 
 /// Minimum of `--isolation-exit`. Longer than an election, and longer than a leader needs to notice
@@ -616,6 +629,7 @@ mod tests {
     use nbd_service::VolumePolicy;
 
     use super::*;
+    use crate::sessions::hosted::SilentWriters;
 
     fn config(toml: &str, node: &str, tuning: Tuning) -> Result<Config, InvalidConfig> {
         let cluster = ClusterConfig::from_toml(toml, Path::new("cluster.toml")).unwrap();
@@ -708,5 +722,18 @@ mod tests {
         tuning.session_expiry = "500ms".parse().unwrap();
         let error = config(ONE, "a", tuning).unwrap_err();
         assert_eq!(error.to_string(), "--session-expiry is 500ms: must be at least 1s");
+    }
+
+    #[test]
+    fn the_default_frees_the_volume_of_a_lost_machine_within_75_s() {
+        const SECOND: Duration = Duration::from_secs(1);
+        let timeout = Tuning::defaults().writer_timeout.get();
+        // How long reports continue after a cut, and how long a device stays with a dead server.
+        let (direct, behind_proxy, device_notices) = (10 * SECOND, 22 * SECOND, 20 * SECOND);
+        let (after_report, after_election) = (timeout + SECOND, timeout + 2 * SECOND);
+        assert!(behind_proxy + after_report < 75 * SECOND);
+        assert!(direct + after_report + after_election < 75 * SECOND, "with a leader change");
+        let held_min = timeout.saturating_sub(SilentWriters::new(timeout).report_interval());
+        assert!(held_min > device_notices + 5 * SECOND, "a healthy device must return in time");
     }
 }

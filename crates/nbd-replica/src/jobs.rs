@@ -23,10 +23,12 @@ use tokio_util::task::TaskTracker;
 use self::redirects::RedirectKeeper;
 use crate::config::SnapshotsWhenFull;
 use crate::group::peers::Addresses;
+use crate::history::History;
 use crate::sessions::hosted::HostedShard;
 
 /// What the jobs need besides their shard.
 pub(crate) struct JobParts {
+    pub(crate) history: History,
     pub(crate) when_full: SnapshotsWhenFull,
     pub(crate) cluster: KnownCluster,
     pub(crate) addresses: Addresses,
@@ -39,14 +41,14 @@ pub(crate) struct JobParts {
 /// Starts all jobs of `shard`. [`redirects`] stops with the node's services. The other jobs stop
 /// when the shutdown begins. All stop when the replica ends.
 pub(crate) fn start(shard: &HostedShard, parts: JobParts) {
-    let JobParts { when_full, cluster, addresses, services, stop } = parts;
+    let JobParts { history, when_full, cluster, addresses, services, stop } = parts;
     let shutdown = &shard.hosting.shutdown;
     shutdown.spawn(flatten::run(shard.clone()));
     shutdown.spawn(expiry::run(shard.clone()));
     shutdown.spawn(writers::run(shard.clone()));
-    shutdown.spawn(purge::run(shard.clone()));
-    shutdown.spawn(schedules::run(shard.clone(), when_full));
-    let keeper = RedirectKeeper::new(shard.clone(), cluster, addresses);
+    shutdown.spawn(purge::run(shard.clone(), history.clone()));
+    shutdown.spawn(schedules::run(shard.clone(), when_full, history.clone()));
+    let keeper = RedirectKeeper::new(shard.clone(), history, cluster, addresses);
     let redirects = async move { _ = stop.run_until_cancelled(keeper.run()).await };
     tasks::spawn(services.track_future(redirects));
 }

@@ -388,7 +388,9 @@ impl Services {
         self.spawn(watch.run());
         if self.history.is_on() {
             let (node, hosted) = (self.identity.node.clone(), replica.hosted.clone());
-            self.spawn_until_stop(ReplicaEvents::new(node, hosted, resync.clone()).run());
+            self.spawn_until_stop(
+                ReplicaEvents::new(self.history(), node, hosted, resync.clone()).run(),
+            );
         }
     }
 
@@ -565,6 +567,7 @@ impl Services {
 
     pub(super) fn job_parts(&self, config: &Config) -> JobParts {
         JobParts {
+            history: self.history(),
             when_full: config.tuning.snapshots_when_full,
             cluster: self.identity.cluster.clone(),
             addresses: self.addresses(),

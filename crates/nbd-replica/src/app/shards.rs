@@ -120,7 +120,7 @@ impl ShardStarter {
         );
         let (resync, inbox) = resync::inbox();
         let driver = ResyncDriver::new(services.resync_parts(group.clone()), inbox);
-        let hosted = HostedShard::new(group.clone(), Arc::clone(&self.hosting), config);
+        let hosted = HostedShard::new(group.clone(), Arc::clone(&self.hosting));
         let client = hosted.client(Arc::clone(access));
         let probe =
             ShardProbe::new(client.clone(), group.clone(), driver.progress(), services.removed());

@@ -267,9 +267,9 @@ impl<'a> NodeContext<'a> {
         let reservations =
             SpaceReservations { space: Arc::clone(&space), checkpoints: checkpoints.clone() };
         let (admission, repair) = (log_handle.admission(), services.repair());
-        let history = services.history();
+        let settings = config.hosting_settings();
         let hosting =
-            HostingContext::new(config, reservations, admission, repair, shutdown, tracer);
+            HostingContext::new(settings, reservations, admission, repair, shutdown, tracer);
         let starter = ShardStarter {
             config: Config::clone(config),
             log: log_handle,
@@ -288,7 +288,7 @@ impl<'a> NodeContext<'a> {
             stalls: Stalls::default(),
             tick_epoch: tokio::time::Instant::now(),
             scrub_file,
-            hosting: Arc::new(hosting.with_history(history)),
+            hosting: Arc::new(hosting),
             access: Arc::new(self.access()),
             served: front.shards(),
             relay_budgets: ShardBudgets::new(relay_service::BYTES_MAX),

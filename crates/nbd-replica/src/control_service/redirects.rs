@@ -95,7 +95,7 @@ impl ControlLeader<'_> {
     /// Checks a pending name. No other shard could confirm a name of this shard.
     pub(super) fn check_foreign_name(&self, name: &str) -> Result<(), Status> {
         let hashes = self.reader().lineage().hashes(self.shard.group.shard());
-        if !hashes.contains(name, self.shard.hosting.shard_count) {
+        if !hashes.contains(name, self.shard.hosting.settings.shard_count) {
             return Ok(());
         }
         Err(Status::invalid_argument("needs_redirect is set, but the name belongs to this shard"))

@@ -54,11 +54,11 @@ fn rounded(time: Duration) -> HumanDuration {
 
 impl ReplicaEvents {
     pub(crate) fn new(
+        history: History,
         node: NodeName,
         hosted: HostedShard,
         resync: watch::Receiver<Option<ResyncProgress>>,
     ) -> Self {
-        let history = hosted.hosting.history.clone();
         let (leader, leaderless, resyncing, last) = (None, None, None, None);
         Self { history, node, hosted, resync, leader, leaderless, resyncing, last }
     }

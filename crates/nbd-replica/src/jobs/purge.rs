@@ -11,6 +11,7 @@ use nbd_store::{ShardReader, VolumeOrder};
 use tokio::time::sleep;
 use tracing::info;
 
+use crate::history::History;
 use crate::sessions::hosted::HostedShard;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,14 +32,14 @@ struct Watch {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn run(shard: HostedShard) {
+pub(crate) async fn run(shard: HostedShard, history: History) {
     let work = async {
         let mut watch = Watch::default();
         loop {
             sleep(CHECK_INTERVAL).await;
             let is_serving = shard.group.route().borrow().serving;
             // A command may take effect although it fails.
-            if !is_serving || check(&shard, watch.missing_bytes(&shard)).await != Ok(0) {
+            if !is_serving || check(&shard, &history, watch.missing_bytes(&shard)).await != Ok(0) {
                 watch = Watch::default();
             }
         }
@@ -58,7 +59,7 @@ impl Watch {
 }
 
 /// Returns about how many bytes it has freed.
-async fn check(shard: &HostedShard, missing: u64) -> Result<u64, RunError> {
+async fn check(shard: &HostedShard, history: &History, missing: u64) -> Result<u64, RunError> {
     let (reader, mut freed) = (shard.group.reader(), 0);
     // An undelete that waits for its redirect has asked in time.
     for volume in reader.deleted_volumes(PURGES_MAX).iter().filter(|it| it.wanted.is_none()) {
@@ -72,7 +73,7 @@ async fn check(shard: &HostedShard, missing: u64) -> Result<u64, RunError> {
             (.., 1..) => Some("the disk of a replica is almost full"),
             _ => continue,
         };
-        purge(shard, volume, early).await?;
+        purge(shard, history, volume, early).await?;
         freed += bytes;
     }
     Ok(freed)
@@ -90,6 +91,7 @@ pub(crate) fn can_free_space(reader: &ShardReader) -> bool {
 /// `early` says why the volume cannot wait until its time has ended.
 async fn purge(
     shard: &HostedShard,
+    history: &History,
     volume: &VolumeInfo,
     early: Option<&str>,
 ) -> Result<(), RunError> {
@@ -99,7 +101,7 @@ async fn purge(
         info!(volume = volume.id.0, name = %volume.name, why, "freed a deleted volume");
         let message = format!("the deleted volume is gone for good, because {why}");
         let event = Event { is_warning: early.is_some(), ..Event::new("volume_purged", message) };
-        shard.hosting.history.record(event.of_volume(&volume.name).of_shard(shard.group.shard()));
+        history.record(event.of_volume(&volume.name).of_shard(shard.group.shard()));
     }
     Ok(())
 }

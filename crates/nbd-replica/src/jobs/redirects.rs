@@ -24,6 +24,7 @@ use tracing::{debug, info};
 
 use self::leaders::{CallFailed, Leaders};
 use crate::group::peers::Addresses;
+use crate::history::History;
 use crate::sessions::hosted::HostedShard;
 
 /// The pause between two rounds.
@@ -39,6 +40,7 @@ const RENAME_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct RedirectKeeper {
     shard: HostedShard,
+    history: History,
     leaders: Leaders,
     /// The next page of volumes starts after this id.
     last_volume: VolumeId,
@@ -51,10 +53,16 @@ pub(crate) struct RedirectKeeper {
 }
 
 impl RedirectKeeper {
-    pub(crate) fn new(shard: HostedShard, cluster: KnownCluster, addresses: Addresses) -> Self {
+    pub(crate) fn new(
+        shard: HostedShard,
+        history: History,
+        cluster: KnownCluster,
+        addresses: Addresses,
+    ) -> Self {
         Self {
             leaders: Leaders::new(shard.clone(), cluster, addresses),
             shard,
+            history,
             last_volume: VolumeId(0),
             last_name: Arc::default(),
             pending_since: HashMap::new(),
@@ -77,7 +85,8 @@ impl RedirectKeeper {
 
     fn may_have_work(&self) -> bool {
         let reader = self.reader();
-        let is_alone = self.shard.hosting.shard_count.get() == 1 && reader.lineage().is_empty();
+        let is_alone =
+            self.shard.hosting.settings.shard_count.get() == 1 && reader.lineage().is_empty();
         !is_alone && reader.format_level() >= FormatLevel::SNAPSHOTS && !self.shard.lacks_split()
     }
 
@@ -114,7 +123,7 @@ impl RedirectKeeper {
         let (mut page, next) = self.reader().names_after(self.last_volume, NAMES_MAX);
         self.last_volume = next;
         let own = self.reader().lineage().hashes(self.shard.group.shard());
-        page.retain(|volume| !own.contains(&volume.name, self.shard.hosting.shard_count));
+        page.retain(|volume| !own.contains(&volume.name, self.shard.hosting.settings.shard_count));
         by_shard(page, |volume| self.leaders.home_of(&volume.name))
     }
 
@@ -148,8 +157,10 @@ impl RedirectKeeper {
             return Ok(());
         }
         self.nameless.insert(clone.volume, (Arc::clone(&clone.name), Instant::now()));
-        if !lost_name::replace(&self.shard, &self.leaders, clone).await? && last.is_none() {
-            lost_name::report_wait(&self.shard, clone);
+        if !lost_name::replace(&self.shard, &self.history, &self.leaders, clone).await?
+            && last.is_none()
+        {
+            lost_name::report_wait(&self.shard, &self.history, clone);
         }
         Ok(())
     }

@@ -21,16 +21,17 @@ use tracing::debug;
 use self::rotation::Rotation;
 use self::shortage::Relief;
 use crate::config::SnapshotsWhenFull;
+use crate::history::History;
 use crate::sessions::hosted::HostedShard;
 
 /// Pause between two checks of the schedules, and of the free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until the node stops.
-pub(crate) async fn run(shard: HostedShard, when_full: SnapshotsWhenFull) {
+pub(crate) async fn run(shard: HostedShard, when_full: SnapshotsWhenFull, history: History) {
     let relief = async {
         if when_full == SnapshotsWhenFull::Delete {
-            Relief::new(&shard).run().await;
+            Relief::new(&shard, history).run().await;
         }
     };
     // A snapshot can wait for a checkpoint that lacks space. That must not delay the deletions.

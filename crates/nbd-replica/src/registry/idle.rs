@@ -34,14 +34,14 @@ impl HostedReplica {
         let space =
             SpaceReservations { space: Arc::clone(space), checkpoints: CheckpointHandle::new() };
         let hosting = HostingContext::new(
-            &config,
+            config.hosting_settings(),
             space,
             crate::fairness::Admission::default(),
             Arc::new(NoPeers),
             &Shutdown::new(),
             &Tracer::off(),
         );
-        let hosted = HostedShard::new(group.clone(), Arc::new(hosting), &config);
+        let hosted = HostedShard::new(group.clone(), Arc::new(hosting));
         let client = hosted.client(Arc::new(ClusterAccess {
             cluster: "demo".parse().unwrap(),
             owner: Owner { node: 1, incarnation: 1 },

@@ -51,10 +51,8 @@ use tokio::sync::{RwLock, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, ReadModeArg};
 use crate::fairness::Admission;
 use crate::group::handle::{GroupHandle, ReadPermit};
-use crate::history::History;
 use crate::metrics::ReplyMetrics;
 
 pub(crate) use attachments::{Attachments, ShardIoTotals, end_attachments};
@@ -67,16 +65,25 @@ pub(crate) use space::SpaceReservations;
 pub(crate) use splits::WrongShard;
 pub(crate) use writers::SilentWriters;
 
+/// The settings of a node that its sessions depend on.
+#[derive(Debug)]
+pub(crate) struct HostingSettings {
+    /// The number of shards at the creation of the cluster.
+    pub(crate) shard_count: NonZeroU32,
+    pub(crate) live: LiveCluster,
+    /// All reads may use the lease, and not only those of exclusive sessions.
+    pub(crate) shares_lease: bool,
+    pub(crate) flatten_bytes_per_second: u64,
+    pub(crate) session_expiry: Duration,
+    pub(crate) writer_timeout: Duration,
+}
+
 /// The services that all hosted shards of a node share.
 #[derive(Debug)]
 pub(crate) struct HostingContext {
-    /// The number of shards at the creation of the cluster.
-    pub(crate) shard_count: NonZeroU32,
-    live: LiveCluster,
+    pub(crate) settings: HostingSettings,
     /// When this node began to serve.
     pub(crate) started: Instant,
-    /// All reads may use the lease, and not only those of exclusive sessions.
-    pub(crate) shares_lease: bool,
     pub(crate) reservations: SpaceReservations,
     pub(crate) admission: Admission,
     pub(crate) flattens: Flattens,
@@ -85,12 +92,11 @@ pub(crate) struct HostingContext {
     pub(crate) corrupt: CorruptReads,
     pub(crate) tracer: Tracer,
     pub(crate) replies: ReplyMetrics,
-    pub(crate) history: History,
 }
 
 impl HostingContext {
     pub(crate) fn new(
-        config: &Config,
+        settings: HostingSettings,
         reservations: SpaceReservations,
         admission: Admission,
         repair: Arc<dyn BlockRepair>,
@@ -98,24 +104,17 @@ impl HostingContext {
         tracer: &Tracer,
     ) -> Self {
         Self {
-            shard_count: config.cluster.shard_count(),
-            live: config.live.clone(),
             started: Instant::now(),
-            shares_lease: config.tuning.read_mode != ReadModeArg::Exclusive,
             reservations,
             admission,
-            flattens: Flattens::new(config.tuning.flatten_bytes_per_second.bytes()),
+            flattens: Flattens::new(settings.flatten_bytes_per_second),
             repair,
             shutdown: shutdown.clone(),
             corrupt: CorruptReads::new(),
             tracer: tracer.clone(),
             replies: ReplyMetrics::new(),
-            history: History::default(),
+            settings,
         }
-    }
-
-    pub(crate) fn with_history(self, history: History) -> Self {
-        Self { history, ..self }
     }
 }
 
@@ -161,15 +160,16 @@ pub(crate) struct HostedShard {
 }
 
 impl HostedShard {
-    pub(crate) fn new(group: GroupHandle, hosting: Arc<HostingContext>, config: &Config) -> Self {
+    pub(crate) fn new(group: GroupHandle, hosting: Arc<HostingContext>) -> Self {
+        let settings = &hosting.settings;
         let is_refilling =
-            config.live.map().is_some_and(|map| map.copies_of(group.shard()).is_refilling);
+            settings.live.map().is_some_and(|map| map.copies_of(group.shard()).is_refilling);
         Self {
             recovered_by: if is_refilling { Instant::now() } else { hosting.started },
             group,
             attached: Attachments::default(),
-            detached: DetachedSessions::new(config.tuning.session_expiry.get()),
-            writers: SilentWriters::new(config.tuning.writer_timeout.get()),
+            detached: DetachedSessions::new(settings.session_expiry),
+            writers: SilentWriters::new(settings.writer_timeout),
             due: DueSnapshots::default(),
             snapshot_expiry: Arc::default(),
             stopping: Arc::new(hosting.shutdown.token().child_token()),
@@ -261,7 +261,11 @@ impl HostedShard {
     /// An exclusive session still misses nothing: it writes only through its current attachment,
     /// and each attachment begins with an entry that its leader has applied.
     fn read_permit(&self, is_exclusive: bool) -> Option<ReadPermit> {
-        if is_exclusive || self.hosting.shares_lease { self.group.read_permit() } else { None }
+        if is_exclusive || self.hosting.settings.shares_lease {
+            self.group.read_permit()
+        } else {
+            None
+        }
     }
 
     /// Reads in-memory state linearizably: under the lease, or else after a barrier.

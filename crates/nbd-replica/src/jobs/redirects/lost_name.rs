@@ -12,11 +12,13 @@ use nbd_rpc::v1::Event;
 use tracing::warn;
 
 use super::leaders::{CallFailed, Leaders};
+use crate::history::History;
 use crate::sessions::hosted::HostedShard;
 
 /// Returns whether the clone has a new name. A clone that is in use keeps its old one.
 pub(super) async fn replace(
     shard: &HostedShard,
+    history: &History,
     leaders: &Leaders,
     clone: &Redirect,
 ) -> Result<bool, CallFailed> {
@@ -27,7 +29,7 @@ pub(super) async fn replace(
     };
     let name = substitute(&clone.name, clone.volume);
     let own = reader.lineage().hashes(group.shard());
-    let needs_redirect = !own.contains(&name, shard.hosting.shard_count);
+    let needs_redirect = !own.contains(&name, shard.hosting.settings.shard_count);
     let (seen, now_ms) = (SeenVolume::from(&volume), unix_time_ms());
     let command = NameVolume { volume: seen, name: &name, needs_redirect, now_ms }.encode()?;
     let Outcome::VolumeChanged(changed) = group.run(command).await? else { return Ok(false) };
@@ -37,24 +39,24 @@ pub(super) async fn replace(
             return Ok(false);
         }
     }
-    report(shard, clone, &format!("this one is now {name:?}: rename or delete it"));
+    report(shard, history, clone, &format!("this one is now {name:?}: rename or delete it"));
     Ok(true)
 }
 
-pub(super) fn report_wait(shard: &HostedShard, clone: &Redirect) {
+pub(super) fn report_wait(shard: &HostedShard, history: &History, clone: &Redirect) {
     let remedy = if shard.group.reader().format_level() < FormatLevel::GROWTH {
         "run `nbdctl cluster upgrade`"
     } else {
         "detach its clients"
     };
-    report(shard, clone, &format!("{remedy}, and this one gets a new name"));
+    report(shard, history, clone, &format!("{remedy}, and this one gets a new name"));
 }
 
-fn report(shard: &HostedShard, clone: &Redirect, sequel: &str) {
+fn report(shard: &HostedShard, history: &History, clone: &Redirect, sequel: &str) {
     let message = format!("since a recovery, another volume has the name of this one; {sequel}");
     warn!(volume = clone.volume.0, name = &*clone.name, "{message}");
     let event = Event { is_warning: true, ..Event::new("volume_name_lost", message) };
-    shard.hosting.history.record(event.of_volume(&clone.name).of_shard(shard.group.shard()));
+    history.record(event.of_volume(&clone.name).of_shard(shard.group.shard()));
 }
 
 /// The old name stays in front, so that the volume stays in its project.

@@ -14,6 +14,7 @@ use tracing::{info, warn};
 
 use super::{CHECK_INTERVAL, delete_unused, deletion_counter, is_serving, plan};
 use crate::disk::space::shortage::Shortage;
+use crate::history::History;
 use crate::jobs::purge::can_free_space;
 use crate::sessions::hosted::HostedShard;
 
@@ -29,12 +30,13 @@ const SEARCH_PAUSE_FACTOR: u32 = 9;
 /// Frees disk space for one shard.
 pub(super) struct Relief<'a> {
     shard: &'a HostedShard,
+    history: History,
     deleted: Counter,
 }
 
 impl<'a> Relief<'a> {
-    pub(super) fn new(shard: &'a HostedShard) -> Self {
-        Self { shard, deleted: deletion_counter(shard, "space") }
+    pub(super) fn new(shard: &'a HostedShard, history: History) -> Self {
+        Self { shard, history, deleted: deletion_counter(shard, "space") }
     }
 
     pub(super) async fn run(self) {
@@ -83,7 +85,7 @@ impl<'a> Relief<'a> {
             snapshot.name
         );
         let event = Event::new("snapshot_deleted", message).warning().of_shard(shard);
-        self.shard.hosting.history.record(event.of_volume(volume.as_deref().unwrap_or_default()));
+        self.history.record(event.of_volume(volume.as_deref().unwrap_or_default()));
         Ok(true)
     }
 

@@ -29,7 +29,7 @@ impl HostedShard {
     /// Checks that a new volume belongs to this shard. Before its first split, the log cannot
     /// decide this, because it does not know the number of shards.
     pub(crate) fn admit_volume(&self, name: &str) -> Result<(), WrongShard> {
-        let (asked, shard_count) = (self.group.shard(), self.hosting.shard_count);
+        let (asked, shard_count) = (self.group.shard(), self.hosting.settings.shard_count);
         let lineage = self.group.reader().lineage();
         if lineage.hashes(asked).contains(name, shard_count) || is_planted(Fault::StaleMapCreates) {
             return Ok(());
@@ -37,7 +37,7 @@ impl HostedShard {
         if let Some(to) = lineage.moved_name(name) {
             return Err(WrongShard::Moved(to));
         }
-        let home = self.hosting.live.current().shard_map().shard_of(name.as_bytes());
+        let home = self.hosting.settings.live.current().shard_map().shard_of(name.as_bytes());
         let error = WrongShard::Foreign { home, asked, shard_count };
         warn!(name, %error, "refused to create a volume");
         Err(error)
@@ -46,7 +46,7 @@ impl HostedShard {
     /// Whether a recovery has lost a split of this shard. Until the leader has repeated the split,
     /// the shard has stale copies of another shard's volumes. Too slow for each I/O request.
     pub(crate) fn lacks_split(&self) -> bool {
-        missing_split(&self.hosting.live, self.group.reader()).is_some()
+        missing_split(&self.hosting.settings.live, self.group.reader()).is_some()
     }
 
     pub(crate) fn has_given_away(&self, id: VolumeId) -> bool {

@@ -169,18 +169,6 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn the_default_frees_the_volume_of_a_lost_machine_within_75_s() {
-        let timeout = crate::config::Tuning::defaults().writer_timeout.get();
-        // How long reports continue after a cut, and how long a device stays with a dead server.
-        let (direct, behind_proxy, device_notices) = (10 * SECOND, 22 * SECOND, 20 * SECOND);
-        let (after_report, after_election) = (timeout + SECOND, timeout + 2 * SECOND);
-        assert!(behind_proxy + after_report < 75 * SECOND);
-        assert!(direct + after_report + after_election < 75 * SECOND, "with a leader change");
-        let held_min = timeout.saturating_sub(SilentWriters::new(timeout).report_interval());
-        assert!(held_min > device_notices + 5 * SECOND, "a healthy device must return in time");
-    }
-
-    #[test]
     fn only_continuous_silence_counts() {
         let writers = SilentWriters::new(60 * SECOND);
         let [first, second] = [1, 2].map(|n| (VolumeId(n), SessionId(n.into())));
