@@ -41,13 +41,13 @@ use self::leader::ControlLeader;
 use self::moved::Subject;
 use crate::balancer_reports::BalancerReports;
 use crate::diagnostics::Diagnostics;
-use crate::disk::usage::{self, UsageMeter};
 use crate::members::admin_service::{AdminService, find_leader};
 use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
 use crate::members::new_shard::RAISE_MAX;
 use crate::registry::{HostedReplica, Replicas};
 use crate::sessions::hosted::HostedShard;
+use crate::usage::{self, UsageMeter};
 
 /// Metadata key that marks a forwarded call, so that it is not forwarded again.
 const FORWARDED_KEY: &str = "cinderblock-passed-on";

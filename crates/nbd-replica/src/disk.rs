@@ -9,5 +9,4 @@ mod prefill;
 pub(crate) mod space;
 #[cfg(test)]
 mod test_store;
-pub(crate) mod usage;
 pub(crate) mod write_times;

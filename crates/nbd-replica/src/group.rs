@@ -4,7 +4,6 @@ pub(crate) mod attachment;
 pub(crate) mod clock;
 pub(crate) mod disk_reads;
 pub(crate) mod fetch;
-pub(crate) mod gauges;
 pub(crate) mod handle;
 pub(crate) mod newcomers;
 pub(crate) mod peers;

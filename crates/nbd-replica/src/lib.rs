@@ -32,7 +32,8 @@
 //! | `diagnostics` | measurements for health warnings, and the content of support bundles |
 //! | `copy_ages` | the ages of backups and standby copies, for health and metrics |
 //! | `balancer_reports` | keeps the reports of load balancers for the control API |
-//! | `http`, `metrics` | `/health`, `/debug/digest` and the metrics |
+//! | `usage` | how full the node is, for the placement of replicas |
+//! | `http`, `metrics`, `gauges` | `/health`, `/debug/digest` and the metrics |
 //! | `limits` | queue sizes and retry counts |
 
 pub mod app;
@@ -43,6 +44,7 @@ mod copy_ages;
 mod diagnostics;
 mod disk;
 mod fairness;
+mod gauges;
 mod group;
 mod history;
 mod http;
@@ -58,6 +60,7 @@ mod repair;
 mod running;
 mod sessions;
 pub mod transport;
+mod usage;
 
 pub use app::{Replica, StartError};
 pub use config::{Args, Config, InvalidConfig, SnapshotsWhenFull, Tuning};

@@ -15,9 +15,9 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use super::shards::{Birth, ShardStarter};
-use crate::disk::checkpoint_thread::JobError;
+use crate::disk::checkpoint_thread::{EmptyShard, JobError};
 use crate::group::handle::GroupHandle;
-use crate::members::admin_service::{EmptyShard, may_have_data};
+use crate::members::admin_service::may_have_data;
 use crate::members::formation::only_joins;
 use crate::members::invitation::{HostOrder, NewReplica};
 

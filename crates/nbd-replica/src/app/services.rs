@@ -34,9 +34,8 @@ use crate::diagnostics::{self, Diagnostics};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::disk::failure::Failure;
 use crate::disk::space::disk_id;
-use crate::disk::usage::UsageMeter;
 use crate::disk::write_times::WriteTimes;
-use crate::group::gauges;
+use crate::gauges;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::{Addresses, GroupEvents};
 use crate::group::throttle::Throttle;
@@ -70,6 +69,7 @@ use crate::repair::scrub::{Comparer, ScrubParts, ScrubState, Scrubber};
 use crate::sessions::hosted::{BlockRepair, HostingContext};
 use crate::sessions::node_port::{GrpcConnections, NodePort};
 use crate::transport::{Transport, TransportHandle};
+use crate::usage::UsageMeter;
 
 /// Time for peers to close their gRPC connections during shutdown. A partitioned peer never closes
 /// its connection.

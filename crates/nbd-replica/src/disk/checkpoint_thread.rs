@@ -34,7 +34,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tracing::{debug, info, warn};
 
 use self::jobs::Job;
-pub(crate) use self::jobs::JobError;
+pub(crate) use self::jobs::{EmptyShard, JobError};
 use super::blocked_checkpoint::BlockedCheckpoint;
 use crate::disk::failure::Failure;
 use crate::disk::pacer::Pacer;

@@ -1,7 +1,7 @@
 //! What a node knows about the history of its replica, compared with the rest of the shard.
 //!
-//! [`SupersessionWatch`](crate::members::supersession::SupersessionWatch) finds it out. The group
-//! task follows it from its next event on.
+//! The `SupersessionWatch` of `nbd-replica` finds it out. The group task follows it from its next
+//! event on.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -10,11 +10,11 @@ use nbd_rpc::v1::history_record::Content;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{History, now_us};
-use crate::disk::usage::UsageMeter;
 use crate::group::clock;
 use crate::group::recent::{self, PERIOD_NS, RecentTotals};
 use crate::group::throttle::Throttle;
 use crate::registry::Replicas;
+use crate::usage::UsageMeter;
 
 /// Requests that were answered at the end of a period may still be counting themselves.
 const GRACE: Duration = Duration::from_millis(50);

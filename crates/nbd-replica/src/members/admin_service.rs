@@ -35,7 +35,6 @@ use tracing::{info, warn};
 
 use self::format_level::parse_level;
 use crate::disk::checkpoint_thread::CheckpointHandle;
-use crate::disk::usage::UsageMeter;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
 use crate::map::MapEditor;
@@ -45,13 +44,14 @@ use crate::members::formation::{
 };
 use crate::members::invitation::HostOrder;
 use crate::members::join::RemovedShards;
-use crate::members::splits::missing_split;
 use crate::registry::{HostedReplica, Replicas};
 use crate::repair::scrub::ScrubState;
+use crate::sessions::hosted::missing_split;
+use crate::usage::UsageMeter;
 
 pub(crate) use self::barring::BARRED_MARK;
 pub(crate) use self::format_level::{OLD_DATA_MARK, TOO_OLD_MARK};
-pub(crate) use self::give_up::{EmptyShard, may_have_data};
+pub(crate) use self::give_up::may_have_data;
 pub(crate) use self::leader::{AdminLeader, find_leader, not_leader};
 pub(crate) use self::placeholder::placeholder_of;
 #[cfg(test)]

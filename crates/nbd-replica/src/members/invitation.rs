@@ -11,8 +11,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use crate::disk::checkpoint_thread::EmptyShard;
 use crate::group::handle::GroupHandle;
-use crate::members::admin_service::EmptyShard;
 
 /// How long a leader's request keeps a replica. The leader admits it within a few seconds.
 const VALID_FOR: Duration = Duration::from_secs(20);

@@ -5,15 +5,13 @@ use std::time::{Duration, Instant};
 
 use nbd_model::command::{SplitOrder, encode_finish_split};
 use nbd_model::{IdRanges, Lineage, Outcome, ShardId, ShardOrigin, Split, Term};
-use nbd_planted::{Fault, is_planted};
 use nbd_rpc::{v1, with_timeout};
-use nbd_service::LiveCluster;
-use nbd_store::ShardReader;
 use tracing::{info, warn};
 
 use super::formation::{AdminPeers, NodeIdentity};
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
+use crate::sessions::hosted::missing_split;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -28,15 +26,6 @@ pub(crate) struct SplitKeeper {
     pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) peers: Arc<AdminPeers>,
     pub(crate) addresses: Addresses,
-}
-
-/// The oldest split that the map knows, and the replica does not. A leader that has applied its
-/// whole log lacks one only after lost writes. It must then serve nothing.
-pub(crate) fn missing_split(live: &LiveCluster, reader: &ShardReader) -> Option<ShardOrigin> {
-    let map = live.map().filter(|map| !map.origins.is_empty())?;
-    let (shard, hashes) = (reader.shard(), reader.lineage().hashes(reader.shard()));
-    let is_missing = |new: &ShardOrigin| new.parent == shard && hashes.overlaps(&(*new).into());
-    map.origins.values().copied().find(is_missing).filter(|_| !is_planted(Fault::RecoveredOverlap))
 }
 
 impl SplitKeeper {

@@ -19,13 +19,13 @@ use tracing::{debug, warn};
 
 use super::PlannerService;
 use super::wire::millis;
-use crate::disk::usage::{Usage, UsageMeter};
 use crate::disk::write_times::WriteTimes;
 use crate::group::handle::GroupHandle;
 use crate::members::admin_service::{find_leader, has_caught_up};
 use crate::members::join::RemovedShards;
 use crate::registry::Replicas;
 use crate::repair::resync::ChunkPeers;
+use crate::usage::{Usage, UsageMeter};
 
 /// Interval between checks for a change that the planner should hear of at once.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -62,7 +62,7 @@ pub(crate) use flattens::Flattens;
 pub(crate) use local_attachment::{HostedAttachment, query_span_name};
 pub(crate) use read::{BlockFetch, BlockFetchError, BlockRepair};
 pub(crate) use space::SpaceReservations;
-pub(crate) use splits::WrongShard;
+pub(crate) use splits::{WrongShard, missing_split};
 pub(crate) use writers::SilentWriters;
 
 /// The settings of a node that its sessions depend on.

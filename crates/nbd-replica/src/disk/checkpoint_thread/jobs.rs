@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use nbd_model::{FormatLevel, Formation, LogIndex, ShardId, ShardOrigin};
+use nbd_model::{FormatLevel, Formation, LogIndex, ShardId, ShardOrigin, Term};
 use nbd_shard::InstallPlan;
 use nbd_shard::resync::SourceChunks;
 use nbd_store::{
@@ -13,7 +13,6 @@ use nbd_store::{
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::{CheckpointHandle, CheckpointThread};
-use crate::members::admin_service::EmptyShard;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JobError<E: fmt::Debug + fmt::Display> {
@@ -23,6 +22,15 @@ pub(crate) enum JobError<E: fmt::Debug + fmt::Display> {
     /// The store rejected the job.
     #[error("{0}")]
     Refused(E),
+}
+
+/// The first state of a shard that is formed anew.
+#[derive(Debug, Clone)]
+pub(crate) struct EmptyShard {
+    pub(crate) shard: ShardId,
+    pub(crate) formation: Formation,
+    pub(crate) term: Term,
+    pub(crate) volumes_created: u32,
 }
 
 type JobReply<T, E> = oneshot::Sender<Result<T, E>>;

@@ -18,17 +18,9 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::{AdminService, CALL_TIMEOUT};
+use crate::disk::checkpoint_thread::EmptyShard;
 use crate::members::formation::with_id;
 use crate::members::invitation::NewReplica;
-
-/// The first state of a shard that is formed anew.
-#[derive(Debug, Clone)]
-pub(crate) struct EmptyShard {
-    pub(crate) shard: ShardId,
-    pub(crate) formation: Formation,
-    pub(crate) term: Term,
-    pub(crate) volumes_created: u32,
-}
 
 /// What the cluster still knows about the splits around a lost shard.
 struct Relatives<'a> {

@@ -23,8 +23,8 @@ use tracing::info;
 
 use super::rules::{has_caught_up, is_alive};
 use super::{AdminLeader, AdminService, BARRED_MARK, CALL_TIMEOUT};
-use crate::disk::usage::replica_bytes;
 use crate::members::formation::registration_from_wire;
+use crate::usage::replica_bytes;
 
 /// A voter that is silent for a shorter time during its move may only be busy.
 const DEAD_AFTER: Duration = Duration::from_secs(2);

@@ -152,12 +152,12 @@ mod loopback {
     use super::*;
     use crate::disk::checkpoint_thread::{CheckpointThread, REPAIR_QUEUE_MAX};
     use crate::disk::failure::Failure;
-    use crate::disk::usage::UsageMeter;
     use crate::group::handle::{self, GroupKeeper, GroupMailbox};
     use crate::members::admin_service::{AdminParts, AdminService};
     use crate::members::join::RemovedShards;
     use crate::registry::{HostedReplica, Replicas};
     use crate::repair::scrub::ScrubState;
+    use crate::usage::UsageMeter;
 
     const SHARD: ShardId = ShardId(0);
 

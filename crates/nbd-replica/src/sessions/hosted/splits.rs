@@ -8,10 +8,11 @@ use std::num::NonZeroU32;
 use nbd_front::{RunError, Subject};
 use nbd_model::{ShardId, ShardOrigin, VolumeId};
 use nbd_planted::{Fault, is_planted};
+use nbd_service::LiveCluster;
+use nbd_store::ShardReader;
 use tracing::warn;
 
 use super::HostedShard;
-use crate::members::splits::missing_split;
 
 /// A caller wants to create a volume in a shard to which its name does not belong.
 #[derive(Debug, thiserror::Error)]
@@ -23,6 +24,15 @@ pub(crate) enum WrongShard {
          processes the original list of shards"
     )]
     Foreign { home: ShardId, asked: ShardId, shard_count: NonZeroU32 },
+}
+
+/// The oldest split that the map knows, and the replica does not. A leader that has applied its
+/// whole log lacks one only after lost writes. It must then serve nothing.
+pub(crate) fn missing_split(live: &LiveCluster, reader: &ShardReader) -> Option<ShardOrigin> {
+    let map = live.map().filter(|map| !map.origins.is_empty())?;
+    let (shard, hashes) = (reader.shard(), reader.lineage().hashes(reader.shard()));
+    let is_missing = |new: &ShardOrigin| new.parent == shard && hashes.overlaps(&(*new).into());
+    map.origins.values().copied().find(is_missing).filter(|_| !is_planted(Fault::RecoveredOverlap))
 }
 
 impl HostedShard {
