@@ -59,6 +59,8 @@ mod registry;
 mod repair;
 mod running;
 mod sessions;
+#[cfg(test)]
+mod tests;
 pub mod transport;
 mod usage;
 

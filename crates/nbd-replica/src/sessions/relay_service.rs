@@ -19,8 +19,6 @@ mod attachment;
 mod caller;
 mod piece;
 mod query;
-#[cfg(test)]
-mod tests;
 
 use std::io;
 use std::sync::Arc;
@@ -85,6 +83,12 @@ impl RelayService {
             shutdown,
         };
         Self { shared: Arc::new(shared) }
+    }
+
+    /// The memory for the replies to queries. Tests exhaust it.
+    #[cfg(test)]
+    pub(crate) fn query_budget(&self) -> &ByteBudget {
+        &self.shared.query_budget
     }
 
     /// Serves a relay until the caller disconnects, this replica loses leadership or the node

@@ -62,12 +62,23 @@ pub(crate) fn service(
     shards: RunningReplicas,
     addresses: Option<Addresses>,
 ) -> SessionServer {
-    let watchers = Arc::new(Semaphore::new(WATCHERS_MAX));
-    let leaders = NodeChannels::new(cluster.security());
-    let shared = Arc::new(Shared { cluster, shards, watchers, addresses, leaders });
-    SessionServer::new(SessionService { shared })
+    SessionServer::new(SessionService::new(cluster, shards, addresses, WATCHERS_MAX))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+impl SessionService {
+    /// Like [`service`], without the server and with another limit.
+    pub(crate) fn new(
+        cluster: KnownCluster,
+        shards: RunningReplicas,
+        addresses: Option<Addresses>,
+        watchers_max: usize,
+    ) -> Self {
+        let watchers = Arc::new(Semaphore::new(watchers_max));
+        let leaders = NodeChannels::new(cluster.security());
+        Self { shared: Arc::new(Shared { cluster, shards, watchers, addresses, leaders }) }
+    }
 }
 
 impl Shared {

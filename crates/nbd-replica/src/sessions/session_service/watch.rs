@@ -9,9 +9,6 @@
 //! Each watcher has a task, which exits when the watcher leaves, the group stops or the node stops.
 //! A slow watcher costs one queued message, and then skips to the current state.
 
-#[cfg(test)]
-mod tests;
-
 use std::time::Duration;
 
 use nbd_front::Route;

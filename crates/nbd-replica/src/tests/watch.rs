@@ -6,20 +6,23 @@ use std::time::Duration;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_front::{LeaderAddress, Route};
 use nbd_model::{ReplicaId, Term};
-use nbd_rpc::KnownCluster;
 use nbd_rpc::v1::session_client::SessionClient as RpcClient;
+use nbd_rpc::v1::session_server::Session as _;
+use nbd_rpc::{KnownCluster, v1};
 use nbd_service::{ByteSize, ClusterConfig, HostPort};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch as channel;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
-use tonic::{Code, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
-use super::super::*;
 use crate::app::Replica;
 use crate::config::{Config, Tuning};
+use crate::group::peers::Addresses;
 use crate::registry::{HostedReplica, Replicas};
+use crate::sessions::hosted::HostedShard;
+use crate::sessions::session_service::{SessionService, service};
 
 /// Long enough for any step, even on a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -198,14 +201,7 @@ async fn watchers_of_other_clusters_and_shards_are_refused() {
 async fn watchers_are_limited_and_release_their_permits() {
     let fixture = Fixture::start().await;
     let shards = fixture.replica.replicas.0.running();
-    let shared = Shared {
-        leaders: NodeChannels::default(),
-        cluster: cluster_name(),
-        shards,
-        watchers: Arc::new(Semaphore::new(1)),
-        addresses: None,
-    };
-    let service = SessionService { shared: Arc::new(shared) };
+    let service = SessionService::new(cluster_name(), shards, None, 1);
     let target =
         Some(v1::ShardTarget { cluster: "demo".to_owned(), shard: 0, ..Default::default() });
     let request = || Request::new(v1::WatchRequest { target: target.clone() });

@@ -162,13 +162,13 @@ impl Leader {
 
     /// Exhausts the relays' budget for small mutations until the permits are dropped.
     pub(super) fn hold_budget(&self) -> Vec<BytePermit> {
-        let budget = &self.relays.shared.shards.all()[0].relay_budget;
+        let budget = &self.replica.replicas.0.all()[0].relay_budget;
         std::iter::from_fn(|| budget.try_acquire(4096)).collect()
     }
 
     /// Takes the relays' budget for large pieces of reads, in permits of 1 MiB.
     pub(super) fn hold_read_budget(&self) -> Vec<BytePermit> {
-        std::iter::from_fn(|| self.relays.shared.query_budget.try_acquire(1 << 20)).collect()
+        std::iter::from_fn(|| self.relays.query_budget().try_acquire(1 << 20)).collect()
     }
 
     /// Reads directly from the leader's store.
