@@ -26,7 +26,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use nbd_consensus::{Role, SnapshotOffer, Timestamp, sender_of};
 use nbd_front::finder::send_changed;
-use nbd_front::{LeaderAddress, Route};
+use nbd_front::{BoxFuture, LeaderAddress, Route};
 use nbd_model::{Formation, NodeName, ReplicaId, ReplicaInfo, ShardId, Term};
 use nbd_rpc::RecentWarnings;
 use nbd_service::trace::{Span, Tracer};
@@ -159,7 +159,13 @@ impl GroupTask {
 
     /// Runs the replica. Returns a [`Renewal`] if a new replica must replace this one. Returns
     /// `None` when the replica ends, the last keeper is dropped, or the node fails.
-    pub(crate) async fn run(mut self) -> Option<Renewal> {
+    ///
+    /// The future is boxed, so that it is compiled here, with the optimization of the data path.
+    pub(crate) fn run(self) -> BoxFuture<'static, Option<Renewal>> {
+        Box::pin(self.serve())
+    }
+
+    async fn serve(mut self) -> Option<Renewal> {
         let mut ticks = Ticks::new(self.parts.tick, self.parts.tick_epoch);
         let failure = self.parts.failure.clone();
         let failed = failure.wait();
