@@ -49,6 +49,9 @@ use nbd_consensus::{GroupError, Role};
 use nbd_front::Route;
 use nbd_log::io::{Disk, DiskLock};
 use nbd_model::{NodeName, ShardId};
+use nbd_replica_core::disk::checkpoint_thread::CheckpointHandle;
+use nbd_replica_core::disk::failure::Failure;
+use nbd_replica_core::group::handle::GroupHandle;
 use nbd_service::cluster::RunningNode;
 use nbd_service::listen::ListenError;
 use nbd_service::tasks::{self, BoxFuture};
@@ -64,9 +67,6 @@ use tracing::{info, warn};
 
 use self::services::Services;
 use crate::config::{Config, InvalidConfig, RAFT_TICK};
-use crate::disk::checkpoint_thread::CheckpointHandle;
-use crate::disk::failure::Failure;
-use crate::group::handle::GroupHandle;
 use crate::members::admin_service::avoided;
 use crate::registry::RegistryGuard;
 

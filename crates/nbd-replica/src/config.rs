@@ -8,12 +8,11 @@ use clap::{CommandFactory as _, Parser};
 use nbd_front::{InvalidDefaultSize, check_default_size};
 use nbd_map::JoinFlags;
 use nbd_model::{FormatLevel, InvalidName, NodeFlags, NodeName, ShardId, Zone};
+use nbd_replica_core::sessions::hosted::HostingSettings;
 use nbd_rpc::{KnownCluster, OwnRole, Security};
 use nbd_service::tls::{self, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
-
-use crate::sessions::hosted::HostingSettings;
 
 pub use crate::repair::scrub::pace::ScrubRate;
 
@@ -626,10 +625,10 @@ mod tests {
     use std::path::Path;
 
     use nbd_model::{ClusterMap, Placement};
+    use nbd_replica_core::sessions::hosted::SilentWriters;
     use nbd_service::VolumePolicy;
 
     use super::*;
-    use crate::sessions::hosted::SilentWriters;
 
     fn config(toml: &str, node: &str, tuning: Tuning) -> Result<Config, InvalidConfig> {
         let cluster = ClusterConfig::from_toml(toml, Path::new("cluster.toml")).unwrap();

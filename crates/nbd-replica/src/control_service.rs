@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_model::ShardId;
+use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_rpc::identity::{check_cluster, node_name};
 use nbd_rpc::known_cluster::id_to_wire;
 use nbd_rpc::v1::NotBegun;
@@ -46,7 +47,6 @@ use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
 use crate::members::new_shard::RAISE_MAX;
 use crate::registry::{HostedReplica, Replicas};
-use crate::sessions::hosted::HostedShard;
 use crate::usage::{self, UsageMeter};
 
 /// Metadata key that marks a forwarded call, so that it is not forwarded again.

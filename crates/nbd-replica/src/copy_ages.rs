@@ -6,12 +6,12 @@ use metrics::gauge;
 use nbd_api::CopyKind;
 use nbd_front::unix_time_ms;
 use nbd_model::{Labels, ShardId};
+use nbd_replica_core::metrics::float;
 use nbd_rpc::v1;
 use nbd_service::HumanDuration;
 use nbd_store::ShardReader;
 
 use crate::limits::{BACKUP_AGE_MAX, COPIES_LISTED_MAX, MIRROR_AGE_MAX};
-use crate::metrics::float;
 
 /// One element for each kind of copy that a volume of the shard has. **Blocks**, because it looks
 /// at each such volume.

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use metrics::gauge;
 use nbd_log::log::SegmentPool;
+use nbd_replica_core::disk::write_times::{WriteTimes, millis};
+use nbd_replica_core::transport::TransportHandle;
 use nbd_rpc::v1;
 use nbd_service::health::metrics_text;
 use nbd_service::recent_log;
@@ -13,9 +15,7 @@ use nbd_service::telemetry::PrometheusHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::disk::write_times::{WriteTimes, millis};
 use crate::limits::METRICS_BYTES_MAX;
-use crate::transport::TransportHandle;
 
 /// Interval between updates of `log_write_pending_seconds`. Shorter than a scrape interval.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(2);

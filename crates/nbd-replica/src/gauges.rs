@@ -7,13 +7,13 @@ use std::time::Duration;
 use metrics::{Gauge, gauge};
 use nbd_consensus::{PeerStatus, Role};
 use nbd_model::ShardId;
+use nbd_replica_core::group::handle::GroupHandle;
+use nbd_replica_core::metrics::float;
 use nbd_service::workers::spawn_blocking;
 use tokio::time::MissedTickBehavior;
 use tracing::debug;
 
 use crate::copy_ages;
-use crate::group::handle::GroupHandle;
-use crate::metrics::float;
 
 /// Interval between updates of the follower gauges. Shorter than a scrape interval.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(2);

@@ -7,8 +7,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::registry::Replicas;
-use crate::repair::chunk_service::DIGEST_RANGES_MAX;
 use axum::Json;
 use axum::Router;
 use axum::extract::State;
@@ -17,6 +15,9 @@ use axum::routing::get;
 use nbd_consensus::Role;
 use nbd_front::ShardClient;
 use nbd_model::{NodeName, Outcome, ShardId, command};
+use nbd_replica_core::disk::checkpoint_thread::CheckpointHandle;
+use nbd_replica_core::disk::failure::Failure;
+use nbd_replica_core::group::handle::GroupHandle;
 use nbd_rpc::KnownCluster;
 use nbd_service::tasks::TaskSet;
 use nbd_service::workers::spawn_blocking;
@@ -25,11 +26,10 @@ use serde::Serialize;
 use tokio::sync::{Mutex, watch};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::disk::checkpoint_thread::CheckpointHandle;
-use crate::disk::failure::Failure;
-use crate::group::handle::GroupHandle;
 use crate::members::join::{Removal, RemovedShards};
 use crate::members::obstacles::Obstacles;
+use crate::registry::Replicas;
+use crate::repair::chunk_service::DIGEST_RANGES_MAX;
 use crate::repair::resync::ResyncProgress;
 
 /// How long a probe result is cached, so that frequent probes cause little load.

@@ -15,6 +15,8 @@ mod redirects;
 mod schedules;
 mod writers;
 
+use nbd_replica_core::group::peers::Addresses;
+use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_rpc::KnownCluster;
 use nbd_service::tasks;
 use tokio_util::sync::CancellationToken;
@@ -22,9 +24,7 @@ use tokio_util::task::TaskTracker;
 
 use self::redirects::RedirectKeeper;
 use crate::config::SnapshotsWhenFull;
-use crate::group::peers::Addresses;
 use crate::history::History;
-use crate::sessions::hosted::HostedShard;
 
 /// What the jobs need besides their shard.
 pub(crate) struct JobParts {

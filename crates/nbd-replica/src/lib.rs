@@ -1,27 +1,14 @@
 //! The replica service: serves the volumes of a node's shards over NBD, orders mutations through
 //! each shard's Raft group, and keeps them on disk.
 //!
-//! This crate owns the sockets, tasks and threads. Other crates implement the log (`nbd-log`), the
-//! store (`nbd-store`), consensus (`nbd-consensus`) and the NBD server (`nbd-front`). A write takes
-//! this path:
-//!
-//! ```text
-//!  client ─▶ nbd-front ───────┐
-//!                             ├─▶ hosted ─▶ group task ─▶ log_thread ─▶ disk
-//!  other ──▶ relay_service ───┘     ▲            │ apply
-//!  processes                        └────────────┘      checkpoint_thread ─▶ disk
-//! ```
+//! This crate starts a node and manages its replicas. All code that runs for each request is in
+//! `nbd-replica-core`, which cannot call this crate.
 //!
 //! | module | purpose |
 //! | --- | --- |
 //! | [`program`], [`config`] | the process and its settings |
 //! | [`app`] | starts and stops all tasks; documents the shutdown order |
-//! | `registry`, `running` | the replicas that run on this node now |
-//! | `sessions` | serves front ends: in this process (`hosted`) and in others (`relay_service`) |
-//! | `group` | the task that owns one replica of a shard, and its handle |
-//! | `fairness` | fair shares among volumes and shards, and the token buckets of limits |
-//! | `disk` | the log thread, the checkpoint thread, disk space |
-//! | [`transport`] | Raft messages between nodes |
+//! | `registry` | the replicas that run on this node now |
 //! | `members` | formation, membership changes, leadership transfers, exit of isolated nodes |
 //! | `map` | the cluster map: its changes, its file, and the registration of this node |
 //! | `placement` | the reports of this node, and the task that runs the planner |
@@ -34,7 +21,7 @@
 //! | `balancer_reports` | keeps the reports of load balancers for the control API |
 //! | `usage` | how full the node is, for the placement of replicas |
 //! | `http`, `metrics`, `gauges` | `/health`, `/debug/digest` and the metrics |
-//! | `limits` | queue sizes and retry counts |
+//! | `limits` | sizes of reports, and default ages |
 
 pub mod app;
 mod balancer_reports;
@@ -42,10 +29,7 @@ pub mod config;
 mod control_service;
 mod copy_ages;
 mod diagnostics;
-mod disk;
-mod fairness;
 mod gauges;
-mod group;
 mod history;
 mod http;
 mod jobs;
@@ -57,14 +41,12 @@ mod placement;
 pub mod program;
 mod registry;
 mod repair;
-mod running;
-mod sessions;
 #[cfg(test)]
 mod tests;
-pub mod transport;
 mod usage;
 
 pub use app::{Replica, StartError};
 pub use config::{Args, Config, InvalidConfig, SnapshotsWhenFull, Tuning};
-pub use disk::failure::Failure;
 pub use map::joining::JoinSettings;
+pub use nbd_replica_core::disk::failure::Failure;
+pub use nbd_replica_core::transport;

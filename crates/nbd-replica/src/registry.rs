@@ -9,18 +9,18 @@ use std::sync::Arc;
 
 use nbd_front::ByteBudget;
 use nbd_model::{ShardId, VolumeId};
+use nbd_replica_core::group::handle::GroupHandle;
+use nbd_replica_core::running::{RunningReplica, RunningReplicas};
+use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_store::ShardReader;
 use tokio::sync::watch;
 
-use crate::group::handle::GroupHandle;
 use crate::http::ShardProbe;
 use crate::members::formation::Founders;
 use crate::members::invitation::Invitation;
 use crate::members::restart_turns::RestartTurns;
 use crate::members::waker::ControllerWaker;
 use crate::repair::resync::ResyncProgress;
-use crate::running::{RunningReplica, RunningReplicas};
-use crate::sessions::hosted::HostedShard;
 
 /// What the node's services need of one replica.
 #[derive(Debug, Clone)]

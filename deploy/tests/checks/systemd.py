@@ -48,12 +48,12 @@ def check_systemd(_arguments: argparse.Namespace) -> None:
 
 
 def system_proc_files(unit: pathlib.Path) -> set[str]:
-    """The paths in /proc, apart from /proc/self, in the service's crate and in nbd-service."""
+    """The paths in /proc, apart from /proc/self, in the service's crates and in nbd-service."""
     own = unit.stem.removesuffix("@").removesuffix("-takeover")
     paths = set()
     for crate in (own, "nbd-service"):
         files = list(ROOT.glob(f"crates/{crate}/src/**/*.rs"))
         assert files, f"{unit.name}: there is no crate {crate}"
-        for file in files:
+        for file in [*files, *ROOT.glob(f"crates/{crate}-core/src/**/*.rs")]:
             paths.update(re.findall(r'"(/proc/(?!self/)[^"]+)"', file.read_text()))
     return paths

@@ -3,7 +3,7 @@
 //! ```text
 //!  NBD write                      the front end: a node or a load balancer
 //!  ├─ decode                      header to last payload byte
-//!  └─ lead write                  the leader's part: see `group::trace` in nbd-replica
+//!  └─ lead write                  the leader's part: see `group::trace` in nbd-replica-core
 //! ```
 
 use std::time::Instant;

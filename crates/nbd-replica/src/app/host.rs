@@ -8,6 +8,8 @@ use metrics::counter;
 use nbd_model::cluster_map::NODE_REPLICAS_MAX;
 use nbd_model::{ShardId, ShardOrigin};
 use nbd_planted::{Fault, is_planted};
+use nbd_replica_core::disk::checkpoint_thread::{EmptyShard, JobError};
+use nbd_replica_core::group::handle::GroupHandle;
 use nbd_store::{FormError, RecoveredShard};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -15,8 +17,6 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use super::shards::{Birth, ShardStarter};
-use crate::disk::checkpoint_thread::{EmptyShard, JobError};
-use crate::group::handle::GroupHandle;
 use crate::members::admin_service::may_have_data;
 use crate::members::formation::only_joins;
 use crate::members::invitation::{HostOrder, NewReplica};

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use nbd_front::Route;
 use nbd_model::{Formation, LogIndex};
+use nbd_replica_core::group::handle::GroupHandle;
+use nbd_replica_core::group::peers::Addresses;
 use nbd_rpc::{v1, with_timeout};
 use nbd_service::{Readiness, ReadyLatch, Shutdown};
 
-use crate::group::handle::GroupHandle;
-use crate::group::peers::Addresses;
 use crate::members::formation::{AdminPeers, NodeIdentity};
 use crate::members::join::{Listing, RemovedShards, listed};
 

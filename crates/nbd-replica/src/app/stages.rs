@@ -10,6 +10,19 @@ use nbd_log::io::{Disk, DiskLock, FileDisk};
 use nbd_log::log::SegmentPool;
 use nbd_model::Owner;
 use nbd_model::cluster_map::NODE_REPLICAS_MAX;
+use nbd_replica_core::disk::checkpoint_thread::{
+    CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX,
+};
+use nbd_replica_core::disk::failure::Failure;
+use nbd_replica_core::disk::log_thread;
+use nbd_replica_core::disk::space::shares::SpaceShares;
+use nbd_replica_core::disk::space::{NodeSpace, disk_id};
+use nbd_replica_core::group::peers::Addresses;
+use nbd_replica_core::group::stalls::Stalls;
+use nbd_replica_core::sessions::hosted::{HostingContext, SpaceReservations};
+use nbd_replica_core::sessions::node_port::NodePort;
+use nbd_replica_core::sessions::relay_service::{self, RelayService, owner_number};
+use nbd_replica_core::sessions::session_service;
 use nbd_rpc::KnownCluster;
 use nbd_service::http::serve_http;
 use nbd_service::listen;
@@ -31,21 +44,10 @@ use super::starting::StartupServer;
 use super::{Replica, StartError, readiness, rebuild};
 use crate::config::Config;
 use crate::diagnostics::Diagnostics;
-use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX};
-use crate::disk::failure::Failure;
-use crate::disk::log_thread;
-use crate::disk::space::shares::SpaceShares;
-use crate::disk::space::{NodeSpace, disk_id};
-use crate::group::peers::Addresses;
-use crate::group::stalls::Stalls;
 use crate::http::Health;
 use crate::map::start::{Stored, ask_others, open_disk};
 use crate::members::cluster_id;
 use crate::registry::{RegistryGuard, Replicas};
-use crate::sessions::hosted::{HostingContext, SpaceReservations};
-use crate::sessions::node_port::NodePort;
-use crate::sessions::relay_service::{self, RelayService, owner_number};
-use crate::sessions::session_service;
 
 /// Implements [`Replica::start_on`].
 pub(super) async fn start(

@@ -10,6 +10,8 @@ use nbd_model::{
     CommandError, Epoch, FormatLevel, NodeName, Outcome, Rejection, SessionId, SessionInfo,
     VolumeId, VolumeInfo, WriteRight,
 };
+use nbd_replica_core::group::{clock, recent};
+use nbd_replica_core::sessions::hosted::{HostedShard, ShardIoTotals};
 use nbd_rpc::{conflict, v1};
 use nbd_service::LiveCluster;
 use nbd_service::workers::run_blocking;
@@ -23,9 +25,7 @@ use super::moved::not_mine;
 use super::snapshots::{snapshot_use, with_snapshots};
 use super::wire;
 use crate::copy_ages;
-use crate::group::{clock, recent};
 use crate::members::admin_service::{AdminService, not_leader};
-use crate::sessions::hosted::{HostedShard, ShardIoTotals};
 
 /// Size limit of a page of volumes. Session lists and activity reports may be twice as large. Both
 /// stay well below the gRPC message limit.

@@ -5,6 +5,7 @@ use nbd_front::unix_time_ms;
 use nbd_model::cluster_map::KEEP_DELETED_MAX;
 use nbd_model::command::{self, GuardedDelete, NameVolume, SeenVolume};
 use nbd_model::{FormatLevel, Outcome, Rejection, VolumeId};
+use nbd_replica_core::disk::write_times::millis;
 use nbd_rpc::v1;
 use tonic::Status;
 use tracing::info;
@@ -15,7 +16,6 @@ use super::leader::{
 use super::moved::Subject;
 use super::snapshots::with_snapshots;
 use super::{check, wire};
-use crate::disk::write_times::millis;
 
 /// The volume must be in this shard, and also its new name unless that gets a redirect.
 pub(super) fn subject(request: &v1::NameVolumeRequest) -> Subject {

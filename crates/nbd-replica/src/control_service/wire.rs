@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::{Access, SessionInfo, VolumeInfo};
+use nbd_replica_core::group::attachment::{Attachment, IoTotals};
+use nbd_replica_core::group::recent::{RecentTotals, Requests};
 use nbd_rpc::v1;
 use nbd_store::{ListPosition, VolumeOrder};
 
 use super::check::InvalidArgument;
-use crate::group::attachment::{Attachment, IoTotals};
-use crate::group::recent::{RecentTotals, Requests};
 
 /// Upper bound for the encoded size of a volume and its usage, without name, description or labels.
 const VOLUME_BYTES: usize = 336;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::NodeName;
+use nbd_replica_core::group::peers::Addresses;
 use nbd_rpc::v1::history_client::HistoryClient;
 use nbd_rpc::{Channels, is_refusal, v1, with_timeout};
 use nbd_service::tasks::TaskSet;
@@ -16,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use super::{History, now_us};
-use crate::group::peers::Addresses;
 use crate::members::formation::NodeIdentity;
 
 /// The number of other nodes that have each record.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::{NodeName, ReplicaId, ShardId, Term, VolumeId};
+use nbd_replica_core::sessions::hosted::{HostedShard, ScheduleFailure};
 use nbd_rpc::v1::Event;
 use nbd_service::HumanDuration;
 use tokio::sync::watch;
@@ -14,7 +15,6 @@ use tokio::time::{Instant, sleep};
 
 use super::{History, now_us};
 use crate::repair::resync::ResyncProgress;
-use crate::sessions::hosted::{HostedShard, ScheduleFailure};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::NodeName;
+use nbd_replica_core::group::clock;
+use nbd_replica_core::group::recent::{self, PERIOD_NS, RecentTotals};
+use nbd_replica_core::group::throttle::Throttle;
 use nbd_rpc::history::PERIODS;
 use nbd_rpc::v1;
 use nbd_rpc::v1::history_record::Content;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{History, now_us};
-use crate::group::clock;
-use crate::group::recent::{self, PERIOD_NS, RecentTotals};
-use crate::group::throttle::Throttle;
 use crate::registry::Replicas;
 use crate::usage::UsageMeter;
 

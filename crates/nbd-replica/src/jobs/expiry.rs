@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use metrics::{counter, gauge};
 use nbd_model::{Outcome, encode_close_session};
+use nbd_replica_core::sessions::hosted::HostedShard;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::info;
-
-use crate::sessions::hosted::HostedShard;
 
 /// Maximum interval between scans of a shard's sessions.
 const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);

@@ -21,8 +21,9 @@ use nbd_store::{ReadError, ShardReader};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
+use nbd_replica_core::sessions::hosted::HostedShard;
+
 pub(crate) use self::room::{Shortfall, check_room};
-use crate::sessions::hosted::HostedShard;
 
 /// Interval at which an idle task looks for work that no command has announced.
 const POLL: Duration = Duration::from_secs(5);

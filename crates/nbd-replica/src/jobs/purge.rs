@@ -6,13 +6,13 @@ use nbd_front::{RunError, unix_time_ms};
 use nbd_model::command::GuardedDelete;
 use nbd_model::limits::CHUNK_BYTES;
 use nbd_model::{LogIndex, Outcome, VolumeInfo};
+use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_rpc::v1::Event;
 use nbd_store::{ShardReader, VolumeOrder};
 use tokio::time::sleep;
 use tracing::info;
 
 use crate::history::History;
-use crate::sessions::hosted::HostedShard;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

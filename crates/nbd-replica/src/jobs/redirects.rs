@@ -16,6 +16,8 @@ use std::time::Duration;
 use nbd_model::redirect::Side;
 use nbd_model::redirect::protocol::{self, CloneState, Settlement, Shards as _};
 use nbd_model::{FormatLevel, NameHolder, Redirect, ShardId, VolumeId};
+use nbd_replica_core::group::peers::Addresses;
+use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_rpc::KnownCluster;
 use nbd_rpc::redirect::NAMES_MAX;
 use nbd_store::ShardReader;
@@ -23,9 +25,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
 use self::leaders::{CallFailed, Leaders};
-use crate::group::peers::Addresses;
 use crate::history::History;
-use crate::sessions::hosted::HostedShard;
 
 /// The pause between two rounds.
 const ROUND_PAUSE: Duration = Duration::from_secs(1);

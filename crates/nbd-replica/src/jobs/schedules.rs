@@ -16,13 +16,13 @@ use std::time::Duration;
 use metrics::{Counter, counter, gauge};
 use nbd_front::RunError;
 use nbd_model::{Outcome, SnapshotInfo, encode_delete_snapshot};
+use nbd_replica_core::sessions::hosted::HostedShard;
 use tracing::debug;
 
 use self::rotation::Rotation;
 use self::shortage::Relief;
 use crate::config::SnapshotsWhenFull;
 use crate::history::History;
-use crate::sessions::hosted::HostedShard;
 
 /// Pause between two checks of the schedules, and of the free space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

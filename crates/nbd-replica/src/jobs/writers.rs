@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
+use nbd_replica_core::sessions::hosted::HostedShard;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::info;
-
-use crate::sessions::hosted::HostedShard;
 
 /// Maximum interval between scans. Silence is noticed at most two intervals late.
 const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);

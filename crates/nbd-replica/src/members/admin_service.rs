@@ -20,6 +20,10 @@ use std::time::Duration;
 
 use nbd_consensus::Role;
 use nbd_model::{FormatLevel, Formation, ReplicaId, ReplicaRegistration, ShardId};
+use nbd_replica_core::disk::checkpoint_thread::CheckpointHandle;
+use nbd_replica_core::group::handle::GroupHandle;
+use nbd_replica_core::group::peers::Addresses;
+use nbd_replica_core::sessions::hosted::missing_split;
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{check_level, node_name, replica_id};
 use nbd_rpc::v1::NotBegun;
@@ -34,9 +38,6 @@ use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
 use self::format_level::parse_level;
-use crate::disk::checkpoint_thread::CheckpointHandle;
-use crate::group::handle::GroupHandle;
-use crate::group::peers::Addresses;
 use crate::map::MapEditor;
 use crate::members::formation::{
     AdminPeers, NO_NEW_CLUSTER, NodeIdentity, check_founders, formation_reply, only_joins,
@@ -46,7 +47,6 @@ use crate::members::invitation::HostOrder;
 use crate::members::join::RemovedShards;
 use crate::registry::{HostedReplica, Replicas};
 use crate::repair::scrub::ScrubState;
-use crate::sessions::hosted::missing_split;
 use crate::usage::UsageMeter;
 
 pub(crate) use self::barring::BARRED_MARK;

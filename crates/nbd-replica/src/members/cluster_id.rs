@@ -12,14 +12,14 @@
 use std::time::Duration;
 
 use nbd_model::{ClusterId, FormatLevel, Outcome, ShardId, encode_set_cluster_id};
+use nbd_replica_core::disk::failure::Failure;
+use nbd_replica_core::group::handle::GroupHandle;
 use nbd_rpc::{IdSearch, KnownCluster, Security};
 use nbd_service::ClusterConfig;
 use nbd_store::{NodeStore, ShardReader};
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-use crate::disk::failure::Failure;
-use crate::group::handle::GroupHandle;
 use crate::members::obstacles::Obstacles;
 
 /// The shard that makes the ID.

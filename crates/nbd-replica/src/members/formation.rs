@@ -28,6 +28,7 @@ use nbd_model::{
     ReplicaInfo, ReplicaRegistration, ShardId,
 };
 use nbd_planted::{Fault, is_planted};
+use nbd_replica_core::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_from_bytes, directory_to_bytes, node_name, replica_id};
 use nbd_rpc::known_cluster::{id_to_wire, parse_id};
@@ -42,7 +43,6 @@ use tonic::Status;
 use tonic::transport::Channel;
 use tracing::{info, warn};
 
-use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::members::invitation::Invitation;
 use crate::members::obstacles::Obstacles;
 

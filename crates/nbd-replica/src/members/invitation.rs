@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::{NodeName, ShardId};
+use nbd_replica_core::disk::checkpoint_thread::EmptyShard;
+use nbd_replica_core::group::handle::GroupHandle;
 use nbd_service::LiveCluster;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
-
-use crate::disk::checkpoint_thread::EmptyShard;
-use crate::group::handle::GroupHandle;
 
 /// How long a leader's request keeps a replica. The leader admits it within a few seconds.
 const VALID_FOR: Duration = Duration::from_secs(20);

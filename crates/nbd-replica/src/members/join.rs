@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 use nbd_model::{Formation, LogIndex, NodeName, ReplicaId, ShardId, Term};
 use nbd_planted::{Fault, is_planted};
+use nbd_replica_core::group::handle::GroupHandle;
+use nbd_replica_core::group::peers::Addresses;
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_to_bytes, replica_id};
 use nbd_rpc::{v1, with_timeout};
@@ -20,8 +22,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::group::handle::GroupHandle;
-use crate::group::peers::Addresses;
 use crate::members::admin_service::{BARRED_MARK, placeholder_of};
 use crate::members::cluster_id;
 use crate::members::formation::{AdminPeers, NodeIdentity, ShardFormer, record_from_wire};

@@ -15,13 +15,13 @@ use std::time::Duration;
 use nbd_consensus::RaftStatus;
 use nbd_front::Route;
 use nbd_model::{NodeName, ReplicaId};
+use nbd_replica_core::disk::space::ledger::FullLogs;
+use nbd_replica_core::group::handle::GroupHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tracing::{info, warn};
 
-use crate::disk::space::ledger::FullLogs;
-use crate::group::handle::GroupHandle;
 use crate::members::admin_service::{AdminLeader, best_transfer_target};
 use crate::members::preferred_leader::PreferredLeader;
 use crate::members::restart_turns::RestartTurns;

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use nbd_front::Route;
 use nbd_model::{NodeName, ReplicaId, ShardId};
+use nbd_replica_core::group::handle::GroupHandle;
+use nbd_replica_core::group::peers::Addresses;
 use nbd_rpc::v1::control_client::ControlClient;
 use nbd_rpc::{Channels, v1};
 use tokio::time::Instant;
 use tracing::info;
 
 use self::policy::{Policy, Target};
-use crate::group::handle::GroupHandle;
-use crate::group::peers::Addresses;
 use crate::members::admin_service::{avoided, can_take_over};
 use crate::members::formation::NodeIdentity;
 

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use nbd_model::command::{SplitOrder, encode_finish_split};
 use nbd_model::{IdRanges, Lineage, Outcome, ShardId, ShardOrigin, Split, Term};
+use nbd_replica_core::group::handle::GroupHandle;
+use nbd_replica_core::group::peers::Addresses;
+use nbd_replica_core::sessions::hosted::missing_split;
 use nbd_rpc::{v1, with_timeout};
 use tracing::{info, warn};
 
 use super::formation::{AdminPeers, NodeIdentity};
-use crate::group::handle::GroupHandle;
-use crate::group::peers::Addresses;
-use crate::sessions::hosted::missing_split;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -27,6 +27,10 @@ use nbd_front::Route;
 use nbd_log::io::is_out_of_space;
 use nbd_model::{NodeName, ReplicaId, ReplicaInfo, Term, Timeline};
 use nbd_planted::{Fault, is_planted};
+use nbd_replica_core::disk::failure::Failure;
+use nbd_replica_core::group::handle::GroupHandle;
+use nbd_replica_core::group::peers::Addresses;
+use nbd_replica_core::group::standing::Conflict;
 use nbd_rpc::identity::directory_to_bytes;
 use nbd_rpc::v1;
 use nbd_rpc::v1::admin_client::AdminClient;
@@ -39,10 +43,6 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tracing::{debug, info, warn};
 
-use crate::disk::failure::Failure;
-use crate::group::handle::GroupHandle;
-use crate::group::peers::Addresses;
-use crate::group::standing::Conflict;
 use crate::members::formation::{AdminPeers, NodeIdentity};
 use crate::members::join::Removal;
 

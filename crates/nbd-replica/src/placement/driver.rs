@@ -12,6 +12,7 @@ use std::time::Duration;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use nbd_model::{ClusterMap, MoveReason, NodeName, Placement, ReplicaId, ShardId};
 use nbd_placement::{Action, Obstacle, SplitReason};
+use nbd_replica_core::metrics::float;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::{v1, with_timeout};
 use nbd_service::tasks::TaskSet;
@@ -22,7 +23,6 @@ use tracing::{debug, info, warn};
 
 use super::{ORDER_TIMEOUT, PlannerService, wire};
 use crate::members::admin_service::not_leader;
-use crate::metrics::float;
 
 /// Pause between two plans. Much shorter than a report's interval, so that a node gets its next
 /// replica soon after the last one.

@@ -9,6 +9,8 @@ use metrics::counter;
 use nbd_model::cluster_map::spare_bytes_min;
 use nbd_model::{ReplicaId, ShardId};
 use nbd_placement::REPORT_INTERVAL;
+use nbd_replica_core::disk::write_times::WriteTimes;
+use nbd_replica_core::group::handle::GroupHandle;
 use nbd_rpc::identity::directory_to_bytes;
 use nbd_rpc::v1::planner_client::PlannerClient;
 use nbd_rpc::{v1, with_timeout};
@@ -19,8 +21,6 @@ use tracing::{debug, warn};
 
 use super::PlannerService;
 use super::wire::millis;
-use crate::disk::write_times::WriteTimes;
-use crate::group::handle::GroupHandle;
 use crate::members::admin_service::{find_leader, has_caught_up};
 use crate::members::join::RemovedShards;
 use crate::registry::Replicas;

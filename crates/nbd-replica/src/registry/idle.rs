@@ -3,17 +3,17 @@
 use clap::Parser as _;
 use nbd_front::{ClusterAccess, NodeChannels};
 use nbd_model::{Owner, VolumeId};
+use nbd_replica_core::disk::checkpoint_thread::CheckpointHandle;
+use nbd_replica_core::sessions::hosted::{
+    BlockFetch, BlockFetchError, BlockRepair, HostingContext, SpaceReservations,
+};
 use nbd_service::trace::Tracer;
 use nbd_service::{ClusterConfig, Shutdown};
 use nbd_store::{DamagedBlock, SpaceGauge};
 
 use super::*;
 use crate::config::{Config, Tuning};
-use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::members::join::RemovedShards;
-use crate::sessions::hosted::{
-    BlockFetch, BlockFetchError, BlockRepair, HostingContext, SpaceReservations,
-};
 
 #[derive(Debug)]
 struct NoPeers;
@@ -36,7 +36,7 @@ impl HostedReplica {
         let hosting = HostingContext::new(
             config.hosting_settings(),
             space,
-            crate::fairness::Admission::default(),
+            nbd_replica_core::fairness::Admission::default(),
             Arc::new(NoPeers),
             &Shutdown::new(),
             &Tracer::off(),

@@ -15,6 +15,9 @@ use metrics::{Counter, counter};
 use nbd_model::limits::BLOCKS_PER_CHUNK;
 use nbd_model::{ChunkIndex, LogIndex, ReplicaInfo, ShardId, VolumeId};
 use nbd_planted::{Fault, is_planted};
+use nbd_replica_core::disk::checkpoint_thread::{CheckpointHandle, REPAIR_QUEUE_MAX};
+use nbd_replica_core::group::peers::Addresses;
+use nbd_replica_core::sessions::hosted::{BlockFetch, BlockFetchError, BlockRepair};
 use nbd_service::workers::spawn_blocking;
 use nbd_store::{ChunkImage, ChunkKey, DamagedBlock, ShardReader, WantedBlock};
 use tokio::sync::mpsc;
@@ -23,12 +26,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 use tracing::{debug, error, info, warn};
 
-use crate::disk::checkpoint_thread::{CheckpointHandle, REPAIR_QUEUE_MAX};
-use crate::group::peers::Addresses;
 use crate::registry::Replicas;
 use crate::repair::resync::ChunkPeers;
 use crate::repair::resync::source::{BlockCopy, ChunkSource, SourceError};
-use crate::sessions::hosted::{BlockFetch, BlockFetchError, BlockRepair};
 
 /// Attempts to restore a chunk while another replica may still deliver a good copy.
 const ATTEMPTS_MAX: u32 = 6;

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use nbd_model::{ChunkIndex, EntryId, LogIndex, ReplicaId, ShardId, Term, VolumeId};
 use nbd_planted::{Fault, is_planted};
+use nbd_replica_core::disk::checkpoint_thread::CheckpointHandle;
+use nbd_replica_core::group::handle::GroupHandle;
 use nbd_rpc::KnownCluster;
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{check_replica, replica_id};
@@ -32,8 +34,6 @@ use self::convert::{
 };
 use self::fetch::{FetchKind, send_chunks};
 use self::snapshot::SnapshotMessages;
-use crate::disk::checkpoint_thread::CheckpointHandle;
-use crate::group::handle::GroupHandle;
 use crate::registry::Replicas;
 use crate::repair::blocks::Repairer;
 

@@ -26,10 +26,11 @@ use nbd_front::GroupStopped;
 use nbd_model::Split;
 use nbd_store::{ShardReader, ShardSnapshot};
 
+use nbd_replica_core::group::handle::GroupHandle;
+
 pub(crate) use self::driver::{ResyncDriver, ResyncParts};
 pub(crate) use self::progress::ResyncProgress;
 pub(crate) use self::source::ChunkPeers;
-use crate::group::handle::GroupHandle;
 
 /// The driver's interface to its group. Tests use a fake.
 pub(crate) trait ResyncGroup: Send + Sync + 'static {

@@ -20,6 +20,8 @@ use std::time::Duration;
 use metrics::{Counter, counter};
 use nbd_model::{ChunkIndex, FormatLevel, LogIndex, NodeName, ReplicaId, ShardId, VolumeId};
 use nbd_planted::{Fault, is_planted};
+use nbd_replica_core::disk::checkpoint_thread::{CheckpointHandle, JobError};
+use nbd_replica_core::group::handle::GroupHandle;
 use nbd_rpc::v1;
 use nbd_service::workers::run_blocking;
 use nbd_shard::resync::{digest_range_from, unequal_ranges};
@@ -30,8 +32,6 @@ use tracing::{debug, error, info, warn};
 
 use self::pace::{Pace, ScrubRate};
 use self::snapshots::Verdict;
-use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
-use crate::group::handle::GroupHandle;
 use crate::registry::Replicas;
 use crate::repair::blocks::{Repairer, wait_until_applied};
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};

@@ -6,6 +6,9 @@ use std::time::Duration;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_front::{LeaderAddress, Route};
 use nbd_model::{ReplicaId, Term};
+use nbd_replica_core::group::peers::Addresses;
+use nbd_replica_core::sessions::hosted::HostedShard;
+use nbd_replica_core::sessions::session_service::{SessionService, service};
 use nbd_rpc::v1::session_client::SessionClient as RpcClient;
 use nbd_rpc::v1::session_server::Session as _;
 use nbd_rpc::{KnownCluster, v1};
@@ -19,10 +22,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use crate::app::Replica;
 use crate::config::{Config, Tuning};
-use crate::group::peers::Addresses;
 use crate::registry::{HostedReplica, Replicas};
-use crate::sessions::hosted::HostedShard;
-use crate::sessions::session_service::{SessionService, service};
 
 /// Long enough for any step, even on a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(60);

@@ -4,10 +4,9 @@
 use std::time::Duration;
 
 use nbd_model::VolumeId;
+use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_service::workers::run_blocking;
 use tokio::time::timeout;
-
-use crate::sessions::hosted::HostedShard;
 
 /// Time for each of two counts. Both must fit into one attempt of a control call.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);

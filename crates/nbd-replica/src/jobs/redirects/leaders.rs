@@ -7,6 +7,8 @@ use nbd_model::command::encode_redirect_step;
 use nbd_model::redirect::protocol::Shards;
 use nbd_model::redirect::{Answer, Side};
 use nbd_model::{CommandError, Outcome, Redirect, RedirectStep, Rejection, ShardId, ShardOrigin};
+use nbd_replica_core::group::peers::Addresses;
+use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_rpc::redirect::{answer_of, answers_of, look_up_request, step_request};
 use nbd_rpc::v1::control_client::ControlClient;
 use nbd_rpc::{Channels, KnownCluster, moved_to, reason, v1, with_timeout};
@@ -14,9 +16,6 @@ use nbd_service::LiveCluster;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
-
-use crate::group::peers::Addresses;
-use crate::sessions::hosted::HostedShard;
 
 /// How long one node may take to answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,12 +8,12 @@ use nbd_model::command::{NameVolume, SeenVolume};
 use nbd_model::limits::VOLUME_NAME_BYTES_MAX;
 use nbd_model::redirect::protocol::{self, Publication};
 use nbd_model::{FormatLevel, Outcome, Redirect, VolumeId};
+use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_rpc::v1::Event;
 use tracing::warn;
 
 use super::leaders::{CallFailed, Leaders};
 use crate::history::History;
-use crate::sessions::hosted::HostedShard;
 
 /// Returns whether the clone has a new name. A clone that is in use keeps its old one.
 pub(super) async fn replace(

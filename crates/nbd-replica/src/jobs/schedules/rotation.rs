@@ -9,12 +9,12 @@ use nbd_model::limits::{SNAPSHOT_VOLUMES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VOLUM
 use nbd_model::{
     Labels, NewSnapshot, Outcome, Periods, Schedule, TimeSlot, VolumeId, encode_automatic_snapshot,
 };
+use nbd_replica_core::sessions::hosted::{HostedShard, ScheduleFailure};
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::plan;
 use super::{CHECK_INTERVAL, delete_unused, deletion_counter, is_serving};
-use crate::sessions::hosted::{HostedShard, ScheduleFailure};
 
 /// Delay before another attempt to take or delete a snapshot.
 const RETRY_DELAY: Duration = Duration::from_secs(60);

@@ -6,6 +6,8 @@ use std::time::Duration;
 use metrics::Counter;
 use nbd_front::RunError;
 use nbd_model::{LogIndex, SnapshotInfo, VolumeId};
+use nbd_replica_core::disk::space::shortage::Shortage;
+use nbd_replica_core::sessions::hosted::HostedShard;
 use nbd_rpc::v1::Event;
 use nbd_service::workers::run_blocking;
 use nbd_store::ShardReader;
@@ -13,10 +15,8 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::{CHECK_INTERVAL, delete_unused, deletion_counter, is_serving, plan};
-use crate::disk::space::shortage::Shortage;
 use crate::history::History;
 use crate::jobs::purge::can_free_space;
-use crate::sessions::hosted::HostedShard;
 
 /// Snapshots to list under one lock of the shard.
 const PAGE_SNAPSHOTS: usize = 512;

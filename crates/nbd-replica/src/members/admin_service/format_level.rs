@@ -12,6 +12,7 @@
 use nbd_front::RunError;
 use nbd_model::{FormatLevel, Outcome, ReplicaId, ReplicaInfo, ShardId, encode_set_format_level};
 use nbd_planted::{Fault, is_planted};
+use nbd_replica_core::disk::checkpoint_thread::JobError;
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::{v1, with_timeout};
@@ -21,7 +22,6 @@ use tonic::transport::Channel;
 use tracing::info;
 
 use super::{AdminLeader, AdminService, CALL_TIMEOUT, FORWARD_DEADLINE, not_leader};
-use crate::disk::checkpoint_thread::JobError;
 use crate::registry::HostedReplica;
 
 /// The words by which a founder recognizes the refusals that last.

@@ -11,6 +11,7 @@ use nbd_model::{
     ClusterMap, FormatLevel, Formation, IdRanges, Lineage, LogIndex, Membership, ReplicaId,
     ShardId, ShardOrigin, Split, Term, VolumeId,
 };
+use nbd_replica_core::disk::checkpoint_thread::EmptyShard;
 use nbd_rpc::{CallRefusal, v1, with_timeout};
 use nbd_service::tasks::TaskSet;
 use nbd_store::limits::{REPLICA_IDS_SKIPPED, VOLUME_IDS_SKIPPED};
@@ -18,7 +19,6 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::{AdminService, CALL_TIMEOUT};
-use crate::disk::checkpoint_thread::EmptyShard;
 use crate::members::formation::with_id;
 use crate::members::invitation::NewReplica;
 

@@ -11,6 +11,8 @@ use nbd_model::{
     ReplicaRegistration, encode_register_replica, encode_set_replacement,
 };
 use nbd_planted::{Fault, is_planted};
+use nbd_replica_core::group::handle::GroupHandle;
+use nbd_replica_core::group::peers::Addresses;
 use nbd_rpc::not_begun;
 use nbd_rpc::v1::{self, NotBegun};
 use nbd_shard::ReplicaReply;
@@ -21,8 +23,6 @@ use super::rules::{
     MembershipError, PromotionStep, RemovalStep, avoided, is_dispensable, leftovers, may_join,
     may_lead, may_rejoin, promotion, removal, successor,
 };
-use crate::group::handle::GroupHandle;
-use crate::group::peers::Addresses;
 use crate::members::formation::info_to_wire;
 use crate::members::restart_turns::RestartTurns;
 

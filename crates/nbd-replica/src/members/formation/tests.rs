@@ -145,14 +145,14 @@ mod loopback {
     use std::sync::Arc;
 
     use nbd_log::io::MemoryDisk;
+    use nbd_replica_core::disk::checkpoint_thread::{CheckpointThread, REPAIR_QUEUE_MAX};
+    use nbd_replica_core::disk::failure::Failure;
+    use nbd_replica_core::group::handle::{self, GroupKeeper, GroupMailbox};
     use nbd_rpc::v1::admin_server::AdminServer;
     use nbd_store::{NodeStore, StoreOptions};
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::disk::checkpoint_thread::{CheckpointThread, REPAIR_QUEUE_MAX};
-    use crate::disk::failure::Failure;
-    use crate::group::handle::{self, GroupKeeper, GroupMailbox};
     use crate::members::admin_service::{AdminParts, AdminService};
     use crate::members::join::RemovedShards;
     use crate::registry::{HostedReplica, Replicas};
@@ -238,7 +238,7 @@ mod loopback {
                 removed: RemovedShards::default(),
                 scrub: ScrubState::default(),
                 is_new_node: true,
-                addresses: crate::group::peers::Addresses::new(live.clone()),
+                addresses: nbd_replica_core::group::peers::Addresses::new(live.clone()),
                 checkpoints: checkpoints.clone(),
             });
             let server = nbd_rpc::server().add_service(AdminServer::new(service));

@@ -4,11 +4,10 @@ use std::io;
 
 use nbd_log::io::is_out_of_space;
 use nbd_model::{ReplicaId, ShardId};
+use nbd_replica_core::disk::failure::Failure;
 use nbd_service::workers::spawn_blocking;
 use nbd_store::RejoinMarkers;
 use tracing::warn;
-
-use crate::disk::failure::Failure;
 
 /// The record of one shard. See [`RejoinMarkers`].
 #[derive(Debug)]

@@ -9,6 +9,10 @@ use std::time::{Duration, Instant};
 
 use nbd_model::{EntryId, LogIndex, ShardId};
 use nbd_planted::{Fault, is_planted};
+use nbd_replica_core::disk::checkpoint_thread::{CheckpointHandle, JobError};
+use nbd_replica_core::disk::failure::Failure;
+use nbd_replica_core::group::resync::{GroupMessage, Offer, ResyncInbox};
+use nbd_replica_core::group::throttle::Throttle;
 use nbd_service::workers::run_blocking;
 use nbd_shard::InstallPlan;
 use nbd_shard::resync::{
@@ -27,10 +31,6 @@ use super::ResyncGroup;
 use super::compare::snapshot_mismatches;
 use super::progress::{ProgressMeter, ResyncProgress, ResyncTotals};
 use super::source::{ChunkPeers, ChunkSource, HistoryStream, SourceError};
-use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
-use crate::disk::failure::Failure;
-use crate::group::resync::{GroupMessage, Offer, ResyncInbox};
-use crate::group::throttle::Throttle;
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
 
 /// Size of a batch of chunks to store. Such a job takes about 10 ms, and may delay a checkpoint for

@@ -18,6 +18,14 @@ use nbd_model::{
     ReplicaId, ReplicaInfo, SessionId, ShardId, Term, VolumeId, encode_create_volume,
     encode_open_session, encode_trim, encode_write, encode_write_zeroes,
 };
+use nbd_replica_core::disk::checkpoint_thread::{
+    CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX,
+};
+use nbd_replica_core::disk::failure::Failure;
+use nbd_replica_core::group::handle::{self, GroupKeeper, GroupMailbox};
+use nbd_replica_core::group::peers::Addresses;
+use nbd_replica_core::group::resync::{Offer, ResyncHandle, inbox};
+use nbd_replica_core::group::throttle::Throttle;
 use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::snapshot_reply::Part;
@@ -34,12 +42,6 @@ use tonic::Code;
 use super::driver::ResyncResult;
 use super::source::{ChunkStream, SourceError, receive_snapshot};
 use super::*;
-use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX};
-use crate::disk::failure::Failure;
-use crate::group::handle::{self, GroupKeeper, GroupMailbox};
-use crate::group::peers::Addresses;
-use crate::group::resync::{Offer, ResyncHandle, inbox};
-use crate::group::throttle::Throttle;
 use crate::registry::{HostedReplica, Replicas};
 use crate::repair::blocks::{RepairParts, Repairer};
 use crate::repair::chunk_service::snapshot::{
@@ -693,7 +695,7 @@ async fn jobs_fail_after_the_checkpoint_thread_exits() {
     checkpoints.stop();
     assert!(node.checkpointing.take().unwrap().join().await);
     let refused = checkpoints.write_chunks(SHARD, LogIndex::ZERO.into(), Vec::new()).await;
-    assert!(matches!(refused, Err(crate::disk::checkpoint_thread::JobError::Stopped)));
+    assert!(matches!(refused, Err(nbd_replica_core::disk::checkpoint_thread::JobError::Stopped)));
 }
 
 mod long {

@@ -5,12 +5,12 @@ use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 use nbd_model::ShardId;
+use nbd_replica_core::group::throttle::Throttle;
 use nbd_service::ByteSize;
 use nbd_service::workers::run_blocking;
 use nbd_store::{ChunkKey, ScrubFile};
 use tracing::debug;
 
-use crate::group::throttle::Throttle;
 use crate::registry::Replicas;
 
 /// A pass should take at most 14 days. One of them is left for comparisons, repairs and restarts.

@@ -16,11 +16,11 @@ use nbd_model::{
 };
 use nbd_planted::{Fault, plant};
 use nbd_relay::RequestFailure;
+use nbd_replica_core::sessions::hosted::ScheduleFailure;
 use nbd_store::limits::LAYERS_MAX;
 
 use super::support::{Client, DEADLINE, Leader};
 use crate::config::{SnapshotsWhenFull, Tuning};
-use crate::sessions::hosted::ScheduleFailure;
 
 const CHUNK: usize = to_usize(CHUNK_BYTES);
 

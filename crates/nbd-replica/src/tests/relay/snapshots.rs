@@ -6,14 +6,14 @@ use nbd_model::{
     FormatLevel, Labels, NewSnapshot, Outcome, Rejection, SessionInfo, encode_create_snapshot,
 };
 use nbd_relay::{Caller, RequestFailure};
+use nbd_replica_core::sessions::hosted::HostedAttachment;
+use nbd_replica_core::sessions::hosted::read::{LocalQuery, QueryError};
 use nbd_session::Query;
 use nbd_testkit::NbdClient;
 use tokio::sync::mpsc;
 
 use super::support::{Client, DEADLINE, Leader};
 use crate::config::{ReadModeArg, Tuning};
-use crate::sessions::hosted::HostedAttachment;
-use crate::sessions::hosted::read::{LocalQuery, QueryError};
 
 async fn leader_at(level: FormatLevel) -> Leader {
     let leader = Leader::start_at(level).await;

@@ -17,6 +17,11 @@ use nbd_model::{
 use nbd_relay::{
     AttachReply, Caller, Decoder, FromCaller, FromLeader, Hello, PREAMBLE, put_mutation,
 };
+use nbd_replica_core::sessions::hosted::read::{LocalQuery, ReadTarget};
+use nbd_replica_core::sessions::hosted::{Attachments, HostedShard};
+use nbd_replica_core::sessions::node_port::NodePort;
+use nbd_replica_core::sessions::relay_service::RelayService;
+use nbd_replica_core::sessions::session_service;
 use nbd_service::telemetry::{PrometheusHandle, metrics_recorder};
 use nbd_service::{ClusterConfig, Shutdown};
 use nbd_session::{Query, QueryId};
@@ -29,11 +34,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::app::Replica;
 use crate::config::{Config, Tuning};
-use crate::sessions::hosted::read::{LocalQuery, ReadTarget};
-use crate::sessions::hosted::{Attachments, HostedShard};
-use crate::sessions::node_port::NodePort;
-use crate::sessions::relay_service::RelayService;
-use crate::sessions::session_service;
 
 /// Long enough for any step, even on a loaded machine.
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);

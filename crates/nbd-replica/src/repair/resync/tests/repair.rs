@@ -2,10 +2,10 @@
 
 use nbd_model::checksum::crc32c;
 use nbd_model::{ChunkIndex, ReplicaRegistration, encode_register_replica};
+use nbd_replica_core::sessions::hosted::BlockFetchError;
 use nbd_store::DamagedBlock;
 
 use super::*;
-use crate::sessions::hosted::BlockFetchError;
 
 const BLOCK: u64 = 4096;
 

@@ -1,0 +1,16 @@
+//! Keeps one volume or shard from starving the others.
+//!
+//! - `turns`: a queue with deficit round robin, for volumes, the log thread and peers. Pure.
+//! - `shares`: decides when a leader admits a mutation. Pure.
+//! - `admission`: makes the node's mutations wait for that decision.
+//! - `buckets`: the token buckets of a volume's limits. Pure.
+
+mod admission;
+mod buckets;
+mod shares;
+mod turns;
+
+pub use admission::Admission;
+pub(crate) use admission::{Entrance, Turn};
+pub(crate) use buckets::Buckets;
+pub(crate) use turns::Turns;

@@ -1,0 +1,59 @@
+//! Proposes the commands that take snapshots.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use nbd_consensus::Role;
+use nbd_front::{GroupStopped, RunError};
+use nbd_model::{Outcome, VolumeId};
+use nbd_service::tasks;
+
+use super::HostedShard;
+use crate::disk::space::fence::CountsHeld;
+
+/// Delay before the next request if a checkpoint has not flushed the layers, as on a full disk.
+const LAYERS_POLL: Duration = Duration::from_millis(200);
+
+impl HostedShard {
+    /// Proposes a command that takes a snapshot of `volumes`, or that gives them a new branch.
+    /// Every such command must use this function, because overwrites need new slots after it; see
+    /// [`crate::disk::space::fence`].
+    ///
+    /// Waits without a timeout while a volume has too many snapshots that no checkpoint covers.
+    /// Dropping the future is safe, but the command may still take effect.
+    pub async fn run_snapshot_command(
+        &self,
+        volumes: &[VolumeId],
+        command: Bytes,
+    ) -> Result<Outcome, RunError> {
+        let held = self.admit_snapshot(volumes).await?;
+        let group = self.group.clone();
+        // The counts must wait for the outcome, even if the caller does not.
+        let proposal = tasks::spawn(async move {
+            let _held = held;
+            group.run(command).await
+        });
+        proposal.await.map_err(|_| GroupStopped)?
+    }
+
+    async fn admit_snapshot(&self, volumes: &[VolumeId]) -> Result<CountsHeld, RunError> {
+        let reader = self.group.reader();
+        let must_wait = || volumes.iter().any(|volume| reader.has_too_many_layers(*volume));
+        loop {
+            while must_wait() {
+                if self.group.status().role != Role::Leader {
+                    return Err(RunError::NotLeader);
+                }
+                self.hosting.reservations.checkpoints.attempt().await;
+                if must_wait() {
+                    tokio::time::sleep(LAYERS_POLL).await;
+                }
+            }
+            let held = self.group.space().snapshots.hold_counts(volumes).await;
+            // Another command may have added a layer meanwhile.
+            if !must_wait() {
+                return Ok(held);
+            }
+        }
+    }
+}
