@@ -58,11 +58,15 @@ const RESTRICTED: [(&str, &str, &str); 6] = [
 
 /// Pairs of members that must not depend on each other, although the layers would allow it.
 /// Consensus and storage share only (index, term, bytes), and a front end contains no replica.
-const INDEPENDENT_PAIRS: [(&str, &str); 4] = [
+/// The data path of a node knows nothing of its management.
+const INDEPENDENT_PAIRS: [(&str, &str); 7] = [
     ("nbd-consensus", "nbd-store"),
     ("nbd-consensus", "nbd-log"),
     ("nbd-front", "nbd-consensus"),
     ("nbd-front", "nbd-shard"),
+    ("nbd-replica-core", "nbd-api"),
+    ("nbd-replica-core", "nbd-map"),
+    ("nbd-replica-core", "nbd-placement"),
 ];
 
 /// Members that store nothing. They get commands, ids and limits from `nbd-model`.
