@@ -27,7 +27,8 @@ use tracing::{error, info, warn};
 
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::http::{Api, needs_certificate, router};
+use crate::http::{needs_certificate, router};
+use crate::service::state::Api;
 use crate::tokens::{TokenFileError, Tokens};
 
 /// A running control API.

@@ -3,6 +3,8 @@
 //! A handler validates its input, calls the cluster, and converts the reply into the types of
 //! [`nbd_api`]. Handlers fail with [`ErrorResponse`]. The [`guard`] middleware adds authorization,
 //! audit logging and metrics to all routes. [`scope`] keeps projects apart.
+//!
+//! What several handlers share is in [`crate::service`].
 
 mod activity;
 mod balancers;
@@ -14,17 +16,16 @@ mod console;
 mod document;
 mod events;
 mod examples;
-mod export_name;
 mod guard;
 mod history;
 mod idempotency;
 mod input;
+mod location;
 mod naming;
 mod nodes;
 mod operations;
 mod placement;
 mod problem;
-mod redirects;
 mod reference;
 mod revocation;
 mod scope;
@@ -39,129 +40,23 @@ mod volume_list;
 mod volumes;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::DefaultBodyLimit;
-use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::http::{HeaderMap, header};
+use axum::response::Redirect;
 use axum::routing::get;
 use axum::{Json, Router};
 use nbd_api::ProblemType;
-use nbd_ca::Authority;
+use nbd_service::Readiness;
 use nbd_service::health::probes;
 use nbd_service::telemetry::PrometheusHandle;
-use nbd_service::{Readiness, Shutdown};
-use nbd_tls::Tls;
-use serde::Serialize;
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 pub(crate) use self::guard::needs_certificate;
-use self::problem::ErrorResponse;
-use crate::cluster::Cluster;
-use crate::config::HostName;
-use crate::limits::{BODY_BYTES_MAX, LIST_DEADLINE, STREAMS_MAX};
-use crate::overview::volume_health::RecentHealth;
-use crate::tokens::Tokens;
-
-/// State shared by all handlers.
-#[derive(Debug)]
-pub(crate) struct Api {
-    cluster: Cluster,
-    health: RecentHealth,
-    /// `None` without a token file.
-    tokens: Option<Tokens>,
-    /// Its policy decides whether callers need a certificate when there is no token file.
-    tls: Option<Tls>,
-    /// Renews the certificates of processes.
-    ca: Option<Authority>,
-    /// One permit for each allowed event stream.
-    streams: Arc<Semaphore>,
-    /// Host names that clients may use when authentication is disabled.
-    allowed_hosts: Vec<HostName>,
-    /// Base URL of the Jaeger UI.
-    jaeger_ui: Option<String>,
-    /// The address to which the console links for history.
-    grafana_ui: Option<String>,
-    /// Whether `nbdctl up` writes the cluster file.
-    has_generated_config: bool,
-    records_events: bool,
-    /// Closes the event streams and waits for in-flight changes.
-    shutdown: Shutdown,
-}
-
-impl Api {
-    pub(crate) fn new(
-        cluster: Cluster,
-        tokens: Option<Tokens>,
-        allowed_hosts: Vec<HostName>,
-        jaeger_ui: Option<String>,
-        shutdown: Shutdown,
-    ) -> Self {
-        let streams = Arc::new(Semaphore::new(STREAMS_MAX));
-        Self {
-            cluster,
-            health: RecentHealth::default(),
-            tokens,
-            tls: None,
-            ca: None,
-            streams,
-            allowed_hosts,
-            jaeger_ui,
-            grafana_ui: None,
-            has_generated_config: false,
-            records_events: true,
-            shutdown,
-        }
-    }
-
-    pub(crate) fn with_tls(self, tls: Option<Tls>, ca: Option<Authority>) -> Self {
-        Self { tls, ca, ..self }
-    }
-
-    pub(crate) fn with_grafana(self, grafana_ui: Option<String>) -> Self {
-        Self { grafana_ui, ..self }
-    }
-
-    pub(crate) fn with_generated_config(self, has_generated_config: bool) -> Self {
-        Self { has_generated_config, ..self }
-    }
-
-    pub(crate) fn with_events(self, records_events: bool) -> Self {
-        Self { records_events, ..self }
-    }
-
-    /// The deadline for a request that starts now.
-    fn deadline(&self) -> Deadline {
-        Deadline(Instant::now() + self.cluster.deadline())
-    }
-
-    /// The timeout per shard in a request that covers several shards.
-    fn list_deadline(&self) -> Duration {
-        self.cluster.deadline().min(LIST_DEADLINE)
-    }
-}
-
-/// The deadline of an HTTP request, shared by all its gRPC calls.
-#[derive(Debug, Clone, Copy)]
-struct Deadline(Instant);
-
-impl Deadline {
-    fn left(self) -> Duration {
-        self.0.saturating_duration_since(Instant::now())
-    }
-}
-
-/// Fails if all queried shards are unreachable. An empty list would wrongly suggest that no items
-/// exist.
-fn require_any_shard(asked: usize, missing: &[u32]) -> Result<(), ErrorResponse> {
-    if asked > 0 && missing.len() >= asked {
-        return Err(ErrorResponse::unavailable("none of the queried shards answers"));
-    }
-    Ok(())
-}
+use crate::limits::BODY_BYTES_MAX;
+use crate::service::problem::ErrorResponse;
+use crate::service::state::Api;
 
 /// The resource routes with their OpenAPI descriptions.
 fn resources() -> OpenApiRouter<Arc<Api>> {
@@ -254,55 +149,4 @@ async fn unknown_path() -> ErrorResponse {
 async fn other_method() -> ErrorResponse {
     let detail = "unsupported method: see the Allow header, and /docs for the API reference";
     ErrorResponse::new(ProblemType::MethodNotAllowed, detail)
-}
-
-/// Builds a JSON response with a `Location` header.
-fn with_location<T: Serialize>(status: StatusCode, location: String, body: T) -> Response {
-    (status, [(header::LOCATION, location)], Json(body)).into_response()
-}
-
-/// Percent-encodes a path segment. `.` and `..` are encoded too, so that they are not resolved as
-/// relative paths.
-fn percent_encode(segment: &str) -> String {
-    use std::fmt::Write as _;
-    if matches!(segment, "." | "..") {
-        return segment.replace('.', "%2E");
-    }
-    let mut text = String::with_capacity(segment.len());
-    for byte in segment.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            text.push(char::from(byte));
-        } else {
-            let infallible = write!(text, "%{byte:02X}");
-            debug_assert!(infallible.is_ok(), "writing to a String cannot fail");
-        }
-    }
-    text
-}
-
-/// Cuts `text` after `chars_max` characters, and marks the cut.
-fn shortened(text: &str, chars_max: usize) -> String {
-    match text.char_indices().nth(chars_max) {
-        Some((end, _)) => format!("{}...", &text[..end]),
-        None => text.to_owned(),
-    }
-}
-
-/// The current time in milliseconds since the Unix epoch.
-fn now_ms() -> u64 {
-    u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or(0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn path_segments_are_escaped() {
-        assert_eq!(percent_encode("a/b .é"), "a%2Fb%20.%C3%A9");
-        assert_eq!(
-            (percent_encode(".").as_str(), percent_encode("..").as_str()),
-            ("%2E", "%2E%2E")
-        );
-    }
 }

@@ -18,6 +18,7 @@
 //! - `operations`: long-running operations, derived from an overview.
 //! - `paging`: pagination across shards.
 //! - `tokens`: bearer tokens and roles.
+//! - `service`: what the handlers share, such as finding a volume. It knows no HTTP.
 //! - `http`: routes, input validation, error responses, the OpenAPI document and the web console.
 //! - [`app`]: startup and shutdown.
 //! - [`program`]: the entry point and signal handling.
@@ -35,6 +36,7 @@ mod metrics;
 mod operations;
 mod overview;
 mod paging;
+mod service;
 mod tokens;
 
 pub use app::{ControlApi, StartError};

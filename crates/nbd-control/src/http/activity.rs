@@ -12,13 +12,14 @@ use nbd_rpc::latency::Histogram;
 use nbd_rpc::v1;
 
 use super::input::{self, Params, Segments};
-use super::problem::ErrorResponse;
-use super::scope::Scope;
-use super::sessions::counts;
-use super::snapshots::usage;
-use super::{Api, require_any_shard};
 use crate::cluster::{CallError, Cluster, Route};
 use crate::overview::members;
+use crate::service::problem::{ErrorResponse, require_any_shard};
+use crate::service::redirects::by_name;
+use crate::service::scope::Scope;
+use crate::service::state::Api;
+use crate::service::views::{counts, recent, usage};
+use crate::service::volumes::check_managed;
 
 /// The number of volumes in [`ClusterActivity::busiest`].
 const BUSIEST: u32 = 10;
@@ -105,10 +106,10 @@ pub(super) async fn of_cluster(
 
 /// The activity of one volume, in the form of a cluster's activity.
 pub(super) async fn of_volume(api: &Scope, name: &str) -> Result<ClusterActivity, ErrorResponse> {
-    super::volumes::check_managed(api, name)?;
+    check_managed(api, name)?;
     let request = v1::ActivityRequest { only_volume: name.to_owned(), ..Default::default() };
     let ask = |route| api.cluster.activity(route, api.list_deadline(), request.clone());
-    let reply = super::redirects::by_name(api, name, ask).await?;
+    let reply = by_name(api, name, ask).await?;
     // An earlier release lists all volumes. A volume without I/O is not listed.
     let volume = reply.volumes.into_iter().find(|volume| volume.name == name).unwrap_or_default();
     Ok(ClusterActivity {
@@ -147,25 +148,6 @@ fn volumes(reply: &v1::ActivityReply) -> impl Iterator<Item = VolumeActivity> {
 
 fn origin(incarnation: u64) -> String {
     format!("{incarnation:016x}")
-}
-
-/// Converts the counts of `span_ms` into rates. Returns `None` for a leader of an earlier release.
-pub(super) fn recent(span_ms: u64, io: Option<&v1::RecentIo>) -> Option<RecentIo> {
-    #[expect(clippy::cast_precision_loss, reason = "a rate needs few digits")]
-    let per_second = |amount: u64| amount as f64 * 1000.0 / span_ms as f64;
-    let convert = |requests: Option<&v1::RecentRequests>| match requests {
-        Some(requests) if requests.count > 0 => RecentRequests {
-            per_second: per_second(requests.count),
-            bytes_per_second: per_second(requests.bytes),
-            p50_us: Some(requests.p50_us),
-            p99_us: Some(requests.p99_us),
-        },
-        _ => RecentRequests::default(),
-    };
-    (span_ms > 0).then(|| RecentIo {
-        reads: convert(io.and_then(|io| io.reads.as_ref())),
-        writes: convert(io.and_then(|io| io.writes.as_ref())),
-    })
 }
 
 /// Adds up the replies of several shards.

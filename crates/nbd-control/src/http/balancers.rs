@@ -7,10 +7,10 @@ use axum::extract::State;
 use nbd_api::{Balancer, Page};
 use nbd_model::ShardId;
 
-use super::Api;
 use super::input::Params;
-use super::problem::ErrorResponse;
 use crate::overview::Overview;
+use crate::service::problem::ErrorResponse;
+use crate::service::state::Api;
 
 /// List load balancers
 ///

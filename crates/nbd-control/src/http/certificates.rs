@@ -9,10 +9,10 @@ use nbd_service::http::Encrypted;
 use nbd_service::workers;
 use tracing::error;
 
-use super::Api;
 use super::input::{Body, Params};
-use super::problem::ErrorResponse;
 use crate::limits::SIGNING_REQUEST_BYTES_MAX;
+use crate::service::problem::ErrorResponse;
+use crate::service::state::Api;
 
 /// Renew a certificate
 ///

@@ -6,10 +6,10 @@ use nbd_model::limits::CHUNK_BYTES;
 use nbd_rpc::v1;
 
 use super::input::{Params, Segments};
-use super::problem::ErrorResponse;
-use super::scope::Scope;
-use super::snapshots::{find, own_id};
 use crate::cluster::CallError;
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
+use crate::service::snapshots::{find, own_id};
 
 fn in_different_shards() -> ErrorResponse {
     ErrorResponse::conflict(

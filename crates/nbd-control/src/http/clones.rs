@@ -3,38 +3,27 @@
 use axum::Json;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use nbd_access::{Permission, Principal};
-use nbd_api::{Operation, PREFIX, Parent, ProblemType, RollbackVolume, RolledBack};
+use nbd_access::Permission;
+use nbd_api::{Operation, PREFIX, ProblemType, RollbackVolume, RolledBack};
 use nbd_model::ShardId;
 use nbd_model::limits::{SNAPSHOT_NAME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_rpc::v1::{self, Event};
 
-use super::export_name::{self, Export};
-use super::idempotency::IdempotencyKey;
 use super::input::{Body, Fields, Params, Segments};
-use super::problem::ErrorResponse;
-use super::scope::Scope;
-use super::volumes::{find, id_of, id_text, incomplete, view};
-use super::{Deadline, now_ms, percent_encode, redirects, with_location};
+use super::location::{percent_encode, with_location};
 use crate::cluster::{CallError, Conflict};
 use crate::operations::flatten;
+use crate::service::export_name::{self, Export};
+use crate::service::idempotency::IdempotencyKey;
+use crate::service::problem::{ErrorResponse, incomplete};
+use crate::service::redirects;
+use crate::service::scope::Scope;
+use crate::service::state::{Deadline, now_ms};
+use crate::service::views::volume_view;
+use crate::service::volumes::id_of;
 
 /// The maximum length of `VOLUME@SNAPSHOT`.
 pub(super) const SOURCE_BYTES_MAX: usize = VOLUME_NAME_BYTES_MAX + 1 + SNAPSHOT_NAME_BYTES_MAX;
-
-/// Converts a parent from gRPC to the API type. One of another project looks like a deleted one.
-pub(super) fn parent_view(caller: &Principal, parent: v1::VolumeParent) -> Parent {
-    let v1::VolumeParent { id, volume, snapshot, flatten, ancestors } = parent;
-    let is_visible = caller.manages(&volume);
-    let shown = |name: String| (is_visible && !name.is_empty()).then_some(name);
-    Parent {
-        id: id_text(id),
-        volume: shown(volume),
-        snapshot: shown(snapshot),
-        flattening: flatten.is_some(),
-        ancestors: (ancestors > 0).then_some(ancestors),
-    }
-}
 
 /// Creates the volume `new` as a clone of `source_name`. Returns the clone's shard, too.
 pub(super) async fn create(
@@ -164,7 +153,7 @@ pub(super) async fn rollback(
         api.record(Event::new("volume_rolled_back", message).of_volume(&name).of_shard(shard));
     }
     Ok(Json(RolledBack {
-        volume: view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
+        volume: volume_view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
         saved_as: Some(reply.saved_as).filter(|name| !name.is_empty()),
         repeated: key.is_retry(reply.repeated),
     }))
@@ -201,13 +190,4 @@ pub(super) async fn flatten(
     );
     let location = format!("{PREFIX}/operations/{}", percent_encode(&operation.id));
     Ok(with_location(StatusCode::ACCEPTED, location, operation))
-}
-
-/// Derives the state of the operation that flattens the volume `name`.
-pub(super) async fn flatten_operation(api: &Scope, name: &str) -> Result<Operation, ErrorResponse> {
-    match find(api, name, api.deadline()).await {
-        Ok((shard, reply)) => Ok(flatten::of_volume(shard, name, reply.parent.as_ref())),
-        Err(error) if error.is_not_found() => Ok(flatten::of_missing_volume(name)),
-        Err(error) => Err(error),
-    }
 }

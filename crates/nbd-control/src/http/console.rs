@@ -14,31 +14,30 @@
 
 mod actions;
 mod bodies;
+mod common;
 mod history_pages;
 mod login;
 mod pages;
+mod values;
 
-use std::fmt::Display;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::rejection::FormRejection;
-use axum::extract::{Form, Query, Request, State};
+use axum::extract::{Query, Request, State};
 use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderName, HeaderValue, Method, header};
 use axum::middleware::Next;
-use axum::response::{Html, IntoResponse as _, Redirect, Response};
+use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::{get, post};
 use nbd_api::ProblemType;
 use nbd_console::pages::ProblemPage;
 use nbd_console::{Action, Frame, assets, link};
 
-use super::Api;
+use self::common::html;
 use super::browser::Origin;
-use super::input::{Params, body_read_error};
-use super::problem::ErrorResponse;
-use crate::limits::OVERVIEW_DEADLINE;
-use crate::overview::Overview;
+use super::input::Params;
+use crate::service::problem::ErrorResponse;
+use crate::service::state::Api;
 use crate::tokens::Role;
 
 /// The headers of all responses of the console.
@@ -97,11 +96,6 @@ pub(super) fn router() -> Router<Arc<Api>> {
         router = router.route(asset.path, get(async move || (headers, asset.text)));
     }
     router
-}
-
-/// Whether a path of the console needs no token. These paths show nothing of the cluster.
-pub(super) fn is_open(path: &str) -> bool {
-    matches!(path, link::LOGIN | link::LOGOUT) || assets::ALL.iter().any(|it| it.path == path)
 }
 
 /// Translates between a browser and the guard. Leaves requests outside the console unchanged, so
@@ -166,43 +160,4 @@ fn frame(api: &Api, request: &Request, origin: &Origin) -> Frame {
         version: nbd_service::version::get(),
         now,
     }
-}
-
-/// Asks all shards and nodes. The cost does not depend on the number of volumes.
-async fn survey(api: &Api) -> Overview {
-    let time = api.list_deadline().min(OVERVIEW_DEADLINE);
-    Overview::with_plan(&api.cluster, time).await.with_own_files(&api.cluster, api.tokens.as_ref())
-}
-
-/// Adds the cluster's health to the header of a page.
-fn with_health(frame: Frame, api: &Api, overview: &Overview) -> Frame {
-    let health = overview.health();
-    let has_warnings = !health.warnings.is_empty() || super::summary::id_conflict(api).is_some();
-    // A project cannot read the warnings.
-    let has_warnings = has_warnings && !frame.has_project;
-    Frame { health: Some(health.status), has_warnings, ..frame }
-}
-
-fn keep_deleted_seconds(api: &Api) -> Option<u64> {
-    api.cluster.map().map(|map| map.keep_deleted.as_secs())
-}
-
-fn html(page: &dyn Display) -> Response {
-    Html(page.to_string()).into_response()
-}
-
-/// The body of a submitted form.
-type Submitted = Result<Form<Vec<(String, String)>>, FormRejection>;
-
-fn fields(submitted: Submitted) -> Result<Params, ErrorResponse> {
-    match submitted {
-        Ok(Form(pairs)) => Ok(Params::new(pairs)),
-        Err(rejection) => Err(body_read_error(rejection.status(), rejection.body_text())),
-    }
-}
-
-/// The parameters for a handler of the API. Browsers also send empty fields, which mean "absent".
-fn params(pairs: &[(&str, &str)]) -> Params {
-    let given = pairs.iter().filter(|(_, value)| !value.is_empty());
-    Params::new(given.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect())
 }

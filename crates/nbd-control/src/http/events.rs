@@ -1,4 +1,4 @@
-//! The handler for `/events`, and how other handlers record their changes.
+//! The handler for `/events`.
 
 use axum::Json;
 use nbd_api::{Event, Events, Node, NodeState, Timestamp};
@@ -6,14 +6,12 @@ use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
 
 use super::input::Params;
-use super::problem::ErrorResponse;
-use super::scope::Scope;
-use super::{Api, shortened};
 use crate::cluster::history::Gathered;
 use crate::paging::cursor;
-
-/// A message quotes at most this much of a name.
-const NAME_CHARS_MAX: usize = 100;
+use crate::service::events::micros;
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
+use crate::service::state::Api;
 
 /// The position of the last event on a page.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -21,10 +19,6 @@ const NAME_CHARS_MAX: usize = 100;
 struct Cursor {
     time_us: u64,
     id: u64,
-}
-
-fn micros(time: Timestamp) -> u64 {
-    u64::try_from(time.as_microsecond()).unwrap_or(0)
 }
 
 fn time_of(event: &v1::Event) -> Timestamp {
@@ -43,28 +37,6 @@ fn view(event: v1::Event) -> Event {
 /// Fails if no node answers. An empty result would wrongly suggest that nothing has happened.
 pub(super) fn require_any_node<T>(gathered: &Gathered<T>) -> Result<(), ErrorResponse> {
     gathered.has_answer.then_some(()).ok_or_else(|| ErrorResponse::unavailable("no node answers"))
-}
-
-/// How a message about the volume `subject` names the volume `other`. The project of `subject`
-/// reads the message, and must not learn the names of other projects.
-pub(super) fn name_beside(subject: &str, other: &str) -> String {
-    let project = |name: &str| name.split_once('/').map(|(project, _)| project.to_owned());
-    if project(subject).is_some() && project(subject) != project(other) {
-        return "a name outside its project".to_owned();
-    }
-    format!("{:?}", shortened(other, NAME_CHARS_MAX))
-}
-
-impl Scope {
-    /// Records a change that the caller has made. The response does not wait for the nodes.
-    pub(super) fn record(&self, event: v1::Event) {
-        if self.records_events {
-            let (time_us, user) = (micros(Timestamp::now()), self.caller.to_string());
-            let event = v1::Event { time_us, id: rand::random(), user, ..event };
-            let cluster = self.cluster.clone();
-            self.shutdown.spawn(async move { cluster.add_event(event).await });
-        }
-    }
 }
 
 /// List events

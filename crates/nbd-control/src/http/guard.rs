@@ -1,7 +1,7 @@
 //! Middleware for all requests: authentication, authorization, audit logging and metrics.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::{ConnectInfo, DefaultBodyLimit, MatchedPath, Request, State};
@@ -11,21 +11,24 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use nbd_access::Principal;
 use nbd_api::{FieldProblem, ProblemType};
+use nbd_console::{assets, link};
 use nbd_service::http::{ClientAddress, Encrypted};
 use nbd_service::panics::contained;
 use nbd_service::tasks;
 use nbd_service::tls::RENEWAL_PATH;
 use nbd_service::trace::in_current_trace;
 use nbd_tls::{Identity, Mode, Tls};
-use serde_json::Value;
 use tokio::task::JoinError;
 
 use super::browser::{cross_origin_detail, is_cross_origin};
-use super::problem::{AuditOutcome, ErrorResponse};
-use super::{Api, console, scope, shortened};
+use super::input::AuditBody;
+use super::problem::AuditOutcome;
+use super::scope;
 use crate::config::HostName;
 use crate::limits::{ANONYMOUS_BODY_BYTES_MAX, QUOTE_CHARS_MAX};
 use crate::metrics;
+use crate::service::problem::{ErrorResponse, shortened};
+use crate::service::state::Api;
 use crate::tokens::{Role, TokenOwner};
 
 /// The user name in logs when authentication is disabled.
@@ -34,17 +37,6 @@ const ANYBODY: &str = "anybody";
 /// The `WWW-Authenticate` values for an unknown token and for a restricted token (RFC 6750).
 const UNKNOWN_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"invalid_token\"";
 const RESTRICTED_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"insufficient_scope\"";
-
-/// The request body for the audit line. The body extractor fills it in.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct AuditBody(Arc<OnceLock<String>>);
-
-impl AuditBody {
-    pub(crate) fn set(&self, body: &Value) {
-        // This cannot fail, because a body is read only once.
-        let _ = self.0.set(shortened(&body.to_string(), QUOTE_CHARS_MAX));
-    }
-}
 
 /// Paths that skip the token and `Host` checks. Probes and scrapers use arbitrary host names, and
 /// the responses are of no use to a malicious web page.
@@ -67,7 +59,7 @@ impl PathClass {
             Self::Probe
         } else if matches!(path, "/" | "/openapi.json" | "/docs")
             || path.starts_with("/docs/")
-            || console::is_open(path)
+            || is_open_in_console(path)
         {
             Self::Reference
         } else if path == RENEWAL_PATH {
@@ -227,6 +219,11 @@ async fn run_detached(api: &Api, record: RequestRecord, request: Request, next: 
 /// strangers are kept out, and encryption alone would not do that.
 pub(crate) fn needs_certificate(tls: Option<&Tls>) -> bool {
     tls.is_some_and(|tls| tls.policy().http == Mode::Require)
+}
+
+/// Whether a path of the console needs no token. These paths show nothing of the cluster.
+fn is_open_in_console(path: &str) -> bool {
+    matches!(path, link::LOGIN | link::LOGOUT) || assets::ALL.iter().any(|it| it.path == path)
 }
 
 /// The verified owner of the caller's certificate.
@@ -431,7 +428,7 @@ mod tests {
     #[test]
     fn the_audit_body_is_truncated() {
         let audit_body = AuditBody::default();
-        audit_body.set(&Value::String("é".repeat(5000)));
+        audit_body.set(&serde_json::Value::String("é".repeat(5000)));
         assert_eq!(audit_body.0.get().unwrap().chars().count(), QUOTE_CHARS_MAX + 3);
     }
 }

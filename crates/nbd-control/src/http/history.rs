@@ -11,10 +11,12 @@ use nbd_rpc::v1;
 
 use super::events::require_any_node;
 use super::input::{Params, Segments};
-use super::problem::ErrorResponse;
-use super::scope::Scope;
-use super::{Api, now_ms, require_any_shard, volume_list, volumes};
+use super::volume_list;
 use crate::overview::Overview;
+use crate::service::problem::{ErrorResponse, require_any_shard};
+use crate::service::scope::Scope;
+use crate::service::state::{Api, now_ms};
+use crate::service::volumes;
 
 /// Nodes end their periods at different moments. By this time after a step, all have measured it.
 const LAG_S: u64 = 6;

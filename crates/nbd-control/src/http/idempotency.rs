@@ -3,20 +3,11 @@
 use axum::http::{HeaderMap, StatusCode};
 use nbd_access::Principal;
 use nbd_api::IDEMPOTENCY_KEY;
-use utoipa::IntoParams;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::problem::ErrorResponse;
 use crate::limits::KEY_MAX;
-
-/// The idempotency key of one request.
-#[derive(Debug, IntoParams)]
-#[into_params(parameter_in = Header)]
-pub(super) struct IdempotencyKey {
-    /// A unique key that makes the request safe to retry: 1 to 255 visible characters.
-    #[param(rename = "Idempotency-Key", max_length = 255, pattern = "^[!-~]+$")]
-    given: Option<String>,
-}
+use crate::service::idempotency::IdempotencyKey;
+use crate::service::problem::ErrorResponse;
 
 impl IdempotencyKey {
     pub(super) fn parse(headers: &HeaderMap, caller: &Principal) -> Result<Self, ErrorResponse> {
@@ -32,17 +23,6 @@ impl IdempotencyKey {
             return Ok(Self { given: Some(key) });
         }
         Err(ErrorResponse::invalid(IDEMPOTENCY_KEY, "must be 1 to 255 visible ASCII characters"))
-    }
-
-    /// The client's key, or a new random one. Internal retries then take effect only once, too.
-    pub(super) fn or_random(&self) -> String {
-        self.given.clone().unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()))
-    }
-
-    /// Whether the client has repeated its request. `repeated` says that the shard knew the key.
-    /// With a random key, that was an internal retry.
-    pub(super) const fn is_retry(&self, repeated: bool) -> bool {
-        repeated && self.given.is_some()
     }
 
     /// The status of a successful creation.

@@ -3,6 +3,8 @@
 
 mod fields;
 
+use std::sync::{Arc, OnceLock};
+
 use axum::body::Bytes;
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::request::Parts;
@@ -13,10 +15,20 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 pub(crate) use self::fields::Fields;
-use super::guard::AuditBody;
-use super::problem::ErrorResponse;
 use crate::cluster::AllShards;
-use crate::limits::{ANONYMOUS_BODY_BYTES_MAX, BODY_BYTES_MAX};
+use crate::limits::{ANONYMOUS_BODY_BYTES_MAX, BODY_BYTES_MAX, QUOTE_CHARS_MAX};
+use crate::service::problem::{ErrorResponse, shortened};
+
+/// The request body for the audit line. The body extractor fills it in.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AuditBody(pub(super) Arc<OnceLock<String>>);
+
+impl AuditBody {
+    pub(crate) fn set(&self, body: &Value) {
+        // This cannot fail, because a body is read only once.
+        let _ = self.0.set(shortened(&body.to_string(), QUOTE_CHARS_MAX));
+    }
+}
 
 /// Decoded path segments. A segment that cannot be decoded results in 404.
 #[derive(Debug)]

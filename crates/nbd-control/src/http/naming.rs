@@ -11,16 +11,17 @@ use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
 
-use super::events::name_beside;
 use super::input::{Body, OptionalBody, Params, Segments};
-use super::problem::ErrorResponse;
-use super::scope::Scope;
-use super::snapshots::usage;
 use super::volume_list::{listed, own_prefix};
-use super::volumes::{find, id_text, incomplete, view};
-use super::{Deadline, redirects, require_any_shard};
 use crate::cluster::CallError;
 use crate::paging::{cursor, merge_shards};
+use crate::service::events::name_beside;
+use crate::service::problem::{ErrorResponse, incomplete, require_any_shard};
+use crate::service::redirects;
+use crate::service::scope::Scope;
+use crate::service::state::Deadline;
+use crate::service::views::{id_text, usage, volume_view};
+use crate::service::volumes::find;
 
 /// The position of a deleted volume in the list, and the content of a cursor.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -157,7 +158,7 @@ async fn give_name(
     let named = redirects::give_name(api, shard, volume, name, deadline).await;
     // No flag can disconnect the clients.
     let (shard, volume) = named.map_err(|error| ErrorResponse::from(error).without_force())?;
-    Ok(view(shard, volume))
+    Ok(volume_view(shard, volume))
 }
 
 /// List deleted volumes
@@ -218,7 +219,7 @@ pub(super) async fn list_deleted(
         kept_until: from_millis(listed.volume.kept_until_ms).unwrap_or_default(),
         allocated: listed.used.as_ref().and_then(|used| used.allocated),
         snapshots: usage(listed.used.and_then(|used| used.snapshots)),
-        volume: view(listed.shard, listed.volume),
+        volume: volume_view(listed.shard, listed.volume),
     });
     Ok(Json(Page { items: items.collect(), next, missing_shards: page.missing }))
 }

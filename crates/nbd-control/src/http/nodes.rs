@@ -12,12 +12,13 @@ use nbd_model::{NodeName, ShardId};
 use nbd_rpc::v1::{self, Event};
 
 use super::input::{Params, Segments};
-use super::problem::ErrorResponse;
-use super::scope::Scope;
-use super::{Api, percent_encode, with_location};
+use super::location::{percent_encode, with_location};
 use crate::cluster::CallError;
 use crate::operations::OperationId;
 use crate::overview::Overview;
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
+use crate::service::state::Api;
 
 pub(super) fn unknown(node: &str) -> ErrorResponse {
     ErrorResponse::not_found(format!("there is no node {node:?}"))

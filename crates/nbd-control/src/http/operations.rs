@@ -11,40 +11,17 @@ use nbd_service::tasks;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::clones::flatten_operation;
 use super::input::{Params, Segments};
 use super::nodes::clear_cordon;
 use super::placement::set_leaving;
-use super::problem::ErrorResponse;
-use super::scope::Scope;
 use super::shards::remove;
 use crate::limits::{STREAM_KEEPALIVE, STREAMS_MAX, WATCH_INTERVAL};
 use crate::metrics::OpenStream;
 use crate::operations::OperationId;
 use crate::overview::Overview;
-
-/// Parses `id` and derives the operation's current state from the cluster.
-pub(super) async fn fetch_operation(
-    api: &Scope,
-    id: &str,
-) -> Result<(OperationId, Operation), ErrorResponse> {
-    let unknown = || ErrorResponse::not_found(format!("there is no operation {id:?}"));
-    let parsed: OperationId = id.parse().map_err(|_| unknown())?;
-    if let OperationId::Flatten { volume } = &parsed {
-        let operation = flatten_operation(api, volume).await?;
-        return Ok((parsed, operation));
-    }
-    if api.caller.project.is_some() {
-        return Err(unknown());
-    }
-    let overview = match parsed.shard() {
-        Some(shard) if !api.cluster.shards().contains(shard) => return Err(unknown()),
-        Some(shard) => Overview::of(&api.cluster, [shard], api.cluster.deadline()).await,
-        None => Overview::with_plan(&api.cluster, api.list_deadline()).await,
-    };
-    let operation = overview.operation(&parsed)?.ok_or_else(unknown)?;
-    Ok((parsed, operation))
-}
+use crate::service::operations::fetch_operation;
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
 
 /// List operations
 ///

@@ -17,16 +17,17 @@ use nbd_service::HumanDuration;
 use tokio::time::{sleep, timeout};
 
 use super::input::{Body, Fields, Params, Segments};
+use super::location::with_location;
 use super::nodes::{self, unknown};
-use super::operations::fetch_operation;
-use super::problem::ErrorResponse;
-use super::scope::Scope;
-use super::{Api, with_location};
 use crate::cluster::CallError;
 use crate::cluster::map::MAP_SHARD;
 use crate::limits::REPLACE_AFTER_SECONDS;
 use crate::operations::OperationId;
 use crate::overview::placement::fetch_plan;
+use crate::service::operations::fetch_operation;
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
+use crate::service::state::Api;
 
 /// A new planner needs up to 12 s for the reports with which it checks a removal.
 const PLANNER_WAIT: Duration = Duration::from_secs(15);

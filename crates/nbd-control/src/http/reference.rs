@@ -11,7 +11,7 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::get;
 use flate2::bufread::DeflateDecoder;
 
-use super::problem::ErrorResponse;
+use crate::service::problem::ErrorResponse;
 
 /// From the build script: the name of each file, whether it is deflated, and its bytes.
 const PACKED: &[(&str, bool, &[u8])] = include!(concat!(env!("OUT_DIR"), "/reference.rs"));

@@ -13,10 +13,10 @@ use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::v1;
 use tokio::time::{Instant, sleep};
 
-use super::scope::Scope;
-use super::sessions::id_of_bytes;
 use crate::cluster::{CallError, Route};
 use crate::limits::{PAGE_MAX, REATTACH_POLL, REATTACH_WAIT};
+use crate::service::scope::Scope;
+use crate::service::views::id_of_bytes;
 
 /// The changed rules that may allow less than before.
 #[derive(Debug)]

@@ -3,26 +3,18 @@
 //! The guard lets such a token use only routes with [`RouteRule::Project`]. Their handlers take a
 //! [`Scope`], without which no volume can be found by its name.
 
-use std::ops::Deref;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use nbd_access::{Principal, Project};
+use nbd_access::Principal;
 use nbd_api::{PREFIX, ProblemType};
 use nbd_console::link;
 use serde::Serialize;
 
-use super::Api;
-use super::problem::ErrorResponse;
-use crate::cluster::{CallError, Conflict};
-
-/// The API as one caller sees it.
-#[derive(Debug, Clone)]
-pub(super) struct Scope {
-    api: Arc<Api>,
-    pub(super) caller: Principal,
-}
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::{Scope, restricted};
+use crate::service::state::Api;
 
 /// Who may use a route. The OpenAPI document shows it as `x-access`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -84,52 +76,12 @@ pub(super) fn check_route(caller: &Principal, route: &str) -> Result<(), ErrorRe
     }
 }
 
-fn restricted(project: &Project, advice: &str) -> ErrorResponse {
-    let detail = format!("the token is only for the project {project}: {advice}");
-    ErrorResponse::new(ProblemType::Forbidden, detail)
-}
-
-impl Scope {
-    /// The text with which the names of the caller's volumes begin. Empty without a project.
-    pub(super) fn prefix(&self) -> String {
-        self.caller.project.as_ref().map(Project::prefix).unwrap_or_default()
-    }
-
-    /// Refuses a name outside the project, whether a volume has it or not.
-    pub(super) fn check_new_name(&self, name: &str) -> Result<(), ErrorResponse> {
-        match &self.caller.project {
-            Some(project) if !self.caller.manages(name) => {
-                Err(restricted(project, &format!("begin the volume's name with {project}/")))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Converts the error of a deletion. The leader's text names clones of all projects.
-    pub(super) fn deletion_error(&self, mut error: CallError) -> ErrorResponse {
-        if let CallError::Conflict { conflict: Conflict::HasClones, message } = &mut error
-            && self.caller.project.is_some()
-        {
-            "clones need a snapshot that this request would delete".clone_into(message);
-        }
-        error.into()
-    }
-}
-
-impl Deref for Scope {
-    type Target = Arc<Api>;
-
-    fn deref(&self) -> &Arc<Api> {
-        &self.api
-    }
-}
-
 impl FromRequestParts<Arc<Api>> for Scope {
     type Rejection = ErrorResponse;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ErrorResponse> {
         let unguarded = || ErrorResponse::new(ProblemType::Internal, "the route has no guard");
         let caller = parts.extensions.get::<Principal>().ok_or_else(unguarded)?.clone();
-        Ok(Self { api: Arc::clone(api), caller })
+        Ok(Self::new(Arc::clone(api), caller))
     }
 }

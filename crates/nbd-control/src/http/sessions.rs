@@ -7,39 +7,29 @@ use axum::Json;
 use axum::http::StatusCode;
 use nbd_access::Principal;
 use nbd_api::time::from_millis;
-use nbd_api::{Attachment, Fenced, IoCounts, LostSession, Page, Session, Timestamp};
+use nbd_api::{Attachment, Fenced, LostSession, Page, Session, Timestamp};
 use nbd_model::ShardId;
 use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::input::{Params, Segments};
-use super::problem::ErrorResponse;
-use super::scope::Scope;
-use super::snapshots::id_of_export;
-use super::volumes::id_of;
-use super::{Deadline, require_any_shard};
 use crate::cluster::{CallError, Route};
 use crate::limits::PAGE_MAX;
 use crate::overview::fan_out;
 use crate::paging::{cursor, merge_shards};
+use crate::service::problem::{ErrorResponse, require_any_shard};
+use crate::service::scope::Scope;
+use crate::service::snapshots::id_of_export;
+use crate::service::state::Deadline;
+use crate::service::views::{counts, id_of_bytes};
+use crate::service::volumes::id_of;
 
 /// The content of a cursor: the id of the last session on the previous page.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Cursor {
     session: String,
-}
-
-/// Converts I/O counters from gRPC to the API type.
-pub(super) const fn counts(counts: v1::IoCounts) -> IoCounts {
-    let v1::IoCounts { reads, read_bytes, writes, write_bytes, read_us, write_us } = counts;
-    IoCounts { reads, read_bytes, writes, write_bytes, read_us, write_us }
-}
-
-pub(super) fn id_of_bytes(bytes: &[u8]) -> u128 {
-    // Replicas send 16 bytes. Any other length maps to 0, which matches no session.
-    bytes.try_into().map_or(0, u128::from_be_bytes)
 }
 
 /// Parses a session id: exactly 32 lowercase hexadecimal digits.

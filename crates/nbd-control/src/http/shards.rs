@@ -17,15 +17,15 @@ use nbd_service::cluster::GRPC_PORT;
 use tokio::time::Instant;
 
 use super::input::{self, Body, Fields, OptionalBody, Params, Segments};
-use super::problem::ErrorResponse;
-use super::scope::Scope;
-use super::volumes::incomplete;
-use super::{Api, Deadline, require_any_shard, with_location};
+use super::location::with_location;
 use crate::cluster::map::MAP_SHARD;
 use crate::cluster::{CallError, Cluster, Conflict};
 use crate::limits::{GIVE_UP_DEADLINE, NODE_DEADLINE, SHARD_START_MAX, SPLIT_DEADLINE};
 use crate::operations::OperationId;
 use crate::overview::{Overview, leader, members, node_of};
+use crate::service::problem::{ErrorResponse, incomplete, require_any_shard};
+use crate::service::scope::Scope;
+use crate::service::state::{Api, Deadline};
 
 /// Poll interval while waiting for a leadership transfer.
 const TRANSFER_POLL: Duration = Duration::from_millis(50);

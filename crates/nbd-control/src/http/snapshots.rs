@@ -5,26 +5,22 @@ use std::time::Duration;
 use axum::Json;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use nbd_access::{Permission, Principal};
-use nbd_api::time::from_millis;
-use nbd_api::{
-    CopyKind, CreateSnapshot, PREFIX, Page, Snapshot, SnapshotUse, Timestamp, UpdateSnapshot,
-};
+use nbd_api::{CopyKind, CreateSnapshot, PREFIX, Page, Snapshot, UpdateSnapshot};
+use nbd_model::is_snapshot_name;
 use nbd_model::snapshot::SNAPSHOT_NAME_RULE;
-use nbd_model::{FormatLevel, ShardId, VolumeId, is_snapshot_name};
 use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
 
-use super::export_name::{self, Export};
-use super::idempotency::IdempotencyKey;
 use super::input::{Body, OptionalBody, Params, Segments};
-use super::problem::ErrorResponse;
-use super::scope::Scope;
+use super::location::with_location;
 use super::volume_list::labels_of;
-use super::volumes::{find_with, id_text, incomplete, split_labels};
-use super::{Deadline, now_ms, require_any_shard, with_location};
-use crate::cluster::{CallError, Cluster, Conflict, Route};
+use crate::cluster::{CallError, Route};
 use crate::paging::{cursor, merge_shards};
+use crate::service::idempotency::IdempotencyKey;
+use crate::service::problem::{ErrorResponse, incomplete, require_any_shard};
+use crate::service::scope::Scope;
+use crate::service::snapshots::{fetch, find, id_of, own_id, take};
+use crate::service::views::{Found, snapshot_view, split_labels};
 
 /// A position in a list of snapshots, and the content of a cursor. Ids grow with time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -43,86 +39,6 @@ impl Position {
 impl From<Position> for v1::SnapshotPosition {
     fn from(Position { volume, snapshot }: Position) -> Self {
         Self { volume_name: volume, snapshot }
-    }
-}
-
-/// A snapshot, and the shard that has it now.
-pub(super) type Found = (ShardId, v1::VolumeSnapshot);
-
-fn view(caller: &Principal, (shard, mut snapshot): Found) -> Snapshot {
-    snapshot.clones.retain(|clone| caller.manages(clone));
-    Snapshot {
-        id: id_text(snapshot.id),
-        export: format!("{}@{}", snapshot.volume_name, snapshot.name),
-        name: snapshot.name,
-        volume: snapshot.volume_name,
-        shard: shard.0,
-        size: snapshot.size,
-        labels: snapshot.labels.into_iter().collect(),
-        created: from_millis(snapshot.created_ms),
-        automatic: snapshot.automatic,
-        sessions: snapshot.sessions,
-        clone_count: snapshot.clone_count,
-        clones: snapshot.clones,
-    }
-}
-
-/// Converts what a volume's snapshots amount to. Earlier releases report nothing, and have none.
-pub(super) fn usage(used: Option<v1::SnapshotUse>) -> SnapshotUse {
-    let v1::SnapshotUse { count, bytes, inherited_bytes, hidden } = used.unwrap_or_default();
-    SnapshotUse { count, allocated: bytes, inherited: inherited_bytes, hidden }
-}
-
-fn unknown(id: &str) -> ErrorResponse {
-    ErrorResponse::not_found(format!("there is no snapshot with the id {id:?}"))
-}
-
-/// Parses a snapshot's id: exactly 16 lowercase hexadecimal digits. The id contains the shard at
-/// which its look-up starts.
-async fn parse_id(api: &Scope, text: &str) -> Result<(ShardId, u64), ErrorResponse> {
-    let id = u64::from_str_radix(text, 16).ok().filter(|id| id_text(*id) == text);
-    let id = VolumeId(id.ok_or_else(|| unknown(text))?);
-    match api.cluster.discover(id.creator(), api.list_deadline()).await {
-        Ok(()) => Ok((id.creator(), id.0)),
-        Err(CallError::NotFound { .. }) => Err(unknown(text)),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Accepts `error` if it only says that the shard is too old to have snapshots. A read then finds
-/// none.
-async fn confirm_old_level(
-    cluster: &Cluster,
-    shard: ShardId,
-    time: Duration,
-    error: CallError,
-) -> Result<(), CallError> {
-    // The error can also come from an outdated node that is no member of the shard.
-    let CallError::Conflict { conflict: Conflict::UpgradeRequired, message } = error else {
-        return Err(error);
-    };
-    let level = FormatLevel::reported(cluster.shard(shard, time).await?.format_level);
-    if level >= FormatLevel::SNAPSHOTS {
-        return Err(CallError::Unavailable { shard, reason: message });
-    }
-    Ok(())
-}
-
-/// Fetches one page of a shard's snapshots, and whether more follow.
-async fn fetch(
-    cluster: Cluster,
-    route: Route,
-    time: Duration,
-    request: v1::ListSnapshotsRequest,
-) -> Result<(Vec<Found>, bool), CallError> {
-    match cluster.list_snapshots(route.clone(), time, request).await {
-        Ok((shard, reply)) => {
-            Ok((reply.snapshots.into_iter().map(|it| (shard, it)).collect(), reply.more))
-        }
-        Err(error) => {
-            confirm_old_level(&cluster, route.shard, time, error).await?;
-            Ok((Vec::new(), false))
-        }
     }
 }
 
@@ -147,57 +63,6 @@ async fn fetch_own(
         more = fetch(api.cluster.clone(), route, time, next).await?.0.iter().any(is_own);
     }
     Ok((found, more))
-}
-
-/// Finds a snapshot by its id. One of another project looks like a missing one.
-pub(super) async fn find(api: &Scope, id: &str) -> Result<Found, ErrorResponse> {
-    let (shard, snapshot) = parse_id(api, id).await?;
-    let (request, deadline) = (v1::GetSnapshotRequest { target: None, snapshot }, api.deadline());
-    let found = match api.cluster.get_snapshot(shard, deadline.left(), request).await {
-        Ok((shard, reply)) => Some((shard, reply.snapshot.ok_or_else(|| incomplete(shard))?)),
-        Err(CallError::NotFound { .. }) => None,
-        Err(error) => {
-            confirm_old_level(&api.cluster, shard, deadline.left(), error).await?;
-            None
-        }
-    };
-    found.filter(|(_, it)| api.caller.manages(&it.volume_name)).ok_or_else(|| unknown(id))
-}
-
-/// Parses the id of a snapshot that must belong to the caller.
-pub(super) async fn own_id(api: &Scope, id: &str) -> Result<(ShardId, u64), ErrorResponse> {
-    if api.caller.project.is_some() {
-        find(api, id).await?;
-    }
-    parse_id(api, id).await
-}
-
-/// Backups take and list snapshots, and must work while the shard of the volume's name is down.
-async fn id_of(
-    api: &Scope,
-    name: &str,
-    deadline: Deadline,
-) -> Result<(ShardId, u64), ErrorResponse> {
-    let (shard, reply) = find_with(api, name, Permission::Manage, deadline).await?;
-    Ok((shard, reply.volume.ok_or_else(|| incomplete(shard))?.id))
-}
-
-/// Finds the id of a volume, or of the snapshot `VOLUME@NAME`.
-pub(super) async fn id_of_export(
-    api: &Scope,
-    export: &str,
-    deadline: Deadline,
-) -> Result<(ShardId, u64), ErrorResponse> {
-    let Export { shard, volume, snapshot } =
-        export_name::resolve(api, export, Permission::Manage, deadline).await?;
-    let Some(name) = snapshot else { return Ok((shard, volume)) };
-    let missing = || ErrorResponse::not_found(format!("there is no snapshot {export:?}"));
-    if !is_snapshot_name(&name) {
-        return Err(missing());
-    }
-    let request = v1::ListSnapshotsRequest { volume, name, limit: 1, ..Default::default() };
-    let (found, _) = fetch(api.cluster.clone(), shard.into(), deadline.left(), request).await?;
-    found.first().map(|(shard, snapshot)| (*shard, snapshot.id)).ok_or_else(missing)
 }
 
 /// Lists one page of the snapshots of the volume with this name, or of all volumes.
@@ -242,7 +107,7 @@ async fn page(
     .await?;
     require_any_shard(page.asked, &page.missing)?;
     let next = page.items.last().filter(|_| page.more).map(|last| cursor(&Position::of(last)));
-    let items = page.items.into_iter().map(|it| view(&api.caller, it)).collect();
+    let items = page.items.into_iter().map(|it| snapshot_view(&api.caller, it)).collect();
     Ok(Page { items, next, missing_shards: page.missing })
 }
 
@@ -322,28 +187,8 @@ pub(super) async fn create(
     let key = IdempotencyKey::parse(&headers, &api.caller)?;
     let (name, labels) = (fields.snapshot_name(), fields.labels());
     fields.finish()?;
-    let deadline = api.deadline();
-    let (shard, volume) = id_of(&api, &volume, deadline).await?;
-    let request = v1::CreateSnapshotRequest {
-        target: None,
-        volume,
-        name_is_proposal: name.is_none(),
-        name: name.unwrap_or_else(|| format!("{:.0}", Timestamp::now())),
-        labels: labels.into_iter().collect(),
-        key: key.or_random(),
-        now_ms: now_ms(),
-    };
-    let (shard, reply) = api.cluster.create_snapshot(shard, deadline.left(), request).await?;
-    let snapshot = view(&api.caller, (shard, reply.snapshot.ok_or_else(|| incomplete(shard))?));
-    if !key.is_retry(reply.repeated)
-        && CopyKind::of_base(&snapshot.labels) != Some(CopyKind::Mirror)
-    {
-        let message = format!("took snapshot {}", snapshot.name);
-        api.record(
-            Event::new("snapshot_created", message).of_volume(&snapshot.volume).of_shard(shard),
-        );
-    }
-    let status = key.creation_status(reply.repeated);
+    let (snapshot, repeated) = take(&api, &volume, name, labels, &key).await?;
+    let status = key.creation_status(repeated);
     Ok(with_location(status, format!("{PREFIX}/snapshots/{}", snapshot.id), snapshot))
 }
 
@@ -359,7 +204,7 @@ pub(super) async fn get(
     params: Params,
 ) -> Result<Json<Snapshot>, ErrorResponse> {
     params.none()?;
-    Ok(Json(view(&api.caller, find(&api, &id).await?)))
+    Ok(Json(snapshot_view(&api.caller, find(&api, &id).await?)))
 }
 
 /// Change a snapshot's labels
@@ -385,7 +230,8 @@ pub(super) async fn update(
     let request = v1::UpdateSnapshotRequest { target: None, snapshot, set_labels, remove_labels };
     let (shard, reply) =
         api.cluster.update_snapshot(shard, api.cluster.deadline(), request).await?;
-    let snapshot = view(&api.caller, (shard, reply.snapshot.ok_or_else(|| incomplete(shard))?));
+    let snapshot =
+        snapshot_view(&api.caller, (shard, reply.snapshot.ok_or_else(|| incomplete(shard))?));
     if CopyKind::of_base(&snapshot.labels) != Some(CopyKind::Mirror) {
         let message = format!("changed the labels of snapshot {}", snapshot.name);
         api.record(

@@ -7,10 +7,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use nbd_api::{Cluster, ClusterHealth, HealthStatus};
 
-use super::Api;
 use super::input::Params;
-use super::problem::ErrorResponse;
 use crate::overview::Overview;
+use crate::service::problem::ErrorResponse;
+use crate::service::state::Api;
 
 fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)

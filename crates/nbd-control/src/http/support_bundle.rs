@@ -13,13 +13,13 @@ use nbd_api::{NodeDiagnostics, ProblemType, Timestamp};
 use serde::Serialize;
 
 use super::input::{Params, Segments};
-use super::problem::ErrorResponse;
-use super::scope::Scope;
 use super::{
     events, nodes, operations, placement, sessions, shards, summary, upgrade, volume_list,
 };
 use crate::limits::PAGE_MAX;
 use crate::overview::fan_out;
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
 
 /// The directory in the archive that holds all files.
 const ROOT: &str = "support-bundle";

@@ -11,12 +11,12 @@ use nbd_api::{PlainClient, PlainConnections, ProcessKind, TlsProcess, TlsSetting
 use nbd_rpc::v1;
 use tokio::time::Instant;
 
-use super::Api;
 use super::input::Params;
-use super::problem::ErrorResponse;
-use super::sessions::id_of_bytes;
 use crate::cluster::{CallError, Cluster, Route};
 use crate::overview::Overview;
+use crate::service::problem::ErrorResponse;
+use crate::service::state::Api;
+use crate::service::views::id_of_bytes;
 
 /// The most plain clients in an answer, and the sessions that one call asks a shard for.
 const CLIENTS_MAX: u32 = 1000;

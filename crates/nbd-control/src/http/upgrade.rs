@@ -8,11 +8,11 @@ use nbd_api::{Upgrade, UpgradeBlocker};
 use nbd_model::{FormatLevel, ShardId};
 use nbd_rpc::v1;
 
-use super::Api;
 use super::input::Params;
-use super::problem::ErrorResponse;
-use super::scope::Scope;
 use crate::overview::{Overview, fan_out};
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
+use crate::service::state::Api;
 
 /// The number of blockers that an error names.
 const BLOCKERS_NAMED_MAX: usize = 5;

@@ -13,13 +13,11 @@ use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
 
 use super::input::Params;
-use super::problem::ErrorResponse;
-use super::scope::Scope;
-use super::snapshots::usage;
-use super::volumes::view;
-use super::{activity, clones, require_any_shard};
 use crate::limits::OVERVIEW_DEADLINE;
 use crate::paging::{cursor, merge_shards};
+use crate::service::problem::{ErrorResponse, require_any_shard};
+use crate::service::scope::Scope;
+use crate::service::views::{self, parent_view, usage, volume_view};
 
 /// A listed volume, with its usage if the shard reports it.
 #[derive(Debug)]
@@ -42,12 +40,12 @@ fn listed_view(caller: &Principal, listed: Listed, health: Option<HealthStatus>)
     let Listed { shard, volume, used, recent_ms } = listed;
     let recent = used.as_ref().and_then(|used| used.recent.as_ref());
     ListedVolume {
-        recent: recent.and_then(|recent| activity::recent(recent_ms, Some(recent))),
-        volume: view(shard, volume),
+        recent: recent.and_then(|recent| views::recent(recent_ms, Some(recent))),
+        volume: volume_view(shard, volume),
         allocated: used.as_ref().and_then(|used| used.allocated),
         attached: used.as_ref().map(|used| used.attached),
         snapshots: usage(used.as_ref().and_then(|used| used.snapshots)),
-        parent: used.and_then(|used| used.parent).map(|it| clones::parent_view(caller, it)),
+        parent: used.and_then(|used| used.parent).map(|it| parent_view(caller, it)),
         health,
     }
 }

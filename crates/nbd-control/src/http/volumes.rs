@@ -1,13 +1,12 @@
 //! Handlers for `/volumes`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::http::HeaderMap;
 use axum::response::Response;
-use nbd_access::{Labels, Permission};
+use nbd_access::Permission;
 use nbd_api::copies::MIRROR_WRITER_PREFIX;
-use nbd_api::time::from_millis;
 use nbd_api::{
     CopyKind, CreateVolume, PREFIX, ProblemType, ResizeVolume, TraceVolume, Traced, UpdateVolume,
     Volume, VolumeDetails,
@@ -17,73 +16,20 @@ use nbd_model::{LimitsChange, ShardId};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::ByteSize;
 
-use super::events::name_beside;
-use super::idempotency::IdempotencyKey;
+use super::clones;
 use super::input::{Body, Fields, Params, Segments};
-use super::problem::ErrorResponse;
+use super::location::{percent_encode, with_location};
 use super::revocation::Revocation;
-use super::scope::Scope;
-use super::snapshots::usage;
-use super::{Deadline, clones, now_ms, percent_encode, redirects, with_location};
 use crate::cluster::{CallError, Conflict};
 use crate::limits::TRACED_MAX;
-
-/// Converts a volume from gRPC to the API type.
-pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
-    let v1::Volume {
-        id,
-        name,
-        size,
-        description,
-        labels,
-        created_ms,
-        modified_ms,
-        snapshot_schedule,
-        branch,
-        iops_limit,
-        bandwidth_limit,
-        ..
-    } = volume;
-    Volume {
-        name,
-        id: id_text(id),
-        branch: (branch != 0).then(|| id_text(branch)),
-        shard: shard.0,
-        size,
-        description,
-        labels: labels.into_iter().collect(),
-        created: from_millis(created_ms),
-        modified: from_millis(modified_ms),
-        snapshot_schedule: Some(snapshot_schedule).filter(|text| !text.is_empty()),
-        iops_limit: (iops_limit != 0).then_some(iops_limit),
-        bandwidth_limit: (bandwidth_limit != 0).then_some(bandwidth_limit),
-    }
-}
-
-/// A volume's id as the API shows it.
-pub(super) fn id_text(id: u64) -> String {
-    format!("{id:016x}")
-}
-
-/// The error for a reply that lacks a required field.
-pub(super) fn incomplete(shard: ShardId) -> ErrorResponse {
-    let reason = "the reply is incomplete".to_owned();
-    CallError::Unavailable { shard, reason }.into()
-}
-
-/// Splits the labels of a merge patch into those to set and the names of those to remove.
-pub(super) fn split_labels(
-    changes: BTreeMap<String, Option<String>>,
-) -> (HashMap<String, String>, Vec<String>) {
-    let (mut set, mut removed) = (HashMap::new(), Vec::new());
-    for (name, value) in changes {
-        match value {
-            Some(value) => _ = set.insert(name, value),
-            None => removed.push(name),
-        }
-    }
-    (set, removed)
-}
+use crate::service::events::name_beside;
+use crate::service::idempotency::IdempotencyKey;
+use crate::service::problem::{ErrorResponse, incomplete};
+use crate::service::redirects;
+use crate::service::scope::Scope;
+use crate::service::state::{Deadline, now_ms};
+use crate::service::views::{parent_view, split_labels, usage, volume_view};
+use crate::service::volumes::{check_managed, find, find_with, unknown};
 
 /// Validates the body of a request to create a volume.
 fn parse_create(mut fields: Fields) -> Result<CreateVolume, ErrorResponse> {
@@ -195,7 +141,7 @@ pub(super) async fn create(
         let changed = set_schedule(&api, shard, volume.id, schedule, api.deadline()).await;
         volume = changed.map_err(|error| error.after(&done))?;
     }
-    let volume = view(shard, volume);
+    let volume = volume_view(shard, volume);
     let status = key.creation_status(reply.repeated);
     Ok(with_location(status, format!("{PREFIX}/volumes/{}", percent_encode(&volume.name)), volume))
 }
@@ -226,74 +172,6 @@ async fn set_schedule(
     reply.volume.ok_or_else(|| incomplete(shard))
 }
 
-/// Finds a volume that the caller manages.
-pub(super) async fn find(
-    api: &Scope,
-    name: &str,
-    deadline: Deadline,
-) -> Result<(ShardId, v1::GetVolumeReply), ErrorResponse> {
-    look_up(api, name, Permission::Manage, deadline, false).await
-}
-
-/// Finds a volume that the request does not change, even if the shard of its name is down.
-pub(super) async fn find_with(
-    api: &Scope,
-    name: &str,
-    needed: Permission,
-    deadline: Deadline,
-) -> Result<(ShardId, v1::GetVolumeReply), ErrorResponse> {
-    look_up(api, name, needed, deadline, true).await
-}
-
-/// Finds a volume by its name. Without the permission `needed`, it looks like a missing one.
-async fn look_up(
-    api: &Scope,
-    name: &str,
-    needed: Permission,
-    deadline: Deadline,
-    may_search: bool,
-) -> Result<(ShardId, v1::GetVolumeReply), ErrorResponse> {
-    if needed == Permission::Manage {
-        check_managed(api, name)?;
-    }
-    let is_allowed = |reply: &v1::GetVolumeReply| {
-        let labels = Labels::from_iter(reply.volume.iter().flat_map(|it| it.labels.clone()));
-        api.caller.permission(name, &labels) >= needed
-    };
-    let request = v1::GetVolumeRequest { name: name.to_owned(), ..Default::default() };
-    let ask = |route| api.cluster.get_volume(route, deadline.left(), request.clone());
-    let found = if may_search {
-        redirects::by_name_or_search(api, name, ask).await
-    } else {
-        redirects::by_name(api, name, ask).await
-    };
-    match found {
-        Ok((shard, reply)) if is_allowed(&reply) => Ok((shard, reply)),
-        Ok(_) | Err(CallError::NotFound { .. } | CallError::Invalid { .. }) => Err(unknown(name)),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Hides a volume of another project. It asks no shard, whose delay could reveal the volume.
-pub(super) fn check_managed(api: &Scope, name: &str) -> Result<(), ErrorResponse> {
-    if api.caller.manages(name) { Ok(()) } else { Err(unknown(name)) }
-}
-
-fn unknown(name: &str) -> ErrorResponse {
-    ErrorResponse::not_found(format!("there is no volume {name:?}"))
-}
-
-/// Finds a volume's id, for calls that change it.
-pub(super) async fn id_of(
-    api: &Scope,
-    name: &str,
-    deadline: Deadline,
-) -> Result<(ShardId, u64), ErrorResponse> {
-    let (shard, reply) = find(api, name, deadline).await?;
-    let volume = reply.volume.ok_or_else(|| incomplete(shard))?;
-    Ok((shard, volume.id))
-}
-
 /// Show a volume
 ///
 /// Includes the volume's disk usage and number of clients.
@@ -316,9 +194,9 @@ pub(super) async fn get(
     let (shard, reply) = found?;
     let status = if shard == home { status } else { status_of(shard).await }.remove(&shard);
     Ok(Json(VolumeDetails {
-        volume: view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
+        volume: volume_view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
         allocated: reply.allocated,
-        parent: reply.parent.map(|it| clones::parent_view(&api.caller, it)),
+        parent: reply.parent.map(|it| parent_view(&api.caller, it)),
         sessions: reply.sessions,
         attached: reply.attached,
         snapshots: usage(reply.snapshots),
@@ -370,7 +248,7 @@ pub(super) async fn update(
         |after: &v1::Volume| change_event(&before, after).map(|it| api.record(it.of_shard(shard)));
     if let Some(changed) = changed.filter(|_| description.is_none() && labels.is_empty()) {
         record(&changed);
-        return Ok(Json(view(shard, changed)));
+        return Ok(Json(volume_view(shard, changed)));
     }
     let (set_labels, remove_labels) = split_labels(labels);
     let request = v1::UpdateVolumeRequest {
@@ -387,7 +265,7 @@ pub(super) async fn update(
     let done = "the rules have changed, but clients stay attached until you repeat the request";
     let enforced = revocation.enforce(&api, shard, &changed).await;
     enforced.map_err(|error| ErrorResponse::from(error).after(done))?;
-    Ok(Json(view(shard, changed)))
+    Ok(Json(volume_view(shard, changed)))
 }
 
 /// Describes an update. The cluster hears of backups and standby copies only by their labels.
@@ -506,7 +384,7 @@ pub(super) async fn resize(
         let message = format!("resized the volume from {from:#} to {to:#}");
         api.record(Event::new("volume_resized", message).of_volume(&name).of_shard(shard));
     }
-    Ok(Json(view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)))
+    Ok(Json(volume_view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)))
 }
 
 /// Validates the body of a trace request.

@@ -14,15 +14,18 @@ use super::bodies::{
     audited, fill_fields, key_header, new_limits, new_settings, new_snapshot, new_volume, object,
     volume_changes, with_size,
 };
-use super::{Submitted, fields, html, keep_deleted_seconds, params, survey, with_health};
-use crate::http::guard::AuditBody;
-use crate::http::input::{self, Body, OptionalBody, Params, Segments};
-use crate::http::problem::{AuditOutcome, ErrorResponse, status_and_title};
-use crate::http::scope::Scope;
+use super::common::{html, keep_deleted_seconds, survey, with_health};
+use super::values::{Submitted, fields, params};
+use crate::http::input::{self, AuditBody, Body, OptionalBody, Params, Segments};
+use crate::http::problem::{AuditOutcome, status_and_title};
 use crate::http::{
-    Api, clones, naming, nodes, operations, placement, sessions, shards, snapshots, volumes,
+    clones, naming, nodes, operations, placement, sessions, shards, snapshots, volumes,
 };
 use crate::overview::{leader, members, node_of};
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
+use crate::service::state::Api;
+use crate::service::views::id_text;
 
 /// Shows a form. The query can fill its fields, which the script uses to update the command.
 pub(super) async fn form(
@@ -232,7 +235,7 @@ async fn delete(
 ) -> Result<(), ErrorResponse> {
     let deadline = api.deadline();
     let (shard, volume) = naming::named(api, name, deadline).await?;
-    if volumes::id_text(volume.id) != id {
+    if id_text(volume.id) != id {
         return Err(replaced());
     }
     let FormValues { force, with_snapshots, when_unused, .. } = *values;

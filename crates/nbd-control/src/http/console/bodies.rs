@@ -7,7 +7,7 @@ use nbd_service::{ByteSize, HumanDuration};
 use serde_json::{Map, Value};
 
 use crate::http::input::{Body, Fields, OptionalBody};
-use crate::http::problem::ErrorResponse;
+use crate::service::problem::ErrorResponse;
 
 pub(super) fn key_header(values: &FormValues) -> HeaderMap {
     let mut headers = HeaderMap::new();

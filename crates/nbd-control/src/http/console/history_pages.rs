@@ -10,13 +10,13 @@ use nbd_console::history_pages::{
 };
 use nbd_console::{Frame, PAGE_ROWS};
 
-use super::pages::Answer;
-use super::{html, keep_deleted_seconds, params, survey, with_health};
-use crate::http;
+use super::common::{Answer, html, keep_deleted_seconds, survey, with_health};
+use super::values::params;
 use crate::http::input::{Params, Segments};
-use crate::http::problem::ErrorResponse;
-use crate::http::scope::Scope;
+use crate::http::{activity, events, history, naming, nodes, tls};
 use crate::limits::OVERVIEW_DEADLINE;
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
 
 /// Charts mark at most this many events, the newest ones.
 const MARKS_MAX: usize = 500;
@@ -32,7 +32,7 @@ pub(super) async fn latest_events(
 ) -> Vec<Event> {
     let limit = limit.to_string();
     let asked = params(&[filters, &[("limit", &limit)]].concat());
-    http::events::list(api.clone(), asked).await.map(|it| it.0.items).unwrap_or_default()
+    events::list(api.clone(), asked).await.map(|it| it.0.items).unwrap_or_default()
 }
 
 fn text(given: &Params, name: &str) -> String {
@@ -45,8 +45,7 @@ pub(super) async fn history(
     given: Params,
 ) -> Answer {
     let (node, range) = (text(&given, "node"), text(&given, "range"));
-    let history =
-        http::history::cluster(api.clone(), params(&[("range", &range), ("node", &node)]));
+    let history = history::cluster(api.clone(), params(&[("range", &range), ("node", &node)]));
     let mut filters = Vec::from(MARKED_KINDS.map(|kind| ("kind", kind)));
     filters.push(("node", &node));
     let page = charts(&api, frame, history, &filters).await?;
@@ -60,7 +59,7 @@ pub(super) async fn volume_history(
 ) -> Answer {
     let (volume, range) = (text(&given, "name"), text(&given, "range"));
     let history =
-        http::history::volume(api.clone(), Segments(volume.clone()), params(&[("range", &range)]));
+        history::volume(api.clone(), Segments(volume.clone()), params(&[("range", &range)]));
     let page = charts(&api, frame, history, &[("volume", &volume)]).await?;
     Ok(html(&HistoryPage { volume, ..page }))
 }
@@ -72,7 +71,7 @@ async fn charts(
     history: impl Future<Output = Result<Json<History>, ErrorResponse>>,
     marked: &[(&str, &str)],
 ) -> Result<HistoryPage, ErrorResponse> {
-    let activity = http::activity::of_cluster(api, OVERVIEW_DEADLINE);
+    let activity = activity::of_cluster(api, OVERVIEW_DEADLINE);
     let (overview, history, mut events, activity) =
         tokio::join!(survey(api), history, latest_events(api, marked, MARKS_MAX), activity);
     let Json(history) = history?;
@@ -99,14 +98,14 @@ pub(super) async fn events(
     let limit = PAGE_ROWS.to_string();
     let asked =
         params(&[("volume", &volume), ("node", &node), ("cursor", &cursor), ("limit", &limit)]);
-    let (overview, events) = tokio::join!(survey(&api), http::events::list(api.clone(), asked));
+    let (overview, events) = tokio::join!(survey(&api), events::list(api.clone(), asked));
     let frame = with_health(frame, &api, &overview);
     Ok(html(&EventsPage { frame, volume, node, cursor, events: events?.0 }))
 }
 
 pub(super) async fn capacity(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
     let (overview, capacity) =
-        tokio::join!(survey(&api), http::history::capacity(api.clone(), params(&[])));
+        tokio::join!(survey(&api), history::capacity(api.clone(), params(&[])));
     let (frame, keep_deleted_seconds) =
         (with_health(frame, &api, &overview), keep_deleted_seconds(&api));
     Ok(html(&CapacityPage { frame, capacity: capacity?.0, keep_deleted_seconds }))
@@ -119,7 +118,7 @@ pub(super) async fn deleted(
 ) -> Answer {
     let (cursor, limit) = (text(&given, "cursor"), PAGE_ROWS.to_string());
     let listed =
-        http::naming::list_deleted(api.clone(), params(&[("cursor", &cursor), ("limit", &limit)]));
+        naming::list_deleted(api.clone(), params(&[("cursor", &cursor), ("limit", &limit)]));
     let (overview, listed) = tokio::join!(survey(&api), listed);
     let (frame, keep_deleted_seconds) =
         (with_health(frame, &api, &overview), keep_deleted_seconds(&api).unwrap_or(0));
@@ -129,18 +128,17 @@ pub(super) async fn deleted(
 pub(super) async fn node(api: Scope, Extension(frame): Extension<Frame>, given: Params) -> Answer {
     let name = text(&given, "node");
     let diagnostics =
-        http::nodes::diagnostics(State(Arc::clone(&api)), Segments(name.clone()), params(&[]));
+        nodes::diagnostics(State(Arc::clone(&api)), Segments(name.clone()), params(&[]));
     let own = [("node", name.as_str())];
     let (overview, diagnostics, events) =
         tokio::join!(survey(&api), diagnostics, latest_events(&api, &own, EVENT_ROWS));
-    let node =
-        http::nodes::page(&api, &overview).await.items.into_iter().find(|it| it.node == name);
+    let node = nodes::page(&api, &overview).await.items.into_iter().find(|it| it.node == name);
     let mut warnings = overview.health().warnings;
     warnings.retain(|warning| warning.node.iter().chain(&warning.peer).any(|it| *it == name));
-    let processes = http::tls::processes(&overview, None).processes;
+    let processes = tls::processes(&overview, None).processes;
     Ok(html(&NodePage {
         frame: with_health(frame, &api, &overview),
-        node: node.ok_or_else(|| http::nodes::unknown(&name))?,
+        node: node.ok_or_else(|| nodes::unknown(&name))?,
         warnings,
         diagnostics: diagnostics.ok().map(|Json(diagnostics)| diagnostics),
         tls: processes.into_iter().find(|it| it.name == name).and_then(|it| it.tls),

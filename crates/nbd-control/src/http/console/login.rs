@@ -12,13 +12,14 @@ use nbd_console::pages::LoginPage;
 use nbd_console::{Frame, link};
 use nbd_service::http::{ClientAddress, Encrypted};
 
-use super::{Submitted, fields, html};
-use crate::http::Api;
+use super::common::html;
+use super::values::{Submitted, fields};
 use crate::http::browser::Origin;
 use crate::http::guard::bearer_token;
 use crate::http::input::Params;
-use crate::http::problem::ErrorResponse;
 use crate::limits::NEXT_PAGE_BYTES_MAX;
+use crate::service::problem::ErrorResponse;
+use crate::service::state::Api;
 
 /// The value is the token in Base64, because a token may contain `;`.
 const COOKIE: &str = "cinderblock_token";

@@ -14,16 +14,18 @@ use nbd_console::pages::{
 use nbd_console::{Frame, PAGE_ROWS, link};
 use nbd_model::limits::SNAPSHOTS_PER_VOLUME_MAX;
 
+use super::common::{Answer, html, survey, with_health};
 use super::history_pages::latest_events;
-use super::{html, params, survey, with_health};
-use crate::http;
+use super::values::params;
 use crate::http::input::{Params, Segments};
-use crate::http::problem::{ErrorResponse, status_and_title};
-use crate::http::scope::Scope;
+use crate::http::problem::status_and_title;
+use crate::http::{
+    activity, nodes, operations, sessions, snapshots, summary, volume_list, volumes,
+};
 use crate::limits::OVERVIEW_DEADLINE;
 use crate::overview::Overview;
-
-pub(super) type Answer = Result<Response, ErrorResponse>;
+use crate::service::problem::ErrorResponse;
+use crate::service::scope::Scope;
 
 /// Never fails, because this page explains outages. Its cost does not depend on the number of
 /// volumes.
@@ -32,11 +34,11 @@ pub(super) async fn start(api: Scope, Extension(frame): Extension<Frame>) -> Res
         return Redirect::to(link::VOLUMES).into_response();
     }
     let time = api.list_deadline().min(OVERVIEW_DEADLINE);
-    let (overview, activity) = tokio::join!(survey(&api), http::activity::of_cluster(&api, time));
+    let (overview, activity) = tokio::join!(survey(&api), activity::of_cluster(&api, time));
     let frame = with_health(frame, &api, &overview);
     html(&StartPage {
         frame,
-        cluster: http::summary::view(&api, &overview),
+        cluster: summary::view(&api, &overview),
         health: overview.health(),
         shards: answering(&overview),
         nodes: overview.nodes.keys().filter_map(|name| overview.node(name)).collect(),
@@ -61,8 +63,7 @@ pub(super) async fn volumes(
         ("cursor", cursor),
     ];
     let asked = params(&[&filters[..], &[("limit", &limit)]].concat());
-    let (overview, listed) =
-        tokio::join!(survey(&api), http::volume_list::list(api.clone(), asked));
+    let (overview, listed) = tokio::join!(survey(&api), volume_list::list(api.clone(), asked));
     let frame = with_health(frame, &api, &overview);
     let volumes = match listed {
         Ok(Json(page)) => Ok(page),
@@ -93,9 +94,9 @@ pub(super) async fn volume(
     let own = [("volume", name)];
     let (overview, details, sessions, activity, events) = tokio::join!(
         survey(&api),
-        http::volumes::get(api.clone(), Segments(name.to_owned()), params(&[])),
+        volumes::get(api.clone(), Segments(name.to_owned()), params(&[])),
         sessions(&api, name, ""),
-        http::activity::of_volume(&api, name),
+        activity::of_volume(&api, name),
         latest_events(&api, &own, EVENT_ROWS),
     );
     let details = match (details, name.rsplit_once('@')) {
@@ -169,7 +170,7 @@ pub(super) async fn shards(
 pub(super) async fn nodes(api: Scope, Extension(frame): Extension<Frame>) -> Response {
     let overview = survey(&api).await;
     let (mut frame, nodes) =
-        (with_health(frame, &api, &overview), http::nodes::page(&api, &overview).await);
+        (with_health(frame, &api, &overview), nodes::page(&api, &overview).await);
     // An operator may stop all cordoned nodes, so they are checked together.
     let cordoned = nodes.items.iter().filter(|it| it.cordoned && it.state == NodeState::Up);
     let stop = overview.check_stop(&cordoned.map(|it| it.node.as_str()).collect());
@@ -179,7 +180,7 @@ pub(super) async fn nodes(api: Scope, Extension(frame): Extension<Frame>) -> Res
 }
 
 pub(super) async fn operations(api: Scope, Extension(frame): Extension<Frame>) -> Answer {
-    let listed = http::operations::list(api.clone(), params(&[]));
+    let listed = operations::list(api.clone(), params(&[]));
     let (overview, listed) = tokio::join!(survey(&api), listed);
     let frame = with_health(frame, &api, &overview);
     Ok(html(&OperationsPage { frame, operations: listed?.0 }))
@@ -189,13 +190,13 @@ pub(super) async fn operations(api: Scope, Extension(frame): Extension<Frame>) -
 async fn sessions(api: &Scope, volume: &str, cursor: &str) -> Result<Page<Session>, ErrorResponse> {
     let limit = PAGE_ROWS.to_string();
     let asked = params(&[("volume", volume), ("cursor", cursor), ("limit", &limit)]);
-    Ok(http::sessions::list(api.clone(), asked).await?.0)
+    Ok(sessions::list(api.clone(), asked).await?.0)
 }
 
 async fn snapshots(api: &Scope, volume: &str) -> Result<Vec<Snapshot>, ErrorResponse> {
     let all = params(&[("limit", &SNAPSHOTS_PER_VOLUME_MAX.to_string())]);
     let (api, volume) = (api.clone(), Segments(volume.to_owned()));
-    Ok(http::snapshots::list_of_volume(api, volume, all).await?.0.items)
+    Ok(snapshots::list_of_volume(api, volume, all).await?.0.items)
 }
 
 fn answering(overview: &Overview) -> Vec<Shard> {

@@ -15,8 +15,8 @@ use nbd_service::ByteSize;
 use serde_json::{Map, Value};
 
 use crate::config::is_volume_size;
-use crate::http::problem::ErrorResponse;
 use crate::limits::UNKNOWN_FIELDS_MAX;
+use crate::service::problem::ErrorResponse;
 
 /// 2^53. An `f64` represents every integer up to this value exactly.
 const FLOAT_EXACT: f64 = 9_007_199_254_740_992.0;

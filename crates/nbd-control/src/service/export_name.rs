@@ -3,24 +3,24 @@
 use nbd_access::Permission;
 use nbd_model::ShardId;
 
-use super::Deadline;
-use super::problem::ErrorResponse;
+use super::problem::{ErrorResponse, incomplete};
 use super::scope::Scope;
-use super::volumes::{find_with, incomplete};
+use super::state::Deadline;
+use super::volumes::find_with;
 
 /// A volume, or the name of one of its snapshots.
 #[derive(Debug, Clone)]
-pub(super) struct Export {
-    pub(super) shard: ShardId,
+pub(crate) struct Export {
+    pub(crate) shard: ShardId,
     /// The id of the volume.
-    pub(super) volume: u64,
+    pub(crate) volume: u64,
     /// The unchecked text after the `@`. `None` for the volume's current content.
-    pub(super) snapshot: Option<String>,
+    pub(crate) snapshot: Option<String>,
 }
 
 /// Finds the volume of `text`. A volume with exactly this name comes first, because earlier
 /// releases allowed `@` in names.
-pub(super) async fn resolve(
+pub(crate) async fn resolve(
     api: &Scope,
     text: &str,
     needed: Permission,

@@ -12,7 +12,7 @@ use nbd_rpc::redirect::{answer_of, answers_of, look_up_request, step_request};
 use nbd_rpc::v1;
 use nbd_service::tasks::TaskSet;
 
-use super::{Api, Deadline};
+use super::state::{Api, Deadline, now_ms};
 use crate::cluster::{CallError, Cluster, Conflict, Route};
 use crate::limits::SHARDS_AT_ONCE;
 
@@ -80,7 +80,7 @@ fn referral<T>(answer: &Result<T, CallError>) -> Option<Redirect> {
 }
 
 /// Sends `call` to the home shard of `name`, and follows a redirect.
-pub(super) async fn by_name<T, F: Future<Output = Result<T, CallError>>>(
+pub(crate) async fn by_name<T, F: Future<Output = Result<T, CallError>>>(
     api: &Api,
     name: &str,
     call: impl Fn(Route) -> F,
@@ -93,7 +93,7 @@ pub(super) async fn by_name<T, F: Future<Output = Result<T, CallError>>>(
 
 /// Like [`by_name`], also while a shard on the way is down. After a recovery, the search can find a
 /// clone that has lost the name. So no change of the volume may rest on it.
-pub(super) async fn by_name_or_search<T, F: Future<Output = Result<T, CallError>>>(
+pub(crate) async fn by_name_or_search<T, F: Future<Output = Result<T, CallError>>>(
     api: &Api,
     name: &str,
     call: impl Fn(Route) -> F,
@@ -133,7 +133,7 @@ async fn search(api: &Api, name: &str) -> Option<Route> {
 
 /// Runs `create`, which creates the volume `name` in its home shard. The redirect of a deleted
 /// clone is no obstacle.
-pub(super) async fn create_at_home<T, F: Future<Output = Result<T, CallError>>>(
+pub(crate) async fn create_at_home<T, F: Future<Output = Result<T, CallError>>>(
     api: &Api,
     name: &str,
     deadline: Deadline,
@@ -150,7 +150,7 @@ pub(super) async fn create_at_home<T, F: Future<Output = Result<T, CallError>>>(
 }
 
 /// The volume that has `name`, or the clone for which the name is reserved, with its shard.
-pub(super) async fn holder(
+pub(crate) async fn holder(
     api: &Api,
     name: &str,
     deadline: Deadline,
@@ -171,7 +171,7 @@ pub(super) async fn holder(
 }
 
 /// Creates a clone at the end of `route`, whichever shard its name belongs to.
-pub(super) async fn create_clone(
+pub(crate) async fn create_clone(
     api: &Api,
     route: Route,
     request: &v1::CloneVolumeRequest,
@@ -197,13 +197,13 @@ pub(super) async fn create_clone(
 }
 
 /// The name of `volume`, as redirects know it.
-pub(super) fn name_of(shard: ShardId, volume: &v1::Volume) -> Redirect {
+pub(crate) fn name_of(shard: ShardId, volume: &v1::Volume) -> Redirect {
     let id = if volume.name_id == 0 { volume.id } else { volume.name_id };
     Redirect { name: volume.name.as_str().into(), volume: VolumeId(id), shard }
 }
 
 /// Renames or undeletes `volume`, whichever shard `name` belongs to. Frees its old name.
-pub(super) async fn give_name(
+pub(crate) async fn give_name(
     api: &Api,
     mut shard: ShardId,
     volume: &v1::Volume,
@@ -219,7 +219,7 @@ pub(super) async fn give_name(
             is_deleted: volume.kept_until_ms != 0,
             name: name.to_owned(),
             needs_redirect: api.cluster.shard_of(name) != shard,
-            now_ms: super::now_ms(),
+            now_ms: now_ms(),
         };
         let mut named = v1::Volume::default();
         let naming = async { take_name(api, shard, &request, deadline).await.map(|it| named = it) };
@@ -274,7 +274,7 @@ async fn check_home_shard(leaders: &Leaders<'_>, name: &str) -> Result<(), CallE
 }
 
 /// Runs `deletion`, which deletes `volume`, and frees the volume's name.
-pub(super) async fn delete(
+pub(crate) async fn delete(
     api: &Api,
     volume: &Redirect,
     deadline: Deadline,

@@ -1,0 +1,22 @@
+//! What the handlers share. Nothing here uses axum, so work without a request can use it too.
+//!
+//! - [`state`]: the state of the process, and the deadline of a request.
+//! - [`scope`]: that state as one caller sees it.
+//! - [`volumes`], [`snapshots`], [`export_name`], [`operations`]: find these for a caller.
+//! - [`redirects`]: follows and changes the names that lead to another shard.
+//! - [`events`]: records changes.
+//! - [`idempotency`]: keys for retries.
+//! - [`views`]: conversions to the types of the API.
+//! - [`problem`]: the errors of requests.
+
+pub(crate) mod events;
+pub(crate) mod export_name;
+pub(crate) mod idempotency;
+pub(crate) mod operations;
+pub(crate) mod problem;
+pub(crate) mod redirects;
+pub(crate) mod scope;
+pub(crate) mod snapshots;
+pub(crate) mod state;
+pub(crate) mod views;
+pub(crate) mod volumes;
