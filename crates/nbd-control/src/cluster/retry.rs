@@ -1,11 +1,12 @@
 //! Sends a call to a shard, with retries and hedging across its replicas.
 
+use std::any::Any;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::ShardId;
-use nbd_rpc::{never_sent, reason, why_not_begun};
+use nbd_rpc::{BoxFuture, never_sent, reason, why_not_begun};
 use nbd_service::ClusterConfig;
 use nbd_service::tasks::TaskSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -35,12 +36,20 @@ pub(crate) enum RetryPolicy {
     Lengthy,
 }
 
+/// The reply to any call. With it, the retries are compiled once, and not for each type of reply.
+type AnyReply = Box<dyn Any + Send>;
+
+type Attempt = BoxFuture<'static, Result<AnyReply, Status>>;
+
+/// Starts an attempt, which has the given time.
+type Call<'a> = &'a (dyn Fn(&Route, Channel, Duration) -> Attempt + Sync);
+
 /// The state of all attempts of one call.
-struct Attempts<T> {
+struct Attempts {
     contacts: Vec<String>,
     /// Has the names of the contacts, for errors.
     config: Arc<ClusterConfig>,
-    in_flight: TaskSet<(usize, Instant, Result<T, Status>)>,
+    in_flight: TaskSet<(usize, Instant, Result<AnyReply, Status>)>,
     /// For each contact, whether an attempt is in flight.
     busy: Vec<bool>,
     /// Index of the next contact to try, unless it is busy.
@@ -64,19 +73,33 @@ impl Cluster {
     pub(crate) async fn call_shard<T, F, C>(
         &self,
         policy: RetryPolicy,
-        mut route: Route,
+        route: Route,
         within: Duration,
         call: F,
     ) -> Result<(ShardId, T), CallError>
     where
         T: Send + 'static,
-        F: Fn(&Route, Channel, Duration) -> C,
+        F: Fn(&Route, Channel, Duration) -> C + Sync,
         C: Future<Output = Result<T, Status>> + Send + 'static,
     {
+        let call = |route: &Route, channel, left| -> Attempt {
+            let attempt = call(route, channel, left);
+            Box::pin(async move { Ok(Box::new(attempt.await?) as AnyReply) })
+        };
+        let (shard, reply) = self.follow_route(policy, route, within, &call).await?;
+        Ok((shard, *reply.downcast().expect("each attempt returns this type")))
+    }
+
+    async fn follow_route(
+        &self,
+        policy: RetryPolicy,
+        mut route: Route,
+        within: Duration,
+        call: Call<'_>,
+    ) -> Result<(ShardId, AnyReply), CallError> {
         let (deadline, mut uncertain) = (Instant::now() + within, false);
         loop {
-            let call = |channel, left| call(&route, channel, left);
-            match self.call_contacts(policy, route.shard, deadline, uncertain, call).await {
+            match self.call_contacts(policy, &route, deadline, uncertain, call).await {
                 Err(split @ CallError::Split { origin, repeated, .. }) => {
                     self.learn_split(origin);
                     (route, uncertain) = (route.after(origin).ok_or(split)?, repeated);
@@ -92,19 +115,15 @@ impl Cluster {
     ///
     /// Each attempt carries its timeout, and the contact abandons the call when the timeout
     /// expires. A command that was already proposed to the log may still take effect.
-    async fn call_contacts<T, F, C>(
+    async fn call_contacts(
         &self,
         policy: RetryPolicy,
-        shard: ShardId,
+        route: &Route,
         deadline: Instant,
         uncertain: bool,
-        call: F,
-    ) -> Result<T, CallError>
-    where
-        T: Send + 'static,
-        F: Fn(Channel, Duration) -> C,
-        C: Future<Output = Result<T, Status>> + Send + 'static,
-    {
+        call: Call<'_>,
+    ) -> Result<AnyReply, CallError> {
+        let shard = route.shard;
         self.shard_count_check().check().map_err(|error| unavailable(shard, error.to_string()))?;
         let attempt_max =
             if policy == RetryPolicy::Lengthy { Duration::MAX } else { ATTEMPT_TIMEOUT };
@@ -120,7 +139,7 @@ impl Cluster {
                 let limit = now + left;
                 attempts.start_next(left, limit, |contact| {
                     match self.inner.channels.to(None, contact) {
-                        Ok(channel) => Ok(call(channel, left)),
+                        Ok(channel) => Ok(call(route, channel, left)),
                         Err(error) => Err(error.to_string()),
                     }
                 });
@@ -199,7 +218,7 @@ fn unavailable(shard: ShardId, reason: String) -> CallError {
     CallError::Unavailable { shard, reason }
 }
 
-impl<T: Send + 'static> Attempts<T> {
+impl Attempts {
     fn new(contacts: Vec<String>, config: Arc<ClusterConfig>) -> Self {
         let (busy, last_errors) = (vec![false; contacts.len()], vec![None; contacts.len()]);
         let in_flight = TaskSet::new();
@@ -227,14 +246,12 @@ impl<T: Send + 'static> Attempts<T> {
 
     /// Starts an attempt at the next idle contact, if any. `limit` is the instant at which the
     /// timeout `within` expires.
-    fn start_next<C>(
+    fn start_next(
         &mut self,
         within: Duration,
         limit: Instant,
-        call: impl Fn(&str) -> Result<C, String>,
-    ) where
-        C: Future<Output = Result<T, Status>> + Send + 'static,
-    {
+        call: impl Fn(&str) -> Result<Attempt, String>,
+    ) {
         let count = self.contacts.len();
         let indices = (0..count).map(|step| (self.next + step) % count);
         let Some(index) = indices.into_iter().find(|index| !self.busy[*index]) else { return };
