@@ -3,7 +3,11 @@
 //! Names travel in the query and not in the path. Browsers resolve the path segments `.` and `..`
 //! even if they are encoded, and both are valid volume names.
 
-use std::fmt::Write as _;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+/// All but the unreserved characters of RFC 3986, and the slash in the names of projects' volumes.
+const ENCODED: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
 /// The start page. The paths of all other pages begin with it.
 pub const START: &str = "/console";
@@ -55,14 +59,7 @@ pub fn with(address: &str, parameters: &[(&str, &str)]) -> String {
         link.push(if link.contains('?') { '&' } else { '?' });
         link += name;
         link.push('=');
-        for byte in value.bytes() {
-            if byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte) {
-                link.push(char::from(byte));
-            } else {
-                let infallible = write!(link, "%{byte:02X}");
-                debug_assert!(infallible.is_ok(), "writing to a String cannot fail");
-            }
-        }
+        link.extend(utf8_percent_encode(value, ENCODED));
     }
     link
 }

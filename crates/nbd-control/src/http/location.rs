@@ -3,7 +3,11 @@
 use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
+
+/// All but the unreserved characters of RFC 3986.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Builds a JSON response with a `Location` header.
 pub(super) fn with_location<T: Serialize>(
@@ -17,20 +21,10 @@ pub(super) fn with_location<T: Serialize>(
 /// Percent-encodes a path segment. `.` and `..` are encoded too, so that they are not resolved as
 /// relative paths.
 pub(super) fn percent_encode(segment: &str) -> String {
-    use std::fmt::Write as _;
     if matches!(segment, "." | "..") {
         return segment.replace('.', "%2E");
     }
-    let mut text = String::with_capacity(segment.len());
-    for byte in segment.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            text.push(char::from(byte));
-        } else {
-            let infallible = write!(text, "%{byte:02X}");
-            debug_assert!(infallible.is_ok(), "writing to a String cannot fail");
-        }
-    }
-    text
+    utf8_percent_encode(segment, ENCODED).to_string()
 }
 
 #[cfg(test)]
