@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::{ShardId, Term};
+use nbd_net::Backoff;
 use nbd_rpc::id_search::MixedClusters;
 use nbd_rpc::identity::{node_name, replica_id};
 use nbd_rpc::{
@@ -44,7 +45,6 @@ use tracing::{debug, info, warn};
 use self::detour::Detours;
 use crate::route::{NbdAddress, Route};
 use crate::shard_client::{NodeChannels, sleep_until};
-use crate::time::Backoff;
 
 pub use routes::{ConfiguredNode, MemberAddress, Routes, View};
 pub(crate) use temporary::TemporaryRoutes;

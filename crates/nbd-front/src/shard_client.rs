@@ -34,6 +34,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nbd_access::Principal;
 use nbd_model::{FormatLevel, Outcome, Owner, ShardId, ShardOrigin, VolumeId, VolumeInfo, command};
+use nbd_net::Backoff;
 use nbd_relay::Caller;
 use nbd_service::Shutdown;
 use tokio::sync::watch;
@@ -47,7 +48,7 @@ use crate::local::{
 };
 use crate::metrics::ShardMetrics;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
-use crate::time::{Backoff, unix_time_ms};
+use crate::time::unix_time_ms;
 
 pub use links::NodeChannels;
 pub use served::ServedShards;

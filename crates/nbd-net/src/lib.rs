@@ -9,9 +9,11 @@
 //! - [`set_options`]: socket options for client traffic.
 //! - [`PeerWatch`]: detects that the peer's machine is dead.
 //! - [`pauses()`]: detects that this process was paused.
+//! - [`Backoff`]: the delays between attempts.
 //!
 //! This crate does not know what is sent over a connection.
 
+mod backoff;
 pub mod connect;
 pub mod listen;
 pub mod own_address;
@@ -20,6 +22,7 @@ mod peer_watch;
 mod socket_diag;
 pub mod splice;
 
+pub use backoff::Backoff;
 pub use connect::{AddressCheck, Connector, RevalidatingConnection};
 pub use listen::{canonical, listen};
 pub use pauses::{PAUSE_MIN, Pauses, has_just_paused, pauses};

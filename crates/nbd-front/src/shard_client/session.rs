@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_model::{Epoch, Outcome, Rejection, SessionId, VolumeId, encode_close_session};
+use nbd_net::Backoff;
 use nbd_planted::{Fault, is_planted};
 use nbd_relay::{RequestFailure, Run};
 use nbd_service::trace::Context;
@@ -43,7 +44,6 @@ use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, NOTIFICATIONS_MAX, REQUESTS_IN_FLIG
 use crate::local::{AttachRequest, LocalAttachment, LocalReplica, Subject};
 use crate::metrics::StalledSession;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
-use crate::time::Backoff;
 
 /// Channel capacity of a local attachment: one event per in-flight mutation or query, plus the
 /// notifications.

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use nbd_front::Route;
 use nbd_model::{Formation, LogIndex};
+use nbd_net::Backoff;
 use nbd_replica_core::group::handle::GroupHandle;
 use nbd_replica_core::group::peers::Addresses;
 use nbd_rpc::{v1, with_timeout};
@@ -70,10 +71,9 @@ impl CatchUp {
             return;
         }
         led.release();
-        let (mut wanted, mut pause) = (None, CHECK_DELAY_MIN);
+        let (mut wanted, mut backoff) = (None, Backoff::new(CHECK_DELAY_MIN, CHECK_DELAY_MAX));
         while !ended.is_cancelled() && !self.has_caught_up(&mut wanted).await {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(CHECK_DELAY_MAX);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
         caught_up.release();
     }

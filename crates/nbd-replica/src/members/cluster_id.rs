@@ -12,6 +12,7 @@
 use std::time::Duration;
 
 use nbd_model::{ClusterId, FormatLevel, Outcome, ShardId, encode_set_cluster_id};
+use nbd_net::Backoff;
 use nbd_replica_core::disk::failure::Failure;
 use nbd_replica_core::group::handle::GroupHandle;
 use nbd_rpc::{IdSearch, KnownCluster, Security};
@@ -97,7 +98,7 @@ pub(crate) struct IdKeeper {
 impl IdKeeper {
     pub(crate) async fn run(self) {
         let (shard, reader) = (self.group.shard(), self.group.reader());
-        let (mut pause, mut due) = (POLL_INTERVAL, Instant::now());
+        let (mut backoff, mut due) = (Backoff::new(POLL_INTERVAL, PAUSE_MAX), Instant::now());
         loop {
             let stored = reader.cluster_id();
             self.search.cluster().set_lacks_id(shard, lacks_id(reader));
@@ -122,8 +123,7 @@ impl IdKeeper {
                     }
                     continue;
                 }
-                due = Instant::now() + pause;
-                pause = (pause * 2).min(PAUSE_MAX);
+                due = backoff.next_deadline();
             }
             sleep(POLL_INTERVAL).await;
         }

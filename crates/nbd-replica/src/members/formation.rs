@@ -27,6 +27,7 @@ use nbd_model::{
     FormatLevel, Formation, Lineage, Membership, NodeName, ReplicaAddresses, ReplicaId,
     ReplicaInfo, ReplicaRegistration, ShardId,
 };
+use nbd_net::Backoff;
 use nbd_planted::{Fault, is_planted};
 use nbd_replica_core::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use nbd_rpc::error::CallRefusal;
@@ -371,8 +372,8 @@ impl ShardFormer {
         let my_id = my_id.ok_or(FormationError::NotFounder(shard))?;
         let (me, ids) = (self.identity.registration(), others.iter().map(|(id, ..)| *id));
         let ids: Vec<ReplicaId> = ids.collect();
-        let (mut last, mut wait, mut logged) = (FounderStates::new(), RETRY_MIN, None);
-        let mut refusals = BTreeMap::new();
+        let (mut last, mut refusals, mut logged) = (FounderStates::new(), BTreeMap::new(), None);
+        let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         loop {
             let now = self.ask_all(shard, founders, &others, &mut refusals).await;
             let is_new = now.values().all(|state| matches!(state, FounderState::Fresh(_)));
@@ -386,8 +387,7 @@ impl ShardFormer {
             }
             if is_new && self.identity.cluster.pinned().is_some() {
                 self.obstacles.set(shard, NO_NEW_CLUSTER);
-                tokio::time::sleep(wait).await;
-                wait = (wait * 2).min(RETRY_MAX);
+                tokio::time::sleep(backoff.next_delay()).await;
                 continue;
             }
             self.obstacles.clear(shard);
@@ -414,8 +414,7 @@ impl ShardFormer {
                         info!(%shard, ?missing, "waiting for all nodes to form the group");
                     }
                     last = now;
-                    tokio::time::sleep(wait).await;
-                    wait = (wait * 2).min(RETRY_MAX);
+                    tokio::time::sleep(backoff.next_delay()).await;
                 }
             }
         }
