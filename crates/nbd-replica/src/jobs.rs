@@ -22,6 +22,7 @@ use nbd_service::tasks;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub(crate) use self::expiry::close_lost;
 use self::redirects::RedirectKeeper;
 use crate::config::SnapshotsWhenFull;
 use crate::history::History;

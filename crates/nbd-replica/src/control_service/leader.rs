@@ -385,17 +385,7 @@ impl ControlLeader<'_> {
 
     /// Closes the sessions of a volume or snapshot if all of them are lost.
     pub(super) async fn close_lost(&self, volume: VolumeId) -> Result<(), Status> {
-        let (sessions, _) = self.reader().sessions_after(Some(volume), SessionId::NONE, usize::MAX);
-        let lost: Option<Vec<_>> = sessions
-            .iter()
-            .map(|session| Some((session.id, self.shard.detached.lost(session.id)?.epoch)))
-            .collect();
-        for (session, epoch) in lost.unwrap_or_default() {
-            // Close only the epoch that was lost, so that a resumed session survives.
-            let outcome = self.run(command::encode_close_session(session, epoch)).await?;
-            info!(volume = %volume.0, %session, ?outcome, "closed a lost session");
-        }
-        Ok(())
+        crate::jobs::close_lost(self.shard, volume).await.map_err(|error| run_error(&error))
     }
 
     pub(super) async fn sessions(

@@ -8,7 +8,8 @@
 use std::time::Duration;
 
 use metrics::{counter, gauge};
-use nbd_model::{Outcome, encode_close_session};
+use nbd_front::RunError;
+use nbd_model::{Outcome, SessionId, VolumeId, encode_close_session};
 use nbd_replica_core::sessions::hosted::HostedShard;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::info;
@@ -68,4 +69,17 @@ pub(super) async fn run(shard: HostedShard) {
             }
         }
     }
+}
+
+/// Closes the sessions of a volume or snapshot before they expire, if all of them are lost.
+pub(crate) async fn close_lost(shard: &HostedShard, volume: VolumeId) -> Result<(), RunError> {
+    let (sessions, _) =
+        shard.group.reader().sessions_after(Some(volume), SessionId::NONE, usize::MAX);
+    let lost = sessions.iter().map(|it| Some((it.id, shard.detached.lost(it.id)?.epoch)));
+    for (session, epoch) in lost.collect::<Option<Vec<_>>>().unwrap_or_default() {
+        // Close only the epoch that was lost, so that a resumed session survives.
+        let outcome = shard.group.run(encode_close_session(session, epoch)).await?;
+        info!(volume = %volume.0, %session, ?outcome, "closed a lost session");
+    }
+    Ok(())
 }

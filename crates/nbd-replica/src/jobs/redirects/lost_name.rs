@@ -27,6 +27,13 @@ pub(super) async fn replace(
     let Some(volume) = volume.filter(|_| reader.format_level() >= FormatLevel::GROWTH) else {
         return Ok(false);
     };
+    if reader.held_right(volume.id).is_none_or(|it| shard.writers.is_silent(it.session)) {
+        crate::jobs::close_lost(shard, volume.id).await?;
+    }
+    // Its writer could only return by the name, which now leads to the other volume.
+    if reader.sessions_of(volume.id) == 0 {
+        shard.free_silent_right(volume.id).await?;
+    }
     let name = substitute(&clone.name, clone.volume);
     let own = reader.lineage().hashes(group.shard());
     let needs_redirect = !own.contains(&name, shard.hosting.settings.shard_count);

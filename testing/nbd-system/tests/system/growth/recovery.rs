@@ -2,7 +2,9 @@
 
 mod long {
     use nbd_model::ShardId;
-    use nbd_testkit::{Cluster, NodeProcess, list_exports, name_in_shard, wait_for, wait_until};
+    use nbd_testkit::{
+        Cluster, NodeProcess, ServerProcess, list_exports, name_in_shard, wait_for, wait_until,
+    };
 
     use crate::control::api::get;
     use crate::growth::join::{builder, grpc};
@@ -14,6 +16,22 @@ mod long {
 
     fn wait_for_log(node: &NodeProcess, text: &str) {
         wait_for(text, || node.stderr().contains(text).then_some(()).ok_or_else(|| node.tail()));
+    }
+
+    fn wait_for_followers(operator: &Operator, shard: u32) {
+        wait_until("the followers", || {
+            let members = get(&operator.0, &format!("shards/{shard}"))["members"].clone();
+            members.as_array().unwrap().iter().all(|member| member["lag"] == 0)
+        });
+    }
+
+    /// Waits until `count` volumes have got a name in place of a lost one.
+    fn wait_for_new_names(balancer: &ServerProcess, count: usize) -> Vec<String> {
+        wait_for("the new names", || {
+            let mut names = list_exports(balancer.nbd_address()).map_err(|it| it.to_string())?;
+            names.retain(|name| name.contains(".lost-"));
+            if names.len() == count { Ok(names) } else { Err(format!("{names:?}")) }
+        })
     }
 
     /// The nodes a, b and c have the volumes v and w. The planner is paused.
@@ -169,10 +187,7 @@ mod long {
         let clones = ["c", "d", "e", "f", "g", "h"].map(|it| name_in_shard(it, 0, 2));
         fill(&balancer, &source, 1, 1);
         clones.iter().for_each(|it| _ = operator.run(&format!("volume clone {source} {it}"), 0));
-        wait_until("the clones on d", || {
-            let members = get(&operator.0, "shards/1")["members"].clone();
-            members.as_array().unwrap().iter().all(|member| member["lag"] == 0)
-        });
+        wait_for_followers(&operator, 1);
         cluster.at_mut(3).terminate();
         for clone in &clones {
             operator.run(&format!("volume delete {clone} --yes"), 0);
@@ -182,11 +197,7 @@ mod long {
         recover(cluster.at(3), "--yes", 0);
         cluster.at_mut(3).start();
 
-        let renamed = wait_for("the new names", || {
-            let mut names = list_exports(balancer.nbd_address()).map_err(|it| it.to_string())?;
-            names.retain(|name| name.contains(".lost-"));
-            if names.len() == clones.len() { Ok(names) } else { Err(format!("{names:?}")) }
-        });
+        let renamed = wait_for_new_names(&balancer, clones.len());
         renamed.iter().for_each(|name| assert_filled(&balancer, name, 1));
         clones.iter().for_each(|name| assert_filled(&balancer, name, 2));
         wait_until("the event", || operator.run("events", 0).contains(&renamed[0]));
@@ -194,6 +205,27 @@ mod long {
         cluster.at_mut(0).kill_9();
         operator.run(&format!("volume show {}", renamed[0]), 0);
         operator.run(&format!("volume show {}", clones[0]), 4);
+    }
+
+    #[test]
+    fn a_dead_writer_does_not_keep_a_clone_from_its_new_name() {
+        let mut cluster =
+            builder(&[&["a"], &["b", "c", "d"]]).argument("--writer-timeout=1s").start();
+        let (operator, balancer) = (automatic(&mut cluster, "paused"), cluster.balancer());
+        let [source, name] = [0, 1].map(|shard| name_in_shard("v", shard, 2));
+        fill(&balancer, &source, 1, 1);
+        fill(&balancer, &name, 1, 2);
+        wait_for_followers(&operator, 1);
+        cluster.at_mut(3).terminate();
+        operator.run(&format!("volume delete {name} --force --yes"), 0);
+        operator.run(&format!("volume clone {source} {name}"), 0);
+        let mut dying = cluster.balancer();
+        let _writer = dying.connect(&format!("{name}@single:{:032x}", 7)).unwrap();
+        dying.kill_9();
+        (1..3).for_each(|index| cluster.at_mut(index).kill_9());
+        recover(cluster.at(3), "--yes", 0);
+        cluster.at_mut(3).start();
+        assert_filled(&balancer, &wait_for_new_names(&balancer, 1)[0], 1);
     }
 
     #[test]
