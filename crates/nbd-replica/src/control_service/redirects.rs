@@ -2,7 +2,8 @@
 
 use nbd_model::command::encode_redirect_step;
 use nbd_model::limits::REDIRECTS_MAX;
-use nbd_model::{Outcome, Redirect, RedirectStep, Rejection, ShardId};
+use nbd_model::redirect::{Answer, Side};
+use nbd_model::{NameHolder, Outcome, Redirect, RedirectStep, Rejection, ShardId};
 use nbd_rpc::redirect::{NAMES_MAX, questions_of, step_of};
 use nbd_rpc::{conflict, v1};
 use tonic::Status;
@@ -38,8 +39,13 @@ impl ControlLeader<'_> {
             let text = format!("shard {shard} took part in a split: upgrade the control API");
             return Err(refused(v1::Conflict::UpgradeRequired, None, 0, &text));
         }
+        // A shard that was given up with its parent does not know the ids that it had received.
+        let may_forget = self.shard.group.status().term.recovery() > 0;
         let answers = questions_of(request).zip(holders).map(|((side, redirect), holder)| {
-            side.answer(shard, &lineage, &redirect, holder).map(Into::into).ok_or_else(not_mine)
+            let gone =
+                (may_forget && side == Side::Volume).then_some(Answer::Holder(NameHolder::Nobody));
+            let answer = side.answer(shard, &lineage, &redirect, holder).or(gone);
+            answer.map(Into::into).ok_or_else(not_mine)
         });
         Ok(v1::LookUpNamesReply { holders: answers.collect::<Result<_, _>>()? })
     }

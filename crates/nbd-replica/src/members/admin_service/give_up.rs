@@ -50,8 +50,8 @@ impl AdminService {
         let roots = self.parts.addresses.cluster().current().shard_count();
         let lineage = relatives.lineage(shard, roots).map_err(|silent| {
             Status::failed_precondition(format!(
-                "shard {silent} has volumes from shard {shard}, and does not answer: start one of \
-                 its nodes, or give up both shards together"
+                "shard {silent} shares a split with shard {shard}, and has not confirmed it: start \
+                 one of its nodes and try again in 15 s, or give up both shards together"
             ))
         })?;
         if Lineage::decode(&lineage.encode()).is_none() {
@@ -150,9 +150,15 @@ impl AdminService {
 }
 
 impl Relatives<'_> {
-    /// The error is a shard that may still have ids of `shard`, and has not named them.
+    /// The error is a shard that has exchanged ids with `shard`, and has not named them.
     fn lineage(&self, shard: ShardId, roots: NonZeroU32) -> Result<Lineage, ShardId> {
         let mut lineage = match self.map.origins.get(&shard) {
+            // The parent would return, and send callers to a shard that disowns their ids.
+            Some(ShardOrigin { parent, .. })
+                if !self.received.contains_key(&shard) && !self.lost.contains(parent) =>
+            {
+                return Err(*parent);
+            }
             Some(origin) => Lineage::of_new_shard(*origin, self.received_by(shard)?, roots),
             None => Lineage::default(),
         };
@@ -217,7 +223,10 @@ mod tests {
         let mut relatives = Relatives { map: &map, lost: [root].into(), received };
         assert_eq!(relatives.lineage(root, NonZeroU32::MIN), Err(middle));
 
-        relatives.lost.insert(middle);
+        relatives.lost = [middle].into();
+        assert_eq!(relatives.lineage(middle, NonZeroU32::MIN), Err(root));
+
+        relatives.lost.insert(root);
         let [first, second] =
             [root, middle].map(|it| relatives.lineage(it, NonZeroU32::MIN).unwrap());
         let next = |lineage: &Lineage| ids.map(|id| Some(lineage.moved_id(id)?.shard));

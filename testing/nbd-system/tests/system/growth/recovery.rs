@@ -229,6 +229,31 @@ mod long {
     }
 
     #[test]
+    fn a_give_up_of_parent_and_child_frees_their_names_in_a_third_shard() {
+        let mut cluster = builder(&[&["a"]]).start();
+        let operator = automatic(&mut cluster, "paused");
+        let mut names = Vec::new();
+        for source in (0..8).map(|number| format!("v{number}")) {
+            fill(cluster.at(0), &source, 1, 1);
+            for clone in (0..4).map(|number| format!("{source}-{number}")) {
+                operator.run(&format!("volume clone {source} {clone}"), 0);
+                names.push(clone);
+            }
+        }
+        (0..2).for_each(|shard| when_ready(&operator, &format!("shard split {shard}")));
+        let b = cluster.add_node("b", &[]);
+        replace(&operator, 2, "a", "b");
+        wait_for_stored_map(cluster.at(b), |map| map.shards[&ShardId(2)][0].as_str() == "b");
+        names.retain(|name| get(&operator.0, &format!("volumes/{name}"))["shard"] == 1);
+        assert!(!names.is_empty());
+        cluster.at_mut(0).kill_9();
+        when_ready(&operator, "shard give-up 0 1 --yes");
+        names
+            .iter()
+            .for_each(|it| when_ready(&operator, &format!("volume create {it} --size 4MiB")));
+    }
+
+    #[test]
     fn a_give_up_that_finds_no_room_leaves_the_old_disks_in_service() {
         let mut cluster = builder(&[&["a"], &["b"]]).start();
         let operator = automatic(&mut cluster, "paused");
