@@ -5,6 +5,7 @@
 //!
 //! - [`volume`], [`snapshot`], [`session`], [`shard`], [`node`], [`cluster`]: resources and
 //!   requests.
+//! - [`settings`]: the settings of a volume, as one value.
 //! - [`balancer`]: load balancers.
 //! - [`clone`]: the parents of volumes, and rollback.
 //! - [`changes`]: the ranges in which snapshots differ.
@@ -39,6 +40,7 @@ pub mod page;
 pub mod placement;
 pub mod problem;
 pub mod session;
+pub mod settings;
 pub mod shard;
 pub mod snapshot;
 pub mod text;
@@ -68,6 +70,7 @@ pub use page::Page;
 pub use placement::{ClusterSettings, Placement, Plan, PlanObstacle, PlannedAction, UpdateCluster};
 pub use problem::{FieldProblem, Problem, ProblemType};
 pub use session::{Attachment, IoCounts, LostSession, Session};
+pub use settings::VolumeSettings;
 pub use shard::{
     Activity, AddMember, ClusterActivity, GiveUpShard, Member, MemberRole, RecentIo,
     RecentRequests, ReplaceMember, Resync, Shard, TransferLeadership, VolumeActivity,

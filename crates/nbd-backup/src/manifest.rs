@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use jiff::Timestamp;
+use nbd_api::VolumeSettings;
 use serde::{Deserialize, Serialize};
 
 use crate::error::catch_damage;
@@ -54,6 +55,22 @@ pub struct Settings {
     pub snapshot_schedule: Option<String>,
     pub iops_limit: Option<u64>,
     pub bandwidth_limit: Option<u64>,
+}
+
+impl From<VolumeSettings> for Settings {
+    fn from(settings: VolumeSettings) -> Self {
+        let VolumeSettings { description, labels, snapshot_schedule, iops_limit, bandwidth_limit } =
+            settings;
+        Self { description, labels, snapshot_schedule, iops_limit, bandwidth_limit }
+    }
+}
+
+impl From<Settings> for VolumeSettings {
+    fn from(saved: Settings) -> Self {
+        let Settings { description, labels, snapshot_schedule, iops_limit, bandwidth_limit } =
+            saved;
+        Self { description, labels, snapshot_schedule, iops_limit, bandwidth_limit }
+    }
 }
 
 /// The complete backups of a volume.
