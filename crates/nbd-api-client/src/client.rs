@@ -164,7 +164,7 @@ impl Client {
         Ok(response.into_body().into_with_config().limit(u64::MAX).reader())
     }
 
-    fn call(
+    pub(crate) fn call(
         &self,
         method: Method,
         url: &Url,

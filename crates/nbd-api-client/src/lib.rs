@@ -1,5 +1,7 @@
 //! A blocking client of the control API, for `nbdctl` and the volume drivers.
 //!
+//! - [`requests`], `request`: the operations of the API, with the types of their replies.
+//! - `outage`: the loop that repeats a request.
 //! - `client`, `list`: requests and responses; lists of several pages.
 //! - `error`: why a request failed.
 //! - `server`, `url`: the validated address of the server; paths and query parameters.
@@ -10,6 +12,9 @@ mod client;
 mod error;
 mod flags;
 mod list;
+mod outage;
+mod request;
+pub mod requests;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -20,6 +25,8 @@ pub use client::{ApiResponse, Client, RESPONSE_TIMEOUT};
 pub use error::{Error, ErrorResponse, TransportError, Unreadable, invalid_fields};
 pub use flags::{Flags, SERVER_ENV, TLS_ENV, TOKEN_ENV, parse_bandwidth};
 pub use list::ListScope;
+pub use outage::{RETRY_DELAY, wait_out};
+pub use request::{Reply, Request};
 pub use server::Server;
 pub use token::{Token, TokenError, read_small_file};
 pub use url::Url;

@@ -1,8 +1,11 @@
 //! Fetches lists that have several pages.
 
+use std::collections::BTreeSet;
+
 use nbd_api::Page;
 use serde::de::DeserializeOwned;
 
+use crate::requests::List;
 use crate::{Client, Error, Url};
 
 /// The largest page size that the control API allows.
@@ -40,6 +43,21 @@ impl Client {
             items.extend(page.items);
         }
         Ok(items)
+    }
+
+    /// Fetches a list as one page, which names the shards whose items are missing.
+    pub fn collect<T: DeserializeOwned>(
+        &self,
+        list: &List<T>,
+        scope: ListScope,
+    ) -> Result<Page<T>, Error> {
+        let (mut items, mut missing) = (Vec::new(), BTreeSet::new());
+        for page in self.pages(list.url(), scope) {
+            let page = page?;
+            items.extend(page.items);
+            missing.extend(page.missing_shards);
+        }
+        Ok(Page { items, next: None, missing_shards: Vec::from_iter(missing) })
     }
 
     /// Fetches one page in each step. An error is the last step.
