@@ -1,9 +1,7 @@
-//! The flags and values that the volume drivers share with `nbdctl`.
+//! The flags that the volume drivers share with `nbdctl`.
 
 use std::env;
 use std::path::PathBuf;
-
-use nbd_service::ByteSize;
 
 use crate::token::TokenSource;
 use crate::{Client, Error, Server, Token};
@@ -55,15 +53,6 @@ impl Flags {
     }
 }
 
-/// Parses bytes a second, such as `200MiB` or `200MiB/s`.
-///
-/// # Errors
-/// Says why the text is no size.
-pub fn parse_bandwidth(text: &str) -> Result<u64, String> {
-    let size = text.strip_suffix("/s").unwrap_or(text).parse::<ByteSize>();
-    size.map(ByteSize::bytes).map_err(|error| error.to_string())
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -86,15 +75,6 @@ mod tests {
             fs::write(&file, token).unwrap();
             client.get(&crate::Url::new("/volumes")).unwrap();
             assert!(server.requests()[0].contains(&format!("Bearer {token}\r\n")));
-        }
-    }
-
-    #[test]
-    fn a_bandwidth_is_a_size_with_an_optional_suffix() {
-        assert_eq!(parse_bandwidth("200MiB"), Ok(200 << 20));
-        assert_eq!(parse_bandwidth("200MiB/s"), Ok(200 << 20));
-        for text in ["", "/s", "fast", "-1MiB", "200MiB/h"] {
-            assert!(parse_bandwidth(text).is_err(), "{text}");
         }
     }
 }

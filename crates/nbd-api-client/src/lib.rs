@@ -6,12 +6,14 @@
 //! - `error`: why a request failed.
 //! - `server`, `url`: the validated address of the server; paths and query parameters.
 //! - `token`: bearer tokens and their files.
-//! - `flags`: the flags and values that the drivers share with `nbdctl`.
+//! - `flags`: the flags that the drivers share with `nbdctl`.
+//! - `options`: the settings of a volume as text.
 
 mod client;
 mod error;
 mod flags;
 mod list;
+mod options;
 mod outage;
 mod request;
 pub mod requests;
@@ -23,8 +25,9 @@ mod url;
 
 pub use client::{ApiResponse, Client, RESPONSE_TIMEOUT};
 pub use error::{Error, ErrorResponse, TransportError, Unreadable, invalid_fields};
-pub use flags::{Flags, SERVER_ENV, TLS_ENV, TOKEN_ENV, parse_bandwidth};
+pub use flags::{Flags, SERVER_ENV, TLS_ENV, TOKEN_ENV};
 pub use list::ListScope;
+pub use options::{SETTING_OPTIONS, parse_bandwidth, set_option};
 pub use outage::{RETRY_DELAY, wait_out};
 pub use request::{Reply, Request};
 pub use server::Server;

@@ -6,8 +6,9 @@ mod create;
 mod delete;
 mod snapshots;
 
-use nbd_api::{ResizeVolume, Snapshot, VolumeDetails};
-use nbd_api_client::{Client, Url};
+use nbd_api::{ResizeVolume, Snapshot, UpdateVolume, VolumeDetails};
+use nbd_api_client::requests::{self, List};
+use nbd_api_client::{Client, SETTING_OPTIONS};
 use nbd_model::is_snapshot_name;
 use nbd_mount::Busy;
 use tonic::{Code, Result, Status};
@@ -105,22 +106,26 @@ impl Controller {
         request: &v1::ControllerModifyVolumeRequest,
     ) -> Result<v1::ControllerModifyVolumeResponse> {
         let name = required("volume_id", &request.volume_id)?;
-        parameters::only(&request.mutable_parameters, &parameters::SETTINGS)?;
+        parameters::only(&request.mutable_parameters, &SETTING_OPTIONS)?;
         let settings = parameters::settings(&request.mutable_parameters)?;
         let _lock = lock(&self.busy, name)?;
         self.live_volume(name)?;
-        self.api.patch(&volume_url(name), &settings).map_err(of_api)?;
+        self.update(name, &parameters::change(settings))?;
         info!(volume = name, "settings changed");
         Ok(v1::ControllerModifyVolumeResponse {})
     }
 
+    fn update(&self, name: &str, change: &UpdateVolume) -> Result<()> {
+        self.api.send(&requests::update_volume(name, change)).map(drop).map_err(of_api)
+    }
+
     fn resize(&self, name: &str, change: ResizeVolume) -> Result<()> {
-        self.api.post(&volume_url(name).then("resize"), &change).map(drop).map_err(of_api)
+        self.api.send(&requests::resize_volume(name, &change, None)).map(drop).map_err(of_api)
     }
 
     /// Also finds a deleted volume that stays for its snapshots.
     fn volume(&self, name: &str) -> Result<Option<VolumeDetails>> {
-        self.api.find(&volume_url(name)).map_err(of_api)
+        self.api.look_up(&requests::volume_details(name)).map_err(of_api)
     }
 
     fn live_volume(&self, name: &str) -> Result<VolumeDetails> {
@@ -130,12 +135,12 @@ impl Controller {
 
     fn snapshot(&self, id: &str) -> Result<Option<Snapshot>> {
         let Some((volume, name)) = split_id(id) else { return Ok(None) };
-        Ok(self.snapshots(&snapshots_url(volume).with("snapshot", name))?.pop())
+        Ok(self.snapshots(&requests::snapshots(Some(volume)).named(name))?.pop())
     }
 
     /// A missing volume has no snapshots.
-    fn snapshots(&self, url: &Url) -> Result<Vec<Snapshot>> {
-        match self.api.list(url) {
+    fn snapshots(&self, list: &List<Snapshot>) -> Result<Vec<Snapshot>> {
+        match self.api.list(list.url()) {
             Err(error) if error.is_not_found() => Ok(Vec::new()),
             listed => listed.map_err(of_api),
         }
@@ -149,14 +154,6 @@ fn is_deleted(found: &VolumeDetails) -> bool {
 /// The volume and the name of a snapshot. `None` if no snapshot can have this id.
 fn split_id(id: &str) -> Option<(&str, &str)> {
     id.rsplit_once('@').filter(|(volume, name)| !volume.is_empty() && is_snapshot_name(name))
-}
-
-fn volume_url(name: &str) -> Url {
-    Url::new("/volumes").then(name)
-}
-
-fn snapshots_url(volume: &str) -> Url {
-    volume_url(volume).then("snapshots")
 }
 
 #[cfg(test)]

@@ -3,16 +3,13 @@
 use std::collections::HashMap;
 
 use nbd_access::Project;
-use nbd_api::{Labels, UpdateVolume};
-use nbd_api_client::parse_bandwidth;
+use nbd_api::{Labels, UpdateVolume, VolumeSettings};
+use nbd_api_client::{SETTING_OPTIONS, set_option};
 use tonic::{Result, Status};
 
 pub(crate) type Parameters = HashMap<String, String>;
 
 pub(crate) const PROJECT: &str = "project";
-
-/// The parameters that can change after a volume was created.
-pub(crate) const SETTINGS: [&str; 3] = ["snapshots", "iops", "bandwidth"];
 
 const DEFAULT_PROJECT: &str = "kubernetes";
 
@@ -40,16 +37,19 @@ pub(crate) fn project(parameters: &Parameters) -> Result<Project> {
     project.parse::<Project>().map_err(|why| invalid(PROJECT, &why.to_string()))
 }
 
-/// The control API checks the ranges and the schedule before it changes anything.
-pub(crate) fn settings(parameters: &Parameters) -> Result<UpdateVolume> {
-    let [schedule, iops, bandwidth] = SETTINGS.map(|name| parameters.get(name).map(|it| it.trim()));
-    let (iops, bandwidth) = (iops.map(str::parse), bandwidth.map(parse_bandwidth));
-    Ok(UpdateVolume {
-        snapshot_schedule: schedule.map(str::to_owned),
-        iops_limit: iops.transpose().map_err(|_| invalid("iops", "use a whole number"))?,
-        bandwidth_limit: bandwidth.transpose().map_err(|why| invalid("bandwidth", &why))?,
-        ..UpdateVolume::default()
-    })
+/// The parameters that can change after a volume was created.
+pub(crate) fn settings(parameters: &Parameters) -> Result<VolumeSettings> {
+    let mut settings = VolumeSettings::default();
+    for name in SETTING_OPTIONS {
+        let Some(value) = parameters.get(name) else { continue };
+        set_option(&mut settings, name, value.trim()).map_err(|why| invalid(name, &why))?;
+    }
+    Ok(settings)
+}
+
+/// No parameter sets the description, so a volume keeps its own.
+pub(crate) fn change(settings: VolumeSettings) -> UpdateVolume {
+    UpdateVolume { description: None, ..settings.into() }
 }
 
 pub(crate) fn labels(parameters: &Parameters) -> Labels {
@@ -77,9 +77,10 @@ mod tests {
 
     #[test]
     fn a_typing_error_is_refused_with_the_known_names() {
-        only(&given(&[("iops", "1"), ("csi.storage.k8s.io/fstype", "xfs")]), &SETTINGS).unwrap();
+        only(&given(&[("iops", "1"), ("csi.storage.k8s.io/fstype", "xfs")]), &SETTING_OPTIONS)
+            .unwrap();
         assert_eq!(
-            refusal(only(&given(&[("iop", "1"), ("zone", "a")]), &SETTINGS)),
+            refusal(only(&given(&[("iop", "1"), ("zone", "a")]), &SETTING_OPTIONS)),
             "unknown parameter \"iop\": this class takes snapshots, iops, bandwidth"
         );
         assert!(refusal(only(&given(&[("iops", "1")]), &[])).ends_with("takes none"));
@@ -87,7 +88,7 @@ mod tests {
 
     #[test]
     fn only_the_given_settings_change() {
-        assert_eq!(settings(&given(&[])).unwrap(), UpdateVolume::default());
+        assert_eq!(change(settings(&given(&[])).unwrap()), UpdateVolume::default());
         let all = given(&[("snapshots", "daily:7\n"), ("iops", " 0"), ("bandwidth", "2MiB/s")]);
         let expected = UpdateVolume {
             snapshot_schedule: Some("daily:7".to_owned()),
@@ -95,7 +96,7 @@ mod tests {
             bandwidth_limit: Some(2 << 20),
             ..UpdateVolume::default()
         };
-        assert_eq!(settings(&all).unwrap(), expected);
+        assert_eq!(change(settings(&all).unwrap()), expected);
     }
 
     #[test]

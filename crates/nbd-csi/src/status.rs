@@ -49,7 +49,7 @@ pub(crate) fn of_mount(volume: &str) -> impl Fn(nbd_mount::Error) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use nbd_api_client::{Client, Url};
+    use nbd_api_client::{Client, requests};
     use nbd_testkit::{ScriptedReply as Reply, ScriptedServer};
 
     use super::*;
@@ -57,7 +57,7 @@ mod tests {
     fn status_after(reply: Reply) -> Status {
         let server = ScriptedServer::start([reply]);
         let client = Client::new(server.url.parse().unwrap(), None, None).unwrap();
-        of_api(client.delete(&Url::new("/volumes").then("db")).unwrap_err())
+        of_api(client.send(&requests::delete_volume("db")).unwrap_err())
     }
 
     #[test]

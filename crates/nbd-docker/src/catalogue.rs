@@ -6,10 +6,8 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use nbd_access::Project;
-use nbd_api::{
-    CopyKind, CreateVolume, Labels, ProblemType, STANDBY_OF_LABEL, Snapshot, Volume, VolumeDetails,
-};
-use nbd_api_client::{Client, Error, ListScope, Url};
+use nbd_api::{CopyKind, CreateVolume, Labels, ProblemType, STANDBY_OF_LABEL, Snapshot, Volume};
+use nbd_api_client::{Client, Error, ListScope, requests};
 use nbd_model::snapshot::KEEP_LABEL;
 use nbd_mount::FileSystem;
 use tracing::{info, warn};
@@ -44,20 +42,16 @@ impl Catalogue {
         };
         let labels = [MANAGED, (FILE_SYSTEM, &file_system.to_string())];
         let request = CreateVolume {
-            name: name.in_project(&self.project),
             size: options.size,
-            description: String::new(),
             labels: Labels::from(labels.map(|(name, value)| (name.to_owned(), value.to_owned()))),
             source: options.from.map(|from| format!("{}{from}", self.project.prefix())),
-            snapshot_schedule: options.snapshots.map(|schedule| schedule.to_string()),
-            iops_limit: options.iops,
-            bandwidth_limit: options.bandwidth,
+            ..CreateVolume::new(name.in_project(&self.project), options.settings)
         };
-        let volume = match self.api.post(&Url::new("/volumes"), &request) {
+        let volume = match self.api.ask(&requests::create_volume(&request, None)) {
             Err(error) if error.problem_type() == Some(ProblemType::VolumeExists) => {
                 return self.get(name).map(drop);
             }
-            response => response?.parse()?,
+            created => created?,
         };
         info!(volume = request.name, "created");
         self.last_list.update([(request.name, Some(volume))]);
@@ -90,9 +84,9 @@ impl Catalogue {
         // A volume that is created meanwhile may be missing from the pages, and must stay.
         let mut reports: BTreeMap<_, _> =
             self.last_list.all().into_keys().map(|name| (name, None)).collect();
-        let url = Url::new("/volumes").with("prefix", self.project.prefix());
+        let list = requests::volumes().with_prefix(Some(&self.project.prefix()));
         let mut gap = None;
-        for page in self.api.pages::<Volume>(&url, ListScope::All) {
+        for page in self.api.pages::<Volume>(list.url(), ListScope::All) {
             match page {
                 Ok(page) => {
                     gap = page.missing_shards.first().copied().map(Error::MissingShard).or(gap);
@@ -118,7 +112,7 @@ impl Catalogue {
                 found.labels.get(MANAGED.0).is_some_and(|value| value == MANAGED.1),
                 "Docker did not create this volume: delete it with `nbdctl volume rm {volume}`"
             );
-            let Err(error) = self.api.delete(&url(&volume)) else {
+            let Err(error) = self.api.send(&requests::delete_volume(&volume)) else {
                 info!(volume, "deleted");
                 break;
             };
@@ -145,8 +139,8 @@ impl Catalogue {
     /// Deletes the base snapshots of backups and mirrors, if nothing else keeps the volume. Returns
     /// whether it has deleted any.
     fn remove_bases(&self, volume: &str) -> Result<bool> {
-        let snapshots: Vec<Snapshot> = self.api.list(&url(volume).then("snapshots"))?;
-        let details: VolumeDetails = self.api.fetch(&url(volume))?;
+        let snapshots: Vec<Snapshot> = self.api.list(requests::snapshots(Some(volume)).url())?;
+        let details = self.api.ask(&requests::volume_details(volume))?;
         let is_base = |Snapshot { labels, .. }: &Snapshot| {
             CopyKind::of_base(labels).is_some() && !labels.contains_key(KEEP_LABEL)
         };
@@ -160,8 +154,8 @@ impl Catalogue {
             return Ok(false);
         }
         // A running copy reads the newest snapshot. The refusal then leaves its base, too.
-        for Snapshot { id, export, .. } in snapshots.iter().rev() {
-            match self.api.delete(&Url::new("/snapshots").then(id).with("when_unused", true)) {
+        for snapshot @ Snapshot { export, .. } in snapshots.iter().rev() {
+            match self.api.send(&requests::delete_snapshot(snapshot).when_unused(true)) {
                 Err(error) if error.problem_type() == Some(ProblemType::SnapshotAttached) => {
                     bail!("a backup or mirror is reading {export}: try again when it has ended")
                 }
@@ -173,7 +167,7 @@ impl Catalogue {
     }
 
     fn find(&self, volume: &str) -> Result<Option<Volume>, Error> {
-        let found = self.api.find::<Volume>(&url(volume))?;
+        let found = self.api.look_up(&requests::volume(volume))?;
         self.last_list.update([(volume.to_owned(), found.clone())]);
         Ok(found)
     }
@@ -182,10 +176,6 @@ impl Catalogue {
 /// The file system that the volume gets if it has no data.
 pub(crate) fn file_system(volume: &Volume) -> FileSystem {
     volume.labels.get(FILE_SYSTEM).and_then(|name| name.parse().ok()).unwrap_or_default()
-}
-
-fn url(volume: &str) -> Url {
-    Url::new("/volumes").then(volume)
 }
 
 #[cfg(test)]

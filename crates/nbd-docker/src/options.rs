@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Error, Result, bail, ensure};
-use nbd_api_client::parse_bandwidth;
+use anyhow::{Context as _, Error, Result, ensure};
+use nbd_api::VolumeSettings;
+use nbd_api_client::{SETTING_OPTIONS, set_option};
 use nbd_model::Schedule;
 use nbd_mount::FileSystem;
 use nbd_service::ByteSize;
@@ -17,9 +18,7 @@ pub(crate) struct Options {
     pub(crate) file_system: Option<FileSystem>,
     /// The source of a clone, without the project.
     pub(crate) from: Option<String>,
-    pub(crate) snapshots: Option<Schedule>,
-    pub(crate) iops: Option<u64>,
-    pub(crate) bandwidth: Option<u64>,
+    pub(crate) settings: VolumeSettings,
 }
 
 impl Options {
@@ -50,12 +49,17 @@ impl Options {
             }
             "fs" => self.file_system = Some(value.parse().map_err(Error::msg)?),
             "from" => self.from = Some(value.to_owned()),
-            "snapshots" => self.snapshots = Some(value.parse()?),
-            "iops" => self.iops = Some(value.parse().ok().context("use a whole number")?),
-            "bandwidth" => self.bandwidth = Some(parse_bandwidth(value).map_err(Error::msg)?),
-            _ => bail!("the options are size, fs, from, snapshots, iops and bandwidth"),
+            "snapshots" => self.set_setting(name, &value.parse::<Schedule>()?.to_string())?,
+            _ => self.set_setting(name, value)?,
         }
         Ok(())
+    }
+
+    fn set_setting(&mut self, name: &str, value: &str) -> Result<()> {
+        let [others @ .., last] = SETTING_OPTIONS;
+        let is_known = SETTING_OPTIONS.contains(&name);
+        ensure!(is_known, "the options are size, fs, from, {} and {last}", others.join(", "));
+        set_option(&mut self.settings, name, value).map_err(Error::msg)
     }
 }
 
@@ -75,8 +79,10 @@ mod tests {
         let options =
             parse("size= 1GiB ,fs=XFS,snapshots=daily:7,iops=50,bandwidth=2MiB/s").unwrap();
         assert_eq!((options.size, options.file_system), (Some(1 << 30), Some(FileSystem::Xfs)));
-        assert_eq!((options.iops, options.bandwidth), (Some(50), Some(2 << 20)));
-        assert_eq!(options.snapshots.unwrap().to_string(), "daily:7");
+        let VolumeSettings { snapshot_schedule, iops_limit, bandwidth_limit, .. } =
+            options.settings;
+        assert_eq!((iops_limit, bandwidth_limit), (Some(50), Some(2 << 20)));
+        assert_eq!(snapshot_schedule.unwrap(), "daily:7");
         assert_eq!(parse("from=db@monday,iops=50").unwrap().from.unwrap(), "db@monday");
     }
 
@@ -90,6 +96,7 @@ mod tests {
     fn a_mistake_is_refused_with_its_cause() {
         for (line, reason) in [
             ("sise=1GiB", "invalid option \"sise\": the options are size, fs"),
+            ("iop=1", "the options are size, fs, from, snapshots, iops and bandwidth"),
             ("size= ", "invalid option \"size\": it has no value"),
             ("size=large", "invalid option \"size\""),
             ("size=18446744073709551615", "too large"),

@@ -1,16 +1,16 @@
 //! Creates volumes and clones. A retry completes the steps that are missing.
 
-use nbd_api::{CreateVolume, Labels, ResizeVolume, UpdateVolume, VolumeDetails};
-use nbd_api_client::Url;
+use nbd_api::{CreateVolume, Labels, ResizeVolume, VolumeDetails, VolumeSettings};
+use nbd_api_client::{SETTING_OPTIONS, requests};
 use tonic::{Code, Result, Status};
 use tracing::{info, warn};
 
-use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, REQUEST, is_deleted, volume_url};
+use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, REQUEST, is_deleted};
 use crate::calls::lock;
 use crate::limits::{
     ANCESTORS_TO_FLATTEN, ANCESTORS_TO_WAIT, DEFAULT_SIZE, DELETED_SIZE, SIZE_STEP,
 };
-use crate::parameters::{self, PROJECT, SETTINGS};
+use crate::parameters::{self, PROJECT};
 use crate::request::{Access, Sizes, digest, missing, required, stored_name};
 use crate::status::of_api;
 use crate::v1::{self, volume_content_source::Type};
@@ -22,7 +22,7 @@ struct Wanted<'a> {
     /// The size, unless the source is larger.
     size: u64,
     source: Option<Source<'a>>,
-    settings: UpdateVolume,
+    settings: VolumeSettings,
     labels: Labels,
 }
 
@@ -43,8 +43,8 @@ impl Controller {
         let found = match self.volume(name)? {
             Some(found) => {
                 wanted.check_retry(&found)?;
-                if wanted.settings != UpdateVolume::default() {
-                    self.api.patch(&volume_url(name), &wanted.settings).map_err(of_api)?;
+                if wanted.settings != VolumeSettings::default() {
+                    self.update(name, &parameters::change(wanted.settings.clone()))?;
                 }
                 found
             }
@@ -71,18 +71,14 @@ impl Controller {
             labels.insert(ANCESTORS.to_owned(), ancestors.saturating_add(1).to_string());
         }
         let body = CreateVolume {
-            name: wanted.name.clone(),
             size: wanted.source.is_none().then_some(wanted.size),
-            description: String::new(),
             labels,
             source: wanted.source.map(|source| source.id.to_owned()),
-            snapshot_schedule: wanted.settings.snapshot_schedule.clone(),
-            iops_limit: wanted.settings.iops_limit,
-            bandwidth_limit: wanted.settings.bandwidth_limit,
+            ..CreateVolume::new(&wanted.name, wanted.settings.clone())
         };
         // A half-made clone is invisible, and only its key lets a retry complete it.
         let key = digest(&wanted.name);
-        self.api.create(&Url::new("/volumes"), &body, Some(&key)).map_err(of_api)?;
+        self.api.send(&requests::create_volume(&body, Some(&key))).map_err(of_api)?;
         self.live_volume(&wanted.name)
     }
 
@@ -104,7 +100,7 @@ impl Controller {
         let name = clone.volume.name.as_str();
         // The source was deleted after its lookup, so the clone has none of its data.
         if clone.volume.size == DELETED_SIZE {
-            self.api.delete(&volume_url(name)).map_err(of_api)?;
+            self.api.send(&requests::delete_volume(name)).map_err(of_api)?;
             return Err(Status::not_found(format!("the source {:?} was deleted", source.id)));
         }
         if clone.volume.size < size {
@@ -112,7 +108,7 @@ impl Controller {
         }
         let count = ancestors(clone);
         if count >= ANCESTORS_TO_FLATTEN {
-            let error = self.api.post_empty(&volume_url(name).then("flatten")).err();
+            let error = self.api.send(&requests::flatten_volume(name)).err();
             if count >= ANCESTORS_TO_WAIT {
                 let state = error.map_or_else(|| "the copy is running".into(), |it| it.to_string());
                 return Err(Status::aborted(format!(
@@ -138,13 +134,14 @@ impl<'a> Wanted<'a> {
         }
         let size = sizes.at_least(floor, "the smallest size for this file system or device")?;
 
-        parameters::only(&request.parameters, &[&[PROJECT][..], &SETTINGS].concat())?;
-        parameters::only(&request.mutable_parameters, &SETTINGS)?;
+        parameters::only(&request.parameters, &[&[PROJECT][..], &SETTING_OPTIONS].concat())?;
+        parameters::only(&request.mutable_parameters, &SETTING_OPTIONS)?;
         let mut given = request.parameters.clone();
         given.extend(request.mutable_parameters.clone());
         // A clone grows in a later step, so its size alone does not show what was requested.
         let origin = source.map(|source| format!("{} {size}", source.id)).unwrap_or_default();
-        let values = SETTINGS.map(|name| given.get(name).map_or("", String::as_str)).join("\n");
+        let values =
+            SETTING_OPTIONS.map(|name| given.get(name).map_or("", String::as_str)).join("\n");
         let mut labels = parameters::labels(&given);
         labels.insert(CREATED_BY.to_owned(), DRIVER.to_owned());
         labels.insert(REQUEST.to_owned(), digest(&format!("{origin}\n{values}")));

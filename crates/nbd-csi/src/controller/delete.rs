@@ -4,14 +4,12 @@
 //! therefore labelled and emptied, and goes with its last snapshot. No call forces a client out.
 
 use nbd_api::{CopyKind, ProblemType, ResizeVolume, Snapshot, UpdateVolume};
-use nbd_api_client::Url;
+use nbd_api_client::requests;
 use nbd_model::snapshot::KEEP_LABEL;
 use tonic::{Result, Status};
 use tracing::info;
 
-use super::{
-    CREATED_BY, Controller, DELETED, DRIVER, is_deleted, snapshots_url, split_id, volume_url,
-};
+use super::{CREATED_BY, Controller, DELETED, DRIVER, is_deleted, split_id};
 use crate::calls::lock;
 use crate::limits::DELETED_SIZE;
 use crate::request::required;
@@ -56,7 +54,7 @@ impl Controller {
 
     /// Returns false if snapshots keep the volume.
     fn try_delete(&self, name: &str) -> Result<bool> {
-        match self.api.delete(&volume_url(name)) {
+        match self.api.send(&requests::delete_volume(name)) {
             Ok(_) => info!(volume = name, "volume deleted"),
             Err(error) => match error.problem_type() {
                 Some(ProblemType::NotFound) => {}
@@ -84,12 +82,12 @@ impl Controller {
             snapshot_schedule: found.volume.snapshot_schedule.map(|_| "none".to_owned()),
             ..UpdateVolume::default()
         };
-        self.api.patch(&volume_url(name), &change).map(drop).map_err(of_api)
+        self.update(name, &change)
     }
 
     /// Deletes the snapshots that Kubernetes would never delete, and then tries the volume.
     fn delete_labelled(&self, name: &str) -> Result<bool> {
-        for snapshot in self.snapshots(&snapshots_url(name))? {
+        for snapshot in self.snapshots(&requests::snapshots(Some(name)))? {
             if !outlives_volume(&snapshot) {
                 self.remove_snapshot(&snapshot)?;
             }
@@ -98,8 +96,7 @@ impl Controller {
     }
 
     fn remove_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
-        match self.api.delete(&Url::new("/snapshots").then(&snapshot.id).with("when_unused", true))
-        {
+        match self.api.send(&requests::delete_snapshot(snapshot).when_unused(true)) {
             Ok(_) => info!(snapshot = snapshot.export, "snapshot deleted"),
             Err(error) if error.is_not_found() => {}
             Err(error) => return Err(of_api(error)),

@@ -1,13 +1,14 @@
 //! Takes and lists snapshots.
 
 use nbd_api::{CreateSnapshot, Page, ProblemType, Snapshot};
-use nbd_api_client::{Error, Url};
+use nbd_api_client::Error;
+use nbd_api_client::requests::{self, List};
 use tonic::{Result, Status};
 use tracing::info;
 
 use super::create::ancestors;
 use super::delete::outlives_volume;
-use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, snapshots_url};
+use super::{ANCESTORS, CREATED_BY, Controller, DRIVER};
 use crate::calls::lock;
 use crate::limits::PAGE_ITEMS_MAX;
 use crate::request::{digest, optional, required, stored_name};
@@ -25,7 +26,7 @@ impl Controller {
         parameters::only(&request.parameters, &[])?;
         let _locks = (lock(&self.busy, volume)?, lock(&self.busy, &format!("@{name}"))?);
         // CSI wants a name to be unique among all volumes, which the cluster does not check.
-        let mut found = self.snapshots(&own(Url::new("/snapshots")).with("snapshot", &name))?;
+        let mut found = self.snapshots(&own(None).named(&name))?;
         found.sort_by_key(|snapshot| snapshot.volume == volume);
         let snapshot = match found.pop() {
             Some(snapshot) if snapshot.volume == volume => snapshot,
@@ -39,8 +40,7 @@ impl Controller {
                 labels.insert(CREATED_BY.to_owned(), DRIVER.to_owned());
                 labels.insert(ANCESTORS.to_owned(), count.to_string());
                 let (key, body) = (digest(&name), CreateSnapshot { name: Some(name), labels });
-                let response = self.api.create(&snapshots_url(volume), &body, Some(&key));
-                response.and_then(|response| Ok(response.parse()?)).map_err(of_api)?
+                self.api.ask(&requests::take_snapshot(volume, &body, Some(&key))).map_err(of_api)?
             }
         };
         info!(snapshot = snapshot.export, "snapshot taken");
@@ -71,10 +71,9 @@ impl Controller {
             let is_all = request.max_entries == 0;
             let limit =
                 if is_all { PAGE_ITEMS_MAX } else { request.max_entries.min(PAGE_ITEMS_MAX) };
-            let url = own(volume.map_or_else(|| Url::new("/snapshots"), snapshots_url));
-            let url = url.with("limit", limit);
+            let limit = Some(limit.unsigned_abs().into());
             loop {
-                let page = self.page(&url.clone().with_some("cursor", optional(&next_token)))?;
+                let page = self.page(&own(volume).page(limit, optional(&next_token)))?;
                 snapshots.extend(page.items);
                 next_token = page.next.unwrap_or_default();
                 if !is_all || next_token.is_empty() {
@@ -86,8 +85,8 @@ impl Controller {
         Ok(v1::ListSnapshotsResponse { entries, next_token })
     }
 
-    fn page(&self, url: &Url) -> Result<Page<Snapshot>> {
-        match self.api.find::<Page<Snapshot>>(url) {
+    fn page(&self, list: &List<Snapshot>) -> Result<Page<Snapshot>> {
+        match self.api.look_up(list) {
             Ok(None) => Ok(Page { items: Vec::new(), next: None, missing_shards: Vec::new() }),
             Ok(Some(page)) => match page.missing_shards.first() {
                 Some(shard) => Err(of_api(Error::MissingShard(*shard))),
@@ -101,8 +100,8 @@ impl Controller {
     }
 }
 
-fn own(list: Url) -> Url {
-    list.with("label", format!("{CREATED_BY}={DRIVER}"))
+fn own(volume: Option<&str>) -> List<Snapshot> {
+    requests::snapshots(volume).labelled(CREATED_BY, DRIVER)
 }
 
 fn view(snapshot: Snapshot) -> v1::Snapshot {
