@@ -5,6 +5,8 @@
 //! changes may not, unless their description says so.
 
 mod cluster;
+mod nodes;
+mod shards;
 mod snapshots;
 #[cfg(test)]
 mod tests;
@@ -13,6 +15,8 @@ mod volumes;
 use nbd_api::Page;
 
 pub use self::cluster::*;
+pub use self::nodes::*;
+pub use self::shards::*;
 pub use self::snapshots::*;
 pub use self::volumes::*;
 use crate::Request;

@@ -10,8 +10,15 @@ mod events;
 mod explain;
 mod settings;
 
-pub(crate) use nbd_api_client::{ApiResponse, ListScope, Url};
+pub(crate) use nbd_api_client::requests::{self, List};
+pub(crate) use nbd_api_client::{ApiResponse, ListScope, Reply, Request, Url};
 
 pub(crate) use self::client::{Client, VolumeLookup};
 pub(crate) use self::events::WatchEvent;
 pub(crate) use self::settings::{ApiFlags, Format, Settings};
+use crate::labels::Label;
+
+/// Restricts a list to the items that have all of `labels`.
+pub(crate) fn with_labels<T>(list: List<T>, labels: &[Label]) -> List<T> {
+    labels.iter().fold(list, |list, Label { key, value }| list.labelled(key, value))
+}

@@ -11,32 +11,30 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::api::{ApiResponse, Client, Url};
+use crate::api::{Client, Reply, Request};
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::user_dirs::state_directory;
 
-/// Posts `body` with `key`, or else with a key of its own. The same request counts as a repetition
-/// for the time `repeated_within` after a lost response.
-pub(crate) fn post(
+/// Sends `request` with `key`, or else with a key of its own. The same request counts as a
+/// repetition for the time `repeated_within` after a lost response.
+pub(crate) fn post<T>(
     client: &Client,
-    url: &Url,
-    body: &impl Serialize,
+    request: impl Fn(Option<&str>) -> Request<T>,
     key: Option<&str>,
     repeated_within: Duration,
-) -> Result<ApiResponse, Failure> {
+) -> Result<Reply<T>, Failure> {
     if key.is_some() {
-        return client.create(url, body, key);
+        return client.send(&request(key));
     }
-    // If the body cannot be encoded, the request fails below.
-    let json = serde_json::to_string(body).unwrap_or_default();
-    let hash = xxh3_128(format!("{}{}\0{json}", client.settings().server, url.text()).as_bytes());
+    let plain = request(None);
+    let (server, url) = (&client.settings().server, plain.url().text());
+    let hash = xxh3_128(format!("{server}{url}\0{}", plain.body()).as_bytes());
     let path = state_directory().ok().map(|directory| directory.join(format!("key-{hash:032x}")));
     let saved = path.and_then(|path| SavedKey::open(path, repeated_within));
     let key = format!("{:032x}", saved.as_ref().map_or_else(rand::random, |saved| saved.key));
-    let response = client.create(url, body, Some(&key));
+    let response = client.send(&request(Some(&key)));
     let hint = match saved {
         Some(_) => "repeat the command: it takes effect only once".to_owned(),
         None => format!("repeat the command with --key {key}"),

@@ -19,7 +19,7 @@ use serde_json::value::RawValue;
 pub(crate) use self::list::ListPrinter;
 pub(crate) use self::progress::{ProgressLine, counts as progress_counts};
 pub(crate) use self::table::{Cell, Column, Style, Table};
-use crate::api::{ApiFlags, ApiResponse, Client, Format, ListScope, Settings, Url};
+use crate::api::{ApiFlags, Client, Format, List, ListScope, Reply, Request, Settings};
 use crate::failure::{Failure, UNAVAILABLE};
 
 /// The API client and the output of a command.
@@ -53,17 +53,17 @@ impl CommandContext {
     /// Fetches and prints one object.
     pub(crate) fn show<T: DeserializeOwned>(
         &mut self,
-        url: &Url,
+        request: &Request<T>,
         text: impl FnOnce(&Output, &T) -> String,
     ) -> Result<(), Failure> {
-        let response = self.client.get(url)?;
+        let response = self.client.send(request)?;
         self.out.print_response(&response, text)
     }
 
     /// Fetches and prints a list, page by page. Fails at the end if a shard did not answer.
     pub(crate) fn list<T: DeserializeOwned>(
         &mut self,
-        url: &Url,
+        request: &List<T>,
         scope: ListScope,
         columns: Vec<Column>,
         row: impl Fn(&Output, &T) -> Vec<Cell>,
@@ -71,9 +71,9 @@ impl CommandContext {
         let Self { client, out } = self;
         let mut list = ListPrinter::new(out, columns);
         let missing = if list.out.is_json() {
-            client.pages::<Box<RawValue>>(url, scope, |items| list.json(items))?
+            client.pages::<Box<RawValue>>(request.url(), scope, |items| list.json(items))?
         } else {
-            client.pages::<T>(url, scope, |items| {
+            client.pages::<T>(request.url(), scope, |items| {
                 list.rows(items.iter().map(|item| row(list.out, item)).collect())
             })?
         };
@@ -108,12 +108,12 @@ impl Output {
     /// Prints a response, as raw JSON or formatted by `text`.
     pub(crate) fn print_response<T: DeserializeOwned>(
         &mut self,
-        response: &ApiResponse,
+        response: &Reply<T>,
         text: impl FnOnce(&Self, &T) -> String,
     ) -> Result<(), Failure> {
         let text = match self.format {
             Format::Json => response.text.trim_end().to_owned() + "\n",
-            Format::Table | Format::Name => text(self, &response.parse()?),
+            Format::Table | Format::Name => text(self, &response.value()?),
         };
         self.print(&text)
     }

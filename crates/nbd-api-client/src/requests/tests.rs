@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use nbd_api::{
-    CreateSnapshot, CreateVolume, ResizeVolume, RollbackVolume, Snapshot, UpdateSnapshot,
-    UpdateVolume,
+    AddMember, CreateSnapshot, CreateVolume, GiveUpShard, RenameVolume, ReplaceMember,
+    ResizeVolume, RollbackVolume, Snapshot, TraceVolume, TransferLeadership, UndeleteVolume,
+    UpdateCluster, UpdateNode, UpdateSnapshot, UpdateVolume,
 };
 use nbd_testkit::{ScriptedReply as Reply, ScriptedServer};
 use serde_json::{Value, json};
@@ -45,6 +46,10 @@ fn sent_once<T>(request: Request<T>, expected: &str) {
     assert_eq!((received(&request).as_str(), request.is_repeatable()), (expected, false));
 }
 
+fn with_body(line: &str, body: &impl serde::Serialize) -> String {
+    format!("{line} {}", serde_json::to_string(body).unwrap())
+}
+
 fn monday(id: &str) -> Snapshot {
     let snapshot = json!({
         "id": id, "name": "monday", "volume": "db", "export": "db@monday", "shard": 0, "size": 4096,
@@ -79,6 +84,22 @@ fn requests_for_volumes() {
         delete_volume("db").force(true).with_snapshots(true).when_unused(true),
         "DELETE /volumes/db?force=true&with_snapshots=true&when_unused=true",
     );
+    repeated(
+        volumes().sorted_by(Some("-size")).containing(Some("d")),
+        "GET /volumes?sort=-size&contains=d",
+    );
+    let name = RenameVolume { name: "new".into() };
+    sent_once(rename_volume("db", &name), r#"POST /volumes/db/rename {"name":"new"}"#);
+    sent_once(fence_volume("db"), "POST /volumes/db/fence");
+    let count = TraceVolume { requests: 3 };
+    sent_once(trace_volume("db", &count), r#"POST /volumes/db/trace {"requests":3}"#);
+    repeated(deleted_volumes().with_prefix(Some("d")), "GET /deleted-volumes?prefix=d");
+    sent_once(
+        undelete_volume("01", &UndeleteVolume::default()),
+        "POST /deleted-volumes/01/undelete {}",
+    );
+    sent_once(purge_volume("01"), "DELETE /deleted-volumes/01");
+    sent_once(end_session("ab", Some(2)), "DELETE /sessions/ab?shard=2");
     repeated(sessions(None, None), "GET /sessions");
     repeated(sessions(Some(NAME), Some(2)), "GET /sessions?volume=a%2Fb%20%26c&shard=2");
 }
@@ -100,6 +121,57 @@ fn requests_for_snapshots() {
 #[test]
 fn requests_for_the_cluster() {
     repeated(cluster(), "GET /cluster");
+    let update = UpdateCluster { replicas: Some(5), ..UpdateCluster::default() };
+    repeated(update_cluster(&update), &with_body("PATCH /cluster", &update));
+    repeated(health(), "GET /cluster/health");
+    repeated(capacity(), "GET /cluster/capacity");
+    repeated(plan(), "GET /cluster/plan");
+    repeated(tls_status(), "GET /cluster/tls");
+    repeated(format_levels(), "GET /cluster/upgrade");
+    sent_once(raise_format_level(), "POST /cluster/upgrade");
+    repeated(cluster_activity(), "GET /cluster/activity");
+    repeated(shard_activity(), "GET /activity");
+    repeated(balancers(), "GET /balancers");
+    repeated(events(EventFilter::default(), 9, None), "GET /events?limit=9");
+    let (kinds, since) = (&["a".to_owned(), "b".to_owned()], Some(nbd_api::Timestamp::UNIX_EPOCH));
+    repeated(
+        events(EventFilter { kinds, volume: Some("v"), node: Some("n"), since }, 9, Some("c")),
+        "GET /events?kind=a&kind=b&volume=v&node=n&since=1970-01-01T00%3A00%3A00Z&limit=9&cursor=c",
+    );
+    repeated(operations(), "GET /operations");
+    repeated(operation("a/b"), "GET /operations/a%2Fb");
+    sent_once(cancel_operation("a/b"), "DELETE /operations/a%2Fb");
+    assert_eq!(operation_events("a/b").text(), "/api/v1/operations/a%2Fb/events");
+}
+
+#[test]
+fn requests_for_nodes() {
+    repeated(nodes(), "GET /nodes");
+    repeated(node(NAME), "GET /nodes/a%2Fb%20%26c");
+    repeated(node_diagnostics("n"), "GET /nodes/n/diagnostics");
+    let update: UpdateNode = serde_json::from_value(json!({"zone": "z"})).unwrap();
+    repeated(update_node("n", &update), r#"PATCH /nodes/n {"zone":"z"}"#);
+    sent_once(set_cordon("n", true), "POST /nodes/n/cordon");
+    sent_once(set_cordon("n", false), "POST /nodes/n/uncordon");
+    sent_once(drain_node("n"), "POST /nodes/n/drain");
+    sent_once(remove_node("n"), "DELETE /nodes/n");
+    repeated(ok_to_stop(&["m".into(), "n".into()]), "GET /cluster/ok-to-stop?node=m&node=n");
+}
+
+#[test]
+fn requests_for_shards() {
+    repeated(shards(), "GET /shards");
+    repeated(shard(2), "GET /shards/2");
+    let body: TransferLeadership = serde_json::from_value(json!({"node": "n"})).unwrap();
+    sent_once(transfer_leadership(2, &body), &with_body("POST /shards/2/transfer", &body));
+    let body: AddMember = serde_json::from_value(json!({"node": "n"})).unwrap();
+    sent_once(add_member(2, &body), &with_body("POST /shards/2/members", &body));
+    sent_once(remove_member(2, 7), "DELETE /shards/2/members/7");
+    let body: ReplaceMember = serde_json::from_value(json!({"node": "n"})).unwrap();
+    sent_once(replace_member(2, 7, &body), &with_body("POST /shards/2/members/7/replace", &body));
+    sent_once(split_shard(2), "POST /shards/2/split");
+    let body = GiveUpShard { lose_volumes: true, also_lost: vec![3] };
+    sent_once(give_up_shard(2, &body), &with_body("POST /shards/2/give-up", &body));
 }
 
 #[test]

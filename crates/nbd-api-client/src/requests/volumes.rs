@@ -1,8 +1,8 @@
 //! Volumes and their sessions.
 
 use nbd_api::{
-    CreateVolume, Operation, ResizeVolume, RollbackVolume, RolledBack, Session, UpdateVolume,
-    Volume, VolumeDetails,
+    CreateVolume, DeletedVolume, Fenced, Operation, RenameVolume, ResizeVolume, RollbackVolume,
+    RolledBack, Session, TraceVolume, Traced, UndeleteVolume, UpdateVolume, Volume, VolumeDetails,
 };
 
 use super::{Deleted, List};
@@ -10,6 +10,18 @@ use crate::{Request, Url};
 
 pub fn volumes() -> List<Volume> {
     Request::get(Url::new("/volumes"))
+}
+
+impl List<Volume> {
+    /// Sorts by a key such as `size`. A minus before it reverses the order.
+    pub fn sorted_by(self, key: Option<&str>) -> Self {
+        self.with("sort", key)
+    }
+
+    /// Only the volumes whose name contains `text`.
+    pub fn containing(self, text: Option<&str>) -> Self {
+        self.with("contains", text)
+    }
 }
 
 pub fn volume(name: &str) -> Request<Volume> {
@@ -41,13 +53,41 @@ pub fn flatten_volume(name: &str) -> Request<Operation> {
     Request::post_empty(url(name).then("flatten"))
 }
 
+pub fn rename_volume(name: &str, body: &RenameVolume) -> Request<Volume> {
+    Request::post(url(name).then("rename"), body)
+}
+
+pub fn fence_volume(name: &str) -> Request<Fenced> {
+    Request::post_empty(url(name).then("fence"))
+}
+
+pub fn trace_volume(name: &str, body: &TraceVolume) -> Request<Traced> {
+    Request::post(url(name).then("trace"), body)
+}
+
 /// A repetition could delete a new volume of this name.
 pub fn delete_volume(name: &str) -> Request<Deleted> {
     Request::delete(url(name))
 }
 
+pub fn deleted_volumes() -> List<DeletedVolume> {
+    Request::get(Url::new("/deleted-volumes"))
+}
+
+pub fn undelete_volume(id: &str, body: &UndeleteVolume) -> Request<Volume> {
+    Request::post(Url::new("/deleted-volumes").then(id).then("undelete"), body)
+}
+
+pub fn purge_volume(id: &str) -> Request<Deleted> {
+    Request::delete(Url::new("/deleted-volumes").then(id))
+}
+
 pub fn sessions(volume: Option<&str>, shard: Option<u32>) -> List<Session> {
     Request::get(Url::new("/sessions")).with("volume", volume).with("shard", shard)
+}
+
+pub fn end_session(id: &str, shard: Option<u32>) -> Request<Deleted> {
+    Request::delete(Url::new("/sessions").then(id)).with("shard", shard)
 }
 
 pub(super) fn url(name: &str) -> Url {

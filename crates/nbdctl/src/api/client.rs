@@ -3,8 +3,9 @@
 use std::io::Read;
 use std::time::Duration;
 
-use nbd_api::Volume;
-use nbd_api_client::{ApiResponse, Error, ListScope, RESPONSE_TIMEOUT, Url};
+use nbd_api::{Page, Volume};
+use nbd_api_client::requests::{self, List};
+use nbd_api_client::{ApiResponse, Error, ListScope, RESPONSE_TIMEOUT, Reply, Request, Url};
 use nbd_service::tls::LoadError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -48,6 +49,22 @@ impl Client {
         &self.settings
     }
 
+    pub(crate) fn send<T>(&self, request: &Request<T>) -> Result<Reply<T>, Failure> {
+        self.call(request.url(), |api| api.send(request))
+    }
+
+    pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Request<T>) -> Result<T, Failure> {
+        Ok(self.send(request)?.value()?)
+    }
+
+    pub(crate) fn collect<T: DeserializeOwned>(
+        &self,
+        list: &List<T>,
+        scope: ListScope,
+    ) -> Result<Page<T>, Failure> {
+        self.call(list.url(), |api| api.collect(list, scope))
+    }
+
     pub(crate) fn get(&self, url: &Url) -> Result<ApiResponse, Failure> {
         self.call(url, |api| api.get(url))
     }
@@ -58,14 +75,14 @@ impl Client {
 
     /// Looks up a volume by name.
     pub(crate) fn look_up(&self, name: &str) -> VolumeLookup {
-        let url = Url::new("/volumes").then(name);
-        match self.api().and_then(|api| api.find(&url)) {
+        let request = requests::volume(name);
+        match self.api().and_then(|api| api.look_up(&request)) {
             Ok(Some(volume)) => VolumeLookup::Found(volume),
             Ok(None) => VolumeLookup::Missing,
             Err(error @ Error::Response(_)) if error.is_unavailable() => {
-                VolumeLookup::Unavailable(self.explain(&url, &error))
+                VolumeLookup::Unavailable(self.explain(request.url(), &error))
             }
-            Err(error) => VolumeLookup::Unknown(self.explain(&url, &error)),
+            Err(error) => VolumeLookup::Unknown(self.explain(request.url(), &error)),
         }
     }
 
@@ -80,10 +97,6 @@ impl Client {
         key: Option<&str>,
     ) -> Result<ApiResponse, Failure> {
         self.call(url, |api| api.create(url, body, key))
-    }
-
-    pub(crate) fn post_empty(&self, url: &Url) -> Result<ApiResponse, Failure> {
-        self.call(url, |api| api.post_empty(url))
     }
 
     pub(crate) fn patch(&self, url: &Url, body: &impl Serialize) -> Result<ApiResponse, Failure> {

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nbd_api::{Operation, OperationState};
-use nbd_api_client::{Unreadable, Url};
+use nbd_api_client::{Unreadable, requests};
 use serde::de::DeserializeOwned;
 
 use super::client::Client;
@@ -40,7 +40,7 @@ impl Client {
         id: &str,
         each: &mut dyn FnMut(WatchEvent<'_>) -> Result<(), Failure>,
     ) -> Result<Operation, Failure> {
-        let url = Url::new("/operations").then(id).then("events");
+        let url = requests::operation_events(id);
         let mut last_event_at = Instant::now();
         let mut seen = None;
         loop {

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use nbd_api::{CreateVolume, Labels};
+use nbd_api::CreateVolume;
 use nbd_attach::{
     AttachOptions, Device, DialError, Error, Growth, Machine, STATE_DIRECTORY, SYS_BLOCK, Target,
     WriterFile, WriterId, risks,
@@ -303,16 +303,8 @@ async fn find(
         Existence::Exists(known) => return Ok(Some(known)),
         Existence::Missing(_) if args.create && !attaches => return Ok(None),
         Existence::Missing(_) if args.create => {
-            let volume = CreateVolume {
-                name: volume_ref::volume_name(volume).to_owned(),
-                size: args.size.map(ByteSize::bytes),
-                description: String::new(),
-                labels: Labels::default(),
-                source: None,
-                snapshot_schedule: None,
-                iops_limit: None,
-                bandwidth_limit: None,
-            };
+            let named = CreateVolume::named(volume_ref::volume_name(volume));
+            let volume = CreateVolume { size: args.size.map(ByteSize::bytes), ..named };
             return VolumeRef::create(api_flags, nbd, Duration::ZERO, volume, None).await.map(Some);
         }
         Existence::Missing(missing) => {

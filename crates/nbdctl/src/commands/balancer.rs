@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use nbd_api::{Balancer, BalancerState};
 
-use crate::api::{ApiFlags, ListScope, Url};
+use crate::api::{ApiFlags, ListScope, requests};
 use crate::commands::shard::optional;
 use crate::failure::Failure;
 use crate::human;
@@ -34,7 +34,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let Command::List = args.command;
     let mut context = CommandContext::new(api_flags)?;
     let columns = ["NAME", "STATE", "ADDRESS", "LAST-REPORT"].map(Column::left).into();
-    context.list(&Url::new("/balancers"), ListScope::Unpaged, columns, |_, it: &Balancer| {
+    context.list(&requests::balancers(), ListScope::Unpaged, columns, |_, it: &Balancer| {
         let state = match it.state {
             BalancerState::Up => Cell::new("up", Style::Good),
             BalancerState::Silent => Cell::new("silent", Style::Bad),

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use nbd_api::{Upgrade, UpgradeBlocker};
 
-use crate::api::{ApiFlags, Url};
+use crate::api::{ApiFlags, requests};
 use crate::commands::shard::optional;
 use crate::failure::{CONFLICT, Failure, UNAVAILABLE};
 use crate::human;
@@ -81,14 +81,13 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 
 fn upgrade(check: bool, api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;
-    let url = Url::new("/cluster/upgrade");
-    let response = context.client.get(&url)?;
-    let Upgrade { level, target_level, blockers, .. } = response.parse()?;
+    let response = context.client.send(&requests::format_levels())?;
+    let Upgrade { level, target_level, blockers, .. } = response.value()?;
     if check || level == target_level || !blockers.is_empty() {
         context.out.print_response(&response, describe)?;
         return fail_if_blocked(&blockers);
     }
-    let response = context.client.post_empty(&url)?;
+    let response = context.client.send(&requests::raise_format_level())?;
     context.out.print_response(&response, |_, raised: &Upgrade| {
         format!("Raised the format level from {level} to {}.\n", raised.level)
     })

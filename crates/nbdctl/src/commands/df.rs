@@ -2,7 +2,7 @@
 
 use nbd_api::{Capacity, ListedVolume, NodeCapacity};
 
-use crate::api::{ApiFlags, Url};
+use crate::api::{ApiFlags, requests};
 use crate::failure::Failure;
 use crate::human::{self, amount};
 use crate::output::{Cell, Column, CommandContext, Output, check_complete};
@@ -20,9 +20,9 @@ If a shard does not answer, its volumes are missing, and the exit code is 4.";
 
 pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
     let CommandContext { client, mut out } = CommandContext::new(api_flags)?;
-    let response = client.get(&Url::new("/cluster/capacity"))?;
+    let response = client.send(&requests::capacity())?;
     out.print_response(&response, text)?;
-    check_complete(&response.parse::<Capacity>()?.missing_shards)
+    check_complete(&response.value()?.missing_shards)
 }
 
 fn text(out: &Output, capacity: &Capacity) -> String {

@@ -5,10 +5,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use nbd_api::{Event, Events, Timestamp};
+use nbd_api::{Event, Timestamp};
 use nbd_service::{HumanDuration, stderr};
 
-use crate::api::{ApiFlags, Client, Url};
+use crate::api::{ApiFlags, Client, requests};
 use crate::failure::{Failure, UNAVAILABLE};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, ListPrinter, Style};
@@ -78,14 +78,12 @@ impl Args {
         since: Option<Timestamp>,
         limit: u64,
     ) -> Result<(Vec<Event>, Vec<String>), Failure> {
-        let url = self.kind.iter().fold(Url::new("/events"), |url, kind| url.with("kind", kind));
-        let url =
-            url.with_some("volume", self.volume.as_ref()).with_some("node", self.node.as_ref());
-        let (url, mut events, mut cursor) = (url.with_some("since", since), Vec::new(), None);
+        let (volume, node) = (self.volume.as_deref(), self.node.as_deref());
+        let filter = requests::EventFilter { kinds: &self.kind, volume, node, since };
+        let (mut events, mut cursor) = (Vec::new(), None::<String>);
         loop {
             let wanted = limit.saturating_sub(events.len() as u64).min(PAGE_EVENTS);
-            let page: Events =
-                client.fetch(&url.clone().with("limit", wanted).with_some("cursor", cursor))?;
+            let page = client.ask(&requests::events(filter, wanted, cursor.as_deref()))?;
             cursor = page.next.filter(|_| !page.items.is_empty());
             events.extend(page.items);
             if cursor.is_none() || events.len() as u64 >= limit {

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 use nbd_api::{Cluster, ClusterHealth, CopyAges, HealthStatus};
 use nbd_service::stderr;
 
-use crate::api::{ApiFlags, Url};
+use crate::api::{ApiFlags, requests};
 use crate::commands::shard;
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
 use crate::human;
@@ -32,12 +32,12 @@ Exit codes:
 /// Prints the health of the cluster. The exit code reflects the status.
 pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;
-    let response = context.client.get(&Url::new("/cluster/health"))?;
-    let health: ClusterHealth = response.parse()?;
+    let response = context.client.send(&requests::health())?;
+    let health = response.value()?;
     if context.out.is_json() {
-        context.out.print_response(&response, |_, _: &ClusterHealth| String::new())?;
+        context.out.print_response(&response, |_, _| String::new())?;
     } else {
-        let cluster = context.client.fetch(&Url::new("/cluster"))?;
+        let cluster = context.client.ask(&requests::cluster())?;
         let text = text(&context.out, &cluster, &health);
         context.out.print(&text)?;
         // Advice on a healthy cluster would make each run of a cron job send mail.

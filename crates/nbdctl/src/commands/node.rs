@@ -9,7 +9,7 @@ use std::io::Write as _;
 use clap::Subcommand;
 use nbd_api::{MemberRole, Node, NodeState, UpdateNode};
 
-use crate::api::{ApiFlags, ListScope, Url};
+use crate::api::{ApiFlags, ListScope, requests};
 use crate::commands::operation;
 use crate::commands::shard::{optional, role};
 use crate::failure::Failure;
@@ -111,23 +111,20 @@ Examples:
 
 If placement is manual, or the other nodes cannot take the replicas, the exit code is 3.";
 
-fn url(node: &str) -> Url {
-    Url::new("/nodes").then(node)
-}
-
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;
     match args.command {
         Command::List | Command::Get { node: None } => list(context),
         Command::Show { node } | Command::Get { node: Some(node) } => {
-            context.show(&url(&node), details)
+            context.show(&requests::node(&node), details)
         }
         Command::Drain { node, wait } => stop::drain(context, &node, wait),
         Command::OkToStop { nodes } => stop::check(context, &nodes),
-        Command::Cordon { node } => cordon(context, &node, "cordon"),
-        Command::Uncordon { node } => cordon(context, &node, "uncordon"),
+        Command::Cordon { node } => cordon(context, &node, true),
+        Command::Uncordon { node } => cordon(context, &node, false),
         Command::Set { node, zone } => {
-            let response = context.client.patch(&url(&node), &UpdateNode { zone })?;
+            let response =
+                context.client.send(&requests::update_node(&node, &UpdateNode { zone }))?;
             context.out.print_response(&response, |_, node: &Node| {
                 let zone = optional(node.zone.as_deref()).text;
                 format!("{} is in zone {zone}\n", human::visible(&node.node))
@@ -141,10 +138,10 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 }
 
 fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Failure> {
-    let response = context.client.delete(&url(node))?;
+    let response = context.client.send(&requests::remove_node(node))?;
     operation::report_started(&mut context, &response, wait)?;
     // The node may be the last one that a process knows at its start.
-    let health = context.client.fetch::<nbd_api::ClusterHealth>(&Url::new("/cluster/health"));
+    let health = context.client.ask(&requests::health());
     let warnings = health.iter().flat_map(|health| &health.warnings);
     for warning in warnings.filter(|warning| warning.kind == "stale_contacts") {
         let text = format!("warning: {}: {}", warning.message, warning.advice);
@@ -153,8 +150,8 @@ fn remove(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Fai
     Ok(())
 }
 
-fn cordon(mut context: CommandContext, node: &str, action: &str) -> Result<(), Failure> {
-    let response = context.client.post_empty(&url(node).then(action))?;
+fn cordon(mut context: CommandContext, node: &str, is_cordoned: bool) -> Result<(), Failure> {
+    let response = context.client.send(&requests::set_cordon(node, is_cordoned))?;
     context.out.print_response(&response, |_, node: &Node| {
         let result = if node.cordoned { "cordoned" } else { "uncordoned" };
         format!("{} {result}\n", human::visible(&node.node))
@@ -176,7 +173,7 @@ fn list(mut context: CommandContext) -> Result<(), Failure> {
         Column::left("ZONE"),
         Column::right("FILL"),
     ];
-    context.list(&Url::new("/nodes"), ListScope::Unpaged, columns, |out, node: &Node| {
+    context.list(&requests::nodes(), ListScope::Unpaged, columns, |out, node: &Node| {
         let leads = node.shards.iter().filter(|shard| shard.role == MemberRole::Leader).count();
         let amount =
             |bytes: Option<u64>| bytes.map_or_else(Cell::none, |bytes| human::amount(bytes).into());

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use nbd_api::{Operation, OperationState};
 use nbd_service::stderr;
 
-use crate::api::{ApiFlags, ApiResponse, ListScope, Url, WatchEvent};
+use crate::api::{ApiFlags, ApiResponse, ListScope, Reply, WatchEvent, requests};
 use crate::failure::{FAILED, Failure};
 use crate::output::{Cell, Column, CommandContext, Output, ProgressLine, Style, progress_counts};
 use crate::{human, shell};
@@ -62,7 +62,9 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;
     match args.command {
         Command::List | Command::Get { id: None } => list(context),
-        Command::Show { id } | Command::Get { id: Some(id) } => context.show(&url(&id), details),
+        Command::Show { id } | Command::Get { id: Some(id) } => {
+            context.show(&requests::operation(&id), details)
+        }
         Command::Watch { id } => {
             let json = context.out.is_json();
             watch(&mut context, &id, json)
@@ -72,12 +74,8 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 }
 
 pub(crate) fn cancel(mut context: CommandContext, id: &str) -> Result<(), Failure> {
-    let response = context.client.delete(&url(id))?;
+    let response = context.client.send(&requests::cancel_operation(id))?;
     context.out.print_response(&response, |_, operation: &Operation| line(operation))
-}
-
-fn url(id: &str) -> Url {
-    Url::new("/operations").then(id)
 }
 
 fn list(mut context: CommandContext) -> Result<(), Failure> {
@@ -87,20 +85,15 @@ fn list(mut context: CommandContext) -> Result<(), Failure> {
         Column::left("PROGRESS"),
         Column::left("MESSAGE"),
     ];
-    context.list(
-        &Url::new("/operations"),
-        ListScope::Unpaged,
-        columns,
-        |_, operation: &Operation| {
-            let progress = operation.progress.as_ref().map(progress_counts);
-            vec![
-                human::visible(&operation.id).into(),
-                state(operation.state),
-                progress.map_or_else(Cell::none, Cell::from),
-                human::visible(&operation.message).into(),
-            ]
-        },
-    )
+    context.list(&requests::operations(), ListScope::Unpaged, columns, |_, operation| {
+        let progress = operation.progress.as_ref().map(progress_counts);
+        vec![
+            human::visible(&operation.id).into(),
+            state(operation.state),
+            progress.map_or_else(Cell::none, Cell::from),
+            human::visible(&operation.message).into(),
+        ]
+    })
 }
 
 fn state(state: OperationState) -> Cell {
@@ -135,12 +128,11 @@ fn line(operation: &Operation) -> String {
 /// Prints an operation that has just started. With `wait`, watches the operation until it ends.
 pub(crate) fn report_started(
     context: &mut CommandContext,
-    response: &ApiResponse,
+    response: &Reply<Operation>,
     wait: bool,
 ) -> Result<(), Failure> {
     if wait {
-        let operation: Operation = response.parse()?;
-        return watch(context, &operation.id, false);
+        return watch(context, &response.value()?.id, false);
     }
     context.out.print_response(response, |_, operation: &Operation| {
         let result = line(operation);
@@ -177,7 +169,7 @@ fn watch(context: &mut CommandContext, id: &str, json_lines: bool) -> Result<(),
     })?;
     drop(progress);
     if !json_lines {
-        let response = ApiResponse { status: 200, text: last };
+        let response = Reply::from(ApiResponse { status: 200, text: last });
         out.print_response(&response, |_, operation: &Operation| line(operation))?;
     }
     match operation.state {

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use nbd_api::Session;
 
-use crate::api::{ApiFlags, Url};
+use crate::api::{ApiFlags, List, requests};
 use crate::failure::Failure;
 use crate::human;
 use crate::output::{Cell, Column, CommandContext};
@@ -73,15 +73,17 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let context = CommandContext::new(api_flags)?;
     match args.command {
         Command::List { name, volume, shard, limit } => {
-            let volume = volume.or(name);
-            let url = Url::new("/sessions").with_some("volume", volume).with_some("shard", shard);
-            list(context, &url, limit)
+            list(context, &requests::sessions(volume.or(name).as_deref(), shard), limit)
         }
         Command::End { ids, shard } => end(context, &ids, shard),
     }
 }
 
-fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<(), Failure> {
+fn list(
+    mut context: CommandContext,
+    request: &List<Session>,
+    limit: Option<u64>,
+) -> Result<(), Failure> {
     let columns = vec![
         Column::left("SESSION"),
         Column::left("VOLUME"),
@@ -95,7 +97,7 @@ fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<()
         Column::left("ACCESS"),
         Column::left("CERTIFICATE"),
     ];
-    context.list(url, limit.into(), columns, |out, session: &Session| {
+    context.list(request, limit.into(), columns, |out, session: &Session| {
         let mut row = vec![human::visible(&session.id).into(), human::name(&session.volume).into()];
         match &session.attachment {
             None => {
@@ -134,8 +136,7 @@ fn access(session: &Session) -> String {
 /// Ends each session, and continues after a failure.
 fn end(mut context: CommandContext, ids: &[String], shard: Option<u32>) -> Result<(), Failure> {
     Failure::for_each_name(ids, |id| {
-        let url = Url::new("/sessions").then(id).with_some("shard", shard);
-        context.client.delete(&url)?;
+        context.client.send(&requests::end_session(id, shard))?;
         context.out.print_message(&format!("{} ended", human::name(id)))
     })
 }

@@ -9,7 +9,7 @@ use nbd_api::{
 };
 use nbd_service::HostPort;
 
-use crate::api::{ApiFlags, ListScope, Url};
+use crate::api::{ApiFlags, ListScope, requests};
 use crate::commands::operation;
 use crate::failure::{CONFLICT, FAILED, Failure, UNAVAILABLE};
 use crate::human;
@@ -149,20 +149,16 @@ If a running node has the shard's data, or placement is manual, the exit code is
 Example:
   nbdctl shard give-up 2";
 
-fn url(shard: u32) -> Url {
-    Url::new("/shards").then(shard)
-}
-
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;
     match args.command {
         Command::List | Command::Get { shard: None } => list(context),
         Command::Show { shard } | Command::Get { shard: Some(shard) } => {
-            context.show(&url(shard), details)
+            context.show(&requests::shard(shard), details)
         }
         Command::Transfer { shard, node } => {
-            let url = url(shard).then("transfer");
-            let response = context.client.post(&url, &TransferLeadership { node });
+            let request = requests::transfer_leadership(shard, &TransferLeadership { node });
+            let response = context.client.send(&request);
             let response = response.map_err(|failure| point_to_replicas(failure, shard))?;
             context.out.print_response(&response, |_, shard: &Shard| match &shard.leader {
                 Some(leader) => format!("shard {} is led by {leader}\n", shard.shard),
@@ -171,26 +167,26 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         }
         Command::Add { shard, node, grpc, wait } => {
             let grpc = grpc.map(|grpc| grpc.to_string());
-            let url = url(shard).then("members");
-            let response = context.client.post(&url, &AddMember { node, grpc })?;
+            let response =
+                context.client.send(&requests::add_member(shard, &AddMember { node, grpc }))?;
             operation::report_started(&mut context, &response, wait)
         }
         Command::Remove { shard, replica, yes } => {
             let question = format!("Remove replica {replica} of shard {shard} and its data?");
             terminal::confirm(&question, yes)?;
-            let response = context.client.delete(&url(shard).then("members").then(replica));
+            let response = context.client.send(&requests::remove_member(shard, replica));
             response.map_err(|failure| point_to_replicas(failure, shard))?;
             context.out.print_message(&format!("replica {replica} of shard {shard} removed"))
         }
         Command::Replace { shard, replica, node, grpc, wait } => {
             let grpc = grpc.map(|grpc| grpc.to_string());
-            let url = url(shard).then("members").then(replica).then("replace");
-            let response = context.client.post(&url, &ReplaceMember { node, grpc })?;
+            let request = requests::replace_member(shard, replica, &ReplaceMember { node, grpc });
+            let response = context.client.send(&request)?;
             operation::report_started(&mut context, &response, wait)
         }
         Command::GiveUp { shard, yes } => give_up(context, shard, yes),
         Command::Split { shard } => {
-            let response = context.client.post_empty(&url(shard).then("split"));
+            let response = context.client.send(&requests::split_shard(shard));
             let response = response.map_err(warn_of_second_split)?;
             context.out.print_response(&response, |_, new: &Shard| {
                 let volumes = human::counted(new.volumes, "volume");
@@ -213,7 +209,7 @@ fn give_up(mut context: CommandContext, mut shards: Vec<u32>, yes: bool) -> Resu
     terminal::confirm(&question, yes)?;
     for (done, &shard) in shards.iter().enumerate() {
         let request = GiveUpShard { lose_volumes: true, also_lost: shards[done + 1..].to_vec() };
-        let response = context.client.post(&url(shard).then("give-up"), &request);
+        let response = context.client.send(&requests::give_up_shard(shard, &request));
         let response = response.map_err(|failure| match done {
             0 => failure,
             _ => failure.hint(format!("repeat the command from shard {shard} on")),
@@ -259,7 +255,7 @@ fn list(mut context: CommandContext) -> Result<(), Failure> {
         Column::right("SESSIONS"),
         Column::left("REASON"),
     ];
-    context.list(&Url::new("/shards"), ListScope::Unpaged, columns, |_, shard: &Shard| {
+    context.list(&requests::shards(), ListScope::Unpaged, columns, |_, shard: &Shard| {
         let alive = shard.members.iter().filter(|member| member.alive).count();
         let lag = shard.members.iter().filter(|m| m.alive).map(|member| member.lag).max();
         vec![

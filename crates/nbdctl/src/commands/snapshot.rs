@@ -9,10 +9,10 @@ mod remove;
 use std::time::Duration;
 
 use clap::Subcommand;
-use nbd_api::{CreateSnapshot, Page, Snapshot, UpdateSnapshot};
+use nbd_api::{CreateSnapshot, Snapshot, UpdateSnapshot};
 use nbd_model::snapshot::KEEP_LABEL;
 
-use crate::api::{ApiFlags, Client, Url, VolumeLookup};
+use crate::api::{ApiFlags, Client, Url, VolumeLookup, requests, with_labels};
 use crate::commands::volume;
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::labels::{self, Label, LabelChanges, Selector};
@@ -171,13 +171,8 @@ pub(crate) fn url_of(snapshot: &Snapshot) -> Url {
     Url::new("/snapshots").then(&snapshot.id).about(&snapshot.export)
 }
 
-/// Finds the URL of a snapshot.
-fn find(client: &Client, names: (&str, &str)) -> Result<Url, Failure> {
-    Ok(url_of(&look_up(client, names)?))
-}
-
 fn look_up(client: &Client, (volume, name): (&str, &str)) -> Result<Snapshot, Failure> {
-    let page: Page<Snapshot> = client.fetch(&url_of_volume(volume).with("snapshot", name))?;
+    let page = client.ask(&requests::snapshots(Some(volume)).named(name))?;
     let Some(snapshot) = page.items.into_iter().find(|snapshot| snapshot.name == name) else {
         let list = format!("`{}` shows its snapshots", shell::nbdctl("snapshot list", &[volume]));
         let message = format!("volume {volume:?} has no snapshot {name:?}");
@@ -200,13 +195,12 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             create(context, volume, &CreateSnapshot { name, labels }, key.as_deref())
         }
         Command::List { volume, selector, limit } => {
-            let labels = selector.labels();
-            let url = volume.as_deref().map_or_else(|| Url::new("/snapshots"), url_of_volume);
-            context.list(&labels::select(url, &labels), limit.into(), list_columns(), list_row)
+            let list = with_labels(requests::snapshots(volume.as_deref()), &selector.labels());
+            context.list(&list, limit.into(), list_columns(), list_row)
         }
         Command::Show(snapshot) => {
-            let url = find(&context.client, snapshot.names()?)?;
-            context.show(&url, details_of)
+            let snapshot = look_up(&context.client, snapshot.names()?)?;
+            context.show(&requests::snapshot(&snapshot), details_of)
         }
         Command::Diff(args) => diff::run(context, &args),
         Command::Label { snapshot, changes } => {
@@ -233,8 +227,8 @@ fn create(
     if volume.is_empty() {
         return Err(Failure::usage("the name of the volume is empty"));
     }
-    let url = url_of_volume(volume);
-    let response = once::post(&context.client, &url, request, key, REPEATED_WITHIN)?;
+    let take = |key: Option<&str>| requests::take_snapshot(volume, request, key);
+    let response = once::post(&context.client, take, key, REPEATED_WITHIN)?;
     context.out.print_response(&response, |out, snapshot: &Snapshot| {
         let (export, size) = (human::name(&snapshot.export), human::size(snapshot.size));
         if response.status != 200 {
@@ -298,7 +292,8 @@ fn label(
     export: &str,
     update: &UpdateSnapshot,
 ) -> Result<(), Failure> {
-    let response = context.client.patch(&find(&context.client, split(export)?)?, update)?;
+    let snapshot = look_up(&context.client, split(export)?)?;
+    let response = context.client.send(&requests::update_snapshot(&snapshot, update))?;
     context.out.print_response(&response, |_, snapshot: &Snapshot| {
         let labels = labels::summary(&snapshot.labels);
         format!("{} changed; its labels: {labels}\n", human::name(&snapshot.export))
@@ -306,10 +301,11 @@ fn label(
 }
 
 fn keep(mut context: CommandContext, snapshot: &SnapshotArgs) -> Result<(), Failure> {
-    let url = find(&context.client, snapshot.names()?)?;
+    let snapshot = look_up(&context.client, snapshot.names()?)?;
     let labels = [(KEEP_LABEL.to_owned(), Some("true".to_owned()))].into();
-    let response = context.client.patch(&url, &UpdateSnapshot { labels })?;
-    let Snapshot { export, automatic, .. } = response.parse()?;
+    let response =
+        context.client.send(&requests::update_snapshot(&snapshot, &UpdateSnapshot { labels }))?;
+    let Snapshot { export, automatic, .. } = response.value()?;
     let name = human::name(&export);
     if automatic {
         let clone = shell::nbdctl("volume clone", &[&export, "NEW"]);
@@ -317,7 +313,5 @@ fn keep(mut context: CommandContext, snapshot: &SnapshotArgs) -> Result<(), Fail
         let hint = format!("upgrade all nodes, or keep the snapshot with `{clone}`");
         return Err(Failure::new(CONFLICT, message).hint(hint));
     }
-    context
-        .out
-        .print_response(&response, |_, _: &Snapshot| format!("{name} stays until you delete it\n"))
+    context.out.print_response(&response, |_, _| format!("{name} stays until you delete it\n"))
 }

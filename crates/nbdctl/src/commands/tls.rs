@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use nbd_api::{PlainClient, PlainConnections, ProcessKind, Timestamp, TlsProcess, TlsStatus};
 
-use crate::api::{ApiFlags, Url};
+use crate::api::{ApiFlags, requests};
 use crate::commands::up;
 use crate::failure::{Failure, UNAVAILABLE};
 use crate::human;
@@ -35,9 +35,9 @@ A load balancer without a TLS directory appears only as a plain connection to th
 pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let Command::Status = args.command;
     let mut context = CommandContext::new(api_flags)?;
-    let response = context.client.get(&Url::new("/cluster/tls"))?;
+    let response = context.client.send(&requests::tls_status())?;
     context.out.print_response(&response, describe)?;
-    let status: TlsStatus = response.parse()?;
+    let status = response.value()?;
     if let Some(TlsProcess { name, error: Some(error), .. }) =
         status.processes.iter().find(|process| process.error.is_some())
     {

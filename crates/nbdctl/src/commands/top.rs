@@ -13,13 +13,13 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nbd_api::{Activity, ClusterActivity, Shard};
+use nbd_api::Page;
 use nbd_service::HumanDuration;
 
 use self::sample::{Rates, Sample, VolumeSort};
 use self::screen::{Screen, ScreenEvent};
 use self::view::{KeyEffect, View};
-use crate::api::{ApiFlags, Client, ListScope, Url};
+use crate::api::{ApiFlags, Client, ListScope, requests};
 use crate::failure::Failure;
 use crate::output::{CommandContext, check_complete};
 
@@ -81,8 +81,7 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
 }
 
 fn activity(mut context: CommandContext) -> Result<(), Failure> {
-    context
-        .list(&Url::new("/activity"), ListScope::Unpaged, Vec::new(), |_, _: &Activity| Vec::new())
+    context.list(&requests::shard_activity(), ListScope::Unpaged, Vec::new(), |_, _| Vec::new())
 }
 
 fn once(args: &Args, mut context: CommandContext) -> Result<(), Failure> {
@@ -102,16 +101,12 @@ fn once(args: &Args, mut context: CommandContext) -> Result<(), Failure> {
 
 /// Fetches the current counters. Also returns the shards that did not answer.
 fn fetch_sample(client: &Client) -> Result<(Sample, Vec<u32>), Failure> {
-    let (mut activities, mut shards): (Vec<Activity>, Vec<Shard>) = (Vec::new(), Vec::new());
-    let mut missing = client.pages(&Url::new("/activity"), ListScope::Unpaged, |items| {
-        activities.extend(items);
-        Ok(())
-    })?;
+    let Page { items: activities, missing_shards: mut missing, .. } =
+        client.collect(&requests::shard_activity(), ListScope::Unpaged)?;
     let at = Instant::now();
-    missing.extend(client.pages(&Url::new("/shards"), ListScope::Unpaged, |items| {
-        shards.extend(items);
-        Ok(())
-    })?);
+    let Page { items: shards, missing_shards, .. } =
+        client.collect(&requests::shards(), ListScope::Unpaged)?;
+    missing.extend(missing_shards);
     missing.sort_unstable();
     missing.dedup();
     // An earlier control API reports no percentiles, and lacks the route. A missing shard would
@@ -119,7 +114,7 @@ fn fetch_sample(client: &Client) -> Result<(Sample, Vec<u32>), Failure> {
     let has_sum = activities.len() > 1
         && missing.is_empty()
         && activities.iter().all(|activity| activity.recent.is_some());
-    let sum = has_sum.then(|| client.fetch::<ClusterActivity>(&Url::new("/cluster/activity")));
+    let sum = has_sum.then(|| client.ask(&requests::cluster_activity()));
     let cluster = sum.and_then(|sum| sum.ok()?.recent);
     Ok((Sample { at, activities, shards, cluster }, missing))
 }

@@ -26,14 +26,14 @@ use std::str::FromStr;
 
 use clap::{Subcommand, ValueEnum};
 use nbd_api::{
-    CopyKind, Fenced, ListedVolume, ResizeVolume, Shard, SnapshotUse, TraceVolume, Traced,
-    UpdateVolume, Volume, VolumeDetails,
+    CopyKind, Fenced, ListedVolume, ResizeVolume, SnapshotUse, TraceVolume, Traced, UpdateVolume,
+    Volume, VolumeDetails,
 };
 use nbd_service::{ByteSize, stderr};
 
 pub(crate) use self::clones::RollbackArgs;
 pub(crate) use self::create::CloneArgs;
-use crate::api::{ApiFlags, Url};
+use crate::api::{ApiFlags, List, Request, requests, with_labels};
 use crate::commands::shard;
 use crate::data_dir::DataDirFlags;
 use crate::failure::{CONFLICT, Failure};
@@ -283,10 +283,6 @@ pub(crate) fn key(text: &str) -> Result<String, String> {
     }
 }
 
-fn url(name: &str) -> Url {
-    Url::new("/volumes").then(name)
-}
-
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
     let context = CommandContext::new(api_flags)?;
     match args.command {
@@ -304,16 +300,16 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             }
             let minus = if reverse { "-" } else { "" };
             let sort = sort.to_possible_value().map(|sort| format!("{minus}{}", sort.get_name()));
-            let url = Url::new("/volumes").with_some("prefix", prefix).with_some("sort", sort);
-            list(context, &labels::select(url.with_some("contains", contains), &labels), limit)
+            let all = requests::volumes().with_prefix(prefix.as_deref()).sorted_by(sort.as_deref());
+            list(context, with_labels(all.containing(contains.as_deref()), &labels), limit)
         }
         Command::Show { name } | Command::Get { name: Some(name) } => show(context, &name),
-        Command::Get { name: None } => list(context, &Url::new("/volumes"), None),
+        Command::Get { name: None } => list(context, requests::volumes(), None),
         Command::Grow { name, size, new_size, shrink_and_lose_data, allow_shrink } => {
             let force = shrink_and_lose_data || allow_shrink;
             match size.or(new_size) {
                 Some(NewSize::ToBare(size)) if allow_shrink && !shrink_and_lose_data => {
-                    let volume: Volume = context.client.fetch(&url(&name))?;
+                    let volume = context.client.ask(&requests::volume(&name))?;
                     refuse_likely_mib(size, volume.size)?;
                     resize(context, &name, size, force)
                 }
@@ -340,23 +336,20 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Trace { name, requests } => trace(context, &name, requests),
         Command::Rm { names, force, with_snapshots, when_unused, yes } => {
             confirm_removal(&names, with_snapshots, yes)?;
-            let flags = [
-                ("force", force),
-                ("with_snapshots", with_snapshots),
-                ("when_unused", when_unused),
-            ];
-            remove(context, &names, &flags)
+            remove(context, &names, |name| {
+                let request = requests::delete_volume(name).force(force);
+                request.with_snapshots(with_snapshots).when_unused(when_unused)
+            })
         }
     }
 }
 
 /// Tells the user if the disks cannot hold the whole volume. A failed check fails no command.
 fn note_insufficient_space(context: &CommandContext, name: &str) {
-    let Ok(mut details) = context.client.fetch::<VolumeDetails>(&url(name)) else { return };
+    let Ok(mut details) = context.client.ask(&requests::volume_details(name)) else { return };
     // A request for the shard waits longer for busy nodes.
-    let shard = Url::new("/shards").then(details.volume.shard);
-    details.writable =
-        details.writable.or_else(|| context.client.fetch::<Shard>(&shard).ok()?.writable);
+    let shard = requests::shard(details.volume.shard);
+    details.writable = details.writable.or_else(|| context.client.ask(&shard).ok()?.writable);
     if let Some(free) = details.insufficient_space() {
         let (name, free) = (human::name(name), human::amount(free));
         stderr::print_line(&format!(
@@ -365,8 +358,12 @@ fn note_insufficient_space(context: &CommandContext, name: &str) {
     }
 }
 
-fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<(), Failure> {
-    context.list(url, limit.into(), list_columns(), list_row)
+fn list(
+    mut context: CommandContext,
+    request: List<Volume>,
+    limit: Option<u64>,
+) -> Result<(), Failure> {
+    context.list(&request.read_as(), limit.into(), list_columns(), list_row)
 }
 
 fn list_columns() -> Vec<Column> {
@@ -404,7 +401,7 @@ fn list_row(out: &Output, listed: &ListedVolume) -> Vec<Cell> {
 }
 
 fn show(mut context: CommandContext, name: &str) -> Result<(), Failure> {
-    context.show(&url(name), |out, details: &VolumeDetails| details_of(out, details))
+    context.show(&requests::volume_details(name), details_of)
 }
 
 fn details_of(out: &Output, details: &VolumeDetails) -> String {
@@ -463,7 +460,8 @@ fn hidden_lines(SnapshotUse { hidden, inherited, .. }: SnapshotUse) -> Vec<Cell>
 }
 
 fn resize(mut context: CommandContext, name: &str, size: u64, force: bool) -> Result<(), Failure> {
-    let response = context.client.post(&url(name).then("resize"), &ResizeVolume { size, force })?;
+    let request = requests::resize_volume(name, &ResizeVolume { size, force }, None);
+    let response = context.client.send(&request)?;
     context.out.print_response(&response, |_, volume: &Volume| size_line(volume))?;
     note_insufficient_space(&context, name);
     Ok(())
@@ -497,7 +495,7 @@ fn size_line(volume: &Volume) -> String {
 }
 
 fn fence(mut context: CommandContext, name: &str) -> Result<(), Failure> {
-    let response = context.client.post_empty(&url(name).then("fence"))?;
+    let response = context.client.send(&requests::fence_volume(name))?;
     context.out.print_response(&response, |_, Fenced { fenced, writer_id }: &Fenced| {
         let name = human::name(name);
         match writer_id.as_deref().map(human::visible) {
@@ -509,7 +507,7 @@ fn fence(mut context: CommandContext, name: &str) -> Result<(), Failure> {
 }
 
 fn trace(mut context: CommandContext, name: &str, requests: u32) -> Result<(), Failure> {
-    let response = context.client.post(&url(name).then("trace"), &TraceVolume { requests })?;
+    let response = context.client.send(&requests::trace_volume(name, &TraceVolume { requests }))?;
     context.out.print_response(&response, |_, traced: &Traced| {
         let (name, Traced { requests, sessions, search }) = (human::name(name), traced);
         let (what, whose) = match (requests, sessions) {
@@ -541,10 +539,10 @@ fn confirm_removal(names: &[String], with_snapshots: bool, yes: bool) -> Result<
 fn remove(
     mut context: CommandContext,
     names: &[String],
-    flags: &[(&str, bool)],
+    request: impl Fn(&str) -> Request<requests::Deleted>,
 ) -> Result<(), Failure> {
     Failure::for_each_name(names, |name| {
-        context.client.delete(&url(name).with_flags(flags))?;
+        context.client.send(&request(name))?;
         context.out.print_message(&format!("{} deleted", human::name(name)))
     })
 }

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use anyhow::Context as _;
-use nbd_api::Cluster;
 use nbd_log::io::FileDisk;
 use nbd_model::ClusterId;
 use nbd_store::AssignedIdFile;
 use nbd_store::offline::{OfflineStore, ReplayLimit};
 
-use crate::api::{ApiFlags, Url};
+use crate::api::{ApiFlags, requests};
 use crate::failure::{CONFLICT, FAILED, Failure, UNAVAILABLE};
 use crate::output::CommandContext;
 use crate::{data_dir, human};
@@ -31,7 +30,7 @@ Then set cluster_id to the new ID in the cluster.toml of the copy.";
 /// Prints the ID of the running cluster.
 pub(super) fn show(api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;
-    let cluster: Cluster = context.client.fetch(&Url::new("/cluster"))?;
+    let cluster = context.client.ask(&requests::cluster())?;
     match (cluster.id, cluster.id_conflict) {
         (Some(id), _) => print(&mut context, &id),
         (None, Some(conflict)) => Err(Failure::new(CONFLICT, human::visible(&conflict))),

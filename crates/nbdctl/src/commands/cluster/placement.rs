@@ -5,7 +5,7 @@ use std::time::Duration;
 use nbd_api::{ClusterSettings, Placement, Plan, PlannedAction, UpdateCluster};
 use nbd_service::HumanDuration;
 
-use crate::api::{ApiFlags, Url};
+use crate::api::{ApiFlags, requests};
 use crate::commands::shard::optional;
 use crate::failure::Failure;
 use crate::human;
@@ -56,7 +56,7 @@ enum PlacementFlag {
 }
 
 pub(super) fn plan(api_flags: &ApiFlags) -> Result<(), Failure> {
-    CommandContext::new(api_flags)?.show(&Url::new("/cluster/plan"), plan_text)
+    CommandContext::new(api_flags)?.show(&requests::plan(), plan_text)
 }
 
 pub(super) fn set(settings: &Settings, api_flags: &ApiFlags) -> Result<(), Failure> {
@@ -73,7 +73,7 @@ pub(super) fn set(settings: &Settings, api_flags: &ApiFlags) -> Result<(), Failu
         keep_deleted_seconds,
         replicas: settings.replicas,
     };
-    let response = context.client.patch(&Url::new("/cluster"), &update)?;
+    let response = context.client.send(&requests::update_cluster(&update))?;
     context.out.print_response(&response, settings_text)
 }
 

@@ -7,9 +7,8 @@ use clap::{Arg, Parser as _};
 use serde::Deserialize;
 
 use super::typed::{CursorWord, typed};
-use crate::api::{ApiFlags, Client, ListScope, Settings, Url};
+use crate::api::{ApiFlags, Client, List, ListScope, Settings, requests};
 use crate::commands::aliases;
-use crate::commands::snapshot;
 use crate::failure::{Failure, UNAVAILABLE};
 use crate::human;
 
@@ -95,16 +94,16 @@ fn fetch_names(
     let flags = Flags::try_parse_from([&program].into_iter().chain(flags));
     let Flags { api_flags } = flags.map_err(|error| Failure::usage(error.to_string()))?;
     let client = Client::with_timeout(RESPONSE_TIMEOUT, Settings::load(&api_flags)?);
-    let (url, scope) = match kind {
+    let (list, scope): (List<Item>, _) = match kind {
         ObjectKind::Volume => {
-            (Url::new("/volumes").with("prefix", value), ListScope::First(VOLUMES_MAX))
+            (requests::volumes().with_prefix(Some(value)).read_as(), ListScope::First(VOLUMES_MAX))
         }
         ObjectKind::Snapshot => {
-            let url = |(volume, _)| snapshot::url_of_volume(volume);
-            (value.rsplit_once('@').map_or_else(|| Url::new("/snapshots"), url), ListScope::All)
+            let volume = value.rsplit_once('@').map(|(volume, _)| volume);
+            (requests::snapshots(volume).read_as(), ListScope::All)
         }
-        ObjectKind::Node => (Url::new("/nodes"), ListScope::Unpaged),
-        ObjectKind::Shard => (Url::new("/shards"), ListScope::Unpaged),
+        ObjectKind::Node => (requests::nodes().read_as(), ListScope::Unpaged),
+        ObjectKind::Shard => (requests::shards().read_as(), ListScope::Unpaged),
     };
     let name = |item: Item| match kind {
         ObjectKind::Volume => item.name,
@@ -113,7 +112,7 @@ fn fetch_names(
         ObjectKind::Shard => item.shard.map(|shard| shard.to_string()),
     };
     let started_at = Instant::now();
-    client.pages(&url, scope, |items: Vec<Item>| {
+    client.pages(list.url(), scope, |items: Vec<Item>| {
         names.extend(items.into_iter().filter_map(name));
         match started_at.elapsed() < RESPONSE_TIMEOUT {
             true => Ok(()),

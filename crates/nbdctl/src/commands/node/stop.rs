@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use nbd_api::{StopBlocker, StopCheck};
 use nbd_service::stderr;
 
-use crate::api::{Client, Url};
+use crate::api::{Client, Request, requests};
 use crate::commands::operation;
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::output::{CommandContext, Output};
@@ -36,8 +36,8 @@ a warning.";
 
 /// Prints whether `nodes` can be stopped together. The exit code reflects the result.
 pub(super) fn check(mut context: CommandContext, nodes: &[String]) -> Result<(), Failure> {
-    let response = context.client.get(&check_url(nodes))?;
-    let check: StopCheck = response.parse()?;
+    let response = context.client.send(&requests::ok_to_stop(nodes))?;
+    let check = response.value()?;
     let printed = context.out.print_response(&response, check_text);
     // A closed output counts as success, which must not hide the refusal.
     if check.ok { printed } else { Err(Failure::silent(CONFLICT)) }
@@ -45,11 +45,11 @@ pub(super) fn check(mut context: CommandContext, nodes: &[String]) -> Result<(),
 
 /// Drains `node`, and fails if an unhealthy replica makes it unsafe to stop.
 pub(super) fn drain(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Failure> {
-    let response = context.client.post_empty(&super::url(node).then("drain"))?;
-    let url = check_url(&[node.to_owned()]);
+    let response = context.client.send(&requests::drain_node(node))?;
+    let request = requests::ok_to_stop(&[node.to_owned()]);
     // The drain of a shard's only voter never ends, because no other replica can lead.
     let is_endless = || {
-        let check = context.client.fetch::<StopCheck>(&url);
+        let check = context.client.ask(&request);
         check.is_ok_and(|check| check.blockers.iter().any(|blocker| blocker.all_voters))
     };
     let wait = wait && !is_endless();
@@ -58,7 +58,7 @@ pub(super) fn drain(mut context: CommandContext, node: &str, wait: bool) -> Resu
         Err(failure) if failure.code() != 0 => return Err(failure),
         _ => {}
     }
-    let check = match settled_check(&context.client, &url) {
+    let check = match settled_check(&context.client, &request) {
         Err(failure) if failure.code() == NOT_FOUND => {
             stderr::print_line(
                 "warning: this control API cannot check whether the node is safe to stop; \
@@ -83,10 +83,10 @@ pub(super) fn drain(mut context: CommandContext, node: &str, wait: bool) -> Resu
     Err(failure.hint(format!("the node stays cordoned until `{uncordon}`")))
 }
 
-fn settled_check(client: &Client, url: &Url) -> Result<StopCheck, Failure> {
+fn settled_check(client: &Client, request: &Request<StopCheck>) -> Result<StopCheck, Failure> {
     let started_at = Instant::now();
     loop {
-        let check: StopCheck = client.fetch(url)?;
+        let check = client.ask(request)?;
         if !check.blockers.iter().any(StopBlocker::fails_drain)
             || started_at.elapsed() >= SETTLE_TIME
         {
@@ -94,10 +94,6 @@ fn settled_check(client: &Client, url: &Url) -> Result<StopCheck, Failure> {
         }
         thread::sleep(SETTLE_INTERVAL);
     }
-}
-
-fn check_url(nodes: &[String]) -> Url {
-    nodes.iter().fold(Url::new("/cluster/ok-to-stop"), |url, node| url.with("node", node))
 }
 
 fn check_text(_: &Output, check: &StopCheck) -> String {

@@ -5,7 +5,8 @@ use std::io::{self, IsTerminal as _};
 use nbd_api::{ChangedRange, Changes, RangeKind};
 use nbd_service::stderr;
 
-use super::{find, full_name, look_up};
+use super::{full_name, look_up};
+use crate::api::requests;
 use crate::failure::{FAILED, Failure};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, ListPrinter};
@@ -41,16 +42,16 @@ pub(super) fn run(context: CommandContext, args: &Args) -> Result<(), Failure> {
         Some(second) if second.contains('@') => (Some(first), second.clone()),
         Some(second) => (Some(first), format!("{}@{second}", first.0)),
     };
-    let url = find(&client, split(&name)?)?.then("changes");
+    let snapshot = look_up(&client, split(&name)?)?;
     let since = since.map(|since| look_up(&client, since)).transpose()?;
-    let url = url.with_some("since", since.map(|since| since.id));
 
     let columns = vec![Column::right("OFFSET"), Column::right("LENGTH"), Column::left("KIND")];
     let is_json = out.is_json();
     let mut list = ListPrinter::new(&mut out, columns);
     let (mut position, mut bytes) = (Some(0), 0_u64);
     while let Some(from) = position {
-        let Changes { ranges, next } = client.fetch(&url.clone().with("from", from))?;
+        let Changes { ranges, next } =
+            client.ask(&requests::changes(&snapshot, since.as_ref(), from))?;
         if next.is_some_and(|next| next <= from) {
             return Err(Failure::new(FAILED, "the control API repeats a page of changes"));
         }

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use nbd_api::Snapshot;
 
-use super::{find, url_of, url_of_volume};
-use crate::api::{Client, ListScope, Url};
+use super::look_up;
+use crate::api::{Client, ListScope, requests};
 use crate::failure::{Failure, NOT_FOUND};
 use crate::output::{CommandContext, check_complete, terminal};
 use crate::snapshot_name::split;
@@ -51,22 +51,16 @@ pub(super) fn named(
     let exports = full_names(words)?;
     confirm_removal(&exports, flags.yes)?;
     Failure::for_each_name(&exports, |export| {
-        delete(&context.client, find(&context.client, split(export)?)?, flags)?;
+        delete(&context.client, &look_up(&context.client, split(export)?)?, flags)?;
         context.out.print_message(&format!("{} deleted", human::name(export)))
     })
 }
 
 /// Deletes the snapshots that `volume` has now, and continues after a failure.
 pub(super) fn all(mut context: CommandContext, volume: &str, flags: &Flags) -> Result<(), Failure> {
-    let mut snapshots: Vec<Snapshot> = Vec::new();
-    check_complete(&context.client.pages(
-        &url_of_volume(volume),
-        ListScope::All,
-        |mut page| {
-            snapshots.append(&mut page);
-            Ok(())
-        },
-    )?)?;
+    let page = context.client.collect(&requests::snapshots(Some(volume)), ListScope::All)?;
+    check_complete(&page.missing_shards)?;
+    let snapshots = page.items;
     if snapshots.is_empty() {
         return context.out.print_message(&format!("{} has no snapshots", human::name(volume)));
     }
@@ -74,7 +68,7 @@ pub(super) fn all(mut context: CommandContext, volume: &str, flags: &Flags) -> R
     let by_name: HashMap<_, _> = snapshots.iter().map(|it| (it.export.as_str(), it)).collect();
     confirm_removal(&exports, flags.yes)?;
     Failure::for_each_name(&exports, |export| {
-        match delete(&context.client, url_of(by_name[export]), flags) {
+        match delete(&context.client, by_name[export], flags) {
             Ok(()) => context.out.print_message(&format!("{} deleted", human::name(export))),
             // The schedule may have deleted the snapshot meanwhile.
             Err(failure) if failure.code() == NOT_FOUND => Ok(()),
@@ -110,7 +104,7 @@ fn confirm_removal(exports: &[String], yes: bool) -> Result<(), Failure> {
     terminal::confirm(&question, yes)
 }
 
-fn delete(client: &Client, url: Url, flags: &Flags) -> Result<(), Failure> {
-    let url = url.with_flags(&[("force", flags.force), ("when_unused", flags.when_unused)]);
-    client.delete(&url).map(drop)
+fn delete(client: &Client, snapshot: &Snapshot, flags: &Flags) -> Result<(), Failure> {
+    let request = requests::delete_snapshot(snapshot);
+    client.send(&request.force(flags.force).when_unused(flags.when_unused)).map(drop)
 }

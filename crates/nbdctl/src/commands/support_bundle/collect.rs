@@ -10,7 +10,7 @@ use nbd_api::{NodeDiagnostics, Page};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::api::{ApiResponse, Client, Settings, Url};
+use crate::api::{ApiResponse, Client, Settings, Url, requests};
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::human;
 
@@ -72,17 +72,17 @@ struct Collector<'a> {
 /// The control API refuses the token, or answers no request at all.
 pub(super) fn collect(settings: &Settings, timeout: Duration) -> Result<Bundle, Failure> {
     let collector = Collector { settings, deadline: Instant::now() + timeout };
-    let part = |path: &str, url, kind| Part { path: path.to_owned(), url, kind };
+    let part = |path: &str, url: &Url, kind| Part { path: path.to_owned(), url: url.clone(), kind };
     let mut parts = vec![
-        part("health.json", Url::new("/cluster/health"), Kind::Object),
-        part("cluster.json", Url::new("/cluster"), Kind::Object),
-        part("format-levels.json", Url::new("/cluster/upgrade"), Kind::Object),
-        part(NODES_FILE, Url::new("/nodes"), Kind::List),
-        part("shards.json", Url::new("/shards"), Kind::List),
-        part("operations.json", Url::new("/operations"), Kind::List),
-        part(PLAN_FILE, Url::new("/cluster/plan"), Kind::Object),
-        part(EVENTS_FILE, Url::new("/events").with("limit", 1000), Kind::Object),
-        part("control-metrics.txt", Url::metrics(), Kind::Text),
+        part("health.json", requests::health().url(), Kind::Object),
+        part("cluster.json", requests::cluster().url(), Kind::Object),
+        part("format-levels.json", requests::format_levels().url(), Kind::Object),
+        part(NODES_FILE, requests::nodes().url(), Kind::List),
+        part("shards.json", requests::shards().url(), Kind::List),
+        part("operations.json", requests::operations().url(), Kind::List),
+        part(PLAN_FILE, requests::plan().url(), Kind::Object),
+        part(EVENTS_FILE, requests::events(Default::default(), 1000, None).url(), Kind::Object),
+        part("control-metrics.txt", &Url::metrics(), Kind::Text),
     ];
     let mut fetched = collector.fetch_all(&parts);
     let failures = || fetched.iter().filter_map(|fetched| fetched.failure.as_ref());
@@ -92,8 +92,8 @@ pub(super) fn collect(settings: &Settings, timeout: Duration) -> Result<Bundle, 
     }
     // The long lists run beside the nodes, so that they cannot use up the time of the nodes.
     let mut later = vec![
-        part("volumes.json", Url::new("/volumes"), Kind::PagedList),
-        part("sessions.json", Url::new("/sessions"), Kind::PagedList),
+        part("volumes.json", requests::volumes().url(), Kind::PagedList),
+        part("sessions.json", requests::sessions(None, None).url(), Kind::PagedList),
     ];
     let nodes = fetched.iter().flat_map(|it| &it.files).find(|(path, _)| path == NODES_FILE);
     later.extend(node_parts(nodes.map_or("", |(_, text)| text)));
@@ -123,7 +123,7 @@ fn node_parts(list: &str) -> Vec<Part> {
     let mut taken = BTreeSet::new();
     let part = |Named { node }| Part {
         path: format!("nodes/{}", directory(&node, &mut taken)),
-        url: Url::new("/nodes").then(node).then("diagnostics"),
+        url: requests::node_diagnostics(&node).url().clone(),
         kind: Kind::Node,
     };
     serde_json::from_str::<Vec<Named>>(list).unwrap_or_default().into_iter().map(part).collect()

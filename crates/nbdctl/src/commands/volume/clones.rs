@@ -4,7 +4,8 @@ use clap::Subcommand;
 use nbd_api::{Parent, RollbackVolume, RolledBack};
 
 use super::grow::REPEATED_WITHIN;
-use super::{key, url};
+use super::key;
+use crate::api::requests;
 use crate::commands::operation;
 use crate::failure::Failure;
 use crate::output::{CommandContext, terminal};
@@ -68,7 +69,7 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
     match command {
         Command::Rollback(args) => args.run(context),
         Command::Flatten { name, no_wait } => {
-            let response = context.client.post_empty(&url(&name).then("flatten"))?;
+            let response = context.client.send(&requests::flatten_volume(&name))?;
             operation::report_started(&mut context, &response, !no_wait)
         }
     }
@@ -96,8 +97,8 @@ fn rollback(
     request: &RollbackVolume,
     key: Option<&str>,
 ) -> Result<(), Failure> {
-    let url = url(name).then("rollback");
-    let response = once::post(&context.client, &url, request, key, REPEATED_WITHIN)?;
+    let roll_back = |key: Option<&str>| requests::roll_back(name, request, key);
+    let response = once::post(&context.client, roll_back, key, REPEATED_WITHIN)?;
     context.out.print_response(&response, |_, done: &RolledBack| {
         let verb = if done.repeated { "was already rolled back" } else { "rolled back" };
         let result =

@@ -1,13 +1,13 @@
 //! `nbdctl volume create` and `clone`.
 
-use nbd_api::{CreateVolume, Volume, VolumeDetails};
+use nbd_api::{CreateVolume, Volume, VolumeDetails, VolumeSettings};
 use nbd_service::ByteSize;
 
 use super::grow::REPEATED_WITHIN;
 use super::limits::LimitFlags;
 use super::schedule::ScheduleFlag;
-use super::{key, note_insufficient_space, url};
-use crate::api::{ApiFlags, ApiResponse, Url};
+use super::{key, note_insufficient_space};
+use crate::api::{ApiFlags, ApiResponse, Reply, requests};
 use crate::commands::copy::{self, CloneFlags};
 use crate::failure::{CONFLICT, Failure};
 use crate::labels::Label;
@@ -95,7 +95,7 @@ impl CloneArgs {
             return run(context, Args { name, size_argument: None, size: None, from, flags });
         }
         let response = copy::clone(&source, &flags.request(name)?, *copy_flags, api_flags)?;
-        print_clone(&mut context, &response, "copied", &source)
+        print_clone(&mut context, &Reply::from(response), "copied", &source)
     }
 }
 
@@ -104,16 +104,14 @@ impl NewVolumeFlags {
     fn request(self, name: String) -> Result<CreateVolume, Failure> {
         let Self { description, labels, schedule, limits, key: _ } = self;
         let schedule = schedule.schedule()?.filter(|schedule| !schedule.is_none());
-        Ok(CreateVolume {
-            name,
-            size: None,
+        let settings = VolumeSettings {
             description,
             labels: labels.into_iter().map(|label| (label.key, label.value)).collect(),
-            source: None,
             snapshot_schedule: schedule.map(|schedule| schedule.to_string()),
             iops_limit: limits.iops.filter(|limit| *limit > 0),
             bandwidth_limit: limits.bandwidth.filter(|limit| *limit > 0),
-        })
+        };
+        Ok(CreateVolume::new(name, settings))
     }
 }
 
@@ -135,10 +133,10 @@ fn create(
     volume: &CreateVolume,
     key: Option<&str>,
 ) -> Result<(), Failure> {
-    let response = match context.client.create(&Url::new("/volumes"), volume, key) {
+    let response = match context.client.send(&requests::create_volume(volume, key)) {
         // An earlier attempt may have created the volume, although its response was lost.
         Err(failure) if failure.code() == CONFLICT && key.is_none() => {
-            find_unused_match(&context, volume).ok_or(failure)?
+            find_unused_match(&context, volume).ok_or(failure)?.into()
         }
         response => response?,
     };
@@ -153,7 +151,7 @@ fn create(
 
 /// Returns the existing volume if it matches the request and is unused.
 fn find_unused_match(context: &CommandContext, request: &CreateVolume) -> Option<ApiResponse> {
-    let details: VolumeDetails = context.client.fetch(&url(&request.name)).ok()?;
+    let details = context.client.ask(&requests::volume_details(&request.name)).ok()?;
     let VolumeDetails { volume, allocated, parent, sessions, .. } = details;
     let is_match = parent.is_none()
         && request.size.is_none_or(|size| size == volume.size)
@@ -172,15 +170,15 @@ fn clone(
     key: Option<&str>,
 ) -> Result<(), Failure> {
     let source = request.source.as_deref().unwrap_or_default();
-    let url = Url::new("/volumes");
-    let response = once::post(&context.client, &url, request, key, REPEATED_WITHIN)?;
+    let create = |key: Option<&str>| requests::create_volume(request, key);
+    let response = once::post(&context.client, create, key, REPEATED_WITHIN)?;
     let verb = if response.status == 200 { "was already cloned" } else { "cloned" };
     print_clone(&mut context, &response, verb, source)
 }
 
 fn print_clone(
     context: &mut CommandContext,
-    response: &ApiResponse,
+    response: &Reply<Volume>,
     verb: &str,
     source: &str,
 ) -> Result<(), Failure> {

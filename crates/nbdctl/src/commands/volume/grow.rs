@@ -12,7 +12,8 @@ use nbd_api::{ResizeVolume, Volume};
 use nbd_service::ByteSize;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{note_insufficient_space, size_line, url};
+use super::{note_insufficient_space, size_line};
+use crate::api::requests;
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
 use crate::output::CommandContext;
 use crate::shell;
@@ -65,7 +66,7 @@ fn file(server: &str, name: &str, more: u64) -> Option<PathBuf> {
 
 /// Makes a volume larger by `more` bytes.
 pub(super) fn by(mut context: CommandContext, name: &str, more: u64) -> Result<(), Failure> {
-    let now: Volume = context.client.fetch(&url(name))?;
+    let now = context.client.ask(&requests::volume(name))?;
     let file = file(&context.client.settings().server.to_string(), name, more);
     let before =
         file.as_deref().and_then(PendingResize::load).filter(|before| before.matches(&now));
@@ -81,7 +82,7 @@ pub(super) fn by(mut context: CommandContext, name: &str, more: u64) -> Result<(
     let is_stored = file.as_deref().is_some_and(|file| growth.store(file).is_ok());
     // Never force: if another user has grown the volume further, it must not shrink.
     let request = ResizeVolume { size: growth.to, force: false };
-    let response = context.client.post(&url(name).then("resize"), &request);
+    let response = context.client.send(&requests::resize_volume(name, &request, None));
     let outcome_unknown = response.as_ref().is_err_and(|failure| failure.code() == UNAVAILABLE);
     if let Some(file) = file.filter(|_| !outcome_unknown) {
         // A leftover file expires after a day.

@@ -4,8 +4,7 @@ use clap::Subcommand;
 use nbd_api::{DeletedVolume, LAST_BACKUP_LABEL, RenameVolume, UndeleteVolume, Volume};
 use nbd_service::stderr;
 
-use super::url;
-use crate::api::{Client, ListScope, Url};
+use crate::api::{Client, ListScope, requests};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, check_complete, terminal};
@@ -65,32 +64,22 @@ Examples:
   nbdctl volume undelete vol1
   nbdctl volume undelete vol1 --as vol1-old  # if a new volume has the name";
 
-fn list_url(prefix: Option<&str>) -> Url {
-    Url::new("/deleted-volumes").with_some("prefix", prefix)
-}
-
 impl Deleted {
-    /// The address of the one deleted volume that the arguments mean.
-    fn find(&self, client: &Client) -> Result<Url, Failure> {
-        let (name, mut ids) = (&self.former_name, Vec::new());
-        let missing = client.pages::<DeletedVolume>(
-            &list_url(Some(name)),
-            ListScope::from(None),
-            |page| {
-                let named = page.into_iter().map(|it| it.volume).filter(|it| it.name == *name);
-                ids.extend(
-                    named.map(|it| it.id).filter(|id| self.id.as_ref().is_none_or(|it| it == id)),
-                );
-                Ok(())
-            },
-        )?;
+    /// The id of the one deleted volume that the arguments mean.
+    fn find(&self, client: &Client) -> Result<String, Failure> {
+        let name = &self.former_name;
+        let page =
+            client.collect(&requests::deleted_volumes().with_prefix(Some(name)), ListScope::All)?;
+        let named = page.items.into_iter().map(|it| it.volume).filter(|it| it.name == *name);
+        let is_meant = |id: &String| self.id.as_ref().is_none_or(|it| it == id);
+        let ids = Vec::from_iter(named.map(|it| it.id).filter(is_meant));
         // A silent shard may have another volume of this name.
         if self.id.is_none() || ids.is_empty() {
-            check_complete(&missing)?;
+            check_complete(&page.missing_shards)?;
         }
         let name = human::name(name);
         match &ids[..] {
-            [id] => Ok(Url::new("/deleted-volumes").then(id)),
+            [id] => Ok(id.clone()),
             [] => Err(Failure::new(NOT_FOUND, format!("no deleted volume {name} is kept")).hint(
                 "see `nbdctl volume list --deleted`, and `nbdctl cluster set --keep-deleted`",
             )),
@@ -110,8 +99,8 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
     match command {
         Command::Rename { old, new } => {
             let response =
-                context.client.post(&url(&old).then("rename"), &RenameVolume { name: new })?;
-            let (old, volume) = (human::name(&old), response.parse::<Volume>()?);
+                context.client.send(&requests::rename_volume(&old, &RenameVolume { name: new }))?;
+            let (old, volume) = (human::name(&old), response.value()?);
             if volume.labels.contains_key(LAST_BACKUP_LABEL) {
                 stderr::print_line(&format!("note: its earlier backups keep the name {old}"));
             }
@@ -120,16 +109,16 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
             context.out.print_response(&response, text)
         }
         Command::Undelete { deleted, new_name } => {
-            let url = deleted.find(&context.client)?.then("undelete");
-            let response = context.client.post(&url, &UndeleteVolume { name: new_name })?;
+            let (id, body) = (deleted.find(&context.client)?, UndeleteVolume { name: new_name });
+            let response = context.client.send(&requests::undelete_volume(&id, &body))?;
             context.out.print_response(&response, |_, it: &Volume| {
                 format!("{} is back\n", human::name(&it.name))
             })
         }
         Command::Purge { deleted, yes } => {
-            let (url, name) = (deleted.find(&context.client)?, human::name(&deleted.former_name));
+            let (id, name) = (deleted.find(&context.client)?, human::name(&deleted.former_name));
             terminal::confirm(&format!("Free the deleted volume {name} for good?"), yes)?;
-            context.client.delete(&url)?;
+            context.client.send(&requests::purge_volume(&id))?;
             context.out.print_message(&format!("{name} is gone for good"))
         }
     }
@@ -143,7 +132,8 @@ pub(super) fn list_deleted(
     let mut columns = vec![Column::left("NAME")];
     columns.extend(["SIZE", "USED", "SNAPSHOTS", "DELETED", "KEPT-FOR"].map(Column::right));
     columns.push(Column::left("ID"));
-    context.list(&list_url(prefix), limit.into(), columns, |out, deleted: &DeletedVolume| {
+    let list = requests::deleted_volumes().with_prefix(prefix);
+    context.list(&list, limit.into(), columns, |out, deleted: &DeletedVolume| {
         let DeletedVolume { volume, deleted, kept_until, allocated, snapshots } = deleted;
         vec![
             human::name(&volume.name).into(),

@@ -3,9 +3,7 @@
 use nbd_api::{RollbackVolume, RolledBack, STANDBY_OF_LABEL, Snapshot, Timestamp, VolumeDetails};
 use serde_json::json;
 
-use super::url;
-use crate::api::{Client, ListScope};
-use crate::commands::snapshot::url_of_volume;
+use crate::api::{Client, ListScope, requests};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::output::{CommandContext, check_complete, terminal};
 use crate::{human, standby};
@@ -58,11 +56,12 @@ pub(super) fn run(mut context: CommandContext, name: &str, yes: bool) -> Result<
 }
 
 fn promote(client: &Client, name: &str, yes: bool) -> Result<Promotion, Failure> {
-    let VolumeDetails { volume, parent, .. } = client.fetch(&url(name))?;
+    let VolumeDetails { volume, parent, .. } = client.ask(&requests::volume_details(name))?;
     let (mut snapshots, shown) = (snapshots(client, name)?, human::name(name));
+    let remove_labels = requests::update_volume(name, &standby::remove_labels());
     if standby::source_of(&volume).is_none() {
         if volume.labels.contains_key(STANDBY_OF_LABEL) {
-            client.patch(&url(name), &standby::remove_labels())?;
+            client.send(&remove_labels)?;
         }
         let snapshot = parent
             .and_then(|parent| snapshots.into_iter().find(|it| it.id == parent.id))
@@ -83,7 +82,7 @@ fn promote(client: &Client, name: &str, yes: bool) -> Result<Promotion, Failure>
     let time = human::moment(Timestamp::now(), standby::content_time(&snapshot));
     terminal::confirm(&format!("Promote {shown} with the data of {time}?"), yes)?;
     // The question can stay open for a long time.
-    if standby::branch(&client.fetch(&url(name))?) != standby::branch(&volume) {
+    if standby::branch(&client.ask(&requests::volume(name))?) != standby::branch(&volume) {
         return Err(Failure::new(CONFLICT, format!("{shown} was rolled back meanwhile")));
     }
     // All promotions of one standby have the same key, so only one of them rolls back.
@@ -91,10 +90,10 @@ fn promote(client: &Client, name: &str, yes: bool) -> Result<Promotion, Failure>
     let request =
         RollbackVolume { snapshot: snapshot.name.clone(), force: true, discard_current: false };
     let RolledBack { volume, saved_as, repeated } =
-        client.create(&url(name).then("rollback"), &request, Some(&key))?.parse()?;
+        client.ask(&requests::roll_back(name, &request, Some(&key)))?;
     // After another promotion, the volume may have become a standby again.
     if standby::source_of(&volume).is_none() {
-        client.patch(&url(name), &standby::remove_labels()).map_err(|failure| {
+        client.send(&remove_labels).map_err(|failure| {
             failure.hint("the volume is promoted; repeat the command to remove its old labels")
         })?;
     }
@@ -102,10 +101,6 @@ fn promote(client: &Client, name: &str, yes: bool) -> Result<Promotion, Failure>
 }
 
 fn snapshots(client: &Client, name: &str) -> Result<Vec<Snapshot>, Failure> {
-    let mut snapshots = Vec::new();
-    let missing = client.pages(&url_of_volume(name), ListScope::All, |page: Vec<Snapshot>| {
-        snapshots.extend(page);
-        Ok(())
-    })?;
-    check_complete(&missing).map(|()| snapshots)
+    let page = client.collect(&requests::snapshots(Some(name)), ListScope::All)?;
+    check_complete(&page.missing_shards).map(|()| page.items)
 }

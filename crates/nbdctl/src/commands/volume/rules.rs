@@ -1,11 +1,10 @@
 //! `nbdctl volume grant` and `revoke`, which change the labels that are access rules.
 
 use nbd_access::{Grantee, Permission, RULE_PREFIX, Rule, rule_labels};
-use nbd_api::{Session, UpdateVolume, Volume, VolumeDetails};
+use nbd_api::{UpdateVolume, Volume};
 use nbd_service::stderr;
 
-use super::url;
-use crate::api::{Client, ListScope, Url};
+use crate::api::{Client, ListScope, requests};
 use crate::failure::Failure;
 use crate::human;
 use crate::output::CommandContext;
@@ -61,9 +60,9 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
     };
     let rule = Rule { grantee, permission };
     let update = UpdateVolume { labels: [rule.to_label()].into(), ..UpdateVolume::default() };
-    let response = context.client.patch(&url(&name), &update)?;
+    let response = context.client.send(&requests::update_volume(&name, &update))?;
     context.out.print_response(&response, |_, volume| rules_line(volume) + "\n")?;
-    let volume: Volume = response.parse()?;
+    let volume = response.value()?;
     if permission < Permission::Write
         && let Some(holder) = absent_holder(&context.client, &name)?
     {
@@ -86,12 +85,9 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
 /// The single writer that holds the volume without being attached. The cluster does not know whose
 /// it is, so a revocation leaves its right.
 fn absent_holder(client: &Client, name: &str) -> Result<Option<String>, Failure> {
-    let Some(holder) = client.fetch::<VolumeDetails>(&url(name))?.holder else { return Ok(None) };
-    let (sessions, mut is_attached) = (Url::new("/sessions").with("volume", name), false);
-    client.pages(&sessions, ListScope::All, |page: Vec<Session>| {
-        is_attached |= page.iter().any(|it| it.single_writer && it.attachment.is_some());
-        Ok(())
-    })?;
+    let Some(holder) = client.ask(&requests::volume_details(name))?.holder else { return Ok(None) };
+    let sessions = client.collect(&requests::sessions(Some(name), None), ListScope::All)?.items;
+    let is_attached = sessions.iter().any(|it| it.single_writer && it.attachment.is_some());
     Ok((!is_attached).then_some(holder))
 }
 

@@ -4,8 +4,7 @@ use nbd_api::{UpdateVolume, Volume};
 
 use super::limits::{self, LimitFlags};
 use super::schedule::ScheduleFlag;
-use super::url;
-use crate::api::{ListScope, Url};
+use crate::api::{ListScope, requests, with_labels};
 use crate::failure::{Failure, NOT_FOUND};
 use crate::human;
 use crate::labels::{self, Label};
@@ -70,7 +69,7 @@ pub(super) fn set_one(
     name: &str,
     update: &UpdateVolume,
 ) -> Result<(), Failure> {
-    let response = context.client.patch(&url(name), update)?;
+    let response = context.client.send(&requests::update_volume(name, update))?;
     context.out.print_response(&response, |_, volume| changed_line(volume, update))
 }
 
@@ -80,21 +79,20 @@ fn set_selected(
     selector: &[Label],
     update: &UpdateVolume,
 ) -> Result<(), Failure> {
-    let (list, mut names) = (labels::select(Url::new("/volumes"), selector), Vec::new());
-    let missing = context.client.pages(&list, ListScope::All, |volumes: Vec<Volume>| {
-        names.extend(volumes.into_iter().map(|volume| volume.name));
-        Ok(())
-    })?;
+    let page =
+        context.client.collect(&with_labels(requests::volumes(), selector), ListScope::All)?;
+    let names = Vec::from_iter(page.items.into_iter().map(|volume| volume.name));
     // A change of only some volumes could remove the label that finds the others.
-    check_complete(&missing).map_err(|failure| failure.note("no volume was changed"))?;
+    check_complete(&page.missing_shards)
+        .map_err(|failure| failure.note("no volume was changed"))?;
     if names.is_empty() {
         return Err(Failure::new(NOT_FOUND, "no volume has all labels of --selector"));
     }
     let mut objects = Vec::new();
     let result = Failure::for_each_name(&names, |name| {
-        let response = context.client.patch(&url(name), update)?;
+        let response = context.client.send(&requests::update_volume(name, update))?;
         objects.push(response.text.trim_end().to_owned());
-        context.out.print_message(changed_line(&response.parse()?, update).trim_end())
+        context.out.print_message(changed_line(&response.value()?, update).trim_end())
     });
     if context.out.is_json() {
         context.out.print(&format!("[\n{}\n]\n", objects.join(",\n")))?;
