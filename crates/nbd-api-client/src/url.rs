@@ -1,6 +1,9 @@
 //! Paths and parameters of requests.
 
-use std::fmt::Write as _;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+/// All but the unreserved characters of RFC 3986.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// An API path with query parameters. Segments and values are percent-encoded, so a volume name may
 /// contain any character.
@@ -34,7 +37,7 @@ impl Url {
         match segment.as_str() {
             // Encode the dots, so that proxies do not resolve them as a relative path.
             "." | ".." => self.path += &segment.replace('.', "%2E"),
-            segment => encode(segment, &mut self.path),
+            segment => self.path.extend(utf8_percent_encode(segment, ENCODED)),
         }
         self.subject.get_or_insert(segment);
         self
@@ -54,7 +57,7 @@ impl Url {
         self.parameters.push(if self.parameters.is_empty() { '?' } else { '&' });
         self.parameters += name;
         self.parameters.push('=');
-        encode(&value.to_string(), &mut self.parameters);
+        self.parameters.extend(utf8_percent_encode(&value.to_string(), ENCODED));
         self
     }
 
@@ -77,17 +80,6 @@ impl Url {
     }
 }
 
-fn encode(text: &str, into: &mut String) {
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            into.push(byte.into());
-        } else {
-            let written = write!(into, "%{byte:02X}");
-            debug_assert!(written.is_ok(), "writing to a String cannot fail");
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -97,6 +89,7 @@ mod tests {
         let url = Url::new("/volumes").then("a/b c%").with("label", "k=v&w").with("limit", 5);
         assert_eq!(url.text(), "/api/v1/volumes/a%2Fb%20c%25?label=k%3Dv%26w&limit=5");
         assert_eq!(Url::new("/volumes").then("..").text(), "/api/v1/volumes/%2E%2E");
+        assert_eq!(Url::new("/v").then("aZ9-._~+*").text(), "/api/v1/v/aZ9-._~%2B%2A");
         let none = Url::new("/x").with_some("a", None::<u32>);
         assert_eq!(none.text(), "/api/v1/x");
         assert_eq!(Url::new("/v").then("ä").text(), "/api/v1/v/%C3%A4");

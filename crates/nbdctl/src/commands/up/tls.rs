@@ -11,6 +11,7 @@ use nbd_ca::{Authority, BALANCER, DAYS_MAX, Error, Mode, Policy, Setup, Validity
 use nbd_service::{Failure, HostPort};
 use nbd_tls::Tls;
 use nbd_tls::files::POLICY;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use super::plan::Plan;
 use crate::commands::ca::{DIRECTORY_OF_UP, LOOPBACK_HOSTS};
@@ -112,9 +113,7 @@ fn hosts(nbd: &HostPort) -> Vec<String> {
 }
 
 fn percent_encoded(path: &Path) -> String {
-    let encode = |byte: &u8| match byte.is_ascii_alphanumeric() || b"/-._~".contains(byte) {
-        true => char::from(*byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    path.as_os_str().as_bytes().iter().map(encode).collect()
+    const ENCODED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    percent_encode(path.as_os_str().as_bytes(), ENCODED).to_string()
 }
