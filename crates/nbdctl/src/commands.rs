@@ -4,7 +4,9 @@
 //! - `service` (in `program`) runs one service, as does a link with the name of the service.
 //! - `volume`, `snapshot`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top`
 //!   use the control API.
-//! - `copy` (import, export, backup and restore) and `attach` access volumes over NBD.
+//! - `import`, `export`, `backup`, `restore`, `mirror` and `attach` access volumes over NBD.
+//! - `repo` works on a repository of backups, without a cluster.
+//! - `copy` is no command: it has the protocols of those that copy.
 //! - `qemu_disk` prints the settings of a disk for a virtual machine.
 //! - `events` and `df` show what has happened, and what uses the space.
 //! - `balancer` lists the load balancers.
@@ -24,6 +26,7 @@
 
 pub(crate) mod aliases;
 pub(crate) mod attach;
+pub(crate) mod backup;
 pub(crate) mod balancer;
 pub(crate) mod ca;
 pub(crate) mod child;
@@ -33,8 +36,11 @@ pub(crate) mod copy;
 pub(crate) mod describe;
 pub(crate) mod df;
 pub(crate) mod events;
+pub(crate) mod export;
 pub(crate) mod health;
+pub(crate) mod import;
 pub(crate) mod internal;
+pub(crate) mod mirror;
 pub(crate) mod node;
 pub(crate) mod operation;
 pub(crate) mod probe;
@@ -42,6 +48,8 @@ pub(crate) mod program;
 pub(crate) mod qemu_disk;
 pub(crate) mod recover;
 pub(crate) mod replica;
+pub(crate) mod repo;
+pub(crate) mod restore;
 pub(crate) mod session;
 pub(crate) mod shard;
 pub(crate) mod snapshot;

@@ -1,7 +1,8 @@
 //! Human-readable sizes, ages, rates and names.
 
-use nbd_api::Timestamp;
+use nbd_access::{RULE_PREFIX, rule_labels};
 pub(crate) use nbd_api::text::visible;
+use nbd_api::{Timestamp, Volume};
 use nbd_service::ByteSize;
 
 /// Maximum number of digits with which an exact size is still easy to read.
@@ -91,6 +92,15 @@ pub(crate) fn seconds(seconds: u64) -> String {
     }
 }
 
+/// Formats the duration of a copy: `1 h 02 m`, `3 m 07 s`, `45 s`.
+pub(crate) fn time(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds} s"),
+        60..3600 => format!("{} m {:02} s", seconds / 60, seconds % 60),
+        _ => format!("{} h {:02} m", seconds / 3600, seconds % 3600 / 60),
+    }
+}
+
 /// Formats a timestamp with its age.
 pub(crate) fn moment(now: Timestamp, then: Option<Timestamp>) -> String {
     match then {
@@ -113,6 +123,15 @@ pub(crate) fn name(name: &str) -> String {
 /// Formats a count with its noun: `1 shard`, `2 shards`.
 pub(crate) fn counted(count: u64, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Formats the access rules of a volume.
+pub(crate) fn rules_line(volume: &Volume) -> String {
+    let rules = Vec::from_iter(rule_labels(&volume.labels).map(|(name, value)| {
+        visible(&format!("{} may {value}", name.trim_start_matches(RULE_PREFIX)))
+    }));
+    let rules = if rules.is_empty() { "none".to_owned() } else { rules.join(", ") };
+    format!("access rules of {}: {rules}", name(&volume.name))
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::str::FromStr;
 
 use nbd_api::Labels;
 
-use crate::api::Url;
 use crate::human;
 use crate::output::Cell;
 
@@ -70,11 +69,6 @@ impl LabelChanges {
 fn label_filter(text: &str) -> Result<Label, &'static str> {
     let label = text.strip_prefix("label=").and_then(|label| label.parse().ok());
     label.ok_or("expected label=KEY=VALUE; `nbdctl volume list --prefix TEXT` selects by name")
-}
-
-/// Restricts a list to the items that have all of `labels`.
-pub(crate) fn select(url: Url, labels: &[Label]) -> Url {
-    labels.iter().fold(url, |url, Label { key, value }| url.with("label", format!("{key}={value}")))
 }
 
 /// The labels of a merge patch, in which null removes a label.

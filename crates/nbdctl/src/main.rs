@@ -10,6 +10,7 @@
 //!
 //! Helpers:
 //! - `volume_ref` checks that a volume exists and has not been replaced.
+//! - `copying` has the flags, the display and the signals of the commands that copy.
 //! - `labels` parses and formats labels.
 //! - `standby` reads the labels of a standby copy.
 //! - `once` makes a request safe to repeat after a lost response.
@@ -19,6 +20,7 @@
 
 mod api;
 mod commands;
+mod copying;
 mod data_dir;
 mod failure;
 mod human;
@@ -41,9 +43,9 @@ use nbd_service::exit::parse_words;
 use self::api::ApiFlags;
 use self::commands::program::Service;
 use self::commands::{
-    aliases, attach, balancer, ca, cluster, completions, copy, df, events, health, internal, node,
-    operation, probe, program, qemu_disk, recover, replica, session, shard, snapshot,
-    support_bundle, tls, token, top, up, volume,
+    aliases, attach, backup, balancer, ca, cluster, completions, df, events, export, health,
+    import, internal, mirror, node, operation, probe, program, qemu_disk, recover, replica, repo,
+    restore, session, shard, snapshot, support_bundle, tls, token, top, up, volume,
 };
 use self::failure::{EXIT_CODES, Failure};
 
@@ -124,18 +126,18 @@ enum Command {
     #[command(after_help = qemu_disk::HELP)]
     QemuDisk(qemu_disk::Args),
     /// Keep a standby copy of a volume in another cluster.
-    Mirror(Box<copy::MirrorArgs>),
+    Mirror(Box<mirror::Args>),
     /// Copy an image into a volume.
-    Import(Box<copy::ImportArgs>),
+    Import(Box<import::Args>),
     /// Copy a volume into an image.
-    Export(Box<copy::ExportArgs>),
+    Export(Box<export::Args>),
     /// Back up volumes, with their settings, into a repository or a directory.
-    Backup(Box<copy::BackupArgs>),
+    Backup(Box<backup::Args>),
     /// Create the volumes of a backup.
-    Restore(Box<copy::RestoreArgs>),
+    Restore(Box<restore::Args>),
     /// Create, read and maintain a repository of backups. Needs no cluster.
-    #[command(after_help = copy::repo::HELP, alias = "repository")]
-    Repo(Box<copy::repo::Args>),
+    #[command(after_help = repo::HELP, alias = "repository")]
+    Repo(Box<repo::Args>),
     /// Make a stopped node the only voter of shards that have lost their majority for good.
     #[command(after_help = recover::HELP)]
     Recover(recover::Args),
@@ -227,12 +229,12 @@ fn main() -> ExitCode {
         }
         Command::Devices(args) => attach::list(&args, &api_flags),
         Command::QemuDisk(args) => qemu_disk::run(args, &api_flags),
-        Command::Mirror(args) => copy::mirror(&args, &api_flags),
-        Command::Import(args) => return exit_code(copy::import(*args, &api_flags)),
-        Command::Export(args) => return exit_code(copy::export(*args, &api_flags)),
-        Command::Backup(args) => copy::backup(*args, &api_flags),
-        Command::Restore(args) => copy::restore(*args, &api_flags),
-        Command::Repo(args) => copy::repo::run(&args, &api_flags),
+        Command::Mirror(args) => mirror::run(&args, &api_flags),
+        Command::Import(args) => import::run(*args, &api_flags),
+        Command::Export(args) => export::run(*args, &api_flags),
+        Command::Backup(args) => backup::run(*args, &api_flags),
+        Command::Restore(args) => restore::run(&args, &api_flags),
+        Command::Repo(args) => repo::run(&args, &api_flags),
         Command::Recover(args) => recover::run(&args, &api_flags),
         Command::Ca(args) => ca::run(&args, &api_flags),
         Command::Token(args) => return without_api(&api_flags, || exit_code(token::run(&args))),

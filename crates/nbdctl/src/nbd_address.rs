@@ -9,6 +9,7 @@ use nbd_tls::Tls;
 use crate::api::{ApiFlags, Settings};
 use crate::failure::Failure;
 use crate::user_dirs::libnbd_directory;
+use crate::volume_ref::TLS_HINT;
 
 /// The server that a command connects to.
 #[derive(Debug, Clone)]
@@ -92,10 +93,6 @@ impl fmt::Display for NbdServer {
         self.address.fmt(f)
     }
 }
-
-/// The hint for a client without certificates.
-pub(crate) const TLS_HINT: &str =
-    "get a TLS directory with `nbdctl ca issue client NAME`, and name it with --tls DIR";
 
 /// The certificates for NBD connections, if the settings name a TLS directory.
 ///

@@ -20,7 +20,8 @@ pub(crate) use self::list::ListPrinter;
 pub(crate) use self::progress::{ProgressLine, counts as progress_counts};
 pub(crate) use self::table::{Cell, Column, Style, Table};
 use crate::api::{ApiFlags, Client, Format, List, ListScope, Reply, Request, Settings};
-use crate::failure::{Failure, UNAVAILABLE};
+pub(crate) use crate::commands::copy::check_complete;
+use crate::failure::Failure;
 
 /// The API client and the output of a command.
 #[derive(Debug)]
@@ -80,18 +81,6 @@ impl CommandContext {
         list.end()?;
         check_complete(&missing)
     }
-}
-
-/// Fails if any shard is missing from a list.
-pub(crate) fn check_complete(missing: &[u32]) -> Result<(), Failure> {
-    if missing.is_empty() {
-        return Ok(());
-    }
-    let shards: Vec<String> = missing.iter().map(u32::to_string).collect();
-    let (shards, s) = (shards.join(", "), if missing.len() == 1 { "" } else { "s" });
-    let verb = if missing.len() == 1 { "does" } else { "do" };
-    let message = format!("the list is incomplete: shard{s} {shards} {verb} not answer");
-    Err(Failure::new(UNAVAILABLE, message).hint("run `nbdctl health` for details"))
 }
 
 impl Output {

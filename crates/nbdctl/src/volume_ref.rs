@@ -21,11 +21,15 @@ use nbd_tls::Tls;
 use tokio::io::AsyncReadExt as _;
 
 pub(crate) use self::snapshot::SnapshotQuery;
-use crate::api::{ApiFlags, Client, Settings, Url, VolumeLookup};
+use crate::api::{Client, Url, VolumeLookup};
 use crate::failure::{CONFLICT, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 
 /// The hint for an NBD server that cannot be used.
 pub(crate) const NBD_HINT: &str = "set the NBD address of the cluster with --nbd or NBDCTL_NBD";
+
+/// The hint for a client without certificates.
+pub(crate) const TLS_HINT: &str =
+    "get a TLS directory with `nbdctl ca issue client NAME`, and name it with --tls DIR";
 
 /// Timeout for connecting to an NBD server and receiving its first bytes.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,16 +91,14 @@ impl VolumeRef {
     /// Creates nothing unless the server `nbd` answers, because the caller could not attach.
     ///
     /// # Errors
-    /// The settings are invalid, a server is unreachable, or the control API refuses, for example
-    /// because the name is in use.
+    /// A server is unreachable, or the control API refuses, for example because the name is in use.
     pub(crate) async fn create(
-        api_flags: &ApiFlags,
+        client: Arc<Client>,
         nbd: &HostPort,
         retry_for: Duration,
         volume: CreateVolume,
         key: Option<String>,
     ) -> Result<Self, Failure> {
-        let client = Arc::new(Client::new(Settings::load(api_flags)?));
         require_server(nbd, retry_for).await?;
         let asked = Arc::clone(&client);
         let created = tokio::task::spawn_blocking(move || {
@@ -163,23 +165,22 @@ impl VolumeRef {
 /// to `leader_timeout` for the shard to elect a leader.
 ///
 /// # Errors
-/// The settings are invalid, or the shard stays without a leader.
+/// The shard stays without a leader.
 pub(crate) async fn find(
-    api_flags: &ApiFlags,
+    client: &Arc<Client>,
     nbd: &HostPort,
+    tls: Option<&Tls>,
     export: &ExportName,
     leader_timeout: Duration,
 ) -> Result<Existence, Failure> {
-    let settings = Settings::load(api_flags)?;
-    let tls = crate::nbd_address::certificates(&settings)?;
-    let query = SnapshotQuery::new(nbd, tls.as_ref(), export);
+    let query = SnapshotQuery::new(nbd, tls, export);
     // The control API would wait for the shard of the whole name, which a snapshot does not need.
     if let Some(query) = &query
         && let Ok(Some(snapshot)) = query.find(Duration::ZERO).await
     {
         return Ok(Existence::Exists(snapshot));
     }
-    let volume = find_volume(settings, nbd, tls.as_ref(), export, leader_timeout).await?;
+    let volume = find_volume(Arc::clone(client), nbd, tls, export, leader_timeout).await?;
     let Some(query) = query.filter(|_| !matches!(volume, Existence::Exists(_))) else {
         return Ok(volume);
     };
@@ -191,13 +192,14 @@ pub(crate) async fn find(
 }
 
 async fn find_volume(
-    settings: Settings,
+    client: Arc<Client>,
     nbd: &HostPort,
     tls: Option<&Tls>,
     export: &ExportName,
     leader_timeout: Duration,
 ) -> Result<Existence, Failure> {
-    let (server, is_explicit) = (settings.server.to_string(), settings.is_explicit);
+    let (server, is_explicit) =
+        (client.settings().server.to_string(), client.settings().is_explicit);
     let name = volume_name(export);
     // The default control API is local, so it does not manage a remote cluster.
     if !is_explicit && !is_local(nbd.host()) {
@@ -206,7 +208,6 @@ async fn find_volume(
     }
     let is_foreign =
         tls.and_then(Tls::certificate).is_some_and(|it| !it.identity.principal().manages(name));
-    let client = Arc::new(Client::new(settings));
     let started_at = Instant::now();
     loop {
         return match look_up(&client, name).await {

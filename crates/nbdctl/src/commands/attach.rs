@@ -13,6 +13,7 @@ mod list;
 mod nbd_client;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -28,10 +29,10 @@ use self::command::ClientCommand;
 pub(crate) use self::command::example_device;
 pub(crate) use self::detach::{DetachArgs, detach};
 pub(crate) use self::list::{ListArgs, list};
-use crate::api::{ApiFlags, Settings};
+use crate::api::{ApiFlags, Client, Settings};
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::human;
-use crate::nbd_address::NbdServer;
+use crate::nbd_address::{self, NbdServer};
 use crate::volume_ref::{self, Existence, NBD_HINT, VolumeRef};
 
 /// Block sizes that every kernel supports: powers of two up to the smallest page size.
@@ -299,13 +300,16 @@ async fn find(
     api_flags: &ApiFlags,
     attaches: bool,
 ) -> Result<Option<VolumeRef>, Failure> {
-    let why = match volume_ref::find(api_flags, nbd, volume, args.leader_timeout()).await? {
+    let settings = Settings::load(api_flags)?;
+    let (tls, client) = (nbd_address::certificates(&settings)?, Arc::new(Client::new(settings)));
+    let found = volume_ref::find(&client, nbd, tls.as_ref(), volume, args.leader_timeout());
+    let why = match found.await? {
         Existence::Exists(known) => return Ok(Some(known)),
         Existence::Missing(_) if args.create && !attaches => return Ok(None),
         Existence::Missing(_) if args.create => {
             let named = CreateVolume::named(volume_ref::volume_name(volume));
             let volume = CreateVolume { size: args.size.map(ByteSize::bytes), ..named };
-            return VolumeRef::create(api_flags, nbd, Duration::ZERO, volume, None).await.map(Some);
+            return VolumeRef::create(client, nbd, Duration::ZERO, volume, None).await.map(Some);
         }
         Existence::Missing(missing) => {
             return Err(volume_ref::suggest_create(missing, volume));

@@ -6,12 +6,14 @@
 //! - `limits`: parses `--iops` and `--bandwidth`.
 //! - `naming`: renames volumes, and undeletes them.
 //! - `offline`: lists the volumes in a data directory.
+//! - `copy`: makes a clone that shares no data.
 //! - `promote`: turns a standby into an ordinary volume.
 //! - `rules`: grants and revokes access.
 //! - `schedule`: parses `--snapshots`.
 //! - `set`: changes one volume, or all volumes with a label.
 
 mod clones;
+mod copy;
 mod create;
 mod grow;
 mod limits;

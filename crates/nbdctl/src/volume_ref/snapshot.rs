@@ -12,10 +12,9 @@ use nbd_proto::constants::{TransmissionFlags, option_reply};
 use nbd_service::HostPort;
 use nbd_tls::Tls;
 
-use super::{Authority, ConfirmError, LIST_TIMEOUT, NBD_HINT, RETRY_DELAY, VolumeRef};
+use super::{Authority, ConfirmError, LIST_TIMEOUT, NBD_HINT, RETRY_DELAY, TLS_HINT, VolumeRef};
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::human;
-use crate::nbd_address::TLS_HINT;
 
 /// An export name that may belong to a snapshot, and the server to ask.
 #[derive(Debug, Clone)]

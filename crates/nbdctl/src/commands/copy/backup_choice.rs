@@ -7,21 +7,18 @@ use nbd_backup::{Backup, Id, Repository, VolumeId};
 
 use crate::failure::{Failure, NOT_FOUND};
 
-/// Flags of the commands that read one backup of a volume.
-#[derive(Debug, clap::Args)]
-pub(super) struct BackupChoice {
-    /// Use the backup with this ID, or the newest one up to this time: 2026-12-18 (the end of that
-    /// day), 2026-12-18T04:30 or 2026-12-18T04:30+01:00. The default zone is UTC.
-    #[arg(long, value_name = "TIME|ID", value_parser = At::parse)]
-    at: Option<At>,
-
-    /// Write zeroes in place of damaged data, and list the ranges, instead of failing.
-    #[arg(long)]
-    pub(super) zero_damaged: bool,
+/// Which backup of a volume to read, and how.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct BackupChoice {
+    /// `None` chooses the newest backup.
+    pub(crate) at: Option<At>,
+    /// Read damaged data as zeroes, instead of failing.
+    pub(crate) zero_damaged: bool,
 }
 
+/// A backup with an ID, or the newest one up to a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum At {
+pub(crate) enum At {
     Time(Timestamp),
     Id(Id),
 }
@@ -45,7 +42,8 @@ impl BackupChoice {
         })
     }
 
-    pub(super) async fn require(
+    /// The chosen backup of the volume `name`.
+    pub(crate) async fn require(
         &self,
         repository: &Repository,
         name: &str,
@@ -67,7 +65,8 @@ impl BackupChoice {
 }
 
 impl At {
-    fn parse(text: &str) -> Result<Self, &'static str> {
+    /// Parses an ID, a day or a time.
+    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
         let at = text.parse().map(Self::Id).ok().or_else(|| last_instant(text).map(Self::Time));
         at.ok_or(
             "expected the ID of a backup, or a time such as 2026-12-18 or 2026-12-18T04:30:00Z",

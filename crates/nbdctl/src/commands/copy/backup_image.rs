@@ -15,10 +15,10 @@ use crate::human;
 
 /// The content of a backup. Each read authenticates its data.
 #[derive(Debug)]
-pub(super) struct BackupImage {
+pub(crate) struct BackupImage {
     pub(super) id: Id,
     /// What messages call the backup.
-    pub(super) title: String,
+    pub(crate) title: String,
     reader: Reader,
     /// The damaged ranges so far, if they read as zeroes.
     zeroed: Option<Mutex<BTreeSet<Zeroed>>>,
@@ -26,13 +26,13 @@ pub(super) struct BackupImage {
 
 /// A damaged range that was read as zeroes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(super) struct Zeroed {
+pub(crate) struct Zeroed {
     offset: u64,
     length: u64,
 }
 
 impl BackupImage {
-    pub(super) fn new(repository: &Repository, backup: &Backup, zero_damaged: bool) -> Arc<Self> {
+    pub(crate) fn new(repository: &Repository, backup: &Backup, zero_damaged: bool) -> Arc<Self> {
         let (name, time) = (human::name(&backup.volume), backup.snapshot.created);
         Arc::new(Self {
             id: backup.id,
@@ -44,6 +44,10 @@ impl BackupImage {
 
     pub(super) fn size(&self) -> u64 {
         self.reader.size()
+    }
+
+    pub(super) fn zeroes_damage(&self) -> bool {
+        self.zeroed.is_some()
     }
 
     pub(super) async fn regions(&self, offset: u64, len: u64) -> Result<Vec<Region>> {
@@ -62,7 +66,7 @@ impl BackupImage {
     }
 
     /// Warns of each damaged range, and returns them in order.
-    pub(super) fn report_zeroed(&self, progress: &Progress) -> Vec<Zeroed> {
+    pub(crate) fn report_zeroed(&self, progress: &Progress) -> Vec<Zeroed> {
         let mut merged: Vec<Zeroed> = Vec::new();
         for range in self.zeroed.iter().flat_map(|zeroed| std::mem::take(&mut *lock(zeroed))) {
             match merged.last_mut() {

@@ -1,4 +1,4 @@
-//! `nbdctl volume clone --copy`: copies a snapshot into a new volume that shares no data with it.
+//! Copies a snapshot into a new volume that shares no data with it.
 //!
 //! The new volume's description names the snapshot until the data is complete. A repeated command
 //! thus finds its own unfinished volume from any machine, and never mixes two snapshots.
@@ -7,40 +7,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use nbd_api::command::Command;
 use nbd_api::{CreateVolume, Labels, Snapshot, UpdateVolume, Volume};
-use nbd_model::limits::DESCRIPTION_BYTES_MAX;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::endpoint::Endpoint;
 use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name, volume_url};
-use super::progress::Progress;
+use super::progress::Call;
 use super::remote::Remote;
-use super::{CopyFlags, RESUME_MESSAGE, claim, import, verify};
-use crate::api::{ApiFlags, ApiResponse, Url};
+use super::{claim, import, verify};
+use crate::api::{ApiResponse, Url};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
-use crate::nbd_address::NbdServer;
+use crate::human;
 use crate::volume_ref::VolumeRef;
-use crate::{human, shell};
 
 /// Starts the description of the new volume. The snapshot's id follows.
 pub(super) const UNFINISHED: &str = "Do not use: nbdctl volume clone is still copying ";
-
-/// `--copy` and its options. An ordinary clone must not depend on `NBDCTL_NBD`, which can hold a
-/// list for `nbdctl attach`. So only the copy reads that variable.
-#[derive(Debug, clap::Args)]
-#[command(mut_arg("chosen_nbd", |arg| arg.env(None).requires("copy")))]
-#[command(mut_arg("verify", |arg| arg.requires("copy")))]
-#[command(mut_arg("restart", |arg| arg.requires("copy")))]
-#[command(mut_arg("retry_for", |arg| arg.requires("copy")))]
-#[command(mut_arg("quiet", |arg| arg.requires("copy")))]
-pub(crate) struct CloneFlags {
-    /// Copy all data, so that the clone needs no parent, and lives in the shard of its own name.
-    #[arg(long, conflicts_with = "key")]
-    pub(crate) copy: bool,
-
-    #[command(flatten)]
-    common: CopyFlags,
-}
 
 /// An attached snapshot.
 struct Original {
@@ -49,31 +31,18 @@ struct Original {
 }
 
 struct CopiedClone<'a> {
-    cluster: ManagedCluster<'a>,
-    api_flags: &'a ApiFlags,
+    cluster: &'a ManagedCluster,
     source: &'a str,
     request: &'a CreateVolume,
 }
 
 /// Makes the volume of `request` from the snapshot or volume `source`. Returns the finished volume.
-pub(crate) fn run(
-    source: &str,
-    request: &CreateVolume,
-    CloneFlags { mut common, .. }: CloneFlags,
-    api_flags: &ApiFlags,
-) -> Result<ApiResponse, Failure> {
-    // The cluster sees the description only after the copy, which can take hours.
-    if request.description.len() > DESCRIPTION_BYTES_MAX {
-        return Err(Failure::usage(format!("--description exceeds {DESCRIPTION_BYTES_MAX} bytes")));
-    }
-    if let (None, Ok(text)) = (&common.chosen_nbd, std::env::var("NBDCTL_NBD")) {
-        let invalid = |why| Failure::usage(format!("invalid NBDCTL_NBD: {why}"));
-        common.chosen_nbd = Some(NbdServer::parse(&text).map_err(invalid)?);
-    }
-    let api_flags = &common.load_tls(api_flags)?;
-    let progress = &Arc::new(Progress::new(common.quiet));
-    let cluster = ManagedCluster::new(api_flags, &common, progress)?;
-    super::run(progress, RESUME_MESSAGE, CopiedClone { cluster, api_flags, source, request }.run())
+pub(crate) fn run<'a>(
+    source: &'a str,
+    request: &'a CreateVolume,
+    cluster: &'a ManagedCluster,
+) -> Call<'a, ApiResponse> {
+    cluster.progress.call(async move { CopiedClone { cluster, source, request }.run().await })
 }
 
 impl CopiedClone<'_> {
@@ -153,10 +122,10 @@ impl CopiedClone<'_> {
     }
 
     async fn attach(&self, export: &str) -> Result<Original, Failure> {
-        let (cluster, export) = (&self.cluster, export_name(export)?);
+        let (cluster, export) = (self.cluster, export_name(export)?);
         let known = cluster.find_snapshot(&export).await?.ok_or_else(|| cluster.mismatch())?;
-        let config = cluster.flags.remote_config(&export, Some(known.clone()));
-        let remote = Remote::open(config, Arc::clone(cluster.progress)).await?;
+        let config = cluster.options.remote_config(&export, Some(known.clone()));
+        let remote = Remote::open(config, Arc::clone(&cluster.progress)).await?;
         Ok(Original { known, content: Endpoint::Remote(Arc::new(remote)) })
     }
 
@@ -180,7 +149,7 @@ impl CopiedClone<'_> {
         }
         if claim::is_present(&content).await? {
             self.fill(original, volume, true).await
-        } else if verify::is_equal(&original.content, &content, self.cluster.progress).await? {
+        } else if verify::is_equal(&original.content, &content, &self.cluster.progress).await? {
             Ok(())
         } else if verify::is_zero(&content, 0, content.size()).await? {
             self.fill(original, volume, false).await
@@ -209,7 +178,7 @@ impl CopiedClone<'_> {
         volume: &Volume,
         overwrite: bool,
     ) -> Result<(), Failure> {
-        let Self { cluster, api_flags, source, .. } = self;
+        let Self { cluster, source, .. } = self;
         // Limits would slow the copy.
         if volume.iops_limit.is_some() || volume.bandwidth_limit.is_some() {
             let (iops_limit, bandwidth_limit) = (Some(0), Some(0));
@@ -217,11 +186,10 @@ impl CopiedClone<'_> {
             cluster.update(&volume.name, lift).await?;
         }
         let (file, name) = (PathBuf::from(source), export_name(&volume.name)?);
-        let args = import::Args::raw(file, name, overwrite, cluster.flags.clone());
+        let options = import::Options::raw(file, name, overwrite);
         let source = import::Source::snapshot(content.clone(), known.id(), human::name(source));
-        let (known, progress) = (Some(cluster.reference(volume)), Arc::clone(cluster.progress));
-        progress.next_copy();
-        Ok(import::write(&args, source, known, api_flags, progress).await?)
+        cluster.progress.next_copy();
+        Ok(import::write(&options, source, Some(cluster.reference(volume)), cluster).await?)
     }
 
     /// Gives the complete volume the settings of this run. An earlier run may have had others.
@@ -248,7 +216,7 @@ impl CopiedClone<'_> {
 
     fn cannot_continue(&self, how: &str) -> Failure {
         let name = &self.request.name;
-        let remove = shell::nbdctl("volume rm", &[name]);
+        let remove = Command::new("volume rm", &[name]).line(None);
         Failure::new(CONFLICT, format!("{} is an unfinished copy {how}", human::name(name)))
             .hint(format!("choose another name, or delete it with `{remove}`"))
     }

@@ -1,13 +1,14 @@
 //! The source or target of a copy.
 
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
+use tokio::task::spawn_blocking;
 
 use super::backup_image::BackupImage;
 use super::file::LocalFile;
-use super::offline::StoredVolume;
 use super::remote::Remote;
 
 /// A source or target with a fixed size. It may be sparse.
@@ -16,16 +17,27 @@ pub(super) enum Endpoint {
     File(Arc<LocalFile>),
     Remote(Arc<Remote>),
     /// Only a source.
-    Stored(Arc<StoredVolume>),
+    Local(Arc<dyn LocalSource>),
     /// Only a source.
     Backup(Arc<BackupImage>),
 }
 
 /// A range of bytes. If `zero` is set, the range is known to read as zeroes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Region {
-    pub(super) len: u64,
-    pub(super) zero: bool,
+pub(crate) struct Region {
+    pub(crate) len: u64,
+    pub(crate) zero: bool,
+}
+
+/// A source that the caller implements, such as a volume in a data directory. Its reads may block.
+pub(crate) trait LocalSource: Debug + Send + Sync {
+    fn size(&self) -> u64;
+
+    /// Returns the regions from `offset` on: at least one, covering at most `len` bytes.
+    fn regions(&self, offset: u64, len: u64) -> Result<Vec<Region>>;
+
+    /// Fills the whole `buffer` with the data at `offset`.
+    fn read(&self, offset: u64, buffer: Vec<u8>) -> Result<Vec<u8>>;
 }
 
 impl Endpoint {
@@ -33,7 +45,7 @@ impl Endpoint {
         match self {
             Self::File(file) => file.size(),
             Self::Remote(remote) => remote.size(),
-            Self::Stored(volume) => volume.size(),
+            Self::Local(source) => source.size(),
             Self::Backup(image) => image.size(),
         }
     }
@@ -43,7 +55,10 @@ impl Endpoint {
         match self {
             Self::File(file) => file.regions(offset, len).await,
             Self::Remote(remote) => remote.regions(offset, len).await,
-            Self::Stored(volume) => volume.regions(offset, len).await,
+            Self::Local(source) => {
+                let source = Arc::clone(source);
+                spawn_blocking(move || source.regions(offset, len)).await?
+            }
             Self::Backup(image) => image.regions(offset, len).await,
         }
     }
@@ -53,7 +68,10 @@ impl Endpoint {
         match self {
             Self::File(file) => file.read(offset, buffer).await,
             Self::Remote(remote) => remote.read(offset, buffer).await,
-            Self::Stored(volume) => volume.read(offset, buffer).await,
+            Self::Local(source) => {
+                let source = Arc::clone(source);
+                spawn_blocking(move || source.read(offset, buffer)).await?
+            }
             Self::Backup(image) => image.read(offset, buffer).await,
         }
     }
@@ -62,7 +80,7 @@ impl Endpoint {
         match self {
             Self::File(file) => file.write(offset, data).await,
             Self::Remote(remote) => remote.write(offset, data).await,
-            Self::Stored(_) => bail!("a data directory is read-only"),
+            Self::Local(_) => bail!("a data directory is read-only"),
             Self::Backup(_) => bail!("a backup is read-only"),
         }
     }
@@ -72,7 +90,7 @@ impl Endpoint {
         match self {
             Self::File(file) => file.zero(offset, len).await,
             Self::Remote(remote) => remote.zero(offset, len).await,
-            Self::Stored(_) => bail!("a data directory is read-only"),
+            Self::Local(_) => bail!("a data directory is read-only"),
             Self::Backup(_) => bail!("a backup is read-only"),
         }
     }
@@ -82,7 +100,7 @@ impl Endpoint {
         match self {
             Self::File(file) => file.sync().await,
             Self::Remote(remote) => remote.sync().await,
-            Self::Stored(_) | Self::Backup(_) => Ok(()),
+            Self::Local(_) | Self::Backup(_) => Ok(()),
         }
     }
 }

@@ -1,7 +1,6 @@
-//! `nbdctl export`: copies a volume or snapshot into an image.
+//! Copies a volume or snapshot into an image.
 
 use std::fs::{self, File, Permissions};
-use std::io::IsTerminal as _;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,74 +12,45 @@ use nbd_proto::{ExportName, NbdError};
 use nbd_sys::attributes;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
+use tokio::io::AsyncWrite;
 
-use super::endpoint::Endpoint;
+use super::backup_image::BackupImage;
+use super::endpoint::{Endpoint, LocalSource};
 use super::engine::{self, CopyState, Planner};
 use super::file::{Identity, LocalFile};
 use super::format::{HEAD, ImageKind, TAIL};
 use super::image::Layer;
 use super::journal::{self, CopyParameters, Journal, JournalRecord, with_suffix};
-use super::offline::{self, StoredVolume};
-use super::progress::{Progress, bytes};
-use super::qemu::{self, QemuNbd};
+use super::managed::{ManagedCluster, MissingVolume};
+use super::progress::{Call, Progress};
+use super::qemu::{self, Launcher, QemuNbd};
 use super::remote::{KnownData, Remote};
-use super::{
-    CopyFlags, MissingVolume, RAW, format, is_stream, open_with_qemu, shown_name, stream, summary,
-    verify,
-};
-use crate::api::ApiFlags;
-use crate::data_dir::DataDirFlags;
+use super::{RAW, format, shown_name, stream, verify};
 use crate::failure::{CONFLICT, FAILED, Failure};
 use crate::human;
-use crate::volume_ref::volume_name;
 
-/// Flags of `nbdctl export`.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-The image is written to FILE.part, and renamed when it is complete. While clients write to a
-volume, export a snapshot of it. Otherwise the image may mix old and new data.
-
-Repeat the command to resume an interrupted export. Resuming compares only samples (up to 64 pieces
-of 1 MiB), so it can miss changes to the volume. Use --verify to compare all data, or --restart to
-start over. An export to standard output cannot be resumed.
-
-With --data-dir, nbdctl reads the volume from the directory of one stopped node, and needs no
-cluster. The image lacks the writes that only other replicas have stored.
-
-Examples:
-  nbdctl export vol1 disk.img
-  nbdctl export vol1@monday disk.img
-  nbdctl export vol1 disk.qcow2 --format qcow2
-  nbdctl export vol1 - | zstd > disk.img.zst
-  nbdctl export --data-dir /var/lib/cinderblock/nbd-1-1 vol1 disk.img")]
-pub(crate) struct Args {
-    /// The name of the volume, or VOLUME@SNAPSHOT.
-    volume: ExportName,
-
-    /// The image file, or - to write a raw image to standard output.
-    pub(super) file: PathBuf,
-
-    /// The image format: raw, or any format that qemu-img can write, such as qcow2.
-    #[arg(long, default_value = RAW, value_parser = format::writable)]
-    format: String,
-
+/// Which image to write.
+#[derive(Debug, Clone)]
+pub(crate) struct Options {
+    /// The name of the source, for messages and the journal.
+    pub(crate) volume: ExportName,
+    pub(crate) file: PathBuf,
+    /// A result of [`format::writable`].
+    pub(crate) format: String,
     /// Replace an existing file.
-    #[arg(long)]
-    pub(super) overwrite: bool,
-
-    #[command(flatten)]
-    pub(super) common: CopyFlags,
-
-    #[command(flatten)]
-    pub(super) stored: DataDirFlags,
-
-    /// With --data-dir: export damaged blocks as zeroes, and list them, instead of failing.
-    #[arg(long, requires = "data_dir")]
-    pub(super) zero_damaged: bool,
+    pub(crate) overwrite: bool,
+    /// Read the file back after the copy, and compare it.
+    pub(crate) verify: bool,
+    /// Start over instead of resuming an interrupted export.
+    pub(crate) restart: bool,
+    /// Whether the source reads damaged data as zeroes. Such an export always starts over.
+    pub(crate) zero_damaged: bool,
+    pub(crate) launcher: Launcher,
 }
 
 /// The volume to export.
-pub(super) struct Source {
+#[derive(Debug)]
+pub(crate) struct Source {
     pub(super) endpoint: Endpoint,
     /// The id of the snapshot, or of the volume if a control API reports it.
     pub(super) id: Option<String>,
@@ -88,40 +58,88 @@ pub(super) struct Source {
     pub(super) origin: String,
 }
 
-impl Args {
-    /// The flags for a raw export that replaces `file`.
-    pub(super) fn raw(volume: ExportName, file: PathBuf, common: CopyFlags) -> Self {
-        let (format, stored) = (RAW.to_owned(), DataDirFlags::default());
-        Self { volume, file, format, overwrite: true, common, stored, zero_damaged: false }
+impl Options {
+    /// The options for a raw export that replaces `file`.
+    pub(crate) fn raw(volume: ExportName, file: PathBuf) -> Self {
+        let (format, launcher) = (RAW.to_owned(), qemu::DIRECTLY);
+        let (verify, restart, zero_damaged) = Default::default();
+        Self { volume, file, format, overwrite: true, verify, restart, zero_damaged, launcher }
     }
 }
 
-pub(super) async fn run(
-    args: &Args,
-    api_flags: &ApiFlags,
-    progress: Arc<Progress>,
-) -> Result<(), Failure> {
-    check_target(args, &progress)?;
-    let Some(dir) = &args.stored.data_dir else {
-        let source = attach(args, api_flags, &progress).await?;
-        return Ok(write_and_warn(args, source, &progress).await?);
-    };
-    let volume = open_stored(args, dir, api_flags, &progress).await?;
-    let (endpoint, origin) = (Endpoint::Stored(Arc::clone(&volume)), volume.origin().to_owned());
-    let exported = write_and_warn(args, Source { endpoint, id: None, origin }, &progress).await;
-    Ok(volume.report_damage(exported, &progress).await?)
+impl Source {
+    /// Attaches a volume or snapshot.
+    pub(crate) fn attach<'a>(
+        volume: &'a ExportName,
+        cluster: &'a ManagedCluster,
+    ) -> Call<'a, Self> {
+        cluster.progress.call(async move {
+            let known = match cluster.find(volume).await {
+                Ok(known) => known,
+                Err(MissingVolume::Confirmed(failure) | MissingVolume::Unlisted(failure)) => {
+                    return Err(failure);
+                }
+            };
+            let id = known.as_ref().map(|known| known.id().to_owned());
+            let config = cluster.options.remote_config(volume, known).prefer_read_only().await;
+            let remote = Arc::new(Remote::open(config, Arc::clone(&cluster.progress)).await?);
+            let source = Endpoint::Remote(Arc::clone(&remote));
+            if id.is_none() {
+                remote.expect_data(first_data(&source).await?);
+            }
+            Ok(Self { endpoint: source, id, origin: cluster.options.nbd.to_string() })
+        })
+    }
+
+    /// `origin` must identify the content.
+    pub(crate) fn local(source: Arc<dyn LocalSource>, origin: String) -> Self {
+        Self { endpoint: Endpoint::Local(source), id: None, origin }
+    }
+
+    pub(crate) fn backup(image: &Arc<BackupImage>) -> Self {
+        // A strict export must not continue an image that has zeroes in place of damage.
+        let origin = format!("backup {}, zeroes {}", image.id, image.zeroes_damage());
+        Self { endpoint: Endpoint::Backup(Arc::clone(image)), id: None, origin }
+    }
 }
 
-/// Like [`write()`], but warns of a raw image that programs would take for another format. A backup
-/// needs no warning, because a restore detects no formats.
-pub(super) async fn write_and_warn(
-    args: &Args,
+/// Copies `source` to the file that `options` name. Call [`check_file`] first.
+pub(crate) fn to_file<'a>(
+    options: &'a Options,
     source: Source,
-    progress: &Arc<Progress>,
-) -> Result<()> {
-    let volume = source.endpoint.clone();
-    write(args, source, progress).await?;
-    if args.format == RAW
+    progress: &'a Arc<Progress>,
+) -> Call<'a, ()> {
+    progress.call(async move {
+        let volume = source.endpoint.clone();
+        write_file(options, source, progress).await?;
+        warn_of_format(options, &volume, progress).await;
+        Ok(())
+    })
+}
+
+/// Writes `source` to `output` as a raw image. This cannot be resumed.
+pub(crate) fn to_stream<'a>(
+    options: &'a Options,
+    Source { endpoint: source, .. }: Source,
+    output: Box<dyn AsyncWrite + Send + Unpin>,
+    progress: &'a Arc<Progress>,
+) -> Call<'a, ()> {
+    progress.call(async move {
+        let started_at = Instant::now();
+        // A stream is not an endpoint, so the source stands in for the unused target.
+        let copy_state = Arc::new(CopyState::new(source.clone(), Arc::clone(progress), false));
+        stream::export(&copy_state, &source, output).await?;
+        let done = format!("exported {}", shown_name(&options.volume));
+        progress.info(&progress.summary(&done, source.size(), 0, started_at));
+        warn_of_format(options, &source, progress).await;
+        Ok(())
+    })
+}
+
+/// Warns of a raw image that programs would take for another format. A backup needs no warning,
+/// because a restore detects no formats.
+async fn warn_of_format(options: &Options, volume: &Endpoint, progress: &Progress) {
+    if options.format == RAW
         && let Ok(head) = volume.read(0, vec![0; HEAD]).await
         && let Ok(tail) = volume.read(volume.size() - TAIL as u64, vec![0; TAIL]).await
         && let Some(ImageKind::Disk(format)) = format::recognise(&head, &tail)
@@ -129,59 +147,24 @@ pub(super) async fn write_and_warn(
         progress.warn(&format!(
             "warning: the content of {} looks like a {format} image; read the export only with \
              `nbdctl import --format raw` or `qemu-img -f raw`",
-            shown_name(&args.volume)
+            shown_name(&options.volume)
         ));
     }
-    Ok(())
 }
 
-/// Copies `source` to the file or stream that `args` name.
-pub(super) async fn write(args: &Args, source: Source, progress: &Arc<Progress>) -> Result<()> {
-    if is_stream(&args.file) {
-        to_stream(args, source.endpoint, Arc::clone(progress)).await
-    } else {
-        to_file(args, source, Arc::clone(progress)).await
-    }
-}
-
-/// Fails if the image cannot be written as `args` say.
-pub(super) fn check_target(args: &Args, progress: &Progress) -> Result<(), Failure> {
-    if is_stream(&args.file) { check_stream(args) } else { Ok(check_file(args, progress)?) }
-}
-
-fn check_stream(args: &Args) -> Result<(), Failure> {
-    if args.format != RAW {
-        let message = "standard output supports raw images only; export other formats to a file";
-        return Err(Failure::usage(message));
-    }
-    if args.common.verify {
-        let message = "--verify needs a file, because standard output cannot be read back";
-        return Err(Failure::usage(message));
-    }
-    // A terminal changes line ends, so an image that passes through `ssh -t` would be damaged.
-    if std::io::stdout().is_terminal() {
-        let hint = "name a file or redirect the output; with ssh or docker, request no terminal";
-        return Err(Failure::usage("cannot write an image to a terminal").hint(hint));
-    }
-    Ok(())
-}
-
-fn check_file(args: &Args, progress: &Progress) -> Result<()> {
-    let Args { file, format, overwrite, .. } = args;
-    if let Some(dir) = &args.stored.data_dir {
-        offline::refuse_target_within(dir, directory_of(file))?;
-    }
+/// Fails if the image cannot be written as `options` say.
+pub(crate) fn check_file(options: &Options, progress: &Progress) -> Result<(), Failure> {
+    let Options { file, format, overwrite, .. } = options;
     match file.symlink_metadata() {
         Ok(data) if !data.is_file() => {
             let message = format!("{} exists and is not a regular file", file.display());
-            bail!(Failure::new(FAILED, message).hint("name a file, or - for standard output"));
+            return Err(Failure::new(FAILED, message).hint("name a file, or - for standard output"));
         }
         Err(_) if file.as_os_str().as_encoded_bytes().ends_with(b"/") => {
-            bail!("{} names a directory; name the image file", file.display());
+            let message = format!("{} names a directory; name the image file", file.display());
+            return Err(Failure::new(FAILED, message));
         }
-        Ok(_) if !overwrite => {
-            return Err(already_exists(file));
-        }
+        Ok(_) if !overwrite => return Err(already_exists(file).into()),
         _ => {}
     }
     // Never create the directory: it may be missing because a disk is not mounted.
@@ -193,9 +176,13 @@ fn check_file(args: &Args, progress: &Progress) -> Result<()> {
     Ok(())
 }
 
-async fn to_file(args: &Args, source: Source, progress: Arc<Progress>) -> Result<()> {
+pub(super) async fn write_file(
+    options: &Options,
+    source: Source,
+    progress: &Arc<Progress>,
+) -> Result<()> {
     let started_at = Instant::now();
-    let Args { volume, file, format, overwrite, common, .. } = args;
+    let Options { volume, file, format, overwrite, .. } = options;
     let Source { endpoint: source, id: volume_id, origin } = source;
     let volume_id = volume_id.as_deref();
     let part = with_suffix(file, ".part");
@@ -208,27 +195,27 @@ async fn to_file(args: &Args, source: Source, progress: Arc<Progress>) -> Result
         volume: volume.as_str().to_owned(),
         volume_size: source.size(),
     };
-    let (record, why) = start(args, &journal, &subject, volume_id, &source, &part).await?;
+    let (record, why) = start(options, &journal, &subject, volume_id, &source, &part).await?;
     let keep = record.as_ref().map_or(0, |record| record.done);
     if let Some(why) = why {
         progress.info(&format!("starting over: {why}"));
     }
     if keep > 0 {
-        let done = bytes(keep);
+        let done = human::amount(keep);
         progress.info(&format!("resuming the interrupted export at {done}"));
     }
-    let (target, server) = open(&part, file, format, source.size(), keep, &progress).await?;
+    let (target, server) = open(&part, options, source.size(), keep, progress).await?;
     // The inode is known only after the file is created.
     let record = match record {
         Some(record) => record,
         None => JournalRecord::new(subject(Some(Identity::of(&part)?)), volume_id),
     };
     journal.store(&record)?;
-    let copy_state = Arc::new(CopyState::new(target, Arc::clone(&progress), common.verify));
+    let copy_state = Arc::new(CopyState::new(target, Arc::clone(progress), options.verify));
     let journal = Arc::new(journal);
     let copied = engine::run(&copy_state, &source, &journal, record).await;
     copied.map_err(|error| disk_full(error, &part))?;
-    if common.verify {
+    if options.verify {
         progress.info("verifying");
         if let Endpoint::File(file) = &copy_state.target {
             file.sync().await?;
@@ -249,55 +236,8 @@ async fn to_file(args: &Args, source: Source, progress: Arc<Progress>) -> Result
         Err(_) => bail!("the journal is still being written"),
     }
     let done = format!("exported {} to {}", shown_name(volume), file.display());
-    progress.info(&summary(&done, source.size(), keep, &progress, started_at));
+    progress.info(&progress.summary(&done, source.size(), keep, started_at));
     Ok(())
-}
-
-async fn to_stream(args: &Args, source: Endpoint, progress: Arc<Progress>) -> Result<()> {
-    let started_at = Instant::now();
-    // A stream is not an endpoint, so the source stands in for the unused target.
-    let copy_state = Arc::new(CopyState::new(source.clone(), Arc::clone(&progress), false));
-    stream::export(&copy_state, &source, tokio::io::stdout()).await?;
-    let done = format!("exported {}", shown_name(&args.volume));
-    progress.info(&summary(&done, source.size(), 0, &progress, started_at));
-    Ok(())
-}
-
-/// Opens the volume in the data directory `dir`. Reading the log takes time, so this uses a thread.
-async fn open_stored(
-    args: &Args,
-    dir: &Path,
-    api_flags: &ApiFlags,
-    progress: &Arc<Progress>,
-) -> Result<Arc<StoredVolume>> {
-    let (dir, flags, api_flags) = (dir.to_owned(), args.stored.clone(), api_flags.clone());
-    let (name, zero_damaged) = (volume_name(&args.volume).to_owned(), args.zero_damaged);
-    let progress = Arc::clone(progress);
-    let open = move || {
-        let store = flags.open(&dir, &api_flags)?;
-        StoredVolume::new(store, &dir, &flags, &name, zero_damaged, &progress).map(Arc::new)
-    };
-    tokio::task::spawn_blocking(open).await?
-}
-
-/// Attaches the volume.
-async fn attach(args: &Args, api_flags: &ApiFlags, progress: &Arc<Progress>) -> Result<Source> {
-    let Args { volume, common, .. } = args;
-    let known = match common.find(volume, api_flags, progress).await {
-        Ok(known) => known,
-        Err(MissingVolume::Confirmed(failure) | MissingVolume::Unlisted(failure)) => {
-            return Err(failure.into());
-        }
-    };
-    let id = known.as_ref().map(|known| known.id().to_owned());
-    let config = common.remote_config(volume, known).prefer_read_only().await;
-    let remote = Remote::open(config, Arc::clone(progress)).await?;
-    let remote = Arc::new(remote);
-    let source = Endpoint::Remote(Arc::clone(&remote));
-    if id.is_none() {
-        remote.expect_data(first_data(&source).await?);
-    }
-    Ok(Source { endpoint: source, id, origin: common.nbd.to_string() })
 }
 
 /// The first sector that is not all zeroes, if the first pieces of data have one.
@@ -323,7 +263,8 @@ async fn first_data(source: &Endpoint) -> Result<Option<KnownData>> {
     Ok(None)
 }
 
-pub(super) fn directory_of(file: &Path) -> &Path {
+/// The directory that holds `file`, which is never the empty path.
+pub(crate) fn directory_of(file: &Path) -> &Path {
     match file.parent() {
         Some(directory) if directory != Path::new("") => directory,
         _ => Path::new("."),
@@ -332,7 +273,7 @@ pub(super) fn directory_of(file: &Path) -> &Path {
 
 /// Returns the record to resume from, or the reason for discarding an existing record.
 async fn start(
-    args: &Args,
+    options: &Options,
     journal: &Journal,
     subject: &impl Fn(Option<Identity>) -> CopyParameters,
     volume_id: Option<&str>,
@@ -340,10 +281,10 @@ async fn start(
     part: &Path,
 ) -> Result<(Option<JournalRecord>, Option<&'static str>)> {
     let Some(record) = journal.load()? else { return Ok((None, None)) };
-    if args.common.restart {
+    if options.restart {
         return Ok((None, Some("--restart is set")));
     }
-    if args.zero_damaged {
+    if options.zero_damaged {
         return Ok((None, Some("--zero-damaged must list all damaged ranges")));
     }
     let Some(found) = part.exists().then(|| Identity::of(part)).transpose()? else {
@@ -366,8 +307,7 @@ async fn start(
 /// Opens the partial image `part`, which later gets the name `file`.
 async fn open(
     part: &Path,
-    file: &Path,
-    format: &str,
+    Options { file, format, launcher, .. }: &Options,
     size: u64,
     keep: u64,
     progress: &Arc<Progress>,
@@ -384,7 +324,7 @@ async fn open(
         qemu::create(part, format, size)?;
     }
     let image = Layer { path: part.to_owned(), format: format.to_owned(), data_file: None };
-    let (server, target) = open_with_qemu(&[image], false, Arc::clone(progress)).await?;
+    let (server, target) = qemu::open(&[image], false, *launcher, Arc::clone(progress)).await?;
     if target.size() < size {
         let (held, size) = (human::exact_size(target.size()), human::exact_size(size));
         bail!("the {format} image holds only {held}, but the volume has {size}");

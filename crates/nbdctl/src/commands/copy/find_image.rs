@@ -23,7 +23,7 @@ const LARGE_BYTES: u64 = 1 << 20;
 ///
 /// # Errors
 /// No file or several files could be the disk. The error has a command for each.
-pub(super) fn only_image(dir: &Path) -> Result<PathBuf> {
+pub(super) fn only_image(dir: &Path, command_line: &[String]) -> Result<PathBuf> {
     let files = files_below(dir).with_context(|| format!("list {}", dir.display()))?;
     let (mut disks, mut needed) = (Vec::new(), BTreeSet::new());
     for path in &files {
@@ -48,7 +48,7 @@ pub(super) fn only_image(dir: &Path) -> Result<PathBuf> {
         count => (format!("{count} possible disk images"), disks),
     };
     let message = format!("{} holds {found}; name the file to import", dir.display());
-    let command = |path: &PathBuf| hints::amended_command(dir, path, None);
+    let command = |path: &PathBuf| hints::amended_command(command_line, dir, path, None);
     let commands = choices.iter().take(FILES_NAMED_MAX).map(command);
     bail!(commands.fold(Failure::new(FAILED, message), Failure::hint))
 }

@@ -74,12 +74,12 @@ const MAGICS: [(&[u8], ImageKind); 32] = [
 ];
 
 /// Parses `--format` of an import.
-pub(super) fn readable(text: &str) -> Result<String, String> {
+pub(crate) fn readable(text: &str) -> Result<String, String> {
     one_of(text, &[&WRITABLE[..], &READ_ONLY].concat())
 }
 
 /// Parses `--format` of an export.
-pub(super) fn writable(text: &str) -> Result<String, String> {
+pub(crate) fn writable(text: &str) -> Result<String, String> {
     one_of(text, &WRITABLE)
 }
 

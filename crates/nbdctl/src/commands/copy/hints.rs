@@ -3,20 +3,27 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use nbd_api::text::shell_word;
+
 use super::format::ImageKind;
 use super::journal::with_suffix;
 use crate::failure::{FAILED, Failure};
-use crate::{human, shell};
+use crate::human;
 
 /// The number of an archive's files that an error names.
 pub(super) const FILES_NAMED_MAX: usize = 20;
 
 const AS_RAW: Option<&str> = Some("--format=raw");
 
-/// The error for `file`, to which `argument` on the command line has led.
-pub(super) fn refuse_file(argument: &Path, file: &Path, kind: ImageKind) -> Failure {
+/// The error for `file`, to which `argument` in the command `line` has led.
+pub(super) fn refuse_file(
+    line: &[String],
+    argument: &Path,
+    file: &Path,
+    kind: ImageKind,
+) -> Failure {
     let shown = file.display();
-    let raw = format!("to copy it unchanged: {}", amended_command(argument, file, AS_RAW));
+    let raw = format!("to copy it unchanged: {}", amended_command(line, argument, file, AS_RAW));
     let out = unused_name(&file.with_extension(""));
     let (from, to) = (word(file), word(&out));
     // One pass, because a name may itself contain a placeholder.
@@ -37,7 +44,7 @@ pub(super) fn refuse_file(argument: &Path, file: &Path, kind: ImageKind) -> Fail
         }
     };
     let message = format!("{shown} is packed with {packer}, and is not a disk image itself");
-    let import = amended_command(argument, &out, flag);
+    let import = amended_command(line, argument, &out, flag);
     let mut failure = Failure::new(FAILED, message);
     if let Some(members) = tar_members(file) {
         failure = failure.note(format!("its files include {members}"));
@@ -46,10 +53,10 @@ pub(super) fn refuse_file(argument: &Path, file: &Path, kind: ImageKind) -> Fail
 }
 
 /// The error for standard input.
-pub(super) fn refuse_stream(kind: ImageKind) -> Failure {
+pub(super) fn refuse_stream(line: &[String], kind: ImageKind) -> Failure {
     let (stream, file) = (Path::new("-"), unused_name(Path::new("image")));
-    let raw = amended_command(stream, stream, AS_RAW);
-    let store = format!("> {} && {}", word(&file), amended_command(stream, &file, None));
+    let raw = amended_command(line, stream, stream, AS_RAW);
+    let store = format!("> {} && {}", word(&file), amended_command(line, stream, &file, None));
     let (what, command) = match kind {
         ImageKind::Luks => ("a disk encrypted with LUKS".to_owned(), format!("| {raw}")),
         // In a pipeline, the import would succeed although the unpacker finds its input cut short.
@@ -75,9 +82,14 @@ pub(super) fn refuse_empty(image: &str) -> Failure {
         .hint("to fill the volume with zeroes, add --format raw")
 }
 
-/// The current command line, with `file` replaced by `other`, and with `flag` added.
-pub(super) fn amended_command(file: &Path, other: &Path, flag: Option<&str>) -> String {
-    let mut line: Vec<String> = std::env::args_os().map(|it| it.to_string_lossy().into()).collect();
+/// The command `line`, with `file` replaced by `other`, and with `flag` added.
+pub(super) fn amended_command(
+    line: &[String],
+    file: &Path,
+    other: &Path,
+    flag: Option<&str>,
+) -> String {
+    let mut line = line.to_vec();
     if let Some(argument) = line.iter_mut().skip(1).find(|it| **it == file.to_string_lossy()) {
         *argument = other.to_string_lossy().into_owned();
     }
@@ -85,14 +97,14 @@ pub(super) fn amended_command(file: &Path, other: &Path, flag: Option<&str>) -> 
         let end = line.iter().position(|it| it == "--").unwrap_or(line.len());
         line.insert(end, flag.to_owned());
     }
-    shell::line(&line)
+    line.iter().map(|it| shell_word(it)).collect::<Vec<_>>().join(" ")
 }
 
 /// Quotes a path. Programs could take a bare name for a flag, and tar also for `HOST:FILE`.
 fn word(path: &Path) -> String {
     let text = path.to_string_lossy();
     let is_ambiguous = path.is_relative() && (text.starts_with(['-', '@']) || text.contains(':'));
-    shell::word(&format!("{}{text}", if is_ambiguous { "./" } else { "" }))
+    shell_word(&format!("{}{text}", if is_ambiguous { "./" } else { "" }))
 }
 
 /// A name like `path` that a printed command can write to, without destroying a file.

@@ -34,6 +34,7 @@ pub(super) struct Layer {
 
 /// The checks of one import.
 pub(super) struct Inspection<'a> {
+    pub(super) command_line: &'a [String],
     /// The file or directory on the command line.
     pub(super) argument: &'a Path,
     pub(super) image: &'a Path,
@@ -104,7 +105,9 @@ impl Inspection<'_> {
         let format = match (format::recognise(&head, &tail), named) {
             (Some(ImageKind::Disk(format)), _) => format,
             (Some(_), _) if is_backing => bail!(refusal("is packed or encrypted".to_owned(), "")),
-            (Some(kind), _) => bail!(hints::refuse_file(self.argument, path, kind)),
+            (Some(kind), _) => {
+                bail!(hints::refuse_file(self.command_line, self.argument, path, kind))
+            }
             // These formats lose their only magic number when the file is cut short. But macOS
             // also names raw disks `.dmg`, and a partition table can show that one is complete.
             (None, Some(named @ ("vpc" | "dmg")))

@@ -1,4 +1,4 @@
-//! `nbdctl import`: copies an image into a volume.
+//! Copies an image into a volume.
 
 use std::io::Cursor;
 use std::path::{Path, PathBuf};
@@ -8,8 +8,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, bail};
 use nbd_api::{CreateVolume, Labels};
 use nbd_proto::ExportName;
-use nbd_service::ByteSize;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::task::spawn_blocking;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -20,69 +19,36 @@ use super::file::{Identity, LocalFile};
 use super::format::{self, HEAD};
 use super::image::{self, Inspection};
 use super::journal::{CopyParameters, Journal, JournalRecord};
-use super::progress::{Progress, bytes};
-use super::qemu::QemuNbd;
+use super::managed::{ManagedCluster, MissingVolume};
+use super::progress::{Call, Progress};
+use super::qemu::{self, Launcher, QemuNbd};
 use super::remote::Remote;
 use super::resume::{self, ImportStart};
-use super::{
-    CopyFlags, MissingVolume, RAW, claim, find_image, hints, is_stream, open_with_qemu, shown_name,
-    stream, summary, verify,
-};
-use crate::api::ApiFlags;
+use super::{RAW, claim, find_image, hints, shown_name, stream, verify};
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
 use crate::volume_ref::{self, SnapshotQuery, VolumeRef};
 
-/// Flags of `nbdctl import`.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Repeat the command to resume an interrupted import. nbdctl compares the copied part with the image,
-and recopies any differences. If the volume may have been replaced, the import starts over, and
-needs --overwrite if the volume holds data. An import from standard input cannot be resumed.
-
-Images in the formats of qemu-img are converted. For a packed image (gzip, xz, zip, ...), nbdctl
-prints the command that unpacks it.
-
-Examples:
-  nbdctl import disk.img vol1 --create
-  nbdctl import disk.vmdk vol1 --verify
-  zstd -dc disk.img.zst | nbdctl import - vol1")]
-pub(crate) struct Args {
-    /// The image file, or - to read a raw image from standard input.
-    pub(super) file: PathBuf,
-
-    /// The name of the volume. If the volume is larger than the image, the rest is zeroed.
-    volume: ExportName,
-
-    /// The image format: raw, or any format that qemu-img can read. With raw, the file is copied
-    /// unchanged. Default: detected from the content.
-    #[arg(long, value_parser = format::readable)]
-    format: Option<String>,
-
-    /// If FILE is a directory, such as an unpacked archive, import the only disk image in it.
-    #[arg(long)]
-    find_image: bool,
-
-    /// Read the backing files and data files of the image even outside its directory. An image
-    /// can name any file of this machine, so use this only for images that you trust.
-    #[arg(long)]
-    allow_outside_files: bool,
-
-    /// Create the volume through the control API, with the size of the image.
-    #[arg(long)]
-    create: bool,
-
-    /// The size of the new volume. Default: the size of the image.
-    #[arg(long, requires = "create", value_name = "SIZE")]
-    #[arg(value_parser = crate::size::parse_and_warn)]
-    size: Option<ByteSize>,
-
+/// What to import, and into which volume.
+#[derive(Debug, Clone)]
+pub(crate) struct Options {
+    /// The image. For other sources, only messages use it.
+    pub(crate) file: PathBuf,
+    pub(crate) volume: ExportName,
+    /// A result of [`format::readable`]. `None` detects the format.
+    pub(crate) format: Option<String>,
+    /// If `file` is a directory, import the only disk image in it.
+    pub(crate) find_image: bool,
+    /// Read the files that the image names even outside its directory.
+    pub(crate) allow_outside_files: bool,
+    /// Create the volume, with `size` or else with the size of the image.
+    pub(crate) create: bool,
+    pub(crate) size: Option<u64>,
     /// Overwrite existing data in the volume.
-    #[arg(long)]
-    overwrite: bool,
-
-    #[command(flatten)]
-    pub(super) common: CopyFlags,
+    pub(crate) overwrite: bool,
+    /// The user's command. The error for a packed image shows how to change it.
+    pub(crate) command_line: Vec<String>,
+    pub(crate) launcher: Launcher,
 }
 
 /// The image to import.
@@ -109,18 +75,13 @@ impl Source {
     }
 }
 
-impl Args {
+impl Options {
     fn is_directory(&self) -> bool {
         self.find_image && self.file.is_dir()
     }
 
-    /// The flags for a raw import into an existing volume.
-    pub(super) fn raw(
-        file: PathBuf,
-        volume: ExportName,
-        overwrite: bool,
-        common: CopyFlags,
-    ) -> Self {
+    /// The options for a raw import into an existing volume.
+    pub(super) fn raw(file: PathBuf, volume: ExportName, overwrite: bool) -> Self {
         let format = Some(RAW.to_owned());
         Self {
             file,
@@ -131,75 +92,83 @@ impl Args {
             create: false,
             size: None,
             overwrite,
-            common,
+            command_line: Vec::new(),
+            launcher: qemu::DIRECTLY,
         }
     }
 }
 
-pub(super) async fn run(
-    args: &Args,
-    api_flags: &ApiFlags,
-    progress: Arc<Progress>,
-) -> Result<(), Failure> {
-    if is_stream(&args.file) {
-        if args.format.as_ref().is_some_and(|format| format != RAW) {
+/// Imports the file that `options` name.
+pub(crate) fn from_file<'a>(options: &'a Options, cluster: &'a ManagedCluster) -> Call<'a, ()> {
+    cluster.progress.call(async move {
+        // Check the file first. With swapped arguments, the lookup would recommend `--create`.
+        if !options.is_directory() {
+            LocalFile::open(&options.file)?;
+        }
+        let known = find(options, cluster).await?;
+        Ok(write_file(options, known, cluster).await?)
+    })
+}
+
+/// Imports a raw image in one pass. This cannot be resumed.
+pub(crate) fn from_stream<'a>(
+    options: &'a Options,
+    input: Box<dyn AsyncRead + Send + Unpin>,
+    cluster: &'a ManagedCluster,
+) -> Call<'a, ()> {
+    cluster.progress.call(async move {
+        if options.format.as_ref().is_some_and(|format| format != RAW) {
             let message =
                 "standard input supports raw images only; import other formats from a file";
             return Err(Failure::usage(message));
         }
-        if args.create && args.size.is_none() {
+        if options.create && options.size.is_none() {
             let message = "--create needs --size, because the size of standard input is unknown";
             return Err(Failure::usage(message));
         }
-        return Ok(from_stream(args, api_flags, progress).await?);
-    }
-    // Check the file first. With swapped arguments, the lookup would recommend `--create`.
-    if !args.is_directory() {
-        LocalFile::open(&args.file)?;
-    }
-    let known = find(args, api_flags, &progress).await?;
-    Ok(from_file(args, known, api_flags, progress).await?)
+        Ok(write_stream(options, input, cluster).await?)
+    })
 }
 
 /// Imports a file. `known` is the volume, if a control API has reported it.
-pub(super) async fn from_file(
-    args: &Args,
+pub(super) async fn write_file(
+    options: &Options,
     known: Option<VolumeRef>,
-    api_flags: &ApiFlags,
-    progress: Arc<Progress>,
+    cluster: &ManagedCluster,
 ) -> Result<()> {
-    let mut file = args.file.clone();
-    if args.is_directory() {
-        file = spawn_blocking(move || find_image::only_image(&file)).await??;
+    let mut file = options.file.clone();
+    if options.is_directory() {
+        let line = options.command_line.clone();
+        file = spawn_blocking(move || find_image::only_image(&file, &line)).await??;
     }
     // Record the identity before the first read, to detect any change during the copy.
     let identity = Identity::of(&file)?;
-    let (endpoint, format, _server) = open(args, &file, &progress).await?;
+    let (endpoint, format, _server) = open(options, &file, &cluster.progress).await?;
     let (origin, title) = (identity.path().to_owned(), file.display().to_string());
     let source = Source { endpoint, format, origin, title, file: Some((file, identity)) };
-    write(args, source, known, api_flags, progress).await
+    write(options, source, known, cluster).await
 }
 
-/// Copies `source` into the volume that `args` name.
+/// Copies `source` into the volume that `options` name.
 pub(super) async fn write(
-    args: &Args,
+    options: &Options,
     source: Source,
     known: Option<VolumeRef>,
-    api_flags: &ApiFlags,
-    progress: Arc<Progress>,
+    cluster: &ManagedCluster,
 ) -> Result<()> {
     let started_at = Instant::now();
-    let Args { volume, common, .. } = args;
+    let (volume, ManagedCluster { options: common, progress, .. }) = (&options.volume, cluster);
     let Source { endpoint: source, format, origin, title, file } = source;
     let identity = file.as_ref().map(|(_, identity)| identity);
     let (server, name) = (common.nbd.to_string(), volume.as_str());
-    let journal = Journal::of_import(&origin, &server, name, &progress)?;
-    let known = match args.create {
-        true => Some(create(args, source.size(), api_flags, identity).await?),
+    let journal =
+        Journal::of_import(common.state_directory.clone(), &origin, &server, name, progress)?;
+    let known = match options.create {
+        true => Some(create(options, source.size(), cluster, identity).await?),
         false => known,
     };
     let volume_id = known.as_ref().map(|known| known.id().to_owned());
-    let target = target(args, source.size(), known, &progress).await?;
+    let target = target(options, source.size(), known, cluster).await?;
 
     let subject = CopyParameters {
         what: "import".to_owned(),
@@ -215,7 +184,7 @@ pub(super) async fn write(
     let start = resume::start(common.restart, record, &subject, id, &source, &target).await?;
     let (mut record, resumes, is_ours) = match start {
         ImportStart::Resume(record) => {
-            let done = bytes(record.done);
+            let done = human::amount(record.done);
             progress.info(&format!("resuming the interrupted import at {done}"));
             (*record, true, true)
         }
@@ -226,19 +195,19 @@ pub(super) async fn write(
             (JournalRecord::new(subject, id), false, ours)
         }
     };
-    let (token, may_overwrite) = (claim::new_token(), is_ours || args.overwrite);
+    let (token, may_overwrite) = (claim::new_token(), is_ours || options.overwrite);
     let name = &shown_name(volume);
     let claim = resume::claim(&target, name, &token, previous.as_deref(), may_overwrite).await?;
     // Save the token before writing data, so that a later run recognises the data as its own.
     record.claim = Some(token);
     journal.store(&record)?;
     let from = record.done;
-    let (copy_state, journal) = (copy_state(target, args, &progress)?, Arc::new(journal));
+    let (copy_state, journal) = (copy_state(target, cluster)?, Arc::new(journal));
     let copied = claim.during(async {
         if resumes {
             let recopied = verify::recopy_changed(&copy_state, &source, from).await?;
             if recopied > 0 {
-                let recopied = bytes(recopied);
+                let recopied = human::amount(recopied);
                 progress.info(&format!("recopied {recopied} that had changed in the volume"));
             }
         }
@@ -258,68 +227,68 @@ pub(super) async fn write(
     confirm(&copy_state.target).await?;
     finish(journal)?;
     let done = format!("imported {title} into {}", shown_name(volume));
-    progress.info(&summary(&done, source.size(), from, &progress, started_at));
+    progress.info(&progress.summary(&done, source.size(), from, started_at));
     Ok(())
 }
 
-async fn from_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> Result<()> {
-    let started_at = Instant::now();
-    let name = &shown_name(&args.volume);
-    let known = find(args, api_flags, &progress).await?;
-    let mut input = tokio::io::stdin();
+async fn write_stream(
+    options: &Options,
+    mut input: impl AsyncRead + Unpin,
+    cluster: &ManagedCluster,
+) -> Result<()> {
+    let (started_at, progress) = (Instant::now(), &cluster.progress);
+    let name = &shown_name(&options.volume);
+    let known = find(options, cluster).await?;
     let mut head = Vec::new();
     (&mut input).take(HEAD as u64).read_to_end(&mut head).await.context("read standard input")?;
-    let has_format = args.format.is_some();
+    let has_format = options.format.is_some();
     if head.is_empty() && !has_format {
         return Err(hints::refuse_empty("standard input").into());
     }
     if let Some(kind) = format::recognise(&head, &[]).filter(|_| !has_format) {
-        return Err(hints::refuse_stream(kind).into());
+        return Err(hints::refuse_stream(&options.command_line, kind).into());
     }
-    let known = match args.create {
+    let known = match options.create {
         // A stream has no identity, so an existing volume cannot be matched to an earlier run.
-        true => Some(create(args, 0, api_flags, None).await?),
+        true => Some(create(options, 0, cluster, None).await?),
         false => known,
     };
-    let target = target(args, 0, known, &progress).await?;
-    let claim = resume::claim(&target, name, &claim::new_token(), None, args.overwrite).await?;
-    let copy_state = copy_state(target, args, &progress)?;
+    let target = target(options, 0, known, cluster).await?;
+    let claim = resume::claim(&target, name, &claim::new_token(), None, options.overwrite).await?;
+    let copy_state = copy_state(target, cluster)?;
     let copied = claim.during(stream::import(
         &copy_state,
         Cursor::new(&head).chain(input),
         name,
         has_format,
+        &options.command_line,
     ));
     let size = copied.await?;
-    image::warn_if_short("standard input", &head, size, &progress);
+    image::warn_if_short("standard input", &head, size, progress);
     copy_state.write_end().await?;
-    if args.common.verify {
+    if cluster.options.verify {
         progress.info("verifying");
         verify::run(&copy_state, None).await?;
     }
     confirm(&copy_state.target).await?;
-    let done = format!("imported standard input into {}", shown_name(&args.volume));
-    progress.info(&summary(&done, size, 0, &progress, started_at));
+    let done = format!("imported standard input into {}", shown_name(&options.volume));
+    progress.info(&progress.summary(&done, size, 0, started_at));
     Ok(())
 }
 
 /// Looks up the volume in the control API, unless `--create` is set. Refuses a snapshot.
-async fn find(
-    args: &Args,
-    api_flags: &ApiFlags,
-    progress: &Progress,
-) -> Result<Option<VolumeRef>, Failure> {
-    let Args { volume, common, .. } = args;
-    if args.create {
+async fn find(options: &Options, cluster: &ManagedCluster) -> Result<Option<VolumeRef>, Failure> {
+    let (volume, common) = (&options.volume, &cluster.options);
+    if options.create {
         // The new volume would hide the snapshot. Creating it reports an unreachable server.
         if let Some(query) = SnapshotQuery::new(&common.nbd, common.certificates.as_ref(), volume)
-            && let Ok(Some(_)) = query.find(common.retry_for.get()).await
+            && let Ok(Some(_)) = query.find(common.retry_for).await
         {
             return Err(refuse_snapshot(volume));
         }
         return Ok(None);
     }
-    match common.find(volume, api_flags, progress).await {
+    match cluster.find(volume).await {
         Ok(Some(known)) if known.is_snapshot() => Err(refuse_snapshot(volume)),
         Ok(known) => Ok(known),
         Err(MissingVolume::Confirmed(failure)) => Err(volume_ref::suggest_create(failure, volume)),
@@ -335,39 +304,41 @@ fn refuse_snapshot(name: &ExportName) -> Failure {
 
 /// Opens the image. Also returns its format, from `--format` or from the content.
 async fn open(
-    args: &Args,
+    options: &Options,
     file: &Path,
     progress: &Arc<Progress>,
 ) -> Result<(Endpoint, String, Option<QemuNbd>)> {
-    let (argument, image, format) = (args.file.clone(), file.to_owned(), args.format.clone());
-    let (allow_outside_files, shared) = (args.allow_outside_files, Arc::clone(progress));
+    let (options, image, shared) = (options.clone(), file.to_owned(), Arc::clone(progress));
+    let launcher = options.launcher;
     let inspect = move || {
-        Inspection { argument: &argument, image: &image, allow_outside_files, progress: &shared }
-            .chain(format)
+        let Options { command_line, file: argument, allow_outside_files, .. } = &options;
+        let (allow_outside_files, progress) = (*allow_outside_files, &*shared);
+        Inspection { command_line, argument, image: &image, allow_outside_files, progress }
+            .chain(options.format.clone())
     };
     let chain = spawn_blocking(inspect).await??;
     let format = chain[0].format.clone();
     if format == RAW {
         return Ok((Endpoint::File(Arc::new(LocalFile::open(file)?)), format, None));
     }
-    let (server, source) = open_with_qemu(&chain, true, Arc::clone(progress)).await?;
+    let (server, source) = qemu::open(&chain, true, launcher, Arc::clone(progress)).await?;
     Ok((source, format, Some(server)))
 }
 
 /// Creates the volume. An earlier run may have created it for the same image.
 async fn create(
-    args: &Args,
+    options: &Options,
     image_size: u64,
-    api_flags: &ApiFlags,
+    cluster: &ManagedCluster,
     image: Option<&Identity>,
 ) -> Result<VolumeRef> {
-    let size = args.size.map_or(image_size, ByteSize::bytes);
+    let size = options.size.unwrap_or(image_size);
     if size < image_size {
-        return Err(too_small(args, image_size, size));
+        return Err(too_small(options, image_size, size));
     }
     // A volume consists of whole sectors and has at least 4 KiB.
     let size = size.next_multiple_of(512).max(4096);
-    let name = volume_ref::volume_name(&args.volume).to_owned();
+    let name = volume_ref::volume_name(&options.volume).to_owned();
     // The key includes the volume, because one image may be imported into several volumes.
     let key = image.map(|image| {
         let input = format!("{image:?}\0{name}\0{size}");
@@ -383,12 +354,12 @@ async fn create(
         iops_limit: None,
         bandwidth_limit: None,
     };
-    Ok(VolumeRef::create(api_flags, &args.common.nbd, args.common.retry_for.get(), volume, key)
-        .await?)
+    let ManagedCluster { client, options: common, .. } = cluster;
+    Ok(VolumeRef::create(Arc::clone(client), &common.nbd, common.retry_for, volume, key).await?)
 }
 
-fn too_small(args: &Args, image_size: u64, size: u64) -> anyhow::Error {
-    let (file, volume) = (&args.file, shown_name(&args.volume));
+fn too_small(options: &Options, image_size: u64, size: u64) -> anyhow::Error {
+    let (file, volume) = (&options.file, shown_name(&options.volume));
     let (image_size, size) = (human::exact_size(image_size), human::exact_size(size));
     let message = format!(
         "{} has {image_size}, but volume {volume} has only {size}; use --create without \
@@ -399,9 +370,9 @@ fn too_small(args: &Args, image_size: u64, size: u64) -> anyhow::Error {
 }
 
 /// Creates the state of the copy. The end of the volume holds the claim, so it is written last.
-fn copy_state(target: Endpoint, args: &Args, progress: &Arc<Progress>) -> Result<Arc<CopyState>> {
+fn copy_state(target: Endpoint, cluster: &ManagedCluster) -> Result<Arc<CopyState>> {
     let end = claim::offset(target.size());
-    let copy_state = CopyState::new(target, Arc::clone(progress), args.common.verify);
+    let copy_state = CopyState::new(target, Arc::clone(&cluster.progress), cluster.options.verify);
     Ok(Arc::new(copy_state.hold_back(end)?))
 }
 
@@ -409,24 +380,25 @@ fn copy_state(target: Endpoint, args: &Args, progress: &Arc<Progress>) -> Result
 async fn confirm(target: &Endpoint) -> Result<()> {
     match target {
         Endpoint::Remote(remote) => remote.confirm().await,
-        Endpoint::File(_) | Endpoint::Stored(_) | Endpoint::Backup(_) => Ok(()),
+        Endpoint::File(_) | Endpoint::Local(_) | Endpoint::Backup(_) => Ok(()),
     }
 }
 
 /// Attaches the volume, and checks that it is writable and large enough.
 async fn target(
-    args: &Args,
+    options: &Options,
     size: u64,
     known: Option<VolumeRef>,
-    progress: &Arc<Progress>,
+    cluster: &ManagedCluster,
 ) -> Result<Endpoint> {
-    let Args { volume, common, .. } = args;
-    let remote = Remote::open(common.remote_config(volume, known), Arc::clone(progress)).await?;
+    let (volume, common) = (&options.volume, &cluster.options);
+    let remote =
+        Remote::open(common.remote_config(volume, known), Arc::clone(&cluster.progress)).await?;
     if remote.is_read_only() {
         bail!("volume {} is read-only", shown_name(volume));
     }
     if size > remote.size() {
-        return Err(too_small(args, size, remote.size()));
+        return Err(too_small(options, size, remote.size()));
     }
     Ok(Endpoint::Remote(Arc::new(remote)))
 }

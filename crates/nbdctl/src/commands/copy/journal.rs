@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use super::file::Identity;
 use super::progress::Progress;
 use crate::failure::{CONFLICT, Failure};
-use crate::user_dirs::state_directory;
 
 /// Maximum number of samples. Above this limit, every second sample is dropped.
 const SAMPLES_MAX: usize = 64;
@@ -127,19 +126,20 @@ impl Journal {
         }
     }
 
-    /// Opens the journal for this file, server and volume in the user's state directory. If the
+    /// Opens the journal for this file, server and volume in the state directory. If that
     /// directory is unusable, the import runs without a journal.
     ///
     /// # Errors
     /// Another nbdctl is running the same import.
     pub(super) fn of_import(
+        state_directory: Result<PathBuf, String>,
         file: &str,
         server: &str,
         volume: &str,
         progress: &Arc<Progress>,
     ) -> Result<Self> {
         let name = xxhash_rust::xxh3::xxh3_128(format!("{file}\0{server}\0{volume}").as_bytes());
-        let opened = state_directory().and_then(|directory| {
+        let opened = state_directory.map_err(anyhow::Error::msg).and_then(|directory| {
             fs::create_dir_all(&directory)
                 .with_context(|| format!("create {}", directory.display()))?;
             Self::open(directory.join(format!("import-{name:032x}.json")))

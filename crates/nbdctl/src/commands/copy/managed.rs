@@ -1,4 +1,4 @@
-//! The control API and the NBD server of a backup or restore.
+//! The control API and the NBD server of a copy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,14 +9,13 @@ use anyhow::Context as _;
 use nbd_api::{Session, UpdateVolume, Volume, VolumeDetails};
 use nbd_proto::ExportName;
 
-use super::CopyFlags;
 use super::endpoint::Endpoint;
 use super::progress::Progress;
 use super::remote::{Remote, RemoteConfig};
-use crate::api::{ApiFlags, ApiResponse, Client, ListScope, Settings, Url};
-use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
-use crate::human;
-use crate::volume_ref::VolumeRef;
+use super::{CopyOptions, shown_name};
+use crate::api::{ApiResponse, Client, ListScope, Url};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND, UNAVAILABLE};
+use crate::volume_ref::{self, Existence, VolumeRef};
 
 /// How long to wait for clients to leave. This process has just closed its connections.
 pub(super) const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,22 +29,49 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A blocking call of the control API.
 type Call = Box<dyn FnOnce(&Client) -> Result<ApiResponse, Failure> + Send>;
 
-/// A cluster whose control API is required.
-pub(super) struct ManagedCluster<'a> {
+/// Why there is no volume to copy.
+pub(super) enum MissingVolume {
+    /// The volume does not exist, or the lookup failed.
+    Confirmed(Failure),
+    /// The NBD server does not list the volume, and no control API confirms this. Attaching may
+    /// create the volume.
+    Unlisted(Failure),
+}
+
+/// The cluster of a copy. Only an import or export can do without its control API.
+#[derive(Debug)]
+pub(crate) struct ManagedCluster {
     pub(super) client: Arc<Client>,
-    pub(super) flags: &'a CopyFlags,
-    pub(super) progress: &'a Arc<Progress>,
+    pub(super) options: CopyOptions,
+    pub(super) progress: Arc<Progress>,
     is_mismatched: AtomicBool,
 }
 
-impl<'a> ManagedCluster<'a> {
-    pub(super) fn new(
-        api_flags: &ApiFlags,
-        flags: &'a CopyFlags,
-        progress: &'a Arc<Progress>,
-    ) -> Result<Self, Failure> {
-        let client = Arc::new(Client::new(Settings::load(api_flags)?));
-        Ok(Self { client, flags, progress, is_mismatched: AtomicBool::new(false) })
+impl ManagedCluster {
+    /// Make a new one for each call, because it remembers a mismatch of its two servers.
+    pub(crate) fn new(client: Arc<Client>, options: CopyOptions, progress: Arc<Progress>) -> Self {
+        Self { client, options, progress, is_mismatched: AtomicBool::new(false) }
+    }
+
+    /// Looks up the volume without attaching. Returns `None` if its existence cannot be checked.
+    pub(super) async fn find(
+        &self,
+        volume: &ExportName,
+    ) -> Result<Option<VolumeRef>, MissingVolume> {
+        let CopyOptions { nbd, certificates, retry_for, .. } = &self.options;
+        let found =
+            volume_ref::find(&self.client, nbd, certificates.as_ref(), volume, *retry_for).await;
+        let (why, missing) = match found.map_err(MissingVolume::Confirmed)? {
+            Existence::Exists(known) => return Ok(Some(known)),
+            Existence::Missing(missing) => return Err(MissingVolume::Confirmed(missing)),
+            Existence::Unlisted(why, missing) => (why, Some(missing)),
+            Existence::Unknown(why) => (why, None),
+        };
+        let name = shown_name(volume);
+        self.progress.info(&format!(
+            "cannot check that volume {name} exists and stays the same during the copy: {why}"
+        ));
+        missing.map_or(Ok(None), |missing| Err(MissingVolume::Unlisted(missing)))
     }
 
     /// Runs `call` on another thread, so that signals and the progress display keep working.
@@ -63,7 +89,7 @@ impl<'a> ManagedCluster<'a> {
         loop {
             let (call, client) = (Arc::clone(&call), Arc::clone(&self.client));
             let result = tokio::task::spawn_blocking(move || call(&client)).await;
-            let has_time = started_at.elapsed() < self.flags.retry_for.get();
+            let has_time = started_at.elapsed() < self.options.retry_for;
             match result.context("call the control API")? {
                 Err(failure) if failure.code() == UNAVAILABLE && has_time => {}
                 result => return result,
@@ -104,13 +130,13 @@ impl<'a> ManagedCluster<'a> {
     }
 
     fn config(&self, volume: &Volume) -> Result<RemoteConfig, Failure> {
-        Ok(self.flags.remote_config(&export_name(&volume.name)?, Some(self.reference(volume))))
+        Ok(self.options.remote_config(&export_name(&volume.name)?, Some(self.reference(volume))))
     }
 
     async fn attach_as(&self, volume: &Volume, config: RemoteConfig) -> Result<Endpoint, Failure> {
         config.check_cluster().await.map_err(|_| self.mismatch())?;
         let before = self.session_ids(&volume.name).await?;
-        let remote = Remote::open(config, Arc::clone(self.progress)).await?;
+        let remote = Remote::open(config, Arc::clone(&self.progress)).await?;
         if self.session_ids(&volume.name).await?.is_subset(&before) {
             return Err(self.mismatch());
         }
@@ -124,7 +150,7 @@ impl<'a> ManagedCluster<'a> {
 
     pub(super) fn mismatch(&self) -> Failure {
         self.is_mismatched.store(true, Ordering::Relaxed);
-        let message = format!("{} serves another cluster than the control API", self.flags.nbd);
+        let message = format!("{} serves another cluster than the control API", self.options.nbd);
         Failure::new(CONFLICT, message).hint("--nbd and --server must name the same cluster")
     }
 
@@ -146,38 +172,7 @@ pub(super) fn volume_url(name: &str) -> Url {
     Url::new("/volumes").then(name)
 }
 
-pub(super) fn export_name(name: &str) -> Result<ExportName, Failure> {
+/// Fails if NBD cannot carry the name.
+pub(crate) fn export_name(name: &str) -> Result<ExportName, Failure> {
     Ok(ExportName::from_bytes(name.as_bytes()).context("NBD cannot carry this name")?)
-}
-
-/// The volumes that could not be copied. One bad volume must not keep the others from being copied.
-#[derive(Debug, Default)]
-pub(super) struct FailedVolumes {
-    codes: Vec<u8>,
-}
-
-impl FailedVolumes {
-    /// Reports the failure of a volume. Returns it instead if all further volumes would fail too.
-    pub(super) fn add(
-        &mut self,
-        name: &str,
-        failure: Failure,
-        progress: &Progress,
-    ) -> Result<(), Failure> {
-        if matches!(failure.code(), UNAVAILABLE | NOT_ALLOWED) {
-            return Err(failure);
-        }
-        progress.clear();
-        failure.report_as(&human::name(name));
-        self.codes.push(failure.code());
-        Ok(())
-    }
-
-    /// Fails if any volume has failed, with their common exit code. `effect` ends the message.
-    pub(super) fn check(&self, effect: &str) -> Result<(), Failure> {
-        let Some(&first) = self.codes.first() else { return Ok(()) };
-        let code = if self.codes.iter().all(|code| *code == first) { first } else { FAILED };
-        let volumes = human::counted(self.codes.len() as u64, "volume");
-        Err(Failure::new(code, format!("{volumes} failed: {effect}")))
-    }
 }

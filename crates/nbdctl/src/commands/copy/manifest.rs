@@ -42,9 +42,9 @@ pub(super) struct Manifest {
 
 /// One volume of a backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct SavedVolume {
-    pub(super) name: String,
-    pub(super) size: u64,
+pub(crate) struct SavedVolume {
+    pub(crate) name: String,
+    pub(crate) size: u64,
     pub(super) description: String,
     pub(super) labels: Labels,
     /// Earlier releases do not write this field and the limits, and ignore them.
@@ -63,7 +63,7 @@ pub(super) struct SavedVolume {
     #[serde(default)]
     pub(super) created: Option<Timestamp>,
     /// When the copy began.
-    pub(super) copied: Timestamp,
+    pub(crate) copied: Timestamp,
     /// The number of attached client connections at that time, or 0 if a snapshot was copied.
     pub(super) attached: u32,
 }

@@ -1,84 +1,151 @@
-//! Shows the progress of a copy: a bar on a terminal, otherwise periodic lines.
+//! Tells the caller how a copy advances, and lets the caller cancel it.
 
-use std::io::{IsTerminal as _, Write as _};
-use std::sync::Mutex;
+use std::fmt::Debug;
+use std::future::pending;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use indicatif::ProgressBar;
+use futures_util::future::BoxFuture;
+use tokio::sync::{RwLock, watch};
 
-use super::interrupt::Interrupt;
+use crate::failure::{FAILED, Failure};
 use crate::human;
-use crate::output::terminal;
 
-/// How often the bar is redrawn.
-const DRAW_INTERVAL: Duration = Duration::from_millis(200);
+/// A running call. It needs a tokio runtime, and ends early after [`Progress::cancel`].
+pub(crate) type Call<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 
-/// How often a line is printed when there is no terminal.
-const LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// Receives the messages of a copy. They can hold any character of a name or a path.
+pub(crate) trait Reporter: Debug + Send + Sync {
+    /// [`Progress::bytes`] starts again, so earlier values say nothing about the rate.
+    fn begin_phase(&self) {}
 
-/// The window over which the rate is averaged. A stall becomes visible within this time.
-const RATE_WINDOW: Duration = Duration::from_secs(5);
+    /// A line about the normal course of the copy.
+    fn info(&self, text: &str);
 
-/// The counters and the display of a copy's progress.
+    /// A line that a person must see.
+    fn warn(&self, text: &str);
+
+    /// One of several volumes has failed, and the call continues with the others.
+    fn volume_failed(&self, name: &str, error: &Failure);
+}
+
+/// The state that a caller shares with its copies, which run one at a time.
 #[derive(Debug)]
-pub(super) struct Progress {
-    mode: Mode,
-    /// Total bytes, including zeroes, or 0 if unknown.
+pub(crate) struct Progress {
+    pub(super) reporter: Arc<dyn Reporter>,
     total: AtomicU64,
-    /// Completed bytes, including those of earlier runs.
     done: AtomicU64,
-    /// Bytes of data that this run has transferred.
     transferred: AtomicU64,
-    screen: Mutex<DisplayState>,
-    /// The user's request to stop the copy.
-    pub(super) interrupt: Interrupt,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mode {
-    Quiet,
-    Lines,
-    Bar,
-}
-
-#[derive(Debug, Default)]
-struct DisplayState {
-    /// The bar on the terminal, while it is visible.
-    bar: Option<ProgressBar>,
-    /// Recent pairs of elapsed time and completed bytes, oldest first.
-    samples: Vec<(Duration, u64)>,
-    started_at: Option<Instant>,
-    last_line_at: Option<Instant>,
-}
-
-/// A snapshot of the progress.
-#[derive(Debug, Clone, Copy)]
-struct ProgressSnapshot {
-    total: u64,
-    done: u64,
-    /// Bytes per second, if known.
-    rate: Option<f64>,
+    is_cancelled: watch::Sender<bool>,
+    /// Work that must clean up after a cancellation holds this for reading.
+    deferrals: RwLock<()>,
 }
 
 impl Progress {
-    pub(super) fn new(quiet: bool) -> Self {
-        let mode = match (quiet, std::io::stderr().is_terminal()) {
-            (true, _) => Mode::Quiet,
-            (false, true) => Mode::Bar,
-            (false, false) => Mode::Lines,
+    pub(crate) fn new(reporter: Arc<dyn Reporter>) -> Arc<Self> {
+        let (total, done, transferred, is_cancelled, deferrals) = Default::default();
+        Arc::new(Self { reporter, total, done, transferred, is_cancelled, deferrals })
+    }
+
+    /// The completed and the total bytes of the present phase. Both include zeroes and the work of
+    /// earlier runs. The total is 0 if it is unknown.
+    pub(crate) fn bytes(&self) -> (u64, u64) {
+        (self.done.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed))
+    }
+
+    /// Bytes of data that the present copy has transferred, without zeroes.
+    pub(crate) fn transferred(&self) -> u64 {
+        self.transferred.load(Ordering::Relaxed)
+    }
+
+    /// Resets the counters for the next of several copies.
+    pub(crate) fn next_copy(&self) {
+        self.transferred.store(0, Ordering::Relaxed);
+        self.begin(0, 0);
+    }
+
+    pub(crate) fn info(&self, text: &str) {
+        self.reporter.info(text);
+    }
+
+    pub(crate) fn warn(&self, text: &str) {
+        self.reporter.warn(text);
+    }
+
+    /// The line about a successful copy of `size` bytes, which has begun at the offset `from`.
+    pub(crate) fn summary(&self, done: &str, size: u64, from: u64, started_at: Instant) -> String {
+        let (transferred, passed) = (self.transferred(), started_at.elapsed());
+        let millis = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX).max(1);
+        let rate = transferred.saturating_mul(1000) / millis;
+        let resumed = match from {
+            0 => String::new(),
+            from => format!(" (resumed at {})", human::amount(from)),
         };
-        let zero = || AtomicU64::new(0);
-        let screen = Mutex::new(DisplayState::default());
-        let interrupt = Interrupt::default();
-        Self { mode, total: zero(), done: zero(), transferred: zero(), screen, interrupt }
+        format!(
+            "{done}: {}, {} of data transferred{resumed} in {}, {}/s",
+            human::size(size),
+            human::amount(transferred),
+            human::time(passed.as_secs()),
+            human::amount(rate)
+        )
+    }
+
+    /// Ends the running call and all later ones. The call first releases its locks and temporary
+    /// snapshots. A repeated call with a new `Progress` resumes the copy.
+    pub(crate) fn cancel(&self) {
+        self.is_cancelled.send_replace(true);
+    }
+
+    pub(crate) fn is_cancelled(&self) -> bool {
+        *self.is_cancelled.borrow()
+    }
+
+    /// Runs `work` until it ends, or has cleaned up after [`cancel`](Self::cancel).
+    pub(crate) async fn cancellable<T, E: From<Failure>>(
+        &self,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let cleaned_up = async {
+            self.cancelled().await;
+            drop(self.deferrals.write().await);
+        };
+        tokio::select! {
+            biased;
+            () = cleaned_up => Err(Failure::new(FAILED, "cancelled").into()),
+            result = work => result,
+        }
+    }
+
+    /// Like [`cancellable`](Self::cancellable), for a public call.
+    pub(super) fn call<'a, T>(
+        &'a self,
+        work: impl Future<Output = Result<T, Failure>> + Send + 'a,
+    ) -> Call<'a, T>
+    where
+        T: Send + 'a,
+    {
+        Box::pin(self.cancellable(work))
+    }
+
+    /// Waits for a cancellation.
+    pub(super) async fn cancelled(&self) {
+        // The channel stays open, because `self` has its sender.
+        let _ = self.is_cancelled.subscribe().wait_for(|is_cancelled| *is_cancelled).await;
+    }
+
+    /// Lets `work` end before a cancelled call does. Never returns then, so no new work starts.
+    pub(super) async fn defer<T>(&self, work: impl Future<Output = T>) -> T {
+        let deferral = self.deferrals.read().await;
+        let result = work.await;
+        drop(deferral);
+        if self.is_cancelled() { pending().await } else { result }
     }
 
     /// Starts a phase in which `done` of `total` bytes are already complete.
     pub(super) fn begin(&self, total: u64, done: u64) {
         self.set(total, done);
-        let mut screen = self.screen();
-        *screen = DisplayState { bar: screen.bar.take(), ..DisplayState::default() };
+        self.reporter.begin_phase();
     }
 
     /// Replaces the counters within a phase.
@@ -93,184 +160,5 @@ impl Progress {
 
     pub(super) fn add_transferred(&self, bytes: u64) {
         self.transferred.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    /// Resets the counters for the next of several copies.
-    pub(super) fn next_copy(&self) {
-        self.transferred.store(0, Ordering::Relaxed);
-        self.begin(0, 0);
-    }
-
-    /// Bytes of data transferred so far, without zeroes.
-    pub(super) fn transferred(&self) -> u64 {
-        self.transferred.load(Ordering::Relaxed)
-    }
-
-    /// Updates the display periodically. Never returns.
-    pub(super) async fn show(&self) {
-        if self.mode == Mode::Quiet {
-            return std::future::pending().await;
-        }
-        let mut ticks = tokio::time::interval(DRAW_INTERVAL);
-        loop {
-            ticks.tick().await;
-            self.draw(Instant::now());
-        }
-    }
-
-    fn draw(&self, now: Instant) {
-        let total = self.total.load(Ordering::Relaxed);
-        let done = self.done.load(Ordering::Relaxed);
-        let mut screen = self.screen();
-        let started_at = *screen.started_at.get_or_insert(now);
-        let at = now.duration_since(started_at);
-        screen.samples.retain(|(sample, _)| at.saturating_sub(*sample) <= RATE_WINDOW);
-        screen.samples.push((at, done));
-        let (first, before) = screen.samples[0];
-        let passed = at.saturating_sub(first).as_secs_f64();
-        let rate = (passed > 0.0).then(|| to_f64(done.saturating_sub(before)) / passed);
-        let view = ProgressSnapshot { total, done, rate };
-        match self.mode {
-            Mode::Bar => {
-                let (width, _) = terminal::size(std::io::stderr());
-                view.draw(screen.bar.get_or_insert_with(terminal::progress_bar), width);
-            }
-            Mode::Lines
-                if now.duration_since(*screen.last_line_at.get_or_insert(now)) >= LINE_INTERVAL =>
-            {
-                screen.last_line_at = Some(now);
-                let _ = writeln!(std::io::stderr(), "{}", view.text());
-            }
-            Mode::Lines | Mode::Quiet => {}
-        }
-    }
-
-    /// Prints a message on its own line, unless `--quiet` is set.
-    pub(super) fn info(&self, text: &str) {
-        if self.mode != Mode::Quiet {
-            self.warn(text);
-        }
-    }
-
-    /// Prints a message on its own line, even with `--quiet`.
-    pub(super) fn warn(&self, text: &str) {
-        // Clients choose the names of volumes, and images those of their files.
-        let text = human::visible(&nbd_rpc::strip_os_error_codes(text));
-        let mut screen = self.screen();
-        screen.bar = None;
-        let _ = writeln!(std::io::stderr(), "{text}");
-    }
-
-    /// Erases the bar.
-    pub(super) fn clear(&self) {
-        self.screen().bar = None;
-    }
-
-    fn screen(&self) -> std::sync::MutexGuard<'_, DisplayState> {
-        self.screen.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-    }
-}
-
-impl ProgressSnapshot {
-    /// `45 % 460MiB of 1GiB, 210MiB/s, 3 s left`
-    fn text(&self) -> String {
-        let mut text = match self.total {
-            0 => bytes(self.done),
-            total => {
-                format!("{:>3} % {} of {}", self.percent(), bytes(self.done), human::size(total))
-            }
-        };
-        let Some(rate) = self.rate else { return text };
-        text += &format!(", {}/s", bytes(rounded(rate)));
-        let left = self.total.saturating_sub(self.done);
-        if left > 0 && rate >= 1.0 {
-            text += &format!(", {} left", time(rounded(to_f64(left) / rate)));
-        }
-        text
-    }
-
-    /// Draws the text, after a bar if `width` columns have room for one.
-    fn draw(&self, bar: &ProgressBar, width: usize) {
-        let text = self.text();
-        let template = match width.saturating_sub(text.len() + 4).min(40) {
-            columns @ 5.. if self.total > 0 => format!("[{{bar:{columns}}}] {{wide_msg}}"),
-            _ => "{wide_msg}".to_owned(),
-        };
-        bar.set_style(terminal::progress_style(&template));
-        bar.set_message(text);
-        bar.set_position(self.percent());
-    }
-
-    /// Rounds down, so 100 means complete.
-    fn percent(&self) -> u64 {
-        let percent = u128::from(self.done) * 100 / u128::from(self.total.max(1));
-        u64::try_from(percent).unwrap_or(100).min(100)
-    }
-}
-
-/// Formats a byte count: `1.5GiB`.
-pub(super) fn bytes(count: u64) -> String {
-    human::amount(count)
-}
-
-/// `1 h 02 m`, `3 m 07 s`, `45 s`.
-pub(super) fn time(seconds: u64) -> String {
-    match seconds {
-        0..60 => format!("{seconds} s"),
-        60..3600 => format!("{} m {:02} s", seconds / 60, seconds % 60),
-        _ => format!("{} h {:02} m", seconds / 3600, seconds % 3600 / 60),
-    }
-}
-
-/// The 52 bits of a float are precise enough for display.
-fn to_f64(count: u64) -> f64 {
-    count as f64
-}
-
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
-fn rounded(value: f64) -> u64 {
-    value.round() as u64
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const HALF: ProgressSnapshot =
-        ProgressSnapshot { total: 1 << 30, done: 512 << 20, rate: Some(52_428_800.0) };
-
-    #[test]
-    fn the_text_shows_progress_and_time_left() {
-        assert_eq!(HALF.text(), " 50 % 512MiB of 1GiB, 50MiB/s, 10 s left");
-        assert_eq!(ProgressSnapshot { rate: None, ..HALF }.text(), " 50 % 512MiB of 1GiB");
-        let stalled = ProgressSnapshot { rate: Some(0.0), ..HALF };
-        assert_eq!(stalled.text(), " 50 % 512MiB of 1GiB, 0/s");
-        assert_eq!(ProgressSnapshot { total: 0, ..HALF }.text(), "512MiB, 50MiB/s");
-        let nearly = ProgressSnapshot { done: (1 << 30) - 1, rate: None, ..HALF };
-        assert_eq!(nearly.percent(), 99);
-    }
-
-    #[test]
-    fn a_bar_fits_its_terminal() {
-        let screen = |width: u16| {
-            let screen = indicatif::InMemoryTerm::new(10, width);
-            let target = indicatif::ProgressDrawTarget::term_like(Box::new(screen.clone()));
-            let bar = ProgressBar::with_draw_target(Some(100), target);
-            HALF.draw(&bar, width.into());
-            screen.contents()
-        };
-        let wide = screen(120);
-        assert!(wide.starts_with(&format!("[{}{}]", "#".repeat(20), "-".repeat(20))), "{wide}");
-        for width in [1, 10, 53, 60, 80, 200] {
-            assert!(screen(width).lines().count() <= 1, "{width}: {}", screen(width));
-        }
-    }
-
-    #[test]
-    fn amounts_are_short() {
-        assert_eq!((bytes(0), bytes(1023)), ("0".to_owned(), "1023B".to_owned()));
-        assert_eq!((bytes(1536), bytes(1 << 40)), ("1.5KiB".to_owned(), "1TiB".to_owned()));
-        assert_eq!((time(59), time(187)), ("59 s".to_owned(), "3 m 07 s".to_owned()));
-        assert_eq!(time(3720), "1 h 02 m");
     }
 }

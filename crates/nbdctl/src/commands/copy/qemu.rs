@@ -4,17 +4,31 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use nbd_client::Address;
+use nbd_proto::ExportName;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::time::sleep;
 
+use super::endpoint::Endpoint;
 use super::image::Layer;
+use super::progress::Progress;
+use super::remote::{Remote, RemoteConfig};
+use crate::failure::Failure;
+
+/// Makes the command that starts a program. The caller decides how that ends with its own process.
+pub(crate) type Launcher = fn(&Path) -> Result<Command, Failure>;
+
+/// The launcher in the options of raw images, which start no program.
+pub(super) const DIRECTLY: Launcher = |program| Ok(Command::new(program));
 
 /// The file for the messages of `qemu-nbd`. A full pipe would block it.
 const MESSAGES_FILE: &str = "messages";
@@ -31,17 +45,13 @@ pub(super) struct QemuNbd {
 }
 
 impl QemuNbd {
-    /// Serves the first image of `chain`. Call this from a thread that lives as long as the
-    /// process, because `qemu-nbd` is killed when the thread exits.
-    pub(super) async fn start(chain: &[Layer], read_only: bool) -> Result<Self> {
+    async fn start(chain: &[Layer], read_only: bool, launcher: Launcher) -> Result<Self> {
         let Layer { path, format, .. } = &chain[0];
         let program = program("qemu-nbd")?;
         let directory = tempfile::tempdir().context("create a socket directory")?;
         let socket = directory.path().join("nbd");
-        let nbdctl = std::env::current_exe().context("locate the nbdctl executable")?;
-        let mut command = Command::new(nbdctl);
-        command.args(["run-child", &format!("--parent={}", std::process::id()), "--"]);
-        command.arg(program).args(["--persistent", "--shared=16", "--discard=unmap"]);
+        let mut command = launcher(&program)?;
+        command.args(["--persistent", "--shared=16", "--discard=unmap"]);
         command.arg(format!("--socket={}", socket.display()));
         command.args(read_only.then_some("--read-only"));
         command.arg("--image-opts").arg(image_options(chain)?);
@@ -61,10 +71,6 @@ impl QemuNbd {
             sleep(Duration::from_millis(10)).await;
         }
         Ok(server)
-    }
-
-    pub(super) fn socket(&self) -> &Path {
-        &self.socket
     }
 
     /// Asks `qemu-nbd` to flush and exit, and waits for it.
@@ -100,6 +106,28 @@ impl Drop for QemuNbd {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Opens the first image of `chain` through a private `qemu-nbd`.
+pub(super) async fn open(
+    chain: &[Layer],
+    read_only: bool,
+    launcher: Launcher,
+    progress: Arc<Progress>,
+) -> Result<(QemuNbd, Endpoint)> {
+    let server = QemuNbd::start(chain, read_only, launcher).await?;
+    let config = RemoteConfig {
+        address: Address::Unix(server.socket.clone()),
+        tls: None,
+        export: ExportName::default(),
+        name: chain[0].path.display().to_string(),
+        // `qemu-nbd` is never restarted, so retries are pointless.
+        retry_for: Duration::ZERO,
+        known: None,
+        read_limit: None,
+    };
+    let remote = Remote::open(config, progress).await?;
+    Ok((server, Endpoint::Remote(Arc::new(remote))))
 }
 
 /// Names each file and format of `chain`, so that qemu neither probes nor interprets a stored name.
@@ -157,12 +185,24 @@ fn absolute(path: &Path) -> Result<PathBuf> {
 }
 
 fn program(name: &str) -> Result<PathBuf> {
-    crate::shell::find_program(name).with_context(|| {
+    find_program(name).with_context(|| {
         format!(
             "formats other than raw need {name}, which is not installed: \
              `apt install qemu-utils` (Debian, Ubuntu), `dnf install qemu-img` (Fedora)"
         )
     })
+}
+
+/// Finds the program `name` in `PATH`, then in the `sbin` directories, which the `PATH` of ordinary
+/// users often lacks.
+pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
+    let directories = std::env::split_paths(&path).chain(system);
+    let is_program = |path: &PathBuf| {
+        path.metadata().is_ok_and(|data| data.is_file() && data.permissions().mode() & 0o111 != 0)
+    };
+    directories.map(|directory| directory.join(name)).find(is_program)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ const BURST: Duration = Duration::from_millis(100);
 
 /// The value of `--limit-rate`. Clones share one budget.
 #[derive(Debug, Clone)]
-pub(super) struct RateLimit {
+pub(crate) struct RateLimit {
     bytes_per_second: NonZeroU64,
     /// When the bytes that were admitted so far have been paid for.
     free_at: Arc<Mutex<Instant>>,
@@ -21,7 +21,7 @@ pub(super) struct RateLimit {
 
 impl RateLimit {
     /// Parses bytes a second, such as `50MiB` or `50MiB/s`.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let bytes_per_second = NonZeroU64::new(nbd_api_client::parse_bandwidth(text)?)
             .ok_or("the rate must be above 0; omit the option for no limit")?;
         Ok(Self { bytes_per_second, free_at: Arc::new(Mutex::new(Instant::now())) })

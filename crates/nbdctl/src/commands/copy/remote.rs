@@ -21,8 +21,7 @@ use super::progress::Progress;
 use super::rate::RateLimit;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::human;
-use crate::nbd_address::TLS_HINT;
-use crate::volume_ref::{ConfirmError, NBD_HINT, VolumeRef};
+use crate::volume_ref::{ConfirmError, NBD_HINT, TLS_HINT, VolumeRef};
 
 /// Number of connections to a server that supports multi-conn.
 const CONNECTIONS: usize = 4;

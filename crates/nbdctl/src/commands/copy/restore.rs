@@ -1,4 +1,4 @@
-//! `nbdctl restore`: creates the volumes of a backup, and imports their data.
+//! Creates the volumes of a backup, and imports their data.
 //!
 //! - `saved`: finds the volumes in a repository or a directory of images.
 //! - `volume`: plans and carries out the restore of one volume.
@@ -9,88 +9,77 @@ mod volume;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::builder::NonEmptyStringValueParser;
-use serde_json::{Value, json};
+use nbd_backup::{Id, Repository};
 
 use self::saved::{Image, SavedVolume};
 use self::volume::{Restore, Step};
-use super::backup_choice::BackupChoice;
-use super::managed::{FailedVolumes, ManagedCluster};
-use super::progress::Progress;
-use super::repository::RepositoryFlags;
-use super::{CopyFlags, print_json};
-use crate::api::ApiFlags;
+use super::{BackupChoice, Call, FailedVolumes, ManagedCluster, Outcome, Progress, Zeroed};
 use crate::failure::{CONFLICT, FAILED, Failure};
 use crate::human;
 
 /// Starts the description of a volume while it is being restored.
 pub(super) const UNFINISHED: &str = "Do not use: nbdctl restore is still writing image ";
 
-/// Flags of `nbdctl restore`.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-nbdctl verifies all data, and does so before it replaces a volume. Repeat the command to continue an
-interrupted restore. Attach no client to a volume before it is restored.
-
-If a volume exists and differs from the backup, nbdctl changes nothing, and the exit code is 3.
-
-Examples:
-  nbdctl restore s3://bucket/prod --key-file prod.key     # the newest backup of each volume
-  nbdctl restore s3://bucket/prod db --at 2026-12-18 --as db2
-  nbdctl restore /mnt/backups/monday
-  nbdctl restore /mnt/backups/monday vol1 --overwrite
-  nbdctl restore /mnt/backups/monday --check              # needs no cluster")]
-pub(crate) struct Args {
-    /// A repository, or a directory of images.
-    #[arg(value_name = "REPO|DIR")]
-    source: PathBuf,
-
-    /// The volumes to restore. Default: all.
-    #[arg(value_name = "VOLUME")]
-    names: Vec<String>,
-
-    /// Restore the volume under this name.
-    #[arg(long = "as", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
-    new_name: Option<String>,
-
-    #[command(flatten)]
-    choice: BackupChoice,
-
-    /// Replace existing volumes that differ from the backup. Their snapshots and schedules stay.
-    #[arg(long)]
-    overwrite: bool,
-
+/// What to restore.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Options {
+    /// A directory of images, or what messages call the repository.
+    pub(crate) source: PathBuf,
+    /// `None` if the source is a directory of images.
+    pub(crate) repository: Option<Repository>,
+    /// If empty, all volumes.
+    pub(crate) names: Vec<String>,
+    /// Restore the only volume under this name.
+    pub(crate) new_name: Option<String>,
+    pub(crate) choice: BackupChoice,
+    /// Replace existing volumes that differ from the backup.
+    pub(crate) overwrite: bool,
     /// Keep existing volumes, and restore only the others.
-    #[arg(long, conflicts_with = "overwrite")]
-    skip_existing: bool,
-
+    pub(crate) skip_existing: bool,
     /// Accept an unfinished directory of images, which lacks volumes.
-    #[arg(long)]
-    allow_unfinished: bool,
-
-    /// Only read and verify the data.
-    #[arg(long, conflicts_with_all = ["overwrite", "skip_existing", "zero_damaged"])]
-    check: bool,
-
-    #[command(flatten)]
-    repository: RepositoryFlags,
-
-    #[command(flatten)]
-    pub(super) common: CopyFlags,
+    pub(crate) allow_unfinished: bool,
 }
 
-pub(super) async fn run(
-    args: &Args,
-    api_flags: &ApiFlags,
-    progress: &Arc<Progress>,
-) -> Result<(), Failure> {
-    let mut failed = FailedVolumes::default();
-    let volumes = saved::selected(args, &mut failed, progress).await?;
-    if args.check {
-        return check(args, api_flags, volumes, failed, progress).await;
-    }
-    let cluster = ManagedCluster::new(api_flags, &args.common, progress)?;
-    let restore = Restore { args, api_flags, cluster, progress };
+/// A volume that was restored, kept or verified.
+#[derive(Debug)]
+pub(crate) struct Report {
+    pub(crate) volume: String,
+    /// The backup, if it is in a repository.
+    pub(crate) id: Option<Id>,
+    /// Whether an existing volume has stayed as it was.
+    pub(crate) is_kept: bool,
+    pub(crate) zeroed: Vec<Zeroed>,
+}
+
+/// Creates the volumes of a backup.
+pub(crate) fn run<'a>(
+    options: &'a Options,
+    cluster: &'a ManagedCluster,
+) -> Call<'a, Outcome<Report>> {
+    cluster.progress.call(restore(options, cluster))
+}
+
+/// Only reads and verifies the data of a backup.
+pub(crate) fn check<'a>(
+    options: &'a Options,
+    progress: &'a Arc<Progress>,
+) -> Call<'a, Outcome<Report>> {
+    progress.call(async move {
+        let (mut done, mut failed) = (Vec::new(), FailedVolumes::default());
+        for saved in saved::selected(options, &mut failed, progress).await? {
+            match saved.verify(progress).await {
+                Ok(()) => done.push(report(saved, false, progress)),
+                Err(failure) => failed.add(&saved.name, failure, progress)?,
+            }
+        }
+        Ok(Outcome { done, result: failed.check("the backup is damaged") })
+    })
+}
+
+async fn restore(options: &Options, cluster: &ManagedCluster) -> Result<Outcome<Report>, Failure> {
+    let (mut failed, progress) = (FailedVolumes::default(), &cluster.progress);
+    let volumes = saved::selected(options, &mut failed, progress).await?;
+    let restore = Restore { options, cluster, progress };
     let mut steps = Vec::new();
     for saved in volumes {
         match restore.plan(&saved).await {
@@ -102,58 +91,33 @@ pub(super) async fn run(
             Err(failure) => return Err(failure),
         }
     }
-    if !args.overwrite {
+    if !options.overwrite {
         refuse_replacing(&steps)?;
     }
-    let (mut reports, mut kept) = (Vec::new(), 0);
+    let mut done = Vec::new();
     for (saved, step) in steps {
         if let Step::Keep(why) = step {
             progress.info(&format!("keeping {}, which {why}", human::name(&saved.name)));
-            reports.push(report(&saved, "kept", progress));
-            kept += 1;
+            done.push(report(saved, true, progress));
         } else if let Err(failure) = restore.apply(&saved, step).await {
-            if restore.cluster.is_mismatched() {
+            if cluster.is_mismatched() {
                 return Err(failure);
             }
             failed.add(&saved.name, failure, progress)?;
         } else {
-            reports.push(report(&saved, "restored", progress));
+            done.push(report(saved, false, progress));
         }
     }
-    let restored = human::counted(reports.len() as u64 - kept, "volume");
-    progress.info(&format!("restored {restored} from {}, and kept {kept}", args.source.display()));
-    let printed = print_json(api_flags, progress, &reports.into());
-    failed.check("the restore is unfinished").and(printed)
+    Ok(Outcome { done, result: failed.check("the restore is unfinished") })
 }
 
-async fn check(
-    args: &Args,
-    api_flags: &ApiFlags,
-    volumes: Vec<SavedVolume>,
-    mut failed: FailedVolumes,
-    progress: &Arc<Progress>,
-) -> Result<(), Failure> {
-    let mut reports = Vec::new();
-    for saved in volumes {
-        match saved.verify(progress).await {
-            Ok(()) => reports.push(report(&saved, "verified", progress)),
-            Err(failure) => failed.add(&saved.name, failure, progress)?,
-        }
-    }
-    let count = human::counted(reports.len() as u64, "image");
-    let printed = print_json(api_flags, progress, &reports.into());
-    failed.check("the backup is damaged")?;
-    progress.info(&format!("verified {count} in {}", args.source.display()));
-    printed
-}
-
-/// Lists the damaged ranges of a finished volume, and returns its entry in the JSON output.
-fn report(saved: &SavedVolume, result: &str, progress: &Progress) -> Value {
+/// Also warns of the damaged ranges of the finished volume.
+fn report(saved: SavedVolume, is_kept: bool, progress: &Progress) -> Report {
     let (id, zeroed) = match &saved.image {
         Image::File { .. } => (None, Vec::new()),
         Image::Backup(image) => (Some(image.id), image.report_zeroed(progress)),
     };
-    json!({"volume": saved.name, "id": id, "result": result, "zeroed": zeroed})
+    Report { volume: saved.name, id, is_kept, zeroed }
 }
 
 fn refuse_replacing(steps: &[(SavedVolume, Step)]) -> Result<(), Failure> {

@@ -10,12 +10,12 @@ use nbd_proto::ExportName;
 
 use super::endpoint::Endpoint;
 use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name};
+use super::outcome::check_complete;
 use super::remote::Remote;
 use crate::api::ListScope;
 use crate::commands::snapshot::{url_of, url_of_volume};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::human;
-use crate::output::check_complete;
 use crate::volume_ref::{SnapshotQuery, VolumeRef};
 
 /// A name that no snapshot of any cluster has had: `PREFIX-ID`.
@@ -23,7 +23,7 @@ pub(super) fn unique_name(prefix: &str) -> String {
     format!("{prefix}-{:032x}", rand::random::<u128>())
 }
 
-impl ManagedCluster<'_> {
+impl ManagedCluster {
     /// Takes one snapshot, even if a response is lost.
     pub(super) async fn take_snapshot(
         &self,
@@ -120,8 +120,8 @@ impl ManagedCluster<'_> {
         &self,
         export: &ExportName,
     ) -> Result<Option<VolumeRef>, Failure> {
-        match SnapshotQuery::new(&self.flags.nbd, self.flags.certificates.as_ref(), export) {
-            Some(query) => query.find(self.flags.retry_for.get()).await,
+        match SnapshotQuery::new(&self.options.nbd, self.options.certificates.as_ref(), export) {
+            Some(query) => query.find(self.options.retry_for).await,
             None => Ok(None),
         }
     }
@@ -130,7 +130,7 @@ impl ManagedCluster<'_> {
     ///
     /// Other clusters have the same ids, so the snapshot needs a [`unique_name`].
     pub(super) async fn attach_snapshot(&self, snapshot: &Snapshot) -> Result<Endpoint, Failure> {
-        let (flags, export) = (self.flags, export_name(&snapshot.export)?);
+        let export = export_name(&snapshot.export)?;
         let found = self.find_snapshot(&export).await?;
         // The NBD server describes a snapshot with its id in decimal digits.
         let id = u64::from_str_radix(&snapshot.id, 16).ok().map(|id| format!("snapshot {id}"));
@@ -140,7 +140,7 @@ impl ManagedCluster<'_> {
             self.retry(move |client| client.get(&url)).await?;
             return Err(self.mismatch());
         };
-        let config = flags.remote_config(&export, Some(known));
-        Ok(Endpoint::Remote(Arc::new(Remote::open(config, Arc::clone(self.progress)).await?)))
+        let config = self.options.remote_config(&export, Some(known));
+        Ok(Endpoint::Remote(Arc::new(Remote::open(config, Arc::clone(&self.progress)).await?)))
     }
 }

@@ -34,6 +34,7 @@ pub(super) async fn import(
     mut input: impl AsyncRead + Unpin,
     name: &str,
     is_raw: bool,
+    command_line: &[String],
 ) -> Result<u64> {
     let size = copy_state.target.size();
     copy_state.progress.begin(0, 0);
@@ -97,7 +98,7 @@ pub(super) async fn import(
                 layout::check_vhd_stream(&footer, at)?;
                 copy_state.progress.info("reading standard input as a VHD image");
             }
-            Some(kind) => return Err(hints::refuse_stream(kind).into()),
+            Some(kind) => return Err(hints::refuse_stream(command_line, kind).into()),
         }
         begin(last)?;
     }

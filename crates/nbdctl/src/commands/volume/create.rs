@@ -3,12 +3,12 @@
 use nbd_api::{CreateVolume, Volume, VolumeDetails, VolumeSettings};
 use nbd_service::ByteSize;
 
+use super::copy::{self, CloneFlags};
 use super::grow::REPEATED_WITHIN;
 use super::limits::LimitFlags;
 use super::schedule::ScheduleFlag;
 use super::{key, note_insufficient_space};
 use crate::api::{ApiFlags, ApiResponse, Reply, requests};
-use crate::commands::copy::{self, CloneFlags};
 use crate::failure::{CONFLICT, Failure};
 use crate::labels::Label;
 use crate::output::CommandContext;

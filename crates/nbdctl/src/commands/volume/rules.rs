@@ -1,7 +1,7 @@
 //! `nbdctl volume grant` and `revoke`, which change the labels that are access rules.
 
-use nbd_access::{Grantee, Permission, RULE_PREFIX, Rule, rule_labels};
-use nbd_api::{UpdateVolume, Volume};
+use nbd_access::{Grantee, Permission, Rule};
+use nbd_api::UpdateVolume;
 use nbd_service::stderr;
 
 use crate::api::{Client, ListScope, requests};
@@ -61,7 +61,7 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
     let rule = Rule { grantee, permission };
     let update = UpdateVolume { labels: [rule.to_label()].into(), ..UpdateVolume::default() };
     let response = context.client.send(&requests::update_volume(&name, &update))?;
-    context.out.print_response(&response, |_, volume| rules_line(volume) + "\n")?;
+    context.out.print_response(&response, |_, volume| human::rules_line(volume) + "\n")?;
     let volume = response.value()?;
     if permission < Permission::Write
         && let Some(holder) = absent_holder(&context.client, &name)?
@@ -89,12 +89,4 @@ fn absent_holder(client: &Client, name: &str) -> Result<Option<String>, Failure>
     let sessions = client.collect(&requests::sessions(Some(name), None), ListScope::All)?.items;
     let is_attached = sessions.iter().any(|it| it.single_writer && it.attachment.is_some());
     Ok((!is_attached).then_some(holder))
-}
-
-pub(crate) fn rules_line(volume: &Volume) -> String {
-    let rules = Vec::from_iter(rule_labels(&volume.labels).map(|(name, value)| {
-        human::visible(&format!("{} may {value}", name.trim_start_matches(RULE_PREFIX)))
-    }));
-    let rules = if rules.is_empty() { "none".to_owned() } else { rules.join(", ") };
-    format!("access rules of {}: {rules}", human::name(&volume.name))
 }

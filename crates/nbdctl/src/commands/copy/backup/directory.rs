@@ -9,23 +9,22 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use nbd_api::{BACKUP_LABEL, Cluster, Snapshot, Timestamp, Volume, VolumeDetails};
-use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Args, IS_STANDBY, selected, skip};
-use crate::api::{ApiFlags, Url};
+use super::{IS_STANDBY, Selection, selected, skip};
+use crate::api::Url;
 use crate::commands::copy::endpoint::Endpoint;
 use crate::commands::copy::export::{self, Source};
 use crate::commands::copy::file::LocalFile;
 use crate::commands::copy::journal::with_suffix;
-use crate::commands::copy::managed::{FailedVolumes, ManagedCluster, export_name};
+use crate::commands::copy::managed::{ManagedCluster, export_name};
 use crate::commands::copy::manifest::{
     self, IMAGES_DIR, MANIFEST_FILE, Manifest, SavedVolume, UNFINISHED_FILE,
 };
 use crate::commands::copy::snapshots::unique_name;
-use crate::commands::copy::{CopyFlags, print_json};
+use crate::commands::copy::{FailedVolumes, check_complete};
 use crate::failure::{CONFLICT, Failure, UNAVAILABLE};
-use crate::{human, output, standby};
+use crate::{human, standby};
 
 /// Starts the label of a temporary snapshot. A hash of the directory follows.
 const TEMPORARY: &str = "temporary-";
@@ -34,20 +33,20 @@ const TEMPORARY: &str = "temporary-";
 const ABANDONED_AFTER_SECONDS: i64 = 3600;
 
 pub(super) async fn run(
-    args: &Args,
-    api_flags: &ApiFlags,
-    cluster: &ManagedCluster<'_>,
-) -> Result<(), Failure> {
-    let progress = cluster.progress;
+    selection: &Selection,
+    target: &Path,
+    cluster: &ManagedCluster,
+) -> Result<Vec<SavedVolume>, Failure> {
+    let progress = &cluster.progress;
     let about: Cluster = cluster.client.fetch(&Url::new("/cluster"))?;
-    let (volumes, missing) = selected(args, cluster)?;
-    let mut backup = Unfinished::open(&args.target, args.common.restart)?;
+    let (volumes, missing) = selected(selection, cluster)?;
+    let mut backup = Unfinished::open(target, cluster.options.restart)?;
     if let Err(refusal) = backup.check_earlier(&volumes) {
         // A volume may only seem deleted, because its shard does not answer.
-        output::check_complete(&missing)?;
+        check_complete(&missing)?;
         return Err(refusal);
     }
-    let dir = args.target.display();
+    let dir = target.display();
     progress.info(&format!("{dir} is no repository, so it gets raw images without encryption"));
     let (mut saved, mut failed) = (Vec::new(), FailedVolumes::default());
     for volume in &volumes {
@@ -57,7 +56,7 @@ pub(super) async fn run(
             saved.push(earlier);
             continue;
         }
-        match save(args, cluster, &volume.name).await {
+        match save(selection, target, cluster, &volume.name).await {
             Ok(Some(volume)) => {
                 backup.record(&volume)?;
                 saved.push(volume);
@@ -69,42 +68,42 @@ pub(super) async fn run(
     }
     let unfinished = "the backup is unfinished; repeat the command to continue";
     failed.check(unfinished)?;
-    output::check_complete(&missing).map_err(|failure| failure.note(unfinished))?;
+    check_complete(&missing).map_err(|failure| failure.note(unfinished))?;
     let count = human::counted(saved.len() as u64, "volume");
     let attached = saved.iter().filter(|volume| volume.attached > 0).count();
-    let report = |it: &SavedVolume| json!({"volume": it.name, "time": it.copied, "size": it.size});
-    let reports = saved.iter().map(report).collect();
     let (version, finished) = (manifest::VERSION, Timestamp::now());
-    backup.finish(&Manifest { version, cluster: about.name, finished, volumes: saved })?;
+    let manifest = Manifest { version, cluster: about.name, finished, volumes: saved };
+    backup.finish(&manifest)?;
     let caveat = match attached {
         0 => String::new(),
         attached => format!("; {attached} had attached clients, and may mix old and new data"),
     };
     progress.info(&format!("backed up {count} to {dir}{caveat}"));
-    print_json(api_flags, progress, &reports)
+    Ok(manifest.volumes)
 }
 
 /// Exports one volume, from a snapshot if possible. Returns `None` if it is left out.
 async fn save(
-    args: &Args,
-    cluster: &ManagedCluster<'_>,
+    selection: &Selection,
+    target: &Path,
+    cluster: &ManagedCluster,
     name: &str,
 ) -> Result<Option<SavedVolume>, Failure> {
-    let progress = cluster.progress;
+    let progress = &cluster.progress;
     let Some(VolumeDetails { volume, attached, sessions, .. }) = cluster.details(name).await?
     else {
         progress.warn(&format!("{} was deleted", human::name(name)));
         return Ok(None);
     };
     if standby::source_of(&volume).is_some() {
-        return skip(args, &volume, IS_STANDBY, progress).map(|()| None);
+        return skip(selection, &volume, IS_STANDBY, progress).map(|()| None);
     }
     let live = cluster.attach_to_read(&volume).await?;
     let copy = async |snapshot: Result<Snapshot, Failure>| {
         let why = match async { cluster.attach_snapshot(&snapshot?).await }.await {
             Ok(frozen) => {
                 drop(live);
-                return write_image(args, cluster, volume, frozen, 0).await;
+                return write_image(target, cluster, volume, frozen, 0).await;
             }
             Err(failure) if failure.code() == UNAVAILABLE => return Err(failure),
             Err(failure) => failure.without_notes(),
@@ -117,26 +116,26 @@ async fn save(
                  new data"
             ));
         }
-        write_image(args, cluster, volume, live, attached).await
+        write_image(target, cluster, volume, live, attached).await
     };
     let with_snapshot = async {
-        let snapshot = take_temporary(&args.target, cluster, name).await;
+        let snapshot = take_temporary(target, cluster, name).await;
         let saved = tokio::select! {
             saved = copy(snapshot.clone()) => saved.map(Some),
-            () = progress.interrupt.raised() => Ok(None),
+            () = progress.cancelled() => Ok(None),
         };
         if let Ok(snapshot) = snapshot {
             cluster.discard(&snapshot, true).await;
         }
         saved
     };
-    progress.interrupt.defer(with_snapshot).await
+    progress.defer(with_snapshot).await
 }
 
 /// Takes a snapshot for the backup in `dir`, and deletes those that killed backups have left.
 async fn take_temporary(
     dir: &Path,
-    cluster: &ManagedCluster<'_>,
+    cluster: &ManagedCluster,
     volume: &str,
 ) -> Result<Snapshot, Failure> {
     let dir = dir.canonicalize().with_context(|| format!("find {}", dir.display()))?;
@@ -155,21 +154,21 @@ async fn take_temporary(
 
 /// Writes the image of `volume`. `attached` counts the clients that can change `endpoint`.
 async fn write_image(
-    args: &Args,
-    cluster: &ManagedCluster<'_>,
+    target: &Path,
+    cluster: &ManagedCluster,
     volume: Volume,
     endpoint: Endpoint,
     attached: u32,
 ) -> Result<SavedVolume, Failure> {
-    let (progress, name, copied) = (cluster.progress, &volume.name, Timestamp::now());
+    let (progress, name, copied) = (&cluster.progress, &volume.name, Timestamp::now());
     let (size, file) = (endpoint.size(), manifest::file_name(&volume));
-    let path = args.target.join(IMAGES_DIR).join(&file);
+    let path = target.join(IMAGES_DIR).join(&file);
     // Resuming compares only samples, so it could miss writes since the interruption.
-    let common = CopyFlags { restart: true, ..args.common.clone() };
-    let source = Source { endpoint, id: Some(volume.id), origin: common.nbd.to_string() };
+    let raw = export::Options::raw(export_name(name)?, path.clone());
+    let options = export::Options { restart: true, verify: cluster.options.verify, ..raw };
+    let source = Source { endpoint, id: Some(volume.id), origin: cluster.options.nbd.to_string() };
     progress.next_copy();
-    export::write(&export::Args::raw(export_name(name)?, path.clone(), common), source, progress)
-        .await?;
+    export::write_file(&options, source, progress).await?;
     let image = Endpoint::File(Arc::new(LocalFile::open(&path)?));
     let checksum = manifest::checksum(&image, progress).await?;
     let Volume { name, description, labels, snapshot_schedule, created, .. } = volume;

@@ -1,46 +1,47 @@
 //! Backs up volumes into a repository.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nbd_api::{Cluster, LAST_BACKUP_LABEL, UpdateVolume, Volume};
 use nbd_backup::store::StoreErrorKind;
 use nbd_backup::{Backup, BackupOptions, BackupReport, Error, PruneOptions, Repository, Settings};
-use serde_json::{Value, json};
+use nbd_model::Schedule;
 
 use super::source::VolumeSource;
-use super::{Args, selected, skip, why_unfit};
-use crate::api::{ApiFlags, Url};
+use super::{Selection, selected, skip, why_unfit};
+use crate::api::Url;
 use crate::commands::copy::backup_image::BackupImage;
 use crate::commands::copy::endpoint::Endpoint;
-use crate::commands::copy::managed::{FailedVolumes, ManagedCluster, RETRY_DELAY};
-use crate::commands::copy::progress::{bytes, time};
+use crate::commands::copy::managed::{ManagedCluster, RETRY_DELAY};
 use crate::commands::copy::repository::{as_successor, follow, prune};
-use crate::commands::copy::{print_json, verify};
+use crate::commands::copy::{FailedVolumes, Outcome, check_complete, verify};
 use crate::failure::{FAILED, Failure};
-use crate::{human, output};
+use crate::human;
 
 /// A new cluster gets its ID within this time.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Run<'a> {
-    args: &'a Args,
-    cluster: &'a ManagedCluster<'a>,
+    selection: &'a Selection,
+    cluster: &'a ManagedCluster,
     cluster_id: String,
-    repository: Repository,
-    /// The JSON output: an entry for each volume with a new backup.
-    reports: Vec<Value>,
+    repository: &'a Repository,
+    keep: Option<Schedule>,
+    /// One for each volume with a new backup.
+    reports: Vec<BackupReport>,
 }
 
 pub(super) async fn run(
-    args: &Args,
-    api_flags: &ApiFlags,
-    cluster: &ManagedCluster<'_>,
-) -> Result<(), Failure> {
-    let progress = cluster.progress;
-    let repository = args.repository.open(&args.target).await?;
-    let (volumes, missing) = selected(args, cluster)?;
+    selection: &Selection,
+    repository: &Repository,
+    keep: Option<Schedule>,
+    cluster: &ManagedCluster,
+) -> Result<Outcome<BackupReport>, Failure> {
+    let progress = &cluster.progress;
+    let (volumes, missing) = selected(selection, cluster)?;
     let cluster_id = cluster_id(cluster).await?;
-    let mut run = Run { args, cluster, cluster_id, repository, reports: Vec::new() };
+    let mut run = Run { selection, cluster, cluster_id, repository, keep, reports: Vec::new() };
     let mut failed = FailedVolumes::default();
     for Volume { name, .. } in &volumes {
         match run.save(name).await {
@@ -49,23 +50,20 @@ pub(super) async fn run(
             Err(failure) => failed.add(name, failure, progress)?,
         }
     }
-    let count = human::counted(run.reports.len() as u64, "volume");
-    progress.info(&format!("backed up {count} to {}", args.target.display()));
-    let printed = print_json(api_flags, progress, &run.reports.into());
-    failed.check("remove the cause, and repeat the command")?;
-    output::check_complete(&missing).and(printed)
+    let result = failed.check("remove the cause, and repeat the command");
+    Ok(Outcome { done: run.reports, result: result.and_then(|()| check_complete(&missing)) })
 }
 
 /// The ID of the cluster. It is empty if the cluster has none; only their random names then tell
 /// its snapshots from those of other clusters.
-async fn cluster_id(cluster: &ManagedCluster<'_>) -> Result<String, Failure> {
+async fn cluster_id(cluster: &ManagedCluster) -> Result<String, Failure> {
     let started_at = Instant::now();
     loop {
         let about: Cluster = cluster.retry(|client| client.fetch(&Url::new("/cluster"))).await?;
         match about.id {
             Some(id) => return Ok(id),
             None if started_at.elapsed() < CLUSTER_ID_TIMEOUT => {}
-            None => return output::check_complete(&about.missing_shards).map(|()| String::new()),
+            None => return check_complete(&about.missing_shards).map(|()| String::new()),
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -88,20 +86,20 @@ fn explain(error: Error) -> Failure {
 impl Run<'_> {
     /// Backs up the present content of a volume, and then applies `--keep`.
     async fn save(&mut self, name: &str) -> Result<(), Failure> {
-        let (args, progress) = (self.args, self.cluster.progress);
+        let (selection, progress) = (self.selection, &self.cluster.progress);
         // The list of volumes can be hours old.
         let Some(volume) = self.cluster.details(name).await?.map(|details| details.volume) else {
             progress.warn(&format!("{} was deleted", human::name(name)));
             return Ok(());
         };
         if let Some(why) = why_unfit(&volume) {
-            return skip(args, &volume, why, progress);
+            return skip(selection, &volume, why, progress);
         }
         let Volume { description, labels, snapshot_schedule, iops_limit, bandwidth_limit, .. } =
             volume;
         let settings =
             Settings { description, labels, snapshot_schedule, iops_limit, bandwidth_limit };
-        let full = args.starts_over();
+        let full = self.cluster.options.restart;
         let options = BackupOptions { full, ..BackupOptions::new(name, settings) };
         let mut report = self.copy(&options).await?;
         if report.resumed {
@@ -111,37 +109,30 @@ impl Run<'_> {
             report.uploaded_bytes += present.uploaded_bytes;
             report.backup = present.backup;
         }
-        let Backup { id, snapshot, .. } = &report.backup;
-        self.reports.push(json!({
-            "volume": name,
-            "id": id,
-            "time": snapshot.created,
-            "size": snapshot.size,
-            "snapshot": snapshot.name,
-            "full": report.full.is_some(),
-            "resumed": report.resumed,
-            "read_bytes": report.read_bytes,
-            "sent_bytes": report.uploaded_bytes,
-        }));
         self.record(&report.backup).await;
-        if args.keep.is_some() {
-            let options = PruneOptions { keep: args.keep, ..PruneOptions::default() };
-            prune(&self.repository, self.repository.volume_id(name), name, &options, progress)
-                .await
-                .map_err(|failure| {
-                    failure.note("the backup is complete; only --keep has failed")
-                })?;
+        self.reports.push(report);
+        if self.keep.is_some() {
+            let options = PruneOptions { keep: self.keep, ..PruneOptions::default() };
+            let (id, state) = (self.repository.volume_id(name), self.state_directory());
+            prune(self.repository, id, name, &options, state, progress).await.map_err(
+                |failure| failure.note("the backup is complete; only --keep has failed"),
+            )?;
         }
         Ok(())
+    }
+
+    fn state_directory(&self) -> Option<&Path> {
+        self.cluster.options.state_directory.as_deref().ok()
     }
 
     /// Backs up one snapshot.
     async fn copy(&self, options: &BackupOptions) -> Result<BackupReport, Failure> {
         let Self { cluster, cluster_id, repository, .. } = self;
-        let (progress, name) = (cluster.progress, human::name(&options.volume));
+        let (progress, name) = (&cluster.progress, human::name(&options.volume));
         let source = VolumeSource::new(cluster, cluster_id, &options.volume, repository.id());
         let (counters, started_at) = (nbd_backup::Progress::default(), Instant::now());
-        let (repository, _proof) = as_successor(repository, repository.volume_id(&options.volume));
+        let (repository, _proof) =
+            as_successor(repository, repository.volume_id(&options.volume), self.state_directory());
         let backup = repository.backup(&source, options, &counters);
         let report = follow(progress, &counters, backup).await.map_err(explain)?;
         for warning in &report.warnings {
@@ -155,20 +146,20 @@ impl Run<'_> {
         progress.info(&format!(
             "backed up {name} as of {:.0}: read {}, sent {} in {} ({kind})",
             report.backup.snapshot.created,
-            bytes(report.read_bytes),
-            bytes(report.uploaded_bytes),
-            time(started_at.elapsed().as_secs())
+            human::amount(report.read_bytes),
+            human::amount(report.uploaded_bytes),
+            human::time(started_at.elapsed().as_secs())
         ));
-        if self.args.common.verify {
+        if cluster.options.verify {
             self.verify(&source, &report.backup).await?;
         }
         Ok(report)
     }
 
     async fn verify(&self, source: &VolumeSource<'_>, backup: &Backup) -> Result<(), Failure> {
-        let progress = self.cluster.progress;
+        let progress = &self.cluster.progress;
         progress.info("verifying");
-        let image = Endpoint::Backup(BackupImage::new(&self.repository, backup, false));
+        let image = Endpoint::Backup(BackupImage::new(self.repository, backup, false));
         let snapshot = source.attach(&backup.snapshot).await?;
         let failure = match verify::is_equal(&image, &snapshot, progress).await {
             Ok(true) => return Ok(()),

@@ -13,7 +13,7 @@ use crate::failure::{Failure, NOT_FOUND};
 
 /// The snapshots of one volume that belong to one repository.
 pub(super) struct VolumeSource<'a> {
-    cluster: &'a ManagedCluster<'a>,
+    cluster: &'a ManagedCluster,
     cluster_id: &'a str,
     volume: &'a str,
     /// The value of [`BACKUP_LABEL`].
@@ -26,7 +26,7 @@ pub(super) struct VolumeSource<'a> {
 
 impl<'a> VolumeSource<'a> {
     pub(super) fn new(
-        cluster: &'a ManagedCluster<'a>,
+        cluster: &'a ManagedCluster,
         cluster_id: &'a str,
         volume: &'a str,
         repository: Id,

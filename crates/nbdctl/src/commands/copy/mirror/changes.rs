@@ -116,9 +116,9 @@ pub(super) async fn copy(
     // A source that cannot list its changes fails the round before the long scan of the standby.
     of_source.at(0).await?;
     if of_standby.read_ahead().await? {
-        of_standby.site.delete(&std::mem::take(temporary)).await;
+        of_standby.site.delete(std::mem::take(temporary).iter().collect()).await;
     }
-    let mut copy = RangeCopy::new(target.clone(), Arc::clone(cluster.progress));
+    let mut copy = RangeCopy::new(target.clone(), Arc::clone(&cluster.progress));
     cluster.progress.begin(size, 0);
     let mut offset = 0;
     while offset < size {

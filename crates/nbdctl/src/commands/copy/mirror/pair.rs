@@ -1,7 +1,8 @@
 //! Finds the source and its standby, and decides whether a round may run between them.
 
-use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use nbd_api::command::Command;
 use nbd_api::{
     Cluster, CreateVolume, DELETED_LABEL, STANDBY_OF_LABEL, Timestamp, Volume, VolumeDetails,
 };
@@ -12,18 +13,21 @@ use crate::api::Url;
 use crate::commands::copy::managed::ManagedCluster;
 use crate::commands::copy::{clone, restore};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND, UNAVAILABLE};
-use crate::{human, shell, standby};
+use crate::{human, standby};
 
 pub(super) const OVERWRITE_HINT: &str =
     "--overwrite keeps its content in a snapshot, and then replaces it";
 
-/// What all rounds of one command share.
-pub(super) struct Mirror<'a> {
-    pub(super) name: &'a str,
-    pub(super) from: ManagedCluster<'a>,
-    pub(super) to: ManagedCluster<'a>,
-    /// Whether `--overwrite` is set, and no round has been opened yet.
-    pub(super) may_overwrite: &'a Cell<bool>,
+/// A volume and the two clusters of its mirror.
+#[derive(Debug)]
+pub(crate) struct Mirror<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) from: ManagedCluster,
+    pub(crate) to: ManagedCluster,
+    /// Whether a volume that is no standby may be replaced. The first opened round clears this.
+    pub(crate) may_overwrite: &'a AtomicBool,
+    /// Replaces the usual hints if the standby's cluster fails. They are about another cluster.
+    pub(crate) standby_hint: String,
 }
 
 /// The two volumes of a round.
@@ -35,7 +39,8 @@ pub(super) struct Pair<'a> {
 }
 
 /// Why a round has not completed.
-pub(super) enum RoundError {
+#[derive(Debug)]
+pub(crate) enum RoundError {
     /// The user must decide how to go on.
     Refused(Failure),
     /// A later round may succeed.
@@ -53,7 +58,7 @@ impl Mirror<'_> {
     pub(super) async fn pair(&self) -> Result<Pair<'_>, RoundError> {
         // The standby comes first, so that a promotion ends the mirror while the source is down.
         let found = look_up(&self.to, self.name).await;
-        let (to_id, existing) = found.map_err(|failure| self.blame_file(failure))?;
+        let (to_id, existing) = found.map_err(|failure| self.blame_standby(failure))?;
         if let Some(details) = &existing {
             self.check_standby(&details.volume, None)?;
             self.check_ancestors(details)?;
@@ -82,7 +87,7 @@ impl Mirror<'_> {
             if let Ok(Some(now)) = self.to.details(self.name).await {
                 self.check_standby(&now.volume, None)?;
             }
-            return Err(self.blame_file(failure).into());
+            return Err(self.blame_standby(failure).into());
         }
         Ok(Pair {
             source: Site { cluster: &self.from, volume: source, peer: to_id },
@@ -98,7 +103,7 @@ impl Mirror<'_> {
         identity: Option<&str>,
     ) -> Result<(), RoundError> {
         let what = match standby::source_of(volume) {
-            _ if self.may_overwrite.get() => return Ok(()),
+            _ if self.may_overwrite() => return Ok(()),
             None => "is no standby: it was promoted, or never was one",
             Some(source) if identity.is_none_or(|it| it == source) => return Ok(()),
             Some(_) => "is the standby of another volume: the source may have been recreated",
@@ -112,7 +117,7 @@ impl Mirror<'_> {
         if (ancestors as usize) < CHAIN_BRANCHES_MAX - 1 {
             return Ok(());
         }
-        let flatten = shell::nbdctl("volume flatten", &[self.name]);
+        let flatten = Command::new("volume flatten", &[self.name]).line(None);
         let failure =
             self.conflict(&format!("has {ancestors} ancestors, too many for a promotion"));
         Err(RoundError::Refused(failure.hint(format!("run `{flatten}` in that cluster first"))))
@@ -140,10 +145,12 @@ impl Mirror<'_> {
         Ok(self.to.call(Box::new(move |client| client.post(&url, &request))).await?.parse()?)
     }
 
-    /// Replaces the usual hints, whose flags and variables do not apply to the standby's cluster.
-    fn blame_file(&self, failure: Failure) -> Failure {
-        let file = self.to.client.settings().config.display();
-        failure.without_notes().hint(format!("check the standby's cluster, and its file {file}"))
+    pub(super) fn may_overwrite(&self) -> bool {
+        self.may_overwrite.load(Ordering::Relaxed)
+    }
+
+    fn blame_standby(&self, failure: Failure) -> Failure {
+        failure.without_notes().hint(&self.standby_hint)
     }
 }
 
@@ -166,14 +173,14 @@ pub(super) fn check_source(volume: &Volume) -> Result<(), RoundError> {
         return Ok(());
     }
     let message = format!("the source {} is itself a standby", human::name(&volume.name));
-    let promote = shell::nbdctl("volume promote", &[&volume.name]);
+    let promote = Command::new("volume promote", &[&volume.name]).line(None);
     let hint = format!("mirror the original volume, or run `{promote}` first");
     Err(RoundError::Refused(Failure::new(CONFLICT, message).hint(hint)))
 }
 
 /// The ID of a cluster, and its volume with this name.
 async fn look_up(
-    cluster: &ManagedCluster<'_>,
+    cluster: &ManagedCluster,
     name: &str,
 ) -> Result<(String, Option<VolumeDetails>), Failure> {
     let volume = cluster.details(name).await?;

@@ -3,6 +3,8 @@
 //! The process can die or pause after any step, and the standby can be promoted at any time. A call
 //! of the control API therefore counts only once [`Writer::confirm`] has followed it.
 
+use std::sync::atomic::Ordering;
+
 use nbd_api::{LAST_MIRROR_LABEL, Labels, STANDBY_OF_LABEL, Snapshot, Timestamp, Volume};
 
 use super::changes::{self, ChangeList};
@@ -18,14 +20,15 @@ use crate::standby::{
 };
 
 /// The result of a completed round.
-pub(super) struct Report {
-    pub(super) snapshot: Snapshot,
+#[derive(Debug)]
+pub(crate) struct Report {
+    pub(crate) snapshot: Snapshot,
     /// The time of the snapshot's content.
-    pub(super) time: Timestamp,
+    pub(crate) time: Timestamp,
     /// The name of the snapshot since which the changes were copied.
-    pub(super) base: Option<String>,
+    pub(crate) base: Option<String>,
     /// The name of the snapshot that keeps overwritten content.
-    pub(super) saved_as: Option<String>,
+    pub(crate) saved_as: Option<String>,
 }
 
 struct Round<'a> {
@@ -44,7 +47,7 @@ pub(super) async fn run(mirror: &Mirror<'_>) -> Result<Report, RoundError> {
         Err(failure) => Err(failure.into()),
     };
     let Some(now) = writer::wait_released(standby, &id).await else { return result };
-    standby.delete(&temporary).await;
+    standby.delete(temporary.iter().collect()).await;
     if branch(&now) == branch(&standby.volume) || source_of(&now).is_some() {
         return result;
     }
@@ -66,8 +69,8 @@ impl Round<'_> {
         let (source_base, standby_base) = base.unzip();
         let is_needed = |it: &&Snapshot| content_time(it).is_some() || Some(*it) == standby_base;
         // Rounds that fail again and again must not reach the limit of snapshots.
-        source.delete(at_source.iter().filter(|it| Some(*it) != source_base)).await;
-        standby.delete(at_standby.iter().filter(|it| !is_needed(it))).await;
+        source.delete(at_source.iter().filter(|it| Some(*it) != source_base).collect()).await;
+        standby.delete(at_standby.iter().filter(|it| !is_needed(it)).collect()).await;
 
         let mut current = self.take_temporary(&unique_name("mirror-check")).await?;
         let complete = newest_complete(&at_standby);
@@ -89,9 +92,9 @@ impl Round<'_> {
         changes::copy(of_source, of_standby, &self.writer.endpoint, self.temporary).await?;
 
         let time = self.close(&snapshot).await?;
-        standby.delete(at_standby.iter().filter(is_needed)).await;
+        standby.delete(at_standby.iter().filter(is_needed).collect()).await;
         source.label(&[(LAST_MIRROR_LABEL, Some(&time.to_string()))]).await?;
-        source.delete(source_base).await;
+        source.delete(Vec::from_iter(source_base)).await;
         let (base, saved_as) = (source_base.map(|it| it.name.clone()), saved.map(|it| it.name));
         Ok(Report { snapshot, time, base, saved_as })
     }
@@ -115,7 +118,7 @@ impl Round<'_> {
             if writer.continues_round || !changes.has_difference(&writer.endpoint).await? {
                 return Ok(None);
             }
-            if !mirror.may_overwrite.get() {
+            if !mirror.may_overwrite() {
                 writer.confirm().await?;
                 // The next round must not take these changes for those of this one.
                 standby.label(&[(ROUND_LABEL, None)]).await?;
@@ -140,7 +143,7 @@ impl Round<'_> {
             labels.push((STANDBY_OF_LABEL, Some(&standby_of)));
         }
         standby.label(&labels).await?;
-        self.mirror.may_overwrite.set(false);
+        self.mirror.may_overwrite.store(false, Ordering::Relaxed);
         Ok(())
     }
 

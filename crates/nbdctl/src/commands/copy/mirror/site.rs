@@ -9,7 +9,7 @@ use crate::human;
 use crate::standby::{self, ORIGIN_LABEL};
 
 pub(super) struct Site<'a> {
-    pub(super) cluster: &'a ManagedCluster<'a>,
+    pub(super) cluster: &'a ManagedCluster,
     /// The volume as it was before the round.
     pub(super) volume: Volume,
     /// The ID of the other cluster. It marks the snapshots, because a source can have many mirrors.
@@ -53,10 +53,13 @@ impl Site<'_> {
 
     /// Deletes those of `snapshots` that belong to this mirror. The next round tries again if one
     /// stays, so a user can read a snapshot for as long as necessary.
-    pub(super) async fn delete(&self, snapshots: impl IntoIterator<Item = &Snapshot>) {
-        let is_unused = |it: &Snapshot| it.sessions == 0 && !it.labels.contains_key(KEEP_LABEL);
-        for snapshot in snapshots.into_iter().filter(|it| self.owns(it) && is_unused(it)) {
-            if let Err(failure) = self.cluster.delete_snapshot(snapshot, false).await {
+    pub(super) async fn delete(&self, snapshots: Vec<&Snapshot>) {
+        for snapshot in snapshots {
+            let is_unused = snapshot.sessions == 0 && !snapshot.labels.contains_key(KEEP_LABEL);
+            if self.owns(snapshot)
+                && is_unused
+                && let Err(failure) = self.cluster.delete_snapshot(snapshot, false).await
+            {
                 let (name, failure) = (human::name(&snapshot.export), failure.without_notes());
                 self.cluster.progress.warn(&format!("warning: cannot delete {name}: {failure}"));
             }

@@ -157,9 +157,9 @@ async fn resume(site: &Site<'_>, id: &str) -> Result<Result<Endpoint, Failure>, 
 async fn connect(site: &Site<'_>, writer: &str) -> Result<Result<Endpoint, Failure>, Failure> {
     let Site { cluster, volume, .. } = site;
     let export = export_name(&format!("{}@single:{writer}", volume.name))?;
-    let config = cluster.flags.remote_config(&export, Some(cluster.reference(volume)));
+    let config = cluster.options.remote_config(&export, Some(cluster.reference(volume)));
     let config = RemoteConfig { name: volume.name.clone(), ..config };
-    match Remote::open(config, Arc::clone(cluster.progress)).await {
+    match Remote::open(config, Arc::clone(&cluster.progress)).await {
         Ok(remote) => Ok(Ok(Endpoint::Remote(Arc::new(remote)))),
         Err(error) => match Failure::from(error) {
             refusal if refusal.code() == CONFLICT => Ok(Err(refusal)),

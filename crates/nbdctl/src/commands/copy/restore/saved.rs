@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nbd_api::{CopyKind, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL};
-use nbd_backup::{Backup, Settings};
+use nbd_backup::{Backup, Repository, Settings};
 
-use super::Args;
+use super::Options;
 use crate::commands::copy::backup_image::BackupImage;
 use crate::commands::copy::endpoint::Endpoint;
 use crate::commands::copy::file::LocalFile;
-use crate::commands::copy::managed::FailedVolumes;
 use crate::commands::copy::manifest::{self, MANIFEST_FILE, UNFINISHED_FILE};
+use crate::commands::copy::outcome::FailedVolumes;
 use crate::commands::copy::progress::Progress;
 use crate::commands::copy::verify;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
@@ -77,6 +77,27 @@ impl SavedVolume {
     }
 }
 
+impl Options {
+    /// Whether the source is a directory of images, which may be unfinished.
+    pub(crate) fn has_images(&self) -> bool {
+        [MANIFEST_FILE, UNFINISHED_FILE].iter().any(|it| self.source.join(it).exists())
+    }
+
+    /// Fails if the options contradict each other or the source. Needs no open repository.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        if self.new_name.is_some() && self.names.len() != 1 {
+            return Err(Failure::usage("--as needs the name of exactly one volume to restore"));
+        }
+        if self.has_images() && self.choice.is_set() {
+            let dir = self.source.display();
+            let message =
+                format!("--at and --zero-damaged need a repository, but {dir} has images");
+            return Err(Failure::usage(message));
+        }
+        Ok(())
+    }
+}
+
 /// Whether a label records the backups or the standby of one volume. No other may inherit it.
 pub(super) fn is_copy_record(label: &str) -> bool {
     [LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, STANDBY_OF_LABEL].contains(&label)
@@ -85,28 +106,18 @@ pub(super) fn is_copy_record(label: &str) -> bool {
 
 /// The volumes that the user asks for. Those with a damaged manifest are added to `failed`.
 pub(super) async fn selected(
-    args: &Args,
+    options: &Options,
     failed: &mut FailedVolumes,
     progress: &Progress,
 ) -> Result<Vec<SavedVolume>, Failure> {
-    if args.new_name.is_some() && args.names.len() != 1 {
-        return Err(Failure::usage("--as needs the name of exactly one volume to restore"));
-    }
-    let has_images =
-        [MANIFEST_FILE, UNFINISHED_FILE].iter().any(|it| args.source.join(it).exists());
-    if has_images && args.choice.is_set() {
-        let dir = args.source.display();
-        let message = format!("--at and --zero-damaged need a repository, but {dir} has images");
-        return Err(Failure::usage(message));
-    }
-    let mut volumes = if !has_images && args.repository.means_repository(&args.source)? {
-        in_repository(args, failed, progress).await?
-    } else {
-        in_directory(args)?
+    options.check()?;
+    let mut volumes = match &options.repository {
+        Some(repository) => in_repository(options, repository, failed, progress).await?,
+        None => in_directory(options)?,
     };
     for saved in &mut volumes {
         saved.settings.labels.retain(|label, _| !is_copy_record(label));
-        if let Some(name) = &args.new_name {
+        if let Some(name) = &options.new_name {
             saved.name.clone_from(name);
         }
     }
@@ -114,18 +125,18 @@ pub(super) async fn selected(
 }
 
 async fn in_repository(
-    args: &Args,
+    options: &Options,
+    repository: &Repository,
     failed: &mut FailedVolumes,
     progress: &Progress,
 ) -> Result<Vec<SavedVolume>, Failure> {
-    let repository = args.repository.open(&args.source).await?;
     let mut backups = Vec::new();
-    for name in BTreeSet::from_iter(&args.names) {
-        backups.push(args.choice.require(&repository, name).await?);
+    for name in BTreeSet::from_iter(&options.names) {
+        backups.push(options.choice.require(repository, name).await?);
     }
-    if args.names.is_empty() {
+    if options.names.is_empty() {
         for volume in repository.volumes().await? {
-            match args.choice.find(&repository, volume).await {
+            match options.choice.find(repository, volume).await {
                 Ok(found) => backups.extend(found),
                 Err(failure) => failed.add(&volume.to_string(), failure, progress)?,
             }
@@ -134,10 +145,10 @@ async fn in_repository(
     }
     if backups.is_empty() {
         failed.check("nothing was restored")?;
-        return Err(args.choice.missing("the repository"));
+        return Err(options.choice.missing("the repository"));
     }
     let saved = |backup: Backup| SavedVolume {
-        image: Image::Backup(BackupImage::new(&repository, &backup, args.choice.zero_damaged)),
+        image: Image::Backup(BackupImage::new(repository, &backup, options.choice.zero_damaged)),
         name: backup.volume,
         size: backup.snapshot.size,
         settings: backup.settings,
@@ -145,12 +156,12 @@ async fn in_repository(
     Ok(backups.into_iter().map(saved).collect())
 }
 
-fn in_directory(args: &Args) -> Result<Vec<SavedVolume>, Failure> {
-    let dir = args.source.display();
-    let mut volumes = match manifest::read_complete(&args.source)? {
+fn in_directory(options: &Options) -> Result<Vec<SavedVolume>, Failure> {
+    let dir = options.source.display();
+    let mut volumes = match manifest::read_complete(&options.source)? {
         Some(volumes) => volumes,
-        None => match manifest::read_unfinished(&args.source)? {
-            Some(volumes) if args.allow_unfinished => volumes,
+        None => match manifest::read_unfinished(&options.source)? {
+            Some(volumes) if options.allow_unfinished => volumes,
             Some(volumes) => {
                 let count = human::counted(volumes.len() as u64, "volume");
                 let hint = format!(
@@ -166,13 +177,14 @@ fn in_directory(args: &Args) -> Result<Vec<SavedVolume>, Failure> {
             }
         },
     };
-    if let Some(name) = args.names.iter().find(|name| volumes.iter().all(|it| it.name != **name)) {
+    if let Some(name) = options.names.iter().find(|name| volumes.iter().all(|it| it.name != **name))
+    {
         return Err(Failure::new(NOT_FOUND, format!("the backup has no volume {name:?}")));
     }
-    volumes.retain(|saved| args.names.is_empty() || args.names.contains(&saved.name));
+    volumes.retain(|saved| options.names.is_empty() || options.names.contains(&saved.name));
     let saved = |listed: manifest::SavedVolume| SavedVolume {
         image: Image::File {
-            path: listed.image(&args.source),
+            path: listed.image(&options.source),
             checksum: listed.checksum,
             had_clients: listed.attached > 0,
         },

@@ -16,15 +16,14 @@ use nbd_api::{CreateVolume, ResizeVolume, UpdateVolume, Volume, VolumeDetails};
 use nbd_model::limits::LABELS_MAX;
 
 use super::saved::{Image, SavedVolume, is_copy_record};
-use super::{Args, UNFINISHED};
-use crate::api::{ApiFlags, Client, Url};
+use super::{Options, UNFINISHED};
+use crate::api::{Client, Url};
 use crate::commands::copy::managed::{
     DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name, volume_url,
 };
 use crate::commands::copy::progress::Progress;
 use crate::commands::copy::snapshots::unique_name;
 use crate::commands::copy::{claim, import, verify};
-use crate::commands::volume::rules::rules_line;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::{human, standby, volume_ref};
 
@@ -61,9 +60,8 @@ pub(super) enum Content {
 }
 
 pub(super) struct Restore<'a> {
-    pub(super) args: &'a Args,
-    pub(super) api_flags: &'a ApiFlags,
-    pub(super) cluster: ManagedCluster<'a>,
+    pub(super) options: &'a Options,
+    pub(super) cluster: &'a ManagedCluster,
     pub(super) progress: &'a Arc<Progress>,
 }
 
@@ -184,10 +182,10 @@ impl Restore<'_> {
                 return Ok(Step::Continue(volume, content));
             }
         }
-        if !self.args.overwrite {
+        if !self.options.overwrite {
             refuse_other_backup(saved, &volume)?;
         }
-        if self.args.skip_existing {
+        if self.options.skip_existing {
             return Ok(Step::Keep("exists"));
         }
         if is_alike && volume.description == saved.settings.description {
@@ -195,7 +193,7 @@ impl Restore<'_> {
             if saved.equals(&content, self.progress).await? {
                 return Ok(match missing_schedule(saved, &volume) {
                     None => Step::Keep("equals the backup"),
-                    Some(_) if self.args.overwrite => Step::Schedule(volume),
+                    Some(_) if self.options.overwrite => Step::Schedule(volume),
                     Some(_) => Step::Keep("equals the backup; --overwrite adds its schedule"),
                 });
             }
@@ -209,8 +207,8 @@ impl Restore<'_> {
         if matches!(saved.image, Image::File { .. }) || matches!(step, Step::Replace(_)) {
             saved.verify(self.progress).await?;
         }
-        let common = &self.args.common;
-        volume_ref::require_server(&common.nbd, common.retry_for.get()).await?;
+        let common = &self.cluster.options;
+        volume_ref::require_server(&common.nbd, common.retry_for).await?;
         if matches!(saved.image, Image::File { had_clients: true, .. }) {
             let name = human::name(&saved.name);
             self.progress.warn(&format!(
@@ -222,7 +220,7 @@ impl Restore<'_> {
                 if self.resume(saved, volume, *content).await? {
                     return Ok(());
                 }
-                if !self.args.overwrite {
+                if !self.options.overwrite {
                     self.require_abandoned_import(volume).await?;
                 }
                 self.progress
@@ -322,7 +320,7 @@ impl Restore<'_> {
         let create = move |client: &Client| client.create(&url, &request, Some(&key));
         let volume: Volume = self.cluster.retry(create).await?.parse()?;
         if rule_labels(&volume.labels).next().is_some() {
-            self.progress.warn(&format!("note: restored the {}", rules_line(&volume)));
+            self.progress.warn(&format!("note: restored the {}", human::rules_line(&volume)));
         }
         drop(self.cluster.attach(&volume).await?);
         self.fill(saved, &volume, false).await
@@ -335,19 +333,19 @@ impl Restore<'_> {
         volume: &Volume,
         overwrite: bool,
     ) -> Result<(), Failure> {
-        let Self { args, api_flags, cluster, progress } = self;
+        let Self { options, cluster, progress } = self;
         self.unchanged(volume).await?;
         let name = export_name(&saved.name)?;
-        let flags = |file| import::Args::raw(file, name, overwrite, args.common.clone());
+        let raw = |file| import::Options::raw(file, name, overwrite);
         progress.next_copy();
-        let (known, progress) = (Some(cluster.reference(volume)), Arc::clone(progress));
+        let known = Some(cluster.reference(volume));
         match &saved.image {
             Image::File { path, .. } => {
-                import::from_file(&flags(path.clone()), known, api_flags, progress).await?;
+                import::write_file(&raw(path.clone()), known, cluster).await?;
             }
             Image::Backup(image) => {
-                let (flags, source) = (flags(args.source.clone()), import::Source::backup(image));
-                import::write(&flags, source, known, api_flags, progress).await?;
+                let (raw, source) = (raw(options.source.clone()), import::Source::backup(image));
+                import::write(&raw, source, known, cluster).await?;
             }
         }
         self.finish(saved, volume).await

@@ -9,15 +9,13 @@ mod serve;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use clap::Subcommand;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use nbd_backup::{Listing, Repository, VolumeId};
 
-use super::progress::Progress;
-use super::repository::RepositoryFlags;
 use crate::api::ApiFlags;
+use crate::copying::{self, ProgressDisplay, RepositoryFlags};
 use crate::failure::{Failure, NOT_FOUND};
 
 pub(crate) const HELP: &str = "\
@@ -110,7 +108,7 @@ struct ListedVolume {
 }
 
 pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
-    let (quiet, progress) = (args.quiet, &Arc::new(Progress::new(args.quiet)));
+    let progress = &ProgressDisplay::new(args.quiet);
     let (interrupted, command) = match &args.command {
         Command::Init(args) => (INTERRUPTED, init::run(args, api_flags, progress).boxed_local()),
         Command::List(args) => (INTERRUPTED, list::run(args, api_flags, progress).boxed_local()),
@@ -126,11 +124,11 @@ pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         }
         Command::Serve(args) => return serve::run(args, api_flags, progress),
         Command::Export(args) => {
-            let export = export::run(args, quiet, api_flags, progress);
-            (super::export_interrupted(&args.file), export.boxed_local())
+            let export = export::run(args, api_flags, progress);
+            (super::export::interrupted(&args.file), export.boxed_local())
         }
     };
-    super::run(progress, interrupted, command)
+    copying::run(progress, interrupted, command)
 }
 
 impl Target {

@@ -10,8 +10,7 @@ use serde_json::json;
 use super::Target;
 use crate::api::ApiFlags;
 use crate::commands::copy::export::directory_of;
-use crate::commands::copy::progress::Progress;
-use crate::commands::copy::{key_file, print_json};
+use crate::copying::{ProgressDisplay, key_file, print_json};
 use crate::failure::{CONFLICT, Failure};
 
 pub(super) const HELP: &str = "\
@@ -27,7 +26,7 @@ Examples:
 pub(super) async fn run(
     Target { path, flags }: &Target,
     api_flags: &ApiFlags,
-    progress: &Progress,
+    progress: &ProgressDisplay,
 ) -> Result<(), Failure> {
     let location = Location::from_path(path)?;
     let Some(key_path) = &flags.key_file else {

@@ -6,13 +6,12 @@ use serde_json::{Value, json};
 
 use super::{ListedVolume, Selection, Target, find_volume};
 use crate::api::ApiFlags;
-use crate::commands::copy::managed::FailedVolumes;
-use crate::commands::copy::print_json;
-use crate::commands::copy::progress::Progress;
-use crate::commands::copy::repository::{parse_keep, prune};
+use crate::commands::copy::{FailedVolumes, repository};
+use crate::copying::{ProgressDisplay, parse_keep, print_json};
 use crate::failure::Failure;
 use crate::human;
 use crate::output::terminal;
+use crate::user_dirs::state_directory;
 
 /// Flags of `nbdctl repo prune`.
 #[derive(Debug, clap::Args)]
@@ -85,13 +84,16 @@ impl PruneArgs {
     pub(super) async fn run(
         &self,
         api_flags: &ApiFlags,
-        progress: &Progress,
+        progress: &ProgressDisplay,
     ) -> Result<(), Failure> {
         let (repository, volumes) = self.selection.open().await?;
         let options = PruneOptions { keep: self.keep, dry_run: self.dry_run, ..Default::default() };
+        let state = state_directory().ok();
         let (mut reports, mut failed) = (Vec::new(), FailedVolumes::default());
         for ListedVolume { id, name, .. } in &volumes {
-            match prune(&repository, *id, name, &options, progress).await {
+            match repository::prune(&repository, *id, name, &options, state.as_deref(), progress)
+                .await
+            {
                 Ok(report) => reports.push(entry(name, &report)),
                 Err(failure) => failed.add(name, failure, progress)?,
             }
@@ -113,14 +115,16 @@ impl ForgetArgs {
     pub(super) async fn run(
         &self,
         api_flags: &ApiFlags,
-        progress: &Progress,
+        progress: &ProgressDisplay,
     ) -> Result<(), Failure> {
         let repository = self.repository.open().await?;
         let id = find_volume(&repository, &repository.volumes().await?, &self.volume)?;
         let options =
             PruneOptions { forget: self.ids.clone(), forget_all: self.all, ..Default::default() };
-        let report = prune(&repository, id, &self.volume, &options, progress).await?;
-        print_json(api_flags, progress, &json!([entry(&self.volume, &report)]))
+        let (name, state) = (&self.volume, state_directory().ok());
+        let report =
+            repository::prune(&repository, id, name, &options, state.as_deref(), progress).await?;
+        print_json(api_flags, progress, &json!([entry(name, &report)]))
     }
 }
 
@@ -132,7 +136,7 @@ impl UnlockArgs {
     pub(super) async fn run(
         &self,
         api_flags: &ApiFlags,
-        progress: &Progress,
+        progress: &ProgressDisplay,
     ) -> Result<(), Failure> {
         let (repository, volumes) = self.selection.open().await?;
         let mut removed = 0;

@@ -5,10 +5,8 @@ use serde_json::json;
 
 use super::{ListedVolume, Selection};
 use crate::api::ApiFlags;
-use crate::commands::copy::managed::FailedVolumes;
-use crate::commands::copy::print_json;
-use crate::commands::copy::progress::Progress;
-use crate::commands::copy::repository::follow;
+use crate::commands::copy::{FailedVolumes, repository};
+use crate::copying::{ProgressDisplay, print_json};
 use crate::failure::{FAILED, Failure};
 use crate::human;
 
@@ -35,14 +33,13 @@ pub(super) struct Args {
 pub(super) async fn run(
     args: &Args,
     api_flags: &ApiFlags,
-    progress: &Progress,
+    progress: &ProgressDisplay,
 ) -> Result<(), Failure> {
     let (repository, volumes) = args.selection.open().await?;
     let (mut reports, mut failed) = (Vec::new(), FailedVolumes::default());
     for ListedVolume { id, name, .. } in &volumes {
-        let counters = nbd_backup::Progress::default();
-        let check = repository.check(*id, args.read_data.unwrap_or(0.0), &counters);
-        let checked = follow(progress, &counters, check).await.map_err(Failure::from);
+        let share = args.read_data.unwrap_or(0.0);
+        let checked = repository::check(&repository, *id, share, progress).await;
         let checked = checked.and_then(|report| {
             reports.push(json!({
                 "volume": name,
@@ -63,7 +60,7 @@ pub(super) async fn run(
 }
 
 /// Prints what was checked, and fails after damage.
-fn judge(name: &str, report: &CheckReport, progress: &Progress) -> Result<(), Failure> {
+fn judge(name: &str, report: &CheckReport, progress: &ProgressDisplay) -> Result<(), Failure> {
     for warning in &report.warnings {
         progress.warn(&format!("warning: {name}: {warning}"));
     }

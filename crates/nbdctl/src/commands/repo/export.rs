@@ -1,19 +1,15 @@
 //! `nbdctl repo export`.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use serde_json::json;
 
 use super::Target;
 use crate::api::ApiFlags;
-use crate::commands::copy::backup_choice::BackupChoice;
-use crate::commands::copy::backup_image::BackupImage;
-use crate::commands::copy::endpoint::Endpoint;
-use crate::commands::copy::export::{self, Source};
-use crate::commands::copy::managed::export_name;
-use crate::commands::copy::progress::Progress;
-use crate::commands::copy::{CopyFlags, is_stream, print_json};
+use crate::commands::copy::export::{Options, Source};
+use crate::commands::copy::{BackupImage, export_name};
+use crate::commands::export;
+use crate::copying::{ChoiceFlags, ProgressDisplay, is_stream, print_json};
 use crate::failure::Failure;
 
 /// Flags of `nbdctl repo export`.
@@ -36,7 +32,7 @@ pub(super) struct Args {
     pub(super) file: PathBuf,
 
     #[command(flatten)]
-    choice: BackupChoice,
+    choice: ChoiceFlags,
 
     /// Replace an existing file.
     #[arg(long)]
@@ -45,23 +41,18 @@ pub(super) struct Args {
 
 pub(super) async fn run(
     args: &Args,
-    quiet: bool,
     api_flags: &ApiFlags,
-    progress: &Arc<Progress>,
+    progress: &ProgressDisplay,
 ) -> Result<(), Failure> {
-    let Args { volume, file, choice, .. } = args;
-    let common = CopyFlags::without_server(quiet);
-    let mut flags = export::Args::raw(export_name(volume)?, file.clone(), common);
-    (flags.overwrite, flags.zero_damaged) = (args.overwrite, choice.zero_damaged);
-    export::check_target(&flags, progress)?;
+    let (Args { volume, file, overwrite, .. }, choice) = (args, args.choice.get());
+    let raw = Options::raw(export_name(volume)?, file.clone());
+    let options = Options { overwrite: *overwrite, zero_damaged: choice.zero_damaged, ..raw };
+    export::check_target(&options, progress)?;
     let repository = args.repository.open().await?;
     let backup = choice.require(&repository, volume).await?;
     let image = BackupImage::new(&repository, &backup, choice.zero_damaged);
     progress.info(&format!("reading {}", image.title));
-    // A strict export must not continue an image that has zeroes in place of damage.
-    let origin = format!("backup {}, zeroes {}", backup.id, choice.zero_damaged);
-    let source = Source { endpoint: Endpoint::Backup(Arc::clone(&image)), id: None, origin };
-    export::write_and_warn(&flags, source, progress).await?;
+    export::write(&options, Source::backup(&image), progress).await?;
     let zeroed = image.report_zeroed(progress);
     if is_stream(file) {
         return Ok(());

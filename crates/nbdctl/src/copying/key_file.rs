@@ -13,14 +13,14 @@ use nbd_backup::store::Location;
 use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::export::directory_of;
+use crate::commands::copy::export::directory_of;
 use crate::failure::Failure;
 use crate::user_dirs::state_directory;
 
 /// Far more than a key with white space needs. The path may name a disk image by mistake.
 const FILE_BYTES_MAX: u64 = 4096;
 
-pub(super) fn read(path: &Path) -> Result<Key, Failure> {
+pub(crate) fn read(path: &Path) -> Result<Key, Failure> {
     let unusable = |why: &dyn std::error::Error| {
         Failure::usage(format!("cannot use the key file {}: {why}", path.display()))
     };
@@ -32,7 +32,7 @@ pub(super) fn read(path: &Path) -> Result<Key, Failure> {
 }
 
 /// Durably writes a new key that only its owner can read. Never replaces a file.
-pub(super) fn create(path: &Path) -> Result<Key> {
+pub(crate) fn create(path: &Path) -> Result<Key> {
     let (key, directory) = (Key::generate(), directory_of(path));
     let write = || -> io::Result<()> {
         let parent = File::open(directory)?;
@@ -46,7 +46,7 @@ pub(super) fn create(path: &Path) -> Result<Key> {
     Ok(key)
 }
 
-pub(super) fn remember(location: &Location, key_file: &Path) -> Result<()> {
+pub(crate) fn remember(location: &Location, key_file: &Path) -> Result<()> {
     let link = link(location)?;
     let about = || format!("create {}", link.display());
     fs::create_dir_all(directory_of(&link)).with_context(about)?;
@@ -56,7 +56,7 @@ pub(super) fn remember(location: &Location, key_file: &Path) -> Result<()> {
 }
 
 /// The key file with which this user has created the repository.
-pub(super) fn remembered(location: &Location) -> Option<PathBuf> {
+pub(crate) fn remembered(location: &Location) -> Option<PathBuf> {
     link(location).ok()?.read_link().ok()
 }
 

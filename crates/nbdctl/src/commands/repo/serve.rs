@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 
 use super::Selection;
 use crate::api::ApiFlags;
-use crate::commands::copy::progress::Progress;
+use crate::copying::ProgressDisplay;
 use crate::failure::{FAILED, Failure, NOT_FOUND};
 use crate::human;
 use crate::output::{Column, CommandContext, Output};
@@ -37,7 +37,11 @@ pub(super) struct Args {
 }
 
 /// Unlike a copy, the server shows no bar, and a signal is its normal end.
-pub(super) fn run(args: &Args, api_flags: &ApiFlags, progress: &Progress) -> Result<(), Failure> {
+pub(super) fn run(
+    args: &Args,
+    api_flags: &ApiFlags,
+    progress: &ProgressDisplay,
+) -> Result<(), Failure> {
     let mut out = CommandContext::new(api_flags)?.out;
     let runtime = tokio::runtime::Runtime::new().context("start threads")?;
     let result = runtime.block_on(async {
@@ -52,7 +56,7 @@ pub(super) fn run(args: &Args, api_flags: &ApiFlags, progress: &Progress) -> Res
     result
 }
 
-async fn listen(args: &Args, out: &mut Output, progress: &Progress) -> Result<(), Failure> {
+async fn listen(args: &Args, out: &mut Output, progress: &ProgressDisplay) -> Result<(), Failure> {
     let exports = find_exports(&args.selection).await?;
     let listener = TcpListener::bind(args.listen).await.map_err(|error| {
         Failure::new(FAILED, format!("cannot listen on {}: {error}", args.listen))
@@ -101,5 +105,5 @@ fn print(out: &mut Output, address: SocketAddr, exports: &Exports) -> Result<(),
 }
 
 fn warn(text: &str) {
-    Progress::new(true).warn(&format!("warning: {text}"));
+    ProgressDisplay::new(true).warn(&format!("warning: {text}"));
 }

@@ -5,8 +5,7 @@ use serde_json::{Value, json};
 
 use super::Selection;
 use crate::api::ApiFlags;
-use crate::commands::copy::print_json;
-use crate::commands::copy::progress::Progress;
+use crate::copying::{ProgressDisplay, print_json};
 use crate::failure::{FAILED, Failure};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output};
@@ -22,7 +21,7 @@ Examples:
 pub(super) async fn run(
     selection: &Selection,
     api_flags: &ApiFlags,
-    progress: &Progress,
+    progress: &ProgressDisplay,
 ) -> Result<(), Failure> {
     let mut out = CommandContext::new(api_flags)?.out;
     let (_, volumes) = selection.open().await?;

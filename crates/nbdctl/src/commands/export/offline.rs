@@ -10,8 +10,7 @@ use nbd_model::SnapshotName;
 use nbd_store::offline::{OfflineStore, OfflineVolume};
 use tokio::task::spawn_blocking;
 
-use super::endpoint::Region;
-use super::progress::Progress;
+use crate::commands::copy::{LocalSource, Progress, Region};
 use crate::data_dir::{DataDirFlags, Remark};
 use crate::failure::{FAILED, Failure, NOT_FOUND};
 use crate::human;
@@ -19,15 +18,8 @@ use crate::human;
 /// The number of damaged ranges that an error names.
 const RANGES_NAMED_MAX: usize = 100;
 
-/// A read has found a damaged block.
-#[derive(Debug)]
-struct Damaged;
-
-impl std::fmt::Display for Damaged {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("a block is damaged")
-    }
-}
+/// The error of a read that has found a damaged block.
+const DAMAGED: &str = "a block is damaged";
 
 /// A volume that is read from a data directory.
 #[derive(Debug)]
@@ -60,39 +52,14 @@ impl StoredVolume {
         Ok(Self { volume, zero_damaged, origin, _store: store })
     }
 
-    pub(super) fn size(&self) -> u64 {
-        self.volume.info().size
-    }
-
     pub(super) fn origin(&self) -> &str {
         &self.origin
-    }
-
-    pub(super) async fn regions(self: &Arc<Self>, offset: u64, len: u64) -> Result<Vec<Region>> {
-        let this = Arc::clone(self);
-        let extents = spawn_blocking(move || this.volume.extents(offset, len)).await?;
-        let extents = extents.with_context(|| format!("find the data after offset {offset}"))?;
-        Ok(extents.iter().map(|it| Region { len: it.len, zero: it.status.zero }).collect())
-    }
-
-    pub(super) async fn read(
-        self: &Arc<Self>,
-        offset: u64,
-        mut buffer: Vec<u8>,
-    ) -> Result<Vec<u8>> {
-        let this = Arc::clone(self);
-        spawn_blocking(move || {
-            let read = this.volume.read(offset, &mut buffer);
-            let is_intact = read.with_context(|| format!("read the volume at offset {offset}"))?;
-            if is_intact || this.zero_damaged { Ok(buffer) } else { bail!(Damaged) }
-        })
-        .await?
     }
 
     /// Adds the damaged ranges to the result of an export.
     pub(super) async fn report_damage(
         self: &Arc<Self>,
-        exported: Result<()>,
+        exported: Result<(), Failure>,
         progress: &Progress,
     ) -> Result<()> {
         match exported {
@@ -103,7 +70,7 @@ impl StoredVolume {
                 }
                 Ok(())
             }
-            Err(error) if error.is::<Damaged>() => {
+            Err(error) if error == Failure::new(FAILED, DAMAGED) => {
                 progress.info("a block is damaged; checking the rest of the volume");
                 let this = Arc::clone(self);
                 let scanned = spawn_blocking(move || this.volume.scan()).await?;
@@ -113,7 +80,7 @@ impl StoredVolume {
                     Err(error) => failure.note(format!("the check is incomplete: {error}")),
                 })
             }
-            Err(error) => Err(error),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -129,6 +96,24 @@ impl StoredVolume {
             "use the directory of another node, or add --zero-damaged to export these ranges as \
              zeroes and list all of them",
         )
+    }
+}
+
+impl LocalSource for StoredVolume {
+    fn size(&self) -> u64 {
+        self.volume.info().size
+    }
+
+    fn regions(&self, offset: u64, len: u64) -> Result<Vec<Region>> {
+        let extents = self.volume.extents(offset, len);
+        let extents = extents.with_context(|| format!("find the data after offset {offset}"))?;
+        Ok(extents.iter().map(|it| Region { len: it.len, zero: it.status.zero }).collect())
+    }
+
+    fn read(&self, offset: u64, mut buffer: Vec<u8>) -> Result<Vec<u8>> {
+        let read = self.volume.read(offset, &mut buffer);
+        let is_intact = read.with_context(|| format!("read the volume at offset {offset}"))?;
+        if is_intact || self.zero_damaged { Ok(buffer) } else { bail!(DAMAGED) }
     }
 }
 

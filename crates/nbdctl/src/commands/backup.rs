@@ -1,0 +1,132 @@
+//! `nbdctl backup`: copies volumes into a repository or a directory.
+
+use std::path::PathBuf;
+
+use nbd_backup::{Backup, BackupReport};
+use nbd_model::Schedule;
+use serde_json::{Value, json};
+
+use crate::api::ApiFlags;
+use crate::commands::copy::backup::{self, SavedVolume, Selection};
+use crate::commands::copy::{Outcome, RateLimit};
+use crate::copying::{
+    self, CopyFlags, ProgressDisplay, RESUME_MESSAGE, RepositoryFlags, parse_keep, print_json,
+};
+use crate::failure::Failure;
+use crate::labels::Label;
+use crate::{human, output};
+
+/// Words that other backup programs take as subcommands.
+const SUBCOMMANDS: [&str; 20] = [
+    "list", "ls", "show", "get", "info", "inspect", "describe", "status", "help", "check",
+    "verify", "create", "start", "run", "stop", "restore", "delete", "remove", "rm", "prune",
+];
+
+/// Flags of `nbdctl backup`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+nbdctl copies a snapshot of each volume, so clients can keep writing. Repeat the command to continue
+an interrupted backup.
+
+A repository from `nbdctl repo init` gets the changes since its last backup, compressed and
+encrypted. The snapshot stays as the base of the next backup. `nbdctl repo --help` has the settings
+for S3 and the exit codes.
+
+Without a key, a new or empty directory gets one sparse raw image for each volume. That backup is
+complete once DIR/manifest.json exists. If no snapshot is possible, nbdctl copies the live volume,
+and warns if it has clients.
+
+Examples:
+  nbdctl backup s3://bucket/prod --label tier=gold --keep 'daily:14 weekly:8'
+  nbdctl backup /mnt/repo db --key-file prod.key --limit-rate 50MiB
+  nbdctl backup /mnt/backups/monday              # raw images")]
+pub(crate) struct Args {
+    /// A repository, or a new or empty directory whose parent exists.
+    #[arg(value_name = "REPO|DIR")]
+    target: PathBuf,
+
+    /// The volumes to back up. Default: all.
+    #[arg(value_name = "VOLUME")]
+    names: Vec<String>,
+
+    /// Back up only the volumes with this label. Repeat the option to require several labels.
+    #[arg(long = "label", short = 'l', value_name = "KEY=VALUE", conflicts_with = "names")]
+    labels: Vec<Label>,
+
+    /// After the backup of a volume, delete those of its backups that this schedule does not keep.
+    #[arg(long, value_name = "SCHEDULE", value_parser = parse_keep)]
+    keep: Option<Schedule>,
+
+    /// Read and store all data again, instead of the changes.
+    #[arg(long)]
+    full: bool,
+
+    /// Read at most this many bytes a second from the cluster, such as 50MiB.
+    #[arg(long, value_name = "RATE", value_parser = RateLimit::parse)]
+    limit_rate: Option<RateLimit>,
+
+    #[command(flatten)]
+    repository: RepositoryFlags,
+
+    #[command(flatten)]
+    common: CopyFlags,
+}
+
+impl Args {
+    /// Asks at a terminal before a word that was meant as a subcommand becomes a directory.
+    fn confirm_directory(&self) -> Result<(), Failure> {
+        let dir = self.target.to_string_lossy();
+        let question = format!(
+            "nbdctl backup has no subcommands. Back up all volumes into the new directory ./{dir}?"
+        );
+        output::terminal::confirm(&question, !SUBCOMMANDS.contains(&&*dir) || self.target.exists())
+            .map_err(|failure| failure.hint("see `nbdctl repo` and `nbdctl restore DIR --check`"))
+    }
+}
+
+pub(crate) fn run(mut args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    args.confirm_directory()?;
+    args.common.restart |= args.full;
+    let Args { target, names, labels, keep, full, limit_rate, repository, common } = args;
+    let progress = &ProgressDisplay::new(common.quiet);
+    let cluster = &common.cluster(api_flags, limit_rate, progress)?;
+    let labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
+    let selection = &Selection { names, labels };
+    let interrupted = match common.restart {
+        true => "interrupted; to resume, repeat the command without --full and --restart",
+        false => RESUME_MESSAGE,
+    };
+    copying::run(progress, interrupted, async {
+        if !(keep.is_some() || full || repository.means_repository(&target)?) {
+            let saved = backup::to_directory(selection, &target, cluster).await?;
+            return print_json(api_flags, progress, &saved.iter().map(image_entry).collect());
+        }
+        let repository = &repository.open(&target).await?;
+        let Outcome { done, result } =
+            backup::to_repository(selection, repository, keep, cluster).await?;
+        let count = human::counted(done.len() as u64, "volume");
+        progress.info(&format!("backed up {count} to {}", target.display()));
+        let printed = print_json(api_flags, progress, &done.iter().map(entry).collect());
+        result?;
+        printed
+    })
+}
+
+fn image_entry(saved: &SavedVolume) -> Value {
+    json!({"volume": saved.name, "time": saved.copied, "size": saved.size})
+}
+
+fn entry(report: &BackupReport) -> Value {
+    let Backup { volume, id, snapshot, .. } = &report.backup;
+    json!({
+        "volume": volume,
+        "id": id,
+        "time": snapshot.created,
+        "size": snapshot.size,
+        "snapshot": snapshot.name,
+        "full": report.full.is_some(),
+        "resumed": report.resumed,
+        "read_bytes": report.read_bytes,
+        "sent_bytes": report.uploaded_bytes,
+    })
+}

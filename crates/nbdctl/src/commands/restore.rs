@@ -1,0 +1,116 @@
+//! `nbdctl restore`: creates the volumes of a backup.
+
+use std::path::PathBuf;
+
+use clap::builder::NonEmptyStringValueParser;
+use serde_json::{Value, json};
+
+use crate::api::ApiFlags;
+use crate::commands::copy::Outcome;
+use crate::commands::copy::restore::{self, Options, Report};
+use crate::copying::{
+    self, ChoiceFlags, CopyFlags, ProgressDisplay, RESUME_MESSAGE, RepositoryFlags, print_json,
+};
+use crate::failure::Failure;
+use crate::human;
+
+/// Flags of `nbdctl restore`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+nbdctl verifies all data, and does so before it replaces a volume. Repeat the command to continue an
+interrupted restore. Attach no client to a volume before it is restored.
+
+If a volume exists and differs from the backup, nbdctl changes nothing, and the exit code is 3.
+
+Examples:
+  nbdctl restore s3://bucket/prod --key-file prod.key     # the newest backup of each volume
+  nbdctl restore s3://bucket/prod db --at 2026-12-18 --as db2
+  nbdctl restore /mnt/backups/monday
+  nbdctl restore /mnt/backups/monday vol1 --overwrite
+  nbdctl restore /mnt/backups/monday --check              # needs no cluster")]
+pub(crate) struct Args {
+    /// A repository, or a directory of images.
+    #[arg(value_name = "REPO|DIR")]
+    source: PathBuf,
+
+    /// The volumes to restore. Default: all.
+    #[arg(value_name = "VOLUME")]
+    names: Vec<String>,
+
+    /// Restore the volume under this name.
+    #[arg(long = "as", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    new_name: Option<String>,
+
+    #[command(flatten)]
+    choice: ChoiceFlags,
+
+    /// Replace existing volumes that differ from the backup. Their snapshots and schedules stay.
+    #[arg(long)]
+    overwrite: bool,
+
+    /// Keep existing volumes, and restore only the others.
+    #[arg(long, conflicts_with = "overwrite")]
+    skip_existing: bool,
+
+    /// Accept an unfinished directory of images, which lacks volumes.
+    #[arg(long)]
+    allow_unfinished: bool,
+
+    /// Only read and verify the data.
+    #[arg(long, conflicts_with_all = ["overwrite", "skip_existing", "zero_damaged"])]
+    check: bool,
+
+    #[command(flatten)]
+    repository: RepositoryFlags,
+
+    #[command(flatten)]
+    common: CopyFlags,
+}
+
+pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let progress = &ProgressDisplay::new(args.common.quiet);
+    let cluster = &args.common.cluster(api_flags, None, progress)?;
+    let print = |done: &[Report], action| {
+        print_json(api_flags, progress, &done.iter().map(|it| entry(it, action)).collect())
+    };
+    copying::run(progress, RESUME_MESSAGE, async {
+        let (options, source) = (&open(args).await?, args.source.display());
+        if args.check {
+            let Outcome { done, result } = restore::check(options, progress).await?;
+            let (printed, count) = (print(&done, "verified"), done.len() as u64);
+            result?;
+            progress.info(&format!("verified {} in {source}", human::counted(count, "image")));
+            return printed;
+        }
+        let Outcome { done, result } = restore::run(options, cluster).await?;
+        let kept = done.iter().filter(|report| report.is_kept).count();
+        let restored = human::counted((done.len() - kept) as u64, "volume");
+        progress.info(&format!("restored {restored} from {source}, and kept {kept}"));
+        let printed = print(&done, "restored");
+        result?;
+        printed
+    })
+}
+
+async fn open(args: &Args) -> Result<Options, Failure> {
+    let mut options = Options {
+        source: args.source.clone(),
+        repository: None,
+        names: args.names.clone(),
+        new_name: args.new_name.clone(),
+        choice: args.choice.get(),
+        overwrite: args.overwrite,
+        skip_existing: args.skip_existing,
+        allow_unfinished: args.allow_unfinished,
+    };
+    options.check()?;
+    if !options.has_images() && args.repository.means_repository(&args.source)? {
+        options.repository = Some(args.repository.open(&args.source).await?);
+    }
+    Ok(options)
+}
+
+fn entry(Report { volume, id, is_kept, zeroed }: &Report, action: &str) -> Value {
+    let result = if *is_kept { "kept" } else { action };
+    json!({"volume": volume, "id": id, "result": result, "zeroed": zeroed})
+}

@@ -1,0 +1,96 @@
+//! The flags that open a repository, and choose one of its backups.
+
+use std::path::{Path, PathBuf};
+
+use nbd_backup::store::{Location, StoreErrorKind};
+use nbd_backup::{Error, Repository};
+use nbd_model::Schedule;
+
+use super::key_file;
+use crate::commands::copy::{At, BackupChoice};
+use crate::failure::{Failure, NOT_ALLOWED, NOT_FOUND};
+use crate::shell;
+
+/// Flags of the commands that read one backup of a volume.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ChoiceFlags {
+    /// Use the backup with this ID, or the newest one up to this time: 2026-12-18 (the end of that
+    /// day), 2026-12-18T04:30 or 2026-12-18T04:30+01:00. The default zone is UTC.
+    #[arg(long, value_name = "TIME|ID", value_parser = At::parse)]
+    at: Option<At>,
+
+    /// Write zeroes in place of damaged data, and list the ranges, instead of failing.
+    #[arg(long)]
+    zero_damaged: bool,
+}
+
+impl ChoiceFlags {
+    pub(crate) fn get(&self) -> BackupChoice {
+        BackupChoice { at: self.at, zero_damaged: self.zero_damaged }
+    }
+}
+
+/// Flags of all commands that open a repository.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RepositoryFlags {
+    /// The key of the repository. Default: the file that you gave to `nbdctl repo init` on this
+    /// machine.
+    #[arg(long, env = "NBDCTL_KEY_FILE", value_name = "FILE")]
+    pub(crate) key_file: Option<PathBuf>,
+
+    /// The CA certificates of the S3 server, if the system lacks them.
+    #[arg(long, env = "NBDCTL_CA_FILE", value_name = "FILE")]
+    pub(crate) ca_file: Option<PathBuf>,
+}
+
+impl RepositoryFlags {
+    /// Whether the user means a repository, and not a directory of images. A key says so even if
+    /// the path is mistyped or its disk is not mounted.
+    pub(crate) fn means_repository(&self, path: &Path) -> Result<bool, Failure> {
+        let location = Location::from_path(path)?;
+        Ok(matches!(location, Location::S3 { .. })
+            || self.key_path(&location).is_some()
+            || path.join("repository.json").exists())
+    }
+
+    pub(crate) async fn open(&self, path: &Path) -> Result<Repository, Failure> {
+        let location = Location::from_path(path)?;
+        let missing = || {
+            let init = shell::nbdctl("repo init", &[&location.to_string()]);
+            Failure::new(NOT_FOUND, format!("there is no repository at {location}"))
+                .hint(format!("check the path, or create one with `{init} --key-file FILE`"))
+        };
+        let store = match location.open(self.ca_file.as_deref()) {
+            Err(error) if error.kind() == StoreErrorKind::NoStore => return Err(missing()),
+            opened => opened?,
+        };
+        let Some(key_path) = self.key_path(&location) else {
+            let no_key = Failure::usage(format!("the repository {location} needs its key"))
+                .hint("name the key file with --key-file or NBDCTL_KEY_FILE");
+            return Err(if Repository::exists(&*store).await? { no_key } else { missing() });
+        };
+        Repository::open(store, &key_file::read(&key_path)?).await.map_err(|error| match error {
+            Error::NoRepository => missing(),
+            Error::WrongKey => {
+                let message = format!("{} is the wrong key for {location}", key_path.display());
+                Failure::new(NOT_ALLOWED, message)
+                    .hint("--key-file must name the key with which the repository was created")
+            }
+            error => error.into(),
+        })
+    }
+
+    fn key_path(&self, location: &Location) -> Option<PathBuf> {
+        self.key_file.clone().or_else(|| key_file::remembered(location))
+    }
+}
+
+/// Parses `--keep`. The schedule `none` could mean both "keep nothing" and "delete nothing".
+pub(crate) fn parse_keep(text: &str) -> Result<Schedule, String> {
+    match text.parse::<Schedule>() {
+        Ok(schedule) if schedule.is_none() => {
+            Err("give a rule such as daily:14, or omit the option to keep all backups".to_owned())
+        }
+        parsed => parsed.map_err(|error| error.to_string()),
+    }
+}
