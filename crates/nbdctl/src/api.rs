@@ -3,9 +3,11 @@
 //! - `settings`: server, token and output format, from flags, environment and file.
 //! - `client`: sends requests with `nbd-api-client`.
 //! - `explain`: turns errors into messages, hints and exit codes.
+//! - `copy`: gives the client to a copy.
 //! - `events`: watches an operation.
 
 mod client;
+mod copy;
 mod events;
 mod explain;
 mod settings;
@@ -13,7 +15,7 @@ mod settings;
 pub(crate) use nbd_api_client::requests::{self, List};
 pub(crate) use nbd_api_client::{ApiResponse, ListScope, Reply, Request, Url};
 
-pub(crate) use self::client::{Client, VolumeLookup};
+pub(crate) use self::client::Client;
 pub(crate) use self::events::WatchEvent;
 pub(crate) use self::settings::{ApiFlags, Format, Settings};
 use crate::labels::Label;

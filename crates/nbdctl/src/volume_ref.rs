@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use nbd_api::{CreateVolume, Volume};
+use nbd_api_client::{Error, RETRY_DELAY, requests, wait_out};
 use nbd_model::SnapshotName;
 use nbd_net::Connector;
 use nbd_proto::ExportName;
@@ -21,7 +22,7 @@ use nbd_tls::Tls;
 use tokio::io::AsyncReadExt as _;
 
 pub(crate) use self::snapshot::SnapshotQuery;
-use crate::api::{Client, Url, VolumeLookup};
+use crate::commands::copy::ControlApi;
 use crate::failure::{CONFLICT, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 
 /// The hint for an NBD server that cannot be used.
@@ -36,9 +37,6 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for listing the exports of an NBD server.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Delay between attempts while a shard or an NBD server is unavailable.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A reference to a volume or snapshot by name and id.
 #[derive(Debug, Clone)]
@@ -55,7 +53,7 @@ pub(crate) struct VolumeRef {
 #[derive(Debug, Clone)]
 enum Authority {
     /// For a volume.
-    ControlApi(Arc<Client>),
+    ControlApi(Arc<dyn ControlApi>),
     /// For a snapshot.
     NbdServer(Box<SnapshotQuery>),
 }
@@ -93,28 +91,22 @@ impl VolumeRef {
     /// # Errors
     /// A server is unreachable, or the control API refuses, for example because the name is in use.
     pub(crate) async fn create(
-        client: Arc<Client>,
+        api: Arc<dyn ControlApi>,
         nbd: &HostPort,
         retry_for: Duration,
         volume: CreateVolume,
         key: Option<String>,
     ) -> Result<Self, Failure> {
         require_server(nbd, retry_for).await?;
-        let asked = Arc::clone(&client);
-        let created = tokio::task::spawn_blocking(move || {
-            asked
-                .create(&Url::new("/volumes"), &volume, key.as_deref())?
-                .parse::<Volume>()
-                .map_err(Failure::from)
-        });
-        let volume = created.await.context("call the control API")??;
-        Ok(Self::new(client, volume))
+        let (asked, request) = (Arc::clone(&api), requests::create_volume(&volume, key.as_deref()));
+        let volume = wait_out(Duration::ZERO, move || asked.ask(&request), |_| false).await?;
+        Ok(Self::new(api, volume))
     }
 
-    /// A reference to a volume that `client` has reported.
-    pub(crate) fn new(client: Arc<Client>, volume: Volume) -> Self {
+    /// A reference to a volume that `api` has reported.
+    pub(crate) fn new(api: Arc<dyn ControlApi>, volume: Volume) -> Self {
         let Volume { name, id, branch, size, .. } = volume;
-        Self { authority: Authority::ControlApi(client), name, id, branch, size }
+        Self { authority: Authority::ControlApi(api), name, id, branch, size }
     }
 
     pub(crate) const fn is_snapshot(&self) -> bool {
@@ -139,24 +131,19 @@ impl VolumeRef {
     /// Fails unless the name still refers to this volume, and nobody has rolled it back.
     pub(crate) async fn confirm(&self) -> Result<(), ConfirmError> {
         let name = &self.name;
-        let client = match &self.authority {
-            Authority::ControlApi(client) => client,
+        let api = match &self.authority {
+            Authority::ControlApi(api) => api,
             Authority::NbdServer(query) => return query.confirm(&self.id).await,
         };
-        match look_up(client, name).await {
-            VolumeLookup::Found(now) if now.id == self.id && now.branch == self.branch => Ok(()),
-            VolumeLookup::Found(now) => {
-                let what = if now.id == self.id { "rolled back" } else { "deleted and recreated" };
-                let message = format!("volume {name:?} was {what}");
-                Err(ConfirmError::Gone(Failure::new(CONFLICT, message)))
-            }
-            VolumeLookup::Missing => Err(ConfirmError::Gone(Failure::new(
-                NOT_FOUND,
-                format!("volume {name:?} was deleted"),
-            ))),
-            VolumeLookup::Unavailable(failure) | VolumeLookup::Unknown(failure) => {
-                Err(ConfirmError::Unavailable(failure))
-            }
+        let gone = |code, what: &str| {
+            Err(ConfirmError::Gone(Failure::new(code, format!("volume {name:?} was {what}"))))
+        };
+        match look_up(api, name, Duration::ZERO).await {
+            Ok(Some(now)) if now.id != self.id => gone(CONFLICT, "deleted and recreated"),
+            Ok(Some(now)) if now.branch != self.branch => gone(CONFLICT, "rolled back"),
+            Ok(Some(_)) => Ok(()),
+            Ok(None) => gone(NOT_FOUND, "deleted"),
+            Err(error) => Err(ConfirmError::Unavailable(api.describe(&error, Some(name)))),
         }
     }
 }
@@ -167,7 +154,7 @@ impl VolumeRef {
 /// # Errors
 /// The shard stays without a leader.
 pub(crate) async fn find(
-    client: &Arc<Client>,
+    api: &Arc<dyn ControlApi>,
     nbd: &HostPort,
     tls: Option<&Tls>,
     export: &ExportName,
@@ -180,7 +167,7 @@ pub(crate) async fn find(
     {
         return Ok(Existence::Exists(snapshot));
     }
-    let volume = find_volume(Arc::clone(client), nbd, tls, export, leader_timeout).await?;
+    let volume = find_volume(Arc::clone(api), nbd, tls, export, leader_timeout).await?;
     let Some(query) = query.filter(|_| !matches!(volume, Existence::Exists(_))) else {
         return Ok(volume);
     };
@@ -192,60 +179,42 @@ pub(crate) async fn find(
 }
 
 async fn find_volume(
-    client: Arc<Client>,
+    api: Arc<dyn ControlApi>,
     nbd: &HostPort,
     tls: Option<&Tls>,
     export: &ExportName,
     leader_timeout: Duration,
 ) -> Result<Existence, Failure> {
-    let (server, is_explicit) =
-        (client.settings().server.to_string(), client.settings().is_explicit);
     let name = volume_name(export);
     // The default control API is local, so it does not manage a remote cluster.
-    if !is_explicit && !is_local(nbd.host()) {
+    if api.is_default() && !is_local(nbd.host()) {
         let why = format!("no control API is configured for {nbd}; use --server");
         return Ok(check_export_list(nbd, tls, name, leader_timeout, why).await);
     }
     let is_foreign =
         tls.and_then(Tls::certificate).is_some_and(|it| !it.identity.principal().manages(name));
-    let started_at = Instant::now();
-    loop {
-        return match look_up(&client, name).await {
-            VolumeLookup::Found(volume) => Ok(Existence::Exists(VolumeRef::new(client, volume))),
-            VolumeLookup::Missing if is_explicit && !is_foreign => {
-                Ok(Existence::Missing(missing(name)))
-            }
-            // The default control API may belong to a different cluster than the NBD server.
-            // And only the NBD server lists the volumes that other projects share.
-            VolumeLookup::Missing => {
-                let why = match is_foreign {
-                    true => "the control API shows no volume of another project".to_owned(),
-                    false => format!("the control API at {server} belongs to another cluster"),
-                };
-                Ok(match check_export_list(nbd, tls, name, leader_timeout, why).await {
-                    Existence::Unlisted(_, missing) => Existence::Missing(missing),
-                    other => other,
-                })
-            }
-            VolumeLookup::Unavailable(_) if started_at.elapsed() < leader_timeout => {
-                tokio::time::sleep(RETRY_DELAY).await;
-                continue;
-            }
-            VolumeLookup::Unavailable(failure) => Err(failure),
-            VolumeLookup::Unknown(failure) => {
-                // A control API that refuses the token exists, so `--create` can create volumes.
-                let has_api = failure.code() == NOT_ALLOWED;
-                Ok(
-                    match check_export_list(nbd, tls, name, leader_timeout, failure.to_string())
-                        .await
-                    {
-                        Existence::Unlisted(_, missing) if has_api => Existence::Missing(missing),
-                        other => other,
-                    },
-                )
-            }
-        };
-    }
+    let (why, is_missing_if_unlisted) = match look_up(&api, name, leader_timeout).await {
+        Ok(Some(volume)) => return Ok(Existence::Exists(VolumeRef::new(api, volume))),
+        // Only the NBD server lists the volumes that other projects share.
+        Ok(None) if is_foreign => {
+            ("the control API shows no volume of another project".to_owned(), true)
+        }
+        // The default control API may belong to a different cluster than the NBD server.
+        Ok(None) if api.is_default() => {
+            (format!("the control API at {} belongs to another cluster", api.server()), true)
+        }
+        Ok(None) => return Ok(Existence::Missing(missing(name))),
+        Err(error) if is_shard_down(&error) => return Err(api.describe(&error, Some(name))),
+        Err(error) => {
+            let failure = api.describe(&error, Some(name));
+            // A control API that refuses the token exists, so `--create` can create volumes.
+            (failure.to_string(), failure.code() == NOT_ALLOWED)
+        }
+    };
+    Ok(match check_export_list(nbd, tls, name, leader_timeout, why).await {
+        Existence::Unlisted(_, missing) if is_missing_if_unlisted => Existence::Missing(missing),
+        other => other,
+    })
 }
 
 /// Falls back to the NBD server's list of exports. `why` explains why the control API cannot be
@@ -325,12 +294,18 @@ fn missing(name: &str) -> Failure {
     Failure::new(NOT_FOUND, format!("there is no volume {name:?}")).hint(hint)
 }
 
-async fn look_up(client: &Arc<Client>, name: &str) -> VolumeLookup {
-    let (client, name) = (Arc::clone(client), name.to_owned());
-    let asked = tokio::task::spawn_blocking(move || client.look_up(&name)).await;
-    asked
-        .context("call the control API")
-        .unwrap_or_else(|error| VolumeLookup::Unknown(error.into()))
+/// Waits up to `leader_timeout` for the volume's shard, but not for the control API.
+async fn look_up(
+    api: &Arc<dyn ControlApi>,
+    name: &str,
+    leader_timeout: Duration,
+) -> Result<Option<Volume>, Error> {
+    let (api, request) = (Arc::clone(api), requests::volume(name));
+    wait_out(leader_timeout, move || api.client()?.look_up(&request), is_shard_down).await
+}
+
+fn is_shard_down(error: &Error) -> bool {
+    matches!(error, Error::Response(_)) && error.is_unavailable()
 }
 
 /// Whether `host` is this machine. Binding succeeds only for local addresses.

@@ -3,11 +3,10 @@
 use std::io::Read;
 use std::time::Duration;
 
-use nbd_api::{Page, Volume};
-use nbd_api_client::requests::{self, List};
+use nbd_api::Page;
+use nbd_api_client::requests::List;
 use nbd_api_client::{ApiResponse, Error, ListScope, RESPONSE_TIMEOUT, Reply, Request, Url};
 use nbd_service::tls::LoadError;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::explain;
@@ -20,17 +19,6 @@ pub(crate) struct Client {
     /// An unusable TLS directory fails only the commands that send a request.
     api: Result<nbd_api_client::Client, LoadError>,
     settings: Settings,
-}
-
-/// The result of looking up a volume by name.
-#[derive(Debug)]
-pub(crate) enum VolumeLookup {
-    Found(Volume),
-    Missing,
-    /// The shard is temporarily unavailable.
-    Unavailable(Failure),
-    /// The control API is unreachable, or the request failed for another reason.
-    Unknown(Failure),
 }
 
 impl Client {
@@ -69,44 +57,6 @@ impl Client {
         self.call(url, |api| api.get(url))
     }
 
-    pub(crate) fn fetch<T: DeserializeOwned>(&self, url: &Url) -> Result<T, Failure> {
-        Ok(self.get(url)?.parse()?)
-    }
-
-    /// Looks up a volume by name.
-    pub(crate) fn look_up(&self, name: &str) -> VolumeLookup {
-        let request = requests::volume(name);
-        match self.api().and_then(|api| api.look_up(&request)) {
-            Ok(Some(volume)) => VolumeLookup::Found(volume),
-            Ok(None) => VolumeLookup::Missing,
-            Err(error @ Error::Response(_)) if error.is_unavailable() => {
-                VolumeLookup::Unavailable(self.explain(request.url(), &error))
-            }
-            Err(error) => VolumeLookup::Unknown(self.explain(request.url(), &error)),
-        }
-    }
-
-    pub(crate) fn post(&self, url: &Url, body: &impl Serialize) -> Result<ApiResponse, Failure> {
-        self.create(url, body, None)
-    }
-
-    pub(crate) fn create(
-        &self,
-        url: &Url,
-        body: &impl Serialize,
-        key: Option<&str>,
-    ) -> Result<ApiResponse, Failure> {
-        self.call(url, |api| api.create(url, body, key))
-    }
-
-    pub(crate) fn patch(&self, url: &Url, body: &impl Serialize) -> Result<ApiResponse, Failure> {
-        self.call(url, |api| api.patch(url, body))
-    }
-
-    pub(crate) fn delete(&self, url: &Url) -> Result<ApiResponse, Failure> {
-        self.call(url, |api| api.delete(url))
-    }
-
     /// Fetches a list and calls `each` for every page. Returns the shards whose items are missing.
     pub(crate) fn pages<T: DeserializeOwned>(
         &self,
@@ -138,7 +88,7 @@ impl Client {
         self.api().and_then(send).map_err(|error| self.explain(url, &error))
     }
 
-    fn api(&self) -> Result<&nbd_api_client::Client, Error> {
+    pub(super) fn api(&self) -> Result<&nbd_api_client::Client, Error> {
         self.api.as_ref().map_err(|error| error.clone().into())
     }
 

@@ -30,6 +30,7 @@ pub(crate) use self::command::example_device;
 pub(crate) use self::detach::{DetachArgs, detach};
 pub(crate) use self::list::{ListArgs, list};
 use crate::api::{ApiFlags, Client, Settings};
+use crate::commands::copy::ControlApi;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::human;
 use crate::nbd_address::{self, NbdServer};
@@ -301,7 +302,8 @@ async fn find(
     attaches: bool,
 ) -> Result<Option<VolumeRef>, Failure> {
     let settings = Settings::load(api_flags)?;
-    let (tls, client) = (nbd_address::certificates(&settings)?, Arc::new(Client::new(settings)));
+    let tls = nbd_address::certificates(&settings)?;
+    let client: Arc<dyn ControlApi> = Arc::new(Client::new(settings));
     let found = volume_ref::find(&client, nbd, tls.as_ref(), volume, args.leader_timeout());
     let why = match found.await? {
         Existence::Exists(known) => return Ok(Some(known)),

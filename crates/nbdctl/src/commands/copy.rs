@@ -11,7 +11,7 @@
 //! - [`repository`]: prunes and checks a repository.
 //!
 //! The cluster:
-//! - `managed`: its control API and NBD server; `options`: what all copies share.
+//! - `managed`: its control API (`api`) and NBD server; `options`: what all copies share.
 //! - `snapshots`: takes, attaches and deletes the snapshots that are copied.
 //!
 //! The engine:
@@ -33,6 +33,7 @@
 //! - `hints`: the commands that unpack an image; `find_image` picks it from an archive's files.
 //! - `qemu`: serves images of other formats through a private `qemu-nbd`.
 
+mod api;
 pub(crate) mod backup;
 mod backup_choice;
 mod backup_image;
@@ -67,6 +68,7 @@ mod verify;
 
 use nbd_proto::ExportName;
 
+pub(crate) use self::api::ControlApi;
 pub(crate) use self::backup_choice::{At, BackupChoice};
 pub(crate) use self::backup_image::{BackupImage, Zeroed};
 pub(crate) use self::endpoint::{LocalSource, Region};

@@ -12,7 +12,7 @@ use clap::Subcommand;
 use nbd_api::{CreateSnapshot, Snapshot, UpdateSnapshot};
 use nbd_model::snapshot::KEEP_LABEL;
 
-use crate::api::{ApiFlags, Client, Url, VolumeLookup, requests, with_labels};
+use crate::api::{ApiFlags, Client, requests, with_labels};
 use crate::commands::volume;
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::labels::{self, Label, LabelChanges, Selector};
@@ -163,14 +163,6 @@ fn full_name(text: &str) -> Result<String, Failure> {
 }
 
 /// The list of a volume's snapshots.
-pub(crate) fn url_of_volume(volume: &str) -> Url {
-    Url::new("/volumes").then(volume).then("snapshots")
-}
-
-pub(crate) fn url_of(snapshot: &Snapshot) -> Url {
-    Url::new("/snapshots").then(&snapshot.id).about(&snapshot.export)
-}
-
 fn look_up(client: &Client, (volume, name): (&str, &str)) -> Result<Snapshot, Failure> {
     let page = client.ask(&requests::snapshots(Some(volume)).named(name))?;
     let Some(snapshot) = page.items.into_iter().find(|snapshot| snapshot.name == name) else {
@@ -187,7 +179,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Create { volume, name, labels, key } => {
             let labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
             // Users of ZFS and rbd write VOLUME@NAME. A volume with the whole name comes first.
-            let is_volume = || matches!(context.client.look_up(&volume), VolumeLookup::Found(_));
+            let is_volume = || context.client.ask(&requests::volume(&volume)).is_ok();
             let (volume, name) = match (name, volume.rsplit_once('@')) {
                 (None, Some((volume, name))) if !is_volume() => (volume, Some(name.to_owned())),
                 (name, _) => (volume.as_str(), name),

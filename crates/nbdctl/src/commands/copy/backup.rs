@@ -10,16 +10,16 @@ mod source;
 use std::path::Path;
 
 use nbd_api::{DELETED_LABEL, Volume};
+use nbd_api_client::requests;
 use nbd_backup::{BackupReport, Repository};
 use nbd_model::Schedule;
 
 use super::clone;
-use super::managed::{ManagedCluster, volume_url};
+use super::managed::ManagedCluster;
 pub(crate) use super::manifest::SavedVolume;
 use super::outcome::Outcome;
 use super::progress::{Call, Progress};
 use super::restore::UNFINISHED;
-use crate::api::{ListScope, Url};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::{human, standby};
 
@@ -59,26 +59,24 @@ pub(crate) fn to_directory<'a>(
 }
 
 /// The volumes that the user asks for, and the shards that did not list theirs.
-fn selected(
+async fn selected(
     selection: &Selection,
     cluster: &ManagedCluster,
 ) -> Result<(Vec<Volume>, Vec<u32>), Failure> {
     let mut volumes: Vec<Volume> = Vec::new();
     for name in &selection.names {
         if volumes.iter().all(|volume| volume.name != *name) {
-            volumes.push(cluster.client.fetch(&volume_url(name))?);
+            volumes.push(cluster.ask(requests::volume(name).once()).await?);
         }
     }
     let mut missing = Vec::new();
     if selection.names.is_empty() {
-        let label = |url: Url, (name, value): &(String, String)| {
-            url.with("label", format!("{name}={value}"))
-        };
-        let url = selection.labels.iter().fold(Url::new("/volumes"), label);
-        missing = cluster.client.pages(&url, ListScope::All, |page| {
-            volumes.extend(page);
-            Ok(())
-        })?;
+        let mut list = requests::volumes().once();
+        for (name, value) in &selection.labels {
+            list = list.labelled(name, value);
+        }
+        let page = cluster.collect(list).await?;
+        (volumes, missing) = (page.items, page.missing_shards);
     }
     // A job with a mistyped label must not succeed night after night.
     if volumes.is_empty() && missing.is_empty() && !selection.labels.is_empty() {

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nbd_api::command::Command;
-use nbd_api::{CreateVolume, Labels, Snapshot, UpdateVolume, Volume};
+use nbd_api::{CreateVolume, Labels, Snapshot, UpdateVolume, Volume, VolumeSettings};
+use nbd_api_client::{Reply, requests};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::endpoint::Endpoint;
-use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name, volume_url};
+use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name};
 use super::progress::Call;
 use super::remote::Remote;
 use super::{claim, import, verify};
-use crate::api::{ApiResponse, Url};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::human;
 use crate::volume_ref::VolumeRef;
@@ -41,12 +41,12 @@ pub(crate) fn run<'a>(
     source: &'a str,
     request: &'a CreateVolume,
     cluster: &'a ManagedCluster,
-) -> Call<'a, ApiResponse> {
+) -> Call<'a, Reply<Volume>> {
     cluster.progress.call(async move { CopiedClone { cluster, source, request }.run().await })
 }
 
 impl CopiedClone<'_> {
-    async fn run(&self) -> Result<ApiResponse, Failure> {
+    async fn run(&self) -> Result<Reply<Volume>, Failure> {
         let begun = self.cluster.details(&self.request.name).await?.map(|details| details.volume);
         if begun.as_ref().is_some_and(|volume| !volume.description.starts_with(UNFINISHED)) {
             // A run may have died between its last two steps.
@@ -101,7 +101,7 @@ impl CopiedClone<'_> {
         found.is_some_and(|details| details.volume.description.starts_with(UNFINISHED))
     }
 
-    async fn copy(&self, export: &str, begun: Option<Volume>) -> Result<ApiResponse, Failure> {
+    async fn copy(&self, export: &str, begun: Option<Volume>) -> Result<Reply<Volume>, Failure> {
         let original = self.attach(export).await?;
         let description = format!("{UNFINISHED}{}", original.known.id());
         let volume = match begun {
@@ -134,10 +134,7 @@ impl CopiedClone<'_> {
     async fn create(&self, size: u64, description: String) -> Result<Volume, Failure> {
         let (size, request) = (Some(size), self.request.clone());
         let request = CreateVolume { size, description, snapshot_schedule: None, ..request };
-        let url = Url::new("/volumes");
-        let created =
-            self.cluster.call(Box::new(move |client| client.create(&url, &request, None)));
-        Ok(created.await?.parse()?)
+        self.cluster.ask(requests::create_volume(&request, None)).await
     }
 
     /// Completes the data of a volume that an earlier run has begun.
@@ -193,20 +190,12 @@ impl CopiedClone<'_> {
     }
 
     /// Gives the complete volume the settings of this run. An earlier run may have had others.
-    async fn finish(&self, begun: Volume) -> Result<ApiResponse, Failure> {
-        let CreateVolume { name, description, labels, snapshot_schedule, .. } =
-            self.request.clone();
-        let removed = begun.labels.into_keys().map(|label| (label, None));
-        let labels = labels.into_iter().map(|(label, value)| (label, Some(value)));
-        let update = UpdateVolume {
-            description: Some(description),
-            labels: removed.chain(labels).collect(),
-            snapshot_schedule,
-            iops_limit: self.request.iops_limit,
-            bandwidth_limit: self.request.bandwidth_limit,
-        };
-        let url = volume_url(&name);
-        self.cluster.retry(move |client| client.patch(&url, &update)).await
+    async fn finish(&self, begun: Volume) -> Result<Reply<Volume>, Failure> {
+        let mut update = UpdateVolume::from(VolumeSettings::from(self.request.clone()));
+        for label in begun.labels.into_keys() {
+            update.labels.entry(label).or_insert(None);
+        }
+        self.cluster.send(requests::update_volume(&self.request.name, &update)).await
     }
 
     fn missing(&self) -> Failure {

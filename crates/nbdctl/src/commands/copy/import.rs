@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
-use nbd_api::{CreateVolume, Labels};
+use nbd_api::CreateVolume;
 use nbd_proto::ExportName;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::task::spawn_blocking;
@@ -24,7 +24,7 @@ use super::progress::{Call, Progress};
 use super::qemu::{self, Launcher, QemuNbd};
 use super::remote::Remote;
 use super::resume::{self, ImportStart};
-use super::{RAW, claim, find_image, hints, shown_name, stream, verify};
+use super::{CopyOptions, RAW, claim, find_image, hints, shown_name, stream, verify};
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
 use crate::volume_ref::{self, SnapshotQuery, VolumeRef};
@@ -344,18 +344,9 @@ async fn create(
         let input = format!("{image:?}\0{name}\0{size}");
         format!("nbdctl-import-{:032x}", xxh3_128(input.as_bytes()))
     });
-    let volume = CreateVolume {
-        name,
-        size: Some(size),
-        description: String::new(),
-        labels: Labels::default(),
-        source: None,
-        snapshot_schedule: None,
-        iops_limit: None,
-        bandwidth_limit: None,
-    };
-    let ManagedCluster { client, options: common, .. } = cluster;
-    Ok(VolumeRef::create(Arc::clone(client), &common.nbd, common.retry_for, volume, key).await?)
+    let volume = CreateVolume { size: Some(size), ..CreateVolume::named(name) };
+    let CopyOptions { nbd, retry_for, .. } = &cluster.options;
+    Ok(VolumeRef::create(Arc::clone(&cluster.api), nbd, *retry_for, volume, key).await?)
 }
 
 fn too_small(options: &Options, image_size: u64, size: u64) -> anyhow::Error {

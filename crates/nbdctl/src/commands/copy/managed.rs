@@ -3,17 +3,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context as _;
-use nbd_api::{Session, UpdateVolume, Volume, VolumeDetails};
+use nbd_api::{Page, UpdateVolume, Volume, VolumeDetails};
+use nbd_api_client::requests::{self, List};
+use nbd_api_client::{Reply, Request, wait_out};
 use nbd_proto::ExportName;
+use serde::de::DeserializeOwned;
 
 use super::endpoint::Endpoint;
 use super::progress::Progress;
 use super::remote::{Remote, RemoteConfig};
-use super::{CopyOptions, shown_name};
-use crate::api::{ApiResponse, Client, ListScope, Url};
+use super::{ControlApi, CopyOptions, shown_name};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::volume_ref::{self, Existence, VolumeRef};
 
@@ -22,12 +24,6 @@ pub(super) const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Delay between these attempts.
 pub(super) const DETACH_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Delay between calls while the control API or a shard is unavailable.
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// A blocking call of the control API.
-type Call = Box<dyn FnOnce(&Client) -> Result<ApiResponse, Failure> + Send>;
 
 /// Why there is no volume to copy.
 pub(super) enum MissingVolume {
@@ -41,7 +37,7 @@ pub(super) enum MissingVolume {
 /// The cluster of a copy. Only an import or export can do without its control API.
 #[derive(Debug)]
 pub(crate) struct ManagedCluster {
-    pub(super) client: Arc<Client>,
+    pub(super) api: Arc<dyn ControlApi>,
     pub(super) options: CopyOptions,
     pub(super) progress: Arc<Progress>,
     is_mismatched: AtomicBool,
@@ -49,8 +45,12 @@ pub(crate) struct ManagedCluster {
 
 impl ManagedCluster {
     /// Make a new one for each call, because it remembers a mismatch of its two servers.
-    pub(crate) fn new(client: Arc<Client>, options: CopyOptions, progress: Arc<Progress>) -> Self {
-        Self { client, options, progress, is_mismatched: AtomicBool::new(false) }
+    pub(crate) fn new(
+        api: Arc<dyn ControlApi>,
+        options: CopyOptions,
+        progress: Arc<Progress>,
+    ) -> Self {
+        Self { api, options, progress, is_mismatched: AtomicBool::new(false) }
     }
 
     /// Looks up the volume without attaching. Returns `None` if its existence cannot be checked.
@@ -60,7 +60,7 @@ impl ManagedCluster {
     ) -> Result<Option<VolumeRef>, MissingVolume> {
         let CopyOptions { nbd, certificates, retry_for, .. } = &self.options;
         let found =
-            volume_ref::find(&self.client, nbd, certificates.as_ref(), volume, *retry_for).await;
+            volume_ref::find(&self.api, nbd, certificates.as_ref(), volume, *retry_for).await;
         let (why, missing) = match found.map_err(MissingVolume::Confirmed)? {
             Existence::Exists(known) => return Ok(Some(known)),
             Existence::Missing(missing) => return Err(MissingVolume::Confirmed(missing)),
@@ -74,48 +74,56 @@ impl ManagedCluster {
         missing.map_or(Ok(None), |missing| Err(MissingVolume::Unlisted(missing)))
     }
 
-    /// Runs `call` on another thread, so that signals and the progress display keep working.
-    pub(super) async fn call(&self, call: Call) -> Result<ApiResponse, Failure> {
-        let client = Arc::clone(&self.client);
-        tokio::task::spawn_blocking(move || call(&client)).await.context("call the control API")?
+    /// Sends a request. It waits out an outage if it may be repeated.
+    pub(super) async fn send<T: 'static>(&self, request: Request<T>) -> Result<Reply<T>, Failure> {
+        self.retry(self.patience(&request), move |api| api.send(&request)).await
     }
 
-    /// Like [`Self::call`], but repeats it for `--retry-for` while the cluster is unavailable.
+    /// Like [`Self::send`], but parses the reply.
+    pub(super) async fn ask<T: DeserializeOwned + Send + 'static>(
+        &self,
+        request: Request<T>,
+    ) -> Result<T, Failure> {
+        self.retry(self.patience(&request), move |api| api.ask(&request)).await
+    }
+
+    /// Like [`Self::ask`], for all pages of a list.
+    pub(super) async fn collect<T: DeserializeOwned + Send + 'static>(
+        &self,
+        list: List<T>,
+    ) -> Result<Page<T>, Failure> {
+        self.retry(self.patience(&list), move |api| api.collect(&list)).await
+    }
+
+    /// Repeats a step of any number of requests for the time `patience`, during an outage.
     pub(super) async fn retry<T: Send + 'static>(
         &self,
-        call: impl Fn(&Client) -> Result<T, Failure> + Send + Sync + 'static,
+        patience: Duration,
+        step: impl Fn(&dyn ControlApi) -> Result<T, Failure> + Send + Sync + 'static,
     ) -> Result<T, Failure> {
-        let (call, started_at) = (Arc::new(call), Instant::now());
-        loop {
-            let (call, client) = (Arc::clone(&call), Arc::clone(&self.client));
-            let result = tokio::task::spawn_blocking(move || call(&client)).await;
-            let has_time = started_at.elapsed() < self.options.retry_for;
-            match result.context("call the control API")? {
-                Err(failure) if failure.code() == UNAVAILABLE && has_time => {}
-                result => return result,
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
+        let api = Arc::clone(&self.api);
+        wait_out(patience, move || step(&*api), |failure| failure.code() == UNAVAILABLE).await
+    }
+
+    fn patience<T>(&self, request: &Request<T>) -> Duration {
+        request.patience(self.options.retry_for)
     }
 
     /// Changes the settings of the volume with this name.
     pub(super) async fn update(&self, name: &str, update: UpdateVolume) -> Result<Volume, Failure> {
-        let url = volume_url(name);
-        Ok(self.call(Box::new(move |client| client.patch(&url, &update))).await?.parse()?)
+        self.ask(requests::update_volume(name, &update).once()).await
     }
 
     /// The volume with this name, if it exists.
     pub(super) async fn details(&self, name: &str) -> Result<Option<VolumeDetails>, Failure> {
-        let url = volume_url(name);
-        match self.call(Box::new(move |client| client.get(&url))).await {
-            Ok(response) => Ok(Some(response.parse()?)),
+        match self.ask(requests::volume_details(name).once()).await {
             Err(failure) if failure.code() == NOT_FOUND => Ok(None),
-            Err(failure) => Err(failure),
+            details => details.map(Some),
         }
     }
 
     pub(super) fn reference(&self, volume: &Volume) -> VolumeRef {
-        VolumeRef::new(Arc::clone(&self.client), volume.clone())
+        VolumeRef::new(Arc::clone(&self.api), volume.clone())
     }
 
     /// Attaches `volume`. Fails unless the control API then sees a new session, because a copy of
@@ -155,21 +163,9 @@ impl ManagedCluster {
     }
 
     async fn session_ids(&self, name: &str) -> Result<BTreeSet<String>, Failure> {
-        let (client, url) = (Arc::clone(&self.client), Url::new("/sessions").with("volume", name));
-        let list = move || {
-            let mut ids = BTreeSet::new();
-            let listed = client.pages(&url, ListScope::All, |page: Vec<Session>| {
-                ids.extend(page.into_iter().map(|session| session.id));
-                Ok(())
-            });
-            listed.map(|_| ids)
-        };
-        tokio::task::spawn_blocking(list).await.context("call the control API")?
+        let sessions = self.collect(requests::sessions(Some(name), None).once()).await?;
+        Ok(sessions.items.into_iter().map(|session| session.id).collect())
     }
-}
-
-pub(super) fn volume_url(name: &str) -> Url {
-    Url::new("/volumes").then(name)
 }
 
 /// Fails if NBD cannot carry the name.

@@ -12,7 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use nbd_api::{Labels, Timestamp, Volume};
+use nbd_api::{Labels, Timestamp, Volume, VolumeSettings};
 use nbd_client::content::{ImageChecksum, resize};
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +41,7 @@ pub(super) struct Manifest {
 }
 
 /// One volume of a backup.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct SavedVolume {
     pub(crate) name: String,
     pub(crate) size: u64,
@@ -71,6 +71,18 @@ pub(crate) struct SavedVolume {
 impl SavedVolume {
     pub(super) fn image(&self, dir: &Path) -> PathBuf {
         dir.join(IMAGES_DIR).join(&self.file)
+    }
+
+    pub(super) fn settings(&self) -> VolumeSettings {
+        let Self { description, labels, snapshot_schedule, iops_limit, bandwidth_limit, .. } =
+            self.clone();
+        VolumeSettings { description, labels, snapshot_schedule, iops_limit, bandwidth_limit }
+    }
+
+    pub(super) fn with_settings(self, settings: VolumeSettings) -> Self {
+        let VolumeSettings { description, labels, snapshot_schedule, iops_limit, bandwidth_limit } =
+            settings;
+        Self { description, labels, snapshot_schedule, iops_limit, bandwidth_limit, ..self }
     }
 
     /// Whether this is a copy of `volume`, which was neither replaced nor resized since.

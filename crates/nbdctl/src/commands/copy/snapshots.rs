@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nbd_api::{Changes, CreateSnapshot, Labels, Snapshot, UpdateSnapshot};
+use nbd_api_client::requests;
 use nbd_model::snapshot::KEEP_LABEL;
 use nbd_proto::ExportName;
 
@@ -12,8 +13,6 @@ use super::endpoint::Endpoint;
 use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name};
 use super::outcome::check_complete;
 use super::remote::Remote;
-use crate::api::ListScope;
-use crate::commands::snapshot::{url_of, url_of_volume};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::human;
 use crate::volume_ref::{SnapshotQuery, VolumeRef};
@@ -31,21 +30,16 @@ impl ManagedCluster {
         name: &str,
         labels: Labels,
     ) -> Result<Snapshot, Failure> {
-        let (url, key) = (url_of_volume(volume), unique_name("nbdctl"));
         let request = CreateSnapshot { name: Some(name.to_owned()), labels };
-        Ok(self.retry(move |client| client.create(&url, &request, Some(&key))).await?.parse()?)
+        self.ask(requests::take_snapshot(volume, &request, Some(&unique_name("nbdctl")))).await
     }
 
     /// All snapshots of a volume, oldest first.
     pub(super) async fn snapshots(&self, volume: &str) -> Result<Vec<Snapshot>, Failure> {
-        let url = url_of_volume(volume);
-        self.retry(move |client| {
-            let mut snapshots = Vec::new();
-            let missing = client.pages(&url, ListScope::All, |page: Vec<Snapshot>| {
-                snapshots.extend(page);
-                Ok(())
-            })?;
-            check_complete(&missing).map(|()| snapshots)
+        let list = requests::snapshots(Some(volume));
+        self.retry(self.options.retry_for, move |api| {
+            let page = api.collect(&list)?;
+            check_complete(&page.missing_shards).map(|()| page.items)
         })
         .await
     }
@@ -56,8 +50,7 @@ impl ManagedCluster {
         snapshot: &Snapshot,
         labels: BTreeMap<String, Option<String>>,
     ) -> Result<Snapshot, Failure> {
-        let (url, update) = (url_of(snapshot), UpdateSnapshot { labels });
-        Ok(self.retry(move |client| client.patch(&url, &update)).await?.parse()?)
+        self.ask(requests::update_snapshot(snapshot, &UpdateSnapshot { labels })).await
     }
 
     /// Deletes a snapshot if it exists, or hides it while clones need it. Without `force`, a client
@@ -68,12 +61,10 @@ impl ManagedCluster {
         force: bool,
     ) -> Result<(), Failure> {
         let started_at = Instant::now();
-        let flags = [("force", force), ("when_unused", snapshot.clone_count > 0)];
+        let request =
+            requests::delete_snapshot(snapshot).force(force).when_unused(snapshot.clone_count > 0);
         loop {
-            let url = url_of(snapshot).with_flags(&flags);
-            let Err(failure) = self.retry(move |client| client.delete(&url)).await else {
-                return Ok(());
-            };
+            let Err(failure) = self.send(request.clone()).await else { return Ok(()) };
             match failure.code() {
                 NOT_FOUND => return Ok(()),
                 CONFLICT if started_at.elapsed() < DETACH_TIMEOUT => {
@@ -86,8 +77,7 @@ impl ManagedCluster {
 
     /// Deletes a snapshot of a copy, unless a user has run `nbdctl snapshot keep` on it.
     pub(super) async fn release(&self, snapshot: &Snapshot, force: bool) -> Result<(), Failure> {
-        let url = url_of(snapshot);
-        match self.retry(move |client| client.fetch::<Snapshot>(&url)).await {
+        match self.ask(requests::snapshot(snapshot)).await {
             Ok(now) if now.labels.contains_key(KEEP_LABEL) => Ok(()),
             Ok(now) => self.delete_snapshot(&now, force).await,
             Err(failure) if failure.code() == NOT_FOUND => Ok(()),
@@ -110,9 +100,7 @@ impl ManagedCluster {
         since: Option<&Snapshot>,
         from: u64,
     ) -> Result<Changes, Failure> {
-        let since = since.map(|since| since.id.as_str());
-        let url = url_of(snapshot).then("changes").with_some("since", since).with("from", from);
-        Ok(self.retry(move |client| client.get(&url)).await?.parse()?)
+        self.ask(requests::changes(snapshot, since, from)).await
     }
 
     /// The snapshot that the NBD server has under this name.
@@ -136,8 +124,7 @@ impl ManagedCluster {
         let id = u64::from_str_radix(&snapshot.id, 16).ok().map(|id| format!("snapshot {id}"));
         let Some(known) = found.filter(|found| Some(found.id()) == id.as_deref()) else {
             // The servers disagree only if the snapshot still exists.
-            let url = url_of(snapshot);
-            self.retry(move |client| client.get(&url)).await?;
+            self.send(requests::snapshot(snapshot)).await?;
             return Err(self.mismatch());
         };
         let config = self.options.remote_config(&export, Some(known));

@@ -1,9 +1,9 @@
 //! `nbdctl volume clone --copy`: copies a snapshot into a new volume that shares no data with it.
 
-use nbd_api::CreateVolume;
+use nbd_api::{CreateVolume, Volume};
 use nbd_model::limits::DESCRIPTION_BYTES_MAX;
 
-use crate::api::{ApiFlags, ApiResponse};
+use crate::api::{ApiFlags, Reply};
 use crate::commands::copy::clone;
 use crate::copying::{self, CopyFlags, ProgressDisplay, RESUME_MESSAGE};
 use crate::failure::Failure;
@@ -32,7 +32,7 @@ pub(super) fn clone(
     request: &CreateVolume,
     CloneFlags { mut common, .. }: CloneFlags,
     api_flags: &ApiFlags,
-) -> Result<ApiResponse, Failure> {
+) -> Result<Reply<Volume>, Failure> {
     // The cluster sees the description only after the copy, which can take hours.
     if request.description.len() > DESCRIPTION_BYTES_MAX {
         return Err(Failure::usage(format!("--description exceeds {DESCRIPTION_BYTES_MAX} bytes")));

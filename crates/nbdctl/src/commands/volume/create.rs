@@ -95,7 +95,7 @@ impl CloneArgs {
             return run(context, Args { name, size_argument: None, size: None, from, flags });
         }
         let response = copy::clone(&source, &flags.request(name)?, *copy_flags, api_flags)?;
-        print_clone(&mut context, &Reply::from(response), "copied", &source)
+        print_clone(&mut context, &response, "copied", &source)
     }
 }
 

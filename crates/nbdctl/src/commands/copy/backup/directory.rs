@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use nbd_api::{BACKUP_LABEL, Cluster, Snapshot, Timestamp, Volume, VolumeDetails};
+use nbd_api::{BACKUP_LABEL, Snapshot, Timestamp, Volume, VolumeDetails};
+use nbd_api_client::requests;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{IS_STANDBY, Selection, selected, skip};
-use crate::api::Url;
 use crate::commands::copy::endpoint::Endpoint;
 use crate::commands::copy::export::{self, Source};
 use crate::commands::copy::file::LocalFile;
@@ -38,8 +38,8 @@ pub(super) async fn run(
     cluster: &ManagedCluster,
 ) -> Result<Vec<SavedVolume>, Failure> {
     let progress = &cluster.progress;
-    let about: Cluster = cluster.client.fetch(&Url::new("/cluster"))?;
-    let (volumes, missing) = selected(selection, cluster)?;
+    let about = cluster.ask(requests::cluster().once()).await?;
+    let (volumes, missing) = selected(selection, cluster).await?;
     let mut backup = Unfinished::open(target, cluster.options.restart)?;
     if let Err(refusal) = backup.check_earlier(&volumes) {
         // A volume may only seem deleted, because its shard does not answer.
@@ -166,26 +166,16 @@ async fn write_image(
     // Resuming compares only samples, so it could miss writes since the interruption.
     let raw = export::Options::raw(export_name(name)?, path.clone());
     let options = export::Options { restart: true, verify: cluster.options.verify, ..raw };
-    let source = Source { endpoint, id: Some(volume.id), origin: cluster.options.nbd.to_string() };
+    let source =
+        Source { endpoint, id: Some(volume.id.clone()), origin: cluster.options.nbd.to_string() };
     progress.next_copy();
     export::write_file(&options, source, progress).await?;
     let image = Endpoint::File(Arc::new(LocalFile::open(&path)?));
     let checksum = manifest::checksum(&image, progress).await?;
-    let Volume { name, description, labels, snapshot_schedule, created, .. } = volume;
-    Ok(SavedVolume {
-        name,
-        size,
-        description,
-        labels,
-        snapshot_schedule,
-        iops_limit: volume.iops_limit,
-        bandwidth_limit: volume.bandwidth_limit,
-        file,
-        checksum,
-        created,
-        copied,
-        attached,
-    })
+    let (name, created) = (name.clone(), volume.created);
+    let saved =
+        SavedVolume { name, size, file, checksum, created, copied, attached, ..Default::default() };
+    Ok(saved.with_settings(volume.into()))
 }
 
 /// The directory of a backup that this process is writing.
@@ -261,15 +251,7 @@ impl<'a> Unfinished<'a> {
         let saved = self.earlier.remove(&volume.name)?;
         let is_same = saved.is_copy_of(volume);
         let has_image = saved.image(self.dir).metadata().is_ok_and(|it| it.len() == saved.size);
-        let Volume { description, labels, snapshot_schedule, .. } = volume.clone();
-        (is_same && has_image).then_some(SavedVolume {
-            description,
-            labels,
-            snapshot_schedule,
-            iops_limit: volume.iops_limit,
-            bandwidth_limit: volume.bandwidth_limit,
-            ..saved
-        })
+        (is_same && has_image).then(|| saved.with_settings(volume.clone().into()))
     }
 
     /// Notes durably that a volume is copied.

@@ -3,17 +3,17 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use nbd_api::{Cluster, LAST_BACKUP_LABEL, UpdateVolume, Volume};
+use nbd_api::{LAST_BACKUP_LABEL, UpdateVolume, Volume, VolumeSettings};
+use nbd_api_client::{RETRY_DELAY, requests};
 use nbd_backup::store::StoreErrorKind;
-use nbd_backup::{Backup, BackupOptions, BackupReport, Error, PruneOptions, Repository, Settings};
+use nbd_backup::{Backup, BackupOptions, BackupReport, Error, PruneOptions, Repository};
 use nbd_model::Schedule;
 
 use super::source::VolumeSource;
 use super::{Selection, selected, skip, why_unfit};
-use crate::api::Url;
 use crate::commands::copy::backup_image::BackupImage;
 use crate::commands::copy::endpoint::Endpoint;
-use crate::commands::copy::managed::{ManagedCluster, RETRY_DELAY};
+use crate::commands::copy::managed::ManagedCluster;
 use crate::commands::copy::repository::{as_successor, follow, prune};
 use crate::commands::copy::{FailedVolumes, Outcome, check_complete, verify};
 use crate::failure::{FAILED, Failure};
@@ -39,7 +39,7 @@ pub(super) async fn run(
     cluster: &ManagedCluster,
 ) -> Result<Outcome<BackupReport>, Failure> {
     let progress = &cluster.progress;
-    let (volumes, missing) = selected(selection, cluster)?;
+    let (volumes, missing) = selected(selection, cluster).await?;
     let cluster_id = cluster_id(cluster).await?;
     let mut run = Run { selection, cluster, cluster_id, repository, keep, reports: Vec::new() };
     let mut failed = FailedVolumes::default();
@@ -59,7 +59,7 @@ pub(super) async fn run(
 async fn cluster_id(cluster: &ManagedCluster) -> Result<String, Failure> {
     let started_at = Instant::now();
     loop {
-        let about: Cluster = cluster.retry(|client| client.fetch(&Url::new("/cluster"))).await?;
+        let about = cluster.ask(requests::cluster()).await?;
         match about.id {
             Some(id) => return Ok(id),
             None if started_at.elapsed() < CLUSTER_ID_TIMEOUT => {}
@@ -95,10 +95,7 @@ impl Run<'_> {
         if let Some(why) = why_unfit(&volume) {
             return skip(selection, &volume, why, progress);
         }
-        let Volume { description, labels, snapshot_schedule, iops_limit, bandwidth_limit, .. } =
-            volume;
-        let settings =
-            Settings { description, labels, snapshot_schedule, iops_limit, bandwidth_limit };
+        let settings = VolumeSettings::from(volume).into();
         let full = self.cluster.options.restart;
         let options = BackupOptions { full, ..BackupOptions::new(name, settings) };
         let mut report = self.copy(&options).await?;

@@ -2,13 +2,14 @@
 
 use async_trait::async_trait;
 use nbd_api::{BACKUP_LABEL, RangeKind};
+use nbd_api_client::requests;
 use nbd_backup::{ChangedRange, Changes, Id, Snapshot, Source, SourceError};
 use tokio::sync::Mutex;
 
 use super::{refusal, why_unfit};
 use crate::commands::copy::endpoint::Endpoint;
 use crate::commands::copy::engine::lock;
-use crate::commands::copy::managed::{ManagedCluster, export_name, volume_url};
+use crate::commands::copy::managed::{ManagedCluster, export_name};
 use crate::failure::{Failure, NOT_FOUND};
 
 /// The snapshots of one volume that belong to one repository.
@@ -48,8 +49,7 @@ impl<'a> VolumeSource<'a> {
 
     /// A restore or a mirror can begin to write the volume at any time.
     async fn require_fit(&self) -> Result<(), Failure> {
-        let url = volume_url(self.volume);
-        let volume = self.cluster.retry(move |client| client.fetch(&url)).await?;
+        let volume = self.cluster.ask(requests::volume(self.volume)).await?;
         why_unfit(&volume).map_or(Ok(()), |why| Err(refusal(why)))
     }
 

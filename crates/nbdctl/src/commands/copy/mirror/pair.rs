@@ -3,13 +3,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nbd_api::command::Command;
-use nbd_api::{
-    Cluster, CreateVolume, DELETED_LABEL, STANDBY_OF_LABEL, Timestamp, Volume, VolumeDetails,
-};
+use nbd_api::{CreateVolume, DELETED_LABEL, STANDBY_OF_LABEL, Timestamp, Volume, VolumeDetails};
+use nbd_api_client::requests;
 use nbd_model::limits::{CHAIN_BRANCHES_MAX, VOLUME_BYTES_MIN};
 
 use super::site::Site;
-use crate::api::Url;
 use crate::commands::copy::managed::ManagedCluster;
 use crate::commands::copy::{clone, restore};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND, UNAVAILABLE};
@@ -125,24 +123,19 @@ impl Mirror<'_> {
 
     /// A conflict whose message begins with the standby.
     pub(super) fn conflict(&self, what: &str) -> Failure {
-        let server = &self.to.client.settings().server;
+        let server = self.to.api.server();
         Failure::new(CONFLICT, format!("{} at {server} {what}", human::name(self.name)))
     }
 
     /// Copies no labels, because they can grant access to the projects of the other cluster.
     async fn create_standby(&self, source: &Volume, identity: &str) -> Result<Volume, Failure> {
         let request = CreateVolume {
-            name: source.name.clone(),
             size: Some(source.size),
             description: source.description.clone(),
             labels: [(STANDBY_OF_LABEL.to_owned(), standby::label(identity, None))].into(),
-            source: None,
-            snapshot_schedule: None,
-            iops_limit: None,
-            bandwidth_limit: None,
+            ..CreateVolume::named(&source.name)
         };
-        let url = Url::new("/volumes");
-        Ok(self.to.call(Box::new(move |client| client.post(&url, &request))).await?.parse()?)
+        self.to.ask(requests::create_volume(&request, None)).await
     }
 
     pub(super) fn may_overwrite(&self) -> bool {
@@ -184,9 +177,9 @@ async fn look_up(
     name: &str,
 ) -> Result<(String, Option<VolumeDetails>), Failure> {
     let volume = cluster.details(name).await?;
-    let id = cluster.retry(|client| {
-        client.fetch::<Cluster>(&Url::new("/cluster"))?.id.ok_or_else(|| {
-            let message = format!("the cluster at {} reports no ID", client.settings().server);
+    let id = cluster.retry(cluster.options.retry_for, |api| {
+        api.ask(&requests::cluster())?.id.ok_or_else(|| {
+            let message = format!("the cluster at {} reports no ID", api.server());
             Failure::new(UNAVAILABLE, message).hint("`nbdctl cluster upgrade` gives it one")
         })
     });

@@ -1,9 +1,10 @@
 //! The volume of a mirror in one of the two clusters, and its snapshots.
 
 use nbd_api::{MIRROR_LABEL, Snapshot, UpdateVolume, Volume, VolumeDetails};
+use nbd_api_client::requests;
 use nbd_model::snapshot::KEEP_LABEL;
 
-use crate::commands::copy::managed::{ManagedCluster, volume_url};
+use crate::commands::copy::managed::ManagedCluster;
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
 use crate::standby::{self, ORIGIN_LABEL};
@@ -19,9 +20,7 @@ pub(super) struct Site<'a> {
 impl Site<'_> {
     /// The volume as it is now. Fails if it was rolled back or recreated.
     pub(super) async fn details(&self) -> Result<VolumeDetails, Failure> {
-        let url = volume_url(&self.volume.name);
-        let now: VolumeDetails =
-            self.cluster.retry(move |client| client.get(&url)).await?.parse()?;
+        let now = self.cluster.ask(requests::volume_details(&self.volume.name)).await?;
         if standby::branch(&now.volume) == standby::branch(&self.volume) {
             return Ok(now);
         }
@@ -33,8 +32,7 @@ impl Site<'_> {
     pub(super) async fn label(&self, labels: &[(&str, Option<&str>)]) -> Result<(), Failure> {
         let labels = labels.iter().map(|&(name, it)| (name.to_owned(), it.map(str::to_owned)));
         let update = UpdateVolume { labels: labels.collect(), ..UpdateVolume::default() };
-        let url = volume_url(&self.volume.name);
-        self.cluster.retry(move |client| client.patch(&url, &update)).await.map(drop)
+        self.cluster.send(requests::update_volume(&self.volume.name, &update)).await.map(drop)
     }
 
     pub(super) async fn snapshots(&self) -> Result<Vec<Snapshot>, Failure> {

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nbd_api::copies::MIRROR_WRITER_PREFIX;
-use nbd_api::{ResizeVolume, Session, Volume};
+use nbd_api::{ResizeVolume, Volume};
+use nbd_api_client::requests;
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_SIZE_MULTIPLE};
 
 use super::site::Site;
-use crate::api::{ListScope, Url};
 use crate::commands::copy::endpoint::Endpoint;
-use crate::commands::copy::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, export_name, volume_url};
+use crate::commands::copy::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, export_name};
 use crate::commands::copy::remote::{Remote, RemoteConfig};
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
@@ -84,10 +84,10 @@ impl<'a> Writer<'a> {
         let detour = (size < now && promoted_size == Some(now))
             .then(|| (now + VOLUME_SIZE_MULTIPLE).min(VOLUME_BYTES_MAX));
         for size in detour.into_iter().chain([size]) {
-            let url = volume_url(&self.site.volume.name).then("resize");
-            let url = url.with("holder", holder(self.id));
-            let request = ResizeVolume { size, force: size < now };
-            self.site.cluster.call(Box::new(move |client| client.post(&url, &request))).await?;
+            let (name, request) =
+                (&self.site.volume.name, ResizeVolume { size, force: size < now });
+            let resize = requests::resize_volume(name, &request, Some(&holder(self.id)));
+            self.site.cluster.send(resize).await?;
         }
         self.endpoint = resume(self.site, self.id).await??;
         Ok(())
@@ -133,16 +133,11 @@ async fn release_interrupted(site: &Site<'_>) -> Result<Option<String>, Failure>
 }
 
 async fn is_attached(site: &Site<'_>, id: &str) -> Result<bool, Failure> {
-    let (url, id) = (Url::new("/sessions").with("volume", &site.volume.name), Some(id.to_owned()));
-    let found = site.cluster.retry(move |client| {
-        let mut is_found = false;
-        client.pages(&url, ListScope::All, |page: Vec<Session>| {
-            is_found |= page.iter().any(|it| it.writer_id == id && it.attachment.is_some());
-            Ok(())
-        })?;
-        Ok(is_found)
-    });
-    found.await
+    let sessions = site.cluster.collect(requests::sessions(Some(&site.volume.name), None)).await?;
+    Ok(sessions
+        .items
+        .iter()
+        .any(|it| it.writer_id.as_deref() == Some(id) && it.attachment.is_some()))
 }
 
 fn holder(id: &str) -> String {

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nbd_api::{CopyKind, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL};
-use nbd_backup::{Backup, Repository, Settings};
+use nbd_api::{
+    CopyKind, LAST_BACKUP_LABEL, LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL, VolumeSettings,
+};
+use nbd_backup::{Backup, Repository};
 
 use super::Options;
 use crate::commands::copy::backup_image::BackupImage;
@@ -22,7 +24,7 @@ use crate::human;
 pub(super) struct SavedVolume {
     pub(super) name: String,
     pub(super) size: u64,
-    pub(super) settings: Settings,
+    pub(super) settings: VolumeSettings,
     pub(super) image: Image,
 }
 
@@ -151,7 +153,7 @@ async fn in_repository(
         image: Image::Backup(BackupImage::new(repository, &backup, options.choice.zero_damaged)),
         name: backup.volume,
         size: backup.snapshot.size,
-        settings: backup.settings,
+        settings: backup.settings.into(),
     };
     Ok(backups.into_iter().map(saved).collect())
 }
@@ -183,6 +185,7 @@ fn in_directory(options: &Options) -> Result<Vec<SavedVolume>, Failure> {
     }
     volumes.retain(|saved| options.names.is_empty() || options.names.contains(&saved.name));
     let saved = |listed: manifest::SavedVolume| SavedVolume {
+        settings: listed.settings(),
         image: Image::File {
             path: listed.image(&options.source),
             checksum: listed.checksum,
@@ -190,13 +193,6 @@ fn in_directory(options: &Options) -> Result<Vec<SavedVolume>, Failure> {
         },
         name: listed.name,
         size: listed.size,
-        settings: Settings {
-            description: listed.description,
-            labels: listed.labels,
-            snapshot_schedule: listed.snapshot_schedule,
-            iops_limit: listed.iops_limit,
-            bandwidth_limit: listed.bandwidth_limit,
-        },
     };
     Ok(volumes.into_iter().map(saved).collect())
 }

@@ -12,18 +12,18 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nbd_access::{Labels, RULE_PREFIX, rule_labels};
-use nbd_api::{CreateVolume, ResizeVolume, UpdateVolume, Volume, VolumeDetails};
+use nbd_api::{CreateVolume, ResizeVolume, UpdateVolume, Volume, VolumeDetails, VolumeSettings};
+use nbd_api_client::requests;
 use nbd_model::limits::LABELS_MAX;
 
 use super::saved::{Image, SavedVolume, is_copy_record};
 use super::{Options, UNFINISHED};
-use crate::api::{Client, Url};
 use crate::commands::copy::managed::{
-    DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name, volume_url,
+    DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name,
 };
 use crate::commands::copy::progress::Progress;
 use crate::commands::copy::snapshots::unique_name;
-use crate::commands::copy::{claim, import, verify};
+use crate::commands::copy::{ControlApi, claim, import, verify};
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::{human, standby, volume_ref};
 
@@ -105,10 +105,10 @@ fn is_unchanged(then: &Volume, now: &Volume) -> bool {
 }
 
 /// Deletes `volume`. The call can be repeated after a lost response.
-fn delete(client: &Client, volume: &Volume) -> Result<(), Failure> {
-    let url = volume_url(&volume.name);
-    let deleted = client.fetch(&url).and_then(|now| match is_unchanged(volume, &now) {
-        true => client.delete(&url).map(drop),
+fn delete(api: &dyn ControlApi, volume: &Volume) -> Result<(), Failure> {
+    let now = api.ask(&requests::volume(&volume.name));
+    let deleted = now.and_then(|now| match is_unchanged(volume, &now) {
+        true => api.send(&requests::delete_volume(&volume.name)).map(drop),
         false => Err(changed_meanwhile()),
     });
     deleted.or_else(|failure| if failure.code() == NOT_FOUND { Ok(()) } else { Err(failure) })
@@ -256,8 +256,8 @@ impl Restore<'_> {
                 return self.overwrite(saved, &now.volume).await;
             }
             // Snapshots prevent the deletion, but it still closes the sessions of lost clients.
-            let planned = volume.clone();
-            match self.cluster.retry(move |client| delete(client, &planned)).await {
+            let (planned, patience) = (volume.clone(), self.cluster.options.retry_for);
+            match self.cluster.retry(patience, move |api| delete(api, &planned)).await {
                 Ok(()) => return self.create(saved, labels, own_schedule(&now.volume)).await,
                 Err(failure) if failure.code() != CONFLICT => return Err(failure),
                 Err(_) if started_at.elapsed() < DETACH_TIMEOUT => {
@@ -291,10 +291,9 @@ impl Restore<'_> {
             UpdateVolume { labels: labels.collect(), snapshot_schedule, ..UpdateVolume::default() };
         let mut volume = self.cluster.update(&volume.name, update).await?;
         if volume.size != saved.size {
-            let url = volume_url(&volume.name).then("resize");
             let request = ResizeVolume { size: saved.size, force: true };
-            let resize = move |client: &Client| client.post(&url, &request);
-            volume = self.cluster.call(Box::new(resize)).await?.parse()?;
+            volume =
+                self.cluster.ask(requests::resize_volume(&volume.name, &request, None)).await?;
         }
         self.fill(saved, &volume, true).await
     }
@@ -305,20 +304,12 @@ impl Restore<'_> {
         labels: Labels,
         schedule: Option<&str>,
     ) -> Result<(), Failure> {
-        let request = CreateVolume {
-            name: saved.name.clone(),
-            size: Some(saved.size),
-            description: unfinished_description(saved, schedule),
-            labels,
-            source: None,
-            snapshot_schedule: None,
-            iops_limit: None,
-            bandwidth_limit: None,
-        };
+        let (size, description) = (Some(saved.size), unfinished_description(saved, schedule));
+        let request =
+            CreateVolume { size, description, labels, ..CreateVolume::named(&saved.name) };
         // After a deletion, only this process still knows the volume's access rules and schedule.
-        let (url, key) = (Url::new("/volumes"), unique_name("nbdctl"));
-        let create = move |client: &Client| client.create(&url, &request, Some(&key));
-        let volume: Volume = self.cluster.retry(create).await?.parse()?;
+        let create = requests::create_volume(&request, Some(&unique_name("nbdctl")));
+        let volume = self.cluster.ask(create).await?;
         if rule_labels(&volume.labels).next().is_some() {
             self.progress.warn(&format!("note: restored the {}", human::rules_line(&volume)));
         }
@@ -360,14 +351,21 @@ impl Restore<'_> {
             let update = UpdateVolume { snapshot_schedule, ..UpdateVolume::default() };
             self.add_setting(volume, update, &format!("snapshot schedule {schedule}")).await?;
         }
-        let iops_limit = saved.settings.iops_limit.filter(|_| now.iops_limit.is_none());
-        let bandwidth_limit =
-            saved.settings.bandwidth_limit.filter(|_| now.bandwidth_limit.is_none());
+        // The pattern has no `..`, so a new setting cannot be forgotten here.
+        let VolumeSettings {
+            description,
+            labels: _,
+            snapshot_schedule: _,
+            iops_limit,
+            bandwidth_limit,
+        } = &saved.settings;
+        let iops_limit = iops_limit.filter(|_| now.iops_limit.is_none());
+        let bandwidth_limit = bandwidth_limit.filter(|_| now.bandwidth_limit.is_none());
         if iops_limit.is_some() || bandwidth_limit.is_some() {
             let update = UpdateVolume { iops_limit, bandwidth_limit, ..UpdateVolume::default() };
             self.add_setting(volume, update, "limits").await?;
         }
-        let description = Some(saved.settings.description.clone());
+        let description = Some(description.clone());
         self.cluster
             .update(&volume.name, UpdateVolume { description, ..UpdateVolume::default() })
             .await
