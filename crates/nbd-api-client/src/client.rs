@@ -95,6 +95,10 @@ impl Client {
         Self { follows_tls: true, ..self }
     }
 
+    pub const fn server(&self) -> &Server {
+        &self.server
+    }
+
     /// Sets the timeout for a complete response.
     pub fn with_timeout(self, response_timeout: Duration) -> Self {
         Self { response_timeout, ..self }

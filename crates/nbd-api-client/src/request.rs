@@ -106,10 +106,6 @@ impl<T> Reply<T> {
     {
         self.0.parse()
     }
-
-    pub fn into_response(self) -> ApiResponse {
-        self.0
-    }
 }
 
 impl<T> Deref for Reply<T> {

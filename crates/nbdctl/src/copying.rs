@@ -19,7 +19,7 @@ use serde_json::Value;
 pub(crate) use self::display::ProgressDisplay;
 pub(crate) use self::repository::{ChoiceFlags, RepositoryFlags, parse_keep};
 use crate::api::{ApiFlags, Client, Settings};
-use crate::commands::copy::{CopyOptions, ManagedCluster, Progress, RateLimit};
+use crate::commands::copy::{self, CopyOptions, ManagedCluster, Progress, RateLimit};
 use crate::failure::{FAILED, Failure};
 use crate::nbd_address::{self, NbdServer};
 use crate::output::CommandContext;
@@ -90,16 +90,16 @@ impl CopyFlags {
 pub(crate) fn run<T, E>(
     progress: &ProgressDisplay,
     interrupted: &str,
-    copy: impl Future<Output = Result<T, E>>,
+    work: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failure>
 where
-    Failure: From<E>,
+    E: Into<Failure>,
 {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(THREADS).enable_all().build().context("start threads")?;
     let result = runtime.block_on(async {
         tokio::select! {
-            result = progress.cancellable(async { Ok(copy.await?) }) => match result {
+            result = progress.cancellable(async { work.await.map_err(E::into) }) => match result {
                 Err(_) if progress.is_cancelled() => Err(Failure::new(FAILED, interrupted)),
                 result => result,
             },
@@ -138,7 +138,7 @@ pub(crate) fn print_json(
 }
 
 /// Starts `program` so that the kernel kills it when the calling thread exits.
-pub(crate) fn launch_child(program: &Path) -> Result<Command, Failure> {
+pub(crate) fn launch_child(program: &Path) -> Result<Command, copy::Failure> {
     let nbdctl = std::env::current_exe().context("locate the nbdctl executable")?;
     let mut command = Command::new(nbdctl);
     command.args(["run-child", &format!("--parent={}", std::process::id()), "--"]).arg(program);

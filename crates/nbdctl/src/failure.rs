@@ -6,7 +6,8 @@ use std::process::ExitCode;
 
 use nbd_service::exit::USAGE;
 
-use crate::human;
+use crate::commands::copy::{self, FailureKind};
+use crate::human::{self, one_line};
 
 /// Exit code: a failure without a more specific code.
 pub(crate) const FAILED: u8 = 1;
@@ -55,18 +56,7 @@ impl Failure {
 
     /// Builds the message from an error and its causes.
     pub(crate) fn with_code(code: u8, error: &anyhow::Error) -> Self {
-        let mut message = String::new();
-        let mut previous = String::new();
-        for cause in error.chain() {
-            let text = cause.to_string();
-            // A wrapper that only repeats its source adds nothing.
-            if text != previous {
-                let colon = if message.is_empty() { "" } else { ": " };
-                message = format!("{message}{colon}{text}");
-            }
-            previous = text;
-        }
-        Self::new(code, message)
+        Self { code, ..copy::Failure::with_causes(FailureKind::Other, error).into() }
     }
 
     /// Exits with `code` and prints nothing.
@@ -160,8 +150,23 @@ impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
         match error.downcast::<Self>() {
             Ok(failure) => failure,
-            Err(error) => Self::with_code(FAILED, &error),
+            Err(error) => copy::Failure::from(error).into(),
         }
+    }
+}
+
+impl From<copy::Failure> for Failure {
+    fn from(failure: copy::Failure) -> Self {
+        let code = match failure.kind() {
+            FailureKind::NotFound => NOT_FOUND,
+            FailureKind::Conflict => CONFLICT,
+            FailureKind::Unavailable => UNAVAILABLE,
+            FailureKind::NotAllowed => NOT_ALLOWED,
+            FailureKind::Invalid => USAGE,
+            FailureKind::Cancelled | FailureKind::Other => FAILED,
+        };
+        let (message, notes) = failure.into_texts();
+        Self { code, message: Some(message), notes }
     }
 }
 
@@ -181,12 +186,6 @@ impl From<io::Error> for Failure {
             _ => Self::new(FAILED, format!("cannot write the output: {error}")),
         }
     }
-}
-
-/// Replaces line breaks and other control characters with spaces, and removes OS error numbers.
-/// Escapes other invisible characters, and keeps the indentation.
-fn one_line(text: &str) -> String {
-    human::visible(&nbd_rpc::strip_os_error_codes(text.trim_end()).replace(char::is_control, " "))
 }
 
 #[cfg(test)]

@@ -120,6 +120,12 @@ pub(crate) fn name(name: &str) -> String {
     if plain { shown } else { format!("\"{shown}\"") }
 }
 
+/// Replaces line breaks and other control characters with spaces, and removes OS error numbers.
+/// Escapes other invisible characters, and keeps the indentation.
+pub(crate) fn one_line(text: &str) -> String {
+    visible(&nbd_rpc::strip_os_error_codes(text.trim_end()).replace(char::is_control, " "))
+}
+
 /// Formats a count with its noun: `1 shard`, `2 shards`.
 pub(crate) fn counted(count: u64, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })

@@ -22,8 +22,8 @@ use nbd_tls::Tls;
 use tokio::io::AsyncReadExt as _;
 
 pub(crate) use self::snapshot::SnapshotQuery;
-use crate::commands::copy::ControlApi;
-use crate::failure::{CONFLICT, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
+use crate::commands::copy::FailureKind::{Conflict, NotAllowed, NotFound, Unavailable};
+use crate::commands::copy::{ControlApi, Failure};
 
 /// The hint for an NBD server that cannot be used.
 pub(crate) const NBD_HINT: &str = "set the NBD address of the cluster with --nbd or NBDCTL_NBD";
@@ -135,14 +135,14 @@ impl VolumeRef {
             Authority::ControlApi(api) => api,
             Authority::NbdServer(query) => return query.confirm(&self.id).await,
         };
-        let gone = |code, what: &str| {
-            Err(ConfirmError::Gone(Failure::new(code, format!("volume {name:?} was {what}"))))
+        let gone = |kind, what: &str| {
+            Err(ConfirmError::Gone(Failure::new(kind, format!("volume {name:?} was {what}"))))
         };
         match look_up(api, name, Duration::ZERO).await {
-            Ok(Some(now)) if now.id != self.id => gone(CONFLICT, "deleted and recreated"),
-            Ok(Some(now)) if now.branch != self.branch => gone(CONFLICT, "rolled back"),
+            Ok(Some(now)) if now.id != self.id => gone(Conflict, "deleted and recreated"),
+            Ok(Some(now)) if now.branch != self.branch => gone(Conflict, "rolled back"),
             Ok(Some(_)) => Ok(()),
-            Ok(None) => gone(NOT_FOUND, "deleted"),
+            Ok(None) => gone(NotFound, "deleted"),
             Err(error) => Err(ConfirmError::Unavailable(api.describe(&error, Some(name)))),
         }
     }
@@ -208,7 +208,7 @@ async fn find_volume(
         Err(error) => {
             let failure = api.describe(&error, Some(name));
             // A control API that refuses the token exists, so `--create` can create volumes.
-            (failure.to_string(), failure.code() == NOT_ALLOWED)
+            (failure.to_string(), failure.kind() == NotAllowed)
         }
     };
     Ok(match check_export_list(nbd, tls, name, leader_timeout, why).await {
@@ -239,7 +239,7 @@ async fn check_export_list(
 /// Fails unless an NBD server answers at `nbd` within `retry_for`.
 pub(crate) async fn require_server(nbd: &HostPort, retry_for: Duration) -> Result<(), Failure> {
     wait_for_greeting(nbd, retry_for).await.map_err(|error| {
-        Failure::new(UNAVAILABLE, format!("no NBD server at {nbd}: {error}")).hint(NBD_HINT)
+        Failure::new(Unavailable, format!("no NBD server at {nbd}: {error}")).hint(NBD_HINT)
     })
 }
 
@@ -286,12 +286,12 @@ fn missing(name: &str) -> Failure {
     let hint = if name.starts_with("nbd://") || name.starts_with("nbds://") {
         "give only the name of the volume, and set the server with --nbd"
     } else if SnapshotName::parse(name).is_some() {
-        return Failure::new(NOT_FOUND, format!("there is no volume or snapshot {name:?}"))
+        return Failure::new(NotFound, format!("there is no volume or snapshot {name:?}"))
             .hint("`nbdctl snapshot list` shows all snapshots");
     } else {
         "`nbdctl volume list` shows all volumes"
     };
-    Failure::new(NOT_FOUND, format!("there is no volume {name:?}")).hint(hint)
+    Failure::new(NotFound, format!("there is no volume {name:?}")).hint(hint)
 }
 
 /// Waits up to `leader_timeout` for the volume's shard, but not for the control API.

@@ -93,6 +93,6 @@ impl Client {
     }
 
     fn explain(&self, url: &Url, error: &Error) -> Failure {
-        explain::error(&self.settings, error, url.subject())
+        explain::error(&self.settings, error, url.subject()).into()
     }
 }

@@ -3,8 +3,7 @@
 use nbd_api_client::{Error, Server};
 
 use super::{Client, explain};
-use crate::commands::copy::ControlApi;
-use crate::failure::Failure;
+use crate::commands::copy::{ControlApi, Failure};
 
 impl ControlApi for Client {
     fn client(&self) -> Result<&nbd_api_client::Client, Error> {

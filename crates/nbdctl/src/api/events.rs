@@ -53,7 +53,8 @@ impl Client {
                             "operation" | "message" => {}
                             // The stream stays open, because the server keeps polling.
                             "problem" => {
-                                let failure = explain::problem(self.settings(), &read(&data)?);
+                                let problem = explain::problem(self.settings(), &read(&data)?);
+                                let failure = Failure::from(problem);
                                 if failure.code() != UNAVAILABLE {
                                     return Err(failure);
                                 }

@@ -1,4 +1,4 @@
-//! Turns failed requests into messages, hints and exit codes.
+//! Turns failed requests into messages and hints.
 
 use std::io;
 
@@ -8,12 +8,11 @@ use nbd_api_client::{
     Error, ErrorResponse, TokenError, TransportError, Unreadable, invalid_fields,
 };
 use nbd_model::SnapshotName;
-use nbd_service::exit::USAGE;
 use nbd_tls::Reason;
 
 use super::settings::Settings;
-use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
-use crate::{human, shell};
+use crate::commands::copy::{Failure, FailureKind};
+use crate::{failure, human, shell};
 
 /// The default ports of `nbdctl` and `nbd-control` differ, and both are promised to stay.
 const HTTP_HINT: &str = "a separate nbd-control listens at its --http address, by default on port \
@@ -21,13 +20,13 @@ const HTTP_HINT: &str = "a separate nbd-control listens at its --http address, b
 
 const VERSION_HINT: &str = "check that --server names a control API of the same version as nbdctl";
 
-impl From<Unreadable> for Failure {
+impl From<Unreadable> for failure::Failure {
     fn from(error: Unreadable) -> Self {
-        Self::new(FAILED, error.to_string()).hint(VERSION_HINT)
+        Self::new(failure::FAILED, error.to_string()).hint(VERSION_HINT)
     }
 }
 
-impl From<TokenError> for Failure {
+impl From<TokenError> for failure::Failure {
     fn from(error: TokenError) -> Self {
         Self::usage(error.to_string())
     }
@@ -35,19 +34,17 @@ impl From<TokenError> for Failure {
 
 /// Explains a failed request. `subject` is the name of the object that it was about.
 pub(super) fn error(settings: &Settings, error: &Error, subject: Option<&str>) -> Failure {
-    let failure = |code| Failure::new(code, error.to_string());
+    let failure = Failure::new(FailureKind::of_request(error), error.to_string());
     match error {
-        Error::Transport(error) => transport_error(settings, error),
+        Error::Transport(error) => transport_error(settings, error, failure),
         Error::Response(response) => match &**response {
             ErrorResponse { problem: Some(problem), status, retry_after, .. } => {
                 explain_problem(settings, problem, status.as_u16(), retry_after.as_deref(), subject)
             }
-            response => unexpected_response(response),
+            response => unexpected_response(response, failure),
         },
-        Error::MissingShard(_) => failure(UNAVAILABLE),
-        Error::NoEvents | Error::Unreadable(_) => failure(FAILED).hint(VERSION_HINT),
-        Error::RepeatedPage | Error::Encode(_) => failure(FAILED),
-        Error::Token(_) | Error::Tls(_) => failure(USAGE),
+        Error::NoEvents | Error::Unreadable(_) => failure.hint(VERSION_HINT),
+        _ => failure,
     }
 }
 
@@ -64,29 +61,21 @@ fn explain_problem(
     subject: Option<&str>,
 ) -> Failure {
     let wrong_values = invalid_fields(problem);
-    let code = match (problem.kind, status) {
-        (ProblemType::KeyReused, _) | (_, 409) => CONFLICT,
-        (ProblemType::Invalid, _) => USAGE,
-        (_, 401 | 403) => NOT_ALLOWED,
-        (_, 404) => NOT_FOUND,
-        (_, 503) => UNAVAILABLE,
-        _ if !wrong_values.is_empty() => USAGE,
-        _ => FAILED,
-    };
+    let kind = FailureKind::of_problem(problem, status);
     let wrong = |error: &FieldProblem| format!("{}: {}", option(&error.field), error.detail);
     let failure = match wrong_values {
-        [] if problem.detail.is_empty() => Failure::new(code, &problem.title),
-        [] => Failure::new(code, &problem.detail),
-        [one] => Failure::new(code, wrong(one)),
+        [] if problem.detail.is_empty() => Failure::new(kind, &problem.title),
+        [] => Failure::new(kind, &problem.detail),
+        [one] => Failure::new(kind, wrong(one)),
         several => {
-            let failure = Failure::new(code, "invalid values:");
+            let failure = Failure::new(kind, "invalid values:");
             several.iter().fold(failure, |failure, one| failure.note(format!("  {}", wrong(one))))
         }
     };
     let name = subject.unwrap_or("NAME");
     match (problem.kind, retry_after) {
         // An empty segment makes the path unknown, which is all that the server reports.
-        (ProblemType::NotFound, _) if name.is_empty() => Failure::new(code, "the name is empty"),
+        (ProblemType::NotFound, _) if name.is_empty() => Failure::new(kind, "the name is empty"),
         (ProblemType::NotFound, _) if SnapshotName::parse(name).is_some() => {
             failure.hint("`nbdctl snapshot --help` lists the commands that take VOLUME@NAME")
         }
@@ -167,13 +156,7 @@ fn token_hint(settings: &Settings) -> String {
 }
 
 /// Explains an error response that is not in the control API's format.
-fn unexpected_response(response: &ErrorResponse) -> Failure {
-    let code = match response.status.as_u16() {
-        401 | 403 => NOT_ALLOWED,
-        502..=504 => UNAVAILABLE,
-        _ => FAILED,
-    };
-    let failure = Failure::new(code, response.to_string());
+fn unexpected_response(response: &ErrorResponse, failure: Failure) -> Failure {
     if response.redirect.is_some() {
         return failure.hint(
             "redirects are not followed, to protect the token; set the address with --server",
@@ -185,11 +168,10 @@ fn unexpected_response(response: &ErrorResponse) -> Failure {
 }
 
 /// Explains a request that got no response.
-fn transport_error(settings: &Settings, error: &TransportError) -> Failure {
+fn transport_error(settings: &Settings, error: &TransportError, failure: Failure) -> Failure {
     if let Some(refusal) = error.tls_refusal() {
-        return tls_error(settings, refusal.reason, error.to_string());
+        return tls_error(settings, refusal.reason, failure);
     }
-    let failure = Failure::new(UNAVAILABLE, error.to_string());
     match &error.cause {
         ureq::Error::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             failure.hint(server_hint(settings, "is `nbdctl up` running?")).hint(HTTP_HINT)
@@ -202,14 +184,15 @@ fn transport_error(settings: &Settings, error: &TransportError) -> Failure {
 }
 
 /// Explains a handshake that failed.
-fn tls_error(settings: &Settings, reason: Reason, message: String) -> Failure {
+fn tls_error(settings: &Settings, reason: Reason, failure: Failure) -> Failure {
     match reason {
-        Reason::NotTls => Failure::new(FAILED, message).hint(
+        Reason::NotTls => failure.hint(
             "start the control API with --tls DIR, or choose plain HTTP with --server http://",
         ),
-        Reason::ForeignCa if settings.tls.is_none() => Failure::new(NOT_ALLOWED, message)
-            .hint("name a directory that has the cluster's ca-cert.pem with --tls DIR"),
-        _ => Failure::new(NOT_ALLOWED, message),
+        Reason::ForeignCa if settings.tls.is_none() => {
+            failure.hint("name a directory that has the cluster's ca-cert.pem with --tls DIR")
+        }
+        _ => failure,
     }
 }
 

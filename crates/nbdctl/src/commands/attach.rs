@@ -311,12 +311,12 @@ async fn find(
         Existence::Missing(_) if args.create => {
             let named = CreateVolume::named(volume_ref::volume_name(volume));
             let volume = CreateVolume { size: args.size.map(ByteSize::bytes), ..named };
-            return VolumeRef::create(client, nbd, Duration::ZERO, volume, None).await.map(Some);
+            return Ok(Some(VolumeRef::create(client, nbd, Duration::ZERO, volume, None).await?));
         }
         Existence::Missing(missing) => {
-            return Err(volume_ref::suggest_create(missing, volume));
+            return Err(volume_ref::suggest_create(missing, volume).into());
         }
-        Existence::Unlisted(_, missing) if attaches && !args.create => return Err(missing),
+        Existence::Unlisted(_, missing) if attaches && !args.create => return Err(missing.into()),
         Existence::Unlisted(why, _) | Existence::Unknown(why) => why,
     };
     eprintln!("cannot check whether volume {} exists: {why}", human::name(volume.as_str()));

@@ -20,6 +20,7 @@
 //! - `claim`: keeps concurrent imports out of a volume.
 //! - `journal`: saves the progress for the next run; `resume` decides whether an import resumes.
 //! - `progress`: tells the caller how a copy advances; `outcome`: the result for several volumes.
+//! - `failure`: the error of all calls.
 //! - `rate`: limits how fast a copy reads.
 //!
 //! Sources and targets:
@@ -42,6 +43,7 @@ pub(crate) mod clone;
 mod endpoint;
 mod engine;
 pub(crate) mod export;
+mod failure;
 mod file;
 mod find_image;
 pub(crate) mod format;
@@ -72,6 +74,7 @@ pub(crate) use self::api::ControlApi;
 pub(crate) use self::backup_choice::{At, BackupChoice};
 pub(crate) use self::backup_image::{BackupImage, Zeroed};
 pub(crate) use self::endpoint::{LocalSource, Region};
+pub(crate) use self::failure::{Failure, FailureKind};
 pub(crate) use self::managed::{ManagedCluster, export_name};
 pub(crate) use self::options::CopyOptions;
 pub(crate) use self::outcome::{FailedVolumes, Outcome, check_complete};

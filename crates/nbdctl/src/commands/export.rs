@@ -129,7 +129,7 @@ pub(super) fn write<'a>(
 /// Fails if the image cannot be written as `options` say.
 pub(super) fn check_target(options: &Options, progress: &Progress) -> Result<(), Failure> {
     if !is_stream(&options.file) {
-        return export::check_file(options, progress);
+        return Ok(export::check_file(options, progress)?);
     }
     if options.format != RAW {
         let message = "standard output supports raw images only; export other formats to a file";

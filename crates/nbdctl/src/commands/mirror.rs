@@ -114,14 +114,14 @@ impl Args {
 }
 
 /// Runs a round with freshly read settings, because tokens and certificates change over time.
-/// `choices` selects one of the NBD addresses of each cluster.
+/// `choices` selects one of the NBD addresses of each cluster. The inner error is a refusal.
 async fn next_round(
     args: &Args,
     api_flags: &ApiFlags,
     progress: &Arc<Progress>,
     may_overwrite: &AtomicBool,
     choices: [u8; 2],
-) -> Result<Report, RoundError> {
+) -> Result<Result<Report, Failure>, Failure> {
     let load = |mut flags: CopyFlags, api_flags: &ApiFlags, read_limit, choice: u8| {
         if flags.chosen_nbd.is_none() {
             flags.chosen_nbd =
@@ -139,7 +139,11 @@ async fn next_round(
         may_overwrite,
         standby_hint: format!("check the standby's cluster, and its file {}", config.display()),
     };
-    mirror.round().await
+    match mirror.round().await {
+        Ok(report) => Ok(Ok(report)),
+        Err(RoundError::Refused(failure)) => Ok(Err(failure.into())),
+        Err(RoundError::Failed(failure)) => Err(failure.into()),
+    }
 }
 
 async fn rounds(
@@ -160,14 +164,14 @@ async fn rounds(
         progress.clear();
         let every = args.every.map(HumanDuration::get);
         let pause = match result {
-            Ok(report) => {
+            Ok(Ok(report)) => {
                 has_succeeded = true;
                 print(&report, progress, started_at, &mut out)?;
                 let Some(every) = every else { return Ok(()) };
                 every.saturating_sub(started_at.elapsed())
             }
-            Err(RoundError::Refused(failure)) => return Err(failure),
-            Err(RoundError::Failed(failure)) => {
+            Ok(Err(refusal)) => return Err(refusal),
+            Err(failure) => {
                 let is_misconfigured = matches!(failure.code(), USAGE | NOT_ALLOWED);
                 // An --overwrite that waited could replace a volume that was promoted meanwhile.
                 let ends =

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 
-use crate::commands::copy::{Progress, Reporter};
+use crate::commands::copy::{self, Progress, Reporter};
 use crate::failure::Failure;
 use crate::human::{self, amount as bytes, time};
 use crate::output::terminal;
@@ -148,9 +148,9 @@ impl Reporter for Stderr {
         let _ = writeln!(std::io::stderr(), "{text}");
     }
 
-    fn volume_failed(&self, name: &str, error: &Failure) {
+    fn volume_failed(&self, name: &str, failure: &copy::Failure) {
         self.screen().bar = None;
-        error.report_as(&human::name(name));
+        Failure::from(failure.clone()).report_as(&human::name(name));
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use nbd_backup::store::{Location, StoreErrorKind};
+use nbd_backup::store::{Location, StoreError, StoreErrorKind};
 use nbd_backup::{Error, Repository};
 use nbd_model::Schedule;
 
 use super::key_file;
-use crate::commands::copy::{At, BackupChoice};
+use crate::commands::copy::{self, At, BackupChoice};
 use crate::failure::{Failure, NOT_ALLOWED, NOT_FOUND};
 use crate::shell;
 
@@ -92,5 +92,17 @@ pub(crate) fn parse_keep(text: &str) -> Result<Schedule, String> {
             Err("give a rule such as daily:14, or omit the option to keep all backups".to_owned())
         }
         parsed => parsed.map_err(|error| error.to_string()),
+    }
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Self {
+        copy::Failure::from(error).into()
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        copy::Failure::from(error).into()
     }
 }

@@ -13,7 +13,8 @@ use nbd_service::HostPort;
 use nbd_tls::Tls;
 
 use super::{Authority, ConfirmError, LIST_TIMEOUT, NBD_HINT, RETRY_DELAY, TLS_HINT, VolumeRef};
-use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
+use crate::commands::copy::Failure;
+use crate::commands::copy::FailureKind::{Conflict, NotAllowed, NotFound, Other, Unavailable};
 use crate::human;
 
 /// An export name that may belong to a snapshot, and the server to ask.
@@ -56,14 +57,14 @@ impl SnapshotQuery {
 
     /// Fails unless the name still refers to the snapshot with this id.
     pub(super) async fn confirm(&self, id: &str) -> Result<(), ConfirmError> {
-        let gone = |code, what: &str| {
+        let gone = |kind, what: &str| {
             let message = format!("snapshot {:?} {what}", self.export.as_str());
-            Err(ConfirmError::Gone(Failure::new(code, message)))
+            Err(ConfirmError::Gone(Failure::new(kind, message)))
         };
         match self.ask().await {
             Ok(Some(found)) if found.id == id => Ok(()),
-            Ok(Some(_)) => gone(CONFLICT, "was deleted, and another snapshot has its name"),
-            Ok(None) => gone(NOT_FOUND, "was deleted"),
+            Ok(Some(_)) => gone(Conflict, "was deleted, and another snapshot has its name"),
+            Ok(None) => gone(NotFound, "was deleted"),
             Err(error) => Err(ConfirmError::Unavailable(self.failure(&error))),
         }
     }
@@ -89,15 +90,15 @@ impl SnapshotQuery {
     fn failure(&self, error: &ConnectError) -> Failure {
         let Self { address, export, .. } = self;
         let export = human::name(export.as_str());
-        let with_code =
-            |code| Failure::new(code, format!("look up {export} at {address}: {error}"));
+        let with_kind =
+            |kind| Failure::new(kind, format!("look up {export} at {address}: {error}"));
         match error {
-            _ if error.is_transient() => with_code(UNAVAILABLE),
-            ConnectError::Tls(_) => with_code(NOT_ALLOWED),
+            _ if error.is_transient() => with_kind(Unavailable),
+            ConnectError::Tls(_) => with_kind(NotAllowed),
             ConnectError::Refused { error: option_reply::ERR_TLS_REQD, .. } => {
-                with_code(NOT_ALLOWED).hint(TLS_HINT)
+                with_kind(NotAllowed).hint(TLS_HINT)
             }
-            _ => with_code(FAILED),
+            _ => with_kind(Other),
         }
     }
 }

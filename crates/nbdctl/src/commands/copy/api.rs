@@ -7,9 +7,9 @@ use nbd_api_client::requests::List;
 use nbd_api_client::{Client, Error, ListScope, Reply, Request, Server};
 use serde::de::DeserializeOwned;
 
-use crate::failure::Failure;
+use super::failure::{Failure, FailureKind};
 
-/// The control API of a cluster, with what only the caller knows about it.
+/// The control API of a cluster. A plain [`Client`] is one, and a wrapper can add hints to errors.
 pub(crate) trait ControlApi: Debug + Send + Sync {
     /// An error fails only the copies that send a request.
     fn client(&self) -> Result<&Client, Error>;
@@ -17,10 +17,24 @@ pub(crate) trait ControlApi: Debug + Send + Sync {
     fn server(&self) -> &Server;
 
     /// Whether nobody has chosen the server. It may then belong to another cluster.
-    fn is_default(&self) -> bool;
+    fn is_default(&self) -> bool {
+        false
+    }
 
-    /// Describes a failed request. `subject` is the name of the object that it was about.
-    fn describe(&self, error: &Error, subject: Option<&str>) -> Failure;
+    /// Describes a failed request, given the name of the object that it was about.
+    fn describe(&self, error: &Error, _subject: Option<&str>) -> Failure {
+        Failure::new(FailureKind::of_request(error), error.to_string())
+    }
+}
+
+impl ControlApi for Client {
+    fn client(&self) -> Result<&Client, Error> {
+        Ok(self)
+    }
+
+    fn server(&self) -> &Server {
+        Self::server(self)
+    }
 }
 
 /// These calls block, and make one attempt.

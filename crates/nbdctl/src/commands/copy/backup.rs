@@ -15,12 +15,13 @@ use nbd_backup::{BackupReport, Repository};
 use nbd_model::Schedule;
 
 use super::clone;
+use super::failure::Failure;
+use super::failure::FailureKind::{Conflict, NotFound};
 use super::managed::ManagedCluster;
 pub(crate) use super::manifest::SavedVolume;
 use super::outcome::Outcome;
 use super::progress::{Call, Progress};
 use super::restore::UNFINISHED;
-use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::{human, standby};
 
 /// The size of a deleted CSI claim. A rollback rescues the claim, but keeps its label.
@@ -80,7 +81,7 @@ async fn selected(
     }
     // A job with a mistyped label must not succeed night after night.
     if volumes.is_empty() && missing.is_empty() && !selection.labels.is_empty() {
-        return Err(Failure::new(NOT_FOUND, "no volume matches --label")
+        return Err(Failure::new(NotFound, "no volume matches --label")
             .hint("`nbdctl volume list` shows the labels"));
     }
     Ok((volumes, missing))
@@ -114,5 +115,5 @@ fn skip(
 }
 
 fn refusal(why: &str) -> Failure {
-    Failure::new(CONFLICT, format!("cannot back up the volume: {why}"))
+    Failure::new(Conflict, format!("cannot back up the volume: {why}"))
 }

@@ -5,7 +5,8 @@ use jiff::tz::Offset;
 use nbd_api::Timestamp;
 use nbd_backup::{Backup, Id, Repository, VolumeId};
 
-use crate::failure::{Failure, NOT_FOUND};
+use super::failure::Failure;
+use super::failure::FailureKind::NotFound;
 
 /// Which backup of a volume to read, and how.
 #[derive(Debug, Clone, Copy, Default)]
@@ -59,7 +60,7 @@ impl BackupChoice {
             Some(At::Time(time)) => format!(" up to {time:.0}"),
             Some(At::Id(id)) => format!(" {id}"),
         };
-        Failure::new(NOT_FOUND, format!("{owner} has no backup{which}"))
+        Failure::new(NotFound, format!("{owner} has no backup{which}"))
             .hint("`nbdctl repo list REPO` shows all backups")
     }
 }

@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use super::endpoint::Region;
 use super::engine::lock;
+use super::failure::Failure;
 use super::progress::Progress;
-use crate::failure::Failure;
 use crate::human;
 
 /// The content of a backup. Each read authenticates its data.

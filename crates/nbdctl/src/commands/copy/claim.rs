@@ -17,8 +17,9 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::endpoint::Endpoint;
+use super::failure::Failure;
+use super::failure::FailureKind::Conflict;
 use super::remote::KnownData;
-use crate::failure::{CONFLICT, Failure};
 
 const SECTOR: u64 = 512;
 
@@ -140,7 +141,7 @@ impl Claim {
 
     fn lost(&self) -> anyhow::Error {
         let message = format!("aborted: another import is writing to volume {}", self.name);
-        Failure::new(CONFLICT, message).into()
+        Failure::new(Conflict, message).into()
     }
 }
 
@@ -207,6 +208,6 @@ mod tests {
         let second = Claim::take(&target, "vol1", "b", Some("a"), false).await.unwrap();
         second.check().await.unwrap();
         let failure = Failure::from(first.check().await.unwrap_err());
-        assert_eq!(failure.code(), CONFLICT, "{failure}");
+        assert_eq!(failure.kind(), Conflict, "{failure}");
     }
 }

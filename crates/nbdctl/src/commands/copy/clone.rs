@@ -13,11 +13,12 @@ use nbd_api_client::{Reply, requests};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::endpoint::Endpoint;
+use super::failure::Failure;
+use super::failure::FailureKind::{Conflict, NotFound};
 use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name};
 use super::progress::Call;
 use super::remote::Remote;
 use super::{claim, import, verify};
-use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::human;
 use crate::volume_ref::VolumeRef;
 
@@ -54,7 +55,7 @@ impl CopiedClone<'_> {
                 self.cluster.discard(&left, false).await;
             }
             let message = format!("volume {:?} already exists", self.request.name);
-            return Err(Failure::new(CONFLICT, message));
+            return Err(Failure::new(Conflict, message));
         }
         let temporary = match self.cluster.find_snapshot(&export_name(self.source)?).await? {
             Some(_) => None,
@@ -161,7 +162,7 @@ impl CopiedClone<'_> {
         while self.cluster.details(name).await?.is_some_and(|it| it.attached.unwrap_or(0) > 0) {
             if started_at.elapsed() >= DETACH_TIMEOUT {
                 let message = format!("the unfinished copy {} has clients", human::name(name));
-                return Err(Failure::new(CONFLICT, message)
+                return Err(Failure::new(Conflict, message)
                     .hint("the command may still run elsewhere; see `nbdctl session list`"));
             }
             tokio::time::sleep(DETACH_INTERVAL).await;
@@ -199,14 +200,14 @@ impl CopiedClone<'_> {
     }
 
     fn missing(&self) -> Failure {
-        Failure::new(NOT_FOUND, format!("there is no volume or snapshot {:?}", self.source))
+        Failure::new(NotFound, format!("there is no volume or snapshot {:?}", self.source))
             .hint("`nbdctl volume list` and `nbdctl snapshot list` show all names")
     }
 
     fn cannot_continue(&self, how: &str) -> Failure {
         let name = &self.request.name;
         let remove = Command::new("volume rm", &[name]).line(None);
-        Failure::new(CONFLICT, format!("{} is an unfinished copy {how}", human::name(name)))
+        Failure::new(Conflict, format!("{} is an unfinished copy {how}", human::name(name)))
             .hint(format!("choose another name, or delete it with `{remove}`"))
     }
 }

@@ -17,6 +17,8 @@ use tokio::io::AsyncWrite;
 use super::backup_image::BackupImage;
 use super::endpoint::{Endpoint, LocalSource};
 use super::engine::{self, CopyState, Planner};
+use super::failure::Failure;
+use super::failure::FailureKind::{Conflict, Other};
 use super::file::{Identity, LocalFile};
 use super::format::{HEAD, ImageKind, TAIL};
 use super::image::Layer;
@@ -26,7 +28,6 @@ use super::progress::{Call, Progress};
 use super::qemu::{self, Launcher, QemuNbd};
 use super::remote::{KnownData, Remote};
 use super::{RAW, format, shown_name, stream, verify};
-use crate::failure::{CONFLICT, FAILED, Failure};
 use crate::human;
 
 /// Which image to write.
@@ -158,11 +159,11 @@ pub(crate) fn check_file(options: &Options, progress: &Progress) -> Result<(), F
     match file.symlink_metadata() {
         Ok(data) if !data.is_file() => {
             let message = format!("{} exists and is not a regular file", file.display());
-            return Err(Failure::new(FAILED, message).hint("name a file, or - for standard output"));
+            return Err(Failure::new(Other, message).hint("name a file, or - for standard output"));
         }
         Err(_) if file.as_os_str().as_encoded_bytes().ends_with(b"/") => {
             let message = format!("{} names a directory; name the image file", file.display());
-            return Err(Failure::new(FAILED, message));
+            return Err(Failure::new(Other, message));
         }
         Ok(_) if !overwrite => return Err(already_exists(file).into()),
         _ => {}
@@ -355,7 +356,7 @@ fn create_vmdk(part: &Path, file: &Path, size: u64) -> Result<()> {
 
 fn already_exists(file: &Path) -> anyhow::Error {
     let message = format!("{} already exists; use --overwrite to replace it", file.display());
-    Failure::new(CONFLICT, message).into()
+    Failure::new(Conflict, message).into()
 }
 
 /// Gives the image its final name. Without `overwrite`, a file created in the meantime is kept.
@@ -416,7 +417,7 @@ mod tests {
         fs::write(&part, "new").unwrap();
         fs::write(&file, "theirs").unwrap();
         let failure = Failure::from(complete(&part, &file, false).unwrap_err());
-        assert_eq!(failure.code(), CONFLICT, "{failure}");
+        assert_eq!(failure.kind(), Conflict, "{failure}");
         assert_eq!(fs::read(&file).unwrap(), b"theirs");
         assert!(part.exists(), "the partial image must be kept");
         complete(&part, &file, true).unwrap();

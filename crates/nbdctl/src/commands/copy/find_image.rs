@@ -7,11 +7,12 @@ use std::{fs, io};
 use anyhow::{Context as _, Result, bail};
 
 use super::export::directory_of;
+use super::failure::Failure;
+use super::failure::FailureKind::Other;
 use super::file::LocalFile;
 use super::format::{self, ImageKind};
 use super::hints::{self, FILES_NAMED_MAX};
 use super::layout::Layout;
-use crate::failure::{FAILED, Failure};
 
 /// The extensions of the files that accompany the disks of a virtual machine.
 const NO_DISKS: [&str; 9] = ["ovf", "mf", "cert", "nvram", "vmx", "xml", "json", "txt", "md"];
@@ -50,7 +51,7 @@ pub(super) fn only_image(dir: &Path, command_line: &[String]) -> Result<PathBuf>
     let message = format!("{} holds {found}; name the file to import", dir.display());
     let command = |path: &PathBuf| hints::amended_command(command_line, dir, path, None);
     let commands = choices.iter().take(FILES_NAMED_MAX).map(command);
-    bail!(commands.fold(Failure::new(FAILED, message), Failure::hint))
+    bail!(commands.fold(Failure::new(Other, message), Failure::hint))
 }
 
 fn may_be_raw(file: &LocalFile) -> bool {

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 use nbd_api::text::shell_word;
 
+use super::failure::Failure;
+use super::failure::FailureKind::Other;
 use super::format::ImageKind;
 use super::journal::with_suffix;
-use crate::failure::{FAILED, Failure};
 use crate::human;
 
 /// The number of an archive's files that an error names.
@@ -39,13 +40,12 @@ pub(super) fn refuse_file(
         }
         ImageKind::Packed(packer, command) => (packer, format!("{command} < {from} > {to}"), None),
         _ => {
-            return Failure::new(FAILED, format!("{shown} is a disk encrypted with LUKS"))
-                .hint(raw);
+            return Failure::new(Other, format!("{shown} is a disk encrypted with LUKS")).hint(raw);
         }
     };
     let message = format!("{shown} is packed with {packer}, and is not a disk image itself");
     let import = amended_command(line, argument, &out, flag);
-    let mut failure = Failure::new(FAILED, message);
+    let mut failure = Failure::new(Other, message);
     if let Some(members) = tar_members(file) {
         failure = failure.note(format!("its files include {members}"));
     }
@@ -70,7 +70,7 @@ pub(super) fn refuse_stream(line: &[String], kind: ImageKind) -> Failure {
             (format!("a {format} image, which needs a seekable file"), store)
         }
     };
-    Failure::new(FAILED, format!("standard input is {what}"))
+    Failure::new(Other, format!("standard input is {what}"))
         .hint(format!("end the pipeline with: {command}"))
         .hint(format!("to copy it unchanged: | {raw}"))
 }
@@ -78,7 +78,7 @@ pub(super) fn refuse_stream(line: &[String], kind: ImageKind) -> Failure {
 /// The error for an empty image. A failed download or pipeline leaves one, and importing it would
 /// erase the volume.
 pub(super) fn refuse_empty(image: &str) -> Failure {
-    Failure::new(FAILED, format!("{image} is empty; nothing was imported"))
+    Failure::new(Other, format!("{image} is empty; nothing was imported"))
         .hint("to fill the volume with zeroes, add --format raw")
 }
 

@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::export::directory_of;
+use super::failure::Failure;
+use super::failure::FailureKind::Other;
 use super::file::LocalFile;
 use super::format::{self, ImageKind};
 use super::layout::{self, Layout};
 use super::progress::Progress;
 use super::{RAW, hints};
-use crate::failure::{FAILED, Failure};
 use crate::human;
 
 /// The number of images in a backing chain. qemu gets all in one argument of at most 128 KiB.
@@ -94,7 +95,7 @@ impl Inspection<'_> {
         let is_backing = path != self.image;
         let refusal = |why: String, hint: &str| {
             let record = "record the format of this backing file with `qemu-img rebase -u -F`";
-            Failure::new(FAILED, format!("{shown} {why}")).hint(if is_backing {
+            Failure::new(Other, format!("{shown} {why}")).hint(if is_backing {
                 record
             } else {
                 hint
@@ -155,7 +156,7 @@ impl Inspection<'_> {
             let message =
                 format!("{needs}, which is outside the image's directory, hidden or a device");
             let hint = format!("if {real} belongs to the image, add --allow-outside-files");
-            bail!(Failure::new(FAILED, message).hint(hint));
+            bail!(Failure::new(Other, message).hint(hint));
         }
         self.progress.info(&format!("reading the {role} {real}"));
         Ok(path)

@@ -15,6 +15,8 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::backup_image::BackupImage;
 use super::endpoint::Endpoint;
 use super::engine::{self, CopyState};
+use super::failure::Failure;
+use super::failure::FailureKind::Conflict;
 use super::file::{Identity, LocalFile};
 use super::format::{self, HEAD};
 use super::image::{self, Inspection};
@@ -25,7 +27,6 @@ use super::qemu::{self, Launcher, QemuNbd};
 use super::remote::Remote;
 use super::resume::{self, ImportStart};
 use super::{CopyOptions, RAW, claim, find_image, hints, shown_name, stream, verify};
-use crate::failure::{CONFLICT, Failure};
 use crate::human;
 use crate::volume_ref::{self, SnapshotQuery, VolumeRef};
 
@@ -120,11 +121,11 @@ pub(crate) fn from_stream<'a>(
         if options.format.as_ref().is_some_and(|format| format != RAW) {
             let message =
                 "standard input supports raw images only; import other formats from a file";
-            return Err(Failure::usage(message));
+            return Err(Failure::invalid(message));
         }
         if options.create && options.size.is_none() {
             let message = "--create needs --size, because the size of standard input is unknown";
-            return Err(Failure::usage(message));
+            return Err(Failure::invalid(message));
         }
         Ok(write_stream(options, input, cluster).await?)
     })
@@ -298,7 +299,7 @@ async fn find(options: &Options, cluster: &ManagedCluster) -> Result<Option<Volu
 }
 
 fn refuse_snapshot(name: &ExportName) -> Failure {
-    Failure::new(CONFLICT, format!("cannot import into {name}: a snapshot is read-only"))
+    Failure::new(Conflict, format!("cannot import into {name}: a snapshot is read-only"))
         .hint("import into a volume, and take a snapshot with `nbdctl snapshot create`")
 }
 
@@ -357,7 +358,7 @@ fn too_small(options: &Options, image_size: u64, size: u64) -> anyhow::Error {
          --size for a new volume that fits",
         file.display()
     );
-    Failure::new(CONFLICT, message).into()
+    Failure::new(Conflict, message).into()
 }
 
 /// Creates the state of the copy. The end of the volume holds the claim, so it is written last.

@@ -13,9 +13,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
+use super::failure::Failure;
+use super::failure::FailureKind::Conflict;
 use super::file::Identity;
 use super::progress::Progress;
-use crate::failure::{CONFLICT, Failure};
 
 /// Maximum number of samples. Above this limit, every second sample is dropped.
 const SAMPLES_MAX: usize = 64;
@@ -120,7 +121,7 @@ impl Journal {
             Err(TryLockError::WouldBlock) => {
                 let message = "another nbdctl is running the same copy";
                 let message = format!("{message} (it holds {})", lock_path.display());
-                Err(Failure::new(CONFLICT, message).into())
+                Err(Failure::new(Conflict, message).into())
             }
             Err(TryLockError::Error(error)) => Err(error).with_context(about),
         }

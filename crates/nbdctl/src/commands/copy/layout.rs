@@ -19,9 +19,10 @@ use std::path::PathBuf;
 use anyhow::{Result, bail};
 
 pub(super) use self::one_table::check_vhd_stream;
+use super::failure::Failure;
+use super::failure::FailureKind::Other;
 use super::file::LocalFile;
 use super::format::{self, HEAD, ImageKind};
-use crate::failure::{FAILED, Failure};
 
 const SECTOR: u64 = 512;
 
@@ -170,14 +171,14 @@ impl<'a> Scan<'a> {
     }
 
     fn refusal(&self, predicate: &str) -> Failure {
-        Failure::new(FAILED, format!("{} {predicate}", self.file.path().display()))
+        Failure::new(Other, format!("{} {predicate}", self.file.path().display()))
     }
 }
 
 /// The error for an image whose parent qemu cannot read.
 fn differencing(image: &str) -> Failure {
     let message = format!("{image} is a differencing image: it has only the changes to its parent");
-    Failure::new(FAILED, message)
+    Failure::new(Other, message)
         .hint("merge the checkpoint first, with the program that made it; Hyper-V has Merge-VHD")
 }
 

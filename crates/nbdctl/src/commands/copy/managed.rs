@@ -13,10 +13,11 @@ use nbd_proto::ExportName;
 use serde::de::DeserializeOwned;
 
 use super::endpoint::Endpoint;
+use super::failure::Failure;
+use super::failure::FailureKind::{Conflict, NotFound, Unavailable};
 use super::progress::Progress;
 use super::remote::{Remote, RemoteConfig};
 use super::{ControlApi, CopyOptions, shown_name};
-use crate::failure::{CONFLICT, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::volume_ref::{self, Existence, VolumeRef};
 
 /// How long to wait for clients to leave. This process has just closed its connections.
@@ -102,7 +103,7 @@ impl ManagedCluster {
         step: impl Fn(&dyn ControlApi) -> Result<T, Failure> + Send + Sync + 'static,
     ) -> Result<T, Failure> {
         let api = Arc::clone(&self.api);
-        wait_out(patience, move || step(&*api), |failure| failure.code() == UNAVAILABLE).await
+        wait_out(patience, move || step(&*api), |failure| failure.kind() == Unavailable).await
     }
 
     fn patience<T>(&self, request: &Request<T>) -> Duration {
@@ -117,7 +118,7 @@ impl ManagedCluster {
     /// The volume with this name, if it exists.
     pub(super) async fn details(&self, name: &str) -> Result<Option<VolumeDetails>, Failure> {
         match self.ask(requests::volume_details(name).once()).await {
-            Err(failure) if failure.code() == NOT_FOUND => Ok(None),
+            Err(failure) if failure.kind() == NotFound => Ok(None),
             details => details.map(Some),
         }
     }
@@ -159,7 +160,7 @@ impl ManagedCluster {
     pub(super) fn mismatch(&self) -> Failure {
         self.is_mismatched.store(true, Ordering::Relaxed);
         let message = format!("{} serves another cluster than the control API", self.options.nbd);
-        Failure::new(CONFLICT, message).hint("--nbd and --server must name the same cluster")
+        Failure::new(Conflict, message).hint("--nbd and --server must name the same cluster")
     }
 
     async fn session_ids(&self, name: &str) -> Result<BTreeSet<String>, Failure> {

@@ -1,7 +1,8 @@
 //! The result of a call that handles several volumes.
 
+use super::failure::Failure;
+use super::failure::FailureKind::{self, Cancelled, NotAllowed, Other, Unavailable};
 use super::progress::Progress;
-use crate::failure::{FAILED, Failure, NOT_ALLOWED, UNAVAILABLE};
 use crate::human;
 
 /// The end of a call that has tried each of its volumes.
@@ -17,7 +18,7 @@ pub(crate) struct Outcome<T> {
 /// The volumes that could not be copied. One bad volume must not keep the others from being copied.
 #[derive(Debug, Default)]
 pub(crate) struct FailedVolumes {
-    codes: Vec<u8>,
+    kinds: Vec<FailureKind>,
 }
 
 impl FailedVolumes {
@@ -28,20 +29,20 @@ impl FailedVolumes {
         failure: Failure,
         progress: &Progress,
     ) -> Result<(), Failure> {
-        if matches!(failure.code(), UNAVAILABLE | NOT_ALLOWED) {
+        if matches!(failure.kind(), Unavailable | NotAllowed | Cancelled) {
             return Err(failure);
         }
         progress.reporter.volume_failed(name, &failure);
-        self.codes.push(failure.code());
+        self.kinds.push(failure.kind());
         Ok(())
     }
 
-    /// Fails if any volume has failed, with their common exit code. `effect` ends the message.
+    /// Fails if any volume has failed, with their common kind. `effect` ends the message.
     pub(crate) fn check(&self, effect: &str) -> Result<(), Failure> {
-        let Some(&first) = self.codes.first() else { return Ok(()) };
-        let code = if self.codes.iter().all(|code| *code == first) { first } else { FAILED };
-        let volumes = human::counted(self.codes.len() as u64, "volume");
-        Err(Failure::new(code, format!("{volumes} failed: {effect}")))
+        let Some(&first) = self.kinds.first() else { return Ok(()) };
+        let kind = if self.kinds.iter().all(|kind| *kind == first) { first } else { Other };
+        let volumes = human::counted(self.kinds.len() as u64, "volume");
+        Err(Failure::new(kind, format!("{volumes} failed: {effect}")))
     }
 }
 
@@ -54,5 +55,5 @@ pub(crate) fn check_complete(missing: &[u32]) -> Result<(), Failure> {
     let (shards, s) = (shards.join(", "), if missing.len() == 1 { "" } else { "s" });
     let verb = if missing.len() == 1 { "does" } else { "do" };
     let message = format!("the list is incomplete: shard{s} {shards} {verb} not answer");
-    Err(Failure::new(UNAVAILABLE, message).hint("run `nbdctl health` for details"))
+    Err(Failure::new(Unavailable, message).hint("run `nbdctl health` for details"))
 }

@@ -9,7 +9,8 @@ use std::time::Instant;
 use futures_util::future::BoxFuture;
 use tokio::sync::{RwLock, watch};
 
-use crate::failure::{FAILED, Failure};
+use super::failure::Failure;
+use super::failure::FailureKind::Cancelled;
 use crate::human;
 
 /// A running call. It needs a tokio runtime, and ends early after [`Progress::cancel`].
@@ -27,7 +28,7 @@ pub(crate) trait Reporter: Debug + Send + Sync {
     fn warn(&self, text: &str);
 
     /// One of several volumes has failed, and the call continues with the others.
-    fn volume_failed(&self, name: &str, error: &Failure);
+    fn volume_failed(&self, name: &str, failure: &Failure);
 }
 
 /// The state that a caller shares with its copies, which run one at a time.
@@ -112,7 +113,7 @@ impl Progress {
         };
         tokio::select! {
             biased;
-            () = cleaned_up => Err(Failure::new(FAILED, "cancelled").into()),
+            () = cleaned_up => Err(Failure::new(Cancelled, "cancelled").into()),
             result = work => result,
         }
     }

@@ -19,10 +19,10 @@ use tokio::net::UnixStream;
 use tokio::time::sleep;
 
 use super::endpoint::Endpoint;
+use super::failure::Failure;
 use super::image::Layer;
 use super::progress::Progress;
 use super::remote::{Remote, RemoteConfig};
-use crate::failure::Failure;
 
 /// Makes the command that starts a program. The caller decides how that ends with its own process.
 pub(crate) type Launcher = fn(&Path) -> Result<Command, Failure>;

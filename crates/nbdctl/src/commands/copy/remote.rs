@@ -17,9 +17,10 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::endpoint::Region;
+use super::failure::Failure;
+use super::failure::FailureKind::{self, Conflict, NotAllowed, NotFound, Other, Unavailable};
 use super::progress::Progress;
 use super::rate::RateLimit;
-use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::human;
 use crate::volume_ref::{ConfirmError, NBD_HINT, TLS_HINT, VolumeRef};
 
@@ -102,7 +103,7 @@ impl RemoteConfig {
         if matches!(self.is_unlisted().await, Ok(true)) && known.confirm().await.is_ok() {
             let message = format!("volume {name:?} exists, but {address} serves another cluster");
             let hint = "--nbd and --server must name the same cluster";
-            return Err(Failure::new(NOT_FOUND, message).hint(hint));
+            return Err(Failure::new(NotFound, message).hint(hint));
         }
         Ok(())
     }
@@ -128,12 +129,12 @@ impl RemoteConfig {
         Ok(connection)
     }
 
-    /// The exit code for an unreachable server. A private `qemu-nbd` never comes back, so its loss
-    /// is not reported as temporary.
-    fn lost_code(&self) -> u8 {
+    /// The kind of failure for an unreachable server. A private `qemu-nbd` never comes back, so its
+    /// loss is not reported as temporary.
+    fn lost_kind(&self) -> FailureKind {
         match self.address {
-            Address::Unix(_) => FAILED,
-            Address::Tcp(_) => UNAVAILABLE,
+            Address::Unix(_) => Other,
+            Address::Tcp(_) => Unavailable,
         }
     }
 }
@@ -414,13 +415,13 @@ impl Remote {
 
     /// Opens another connection, unless the volume was deleted or replaced.
     async fn reattach(&self) -> Result<Connection, AttachFailure> {
-        let gone = |code, what: &str| {
+        let gone = |kind, what: &str| {
             let message = format!("volume {:?} {what}", self.config.name);
-            AttachFailure::from(ConfirmError::Gone(Failure::new(code, message)))
+            AttachFailure::from(ConfirmError::Gone(Failure::new(kind, message)))
         };
         if self.checks_list {
             match self.config.is_unlisted().await {
-                Ok(true) => return Err(gone(NOT_FOUND, "was deleted")),
+                Ok(true) => return Err(gone(NotFound, "was deleted")),
                 // The outage of another shard spoils the list, but must not stop the copy.
                 Ok(false) | Err(ConnectError::Refused { .. } | ConnectError::TimedOut(_)) => {}
                 Err(error) => return Err(error.into()),
@@ -433,9 +434,9 @@ impl Remote {
         let read = Command::Read { offset, len: data.len() as u64, dont_fragment: false };
         match connection.request(read, Bytes::new(), Vec::new()).await {
             Ok(SuccessReply::Data(found)) if found == data => Ok(connection),
-            Ok(_) => Err(gone(CONFLICT, "was deleted and recreated, or another client changed it")),
+            Ok(_) => Err(gone(Conflict, "was deleted and recreated, or another client changed it")),
             Err(error) => {
-                let failure = Failure::with_code(UNAVAILABLE, &error.into());
+                let failure = Failure::with_causes(Unavailable, &error.into());
                 Err(ConfirmError::Unavailable(failure).into())
             }
         }
@@ -483,7 +484,7 @@ impl Remote {
             return Ok(());
         }
         let message = format!("{} was unreachable for {retry_for:?}: {error}", self.config.name);
-        Err(Failure::new(UNAVAILABLE, message).into())
+        Err(Failure::new(Unavailable, message).into())
     }
 
     fn down_since(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
@@ -523,21 +524,21 @@ fn options(config: &RemoteConfig) -> Options {
 fn attach_error(config: &RemoteConfig, error: ConnectError) -> anyhow::Error {
     let (unknown, transient) = (error.is_unknown_export(), error.is_transient());
     let RemoteConfig { address, name, .. } = config;
-    let refused = |code| Failure::new(code, format!("attach {name} at {address}: {error}"));
+    let refused = |kind| Failure::new(kind, format!("attach {name} at {address}: {error}"));
     match error {
         _ if transient => {}
-        ConnectError::Tls(_) => return refused(NOT_ALLOWED).into(),
+        ConnectError::Tls(_) => return refused(NotAllowed).into(),
         ConnectError::Refused { error: option_reply::ERR_TLS_REQD, .. } => {
-            return refused(NOT_ALLOWED).hint(TLS_HINT).into();
+            return refused(NotAllowed).hint(TLS_HINT).into();
         }
         ConnectError::Refused { error: option_reply::ERR_POLICY, .. }
             if config.export.as_str().starts_with(&format!("{name}@single:")) =>
         {
-            return refused(CONFLICT).into();
+            return refused(Conflict).into();
         }
         ConnectError::Handshake(ClientHandshakeError::TlsRefused { .. }) => {
             let hint = "start the server with --tls, or use neither nbds:// nor a TLS directory";
-            return refused(FAILED).hint(hint).into();
+            return refused(Other).hint(hint).into();
         }
         _ => {}
     }
@@ -547,10 +548,10 @@ fn attach_error(config: &RemoteConfig, error: ConnectError) -> anyhow::Error {
             "there is no volume {name:?} at {address}, and the server does not create volumes on \
              attach; use `nbdctl volume create`"
         );
-        return Failure::new(NOT_FOUND, message).into();
+        return Failure::new(NotFound, message).into();
     }
     let error = error.context(format!("attach {name} at {address}"));
-    if transient { Failure::with_code(config.lost_code(), &error).into() } else { error }
+    if transient { Failure::with_causes(config.lost_kind(), &error).into() } else { error }
 }
 
 #[cfg(test)]

@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use nbd_backup::store::{StoreError, StoreErrorKind};
 use nbd_backup::{CheckReport, Error, PruneOptions, PruneReport, Repository, VolumeId};
-use nbd_service::exit::USAGE;
 
+use super::failure::Failure;
+use super::failure::FailureKind::{Conflict, Invalid, NotAllowed, NotFound, Other, Unavailable};
 use super::progress::{Call, Progress};
-use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::human;
 
 /// How often the counters of an operation are read.
@@ -93,7 +93,7 @@ pub(crate) fn prune<'a>(
             follow(progress, &counters, repository.prune(volume, options, &counters)).await;
         let report = pruned.map_err(|error| match error {
             Error::Invalid(unknown) if !options.forget.is_empty() => {
-                Failure::new(NOT_FOUND, unknown)
+                Failure::new(NotFound, unknown)
             }
             error => error.into(),
         })?;
@@ -114,33 +114,33 @@ pub(crate) fn prune<'a>(
 
 impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Self {
-        let code = match error.kind() {
-            StoreErrorKind::NoStore => NOT_FOUND,
-            StoreErrorKind::Settings => USAGE,
-            StoreErrorKind::Denied | StoreErrorKind::Tls => NOT_ALLOWED,
-            StoreErrorKind::Unavailable => UNAVAILABLE,
+        let kind = match error.kind() {
+            StoreErrorKind::NoStore => NotFound,
+            StoreErrorKind::Settings => Invalid,
+            StoreErrorKind::Denied | StoreErrorKind::Tls => NotAllowed,
+            StoreErrorKind::Unavailable => Unavailable,
             StoreErrorKind::NotFound
             | StoreErrorKind::Unreadable
             | StoreErrorKind::Full
-            | StoreErrorKind::Other => FAILED,
+            | StoreErrorKind::Other => Other,
         };
-        Self::new(code, error.to_string())
+        Self::new(kind, error.to_string())
     }
 }
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        let code = match &error {
+        let kind = match &error {
             Error::Store(cause) => return cause.clone().into(),
             Error::Source(cause) => match cause.downcast_ref::<Self>() {
                 Some(failure) => return failure.clone(),
-                None => FAILED,
+                None => Other,
             },
-            Error::NoRepository => NOT_FOUND,
-            Error::AlreadyExists | Error::Locked { .. } | Error::LockLost => CONFLICT,
-            Error::WrongKey => NOT_ALLOWED,
-            _ => FAILED,
+            Error::NoRepository => NotFound,
+            Error::AlreadyExists | Error::Locked { .. } | Error::LockLost => Conflict,
+            Error::WrongKey => NotAllowed,
+            _ => Other,
         };
-        Self::new(code, error.to_string())
+        Self::new(kind, error.to_string())
     }
 }

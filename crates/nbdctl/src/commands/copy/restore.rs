@@ -13,8 +13,9 @@ use nbd_backup::{Id, Repository};
 
 use self::saved::{Image, SavedVolume};
 use self::volume::{Restore, Step};
+use super::failure::Failure;
+use super::failure::FailureKind::{Conflict, Other};
 use super::{BackupChoice, Call, FailedVolumes, ManagedCluster, Outcome, Progress, Zeroed};
-use crate::failure::{CONFLICT, FAILED, Failure};
 use crate::human;
 
 /// Starts the description of a volume while it is being restored.
@@ -85,7 +86,7 @@ async fn restore(options: &Options, cluster: &ManagedCluster) -> Result<Outcome<
         match restore.plan(&saved).await {
             Ok(step) => steps.push((saved, step)),
             // A comparison can meet damage, which must not keep the other volumes away.
-            Err(failure) if failure.code() == FAILED && matches!(saved.image, Image::Backup(_)) => {
+            Err(failure) if failure.kind() == Other && matches!(saved.image, Image::Backup(_)) => {
                 failed.add(&saved.name, failure, progress)?;
             }
             Err(failure) => return Err(failure),
@@ -124,7 +125,7 @@ fn refuse_replacing(steps: &[(SavedVolume, Step)]) -> Result<(), Failure> {
     let mut failure = None;
     for (_, step) in steps {
         let Step::Replace(volume) = step else { continue };
-        let first = || Failure::new(CONFLICT, "nothing was restored, because volumes exist");
+        let first = || Failure::new(Conflict, "nothing was restored, because volumes exist");
         let note = format!("{} differs from the backup", human::name(&volume.name));
         failure = Some(failure.unwrap_or_else(first).note(note));
     }

@@ -4,9 +4,10 @@ use anyhow::{Result, bail};
 
 use super::claim::{self, Claim};
 use super::endpoint::Endpoint;
+use super::failure::Failure;
+use super::failure::FailureKind::Conflict;
 use super::journal::{CopyParameters, JournalRecord};
 use super::verify;
-use crate::failure::{CONFLICT, Failure};
 
 /// Writing a claim allocates a whole chunk, so up to this many bytes before the claim may be
 /// allocated.
@@ -108,7 +109,7 @@ async fn ensure_empty(target: &Endpoint, volume: &str, token: Option<&str>) -> R
                 let message = format!(
                     "volume {volume} holds data at offset {at}; use --overwrite to replace it"
                 );
-                return Err(Failure::new(CONFLICT, message).into());
+                return Err(Failure::new(Conflict, message).into());
             }
             at += region.len;
         }

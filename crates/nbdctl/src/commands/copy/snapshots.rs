@@ -10,10 +10,11 @@ use nbd_model::snapshot::KEEP_LABEL;
 use nbd_proto::ExportName;
 
 use super::endpoint::Endpoint;
+use super::failure::Failure;
+use super::failure::FailureKind::{Conflict, NotFound};
 use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name};
 use super::outcome::check_complete;
 use super::remote::Remote;
-use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 use crate::human;
 use crate::volume_ref::{SnapshotQuery, VolumeRef};
 
@@ -65,9 +66,9 @@ impl ManagedCluster {
             requests::delete_snapshot(snapshot).force(force).when_unused(snapshot.clone_count > 0);
         loop {
             let Err(failure) = self.send(request.clone()).await else { return Ok(()) };
-            match failure.code() {
-                NOT_FOUND => return Ok(()),
-                CONFLICT if started_at.elapsed() < DETACH_TIMEOUT => {
+            match failure.kind() {
+                NotFound => return Ok(()),
+                Conflict if started_at.elapsed() < DETACH_TIMEOUT => {
                     tokio::time::sleep(DETACH_INTERVAL).await;
                 }
                 _ => return Err(failure),
@@ -80,7 +81,7 @@ impl ManagedCluster {
         match self.ask(requests::snapshot(snapshot)).await {
             Ok(now) if now.labels.contains_key(KEEP_LABEL) => Ok(()),
             Ok(now) => self.delete_snapshot(&now, force).await,
-            Err(failure) if failure.code() == NOT_FOUND => Ok(()),
+            Err(failure) if failure.kind() == NotFound => Ok(()),
             Err(failure) => Err(failure),
         }
     }

@@ -10,7 +10,7 @@ use nbd_model::SnapshotName;
 use nbd_store::offline::{OfflineStore, OfflineVolume};
 use tokio::task::spawn_blocking;
 
-use crate::commands::copy::{LocalSource, Progress, Region};
+use crate::commands::copy::{self, LocalSource, Progress, Region};
 use crate::data_dir::{DataDirFlags, Remark};
 use crate::failure::{FAILED, Failure, NOT_FOUND};
 use crate::human;
@@ -59,7 +59,7 @@ impl StoredVolume {
     /// Adds the damaged ranges to the result of an export.
     pub(super) async fn report_damage(
         self: &Arc<Self>,
-        exported: Result<(), Failure>,
+        exported: Result<(), copy::Failure>,
         progress: &Progress,
     ) -> Result<()> {
         match exported {
@@ -70,7 +70,7 @@ impl StoredVolume {
                 }
                 Ok(())
             }
-            Err(error) if error == Failure::new(FAILED, DAMAGED) => {
+            Err(error) if error.to_string() == DAMAGED => {
                 progress.info("a block is damaged; checking the rest of the volume");
                 let this = Arc::clone(self);
                 let scanned = spawn_blocking(move || this.volume.scan()).await?;

@@ -5,9 +5,9 @@ use serde_json::json;
 
 use super::{ListedVolume, Selection};
 use crate::api::ApiFlags;
-use crate::commands::copy::{FailedVolumes, repository};
+use crate::commands::copy::{self, FailedVolumes, FailureKind, repository};
 use crate::copying::{ProgressDisplay, print_json};
-use crate::failure::{FAILED, Failure};
+use crate::failure::Failure;
 use crate::human;
 
 /// Flags of `nbdctl repo check`.
@@ -60,7 +60,11 @@ pub(super) async fn run(
 }
 
 /// Prints what was checked, and fails after damage.
-fn judge(name: &str, report: &CheckReport, progress: &ProgressDisplay) -> Result<(), Failure> {
+fn judge(
+    name: &str,
+    report: &CheckReport,
+    progress: &ProgressDisplay,
+) -> Result<(), copy::Failure> {
     for warning in &report.warnings {
         progress.warn(&format!("warning: {name}: {warning}"));
     }
@@ -74,7 +78,10 @@ fn judge(name: &str, report: &CheckReport, progress: &ProgressDisplay) -> Result
     let broken = report.broken.iter().map(|id| format!("backup {id} needs a damaged object"));
     let notes = report.damage.iter().map(ToString::to_string).chain(broken);
     Err(notes
-        .fold(Failure::new(FAILED, format!("found {objects}")), Failure::note)
+        .fold(
+            copy::Failure::new(FailureKind::Other, format!("found {objects}")),
+            copy::Failure::note,
+        )
         .hint("make a new backup now; `nbdctl restore REPO --at ID --check` tests an old one"))
 }
 

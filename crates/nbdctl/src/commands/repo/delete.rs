@@ -99,7 +99,8 @@ impl PruneArgs {
             }
         }
         let printed = print_json(api_flags, progress, &reports.into());
-        failed.check("the prune is unfinished").and(printed)
+        failed.check("the prune is unfinished")?;
+        printed
     }
 }
 

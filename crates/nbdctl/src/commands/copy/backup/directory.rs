@@ -15,6 +15,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{IS_STANDBY, Selection, selected, skip};
 use crate::commands::copy::endpoint::Endpoint;
 use crate::commands::copy::export::{self, Source};
+use crate::commands::copy::failure::Failure;
+use crate::commands::copy::failure::FailureKind::{Conflict, Unavailable};
 use crate::commands::copy::file::LocalFile;
 use crate::commands::copy::journal::with_suffix;
 use crate::commands::copy::managed::{ManagedCluster, export_name};
@@ -23,7 +25,6 @@ use crate::commands::copy::manifest::{
 };
 use crate::commands::copy::snapshots::unique_name;
 use crate::commands::copy::{FailedVolumes, check_complete};
-use crate::failure::{CONFLICT, Failure, UNAVAILABLE};
 use crate::{human, standby};
 
 /// Starts the label of a temporary snapshot. A hash of the directory follows.
@@ -105,7 +106,7 @@ async fn save(
                 drop(live);
                 return write_image(target, cluster, volume, frozen, 0).await;
             }
-            Err(failure) if failure.code() == UNAVAILABLE => return Err(failure),
+            Err(failure) if failure.kind() == Unavailable => return Err(failure),
             Err(failure) => failure.without_notes(),
         };
         let (name, attached) = (human::name(name), attached.unwrap_or(sessions));
@@ -194,7 +195,7 @@ impl<'a> Unfinished<'a> {
         // Never create the parent: it may be missing because a disk is not mounted.
         create_private_dir(dir)?;
         let refusal = |why: &str| {
-            Failure::new(CONFLICT, format!("{} {why}", dir.display())).hint("name a new directory")
+            Failure::new(Conflict, format!("{} {why}", dir.display())).hint("name a new directory")
         };
         let is_complete = || dir.join(MANIFEST_FILE).exists();
         let path = dir.join(UNFINISHED_FILE);
@@ -241,7 +242,7 @@ impl<'a> Unfinished<'a> {
         let message = format!("continuing would delete finished images in {}", self.dir.display());
         Err(notes
             .into_iter()
-            .fold(Failure::new(CONFLICT, message), Failure::note)
+            .fold(Failure::new(Conflict, message), Failure::note)
             .hint("`nbdctl restore --allow-unfinished` restores these images")
             .hint("back up into a new directory, or add --restart to give the images up"))
     }

@@ -13,10 +13,11 @@ use super::source::VolumeSource;
 use super::{Selection, selected, skip, why_unfit};
 use crate::commands::copy::backup_image::BackupImage;
 use crate::commands::copy::endpoint::Endpoint;
+use crate::commands::copy::failure::Failure;
+use crate::commands::copy::failure::FailureKind::Other;
 use crate::commands::copy::managed::ManagedCluster;
 use crate::commands::copy::repository::{as_successor, follow, prune};
 use crate::commands::copy::{FailedVolumes, Outcome, check_complete, verify};
-use crate::failure::{FAILED, Failure};
 use crate::human;
 
 /// A new cluster gets its ID within this time.
@@ -76,7 +77,7 @@ fn explain(error: Error) -> Failure {
         Error::Store(cause) if cause.kind() == StoreErrorKind::Full => {
             failure.hint("`nbdctl repo prune` deletes what failed runs have left; see its --keep")
         }
-        Error::Source(_) if failure.code() == FAILED => {
+        Error::Source(_) if failure.kind() == Other => {
             failure.hint("the next run may resume the same snapshot; --restart takes a new one")
         }
         _ => failure,
@@ -160,7 +161,7 @@ impl Run<'_> {
         let snapshot = source.attach(&backup.snapshot).await?;
         let failure = match verify::is_equal(&image, &snapshot, progress).await {
             Ok(true) => return Ok(()),
-            Ok(false) => Failure::new(FAILED, "the backup differs from its snapshot"),
+            Ok(false) => Failure::new(Other, "the backup differs from its snapshot"),
             Err(error) => Failure::from(error).without_notes(),
         };
         Err(failure.hint(format!("do not rely on backup {}; make another with --full", backup.id)))

@@ -9,8 +9,9 @@ use tokio::sync::Mutex;
 use super::{refusal, why_unfit};
 use crate::commands::copy::endpoint::Endpoint;
 use crate::commands::copy::engine::lock;
+use crate::commands::copy::failure::Failure;
+use crate::commands::copy::failure::FailureKind::NotFound;
 use crate::commands::copy::managed::{ManagedCluster, export_name};
-use crate::failure::{Failure, NOT_FOUND};
 
 /// The snapshots of one volume that belong to one repository.
 pub(super) struct VolumeSource<'a> {
@@ -62,7 +63,7 @@ impl<'a> VolumeSource<'a> {
 
     fn look_up(&self, Snapshot { id, name, .. }: &Snapshot) -> Result<nbd_api::Snapshot, Failure> {
         let found = lock(&self.known).iter().rfind(|it| it.id == *id && it.name == *name).cloned();
-        found.ok_or_else(|| Failure::new(NOT_FOUND, format!("there is no snapshot {name:?}")))
+        found.ok_or_else(|| Failure::new(NotFound, format!("there is no snapshot {name:?}")))
     }
 }
 

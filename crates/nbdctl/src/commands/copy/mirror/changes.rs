@@ -9,7 +9,8 @@ use super::site::Site;
 use crate::commands::copy::claim;
 use crate::commands::copy::endpoint::{Endpoint, Region};
 use crate::commands::copy::engine::{PIECE, Planner, RangeCopy};
-use crate::failure::{CONFLICT, Failure};
+use crate::commands::copy::failure::Failure;
+use crate::commands::copy::failure::FailureKind::Conflict;
 use crate::human;
 
 /// About how many ranges of the standby a round keeps in memory. Each takes 24 bytes.
@@ -111,7 +112,7 @@ pub(super) async fn copy(
     if claim::is_present(&source).await? {
         let name = human::name(&of_source.snapshot.volume);
         let message = format!("an import into {name} has not finished");
-        return Err(Failure::new(CONFLICT, message).hint("finish the import first"));
+        return Err(Failure::new(Conflict, message).hint("finish the import first"));
     }
     // A source that cannot list its changes fails the round before the long scan of the standby.
     of_source.at(0).await?;

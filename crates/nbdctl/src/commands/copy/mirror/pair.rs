@@ -8,9 +8,10 @@ use nbd_api_client::requests;
 use nbd_model::limits::{CHAIN_BRANCHES_MAX, VOLUME_BYTES_MIN};
 
 use super::site::Site;
+use crate::commands::copy::failure::Failure;
+use crate::commands::copy::failure::FailureKind::{Conflict, NotFound, Unavailable};
 use crate::commands::copy::managed::ManagedCluster;
 use crate::commands::copy::{clone, restore};
-use crate::failure::{CONFLICT, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::{human, standby};
 
 pub(super) const OVERWRITE_HINT: &str =
@@ -63,12 +64,12 @@ impl Mirror<'_> {
         }
         let (from_id, source) = look_up(&self.from, self.name).await?;
         if from_id == to_id {
-            let failure = Failure::usage(format!("both clusters have the ID {to_id}"));
+            let failure = Failure::invalid(format!("both clusters have the ID {to_id}"));
             return Err(RoundError::Refused(failure.hint("--to must name another cluster")));
         }
         let source = source.map(|details| details.volume).ok_or_else(|| {
             let message = format!("there is no volume {:?}", self.name);
-            RoundError::Refused(Failure::new(NOT_FOUND, message))
+            RoundError::Refused(Failure::new(NotFound, message))
         })?;
         check_source(&source)?;
         // A rebuilt cluster repeats the ids of volumes, and may have been given its old ID.
@@ -124,7 +125,7 @@ impl Mirror<'_> {
     /// A conflict whose message begins with the standby.
     pub(super) fn conflict(&self, what: &str) -> Failure {
         let server = self.to.api.server();
-        Failure::new(CONFLICT, format!("{} at {server} {what}", human::name(self.name)))
+        Failure::new(Conflict, format!("{} at {server} {what}", human::name(self.name)))
     }
 
     /// Copies no labels, because they can grant access to the projects of the other cluster.
@@ -152,13 +153,13 @@ pub(super) fn check_source(volume: &Volume) -> Result<(), RoundError> {
     // The CSI driver empties such a volume, and keeps it only for its snapshots.
     if volume.labels.contains_key(DELETED_LABEL) && volume.size == VOLUME_BYTES_MIN {
         let message = format!("the claim of volume {:?} was deleted", volume.name);
-        return Err(RoundError::Refused(Failure::new(NOT_FOUND, message)));
+        return Err(RoundError::Refused(Failure::new(NotFound, message)));
     }
     for (mark, what) in [(restore::UNFINISHED, "restore"), (clone::UNFINISHED, "copy")] {
         if volume.description.starts_with(mark) {
             let message = format!("a {what} into {} has not finished", human::name(&volume.name));
             let hint = format!("finish the {what} first");
-            return Err(Failure::new(CONFLICT, message).hint(hint).into());
+            return Err(Failure::new(Conflict, message).hint(hint).into());
         }
     }
     // During its own rounds, a standby has a mix of old and new data.
@@ -168,7 +169,7 @@ pub(super) fn check_source(volume: &Volume) -> Result<(), RoundError> {
     let message = format!("the source {} is itself a standby", human::name(&volume.name));
     let promote = Command::new("volume promote", &[&volume.name]).line(None);
     let hint = format!("mirror the original volume, or run `{promote}` first");
-    Err(RoundError::Refused(Failure::new(CONFLICT, message).hint(hint)))
+    Err(RoundError::Refused(Failure::new(Conflict, message).hint(hint)))
 }
 
 /// The ID of a cluster, and its volume with this name.
@@ -180,7 +181,7 @@ async fn look_up(
     let id = cluster.retry(cluster.options.retry_for, |api| {
         api.ask(&requests::cluster())?.id.ok_or_else(|| {
             let message = format!("the cluster at {} reports no ID", api.server());
-            Failure::new(UNAVAILABLE, message).hint("`nbdctl cluster upgrade` gives it one")
+            Failure::new(Unavailable, message).hint("`nbdctl cluster upgrade` gives it one")
         })
     });
     Ok((id.await?, volume))

@@ -11,8 +11,8 @@ use super::changes::{self, ChangeList};
 use super::pair::{Mirror, OVERWRITE_HINT, Pair, RoundError, check_source};
 use super::site::are_equal;
 use super::writer::{self, Writer};
+use crate::commands::copy::failure::Failure;
 use crate::commands::copy::snapshots::unique_name;
-use crate::failure::Failure;
 use crate::human;
 use crate::standby::{
     COMPLETE_LABEL, ORIGIN_LABEL, ROUND_LABEL, branch, content_time, label, newest_complete,

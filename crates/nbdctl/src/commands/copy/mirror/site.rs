@@ -4,8 +4,9 @@ use nbd_api::{MIRROR_LABEL, Snapshot, UpdateVolume, Volume, VolumeDetails};
 use nbd_api_client::requests;
 use nbd_model::snapshot::KEEP_LABEL;
 
+use crate::commands::copy::failure::Failure;
+use crate::commands::copy::failure::FailureKind::Conflict;
 use crate::commands::copy::managed::ManagedCluster;
-use crate::failure::{CONFLICT, Failure};
 use crate::human;
 use crate::standby::{self, ORIGIN_LABEL};
 
@@ -25,7 +26,7 @@ impl Site<'_> {
             return Ok(now);
         }
         let name = human::name(&self.volume.name);
-        Err(Failure::new(CONFLICT, format!("{name} was rolled back or recreated during the round")))
+        Err(Failure::new(Conflict, format!("{name} was rolled back or recreated during the round")))
     }
 
     /// Sets labels of the volume. `None` removes one.

@@ -13,9 +13,10 @@ use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_SIZE_MULTIPLE};
 
 use super::site::Site;
 use crate::commands::copy::endpoint::Endpoint;
+use crate::commands::copy::failure::Failure;
+use crate::commands::copy::failure::FailureKind::Conflict;
 use crate::commands::copy::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, export_name};
 use crate::commands::copy::remote::{Remote, RemoteConfig};
-use crate::failure::{CONFLICT, Failure};
 use crate::human;
 use crate::standby::ROUND_LABEL;
 
@@ -69,7 +70,7 @@ impl<'a> Writer<'a> {
             return Ok(details.volume);
         }
         let name = human::name(&details.volume.name);
-        Err(Failure::new(CONFLICT, format!("another writer has taken the standby {name}")))
+        Err(Failure::new(Conflict, format!("another writer has taken the standby {name}")))
     }
 
     /// Gives the volume a new size. A promotion would give it `promoted_size`.
@@ -157,7 +158,7 @@ async fn connect(site: &Site<'_>, writer: &str) -> Result<Result<Endpoint, Failu
     match Remote::open(config, Arc::clone(&cluster.progress)).await {
         Ok(remote) => Ok(Ok(Endpoint::Remote(Arc::new(remote)))),
         Err(error) => match Failure::from(error) {
-            refusal if refusal.code() == CONFLICT => Ok(Err(refusal)),
+            refusal if refusal.kind() == Conflict => Ok(Err(refusal)),
             failure => Err(failure),
         },
     }

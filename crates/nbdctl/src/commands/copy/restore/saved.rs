@@ -12,12 +12,13 @@ use nbd_backup::{Backup, Repository};
 use super::Options;
 use crate::commands::copy::backup_image::BackupImage;
 use crate::commands::copy::endpoint::Endpoint;
+use crate::commands::copy::failure::Failure;
+use crate::commands::copy::failure::FailureKind::{Conflict, NotFound, Other};
 use crate::commands::copy::file::LocalFile;
 use crate::commands::copy::manifest::{self, MANIFEST_FILE, UNFINISHED_FILE};
 use crate::commands::copy::outcome::FailedVolumes;
 use crate::commands::copy::progress::Progress;
 use crate::commands::copy::verify;
-use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
 use crate::human;
 
 /// A volume as the restore will leave it.
@@ -54,7 +55,7 @@ impl SavedVolume {
                 if !self.equals(&file, progress).await? {
                     let path = path.display();
                     let message = format!("{path} is damaged: it does not match the manifest");
-                    return Err(Failure::new(FAILED, message));
+                    return Err(Failure::new(Other, message));
                 }
             }
         }
@@ -88,13 +89,13 @@ impl Options {
     /// Fails if the options contradict each other or the source. Needs no open repository.
     pub(crate) fn check(&self) -> Result<(), Failure> {
         if self.new_name.is_some() && self.names.len() != 1 {
-            return Err(Failure::usage("--as needs the name of exactly one volume to restore"));
+            return Err(Failure::invalid("--as needs the name of exactly one volume to restore"));
         }
         if self.has_images() && self.choice.is_set() {
             let dir = self.source.display();
             let message =
                 format!("--at and --zero-damaged need a repository, but {dir} has images");
-            return Err(Failure::usage(message));
+            return Err(Failure::invalid(message));
         }
         Ok(())
     }
@@ -171,17 +172,17 @@ fn in_directory(options: &Options) -> Result<Vec<SavedVolume>, Failure> {
                      original cluster still has its volumes"
                 );
                 let message = format!("the backup in {dir} is unfinished");
-                return Err(Failure::new(CONFLICT, message).hint(hint));
+                return Err(Failure::new(Conflict, message).hint(hint));
             }
             None => {
                 let message = format!("there is no backup in {dir}: {MANIFEST_FILE} is missing");
-                return Err(Failure::new(NOT_FOUND, message));
+                return Err(Failure::new(NotFound, message));
             }
         },
     };
     if let Some(name) = options.names.iter().find(|name| volumes.iter().all(|it| it.name != **name))
     {
-        return Err(Failure::new(NOT_FOUND, format!("the backup has no volume {name:?}")));
+        return Err(Failure::new(NotFound, format!("the backup has no volume {name:?}")));
     }
     volumes.retain(|saved| options.names.is_empty() || options.names.contains(&saved.name));
     let saved = |listed: manifest::SavedVolume| SavedVolume {

@@ -18,13 +18,14 @@ use nbd_model::limits::LABELS_MAX;
 
 use super::saved::{Image, SavedVolume, is_copy_record};
 use super::{Options, UNFINISHED};
+use crate::commands::copy::failure::Failure;
+use crate::commands::copy::failure::FailureKind::{Conflict, NotFound, Other, Unavailable};
 use crate::commands::copy::managed::{
     DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name,
 };
 use crate::commands::copy::progress::Progress;
 use crate::commands::copy::snapshots::unique_name;
 use crate::commands::copy::{ControlApi, claim, import, verify};
-use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::{human, standby, volume_ref};
 
 /// Precedes the volume's own schedule in the description of an unfinished volume.
@@ -78,7 +79,7 @@ fn refuse_other_backup(saved: &SavedVolume, volume: &Volume) -> Result<(), Failu
     match (begun, &saved.image) {
         (Some(id), Image::Backup(_)) if id != saved.image_id() => {
             let name = human::name(&volume.name);
-            Err(Failure::new(CONFLICT, format!("{name} is half restored from another backup"))
+            Err(Failure::new(Conflict, format!("{name} is half restored from another backup"))
                 .hint(format!(
                     "restore it alone: --at {id} continues, and --overwrite starts over"
                 )))
@@ -88,12 +89,12 @@ fn refuse_other_backup(saved: &SavedVolume, volume: &Volume) -> Result<(), Failu
 }
 
 fn foreign_data() -> Failure {
-    Failure::new(CONFLICT, "the volume holds data that is not from the backup, so it was kept")
+    Failure::new(Conflict, "the volume holds data that is not from the backup, so it was kept")
         .hint("--overwrite replaces it")
 }
 
 fn changed_meanwhile() -> Failure {
-    Failure::new(CONFLICT, "somebody else has changed the volume during the restore")
+    Failure::new(Conflict, "somebody else has changed the volume during the restore")
         .hint("repeat the command to compare the volume with the backup")
 }
 
@@ -111,11 +112,11 @@ fn delete(api: &dyn ControlApi, volume: &Volume) -> Result<(), Failure> {
         true => api.send(&requests::delete_volume(&volume.name)).map(drop),
         false => Err(changed_meanwhile()),
     });
-    deleted.or_else(|failure| if failure.code() == NOT_FOUND { Ok(()) } else { Err(failure) })
+    deleted.or_else(|failure| if failure.kind() == NotFound { Ok(()) } else { Err(failure) })
 }
 
 fn still_attached() -> Failure {
-    Failure::new(CONFLICT, "the volume has attached clients, so it was not replaced")
+    Failure::new(Conflict, "the volume has attached clients, so it was not replaced")
         .hint("detach them; `nbdctl session list` shows them")
         .hint(FENCE_HINT)
 }
@@ -123,7 +124,7 @@ fn still_attached() -> Failure {
 /// Passes on why the cluster protects a volume. Its hints name flags that a restore lacks.
 fn not_replaced(refusal: Failure) -> Failure {
     let message = format!("the volume was not replaced: {}", refusal.without_notes());
-    Failure::new(CONFLICT, message).hint(FENCE_HINT)
+    Failure::new(Conflict, message).hint(FENCE_HINT)
 }
 
 /// The schedule of `volume`, even if a restore has paused it.
@@ -160,7 +161,7 @@ fn merged_labels(saved: &SavedVolume, volume: &Volume) -> Result<Labels, Failure
             "the volume was not replaced: its access rules and the saved labels exceed the limit \
              of {LABELS_MAX} labels"
         );
-        return Err(Failure::new(CONFLICT, message).hint("`nbdctl volume revoke` removes a rule"));
+        return Err(Failure::new(Conflict, message).hint("`nbdctl volume revoke` removes a rule"));
     }
     Ok(labels)
 }
@@ -245,7 +246,7 @@ impl Restore<'_> {
             let now = self.unchanged(volume).await?;
             if standby::source_of(&now.volume).is_some() {
                 return Err(Failure::new(
-                    CONFLICT,
+                    Conflict,
                     "the volume is a standby, so it was not replaced",
                 )
                 .hint("run `nbdctl volume promote` first, or choose another name with --as"));
@@ -259,7 +260,7 @@ impl Restore<'_> {
             let (planned, patience) = (volume.clone(), self.cluster.options.retry_for);
             match self.cluster.retry(patience, move |api| delete(api, &planned)).await {
                 Ok(()) => return self.create(saved, labels, own_schedule(&now.volume)).await,
-                Err(failure) if failure.code() != CONFLICT => return Err(failure),
+                Err(failure) if failure.kind() != Conflict => return Err(failure),
                 Err(_) if started_at.elapsed() < DETACH_TIMEOUT => {
                     tokio::time::sleep(DETACH_INTERVAL).await;
                 }
@@ -273,7 +274,7 @@ impl Restore<'_> {
     async fn overwrite(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
         // This attach fails if a single writer holds the volume, and keeps single writers out.
         let _writer = self.cluster.attach(volume).await.map_err(|failure| {
-            if failure.code() == FAILED { not_replaced(failure) } else { failure }
+            if failure.kind() == Other { not_replaced(failure) } else { failure }
         })?;
         let removed = plain_labels(&volume.labels)
             .filter(|(name, _)| !saved.settings.labels.contains_key(*name));
@@ -381,7 +382,7 @@ impl Restore<'_> {
     ) -> Result<(), Failure> {
         match self.cluster.update(&volume.name, update).await {
             Ok(_) => {}
-            Err(failure) if failure.code() == UNAVAILABLE => return Err(failure),
+            Err(failure) if failure.kind() == Unavailable => return Err(failure),
             Err(failure) => self.progress.warn(&format!(
                 "warning: {} is restored without its {setting}: {failure}",
                 human::name(&volume.name)
@@ -422,7 +423,7 @@ impl Restore<'_> {
             Content::Foreign => Ok(false),
             Content::Claimed | Content::Empty => match self.fill(saved, volume, false).await {
                 // The import has no record of the data, for example on another machine.
-                Err(failure) if failure.code() == CONFLICT => Ok(false),
+                Err(failure) if failure.kind() == Conflict => Ok(false),
                 filled => filled.map(|()| true),
             },
         }
