@@ -6,7 +6,6 @@
 //!   use the control API.
 //! - `import`, `export`, `backup`, `restore`, `mirror` and `attach` access volumes over NBD.
 //! - `repo` works on a repository of backups, without a cluster.
-//! - `copy` is no command: it has the protocols of those that copy.
 //! - `qemu_disk` prints the settings of a disk for a virtual machine.
 //! - `events` and `df` show what has happened, and what uses the space.
 //! - `balancer` lists the load balancers.
@@ -32,7 +31,6 @@ pub(crate) mod ca;
 pub(crate) mod child;
 pub(crate) mod cluster;
 pub(crate) mod completions;
-pub(crate) mod copy;
 pub(crate) mod describe;
 pub(crate) mod df;
 pub(crate) mod events;

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use nbd_copy::{CopyOptions, ManagedCluster, Progress, RateLimit};
 use nbd_service::{HumanDuration, shutdown};
 use serde_json::Value;
 
 pub(crate) use self::display::ProgressDisplay;
 pub(crate) use self::repository::{ChoiceFlags, RepositoryFlags, parse_keep};
 use crate::api::{ApiFlags, Client, Settings};
-use crate::commands::copy::{self, CopyOptions, ManagedCluster, Progress, RateLimit};
 use crate::failure::{FAILED, Failure};
 use crate::nbd_address::{self, NbdServer};
 use crate::output::CommandContext;
@@ -138,7 +138,7 @@ pub(crate) fn print_json(
 }
 
 /// Starts `program` so that the kernel kills it when the calling thread exits.
-pub(crate) fn launch_child(program: &Path) -> Result<Command, copy::Failure> {
+pub(crate) fn launch_child(program: &Path) -> Result<Command, nbd_copy::Failure> {
     let nbdctl = std::env::current_exe().context("locate the nbdctl executable")?;
     let mut command = Command::new(nbdctl);
     command.args(["run-child", &format!("--parent={}", std::process::id()), "--"]).arg(program);

@@ -4,9 +4,9 @@ use std::fmt;
 use std::io;
 use std::process::ExitCode;
 
+use nbd_copy::FailureKind;
 use nbd_service::exit::USAGE;
 
-use crate::commands::copy::{self, FailureKind};
 use crate::human::{self, one_line};
 
 /// Exit code: a failure without a more specific code.
@@ -56,7 +56,7 @@ impl Failure {
 
     /// Builds the message from an error and its causes.
     pub(crate) fn with_code(code: u8, error: &anyhow::Error) -> Self {
-        Self { code, ..copy::Failure::with_causes(FailureKind::Other, error).into() }
+        Self { code, ..nbd_copy::Failure::with_causes(FailureKind::Other, error).into() }
     }
 
     /// Exits with `code` and prints nothing.
@@ -150,13 +150,13 @@ impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
         match error.downcast::<Self>() {
             Ok(failure) => failure,
-            Err(error) => copy::Failure::from(error).into(),
+            Err(error) => nbd_copy::Failure::from(error).into(),
         }
     }
 }
 
-impl From<copy::Failure> for Failure {
-    fn from(failure: copy::Failure) -> Self {
+impl From<nbd_copy::Failure> for Failure {
+    fn from(failure: nbd_copy::Failure) -> Self {
         let code = match failure.kind() {
             FailureKind::NotFound => NOT_FOUND,
             FailureKind::Conflict => CONFLICT,

@@ -1,58 +1,8 @@
-//! Human-readable sizes, ages, rates and names.
+//! Human-readable ages and rates. Sizes and names are the same as in the messages of a copy.
 
-use nbd_access::{RULE_PREFIX, rule_labels};
+use nbd_api::Timestamp;
 pub(crate) use nbd_api::text::visible;
-use nbd_api::{Timestamp, Volume};
-use nbd_service::ByteSize;
-
-/// Maximum number of digits with which an exact size is still easy to read.
-const EXACT_DIGITS_MAX: usize = 5;
-
-const UNITS: [(&str, u64); 5] =
-    [("PiB", 1 << 50), ("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-
-/// Formats a configured size exactly, so that it can be pasted into a command. Rounds only if there
-/// are too many digits.
-pub(crate) fn size(bytes: u64) -> String {
-    let exact = format!("{:#}", ByteSize::new(bytes));
-    let digits = exact.bytes().take_while(u8::is_ascii_digit).count();
-    if digits <= EXACT_DIGITS_MAX { exact } else { amount(bytes) }
-}
-
-/// Like [`size`], but adds the exact value to a rounded one. Errors need this, because two sizes
-/// that they compare may round to the same text.
-pub(crate) fn exact_size(bytes: u64) -> String {
-    let (short, exact) = (size(bytes), format!("{:#}", ByteSize::new(bytes)));
-    if short == exact { short } else { format!("{short} ({exact})") }
-}
-
-/// Formats a measured byte count with at most one decimal place.
-pub(crate) fn amount(bytes: u64) -> String {
-    if bytes == 0 {
-        return "0".to_owned();
-    }
-    #[expect(clippy::cast_precision_loss, reason = "three digits are shown")]
-    scaled(bytes as f64)
-}
-
-fn scaled(bytes: f64) -> String {
-    #[expect(clippy::cast_precision_loss, reason = "powers of two are exact")]
-    // A value that would round to 1024.0 uses the next unit.
-    let unit = UNITS.iter().find(|(_, value)| bytes >= *value as f64 * (1.0 - 0.05 / 1024.0));
-    match unit {
-        None => format!("{bytes:.0}B"),
-        Some((name, value)) => {
-            #[expect(clippy::cast_precision_loss, reason = "powers of two are exact")]
-            let count = format!("{:.1}", bytes / *value as f64);
-            format!("{}{name}", count.strip_suffix(".0").unwrap_or(&count))
-        }
-    }
-}
-
-/// Formats bytes per second.
-pub(crate) fn bandwidth(bytes: f64) -> String {
-    if bytes < 0.5 { "0".to_owned() } else { format!("{}/s", scaled(bytes)) }
-}
+pub(crate) use nbd_copy::human::*;
 
 /// Formats events per second.
 pub(crate) fn frequency(times: f64) -> String {
@@ -92,15 +42,6 @@ pub(crate) fn seconds(seconds: u64) -> String {
     }
 }
 
-/// Formats the duration of a copy: `1 h 02 m`, `3 m 07 s`, `45 s`.
-pub(crate) fn time(seconds: u64) -> String {
-    match seconds {
-        0..60 => format!("{seconds} s"),
-        60..3600 => format!("{} m {:02} s", seconds / 60, seconds % 60),
-        _ => format!("{} h {:02} m", seconds / 3600, seconds % 3600 / 60),
-    }
-}
-
 /// Formats a timestamp with its age.
 pub(crate) fn moment(now: Timestamp, then: Option<Timestamp>) -> String {
     match then {
@@ -113,60 +54,9 @@ pub(crate) fn moment(now: Timestamp, then: Option<Timestamp>) -> String {
     }
 }
 
-/// Escapes a name, and quotes it if it is empty or contains whitespace or escapes.
-pub(crate) fn name(name: &str) -> String {
-    let shown = visible(name);
-    let plain = !shown.is_empty() && !shown.contains(char::is_whitespace) && shown == name;
-    if plain { shown } else { format!("\"{shown}\"") }
-}
-
-/// Replaces line breaks and other control characters with spaces, and removes OS error numbers.
-/// Escapes other invisible characters, and keeps the indentation.
-pub(crate) fn one_line(text: &str) -> String {
-    visible(&nbd_rpc::strip_os_error_codes(text.trim_end()).replace(char::is_control, " "))
-}
-
-/// Formats a count with its noun: `1 shard`, `2 shards`.
-pub(crate) fn counted(count: u64, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
-}
-
-/// Formats the access rules of a volume.
-pub(crate) fn rules_line(volume: &Volume) -> String {
-    let rules = Vec::from_iter(rule_labels(&volume.labels).map(|(name, value)| {
-        visible(&format!("{} may {value}", name.trim_start_matches(RULE_PREFIX)))
-    }));
-    let rules = if rules.is_empty() { "none".to_owned() } else { rules.join(", ") };
-    format!("access rules of {}: {rules}", name(&volume.name))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn configured_sizes_round_trip() {
-        for text in ["0", "512B", "4KiB", "1500MiB", "1.5GiB", "10GiB", "64TiB"] {
-            let bytes = text.parse::<ByteSize>().unwrap().bytes();
-            assert_eq!(size(bytes), text);
-        }
-        assert_eq!(size(1_000_000_000), "953.7MiB");
-    }
-
-    #[test]
-    fn amounts_have_four_digits_at_most() {
-        for (bytes, text) in [
-            (0, "0"),
-            (1023, "1023B"),
-            (1024, "1KiB"),
-            (65_536 * 25, "1.6MiB"),
-            ((1 << 30) - 1, "1GiB"),
-            (1000 << 20, "1000MiB"),
-            (u64::MAX, "16384PiB"),
-        ] {
-            assert_eq!(amount(bytes), text);
-        }
-    }
 
     #[test]
     fn rates_are_short() {
@@ -201,15 +91,5 @@ mod tests {
         let now: Timestamp = "2026-01-31T12:00:05Z".parse().unwrap();
         assert_eq!(moment(now, Some(then)), "2026-01-31T12:00:00Z (4s ago)");
         assert_eq!(age(then, now), "0s");
-    }
-
-    #[test]
-    fn names_are_escaped() {
-        assert_eq!(name("vol/1.a"), "vol/1.a");
-        assert_eq!(name("größe"), "größe");
-        assert_eq!(name(""), "\"\"");
-        assert_eq!(name("a b"), "\"a b\"");
-        assert_eq!(name("a\x1b[2J\n"), r#""a\u{1b}[2J\n""#);
-        assert_eq!(name("a\u{202e}b"), r#""a\u{202e}b""#);
     }
 }

@@ -9,10 +9,8 @@
 //! - `output` prints tables and JSON.
 //!
 //! Helpers:
-//! - `volume_ref` checks that a volume exists and has not been replaced.
 //! - `copying` has the flags, the display and the signals of the commands that copy.
 //! - `labels` parses and formats labels.
-//! - `standby` reads the labels of a standby copy.
 //! - `once` makes a request safe to repeat after a lost response.
 //! - `data_dir` opens the data directory of a stopped node.
 //! - `nbd_address`, `size` and `snapshot_name` parse `--nbd`, `--size` and `VOLUME@NAME`.
@@ -31,9 +29,7 @@ mod output;
 mod shell;
 mod size;
 mod snapshot_name;
-mod standby;
 mod user_dirs;
-mod volume_ref;
 
 use std::process::ExitCode;
 

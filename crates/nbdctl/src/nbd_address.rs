@@ -3,13 +3,13 @@
 use std::fmt;
 use std::ops::Deref;
 
+use nbd_copy::volume_ref::TLS_HINT;
 use nbd_service::HostPort;
 use nbd_tls::Tls;
 
 use crate::api::{ApiFlags, Settings};
 use crate::failure::Failure;
 use crate::user_dirs::libnbd_directory;
-use crate::volume_ref::TLS_HINT;
 
 /// The server that a command connects to.
 #[derive(Debug, Clone)]

@@ -20,7 +20,6 @@ pub(crate) use self::list::ListPrinter;
 pub(crate) use self::progress::{ProgressLine, counts as progress_counts};
 pub(crate) use self::table::{Cell, Column, Style, Table};
 use crate::api::{ApiFlags, Client, Format, List, ListScope, Reply, Request, Settings};
-use crate::commands::copy;
 use crate::failure::Failure;
 
 /// The API client and the output of a command.
@@ -85,7 +84,7 @@ impl CommandContext {
 
 /// Fails if any shard is missing from a list.
 pub(crate) fn check_complete(missing: &[u32]) -> Result<(), Failure> {
-    Ok(copy::check_complete(missing)?)
+    Ok(nbd_copy::check_complete(missing)?)
 }
 
 impl Output {

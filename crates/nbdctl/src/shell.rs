@@ -2,8 +2,7 @@
 
 use nbd_api::command::Command;
 pub(crate) use nbd_api::text::{SHELL_PLAIN as PLAIN, shell_word as word};
-
-pub(crate) use crate::commands::copy::find_program;
+pub(crate) use nbd_copy::find_program;
 
 /// Joins words into a command line, with quotes where needed.
 pub(crate) fn line(words: &[String]) -> String {

@@ -1,9 +1,9 @@
 //! Lets a copy use the client of `nbdctl`, with its hints.
 
 use nbd_api_client::{Error, Server};
+use nbd_copy::{ControlApi, Failure};
 
 use super::{Client, explain};
-use crate::commands::copy::{ControlApi, Failure};
 
 impl ControlApi for Client {
     fn client(&self) -> Result<&nbd_api_client::Client, Error> {

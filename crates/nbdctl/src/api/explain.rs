@@ -7,11 +7,11 @@ use nbd_api::{FieldProblem, IDEMPOTENCY_KEY, Problem, ProblemType};
 use nbd_api_client::{
     Error, ErrorResponse, TokenError, TransportError, Unreadable, invalid_fields,
 };
+use nbd_copy::{Failure, FailureKind};
 use nbd_model::SnapshotName;
 use nbd_tls::Reason;
 
 use super::settings::Settings;
-use crate::commands::copy::{Failure, FailureKind};
 use crate::{failure, human, shell};
 
 /// The default ports of `nbdctl` and `nbd-control` differ, and both are promised to stay.

@@ -22,6 +22,8 @@ use nbd_attach::{
     AttachOptions, Device, DialError, Error, Growth, Machine, STATE_DIRECTORY, SYS_BLOCK, Target,
     WriterFile, WriterId, risks,
 };
+use nbd_copy::ControlApi;
+use nbd_copy::volume_ref::{self, Existence, NBD_HINT, VolumeRef};
 use nbd_proto::ExportName;
 use nbd_service::{ByteSize, HostPort, HumanDuration};
 
@@ -30,11 +32,9 @@ pub(crate) use self::command::example_device;
 pub(crate) use self::detach::{DetachArgs, detach};
 pub(crate) use self::list::{ListArgs, list};
 use crate::api::{ApiFlags, Client, Settings};
-use crate::commands::copy::ControlApi;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::human;
 use crate::nbd_address::{self, NbdServer};
-use crate::volume_ref::{self, Existence, NBD_HINT, VolumeRef};
 
 /// Block sizes that every kernel supports: powers of two up to the smallest page size.
 const BLOCK_SIZES: [u64; 4] = [512, 1024, 2048, 4096];

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use nbd_backup::{Backup, BackupReport};
+use nbd_copy::backup::{self, SavedVolume, Selection};
+use nbd_copy::{Outcome, RateLimit};
 use nbd_model::Schedule;
 use serde_json::{Value, json};
 
 use crate::api::ApiFlags;
-use crate::commands::copy::backup::{self, SavedVolume, Selection};
-use crate::commands::copy::{Outcome, RateLimit};
 use crate::copying::{
     self, CopyFlags, ProgressDisplay, RESUME_MESSAGE, RepositoryFlags, parse_keep, print_json,
 };

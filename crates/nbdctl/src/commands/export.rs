@@ -8,16 +8,16 @@ use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nbd_copy::export::{self, Options, Source};
+use nbd_copy::volume_ref::volume_name;
+use nbd_copy::{Call, Progress, RAW, format};
 use nbd_proto::ExportName;
 
 use self::offline::StoredVolume;
 use crate::api::ApiFlags;
-use crate::commands::copy::export::{self, Options, Source};
-use crate::commands::copy::{Call, Progress, RAW, format};
 use crate::copying::{self, CopyFlags, ProgressDisplay, RESUME_MESSAGE, is_stream};
 use crate::data_dir::DataDirFlags;
 use crate::failure::Failure;
-use crate::volume_ref::volume_name;
 
 /// Flags of `nbdctl export`.
 #[derive(Debug, clap::Args)]

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use nbd_copy::{format, import};
 use nbd_proto::ExportName;
 use nbd_service::ByteSize;
 
 use crate::api::ApiFlags;
-use crate::commands::copy::{format, import};
 use crate::copying::{self, CopyFlags, ProgressDisplay, RESUME_MESSAGE, is_stream};
 use crate::failure::Failure;
 

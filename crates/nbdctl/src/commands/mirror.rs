@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use nbd_copy::mirror::{Mirror, Report, RoundError};
+use nbd_copy::{Progress, RateLimit};
 use nbd_service::HumanDuration;
 use nbd_service::exit::USAGE;
 use serde_json::json;
 
 use crate::api::{ApiFlags, Settings};
-use crate::commands::copy::mirror::{Mirror, Report, RoundError};
-use crate::commands::copy::{Progress, RateLimit};
 use crate::copying::{self, CopyFlags, ProgressDisplay};
 use crate::failure::{FAILED, Failure, NOT_ALLOWED};
 use crate::human;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nbd_attach::{Target, WriterId};
+use nbd_copy::volume_ref;
 use nbd_proto::ExportName;
 use nbd_service::{HostPort, HumanDuration, stderr};
 
@@ -15,7 +16,7 @@ use crate::api::{ApiFlags, Settings};
 use crate::failure::Failure;
 use crate::nbd_address::NbdServer;
 use crate::output::CommandContext;
-use crate::{shell, volume_ref};
+use crate::shell;
 
 pub(crate) const HELP: &str = "\
 Each call makes a new writer ID, and the output of earlier calls stops working. Give the output to

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
+use nbd_copy::Outcome;
+use nbd_copy::restore::{self, Options, Report};
 use serde_json::{Value, json};
 
 use crate::api::ApiFlags;
-use crate::commands::copy::Outcome;
-use crate::commands::copy::restore::{self, Options, Report};
 use crate::copying::{
     self, ChoiceFlags, CopyFlags, ProgressDisplay, RESUME_MESSAGE, RepositoryFlags, print_json,
 };

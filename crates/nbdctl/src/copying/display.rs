@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+use nbd_copy::{Progress, Reporter};
 
-use crate::commands::copy::{self, Progress, Reporter};
 use crate::failure::Failure;
 use crate::human::{self, amount as bytes, time};
 use crate::output::terminal;
@@ -148,7 +148,7 @@ impl Reporter for Stderr {
         let _ = writeln!(std::io::stderr(), "{text}");
     }
 
-    fn volume_failed(&self, name: &str, failure: &copy::Failure) {
+    fn volume_failed(&self, name: &str, failure: &nbd_copy::Failure) {
         self.screen().bar = None;
         Failure::from(failure.clone()).report_as(&human::name(name));
     }

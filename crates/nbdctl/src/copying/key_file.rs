@@ -10,10 +10,10 @@ use std::path::{self, Path, PathBuf};
 use anyhow::{Context as _, Result};
 use nbd_backup::Key;
 use nbd_backup::store::Location;
+use nbd_copy::export::directory_of;
 use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::commands::copy::export::directory_of;
 use crate::failure::Failure;
 use crate::user_dirs::state_directory;
 

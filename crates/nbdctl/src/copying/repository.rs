@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use nbd_backup::store::{Location, StoreError, StoreErrorKind};
 use nbd_backup::{Error, Repository};
+use nbd_copy::{At, BackupChoice};
 use nbd_model::Schedule;
 
 use super::key_file;
-use crate::commands::copy::{self, At, BackupChoice};
 use crate::failure::{Failure, NOT_ALLOWED, NOT_FOUND};
 use crate::shell;
 
@@ -97,12 +97,12 @@ pub(crate) fn parse_keep(text: &str) -> Result<Schedule, String> {
 
 impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Self {
-        copy::Failure::from(error).into()
+        nbd_copy::Failure::from(error).into()
     }
 }
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        copy::Failure::from(error).into()
+        nbd_copy::Failure::from(error).into()
     }
 }

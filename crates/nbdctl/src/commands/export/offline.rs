@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use nbd_api::command::Command;
+use nbd_copy::{LocalSource, Progress, Region};
 use nbd_model::SnapshotName;
 use nbd_store::offline::{OfflineStore, OfflineVolume};
 use tokio::task::spawn_blocking;
 
-use crate::commands::copy::{self, LocalSource, Progress, Region};
 use crate::data_dir::{DataDirFlags, Remark};
 use crate::failure::{FAILED, Failure, NOT_FOUND};
 use crate::human;
@@ -59,7 +59,7 @@ impl StoredVolume {
     /// Adds the damaged ranges to the result of an export.
     pub(super) async fn report_damage(
         self: &Arc<Self>,
-        exported: Result<(), copy::Failure>,
+        exported: Result<(), nbd_copy::Failure>,
         progress: &Progress,
     ) -> Result<()> {
         match exported {

@@ -1,11 +1,11 @@
 //! `nbdctl repo check`.
 
 use nbd_backup::CheckReport;
+use nbd_copy::{FailedVolumes, FailureKind, repository};
 use serde_json::json;
 
 use super::{ListedVolume, Selection};
 use crate::api::ApiFlags;
-use crate::commands::copy::{self, FailedVolumes, FailureKind, repository};
 use crate::copying::{ProgressDisplay, print_json};
 use crate::failure::Failure;
 use crate::human;
@@ -64,7 +64,7 @@ fn judge(
     name: &str,
     report: &CheckReport,
     progress: &ProgressDisplay,
-) -> Result<(), copy::Failure> {
+) -> Result<(), nbd_copy::Failure> {
     for warning in &report.warnings {
         progress.warn(&format!("warning: {name}: {warning}"));
     }
@@ -79,8 +79,8 @@ fn judge(
     let notes = report.damage.iter().map(ToString::to_string).chain(broken);
     Err(notes
         .fold(
-            copy::Failure::new(FailureKind::Other, format!("found {objects}")),
-            copy::Failure::note,
+            nbd_copy::Failure::new(FailureKind::Other, format!("found {objects}")),
+            nbd_copy::Failure::note,
         )
         .hint("make a new backup now; `nbdctl restore REPO --at ID --check` tests an old one"))
 }

@@ -1,12 +1,12 @@
 //! `nbdctl repo prune`, `forget` and `unlock`: the commands that delete objects.
 
 use nbd_backup::{Id, PruneOptions, PruneReport};
+use nbd_copy::{FailedVolumes, repository};
 use nbd_model::Schedule;
 use serde_json::{Value, json};
 
 use super::{ListedVolume, Selection, Target, find_volume};
 use crate::api::ApiFlags;
-use crate::commands::copy::{FailedVolumes, repository};
 use crate::copying::{ProgressDisplay, parse_keep, print_json};
 use crate::failure::Failure;
 use crate::human;

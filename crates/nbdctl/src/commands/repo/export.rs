@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use nbd_copy::export::{Options, Source};
+use nbd_copy::{BackupImage, export_name};
 use serde_json::json;
 
 use super::Target;
 use crate::api::ApiFlags;
-use crate::commands::copy::export::{Options, Source};
-use crate::commands::copy::{BackupImage, export_name};
 use crate::commands::export;
 use crate::copying::{ChoiceFlags, ProgressDisplay, is_stream, print_json};
 use crate::failure::Failure;

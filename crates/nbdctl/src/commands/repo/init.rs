@@ -5,11 +5,11 @@ use std::path::Path;
 use anyhow::Context as _;
 use nbd_backup::store::Location;
 use nbd_backup::{Id, Repository};
+use nbd_copy::export::directory_of;
 use serde_json::json;
 
 use super::Target;
 use crate::api::ApiFlags;
-use crate::commands::copy::export::directory_of;
 use crate::copying::{ProgressDisplay, key_file, print_json};
 use crate::failure::{CONFLICT, Failure};
 

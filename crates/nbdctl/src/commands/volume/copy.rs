@@ -1,10 +1,10 @@
 //! `nbdctl volume clone --copy`: copies a snapshot into a new volume that shares no data with it.
 
 use nbd_api::{CreateVolume, Volume};
+use nbd_copy::clone;
 use nbd_model::limits::DESCRIPTION_BYTES_MAX;
 
 use crate::api::{ApiFlags, Reply};
-use crate::commands::copy::clone;
 use crate::copying::{self, CopyFlags, ProgressDisplay, RESUME_MESSAGE};
 use crate::failure::Failure;
 use crate::nbd_address::NbdServer;

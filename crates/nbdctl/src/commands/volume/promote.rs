@@ -1,12 +1,13 @@
 //! `nbdctl volume promote`: turns a standby into an ordinary volume.
 
 use nbd_api::{RollbackVolume, RolledBack, STANDBY_OF_LABEL, Snapshot, Timestamp, VolumeDetails};
+use nbd_copy::standby;
 use serde_json::json;
 
 use crate::api::{Client, ListScope, requests};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::human;
 use crate::output::{CommandContext, check_complete, terminal};
-use crate::{human, standby};
 
 pub(super) const HELP: &str = "\
 Example:

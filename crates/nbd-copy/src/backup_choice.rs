@@ -1,0 +1,110 @@
+//! Chooses one of a volume's backups.
+
+use jiff::civil::{Date, DateTime, Time};
+use jiff::tz::Offset;
+use nbd_api::Timestamp;
+use nbd_backup::{Backup, Id, Repository, VolumeId};
+
+use super::failure::Failure;
+use super::failure::FailureKind::NotFound;
+
+/// Which backup of a volume to read, and how.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BackupChoice {
+    /// `None` chooses the newest backup.
+    pub at: Option<At>,
+    /// Read damaged data as zeroes, instead of failing.
+    pub zero_damaged: bool,
+}
+
+/// A backup with an ID, or the newest one up to a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum At {
+    Time(Timestamp),
+    Id(Id),
+}
+
+impl BackupChoice {
+    pub(super) fn is_set(&self) -> bool {
+        self.at.is_some() || self.zero_damaged
+    }
+
+    pub(super) async fn find(
+        &self,
+        repository: &Repository,
+        volume: VolumeId,
+    ) -> Result<Option<Backup>, Failure> {
+        Ok(match self.at {
+            None => repository.find(volume, None).await?,
+            Some(At::Time(time)) => repository.find(volume, Some(time)).await?,
+            Some(At::Id(id)) => {
+                repository.list(volume).await?.backups.into_iter().find(|backup| backup.id == id)
+            }
+        })
+    }
+
+    /// The chosen backup of the volume `name`.
+    pub async fn require(&self, repository: &Repository, name: &str) -> Result<Backup, Failure> {
+        let found = self.find(repository, repository.volume_id(name)).await?;
+        found.ok_or_else(|| self.missing(&format!("volume {name:?}")))
+    }
+
+    /// The failure if `owner` has no matching backup.
+    pub(super) fn missing(&self, owner: &str) -> Failure {
+        let which = match self.at {
+            None => String::new(),
+            Some(At::Time(time)) => format!(" up to {time:.0}"),
+            Some(At::Id(id)) => format!(" {id}"),
+        };
+        Failure::new(NotFound, format!("{owner} has no backup{which}"))
+            .hint("`nbdctl repo list REPO` shows all backups")
+    }
+}
+
+impl At {
+    /// Parses an ID, a day or a time.
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
+        let at = text.parse().map(Self::Id).ok().or_else(|| last_instant(text).map(Self::Time));
+        at.ok_or(
+            "expected the ID of a backup, or a time such as 2026-12-18 or 2026-12-18T04:30:00Z",
+        )
+    }
+}
+
+/// The end of the day or the second that `text` names. Lists show no fractions of a second.
+fn last_instant(text: &str) -> Option<Timestamp> {
+    let time = match text.parse::<Timestamp>() {
+        Ok(time) => time,
+        // The parser would ignore the name of a zone.
+        Err(_) if text.contains('[') => return None,
+        Err(_) if text.contains(['T', 't', ' ']) => {
+            Offset::UTC.to_timestamp(text.parse::<DateTime>().ok()?).ok()?
+        }
+        Err(_) => {
+            Offset::UTC.to_timestamp(text.parse::<Date>().ok()?.to_datetime(Time::MAX)).ok()?
+        }
+    };
+    if text.contains('.') { Some(time) } else { Timestamp::new(time.as_second(), 999_999_999).ok() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_includes_its_whole_day_or_second() {
+        for (text, last) in [
+            ("2026-12-18", "2026-12-18T23:59:59.999999999Z"),
+            ("2026-12-18 04:30", "2026-12-18T04:30:00.999999999Z"),
+            ("2026-12-18T04:30:07Z", "2026-12-18T04:30:07.999999999Z"),
+            ("2026-12-18T04:30+01:00", "2026-12-18T03:30:00.999999999Z"),
+            ("2026-12-18T04:30:07.25Z", "2026-12-18T04:30:07.25Z"),
+        ] {
+            assert_eq!(At::parse(text), Ok(At::Time(last.parse().unwrap())), "{text}");
+        }
+        assert!(matches!(At::parse(&"a".repeat(32)), Ok(At::Id(_))));
+        for text in ["", "yesterday", "2026-02-30", "2026-12-18T04:30[Asia/Tokyo]", "9999-12-31"] {
+            assert!(At::parse(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Copies a snapshot into a new volume that shares no data with it.
+//!
+//! The new volume's description names the snapshot until the data is complete. A repeated command
+//! thus finds its own unfinished volume from any machine, and never mixes two snapshots.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use nbd_api::command::Command;
+use nbd_api::{CreateVolume, Labels, Snapshot, UpdateVolume, Volume, VolumeSettings};
+use nbd_api_client::{Reply, requests};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::endpoint::Endpoint;
+use super::failure::Failure;
+use super::failure::FailureKind::{Conflict, NotFound};
+use super::managed::{DETACH_INTERVAL, DETACH_TIMEOUT, ManagedCluster, export_name};
+use super::progress::Call;
+use super::remote::Remote;
+use super::{claim, import, verify};
+use crate::human;
+use crate::volume_ref::VolumeRef;
+
+/// Starts the description of the new volume. The snapshot's id follows.
+pub(super) const UNFINISHED: &str = "Do not use: nbdctl volume clone is still copying ";
+
+/// An attached snapshot.
+struct Original {
+    known: VolumeRef,
+    content: Endpoint,
+}
+
+struct CopiedClone<'a> {
+    cluster: &'a ManagedCluster,
+    source: &'a str,
+    request: &'a CreateVolume,
+}
+
+/// Makes the volume of `request` from the snapshot or volume `source`. Returns the finished volume.
+pub fn run<'a>(
+    source: &'a str,
+    request: &'a CreateVolume,
+    cluster: &'a ManagedCluster,
+) -> Call<'a, Reply<Volume>> {
+    cluster.progress.call(async move { CopiedClone { cluster, source, request }.run().await })
+}
+
+impl CopiedClone<'_> {
+    async fn run(&self) -> Result<Reply<Volume>, Failure> {
+        let begun = self.cluster.details(&self.request.name).await?.map(|details| details.volume);
+        if begun.as_ref().is_some_and(|volume| !volume.description.starts_with(UNFINISHED)) {
+            // A run may have died between its last two steps.
+            if let Ok(Some(left)) = self.earlier_snapshot().await {
+                self.cluster.discard(&left, false).await;
+            }
+            let message = format!("volume {:?} already exists", self.request.name);
+            return Err(Failure::new(Conflict, message));
+        }
+        let temporary = match self.cluster.find_snapshot(&export_name(self.source)?).await? {
+            Some(_) => None,
+            None => Some(self.temporary_snapshot(begun.is_some()).await?),
+        };
+        let export = temporary.as_ref().map_or(self.source, |snapshot| &snapshot.export);
+        let copied = self.copy(export, begun).await;
+        if let Some(snapshot) = &temporary
+            && (copied.is_ok() || !self.may_be_unfinished().await)
+        {
+            self.cluster.discard(snapshot, true).await;
+        }
+        copied
+    }
+
+    /// The snapshot of the source volume.
+    async fn temporary_snapshot(&self, is_begun: bool) -> Result<Snapshot, Failure> {
+        if self.cluster.details(self.source).await?.is_none() {
+            return Err(self.missing());
+        }
+        match self.earlier_snapshot().await? {
+            Some(earlier) if is_begun => return Ok(earlier),
+            None if is_begun => return Err(self.cannot_continue("from another snapshot")),
+            // The user has given up its copy, and expects the present content now.
+            Some(earlier) => self.cluster.release(&earlier, false).await?,
+            None => {}
+        }
+        self.cluster.take_snapshot(self.source, &self.snapshot_name(), Labels::new()).await
+    }
+
+    async fn earlier_snapshot(&self) -> Result<Option<Snapshot>, Failure> {
+        let (snapshots, name) = (self.cluster.snapshots(self.source).await?, self.snapshot_name());
+        Ok(snapshots.into_iter().find(|snapshot| snapshot.name == name))
+    }
+
+    /// A repeated command gets the same name.
+    fn snapshot_name(&self) -> String {
+        format!("clone-{:016x}", xxh3_64(self.request.name.as_bytes()))
+    }
+
+    /// Whether a repeated command may still need the temporary snapshot.
+    async fn may_be_unfinished(&self) -> bool {
+        let Ok(found) = self.cluster.details(&self.request.name).await else { return true };
+        found.is_some_and(|details| details.volume.description.starts_with(UNFINISHED))
+    }
+
+    async fn copy(&self, export: &str, begun: Option<Volume>) -> Result<Reply<Volume>, Failure> {
+        let original = self.attach(export).await?;
+        let description = format!("{UNFINISHED}{}", original.known.id());
+        let volume = match begun {
+            None => {
+                let volume = self.create(original.content.size(), description).await?;
+                // Attaching proves that the NBD server belongs to the same cluster.
+                drop(self.cluster.attach(&volume).await?);
+                self.fill(&original, &volume, false).await?;
+                volume
+            }
+            Some(volume) if volume.description == description => {
+                self.resume(&original, &volume).await?;
+                volume
+            }
+            Some(_) => return Err(self.cannot_continue("from another snapshot")),
+        };
+        self.finish(volume).await
+    }
+
+    async fn attach(&self, export: &str) -> Result<Original, Failure> {
+        let (cluster, export) = (self.cluster, export_name(export)?);
+        let known = cluster.find_snapshot(&export).await?.ok_or_else(|| cluster.mismatch())?;
+        let config = cluster.options.remote_config(&export, Some(known.clone()));
+        let remote = Remote::open(config, Arc::clone(&cluster.progress)).await?;
+        Ok(Original { known, content: Endpoint::Remote(Arc::new(remote)) })
+    }
+
+    /// Sends all settings but the schedule, so that the cluster refuses bad ones before the copy.
+    /// A schedule would take snapshots of incomplete data.
+    async fn create(&self, size: u64, description: String) -> Result<Volume, Failure> {
+        let (size, request) = (Some(size), self.request.clone());
+        let request = CreateVolume { size, description, snapshot_schedule: None, ..request };
+        self.cluster.ask(requests::create_volume(&request, None)).await
+    }
+
+    /// Completes the data of a volume that an earlier run has begun.
+    async fn resume(&self, original: &Original, volume: &Volume) -> Result<(), Failure> {
+        self.require_detached().await?;
+        let content = self.cluster.attach(volume).await?;
+        if content.size() != original.content.size() {
+            return Err(self.cannot_continue("and was resized since"));
+        }
+        if claim::is_present(&content).await? {
+            self.fill(original, volume, true).await
+        } else if verify::is_equal(&original.content, &content, &self.cluster.progress).await? {
+            Ok(())
+        } else if verify::is_zero(&content, 0, content.size()).await? {
+            self.fill(original, volume, false).await
+        } else {
+            Err(self.cannot_continue("and another client has written to it"))
+        }
+    }
+
+    /// A run that is still attached could finish, and a client write, before this one starts over.
+    async fn require_detached(&self) -> Result<(), Failure> {
+        let (name, started_at) = (&self.request.name, Instant::now());
+        while self.cluster.details(name).await?.is_some_and(|it| it.attached.unwrap_or(0) > 0) {
+            if started_at.elapsed() >= DETACH_TIMEOUT {
+                let message = format!("the unfinished copy {} has clients", human::name(name));
+                return Err(Failure::new(Conflict, message)
+                    .hint("the command may still run elsewhere; see `nbdctl session list`"));
+            }
+            tokio::time::sleep(DETACH_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn fill(
+        &self,
+        Original { known, content }: &Original,
+        volume: &Volume,
+        overwrite: bool,
+    ) -> Result<(), Failure> {
+        let Self { cluster, source, .. } = self;
+        // Limits would slow the copy.
+        if volume.iops_limit.is_some() || volume.bandwidth_limit.is_some() {
+            let (iops_limit, bandwidth_limit) = (Some(0), Some(0));
+            let lift = UpdateVolume { iops_limit, bandwidth_limit, ..UpdateVolume::default() };
+            cluster.update(&volume.name, lift).await?;
+        }
+        let (file, name) = (PathBuf::from(source), export_name(&volume.name)?);
+        let options = import::Options::raw(file, name, overwrite);
+        let source = import::Source::snapshot(content.clone(), known.id(), human::name(source));
+        cluster.progress.next_copy();
+        Ok(import::write(&options, source, Some(cluster.reference(volume)), cluster).await?)
+    }
+
+    /// Gives the complete volume the settings of this run. An earlier run may have had others.
+    async fn finish(&self, begun: Volume) -> Result<Reply<Volume>, Failure> {
+        let mut update = UpdateVolume::from(VolumeSettings::from(self.request.clone()));
+        for label in begun.labels.into_keys() {
+            update.labels.entry(label).or_insert(None);
+        }
+        self.cluster.send(requests::update_volume(&self.request.name, &update)).await
+    }
+
+    fn missing(&self) -> Failure {
+        Failure::new(NotFound, format!("there is no volume or snapshot {:?}", self.source))
+            .hint("`nbdctl volume list` and `nbdctl snapshot list` show all names")
+    }
+
+    fn cannot_continue(&self, how: &str) -> Failure {
+        let name = &self.request.name;
+        let remove = Command::new("volume rm", &[name]).line(None);
+        Failure::new(Conflict, format!("{} is an unfinished copy {how}", human::name(name)))
+            .hint(format!("choose another name, or delete it with `{remove}`"))
+    }
+}

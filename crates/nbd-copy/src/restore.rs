@@ -1,0 +1,128 @@
+//! Creates the volumes of a backup, and imports their data.
+//!
+//! - `saved`: finds the volumes in a repository or a directory of images.
+//! - `volume`: plans and carries out the restore of one volume.
+
+mod saved;
+mod volume;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use nbd_backup::{Id, Repository};
+
+use self::saved::{Image, SavedVolume};
+use self::volume::{Restore, Step};
+use super::failure::Failure;
+use super::failure::FailureKind::{Conflict, Other};
+use super::{BackupChoice, Call, FailedVolumes, ManagedCluster, Outcome, Progress, Zeroed};
+use crate::human;
+
+/// Starts the description of a volume while it is being restored.
+pub(super) const UNFINISHED: &str = "Do not use: nbdctl restore is still writing image ";
+
+/// What to restore.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// A directory of images, or what messages call the repository.
+    pub source: PathBuf,
+    /// `None` if the source is a directory of images.
+    pub repository: Option<Repository>,
+    /// If empty, all volumes.
+    pub names: Vec<String>,
+    /// Restore the only volume under this name.
+    pub new_name: Option<String>,
+    pub choice: BackupChoice,
+    /// Replace existing volumes that differ from the backup.
+    pub overwrite: bool,
+    /// Keep existing volumes, and restore only the others.
+    pub skip_existing: bool,
+    /// Accept an unfinished directory of images, which lacks volumes.
+    pub allow_unfinished: bool,
+}
+
+/// A volume that was restored, kept or verified.
+#[derive(Debug)]
+pub struct Report {
+    pub volume: String,
+    /// The backup, if it is in a repository.
+    pub id: Option<Id>,
+    /// Whether an existing volume has stayed as it was.
+    pub is_kept: bool,
+    pub zeroed: Vec<Zeroed>,
+}
+
+/// Creates the volumes of a backup.
+pub fn run<'a>(options: &'a Options, cluster: &'a ManagedCluster) -> Call<'a, Outcome<Report>> {
+    cluster.progress.call(restore(options, cluster))
+}
+
+/// Only reads and verifies the data of a backup.
+pub fn check<'a>(options: &'a Options, progress: &'a Arc<Progress>) -> Call<'a, Outcome<Report>> {
+    progress.call(async move {
+        let (mut done, mut failed) = (Vec::new(), FailedVolumes::default());
+        for saved in saved::selected(options, &mut failed, progress).await? {
+            match saved.verify(progress).await {
+                Ok(()) => done.push(report(saved, false, progress)),
+                Err(failure) => failed.add(&saved.name, failure, progress)?,
+            }
+        }
+        Ok(Outcome { done, result: failed.check("the backup is damaged") })
+    })
+}
+
+async fn restore(options: &Options, cluster: &ManagedCluster) -> Result<Outcome<Report>, Failure> {
+    let (mut failed, progress) = (FailedVolumes::default(), &cluster.progress);
+    let volumes = saved::selected(options, &mut failed, progress).await?;
+    let restore = Restore { options, cluster, progress };
+    let mut steps = Vec::new();
+    for saved in volumes {
+        match restore.plan(&saved).await {
+            Ok(step) => steps.push((saved, step)),
+            // A comparison can meet damage, which must not keep the other volumes away.
+            Err(failure) if failure.kind() == Other && matches!(saved.image, Image::Backup(_)) => {
+                failed.add(&saved.name, failure, progress)?;
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+    if !options.overwrite {
+        refuse_replacing(&steps)?;
+    }
+    let mut done = Vec::new();
+    for (saved, step) in steps {
+        if let Step::Keep(why) = step {
+            progress.info(&format!("keeping {}, which {why}", human::name(&saved.name)));
+            done.push(report(saved, true, progress));
+        } else if let Err(failure) = restore.apply(&saved, step).await {
+            if cluster.is_mismatched() {
+                return Err(failure);
+            }
+            failed.add(&saved.name, failure, progress)?;
+        } else {
+            done.push(report(saved, false, progress));
+        }
+    }
+    Ok(Outcome { done, result: failed.check("the restore is unfinished") })
+}
+
+/// Also warns of the damaged ranges of the finished volume.
+fn report(saved: SavedVolume, is_kept: bool, progress: &Progress) -> Report {
+    let (id, zeroed) = match &saved.image {
+        Image::File { .. } => (None, Vec::new()),
+        Image::Backup(image) => (Some(image.id), image.report_zeroed(progress)),
+    };
+    Report { volume: saved.name, id, is_kept, zeroed }
+}
+
+fn refuse_replacing(steps: &[(SavedVolume, Step)]) -> Result<(), Failure> {
+    let mut failure = None;
+    for (_, step) in steps {
+        let Step::Replace(volume) = step else { continue };
+        let first = || Failure::new(Conflict, "nothing was restored, because volumes exist");
+        let note = format!("{} differs from the backup", human::name(&volume.name));
+        failure = Some(failure.unwrap_or_else(first).note(note));
+    }
+    let hint = "--skip-existing keeps these volumes, and --overwrite replaces them";
+    failure.map_or(Ok(()), |failure| Err(failure.hint(hint)))
+}

@@ -1,0 +1,61 @@
+//! The labels through which `nbdctl mirror` and `nbdctl volume promote` work together.
+//!
+//! A change of labels has no condition, and a paused process can send one at any later time. So a
+//! label alone makes no standby: it must also name the volume's branch. A rollback changes the
+//! branch and ends the writer's right in one log entry. That entry is the promotion.
+
+use nbd_api::{
+    LAST_MIRROR_LABEL, MIRROR_LABEL, STANDBY_OF_LABEL, Snapshot, Timestamp, UpdateVolume, Volume,
+};
+
+/// On a standby, while a round is open: the writer IDs that may continue it, separated by spaces.
+pub(crate) const ROUND_LABEL: &str = "cinderblock/mirror-round";
+
+/// On a snapshot that a promotion may use: the time of its content.
+pub(crate) const COMPLETE_LABEL: &str = "cinderblock/mirror-complete";
+
+/// On a complete snapshot: the id of the equal snapshot in the other cluster.
+pub(crate) const ORIGIN_LABEL: &str = "cinderblock/mirror-origin";
+
+/// Stands for the first branch of a new volume, whose id is not known before its creation.
+const FIRST_BRANCH: &str = "0";
+
+/// An id that changes when the volume is rolled back or recreated.
+pub fn branch(volume: &Volume) -> &str {
+    volume.branch.as_ref().unwrap_or(&volume.id)
+}
+
+/// The value of [`STANDBY_OF_LABEL`] for an existing volume, or for a new one.
+pub(crate) fn label(source: &str, existing: Option<&Volume>) -> String {
+    format!("{source}/{}", existing.map_or(FIRST_BRANCH, branch))
+}
+
+/// The identity of the source, if the volume is a standby.
+pub fn source_of(volume: &Volume) -> Option<&str> {
+    let (source, named) = volume.labels.get(STANDBY_OF_LABEL)?.rsplit_once('/')?;
+    let is_current = named == branch(volume) || (named == FIRST_BRANCH && volume.branch.is_none());
+    is_current.then_some(source)
+}
+
+/// The time of a complete snapshot's content.
+pub fn content_time(snapshot: &Snapshot) -> Option<Timestamp> {
+    snapshot.labels.get(COMPLETE_LABEL)?.parse().ok()
+}
+
+/// The last complete one of `snapshots`, which are sorted oldest first.
+pub fn newest_complete(snapshots: &[Snapshot]) -> Option<&Snapshot> {
+    snapshots.iter().rfind(|snapshot| content_time(snapshot).is_some())
+}
+
+/// Whether a mirror with the cluster of the standby's present source has taken `snapshot`.
+pub fn is_of_source(standby: &Volume, snapshot: &Snapshot) -> bool {
+    // An identity begins with the ID of its cluster.
+    let both = source_of(standby).zip(snapshot.labels.get(MIRROR_LABEL));
+    both.is_some_and(|(identity, cluster)| identity.starts_with(&format!("{cluster}-")))
+}
+
+/// The change that removes the labels of a former standby.
+pub fn remove_labels() -> UpdateVolume {
+    let labels = [STANDBY_OF_LABEL, ROUND_LABEL, LAST_MIRROR_LABEL].map(|it| (it.to_owned(), None));
+    UpdateVolume { labels: labels.into(), ..UpdateVolume::default() }
+}

@@ -1,0 +1,347 @@
+//! Checks that a volume exists, and that it has not been replaced.
+//!
+//! NBD cannot check either. Attaching may create a missing volume, and a replacement has the same
+//! name and often the same size. So commands ask the control API first. `snapshot` does the same
+//! for snapshots.
+
+mod snapshot;
+
+use std::io;
+use std::net::{IpAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use nbd_api::{CreateVolume, Volume};
+use nbd_api_client::{Error, RETRY_DELAY, requests, wait_out};
+use nbd_model::SnapshotName;
+use nbd_net::Connector;
+use nbd_proto::ExportName;
+use nbd_service::HostPort;
+use nbd_tls::Tls;
+use tokio::io::AsyncReadExt as _;
+
+pub(crate) use self::snapshot::SnapshotQuery;
+use crate::FailureKind::{Conflict, NotAllowed, NotFound, Unavailable};
+use crate::{ControlApi, Failure};
+
+/// The hint for an NBD server that cannot be used.
+pub const NBD_HINT: &str = "set the NBD address of the cluster with --nbd or NBDCTL_NBD";
+
+/// The hint for a client without certificates.
+pub const TLS_HINT: &str =
+    "get a TLS directory with `nbdctl ca issue client NAME`, and name it with --tls DIR";
+
+/// Timeout for connecting to an NBD server and receiving its first bytes.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout for listing the exports of an NBD server.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A reference to a volume or snapshot by name and id.
+#[derive(Debug, Clone)]
+pub struct VolumeRef {
+    authority: Authority,
+    name: String,
+    id: String,
+    /// Changes with each rollback.
+    branch: Option<String>,
+    size: u64,
+}
+
+/// Who knows the id that belongs to a name.
+#[derive(Debug, Clone)]
+enum Authority {
+    /// For a volume.
+    ControlApi(Arc<dyn ControlApi>),
+    /// For a snapshot.
+    NbdServer(Box<SnapshotQuery>),
+}
+
+/// Whether a volume with a given name exists.
+#[derive(Debug)]
+pub enum Existence {
+    Exists(VolumeRef),
+    Missing(Failure),
+    /// The control API cannot be used for the given reason, and the NBD server does not list the
+    /// name. Attaching may create the volume.
+    Unlisted(String, Failure),
+    /// The check is impossible for the given reason.
+    Unknown(String),
+}
+
+/// Why the identity of a volume could not be confirmed.
+#[derive(Debug)]
+pub(crate) enum ConfirmError {
+    /// The volume was deleted, replaced or rolled back.
+    Gone(Failure),
+    /// The lookup failed. A retry may succeed.
+    Unavailable(Failure),
+}
+
+/// The name of the volume that an export name stands for.
+pub fn volume_name(export: &ExportName) -> &str {
+    nbd_model::volume_name(export.as_str())
+}
+
+impl VolumeRef {
+    /// Creates the volume. Repeating the call with the same `key` returns the same volume.
+    /// Creates nothing unless the server `nbd` answers, because the caller could not attach.
+    ///
+    /// # Errors
+    /// A server is unreachable, or the control API refuses, for example because the name is in use.
+    pub async fn create(
+        api: Arc<dyn ControlApi>,
+        nbd: &HostPort,
+        retry_for: Duration,
+        volume: CreateVolume,
+        key: Option<String>,
+    ) -> Result<Self, Failure> {
+        require_server(nbd, retry_for).await?;
+        let (asked, request) = (Arc::clone(&api), requests::create_volume(&volume, key.as_deref()));
+        let volume = wait_out(Duration::ZERO, move || asked.ask(&request), |_| false).await?;
+        Ok(Self::new(api, volume))
+    }
+
+    /// A reference to a volume that `api` has reported.
+    pub(crate) fn new(api: Arc<dyn ControlApi>, volume: Volume) -> Self {
+        let Volume { name, id, branch, size, .. } = volume;
+        Self { authority: Authority::ControlApi(api), name, id, branch, size }
+    }
+
+    pub const fn is_snapshot(&self) -> bool {
+        matches!(self.authority, Authority::NbdServer(_))
+    }
+
+    /// The name that the NBD server reports.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The volume's size in bytes when it was found.
+    pub const fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// An id that changes when the volume is replaced or rolled back. Ids are never reused.
+    pub fn id(&self) -> &str {
+        self.branch.as_ref().unwrap_or(&self.id)
+    }
+
+    /// Fails unless the name still refers to this volume, and nobody has rolled it back.
+    pub(crate) async fn confirm(&self) -> Result<(), ConfirmError> {
+        let name = &self.name;
+        let api = match &self.authority {
+            Authority::ControlApi(api) => api,
+            Authority::NbdServer(query) => return query.confirm(&self.id).await,
+        };
+        let gone = |kind, what: &str| {
+            Err(ConfirmError::Gone(Failure::new(kind, format!("volume {name:?} was {what}"))))
+        };
+        match look_up(api, name, Duration::ZERO).await {
+            Ok(Some(now)) if now.id != self.id => gone(Conflict, "deleted and recreated"),
+            Ok(Some(now)) if now.branch != self.branch => gone(Conflict, "rolled back"),
+            Ok(Some(_)) => Ok(()),
+            Ok(None) => gone(NotFound, "deleted"),
+            Err(error) => Err(ConfirmError::Unavailable(api.describe(&error, Some(name)))),
+        }
+    }
+}
+
+/// Looks up the volume or snapshot for `export` at the server `nbd`, without creating it. Waits up
+/// to `leader_timeout` for the shard to elect a leader.
+///
+/// # Errors
+/// The shard stays without a leader.
+pub async fn find(
+    api: &Arc<dyn ControlApi>,
+    nbd: &HostPort,
+    tls: Option<&Tls>,
+    export: &ExportName,
+    leader_timeout: Duration,
+) -> Result<Existence, Failure> {
+    let query = SnapshotQuery::new(nbd, tls, export);
+    // The control API would wait for the shard of the whole name, which a snapshot does not need.
+    if let Some(query) = &query
+        && let Ok(Some(snapshot)) = query.find(Duration::ZERO).await
+    {
+        return Ok(Existence::Exists(snapshot));
+    }
+    let volume = find_volume(Arc::clone(api), nbd, tls, export, leader_timeout).await?;
+    let Some(query) = query.filter(|_| !matches!(volume, Existence::Exists(_))) else {
+        return Ok(volume);
+    };
+    match query.find(leader_timeout).await {
+        Ok(snapshot) => Ok(snapshot.map_or(volume, Existence::Exists)),
+        Err(_) if matches!(volume, Existence::Unknown(_)) => Ok(volume),
+        Err(failure) => Err(failure),
+    }
+}
+
+async fn find_volume(
+    api: Arc<dyn ControlApi>,
+    nbd: &HostPort,
+    tls: Option<&Tls>,
+    export: &ExportName,
+    leader_timeout: Duration,
+) -> Result<Existence, Failure> {
+    let name = volume_name(export);
+    // The default control API is local, so it does not manage a remote cluster.
+    if api.is_default() && !is_local(nbd.host()) {
+        let why = format!("no control API is configured for {nbd}; use --server");
+        return Ok(check_export_list(nbd, tls, name, leader_timeout, why).await);
+    }
+    let is_foreign =
+        tls.and_then(Tls::certificate).is_some_and(|it| !it.identity.principal().manages(name));
+    let (why, is_missing_if_unlisted) = match look_up(&api, name, leader_timeout).await {
+        Ok(Some(volume)) => return Ok(Existence::Exists(VolumeRef::new(api, volume))),
+        // Only the NBD server lists the volumes that other projects share.
+        Ok(None) if is_foreign => {
+            ("the control API shows no volume of another project".to_owned(), true)
+        }
+        // The default control API may belong to a different cluster than the NBD server.
+        Ok(None) if api.is_default() => {
+            (format!("the control API at {} belongs to another cluster", api.server()), true)
+        }
+        Ok(None) => return Ok(Existence::Missing(missing(name))),
+        Err(error) if is_shard_down(&error) => return Err(api.describe(&error, Some(name))),
+        Err(error) => {
+            let failure = api.describe(&error, Some(name));
+            // A control API that refuses the token exists, so `--create` can create volumes.
+            (failure.to_string(), failure.kind() == NotAllowed)
+        }
+    };
+    Ok(match check_export_list(nbd, tls, name, leader_timeout, why).await {
+        Existence::Unlisted(_, missing) if is_missing_if_unlisted => Existence::Missing(missing),
+        other => other,
+    })
+}
+
+/// Falls back to the NBD server's list of exports. `why` explains why the control API cannot be
+/// used.
+async fn check_export_list(
+    nbd: &HostPort,
+    tls: Option<&Tls>,
+    name: &str,
+    leader_timeout: Duration,
+    why: String,
+) -> Existence {
+    let Ok(export) = ExportName::from_bytes(name.as_bytes()) else {
+        return Existence::Unknown(why);
+    };
+    let timeout = leader_timeout.min(LIST_TIMEOUT);
+    match nbd_client::lacks_export(&nbd.to_string(), tls, &export, timeout).await {
+        Ok(true) => Existence::Unlisted(why, missing(name)),
+        _ => Existence::Unknown(why),
+    }
+}
+
+/// Fails unless an NBD server answers at `nbd` within `retry_for`.
+pub async fn require_server(nbd: &HostPort, retry_for: Duration) -> Result<(), Failure> {
+    wait_for_greeting(nbd, retry_for).await.map_err(|error| {
+        Failure::new(Unavailable, format!("no NBD server at {nbd}: {error}")).hint(NBD_HINT)
+    })
+}
+
+/// Retries for `retry_for` while `nbd` accepts connections but sends no greeting, as a proxy does
+/// while its back end restarts. A refused connection fails at once.
+async fn wait_for_greeting(nbd: &HostPort, retry_for: Duration) -> anyhow::Result<()> {
+    let started_at = Instant::now();
+    while let Err(error) = receive_greeting(nbd).await {
+        let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
+        let is_closed =
+            matches!(kind, Some(io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset));
+        let is_transient = is_closed || error.is::<tokio::time::error::Elapsed>();
+        if !is_transient || started_at.elapsed() >= retry_for {
+            return Err(error);
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    Ok(())
+}
+
+/// Fails unless an NBD server listens at `nbd`.
+async fn receive_greeting(nbd: &HostPort) -> anyhow::Result<()> {
+    let mut magic = [0; 8];
+    let receive = async {
+        let mut stream = Connector::fresh_only().connect(&nbd.to_string()).await?;
+        stream.read_exact(&mut magic).await.context("the server closed the connection")
+    };
+    tokio::time::timeout(GREETING_TIMEOUT, receive)
+        .await
+        .context("the server did not answer")??;
+    anyhow::ensure!(magic == *b"NBDMAGIC", "the server speaks another protocol");
+    Ok(())
+}
+
+/// Recommends `--create` for the missing `export`, unless the user may have meant a snapshot.
+pub fn suggest_create(missing: Failure, export: &ExportName) -> Failure {
+    match SnapshotName::parse(export.as_str()) {
+        Some(_) => missing,
+        None => missing.hint("use --create to create the volume"),
+    }
+}
+
+fn missing(name: &str) -> Failure {
+    let hint = if name.starts_with("nbd://") || name.starts_with("nbds://") {
+        "give only the name of the volume, and set the server with --nbd"
+    } else if SnapshotName::parse(name).is_some() {
+        return Failure::new(NotFound, format!("there is no volume or snapshot {name:?}"))
+            .hint("`nbdctl snapshot list` shows all snapshots");
+    } else {
+        "`nbdctl volume list` shows all volumes"
+    };
+    Failure::new(NotFound, format!("there is no volume {name:?}")).hint(hint)
+}
+
+/// Waits up to `leader_timeout` for the volume's shard, but not for the control API.
+async fn look_up(
+    api: &Arc<dyn ControlApi>,
+    name: &str,
+    leader_timeout: Duration,
+) -> Result<Option<Volume>, Error> {
+    let (api, request) = (Arc::clone(api), requests::volume(name));
+    wait_out(leader_timeout, move || api.client()?.look_up(&request), is_shard_down).await
+}
+
+fn is_shard_down(error: &Error) -> bool {
+    matches!(error, Error::Response(_)) && error.is_unavailable()
+}
+
+/// Whether `host` is this machine. Binding succeeds only for local addresses.
+fn is_local(host: &str) -> bool {
+    let host = host.trim_matches(['[', ']']);
+    let is_loopback = host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+    is_loopback || UdpSocket::bind((host, 0)).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_closes_connections_is_retried_until_the_limit() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let nbd: HostPort = listener.local_addr().unwrap().to_string().parse().unwrap();
+        let server = std::thread::spawn(move || {
+            for greeting in ["", "", "NBDMAGIC"] {
+                listener.accept().unwrap().0.write_all(greeting.as_bytes()).unwrap();
+            }
+        });
+        assert!(wait_for_greeting(&nbd, Duration::ZERO).await.is_err());
+        wait_for_greeting(&nbd, Duration::from_secs(60)).await.unwrap();
+        server.join().unwrap();
+    }
+
+    #[test]
+    fn local_addresses_are_detected() {
+        for here in ["127.0.0.1", "127.0.0.2", "[::1]", "localhost"] {
+            assert!(is_local(here), "{here}");
+        }
+        // This address is reserved for documentation.
+        assert!(!is_local("192.0.2.1"));
+    }
+}
