@@ -4,6 +4,7 @@
 //! also restricted to one member, or banned.
 
 mod graph;
+mod library;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -70,7 +71,8 @@ const INDEPENDENT_PAIRS: [(&str, &str); 7] = [
 ];
 
 /// Members that store nothing. They get commands, ids and limits from `nbd-model`.
-const DISKLESS: [&str; 5] = ["nbd-session", "nbd-relay", "nbd-front", "nbd-lb", "nbd-control"];
+const DISKLESS: [&str; 6] =
+    ["nbd-session", "nbd-relay", "nbd-front", "nbd-copy", "nbd-lb", "nbd-control"];
 
 /// The disk engine, which [`DISKLESS`] members must not link, not even through another crate.
 const DISK_ENGINE: [&str; 2] = ["nbd-store", "nbd-log"];
@@ -92,6 +94,7 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     let graph = Graph::parse(&metadata(root)?).context("read cargo metadata")?;
     let mut broken = broken_rules(&graph);
     broken.extend(planted_faults(&normal_features(root)?));
+    broken.extend(library::broken_by_sources(root)?);
     for rule in &broken {
         println!("{rule}");
     }
@@ -176,6 +179,7 @@ fn broken_rules(graph: &Graph) -> Vec<String> {
             broken.push(format!("{member} links {engine} ({path}): use the types of nbd-model"));
         }
     }
+    broken.extend(library::broken_by_dependencies(graph));
     for (banned, reason) in BANNED {
         if graph.contains(banned) {
             broken.push(format!("{banned} is a banned dependency: {reason}"));
@@ -230,6 +234,7 @@ mod tests {
         let full = toml::Value::Integer(3);
         assert_eq!(dist["lto"].as_str(), Some("fat"));
         assert_eq!(dist["package"]["nbdctl"]["opt-level"], full);
+        assert_eq!(dist["package"]["nbd-copy"]["opt-level"], full);
         assert_eq!(dist["package"]["nbdctl"]["strip"].as_str(), Some("symbols"));
         let packages = [release, dist].map(|profile| profile["package"].as_table().unwrap());
         for (name, settings) in packages.into_iter().flatten() {
@@ -314,6 +319,15 @@ mod tests {
         let pair = [("nbd-store", &[][..]), ("nbd-consensus", &[("nbd-store", None)])];
         let found = broken(2, &pair);
         assert!(found[0].contains("must stay independent"), "{found:?}");
+    }
+
+    #[test]
+    fn the_copy_library_has_no_command_line() {
+        let found = broken(1, &[("nbd-copy", &[("clap", None)]), ("clap", &[])]);
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert!(found[0].starts_with("nbd-copy depends on clap"), "{found:?}");
+        let below = [("nbd-copy", &[("x", None)][..]), ("x", &[("clap", None)]), ("clap", &[])];
+        assert_eq!(broken(1, &below), [""; 0]);
     }
 
     #[test]
