@@ -3,6 +3,7 @@
 mod archives;
 mod formats;
 mod image_checks;
+mod library;
 mod managed;
 pub(crate) mod support;
 
