@@ -3,6 +3,9 @@
 //! A call takes plain options, and most take a [`ManagedCluster`]. Its [`Progress`] passes messages
 //! to a [`Reporter`], and cancels the call. Repeating an interrupted call resumes it.
 //!
+//! Give calls their own runtime, because some steps block on files. A cancelled call can hold its
+//! journal a moment longer, so a repetition at once can meet a conflict.
+//!
 //! The calls:
 //! - [`import`], [`export`]: copy an image, with the checks before and after the copy.
 //! - [`backup`], [`restore`]: copy many volumes with their settings.
