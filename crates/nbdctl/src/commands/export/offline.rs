@@ -18,9 +18,6 @@ use crate::human;
 /// The number of damaged ranges that an error names.
 const RANGES_NAMED_MAX: usize = 100;
 
-/// The error of a read that has found a damaged block.
-const DAMAGED: &str = "a block is damaged";
-
 /// A volume that is read from a data directory.
 #[derive(Debug)]
 pub(super) struct StoredVolume {
@@ -70,7 +67,7 @@ impl StoredVolume {
                 }
                 Ok(())
             }
-            Err(error) if error.to_string() == DAMAGED => {
+            Err(failure) if failure == damaged_block() => {
                 progress.info("a block is damaged; checking the rest of the volume");
                 let this = Arc::clone(self);
                 let scanned = spawn_blocking(move || this.volume.scan()).await?;
@@ -113,8 +110,13 @@ impl LocalSource for StoredVolume {
     fn read(&self, offset: u64, mut buffer: Vec<u8>) -> Result<Vec<u8>> {
         let read = self.volume.read(offset, &mut buffer);
         let is_intact = read.with_context(|| format!("read the volume at offset {offset}"))?;
-        if is_intact || self.zero_damaged { Ok(buffer) } else { bail!(DAMAGED) }
+        if is_intact || self.zero_damaged { Ok(buffer) } else { bail!(damaged_block()) }
     }
+}
+
+/// The error of a read. A copy returns it unchanged, even if its steps have added context.
+fn damaged_block() -> nbd_copy::Failure {
+    nbd_copy::Failure::new(nbd_copy::FailureKind::Other, "a block is damaged")
 }
 
 fn missing(store: &OfflineStore, dir: &Path, name: &str) -> Failure {
