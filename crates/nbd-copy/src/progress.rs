@@ -92,8 +92,9 @@ impl Progress {
         )
     }
 
-    /// Ends the running call and all later ones. The call first releases its locks and temporary
-    /// snapshots. A repeated call with a new `Progress` resumes the copy.
+    /// Ends the running call and all later ones. The call first releases its repository locks, and
+    /// a backup to a directory deletes its snapshot. Claims and other snapshots stay for a repeated
+    /// call, which needs a new `Progress`.
     pub fn cancel(&self) {
         self.is_cancelled.send_replace(true);
     }
