@@ -69,11 +69,6 @@ impl Url {
         }
     }
 
-    /// Appends `NAME=true` for each flag that is set. Older servers refuse unknown names.
-    pub fn with_flags(self, flags: &[(&str, bool)]) -> Self {
-        flags.iter().fold(self, |url, (name, is_set)| url.with_some(name, is_set.then_some(true)))
-    }
-
     /// The encoded path and query.
     pub fn text(&self) -> String {
         format!("{}{}", self.path, self.parameters)

@@ -162,7 +162,6 @@ fn full_name(text: &str) -> Result<String, Failure> {
     split(text).map(|_| text.to_owned())
 }
 
-/// The list of a volume's snapshots.
 fn look_up(client: &Client, (volume, name): (&str, &str)) -> Result<Snapshot, Failure> {
     let page = client.ask(&requests::snapshots(Some(volume)).named(name))?;
     let Some(snapshot) = page.items.into_iter().find(|snapshot| snapshot.name == name) else {
