@@ -1,10 +1,11 @@
 //! `nbdctl shard`: shows and splits shards, and changes their replicas and leaders.
 
 use std::io::{self, IsTerminal as _};
+use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use nbd_api::{
-    AddMember, GiveUpShard, HealthStatus, Member, MemberRole, ReplaceMember, Shard,
+    AddMember, GiveUpShard, HealthStatus, Member, MemberRole, Plan, ReplaceMember, Shard,
     TransferLeadership,
 };
 use nbd_service::HostPort;
@@ -208,6 +209,9 @@ fn give_up(mut context: CommandContext, mut shards: Vec<u32>, yes: bool) -> Resu
     let question = format!("Is no disk of shard {numbers} left, and may all its volumes be lost?");
     terminal::confirm(&question, yes)?;
     for (done, &shard) in shards.iter().enumerate() {
+        if done > 0 {
+            await_missed(&context, shard);
+        }
         let request = GiveUpShard { lose_volumes: true, also_lost: shards[done + 1..].to_vec() };
         let response = context.client.send(&requests::give_up_shard(shard, &request));
         let response = response.map_err(|failure| match done {
@@ -219,6 +223,19 @@ fn give_up(mut context: CommandContext, mut shards: Vec<u32>, yes: bool) -> Resu
         })?;
     }
     Ok(())
+}
+
+/// The planner must miss a shard before its give-up, and it starts anew with shard 0.
+fn await_missed(context: &CommandContext, shard: u32) {
+    const WAIT_MAX: Duration = Duration::from_secs(25);
+    let is_missed = |plan: Plan| {
+        plan.obstacles.iter().any(|it| it.kind == "no_majority" && it.shard == Some(shard))
+    };
+    let began = Instant::now();
+    while began.elapsed() < WAIT_MAX && !context.client.ask(&requests::plan()).is_ok_and(is_missed)
+    {
+        std::thread::sleep(Duration::from_secs(1));
+    }
 }
 
 /// The usual advice is to try again, but the first request may have taken effect.
