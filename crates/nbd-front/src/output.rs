@@ -15,6 +15,9 @@ const SLICES_MAX: usize = 64;
 /// Spare capacity kept in the buffer for small replies.
 const BUFFER_BYTES: usize = 64 << 10;
 
+/// The buffer starts this small, so that quiet connections share pages of memory.
+const FIRST_BUFFER_BYTES: usize = 1 << 10;
+
 /// An ordered send queue. Small replies are batched in one buffer; large data is not copied.
 #[derive(Debug, Default)]
 pub struct Output {
@@ -35,7 +38,8 @@ impl Output {
     /// The buffer into which replies are encoded.
     pub fn buffer(&mut self) -> &mut BytesMut {
         if self.buffer.capacity() - self.buffer.len() < 512 {
-            self.buffer.reserve(BUFFER_BYTES);
+            let sent = usize::try_from(self.sent).unwrap_or(usize::MAX);
+            self.buffer.reserve(sent.clamp(FIRST_BUFFER_BYTES, BUFFER_BYTES));
         }
         &mut self.buffer
     }
