@@ -480,6 +480,8 @@ impl World {
     pub(super) fn stop_node(&mut self, n: usize, noticed: bool) {
         let node = &mut self.nodes[n];
         let Some(running) = node.running.take() else { return };
+        // The database writes when it is dropped, and would wait for ever on a full disk.
+        running.checkpointer.space_waits().stop();
         node.incarnation += 1;
         let incarnation = node.incarnation;
         for (shard, group) in running.groups {

@@ -24,6 +24,12 @@ fn the_same_seed_gives_the_same_trace() {
 }
 
 #[test]
+fn a_node_that_fails_on_a_full_disk_does_not_block_the_run() {
+    let seed = 78_203_373;
+    assert!(run(seed, Profile::draw(seed), None, false).failure.is_none());
+}
+
+#[test]
 fn different_seeds_give_different_traces() {
     let traces = [1, 2].map(|seed| run(seed, Profile::draw(seed), None, false).trace_hash);
     assert_ne!(traces[0], traces[1]);
