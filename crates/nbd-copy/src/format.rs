@@ -1,7 +1,10 @@
 //! Detects the format of an image from its first and last bytes, or from its file name.
 
+mod containers;
+
 use std::path::Path;
 
+pub(super) use self::containers::{Container, Remedy};
 use super::RAW;
 
 /// Format detection reads `HEAD` bytes at the start of an image and `TAIL` bytes at the end.
@@ -27,16 +30,18 @@ pub(super) enum ImageKind {
     /// A compressed file, with the name of the format and the command that unpacks it.
     /// `{}` stands for the file. A command without `{}` reads standard input.
     Packed(&'static str, &'static str),
-    /// Like `Packed`, but with any number of files. The command unpacks them into `{dir}`.
+    /// Like `Packed`, but with any number of files, for the directory `{out}`.
     Archive(&'static str, &'static str),
     /// A disk encrypted with LUKS. Ambiguous: it is valid both as a raw image and as a qemu format.
     Luks,
+    /// The file of a backup or imaging program.
+    Container(&'static Container),
 }
 
 const CPIO: ImageKind =
-    ImageKind::Archive("cpio", "cpio -id --no-absolute-filenames -D {dir} < {}");
+    ImageKind::Archive("cpio", "cpio -id --no-absolute-filenames -D {out} < {}");
 
-/// The formats that a magic number alone identifies. `?` matches any byte.
+/// The formats that a magic number alone identifies.
 const MAGICS: [(&[u8], ImageKind); 32] = [
     (b"QFI\xfb\0\0\0\x01", ImageKind::Disk("qcow")),
     (b"QFI\xfb", ImageKind::Disk("qcow2")),
@@ -58,15 +63,15 @@ const MAGICS: [(&[u8], ImageKind); 32] = [
     (b"\x89LZO\0\r\n\x1a\n", ImageKind::Packed("lzop", "lzop -dc")),
     (b"LRZI", ImageKind::Packed("lrzip", "lrzip -d -o - {}")),
     (b"\xff\x06\0\0sNaPpY", ImageKind::Packed("snzip", "snzip -dc")),
-    (b"PK\x03\x04", ImageKind::Archive("zip", "unzip -q {} -d {dir}")),
-    (b"PK\x07\x08PK\x03\x04", ImageKind::Archive("zip", "unzip -q {} -d {dir}")),
-    (b"7z\xbc\xaf\x27\x1c", ImageKind::Archive("7-Zip", "7z x -o{dir} {}")),
-    (b"Rar!\x1a\x07", ImageKind::Archive("RAR", "unrar x {} {dir}/")),
-    (b"MSCF\0\0\0\0", ImageKind::Archive("cabinet", "cabextract -d {dir} {}")),
+    (b"PK\x03\x04", ImageKind::Archive("zip", "unzip -q {} -d {out}")),
+    (b"PK\x07\x08PK\x03\x04", ImageKind::Archive("zip", "unzip -q {} -d {out}")),
+    (b"7z\xbc\xaf\x27\x1c", ImageKind::Archive("7-Zip", "7z x -o{out} {}")),
+    (b"Rar!\x1a\x07", ImageKind::Archive("RAR", "unrar x {} {out}/")),
+    (b"MSCF\0\0\0\0", ImageKind::Archive("cabinet", "cabextract -d {out} {}")),
     (b"070701", CPIO),
     (b"070702", CPIO),
     (b"070707", CPIO),
-    (b"!<arch>\n", ImageKind::Archive("ar", "ar x --output={dir} {}")),
+    (b"!<arch>\n", ImageKind::Archive("ar", "ar x --output={out} {}")),
     (b"\x3a\xff\x26\xed\x01\0", ImageKind::Packed("simg", "simg2img {} /dev/stdout")),
     // After the compression level comes the marker of the first block, or of the end of the stream.
     (b"BZh?1AY&SY", ImageKind::Packed("bzip2", "bzip2 -dc")),
@@ -95,11 +100,11 @@ fn one_of(text: &str, formats: &[&str]) -> Result<String, String> {
 
 /// Detects the format from the first and last bytes. Returns `None` for a raw image.
 pub(super) fn recognise(head: &[u8], tail: &[u8]) -> Option<ImageKind> {
-    let begins = |magic: &[u8]| {
-        head.len() >= magic.len() && head.iter().zip(magic).all(|(a, b)| a == b || *b == b'?')
-    };
-    if let Some((_, kind)) = MAGICS.iter().find(|(magic, _)| begins(magic)) {
+    if let Some((_, kind)) = MAGICS.iter().find(|(magic, _)| begins_with(head, magic)) {
         return Some(*kind);
+    }
+    if let Some(container) = Container::by_head(head) {
+        return Some(ImageKind::Container(container));
     }
     let at = |at: usize, text: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(text));
     if at(64, b"\x7f\x10\xda\xbe") {
@@ -109,9 +114,14 @@ pub(super) fn recognise(head: &[u8], tail: &[u8]) -> Option<ImageKind> {
         return Some(ImageKind::Disk("vmdk"));
     }
     if at(257, b"ustar") || has_tar_checksum(head) {
-        return Some(ImageKind::Archive("tar", "tar -xf {} -C {dir}"));
+        return Some(ImageKind::Archive("tar", "tar -xf {} -C {out}"));
     }
     by_short_magic(head).or_else(|| by_tail(tail))
+}
+
+/// In `magic`, `?` matches any byte.
+fn begins_with(head: &[u8], magic: &[u8]) -> bool {
+    head.len() >= magic.len() && head.iter().zip(magic).all(|(a, b)| a == b || *b == b'?')
 }
 
 /// General-purpose compression programs.
@@ -167,7 +177,10 @@ pub(super) fn by_tail(tail: &[u8]) -> Option<ImageKind> {
     if vhd_footer_len(tail).is_some() {
         return Some(ImageKind::Disk("vpc"));
     }
-    (footer.len() == TAIL && footer.starts_with(b"koly")).then_some(ImageKind::Disk("dmg"))
+    if footer.len() == TAIL && footer.starts_with(b"koly") {
+        return Some(ImageKind::Disk("dmg"));
+    }
+    Container::by_tail(tail).map(ImageKind::Container)
 }
 
 /// The length of the VHD footer with which `tail` ends, if any. Early versions have 511 bytes.

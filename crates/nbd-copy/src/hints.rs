@@ -7,7 +7,7 @@ use nbd_api::text::shell_word;
 
 use super::failure::Failure;
 use super::failure::FailureKind::Other;
-use super::format::ImageKind;
+use super::format::{Container, ImageKind, Remedy};
 use super::journal::with_suffix;
 use crate::human;
 
@@ -27,10 +27,7 @@ pub(super) fn refuse_file(
     let raw = format!("to copy it unchanged: {}", amended_command(line, argument, file, AS_RAW));
     let out = unused_name(&file.with_extension(""));
     let (from, to) = (word(file), word(&out));
-    // One pass, because a name may itself contain a placeholder.
-    let fill = |command: &str| {
-        command.split("{}").map(|it| it.replace("{dir}", &to)).collect::<Vec<_>>().join(&from)
-    };
+    let fill = |command: &str| fill(command, file, &out);
     let (packer, unpack, flag) = match kind {
         ImageKind::Archive(packer, command) => {
             (packer, format!("mkdir {to} && {}", fill(command)), Some("--find-image"))
@@ -39,13 +36,25 @@ pub(super) fn refuse_file(
             (packer, format!("{} > {to}", fill(command)), None)
         }
         ImageKind::Packed(packer, command) => (packer, format!("{command} < {from} > {to}"), None),
-        _ => {
+        ImageKind::Container(container) => {
+            let message = format!("{shown} is {}, and not a raw disk", container.what);
+            let hint = conversion(line, argument, file, container, "");
+            return Failure::new(Other, message).hint(hint).hint(raw);
+        }
+        ImageKind::Luks | ImageKind::Disk(_) => {
             return Failure::new(Other, format!("{shown} is a disk encrypted with LUKS")).hint(raw);
         }
     };
     let message = format!("{shown} is packed with {packer}, and is not a disk image itself");
-    let import = amended_command(line, argument, &out, flag);
     let mut failure = Failure::new(Other, message);
+    if let Some(container) = Container::by_name(&out).filter(|_| flag.is_none()) {
+        let hint = conversion(line, argument, &out, container, &unpack);
+        return failure
+            .note(format!("by its name, it holds {}", container.what))
+            .hint(hint)
+            .hint(raw);
+    }
+    let import = amended_command(line, argument, &out, flag);
     if let Some(members) = tar_members(file) {
         failure = failure.note(format!("its files include {members}"));
     }
@@ -57,8 +66,16 @@ pub(super) fn refuse_stream(line: &[String], kind: ImageKind) -> Failure {
     let (stream, file) = (Path::new("-"), unused_name(Path::new("image")));
     let raw = amended_command(line, stream, stream, AS_RAW);
     let store = format!("> {} && {}", word(&file), amended_command(line, stream, &file, None));
+    let unchanged = format!("to copy it unchanged: | {raw}");
     let (what, command) = match kind {
         ImageKind::Luks => ("a disk encrypted with LUKS".to_owned(), format!("| {raw}")),
+        ImageKind::Container(container) => {
+            let message = format!("standard input is {}, and not a raw disk", container.what);
+            return Failure::new(Other, message)
+                .hint(format!("end the pipeline with: > {}", word(&file)))
+                .hint(conversion(line, stream, &file, container, ""))
+                .hint(unchanged);
+        }
         // In a pipeline, the import would succeed although the unpacker finds its input cut short.
         ImageKind::Packed(packer, unpack) if !unpack.contains("{}") => {
             (format!("packed with {packer}"), format!("| {unpack} {store}"))
@@ -72,7 +89,36 @@ pub(super) fn refuse_stream(line: &[String], kind: ImageKind) -> Failure {
     };
     Failure::new(Other, format!("standard input is {what}"))
         .hint(format!("end the pipeline with: {command}"))
-        .hint(format!("to copy it unchanged: | {raw}"))
+        .hint(unchanged)
+}
+
+/// The hint that leads from the container `file` to an import. The command `unpack` creates the
+/// file, unless it is empty.
+fn conversion(
+    line: &[String],
+    argument: &Path,
+    file: &Path,
+    container: &Container,
+    unpack: &str,
+) -> String {
+    let (command, suffix, flag) = match container.remedy {
+        Remedy::Image(command) => (command, ".img", None),
+        Remedy::Disks(command) => (command, ".disks", Some("--find-image")),
+        Remedy::Steps(steps) if unpack.is_empty() => return format!("to get a raw image, {steps}"),
+        Remedy::Steps(steps) => return format!("to get a raw image, run `{unpack}`; then {steps}"),
+    };
+    let out = unused_name(&with_suffix(file, suffix));
+    let (convert, import) =
+        (fill(command, file, &out), amended_command(line, argument, &out, flag));
+    let and = if unpack.is_empty() { "" } else { " && " };
+    format!("make a raw image first: {unpack}{and}{convert} && {import}")
+}
+
+/// Puts `file` in the place of `{}`, and `out` in that of `{out}`.
+fn fill(command: &str, file: &Path, out: &Path) -> String {
+    // One pass, because a name may itself contain a placeholder.
+    let parts = command.split("{}").map(|it| it.replace("{out}", &word(out)));
+    parts.collect::<Vec<_>>().join(&word(file))
 }
 
 /// The error for an empty image. A failed download or pipeline leaves one, and importing it would

@@ -12,7 +12,7 @@ use super::export::directory_of;
 use super::failure::Failure;
 use super::failure::FailureKind::Other;
 use super::file::LocalFile;
-use super::format::{self, ImageKind};
+use super::format::{self, Container, ImageKind};
 use super::layout::{self, Layout};
 use super::progress::Progress;
 use super::{RAW, hints};
@@ -103,7 +103,9 @@ impl Inspection<'_> {
         };
         let raw_hint = "if the file is a raw disk, such as an exported volume, add --format raw";
         let (named, (head, tail)) = (format::implied_format(path), file.head_and_tail()?);
-        let format = match (format::recognise(&head, &tail), named) {
+        let by_name = Container::by_name(path).filter(|_| layout::partitioned_size(&head) == 0);
+        let kind = format::recognise(&head, &tail).or_else(|| by_name.map(ImageKind::Container));
+        let format = match (kind, named) {
             (Some(ImageKind::Disk(format)), _) => format,
             (Some(_), _) if is_backing => bail!(refusal("is packed or encrypted".to_owned(), "")),
             (Some(kind), _) => {

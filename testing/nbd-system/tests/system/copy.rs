@@ -1,6 +1,7 @@
 //! `nbdctl import`, `export` and `attach`, against real clusters.
 
 mod archives;
+mod containers;
 mod formats;
 mod image_checks;
 mod library;
