@@ -23,7 +23,7 @@ pub const MIRROR_LABEL: &str = "cinderblock/mirror";
 /// Begins the writer IDs of mirrors: "mirror" in ASCII.
 pub const MIRROR_WRITER_PREFIX: &str = "6d6972726f72";
 
-/// On a volume that the CSI driver has emptied, and that stays only for its snapshots.
+/// On the volume of a [deleted claim](crate::claims), which stays for its snapshots.
 pub const DELETED_LABEL: &str = "cinderblock/deleted";
 
 /// A way to keep the content of a volume outside its cluster.

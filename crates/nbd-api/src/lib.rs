@@ -10,6 +10,7 @@
 //! - [`clone`]: the parents of volumes, and rollback.
 //! - [`changes`]: the ranges in which snapshots differ.
 //! - [`copies`]: the labels and ages of backups and standby copies.
+//! - [`claims`]: the labels of deleted claims of Kubernetes.
 //! - [`certificate`]: the renewal of certificates.
 //! - [`history`]: events and samples; [`capacity`]: disk space.
 //! - [`operation`]: long-running operations.
@@ -29,6 +30,7 @@ pub mod balancer;
 pub mod capacity;
 pub mod certificate;
 pub mod changes;
+pub mod claims;
 pub mod clone;
 pub mod cluster;
 pub mod command;

@@ -139,6 +139,9 @@ pub struct VolumeDetails {
     /// Why the volume lacks the snapshot that its schedule asks for. Absent if it lacks none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule_overdue: Option<String>,
+    /// How long the volume could be undeleted after a deletion now. Absent if it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_deleted_seconds: Option<u64>,
     /// The single writer that keeps other writers out, even while it has no session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "writer 5f0c1a7e9b3d4c6281e0a4d7c2b9f813")]

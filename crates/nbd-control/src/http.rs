@@ -11,6 +11,7 @@ mod balancers;
 mod browser;
 mod certificates;
 mod changes;
+mod claims;
 mod clones;
 mod console;
 mod document;

@@ -9,7 +9,7 @@ mod source;
 
 use std::path::Path;
 
-use nbd_api::{DELETED_LABEL, Volume};
+use nbd_api::Volume;
 use nbd_api_client::requests;
 use nbd_backup::{BackupReport, Repository};
 use nbd_model::Schedule;
@@ -23,9 +23,6 @@ use super::outcome::Outcome;
 use super::progress::{Call, Progress};
 use super::restore::UNFINISHED;
 use crate::{human, standby};
-
-/// The size of a deleted CSI claim. A rollback rescues the claim, but keeps its label.
-const EMPTIED_BYTES: u64 = 4096;
 
 /// During a round, a standby mixes old and new data.
 const IS_STANDBY: &str = "it is a standby, so back up its source";
@@ -91,8 +88,8 @@ async fn selected(
 fn why_unfit(volume: &Volume) -> Option<&'static str> {
     if standby::source_of(volume).is_some() {
         Some(IS_STANDBY)
-    } else if volume.labels.contains_key(DELETED_LABEL) && volume.size == EMPTIED_BYTES {
-        Some("it was deleted, and only holds snapshots")
+    } else if volume.is_deleted_claim() {
+        Some("it was deleted, and only stays for its snapshots")
     } else if volume.description.starts_with(clone::UNFINISHED) {
         Some("it is an unfinished copy")
     } else {

@@ -31,7 +31,8 @@ const REQUEST: &str = "cinderblock/request";
 /// The number of ancestors with which a clone or snapshot began.
 const ANCESTORS: &str = "cinderblock/ancestors";
 
-/// Marks a deleted volume that stays until its last snapshot is deleted.
+/// Marks a deleted volume that stays until its last snapshot is deleted, and the snapshots that
+/// are kept with it.
 const DELETED: &str = nbd_api::DELETED_LABEL;
 
 #[derive(Debug)]
@@ -135,7 +136,8 @@ impl Controller {
 
     fn snapshot(&self, id: &str) -> Result<Option<Snapshot>> {
         let Some((volume, name)) = split_id(id) else { return Ok(None) };
-        Ok(self.snapshots(&requests::snapshots(Some(volume)).named(name))?.pop())
+        let is_visible = |snapshot: &Snapshot| !delete::is_disowned(snapshot);
+        Ok(self.snapshots(&requests::snapshots(Some(volume)).named(name))?.pop().filter(is_visible))
     }
 
     /// A missing volume has no snapshots.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use nbd_model::limits::{CHAIN_BRANCHES_MAX, VOLUME_BYTES_MIN};
+use nbd_model::limits::CHAIN_BRANCHES_MAX;
 
 /// Sizes are multiples of this, so that every block size and partition alignment fits.
 pub(crate) const SIZE_STEP: u64 = 1 << 20;
@@ -10,8 +10,8 @@ pub(crate) const SIZE_STEP: u64 = 1 << 20;
 /// The size of a volume whose request names none. Kubernetes always names one.
 pub(crate) const DEFAULT_SIZE: u64 = 1 << 30;
 
-/// The size of a deleted volume that stays for its snapshots. No claim is that small.
-pub(crate) const DELETED_SIZE: u64 = VOLUME_BYTES_MIN;
+/// The pause before each search for deleted claims whose time has ended. It asks each shard once.
+pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The specification's limit for a string.
 pub(crate) const NAME_BYTES_MAX: usize = 128;

@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use clap::builder::NonEmptyStringValueParser;
 use nbd_mount::Mounter;
 use nbd_service::shutdown::{Shutdown, StopSignals};
+use nbd_service::tasks::spawn_on_pool;
 use nbd_service::{Failure, HumanDuration, LogFormat};
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
@@ -14,7 +15,7 @@ use tracing::{info, warn};
 
 use crate::controller::Controller;
 use crate::identity::Identity;
-use crate::limits::STOP_TIMEOUT;
+use crate::limits::{STOP_TIMEOUT, SWEEP_INTERVAL};
 use crate::node::Node;
 use crate::v1::controller_server::ControllerServer;
 use crate::v1::identity_server::IdentityServer;
@@ -77,9 +78,13 @@ async fn serve(args: Args) -> Result<(), Failure> {
     let path = args.endpoint.display();
     let socket = nbd_mount::listen(&args.endpoint).with_context(|| format!("listen at {path}"))?;
     let shutdown = Shutdown::new();
+    let controller = api.map(|api| Arc::new(Controller::new(api)));
+    if let Some(controller) = controller.clone() {
+        shutdown.spawn(shutdown.token().run_until_cancelled_owned(sweep(controller)));
+    }
     let server = Server::builder()
         .add_service(IdentityServer::new(Identity { name: args.driver_name }))
-        .add_optional_service(api.map(|api| ControllerServer::new(Arc::new(Controller::new(api)))))
+        .add_optional_service(controller.map(ControllerServer::new))
         .add_optional_service(node.map(|node| NodeServer::new(Arc::new(node))))
         .serve_with_incoming_shutdown(UnixListenerStream::new(socket), shutdown.started());
     info!(socket = %path, "started");
@@ -94,6 +99,14 @@ async fn serve(args: Args) -> Result<(), Failure> {
         () = stop => warn!("calls are still running; their callers will repeat them"),
     }
     Ok(())
+}
+
+async fn sweep(controller: Arc<Controller>) {
+    loop {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        let controller = Arc::clone(&controller);
+        let _ = spawn_on_pool(Box::new(move || controller.sweep())).await;
+    }
 }
 
 fn socket_path(text: &str) -> Result<PathBuf, &'static str> {

@@ -106,21 +106,33 @@ impl Catalogue {
     /// The base snapshots of backups and mirrors do not count.
     pub(crate) fn remove(&self, name: &Name) -> Result<()> {
         let volume = name.in_project(&self.project);
-        let started_at = Instant::now();
+        let (started_at, mut bases) = (Instant::now(), Vec::new());
         while let Some(found) = self.find(&volume)? {
             ensure!(
                 found.labels.get(MANAGED.0).is_some_and(|value| value == MANAGED.1),
                 "Docker did not create this volume: delete it with `nbdctl volume rm {volume}`"
             );
-            let Err(error) = self.api.send(&requests::delete_volume(&volume)) else {
+            // One step deletes all or nothing, and an undelete brings the bases back too.
+            let has_bases = !bases.is_empty();
+            let request = requests::delete_volume(&volume).with_snapshots(has_bases);
+            let Err(error) = self.api.send(&request.when_unused(has_bases)) else {
                 info!(volume, "deleted");
                 break;
             };
             match error.problem_type() {
                 Some(ProblemType::NotFound) => break,
-                Some(ProblemType::VolumeAttached) => {}
+                Some(ProblemType::VolumeAttached) => {
+                    // The next attempt checks the snapshots again.
+                    if let Some(read) = bases.drain(..).find(|it: &Snapshot| it.sessions > 0) {
+                        let export = read.export;
+                        bail!(
+                            "a backup or mirror is reading {export}: try again when it has ended"
+                        );
+                    }
+                }
                 Some(ProblemType::VolumeHasSnapshots) => {
-                    if self.remove_bases(&volume)? {
+                    bases = self.only_bases(&found)?;
+                    if !bases.is_empty() {
                         continue;
                     }
                 }
@@ -136,34 +148,18 @@ impl Catalogue {
         Ok(())
     }
 
-    /// Deletes the base snapshots of backups and mirrors, if nothing else keeps the volume. Returns
-    /// whether it has deleted any.
-    fn remove_bases(&self, volume: &str) -> Result<bool> {
-        let snapshots: Vec<Snapshot> = self.api.list(requests::snapshots(Some(volume)).url())?;
-        let details = self.api.ask(&requests::volume_details(volume))?;
+    /// The base snapshots of backups and mirrors. Fails if any snapshot must keep the volume.
+    fn only_bases(&self, Volume { name, labels, .. }: &Volume) -> Result<Vec<Snapshot>> {
+        let snapshots: Vec<Snapshot> = self.api.list(requests::snapshots(Some(name)).url())?;
         let is_base = |Snapshot { labels, .. }: &Snapshot| {
             CopyKind::of_base(labels).is_some() && !labels.contains_key(KEEP_LABEL)
         };
         // The snapshots of a standby may be the last copy of a lost volume.
         ensure!(
-            snapshots.iter().all(is_base) && !details.volume.labels.contains_key(STANDBY_OF_LABEL),
-            "the volume has snapshots: \
-             `nbdctl volume rm {volume} --with-snapshots` deletes them too"
+            snapshots.iter().all(is_base) && !labels.contains_key(STANDBY_OF_LABEL),
+            "the volume has snapshots: `nbdctl volume rm {name} --with-snapshots` deletes them too"
         );
-        if details.attached.unwrap_or(details.sessions) > 0 {
-            return Ok(false);
-        }
-        // A running copy reads the newest snapshot. The refusal then leaves its base, too.
-        for snapshot @ Snapshot { export, .. } in snapshots.iter().rev() {
-            match self.api.send(&requests::delete_snapshot(snapshot).when_unused(true)) {
-                Err(error) if error.problem_type() == Some(ProblemType::SnapshotAttached) => {
-                    bail!("a backup or mirror is reading {export}: try again when it has ended")
-                }
-                Err(error) if !error.is_not_found() => return Err(error.into()),
-                _ => info!(snapshot = export, "deleted"),
-            }
-        }
-        Ok(!snapshots.is_empty())
+        Ok(snapshots)
     }
 
     fn find(&self, volume: &str) -> Result<Option<Volume>, Error> {

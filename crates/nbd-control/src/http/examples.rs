@@ -485,6 +485,7 @@ pub(super) fn examples() -> Vec<Example> {
         attached: Some(1),
         leader: shard().leader,
         schedule_overdue: None,
+        keep_deleted_seconds: Some(86_400),
         holder: None,
         health: Some(HealthStatus::Ok),
         health_reason: None,

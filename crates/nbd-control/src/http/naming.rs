@@ -1,6 +1,7 @@
 //! Handlers that take a name from a volume or give it one: delete, rename and `/deleted-volumes`.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -11,6 +12,7 @@ use nbd_model::{ShardId, VolumeId};
 use nbd_rpc::v1::{self, Event};
 use serde::{Deserialize, Serialize};
 
+use super::claims;
 use super::input::{Body, OptionalBody, Params, Segments};
 use super::volume_list::{listed, own_prefix};
 use crate::cluster::CallError;
@@ -163,7 +165,8 @@ async fn give_name(
 
 /// List deleted volumes
 ///
-/// Lists the volumes that can still be undeleted, the last deleted one first.
+/// Lists the volumes that can still be undeleted, the last deleted one first. These include the
+/// deleted claims of Kubernetes that keep their name for their VolumeSnapshots.
 #[utoipa::path(
     get, path = "/deleted-volumes", tag = "volumes", operation_id = "listDeletedVolumes",
     params(
@@ -183,6 +186,7 @@ pub(super) async fn list_deleted(
     let Some(prefix) = own_prefix(&api, &params)? else {
         return Ok(Json(Page { items: Vec::new(), next: None, missing_shards: Vec::new() }));
     };
+    let kept_claims = claims::list(&api, prefix.clone());
     let order = v1::VolumeOrder::Modified.into();
     let request = v1::ListVolumesRequest {
         prefix,
@@ -195,7 +199,7 @@ pub(super) async fn list_deleted(
         &api.cluster,
         None,
         limit as usize,
-        after.map(Reverse),
+        after.clone().map(Reverse),
         |listed: &super::volume_list::Listed| Reverse(Position::of(&listed.volume)),
         |route, after: Option<Reverse<Position>>, limit| {
             let (cluster, time) = (api.cluster.clone(), api.list_deadline());
@@ -210,21 +214,30 @@ pub(super) async fn list_deleted(
                 Ok(if is_understood { listed(shard, reply) } else { (Vec::new(), false) })
             }
         },
-    )
-    .await?;
+    );
+    let (page, kept_claims) = tokio::join!(page, kept_claims);
+    let (mut page, (kept_claims, missing)) = (page?, kept_claims?);
     require_any_shard(page.asked, &page.missing)?;
+    let follows = |volume: &v1::Volume| after.as_ref().is_none_or(|at| Position::of(volume) < *at);
+    page.items.extend(kept_claims.into_iter().filter(|listed| follows(&listed.volume)));
+    page.items.sort_by_cached_key(|listed| Reverse(Position::of(&listed.volume)));
+    page.more |= page.items.len() > limit as usize;
+    page.items.truncate(limit as usize);
+    let missing_shards = Vec::from_iter(BTreeSet::from_iter([page.missing, missing].concat()));
     let next = page.items.last().filter(|_| page.more).map(|it| cursor(&Position::of(&it.volume)));
     let items = page.items.into_iter().map(|listed| DeletedVolume {
         deleted: from_millis(listed.volume.modified_ms).unwrap_or_default(),
-        kept_until: from_millis(listed.volume.kept_until_ms).unwrap_or_default(),
+        kept_until: from_millis(listed.volume.kept_until_ms)
+            .or_else(|| claims::kept_until(listed.shard, &listed.volume))
+            .unwrap_or_default(),
         allocated: listed.used.as_ref().and_then(|used| used.allocated),
         snapshots: usage(listed.used.and_then(|used| used.snapshots)),
         volume: volume_view(listed.shard, listed.volume),
     });
-    Ok(Json(Page { items: items.collect(), next, missing_shards: page.missing }))
+    Ok(Json(Page { items: items.collect(), next, missing_shards }))
 }
 
-/// Finds a deleted volume of the caller by the text of its id.
+/// Finds a deleted volume or a kept claim of the caller by the text of its id.
 pub(super) async fn deleted(
     api: &Scope,
     text: &str,
@@ -243,7 +256,11 @@ pub(super) async fn deleted(
             let own = reply.volume.filter(|volume| api.caller.manages(&volume.name));
             Ok((shard, own.ok_or_else(unknown)?))
         }
-        Err(CallError::NotFound { .. } | CallError::Invalid { .. }) => Err(unknown()),
+        Err(CallError::NotFound { .. } | CallError::Invalid { .. }) => {
+            let (kept, _) = claims::list(api, api.prefix()).await?;
+            let found = kept.into_iter().find(|listed| listed.volume.id == id.0);
+            found.map(|listed| (listed.shard, listed.volume)).ok_or_else(unknown)
+        }
         Err(error) => Err(error.into()),
     }
 }
@@ -251,7 +268,7 @@ pub(super) async fn deleted(
 /// Undelete a volume
 ///
 /// Brings a deleted volume back with its snapshots and settings. Fails if another volume has the
-/// name. After a 503, look the name up.
+/// name. After a 503, look the name up. A deleted claim loses the label `cinderblock/deleted`.
 #[utoipa::path(
     post, path = "/deleted-volumes/{id}/undelete", tag = "volumes", operation_id = "undeleteVolume",
     params(("id" = String, Path, description = "The volume's id: 16 hexadecimal digits.")),
@@ -271,7 +288,17 @@ pub(super) async fn undelete(
     let deadline = api.deadline();
     let (shard, volume) = deleted(&api, &id, deadline).await?;
     let name = name.as_deref().unwrap_or(&volume.name);
-    let undeleted = give_name(&api, shard, &volume, name, deadline).await?;
+    let mut undeleted = if volume.kept_until_ms != 0 {
+        give_name(&api, shard, &volume, name, deadline).await?
+    } else if name == volume.name {
+        volume_view(shard, volume.clone())
+    } else {
+        let why = "the volume must keep its name for its VolumeSnapshots: undelete and clone it";
+        return Err(ErrorResponse::conflict(why.to_owned()));
+    };
+    if undeleted.claim_kept_until().is_some() && !undeleted.is_emptied_claim() {
+        undeleted = claims::undelete(&api, &undeleted, volume.id, deadline).await?;
+    }
     let message = match name == volume.name {
         true => "undeleted the volume".to_owned(),
         false => format!("undeleted the volume, which had {}", name_beside(name, &volume.name)),
@@ -282,7 +309,8 @@ pub(super) async fn undelete(
 
 /// Purge a deleted volume
 ///
-/// Frees the volume and its snapshots now. It cannot be undeleted afterwards.
+/// Frees the volume and its snapshots now. It cannot be undeleted afterwards. A deleted claim keeps
+/// its VolumeSnapshots, and the CSI driver frees the rest.
 #[utoipa::path(
     delete, path = "/deleted-volumes/{id}", tag = "volumes", operation_id = "purgeVolume",
     params(("id" = String, Path, description = "The volume's id: 16 hexadecimal digits.")),
@@ -296,6 +324,12 @@ pub(super) async fn purge(
     params.none()?;
     let deadline = api.deadline();
     let (shard, volume) = deleted(&api, &id, deadline).await?;
+    if volume.kept_until_ms == 0 {
+        claims::purge(&api, (shard, volume.id), deadline).await?;
+        let event = Event::new("volume_purged", "ended the time of the deleted claim");
+        api.record(event.of_volume(&volume.name).of_shard(shard));
+        return Ok(StatusCode::NO_CONTENT);
+    }
     let request = v1::DeleteVolumeRequest { purge: true, force: true, ..Default::default() };
     delete_found(&api, shard, &volume, request, deadline).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -16,10 +16,10 @@ use nbd_model::{LimitsChange, ShardId};
 use nbd_rpc::v1::{self, Event};
 use nbd_service::ByteSize;
 
-use super::clones;
 use super::input::{Body, Fields, Params, Segments};
 use super::location::{percent_encode, with_location};
 use super::revocation::Revocation;
+use super::{claims, clones};
 use crate::cluster::{CallError, Conflict};
 use crate::limits::TRACED_MAX;
 use crate::service::events::name_beside;
@@ -159,7 +159,7 @@ async fn set_limits(
     Ok(api.cluster.limit_volume(shard, deadline.left(), request).await?.volume)
 }
 
-async fn set_schedule(
+pub(super) async fn set_schedule(
     api: &Scope,
     shard: ShardId,
     volume: u64,
@@ -193,6 +193,8 @@ pub(super) async fn get(
         tokio::join!(find_with(&api, &name, Permission::Manage, api.deadline()), status_of(home));
     let (shard, reply) = found?;
     let status = if shard == home { status } else { status_of(shard).await }.remove(&shard);
+    let has_snapshots = reply.snapshots.is_some_and(|used| used.count > 0);
+    let keep_deleted_seconds = claims::keep_deleted_seconds(&api, has_snapshots).await;
     Ok(Json(VolumeDetails {
         volume: volume_view(shard, reply.volume.ok_or_else(|| incomplete(shard))?),
         allocated: reply.allocated,
@@ -201,6 +203,7 @@ pub(super) async fn get(
         attached: reply.attached,
         snapshots: usage(reply.snapshots),
         schedule_overdue: reply.schedule_overdue,
+        keep_deleted_seconds,
         holder: reply.holder,
         health: status.as_ref().map(|it| it.health),
         health_reason: status.as_ref().and_then(|it| it.reason.clone()),

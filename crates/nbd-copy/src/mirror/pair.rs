@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nbd_api::command::Command;
-use nbd_api::{CreateVolume, DELETED_LABEL, STANDBY_OF_LABEL, Timestamp, Volume, VolumeDetails};
+use nbd_api::{CreateVolume, STANDBY_OF_LABEL, Timestamp, Volume, VolumeDetails};
 use nbd_api_client::requests;
-use nbd_model::limits::{CHAIN_BRANCHES_MAX, VOLUME_BYTES_MIN};
+use nbd_model::limits::CHAIN_BRANCHES_MAX;
 
 use super::site::Site;
 use crate::failure::Failure;
@@ -151,7 +151,7 @@ impl Mirror<'_> {
 /// Refuses a source whose content must not replace a good copy.
 pub(super) fn check_source(volume: &Volume) -> Result<(), RoundError> {
     // The CSI driver empties such a volume, and keeps it only for its snapshots.
-    if volume.labels.contains_key(DELETED_LABEL) && volume.size == VOLUME_BYTES_MIN {
+    if volume.is_deleted_claim() {
         let message = format!("the claim of volume {:?} was deleted", volume.name);
         return Err(RoundError::Refused(Failure::new(NotFound, message)));
     }

@@ -1,5 +1,6 @@
 //! Creates volumes and clones. A retry completes the steps that are missing.
 
+use nbd_api::claims::EMPTIED_BYTES;
 use nbd_api::{CreateVolume, Labels, ResizeVolume, VolumeDetails, VolumeSettings};
 use nbd_api_client::{SETTING_OPTIONS, requests};
 use tonic::{Code, Result, Status};
@@ -7,9 +8,7 @@ use tracing::{info, warn};
 
 use super::{ANCESTORS, CREATED_BY, Controller, DRIVER, REQUEST, is_deleted};
 use crate::calls::lock;
-use crate::limits::{
-    ANCESTORS_TO_FLATTEN, ANCESTORS_TO_WAIT, DEFAULT_SIZE, DELETED_SIZE, SIZE_STEP,
-};
+use crate::limits::{ANCESTORS_TO_FLATTEN, ANCESTORS_TO_WAIT, DEFAULT_SIZE, SIZE_STEP};
 use crate::parameters::{self, PROJECT};
 use crate::request::{Access, Sizes, digest, missing, required, stored_name};
 use crate::status::of_api;
@@ -99,7 +98,7 @@ impl Controller {
     fn complete_clone(&self, clone: &VolumeDetails, source: Source<'_>, size: u64) -> Result<u64> {
         let name = clone.volume.name.as_str();
         // The source was deleted after its lookup, so the clone has none of its data.
-        if clone.volume.size == DELETED_SIZE {
+        if clone.volume.size == EMPTIED_BYTES {
             self.api.send(&requests::delete_volume(name)).map_err(of_api)?;
             return Err(Status::not_found(format!("the source {:?} was deleted", source.id)));
         }

@@ -4,3 +4,4 @@ mod driver;
 mod faults;
 mod refusals;
 mod snapshots;
+mod undelete;

@@ -9,6 +9,7 @@ use nbd_testkit::{Cluster, ServerProcess, ServerSetup, Snapshots, binary, http, 
 use serde_json::{Value, json};
 
 use crate::support::MIB;
+use crate::views::Operator;
 
 /// A plugin whose socket is in the cluster's directory, where no Docker daemon looks.
 struct Plugin {
@@ -167,6 +168,23 @@ fn docker_deletes_only_its_own_unused_volumes() {
     plugin.call("Remove", "db").unwrap();
     api.delete_volume("docker%2Fforeign");
     assert!(plugin.names().is_empty());
+}
+
+#[test]
+fn a_removed_volume_returns_with_its_base_snapshots() {
+    let mut cluster = Cluster::start();
+    cluster.wait_for_map();
+    let operator = Operator::of(&cluster);
+    let plugin = Plugin::start(&cluster, &operator.0, &[]);
+    operator.run("cluster set --keep-deleted 1h", 0);
+    plugin.call("Create", "db").unwrap();
+    let base = json!({"name": "base", "labels": {"cinderblock/backup": "1"}}).to_string();
+    let snapshots = "/api/v1/volumes/docker%2Fdb/snapshots";
+    assert_eq!(operator.0.send("POST", snapshots, &[], &base).status, 201);
+    plugin.call("Remove", "db").unwrap();
+    assert!(plugin.names().is_empty());
+    operator.run("volume undelete docker/db", 0);
+    assert_eq!(operator.0.get(snapshots).json()["items"][0]["name"], "base");
 }
 
 #[test]

@@ -111,6 +111,9 @@ pub(super) fn run(mut context: CommandContext, command: Command) -> Result<(), F
         Command::Undelete { deleted, new_name } => {
             let (id, body) = (deleted.find(&context.client)?, UndeleteVolume { name: new_name });
             let response = context.client.send(&requests::undelete_volume(&id, &body))?;
+            if response.value()?.is_emptied_claim() {
+                stderr::print_line("note: it was emptied earlier, so only its snapshots have data");
+            }
             context.out.print_response(&response, |_, it: &Volume| {
                 format!("{} is back\n", human::name(&it.name))
             })

@@ -45,12 +45,16 @@ impl Site {
         self.driver_at(self.control.http_address().1)
     }
 
-    /// No device manager runs, so this driver never touches a device of the host.
     pub(super) fn driver_at(&self, api_port: u16) -> Driver {
+        self.driver_with(api_port, &[])
+    }
+
+    /// No device manager runs, so this driver never touches a device of the host.
+    pub(super) fn driver_with(&self, api_port: u16, flags: &[&str]) -> Driver {
         let [socket, state] = ["csi.sock", "devices"].map(|it| self.cluster.directory().join(it));
         let mut command = nbdctl();
         command.args(["service", "nbd-csi", "--controller", "--node-id=a", "--retry-for=0s"]);
-        command.arg(format!("--server=127.0.0.1:{api_port}"));
+        command.arg(format!("--server=127.0.0.1:{api_port}")).args(flags);
         command.arg(format!("--nbd=127.0.0.1:{}", self.balancer.nbd_address().1));
         command.arg("--endpoint").arg(&socket).arg("--state-dir").arg(state);
         let driver = Driver { process: command.stderr(Stdio::inherit()).spawn().unwrap(), socket };

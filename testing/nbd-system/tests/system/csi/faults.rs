@@ -54,7 +54,43 @@ fn a_busy_volume_refuses_other_calls_and_a_proxy_cannot_deny_it() {
     });
 }
 
-/// A proxy before the control API. It kills the driver instead of passing on a chosen response.
+/// Starts a proxy before the control API, and returns its port. It asks `passes` before each
+/// response, and drops the response if that says no.
+pub(super) fn proxy(
+    api: (&'static str, u16),
+    passes: impl Fn() -> bool + Send + Sync + 'static,
+) -> u16 {
+    let (listener, passes) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(passes));
+    let port = listener.local_addr().unwrap().port();
+    thread::spawn(move || {
+        for driver in listener.incoming().flatten() {
+            let passes = Arc::clone(&passes);
+            thread::spawn(move || forward(&driver, &TcpStream::connect(api)?, &*passes));
+        }
+    });
+    port
+}
+
+fn forward(
+    mut driver: &TcpStream,
+    mut api: &TcpStream,
+    passes: &dyn Fn() -> bool,
+) -> io::Result<()> {
+    api.set_nodelay(true)?;
+    thread::scope(|scope| {
+        scope.spawn(move || (io::copy(&mut driver, &mut api), api.shutdown(Shutdown::Both)));
+        let mut buffer = [0; 4096];
+        while let length @ 1.. = api.read(&mut buffer)? {
+            if buffer.starts_with(b"HTTP/") && !passes() {
+                return Ok(());
+            }
+            driver.write_all(&buffer[..length])?;
+        }
+        driver.shutdown(Shutdown::Both)
+    })
+}
+
+/// Kills the driver instead of passing on a chosen response.
 #[derive(Default)]
 struct Trap {
     pid: AtomicU32,
@@ -63,30 +99,12 @@ struct Trap {
 
 impl Trap {
     fn listen(self: Arc<Self>, api: (&'static str, u16)) -> u16 {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
-        thread::spawn(move || {
-            for driver in listener.incoming().flatten() {
-                let trap = Arc::clone(&self);
-                thread::spawn(move || trap.forward(&driver, &TcpStream::connect(api)?));
+        proxy(api, move || {
+            let passes = self.responses_left.fetch_sub(1, SeqCst) != 0;
+            if !passes {
+                send_signal(self.pid.load(SeqCst), Signal::KILL);
             }
-        });
-        port
-    }
-
-    fn forward(&self, mut driver: &TcpStream, mut api: &TcpStream) -> io::Result<()> {
-        api.set_nodelay(true)?;
-        thread::scope(|scope| {
-            scope.spawn(move || (io::copy(&mut driver, &mut api), api.shutdown(Shutdown::Both)));
-            let mut buffer = [0; 4096];
-            while let length @ 1.. = api.read(&mut buffer)? {
-                if buffer.starts_with(b"HTTP/") && self.responses_left.fetch_sub(1, SeqCst) == 0 {
-                    send_signal(self.pid.load(SeqCst), Signal::KILL);
-                    return Ok(());
-                }
-                driver.write_all(&buffer[..length])?;
-            }
-            driver.shutdown(Shutdown::Both)
+            passes
         })
     }
 }
