@@ -139,6 +139,10 @@ pub const STATUS_CHUNKS_MAX: u64 = 65_536;
 /// a few MiB, which even a cold disk reads well within the timeout of a call.
 pub const CHANGES_BUDGET: u64 = 32_768;
 
+/// The part of [`CHANGES_BUDGET`] for reading one chunk of both snapshots. A page thus has at most
+/// 256 such reads, which take a spinning disk about 2 s if they are all scattered.
+pub(crate) const COMPARED_CHUNK_COST: u64 = 256;
+
 /// Ranges in one page of changed ranges. Their JSON has about 250 KiB.
 pub const CHANGED_RANGES_MAX: usize = 4096;
 

@@ -1,14 +1,17 @@
-//! Finds the chunks in which two snapshots differ, without reading their data.
+//! Finds the chunks in which two snapshots differ.
 //!
 //! Each chunk of a snapshot has an *origin*: the newest layer or stored version that a read meets
 //! on its way through the ancestors. Equal origins prove equal bytes. Equal checksums would not.
+//! A flatten changes origins but no bytes. Only the chunks that it may have copied are read.
 //!
 //! A chunk without a row and without an unflushed write has only zeroes. The scan skips such
 //! chunks, so its time does not depend on the size of the volume or of a trim.
 //!
 //! - [`unflushed`]: what the overlays have.
 //! - [`rows`]: what the metadata database has.
+//! - [`copies`]: what a flatten has copied.
 
+mod copies;
 mod rows;
 mod unflushed;
 
@@ -18,12 +21,13 @@ use std::sync::Arc;
 use nbd_model::limits::CHUNK_BYTES;
 use nbd_model::{ChunkIndex, VolumeId};
 
+use self::copies::may_be_copy;
 use self::rows::Rows;
 use self::unflushed::{Touch, Unflushed};
 use super::StoredShard;
 use crate::chunk::Target;
 use crate::chunk::meta::ChunkMeta;
-use crate::limits::{CHANGED_RANGES_MAX, LAYER_LOOKUPS_PER_LOCK};
+use crate::limits::{CHANGED_RANGES_MAX, COMPARED_CHUNK_COST, LAYER_LOOKUPS_PER_LOCK};
 use crate::shard::plan::ReadError;
 use crate::shard::state::ShardState;
 
@@ -55,12 +59,17 @@ enum Origin {
         number: usize,
     },
     /// Includes the slot, so only the versions of one transaction can be compared.
-    Stored(ChunkMeta),
+    Stored {
+        branch: VolumeId,
+        meta: ChunkMeta,
+    },
 }
 
 /// A page in the making.
 struct Scan {
     ranges: Vec<ChangedRange>,
+    /// The chunks in `ranges` that may be copies.
+    copies: Vec<ChunkIndex>,
     /// The chunks that are not compared yet.
     rest: Range<ChunkIndex>,
     size: u64,
@@ -72,7 +81,7 @@ impl StoredShard<'_> {
     /// snapshot of the shard can be `since`. It counts as zeroes past its end, or if it is `None`.
     ///
     /// The page ends after about `budget` rows and lookups, but always advances. Other replicas can
-    /// continue it. **Blocks** on the metadata database.
+    /// continue it. **Blocks** on the metadata database, and after a flatten on the data file.
     ///
     /// # Errors
     /// [`ReadError::UnknownVolume`] unless both are snapshots, or a failure of the database.
@@ -85,9 +94,15 @@ impl StoredShard<'_> {
     ) -> Result<ChangesPage, ReadError> {
         let (_, size) = find_snapshot(&self.shard.state.read(), snapshot)?;
         let rest = from..ChunkIndex(size.div_ceil(CHUNK_BYTES));
-        let mut scan = Scan { ranges: Vec::new(), rest, size, budget: budget.max(1) };
+        let mut scan =
+            Scan { ranges: Vec::new(), copies: Vec::new(), rest, size, budget: budget.max(1) };
         while !scan.rest.is_empty() && !scan.is_full() {
             self.compare_some(snapshot, since, &mut scan)?;
+        }
+        for chunk in std::mem::take(&mut scan.copies) {
+            if since.is_some_and(|since| self.has_equal_bytes([snapshot, since], chunk)) {
+                scan.remove(chunk);
+            }
         }
         // A deletion may have removed versions meanwhile.
         chains(&self.shard.state.read(), snapshot, since)?;
@@ -123,6 +138,10 @@ impl StoredShard<'_> {
                 let [new, old] = [0, 1].map(|side| origin(&chains[side], run.touches[side], &rows));
                 if new != old {
                     scan.push(chunk, new == Origin::Zeroes);
+                    if may_be_copy([new, old], run) {
+                        scan.copies.push(chunk);
+                        scan.spend(COMPARED_CHUNK_COST);
+                    }
                 }
                 if scan.is_full() {
                     scan.rest.start = chunk.next();
@@ -142,7 +161,8 @@ impl Scan {
     }
 
     const fn is_full(&self) -> bool {
-        self.budget == 0 || self.ranges.len() >= CHANGED_RANGES_MAX
+        // The removal of a copy can split a range.
+        self.budget == 0 || self.ranges.len() + self.copies.len() >= CHANGED_RANGES_MAX
     }
 
     fn push(&mut self, chunk: ChunkIndex, is_zero: bool) {
@@ -154,6 +174,16 @@ impl Scan {
             }
             _ => self.ranges.push(ChangedRange { bytes: start..end, is_zero }),
         }
+    }
+
+    /// Takes back the [`Self::push`] of `chunk`.
+    fn remove(&mut self, chunk: ChunkIndex) {
+        let start = chunk.0 * CHUNK_BYTES;
+        let at = self.ranges.partition_point(|range| range.bytes.end <= start);
+        let ChangedRange { bytes, is_zero } = self.ranges[at].clone();
+        let parts = [bytes.start..start, start + CHUNK_BYTES..bytes.end].into_iter();
+        let parts = parts.filter(|bytes| !bytes.is_empty());
+        self.ranges.splice(at..=at, parts.map(|bytes| ChangedRange { bytes, is_zero }));
     }
 }
 
@@ -180,9 +210,9 @@ fn chains(
 fn origin(chain: &[Target], touch: Option<Touch>, rows: &Rows<'_>) -> Origin {
     // A stored version is whole, so it hides the layers of all later ancestors.
     let above = &chain[..touch.map_or(chain.len(), |touch| touch.depth)];
-    match above.iter().find_map(|target| rows.seen_by(target)) {
-        Some(meta) if meta.present == 0 => Origin::Zeroes,
-        Some(meta) => Origin::Stored(meta),
+    match above.iter().find_map(|target| Some((target.branch, rows.seen_by(target)?))) {
+        Some((_, meta)) if meta.present == 0 => Origin::Zeroes,
+        Some((branch, meta)) => Origin::Stored { branch, meta },
         None => touch.map_or(Origin::Zeroes, |touch| touch.origin),
     }
 }

@@ -3,15 +3,16 @@
 use std::ops::Range;
 
 use nbd_log::io::MemoryDisk;
+use nbd_model::checksum::crc32c;
 use nbd_model::limits::{CHUNK_BYTES, VOLUME_BYTES_MAX};
-use nbd_model::{ChunkIndex, VolumeId};
+use nbd_model::{ChunkIndex, Epoch, VolumeId, encode_write};
 use nbd_planted::{Fault, plant};
 use nbd_store::limits::{CHANGED_RANGES_MAX, CHANGES_BUDGET};
 use nbd_store::{ChangedRange, ReadError, ShardReader};
 
 use crate::common::branches::{Expected, SIZE, Step, Store, block, trim, whole, workload};
 use crate::common::snapshots::{create, open};
-use crate::common::{CHUNK, Node, Op};
+use crate::common::{BLOCK, CHUNK, Node, Op, SESSION, open_session, pattern};
 
 /// A snapshot, and the one with which it is compared.
 type Pair = (VolumeId, Option<VolumeId>);
@@ -174,6 +175,91 @@ fn untouched_chunks_are_not_listed() {
             store.settle();
         }
     }
+}
+
+/// The changes between the two newest snapshots, in both directions.
+fn newest_changes(store: &Store) -> Vec<ChangedRange> {
+    let count = store.expected.snapshots.len();
+    let [old, new] = [count - 2, count - 1].map(|n| store.snapshot(n));
+    let list = |pair| changes(pair, CHANGES_BUDGET, || store.node.reader.clone()).unwrap();
+    let found = list((new, Some(old)));
+    assert_eq!(found, list((old, Some(new))));
+    found
+}
+
+// Goal: this holds for a running and a finished flatten, before, during and after its checkpoint.
+#[test]
+fn a_flatten_is_no_change() {
+    use Step::{CloneVolume, Flatten, FlattenOne, Snapshot};
+    for (seed, is_flushed) in seeds().flat_map(|seed| [(seed, false), (seed, true)]) {
+        let mut store = Store::after(&steps(seed));
+        let clone = store.expected.volumes.len();
+        store.run(&[block(0, 1, 77), CloneVolume(0)]);
+        if is_flushed {
+            store.settle();
+        }
+        let part = [FlattenOne(clone); 2];
+        for flatten in [&part[..], &[Flatten(clone)]] {
+            store.run(&[&[Snapshot(clone)], flatten, &[Snapshot(clone)]].concat());
+            let check = |store: &Store| assert_eq!(newest_changes(store), [], "seed {seed}");
+            check(&store);
+            let stand_in = open(&MemoryDisk::new(1)).checkpointer;
+            let mut checkpointer = std::mem::replace(&mut store.node.checkpointer, stand_in);
+            std::thread::scope(|scope| {
+                let running = scope.spawn(|| checkpointer.run().unwrap());
+                while !running.is_finished() {
+                    check(&store);
+                }
+            });
+            store.node.checkpointer = checkpointer;
+            store.settle();
+            check(&store);
+        }
+        assert_eq!(check_all(&store.expected, &store.node.reader), Ok(()), "seed {seed}");
+    }
+}
+
+/// A volume with three chunks, which inherits them from its only snapshot.
+fn rolled_back() -> Store {
+    let written = [whole(0, 0, 1), whole(0, 1, 1), whole(0, 2, 1)];
+    Store::after(&[&written[..], &[Step::Snapshot(0), Step::Rollback(0, false)]].concat())
+}
+
+#[test]
+fn a_flatten_is_no_change_between_the_transactions_of_its_checkpoint() {
+    let mut store = rolled_back();
+    store.run(&[Step::Flatten(0), Step::Snapshot(0)]);
+    let stand_in = open(&MemoryDisk::new(1)).checkpointer;
+    let mut checkpointer = std::mem::replace(&mut store.node.checkpointer, stand_in);
+    checkpointer.run_paced(&mut |_| assert_eq!(newest_changes(&store), [])).unwrap();
+    assert_eq!(newest_changes(&store), []);
+}
+
+#[test]
+fn a_write_with_the_old_checksum_is_a_change() {
+    let (mut store, old) = (rolled_back(), pattern(1, CHUNK_BYTES, BLOCK as u64));
+    // Adding the polynomial of CRC32C keeps the checksum.
+    let mut new = old.clone();
+    new.iter_mut().zip([0xf1, 0x76, 0xec, 0x05, 0x01]).for_each(|(byte, bits)| *byte ^= bits);
+    assert_eq!(crc32c(&new), crc32c(&old));
+    let volume = store.volume(0);
+    let write = encode_write(SESSION, Epoch(1), 1, volume, CHUNK_BYTES, &new);
+    store.propose([open_session(volume), write].concat().into()).unwrap();
+    store.run(&[Step::Flatten(0), Step::Snapshot(0), Step::Checkpoint]);
+    assert_eq!(newest_changes(&store), [chunks(1..2, false)]);
+}
+
+#[test]
+fn copies_are_read_within_the_budget_and_listed_if_unreadable() {
+    let mut store = rolled_back();
+    store.run(&[block(0, 0, 2), block(0, 32, 2), Step::Flatten(0), Step::Snapshot(0)]);
+    store.settle();
+    assert_eq!(newest_changes(&store), [chunks(0..1, false), chunks(2..3, false)]);
+    let (new, old) = (store.snapshot(1), Some(store.snapshot(0)));
+    let page = store.node.reader.stored().changes(new, old, ChunkIndex(0), 100).unwrap();
+    assert_eq!(page.next, Some(ChunkIndex(2)));
+    store.disk.fail_reads("data", 0..u64::MAX);
+    assert_eq!(newest_changes(&store), [chunks(0..3, false)]);
 }
 
 #[test]
