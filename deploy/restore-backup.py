@@ -6,6 +6,7 @@ directory first. docs/internals/REPOSITORY.md describes the format.
 """
 
 import argparse
+import contextlib
 import json
 import re
 import struct
@@ -25,12 +26,13 @@ PAGE_CHUNKS = 4096
 CONTENT_BYTES_MAX = {b"C": CHUNK_BYTES, b"P": 26 * PAGE_CHUNKS, b"I": 8 << 20, b"M": 1 << 20}
 
 
+class DamageError(ValueError):
+    pass
+
+
 class Volume:
-    def __init__(self, root: Path, key_file: Path, name: str) -> None:
-        key = key_file.read_bytes()
-        self.key = key if len(key) == 32 else bytes.fromhex(key.decode("utf-8-sig"))
-        self.root = root
-        self.directory = self.derive(f"volume:{name}")[:16].hex()
+    def __init__(self, root: Path, key: bytes, directory: str) -> None:
+        self.root, self.key, self.directory = root, key, directory
 
     def derive(self, info: str) -> bytes:
         return bytes(HKDF(SHA256(), 32, b"cinderblock backup 1", info.encode()).derive(self.key))
@@ -45,19 +47,26 @@ class Volume:
         try:
             plain = bytes(cipher.decrypt(nonce, sealed, associated))
         except InvalidTag:
-            sys.exit(f"{path} is damaged at offset {offset}; try another backup")
+            raise DamageError(f"{path} is damaged at offset {offset}; try another backup") from None
         if plain[0] == 0:
             return plain[1:]
         return bytes(zstandard.ZstdDecompressor().stream_reader(plain[1:]).read(limit))
 
-    def manifest(self, backup_id: str) -> dict[str, Any]:
+    def backups(self) -> list[Path]:
+        """The manifests of the complete backups, newest first."""
         files = (self.root / self.directory).glob("backups/*")
         complete = [it for it in files if re.fullmatch("[0-9a-f]{16}-[0-9a-f]{32}", it.name)]
-        wanted = [it for it in complete if backup_id in ("", it.name[17:])]
-        if not wanted:
-            sys.exit("no such backup; check the directory, the key, the volume's name and the ID")
-        newest = max(wanted, key=lambda it: (it.name[:16], -it.stat().st_mtime))
-        content = self.piece(f"backups/{newest.name}", b"M", 0, 0, newest.stat().st_size)
+        return sorted(complete, key=lambda it: (it.name[:16], -it.stat().st_mtime), reverse=True)
+
+    def has_name(self, name: str) -> bool:
+        for file in self.backups():
+            with contextlib.suppress(DamageError):
+                manifest = self.manifest(file)
+                return bool(manifest.get("name", manifest["volume"]) == name)
+        return self.derive(f"volume:{name}")[:16].hex() == self.directory
+
+    def manifest(self, file: Path) -> dict[str, Any]:
+        content = self.piece(f"backups/{file.name}", b"M", 0, 0, file.stat().st_size)
         manifest = dict(json.loads(content))
         if manifest["version"] != 1:
             sys.exit(f"the backup has format version {manifest['version']}; use a newer script")
@@ -78,16 +87,33 @@ class Volume:
                 number, end = number + 1, end + distance + length
 
 
+def find(root: Path, key: bytes, name: str, backup_id: str) -> tuple[Volume, dict[str, Any]]:
+    """The backup with this ID, or else the newest of the volumes that have this name."""
+    found = []
+    for directory in root.glob("[0-9a-f]" * 32):
+        volume = Volume(root, key, directory.name)
+        files = [it for it in volume.backups() if backup_id in ("", it.name[17:])]
+        if files and (backup_id or volume.has_name(name)):
+            found.append((files[0], volume))
+    if not found:
+        sys.exit("no such backup; check the directory, the key, the volume's name and the ID")
+    *others, (file, volume) = sorted(found, key=lambda it: it[0].name)
+    for other, _ in others:
+        print(f"warning: backup {other.name[17:]} is of another volume {name}", file=sys.stderr)
+    return volume, volume.manifest(file)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("repository", type=Path, help="the directory with repository.json")
     parser.add_argument("key_file", type=Path)
-    parser.add_argument("volume", help="the name of the volume")
+    parser.add_argument("volume", help="the name of the volume in its newest backup")
     parser.add_argument("image", type=Path, help="the file to create")
     parser.add_argument("id", nargs="?", default="", help="the backup's ID; default: the newest")
     args = parser.parse_args()
-    volume = Volume(args.repository, args.key_file, args.volume)
-    manifest = volume.manifest(args.id)
+    key = args.key_file.read_bytes()
+    key = key if len(key) == 32 else bytes.fromhex(key.decode("utf-8-sig"))
+    volume, manifest = find(args.repository, key, args.volume, args.id)
     args.image.touch(mode=0o600, exist_ok=False)
     try:
         with args.image.open("wb") as image:

@@ -4,9 +4,11 @@ mod chunk_set;
 mod compaction;
 mod plan;
 mod read;
+mod read_back;
 mod section;
 mod start;
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 use std::{fmt, mem, slice};
 
@@ -18,6 +20,7 @@ use tokio::time::Instant;
 
 use self::plan::Plan;
 use self::read::Batch;
+use self::read_back::Share;
 use self::section::Section;
 use self::start::Start;
 use crate::limits::format::{CHUNK_BYTES, VOLUME_BYTES_MAX};
@@ -25,14 +28,20 @@ use crate::limits::{CHECKPOINT_INTERVAL, READS_MAX};
 use crate::lock::Lock;
 use crate::manifest::{ManifestName, Remaining};
 use crate::repository::VolumeStore;
-use crate::{Backup, Error, Progress, Repository, Result, Settings, Snapshot, Source};
+use crate::{Backup, Error, Home, Progress, Repository, Result, Settings, Snapshot, Source};
 
 /// What to back up, and how.
 #[derive(Debug, Clone)]
 pub struct BackupOptions {
     /// The name of the volume.
     pub volume: String,
+    /// From [`Homes::find`](crate::Homes::find). Without it, only the name identifies the volume.
+    pub home: Option<Home>,
     pub settings: Settings,
+    /// Copies this snapshot instead of a new one, and deletes no snapshot.
+    pub snapshot: Option<Snapshot>,
+    /// Downloads a share of the inherited packs, and replaces the damaged ones.
+    pub read_back: bool,
     /// Reads everything, and shares no pack with earlier backups.
     pub full: bool,
     /// The time between two partial manifests.
@@ -84,6 +93,10 @@ struct Run<'a> {
     remaining: Remaining,
     /// The next manifest replaces these.
     partials: Vec<ManifestName>,
+    /// The inherited packs to read back.
+    share: Share,
+    /// The sequence numbers between two backups, if the snapshot is older than the newest one.
+    rank: Option<RangeInclusive<u64>>,
     last_checkpoint: Instant,
     /// Whether the store may have a manifest that names the snapshot.
     snapshot_is_named: bool,
@@ -93,8 +106,19 @@ impl BackupOptions {
     /// The options of an incremental backup.
     #[must_use]
     pub fn new(volume: &str, settings: Settings) -> Self {
-        let checkpoint_interval = CHECKPOINT_INTERVAL;
-        Self { volume: volume.to_owned(), settings, full: false, checkpoint_interval }
+        Self {
+            volume: volume.to_owned(),
+            home: None,
+            settings,
+            snapshot: None,
+            read_back: false,
+            full: false,
+            checkpoint_interval: CHECKPOINT_INTERVAL,
+        }
+    }
+
+    fn directory_name(&self) -> &str {
+        self.home.as_ref().map_or(&self.volume, |home| &home.directory_name)
     }
 }
 
@@ -122,7 +146,7 @@ impl Repository {
         progress: &'a Progress,
     ) -> BoxFuture<'a, Result<BackupReport>> {
         Box::pin(async move {
-            let volume = &self.volume(self.volume_id(&options.volume));
+            let volume = &self.volume(self.volume_id(options.directory_name()));
             let lock = &Lock::new(volume, self.holder);
             let context = Context { volume, lock, source, options, progress };
             lock.hold(progress, |now| Box::pin(context.back_up(now))).await
@@ -132,12 +156,20 @@ impl Repository {
 
 impl Context<'_> {
     async fn back_up(self, now: Timestamp) -> Result<BackupReport> {
-        let Start { report, remaining, partials, old_snapshots } = Start::find(self, now).await?;
-        let (last_checkpoint, snapshot_is_named) = (Instant::now(), report.resumed);
-        let mut run =
-            Run { context: self, report, remaining, partials, last_checkpoint, snapshot_is_named };
+        let Start { report, remaining, partials, share, rank, old_snapshots } =
+            Start::find(self, now).await?;
+        let mut run = Run {
+            context: self,
+            snapshot_is_named: report.resumed,
+            report,
+            remaining,
+            partials,
+            share,
+            rank,
+            last_checkpoint: Instant::now(),
+        };
         if let Err(error) = run.complete().await {
-            if !run.snapshot_is_named {
+            if !run.snapshot_is_named && !run.report.backup.chosen {
                 self.delete_snapshots(&[run.report.backup.snapshot]).await;
             }
             return Err(error);
@@ -201,7 +233,11 @@ impl Run<'_> {
         let Context { volume, source, .. } = self.context;
         let backup = &self.report.backup;
         let mut section = Section::new(volume, number);
-        let losses = section.load(backup.sections.get(&number).copied()).await?;
+        let mut losses = section.load(backup.sections.get(&number).copied()).await?;
+        section.read_back(self.share, &mut losses).await?;
+        for damage in losses.packs.values() {
+            volume.mark_damaged(damage).await;
+        }
         let plan = Plan::new(source, &backup.snapshot, &self.remaining, number, &losses.chunks);
         let plan = section.apply(plan.await?, losses.packs.keys().copied().collect()).await?;
         if let Some(damage) = losses.packs.values().next() {
@@ -276,6 +312,10 @@ impl Run<'_> {
             Error::Invalid(format!("the last object in {directory} is no manifest; remove it"))
         };
         backup.sequence = backup.sequence.checked_add(1).ok_or_else(exhausted)?;
+        if let Some(rank) = self.rank.as_ref().filter(|_| remaining.is_none()) {
+            let time = u64::try_from(backup.snapshot.created.as_millisecond()).unwrap_or(0);
+            backup.sequence = time.max(*rank.start()).min(*rank.end());
+        }
         backup.remaining = remaining;
         lock.confirm().await?;
         self.snapshot_is_named = true;

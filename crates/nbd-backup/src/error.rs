@@ -5,10 +5,10 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::SourceError;
 use crate::limits::format::VERSION;
 use crate::repository::HEADER_PATH;
 use crate::store::StoreError;
+use crate::{Id, SourceError};
 
 /// The result of an operation on a repository.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -43,6 +43,13 @@ pub enum Error {
     LockLost,
     #[error("a prune deleted this backup while it was being read; use another backup")]
     Pruned,
+    #[error("backup {0} is marked to be kept; `nbdctl repo keep --undo` removes the mark")]
+    Kept(Id),
+    #[error(
+        "backup {0} is being read; wait for that, or run `nbdctl repo unlock` if the reader was \
+         killed"
+    )]
+    Leased(Id),
     /// The caller used [`Progress::stop`](crate::Progress::stop).
     #[error("interrupted; run this again to continue")]
     Stopped,
@@ -66,7 +73,7 @@ impl Damage {
     pub(crate) const WRONG_SIZE: &str = "it has the wrong size";
     pub(crate) const ALTERED: &str = "its content fails authentication";
     pub(crate) const MALFORMED: &str = "its content does not follow the format";
-    pub(crate) const MARKED: &str = "a check has marked it as unusable";
+    pub(crate) const MARKED: &str = "a reader has marked it as unusable";
     pub(crate) const ORPHANED: &str = "a prune has begun to delete it";
     pub(crate) const UNREADABLE: &str = "the store cannot read it";
 

@@ -12,8 +12,8 @@ use crate::Error;
 #[serde(into = "String", try_from = "String")]
 pub struct Id(pub(crate) [u8; 16]);
 
-/// The directory of a volume: a keyed hash of its name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+/// The directory of a volume, and thus its identity: a keyed hash of its first name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct VolumeId(pub(crate) Id);
 
 impl Id {
@@ -28,6 +28,14 @@ impl FromStr for Id {
     fn from_str(text: &str) -> Result<Self, Error> {
         let invalid = || Error::Invalid(format!("{text:?} is not an ID of 32 hexadecimal digits"));
         from_hex(text).map(Self).ok_or_else(invalid)
+    }
+}
+
+impl FromStr for VolumeId {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        text.parse().map(Self)
     }
 }
 

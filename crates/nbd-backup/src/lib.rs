@@ -5,10 +5,13 @@
 
 mod backup;
 mod buffer;
+mod catalog;
 mod check;
 mod error;
 mod id;
+mod identity;
 mod key;
+mod lease;
 mod limits;
 mod lock;
 mod manifest;
@@ -19,20 +22,26 @@ mod progress;
 mod prune;
 mod reader;
 mod repository;
+mod retention;
+mod runs;
 pub mod serve;
 mod source;
 pub mod store;
 
 pub use backup::{BackupOptions, BackupReport, FullReason};
+pub use catalog::Catalog;
 pub use check::CheckReport;
 pub use error::{Damage, Error, Result};
 pub use id::{Id, VolumeId};
+pub use identity::{Home, Homes, LiveVolume, Origin};
 pub use key::Key;
+pub use lease::{Lease, Leases};
 pub use manifest::{Backup, Listing, Settings};
 pub use progress::Progress;
 pub use prune::{PruneOptions, PruneReport};
 pub use reader::{Reader, Region};
 pub use repository::Repository;
+pub use runs::{Census, Deletions};
 pub use source::{ChangedRange, Changes, Snapshot, Source, SourceError};
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ pub(crate) mod format {
     /// `repository.json` has three short fields.
     pub(crate) const HEADER_BYTES_MAX: u64 = 64 << 10;
 
-    /// Others remove a lock that is this old by the store's clock.
+    /// Others remove a lock or lease that is this old by the store's clock.
     pub(crate) const LOCK_EXPIRY: Duration = Duration::from_mins(30);
 }
 
@@ -43,6 +43,18 @@ pub(crate) const LOCK_RENEWAL: Duration = Duration::from_mins(1);
 
 /// A run stops after this time without a renewal, long before its lock expires.
 pub(crate) const LOCK_PATIENCE: Duration = Duration::from_mins(10);
+
+/// A restore can hold a thousand leases. Several renewals in a row may fail before one expires.
+pub(crate) const LEASE_RENEWAL: Duration = Duration::from_mins(5);
+
+/// A manifest lists this many former names of its volume. Each can have 4 KiB.
+pub(crate) const FORMER_NAMES_MAX: usize = 16;
+
+/// The backups of a volume read each inherited pack once in this many days.
+pub(crate) const READ_BACK_DAYS: u64 = 30;
+
+/// A backup reads back a day's share at once, as far as that is no more than one request's worth.
+pub(crate) const READ_BACK_BYTES_MIN: u64 = SPAN_BYTES_MAX as u64;
 
 /// How long a run may save its work after a stop, and how long it tries to unlock. A user waits.
 pub(crate) const STOP_GRACE: Duration = Duration::from_secs(10);

@@ -39,8 +39,8 @@ struct LockState {
 }
 
 impl Repository {
-    /// Removes the locks of a volume, and returns their number. A run that still lives fails with
-    /// [`Error::LockLost`].
+    /// Removes the locks and leases of a volume, and returns their number. A run that still lives
+    /// fails with [`Error::LockLost`], and a reader renews its lease.
     ///
     /// # Errors
     /// The store fails.
@@ -50,7 +50,11 @@ impl Repository {
         for name in locks.keys() {
             name.delete(&volume, true).await?;
         }
-        Ok(locks.values().filter(|lock| lock.held).count())
+        let leases = volume.list_leases().await?;
+        for (_, lease) in &leases {
+            volume.store.delete(&lease.path).await?;
+        }
+        Ok(locks.values().filter(|lock| lock.held).count() + leases.len())
     }
 }
 

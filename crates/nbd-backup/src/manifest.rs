@@ -11,13 +11,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::catch_damage;
 use crate::id::from_hex;
-use crate::key::TAG_BYTES;
+use crate::identity::Identity;
 use crate::limits::SMALL_REQUESTS_MAX;
 use crate::limits::format::{CHUNK_BYTES, SECTION_CHUNKS, VOLUME_BYTES_MAX};
 use crate::map::Table;
-use crate::piece::{Compressed, Place, Role};
-use crate::repository::{VolumeStore, parse_versioned};
-use crate::{Damage, Id, Repository, Result, Snapshot, VolumeId};
+use crate::piece::{Place, Role};
+use crate::repository::{VolumeStore, read_sealed, seal};
+use crate::retention::kept_by;
+use crate::{Damage, Error, Id, Repository, Result, Snapshot, VolumeId};
 
 const PARTIAL: &str = ".partial";
 
@@ -28,8 +29,20 @@ pub struct Backup {
     pub id: Id,
     /// Orders the backups of a volume, whatever their times are. The numbers have gaps.
     pub sequence: u64,
-    /// The name of the volume.
+    /// The name that the volume had at this backup.
+    #[serde(rename = "name", default)]
     pub volume: String,
+    /// The directory is the hash of this. The first release takes it for the name of the volume.
+    #[serde(rename = "volume")]
+    pub(crate) directory_name: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) identity: Option<Identity>,
+    /// Whether a user has chosen the snapshot, which then does not belong to the repository.
+    #[serde(default)]
+    pub chosen: bool,
+    /// Where the next backup continues to read back packs.
+    #[serde(default)]
+    pub(crate) read_back: u32,
     /// The copied snapshot, which gives the backup its time and size.
     pub snapshot: Snapshot,
     pub settings: Settings,
@@ -80,6 +93,8 @@ pub struct Listing {
     pub backups: Vec<Backup>,
     /// The manifests that cannot be read.
     pub damaged: Vec<Damage>,
+    /// The backups that [`Repository::keep`] has marked.
+    pub kept: BTreeSet<Id>,
 }
 
 /// What an unfinished map describes. It says nothing about the chunks `from..base_from`.
@@ -107,8 +122,10 @@ impl Repository {
     /// The store fails, or a manifest's format is too new.
     pub async fn list(&self, volume: VolumeId) -> Result<Listing> {
         let volume = self.volume(volume);
-        let mut manifests = volume.read_manifests(volume.list_complete().await?);
-        let mut listing = Listing::default();
+        let (mut names, kept) = volume.list_backups().await?;
+        names.retain(|name| !name.partial);
+        let mut manifests = volume.read_manifests(names);
+        let mut listing = Listing { kept, ..Listing::default() };
         while let Some((_, manifest)) = manifests.next().await {
             match catch_damage(manifest)? {
                 Ok(backup) => listing.backups.push(backup),
@@ -183,13 +200,19 @@ impl VolumeStore {
 
     /// The names of all manifests, oldest first.
     pub(crate) async fn list_manifests(&self) -> Result<Vec<ManifestName>> {
-        let mut names = Vec::new();
+        Ok(self.list_backups().await?.0)
+    }
+
+    /// Like [`Self::list_manifests`], but also returns the backups that are marked to be kept.
+    pub(crate) async fn list_backups(&self) -> Result<(Vec<ManifestName>, BTreeSet<Id>)> {
+        let (mut names, mut kept) = (Vec::new(), BTreeSet::new());
         for (name, object) in self.list("backups").await? {
+            kept.extend(kept_by(&name));
             names.extend(ManifestName::parse(&name).map(|name| (name, object.modified)));
         }
         // Only a late request of an earlier run can repeat a number. That run's data is older.
         names.sort_by_key(|(name, time)| (name.sequence, !name.partial, Reverse(*time), name.id));
-        Ok(names.into_iter().map(|(name, _)| name).collect())
+        Ok((names.into_iter().map(|(name, _)| name).collect(), kept))
     }
 
     pub(crate) async fn list_complete(&self) -> Result<Vec<ManifestName>> {
@@ -197,19 +220,24 @@ impl VolumeStore {
     }
 
     pub(crate) async fn read_manifest(&self, name: ManifestName) -> Result<Backup> {
-        let (path, role) = (self.manifest_path(name), Role::Manifest);
-        let damage = |reason| Damage { path: path.clone(), reason };
-        let mut piece =
-            self.get(&path, 0..role.stored_bytes_max()).await?.map_err(damage)?.to_vec();
-        let len = self.key.for_object(&path).open(role, 0, &mut piece);
-        piece.truncate(len.ok_or_else(|| damage(Damage::ALTERED))?);
-        let stored = Compressed(piece.into());
-        let json = stored.content(role).ok_or_else(|| damage(Damage::MALFORMED))?;
-        let backup: Backup = parse_versioned(&path, &json)?;
+        let path = self.manifest_path(name);
+        let mut backup: Backup =
+            read_sealed(&*self.store, &self.key, &path, Role::Manifest).await?;
         if backup.name() != name || !backup.is_within_limits() {
-            return Err(damage(Damage::MALFORMED).into());
+            return Err(Damage { path, reason: Damage::MALFORMED }.into());
+        }
+        if backup.volume.is_empty() {
+            backup.volume.clone_from(&backup.directory_name);
         }
         Ok(backup)
+    }
+
+    /// Fails if the manifest is gone.
+    pub(crate) async fn rule_out_prune(&self, name: ManifestName) -> Result<()> {
+        match self.get(&self.manifest_path(name), 0..1).await? {
+            Err(Damage::MISSING) => Err(Error::Pruned),
+            _ => Ok(()),
+        }
     }
 
     /// Reads several manifests at once, and keeps their order.
@@ -223,10 +251,7 @@ impl VolumeStore {
 
     pub(crate) async fn write_manifest(&self, backup: &Backup) -> Result<()> {
         let path = self.manifest_path(backup.name());
-        let stored = Compressed::json(Role::Manifest, backup)?;
-        let mut piece = [&stored.0[..], &[0; TAG_BYTES]].concat();
-        self.key.for_object(&path).seal(Role::Manifest, 0, &mut piece);
-        Ok(self.store.put(&path, piece.into()).await?)
+        Ok(self.store.put(&path, seal(&self.key, &path, Role::Manifest, backup)?).await?)
     }
 
     pub(crate) async fn delete_manifest(&self, name: ManifestName) -> Result<()> {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::task::JoinSet;
@@ -17,7 +18,7 @@ use crate::{Damage, Id, Key, Result, buffer};
 /// An empty object beside a pack, which keeps new backups from using the pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Mark {
-    /// A check found damage. A later check may remove this mark.
+    /// A reader found damage. A later check may remove this mark.
     Damaged,
     /// A prune is about to delete the pack.
     Orphan,
@@ -147,6 +148,15 @@ impl VolumeStore {
 
     pub(crate) fn mark_path(&self, section: u64, pack: Id, mark: Mark) -> String {
         self.pack_path(section, pack) + mark.suffix()
+    }
+
+    /// Keeps the next backup from building on a damaged pack, if the store lets this process write.
+    pub(crate) async fn mark_damaged(&self, Damage { path, reason }: &Damage) {
+        // A listing shows the other kinds of damage.
+        if matches!(*reason, Damage::ALTERED | Damage::MALFORMED | Damage::UNREADABLE) {
+            let _ =
+                self.store.put(&format!("{path}{}", Mark::Damaged.suffix()), Bytes::new()).await;
+        }
     }
 
     pub(crate) fn damage(&self, piece: Piece, reason: &'static str) -> Damage {

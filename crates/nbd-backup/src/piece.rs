@@ -27,6 +27,8 @@ pub(crate) enum Role {
     Page(u64),
     Index(u64),
     Manifest,
+    /// The record of a run.
+    Run,
 }
 
 /// A range of a pack.
@@ -59,19 +61,20 @@ impl Role {
             Self::Page(number) => (b'P', number),
             Self::Index(number) => (b'I', number),
             Self::Manifest => (b'M', 0),
+            Self::Run => (b'R', 0),
         };
         let mut data = [letter; 9];
         data[1..].copy_from_slice(&number.to_be_bytes());
         data
     }
 
-    /// The section whose packs hold the piece. A manifest is in no pack.
+    /// The section whose packs hold the piece. Manifests and records are in no pack.
     pub(crate) fn section(self) -> u64 {
         match self {
             Self::Chunk(number) => number / SECTION_CHUNKS,
             Self::Page(number) => number / (SECTION_CHUNKS / PAGE_CHUNKS),
             Self::Index(number) => number,
-            Self::Manifest => 0,
+            Self::Manifest | Self::Run => 0,
         }
     }
 
@@ -79,7 +82,7 @@ impl Role {
         match self {
             Self::Chunk(_) => to_usize(CHUNK_BYTES),
             Self::Page(_) => to_usize(PAGE_CHUNKS) * ENTRY_BYTES,
-            Self::Index(_) => INDEX_BYTES_MAX,
+            Self::Index(_) | Self::Run => INDEX_BYTES_MAX,
             Self::Manifest => MANIFEST_BYTES_MAX,
         }
     }

@@ -1,26 +1,37 @@
 //! Deletes expired manifests, and then the packs that no manifest needs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use jiff::Timestamp;
 use nbd_model::Schedule;
 
 use crate::error::catch_damage;
 use crate::id::from_hex;
+use crate::lease::Leased;
 use crate::limits::SMALL_REQUESTS_MAX;
 use crate::lock::Lock;
 use crate::manifest::{ManifestName, indexes};
 use crate::pack::Mark;
 use crate::repository::VolumeStore;
-use crate::{Backup, Error, Id, Progress, Repository, Result, VolumeId};
+use crate::{Backup, Deletions, Error, Id, Progress, Repository, Result, VolumeId};
 
 /// Which backups a prune deletes. The default deletes none, but only unused packs.
 #[derive(Debug, Clone, Default)]
 pub struct PruneOptions {
     /// Deletes the backups that this schedule does not keep, but never the newest.
     pub keep: Option<Schedule>,
+    /// Like `keep`, for this many of the newest backups.
+    pub keep_last: usize,
+    /// Like `keep`, for the first backup of this many years.
+    pub keep_yearly: usize,
+    /// Deletes all backups of a volume that runs have missed for this long.
+    pub keep_deleted: Option<Duration>,
+    /// No rule deletes this backup.
+    pub spare: Option<Id>,
     /// Deletes these backups, even the newest or a damaged one.
     pub forget: Vec<Id>,
     /// Deletes all backups, also an interrupted one.
@@ -36,17 +47,18 @@ pub struct PruneReport {
     pub deleted: Vec<Backup>,
     /// The number of complete backups that stay.
     pub kept: usize,
+    /// Those of them that stay only because they are being read.
+    pub leased: Vec<Backup>,
     pub deleted_packs: u64,
     /// The size of the deleted packs.
     pub deleted_bytes: u64,
 }
 
 struct Prune<'a> {
+    repository: &'a Repository,
     volume: &'a VolumeStore,
     /// A dry run does not hold it.
     lock: &'a Lock,
-    /// The manifests at the start.
-    names: Vec<ManifestName>,
     options: &'a PruneOptions,
     progress: &'a Progress,
     report: PruneReport,
@@ -67,24 +79,36 @@ impl Repository {
         Box::pin(async move {
             let volume = &self.volume(volume);
             let lock = &Lock::new(volume, self.holder);
-            let (names, report) = Default::default();
-            let prune = Prune { volume, lock, names, options, progress, report };
-            let run = Box::pin(progress.unless_stopped(prune.run()));
-            if options.dry_run { run.await } else { lock.hold(progress, |_| run).await }
+            let report = PruneReport::default();
+            let prune = Prune { repository: self, volume, lock, options, progress, report };
+            let run = |now| Box::pin(progress.unless_stopped(prune.run(now)));
+            if options.dry_run {
+                run(Timestamp::now()).await
+            } else {
+                lock.hold(progress, run).await
+            }
         })
     }
 }
 
 impl Prune<'_> {
-    async fn run(mut self) -> Result<PruneReport> {
+    /// `now` is the time by the store's clock.
+    async fn run(mut self, now: Timestamp) -> Result<PruneReport> {
         let volume = self.volume;
-        self.names = volume.list_manifests().await?;
-        let kept = self.choose().await?;
+        let ((names, marked), leased) = (volume.list_backups().await?, volume.leased(now).await?);
+        let kept = self.choose(&names, &marked, &leased).await?;
         let kept_names: BTreeSet<_> = kept.iter().map(Backup::name).collect();
-        let unwanted = self.names.iter().filter(|name| !kept_names.contains(name));
-        let unwanted = unwanted.map(|name| (volume.manifest_path(*name), 0)).collect();
+        let unwanted = names.iter().filter(|name| !kept_names.contains(name));
+        let unwanted = unwanted.map(|name| volume.manifest_path(*name));
+        let stale = marked.iter().filter(|id| names.iter().all(|name| name.id != **id));
+        let unwanted = unwanted.chain(stale.map(|id| volume.keep_path(*id))).chain(leased.expired);
+        let unwanted = Vec::from_iter(unwanted.map(|path| (path, 0)));
         self.delete(unwanted).await?;
 
+        // A reader may have found its manifest just before the deletion. Its packs must wait.
+        if volume.leased(now).await?.has_other_than(&kept) {
+            return Ok(self.report);
+        }
         for directory in volume.store.list_directories(&volume.path("packs")).await? {
             if let Some([section]) = from_hex(&directory) {
                 self.sweep(section.into(), &kept).await?;
@@ -99,20 +123,33 @@ impl Prune<'_> {
         Ok(self.report)
     }
 
-    /// Returns the manifests that stay.
-    async fn choose(&mut self) -> Result<Vec<Backup>> {
-        let names = &self.names;
-        let PruneOptions { keep, forget, forget_all, .. } = self.options;
+    /// Returns the manifests that stay. The backups in `marked` are marked to be kept.
+    async fn choose(
+        &mut self,
+        names: &[ManifestName],
+        marked: &BTreeSet<Id>,
+        leased: &Leased,
+    ) -> Result<Vec<Backup>> {
+        let options = self.options;
+        let PruneOptions { forget, forget_all, .. } = options;
         if let Some(id) = forget.iter().find(|id| names.iter().all(|name| name.id != **id)) {
             let advice = "`nbdctl repo list` shows its backups";
             return Err(Error::Invalid(format!("the volume has no backup {id}; {advice}")));
+        }
+        let is_forgotten = |id| *forget_all || forget.contains(&id);
+        for id in names.iter().map(|name| name.id).filter(|id| is_forgotten(*id)) {
+            if marked.contains(&id) {
+                return Err(Error::Kept(id));
+            } else if leased.contains(id) {
+                return Err(Error::Leased(id));
+            }
         }
         // A backup resumes only from the last manifest.
         let current = names.iter().filter(|name| !name.partial || names.last() == Some(name));
         let mut manifests = self.volume.read_manifests(current.copied().collect());
         let (mut kept, mut partial) = (Vec::new(), None);
         while let Some((name, manifest)) = manifests.next().await {
-            if *forget_all || forget.contains(&name.id) {
+            if is_forgotten(name.id) {
                 self.report.deleted.extend(catch_damage(manifest)?.ok().filter(|_| !name.partial));
             } else if name.partial {
                 // No check would explain why a damaged one stops each prune.
@@ -122,22 +159,49 @@ impl Prune<'_> {
             }
         }
 
-        let keep = keep.unwrap_or(Schedule::NONE);
-        let mut expired = expired_among(keep, kept.iter());
+        let ended = self.ended_clusters(&kept, partial.as_ref()).await?;
+        let has_ended = |it: &Backup| ended.contains(&it.snapshot.cluster);
+        let mut expired = options.expired(&kept, |it| !has_ended(it));
         if let Some(newest) = kept.last().filter(|_| !expired.is_empty()) {
             // A broken backup must not displace the ones that still restore.
             let broken = self.volume.find_broken(&kept).await?;
             if let Some(damage) = broken.get(&newest.id) {
                 return Err(damage.clone().into());
             }
-            let spare = expired_among(keep, kept.iter().filter(|it| !broken.contains_key(&it.id)));
+            let spare = options.expired(&kept, |it| !broken.contains_key(&it.id));
             expired.retain(|id| broken.contains_key(id) || spare.contains(id));
         }
+        expired.extend(kept.iter().filter(|it| has_ended(it)).map(|it| it.id));
+        expired.retain(|id| !marked.contains(id) && options.spare != Some(*id));
+        let is_read = |it: &&Backup| leased.contains(it.id) && expired.remove(&it.id);
+        self.report.leased = kept.iter().filter(is_read).cloned().collect();
         self.report.deleted.extend(kept.extract_if(.., |backup| expired.contains(&backup.id)));
         self.report.deleted.sort_by_key(|backup| backup.sequence);
         self.report.kept = kept.len();
-        kept.extend(partial);
+        kept.extend(partial.filter(|it| !has_ended(it)));
         Ok(kept)
+    }
+
+    /// The clusters that have deleted the volume longer ago than `keep_deleted`.
+    async fn ended_clusters(
+        &self,
+        backups: &[Backup],
+        partial: Option<&Backup>,
+    ) -> Result<BTreeSet<String>> {
+        let mut ended = BTreeSet::new();
+        let Some(time) = self.options.keep_deleted else { return Ok(ended) };
+        let mut newest = BTreeMap::new();
+        for backup in backups.iter().chain(partial) {
+            newest.insert(&backup.snapshot.cluster, backup);
+        }
+        let mut deletions = Deletions::new(self.repository);
+        for (cluster, backup) in newest {
+            let end = deletions.since(backup).await?.and_then(|it| it.checked_add(time).ok());
+            if end.is_some_and(|end| end <= Timestamp::now()) {
+                ended.insert(cluster.clone());
+            }
+        }
+        Ok(ended)
     }
 
     /// Passes `manifest` on if all its indexes can be read.
@@ -165,7 +229,8 @@ impl Prune<'_> {
         if self.options.dry_run {
             return Ok(());
         }
-        let orphans = self.mark_orphans(section, unused.sizes.keys().copied().collect()).await?;
+        let orphans = Vec::from_iter(unused.sizes.keys().copied());
+        self.mark_orphans(section, orphans.clone()).await?;
         unused.marks.extend(orphans.into_iter().map(|pack| (pack, Mark::Orphan)));
         let pack = |(pack, size)| (volume.pack_path(section, pack), size);
         self.delete(unused.sizes.into_iter().map(pack).collect()).await?;
@@ -173,21 +238,12 @@ impl Prune<'_> {
         self.delete(unused.marks.into_iter().map(mark).collect()).await
     }
 
-    /// Marks those of `packs` that the manifest of a failed run may name, and returns them.
+    /// Marks the packs that this prune will delete.
     ///
-    /// That manifest may still arrive. It names the run's own packs, and those of the newest
-    /// backup. The marks keep later backups from building on these packs, even if this prune stands
-    /// still before it deletes them.
-    async fn mark_orphans(&self, section: u64, mut packs: BTreeSet<Id>) -> Result<BTreeSet<Id>> {
-        let PruneOptions { forget, forget_all, .. } = self.options;
-        let newest = self.names.iter().rfind(|name| !name.partial);
-        let forgets_base = *forget_all || newest.is_some_and(|name| forget.contains(&name.id));
-        let superseded: &[Backup] = if forgets_base { &[] } else { &self.report.deleted };
-        for place in indexes(superseded, section).into_keys() {
-            let index = catch_damage(self.volume.read_index(section, place).await)?;
-            let named = index.unwrap_or_default().packs;
-            packs.retain(|pack| !named.contains_key(pack));
-        }
+    /// The manifest of a failed run may still arrive. It names the run's own packs, and those of
+    /// its base. The marks keep later backups from building on these packs, even if this prune
+    /// stands still before it deletes them.
+    async fn mark_orphans(&self, section: u64, packs: Vec<Id>) -> Result<()> {
         if !packs.is_empty() {
             self.lock.confirm().await?;
         }
@@ -195,9 +251,8 @@ impl Prune<'_> {
             let path = self.volume.mark_path(section, pack, Mark::Orphan);
             self.volume.store.put(&path, Bytes::new()).await
         };
-        let marks = stream::iter(packs.clone()).map(mark).buffer_unordered(SMALL_REQUESTS_MAX);
-        marks.try_collect::<()>().await?;
-        Ok(packs)
+        let marks = stream::iter(packs).map(mark).buffer_unordered(SMALL_REQUESTS_MAX);
+        Ok(marks.try_collect().await?)
     }
 
     /// Deletes objects, each given by its path and its share of the progress.
@@ -215,17 +270,4 @@ impl Prune<'_> {
         };
         stream::iter(objects).map(delete).buffer_unordered(SMALL_REQUESTS_MAX).try_collect().await
     }
-}
-
-/// `backups` are in the order of their sequence numbers, so their times do not decide which is the
-/// newest. Each cluster counts apart, because its volume may share only the name.
-fn expired_among<'a>(keep: Schedule, backups: impl Iterator<Item = &'a Backup>) -> BTreeSet<Id> {
-    let (mut clusters, mut newest) = (BTreeMap::<_, Vec<_>>::new(), 0);
-    for backup in backups {
-        clusters.entry(&backup.snapshot.cluster).or_default().push(backup);
-        newest = backup.sequence;
-    }
-    let unix_ms = |it: &&Backup| u64::try_from(it.snapshot.created.as_millisecond()).unwrap_or(0);
-    let expired = clusters.into_values().flat_map(|backups| keep.expired(backups, unix_ms));
-    expired.filter(|backup| backup.sequence != newest).map(|backup| backup.id).collect()
 }

@@ -24,17 +24,20 @@ use crate::{Backup, Damage, Error, Repository, Result};
 
 static ZEROES: [u8; to_usize(CHUNK_BYTES)] = [0; _];
 
-/// The content of one backup. Many tasks may read at once. It writes nothing to the repository.
+/// The content of one backup. Many tasks may read at once. It writes only marks of damage.
 #[derive(Debug)]
 pub struct Reader {
     volume: VolumeStore,
     cache: Arc<Cache>,
     size: u64,
     sections: Table,
-    streams: Mutex<Streams>,
+    /// `None` if the reader never reads ahead.
+    streams: Option<Mutex<Streams>>,
     manifest: ManifestName,
     /// The paths of the packs that were missing while the manifest still existed.
     lost_packs: Mutex<BTreeSet<String>>,
+    /// The damage that this reader has tried to mark.
+    marked: Mutex<BTreeSet<Damage>>,
 }
 
 /// A range of bytes. If `zero` is set, the range reads as zeroes.
@@ -62,13 +65,14 @@ impl Repository {
     #[must_use]
     pub fn reader(&self, backup: &Backup) -> Reader {
         Reader {
-            volume: self.volume(self.volume_id(&backup.volume)),
+            volume: self.volume(self.directory_of(backup)),
             cache: self.cache.clone(),
             size: backup.snapshot.size,
             sections: backup.sections.clone(),
-            streams: Mutex::default(),
+            streams: Some(Mutex::default()),
             manifest: backup.name(),
             lost_packs: Mutex::default(),
+            marked: Mutex::default(),
         }
     }
 }
@@ -77,7 +81,13 @@ impl Reader {
     /// Reads ahead fully from the first read on, for a caller that copies the whole backup.
     #[must_use]
     pub fn sequential(self) -> Self {
-        Self { streams: Mutex::new(Streams::eager()), ..self }
+        Self { streams: Some(Mutex::new(Streams::eager())), ..self }
+    }
+
+    /// Never reads ahead, for a caller that skips most of the backup.
+    #[must_use]
+    pub fn scattered(self) -> Self {
+        Self { streams: None, ..self }
     }
 
     /// The size of the volume in bytes.
@@ -112,6 +122,41 @@ impl Reader {
             extend_to(lookup.chunks.end, lookup.stored.is_ok());
         }
         Ok(regions)
+    }
+
+    /// The ranges in which this backup may differ from `other`, which is of the same volume and
+    /// counts as zeroes past its end. They are ascending, and consist of whole chunks. Downloads
+    /// only the two maps. A range whose map is damaged counts as different.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn differences(&self, other: &Self) -> Result<Vec<Range<u64>>> {
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        if self.manifest == other.manifest {
+            return Ok(ranges);
+        }
+        let mut add = |chunks: Range<u64>| {
+            let bytes = chunks.start * CHUNK_BYTES..self.size.min(chunks.end * CHUNK_BYTES);
+            match ranges.last_mut() {
+                Some(last) if bytes.start <= last.end => last.end = bytes.end,
+                _ => ranges.push(bytes),
+            }
+        };
+        let mut rest = self.chunks(0, self.size)?;
+        while let Some(ours) = self.look_up(&mut rest, PAGES_AHEAD_MAX - 1).await? {
+            let mut part = ours.chunks;
+            while let Some(theirs) = other.look_up(&mut part, PAGES_AHEAD_MAX - 1).await? {
+                let (Ok(our_chunks), Ok(their_chunks)) = (&ours.stored, &theirs.stored) else {
+                    add(theirs.chunks);
+                    continue;
+                };
+                // A place never gets a second content.
+                let within = our_chunks.iter().filter(|(it, _)| theirs.chunks.contains(it));
+                let sets = [BTreeSet::from_iter(within), BTreeSet::from_iter(their_chunks)];
+                sets[0].symmetric_difference(&sets[1]).for_each(|(it, _)| add(*it..it + 1));
+            }
+        }
+        Ok(ranges)
     }
 
     /// Fills the whole `buffer` with the bytes at `offset`.
@@ -157,7 +202,7 @@ impl Reader {
             }
         }
         let (volume, size) = (self.volume.clone(), self.size);
-        blocking(move || {
+        let (buffer, gaps) = blocking(move || {
             let mut gaps = Gaps::new();
             for (chunk, slot) in wanted.zip(slots) {
                 let start = chunk * CHUNK_BYTES;
@@ -180,17 +225,21 @@ impl Reader {
             }
             Ok((buffer, gaps))
         })
-        .await
+        .await?;
+        for (_, damage) in &gaps {
+            let mut marked = self.marked.lock().await;
+            if marked.insert(damage.clone()) {
+                self.volume.mark_damaged(damage).await;
+            }
+        }
+        Ok((buffer, gaps))
     }
 
-    /// Readers have no lock. A pack that a prune took is no damage, and must not become zeroes.
+    /// A reader may lack a lease. A pack that a prune took must not become zeroes.
     async fn rule_out_prune(&self, pack: &str) -> Result<()> {
         let mut lost = self.lost_packs.lock().await;
         if !lost.contains(pack) {
-            let manifest = self.volume.manifest_path(self.manifest);
-            if self.volume.get(&manifest, 0..1).await? == Err(Damage::MISSING) {
-                return Err(Error::Pruned);
-            }
+            self.volume.rule_out_prune(self.manifest).await?;
             lost.insert(pack.to_owned());
         }
         Ok(())
@@ -218,8 +267,9 @@ impl Reader {
 
     /// Starts to download the next window, if `read` continues earlier reads.
     async fn read_ahead(&self, read: Range<u64>) -> Result<()> {
+        let Some(streams) = &self.streams else { return Ok(()) };
         // Concurrent reads wait here, or each would download its own small part of the window.
-        let mut streams = self.streams.lock().await;
+        let mut streams = streams.lock().await;
         let Some(window) = streams.record(read).filter(|it| it.start < self.size) else {
             return Ok(());
         };

@@ -4,21 +4,26 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::key::TAG_BYTES;
+use crate::limits::SMALL_REQUESTS_MAX;
 use crate::limits::format::{HEADER_BYTES_MAX, VERSION};
+use crate::piece::{Compressed, Role};
 use crate::reader::Cache;
 use crate::store::{Object, Store, StoreErrorKind};
-use crate::{Damage, Error, Id, Key, Result, VolumeId};
+use crate::{Backup, Damage, Error, Id, Key, Result, VolumeId};
 
 pub(crate) const HEADER_PATH: &str = "repository.json";
 
 /// An open repository. Its clones and all their readers share one bounded cache.
 #[derive(Debug, Clone)]
 pub struct Repository {
-    store: Arc<dyn Store>,
-    key: Key,
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) key: Key,
     id: Id,
     pub(crate) holder: Option<Id>,
     pub(crate) cache: Arc<Cache>,
@@ -34,6 +39,9 @@ pub(crate) struct VolumeStore {
 
 /// Bytes of an object, or the reason of its [`Damage`].
 pub(crate) type Download = Result<Bytes, &'static str>;
+
+/// What each directory has answered.
+pub(crate) type Survey<T> = Vec<(VolumeId, Result<T>)>;
 
 /// No key depends on the header, so its loss costs no backup.
 #[derive(Serialize, Deserialize)]
@@ -95,10 +103,17 @@ impl Repository {
         self.id
     }
 
-    /// The directory for the volume `name`. It need not exist.
+    /// The directory of the first volume with this name. It need not exist. [`Self::catalog`] also
+    /// finds later namesakes, and renamed volumes.
     #[must_use]
     pub fn volume_id(&self, name: &str) -> VolumeId {
         VolumeId(self.key.hash("volume", name))
+    }
+
+    /// The directory that has `backup`.
+    #[must_use]
+    pub fn directory_of(&self, backup: &Backup) -> VolumeId {
+        self.volume_id(&backup.directory_name)
     }
 
     /// The directories of all volumes. Some may have no complete backup.
@@ -108,7 +123,26 @@ impl Repository {
     pub async fn volumes(&self) -> Result<Vec<VolumeId>> {
         let mut names = self.store.list_directories("").await?;
         names.sort_unstable();
-        Ok(names.iter().filter_map(|name| name.parse().ok().map(VolumeId)).collect())
+        Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
+    }
+
+    /// Reads something from each directory. Only an outage of the store fails them all.
+    pub(crate) fn survey<'a, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
+        &'a self,
+        read: impl Fn(VolumeStore) -> F + Send + 'a,
+    ) -> BoxFuture<'a, Result<Survey<T>>> {
+        let read = move |id| {
+            read(self.volume(id)).map(move |found| match found {
+                Err(Error::Store(error)) if error.kind() == StoreErrorKind::Unavailable => {
+                    Err(error.into())
+                }
+                found => Ok((id, found)),
+            })
+        };
+        Box::pin(async move {
+            let reads = stream::iter(self.volumes().await?).map(read);
+            reads.buffered(SMALL_REQUESTS_MAX).try_collect().await
+        })
     }
 
     pub(crate) fn volume(&self, id: VolumeId) -> VolumeStore {
@@ -123,11 +157,7 @@ impl VolumeStore {
 
     /// Reads a range of an object. If only this object is at fault, returns the reason.
     pub(crate) async fn get(&self, path: &str, range: Range<u64>) -> Result<Download> {
-        match self.store.get_range(path, range).await {
-            Err(error) if error.is_not_found() => Ok(Err(Damage::MISSING)),
-            Err(error) if error.kind() == StoreErrorKind::Unreadable => Ok(Err(Damage::UNREADABLE)),
-            bytes => Ok(Ok(bytes?)),
-        }
+        download(&*self.store, path, range).await
     }
 
     /// The objects of a directory, each with its name in that directory.
@@ -139,8 +169,39 @@ impl VolumeStore {
     }
 }
 
+/// Encrypts `value` as an object that is a single piece of JSON.
+pub(crate) fn seal(key: &Key, path: &str, role: Role, value: &impl Serialize) -> Result<Bytes> {
+    let mut piece = [&Compressed::json(role, value)?.0[..], &[0; TAG_BYTES]].concat();
+    key.for_object(path).seal(role, 0, &mut piece);
+    Ok(piece.into())
+}
+
+/// Reads what [`seal`] has made.
+pub(crate) async fn read_sealed<T: DeserializeOwned>(
+    store: &dyn Store,
+    key: &Key,
+    path: &str,
+    role: Role,
+) -> Result<T> {
+    let damage = |reason| Damage { path: path.to_owned(), reason };
+    let piece = download(store, path, 0..role.stored_bytes_max()).await?;
+    let mut piece = piece.map_err(damage)?.to_vec();
+    let len = key.for_object(path).open(role, 0, &mut piece);
+    piece.truncate(len.ok_or_else(|| damage(Damage::ALTERED))?);
+    let stored = Compressed(piece.into());
+    parse_versioned(path, &stored.content(role).ok_or_else(|| damage(Damage::MALFORMED))?)
+}
+
+async fn download(store: &dyn Store, path: &str, range: Range<u64>) -> Result<Download> {
+    match store.get_range(path, range).await {
+        Err(error) if error.is_not_found() => Ok(Err(Damage::MISSING)),
+        Err(error) if error.kind() == StoreErrorKind::Unreadable => Ok(Err(Damage::UNREADABLE)),
+        bytes => Ok(Ok(bytes?)),
+    }
+}
+
 /// Checks the version first, because another version may have other fields.
-pub(crate) fn parse_versioned<T: DeserializeOwned>(path: &str, json: &[u8]) -> Result<T> {
+fn parse_versioned<T: DeserializeOwned>(path: &str, json: &[u8]) -> Result<T> {
     #[derive(Deserialize)]
     struct Versioned {
         version: u64,

@@ -63,7 +63,9 @@ mod tests {
         let client = Connection::open(&address, &name, &options).await.unwrap();
         assert_eq!(client.read(3 << 38, 4096).await.unwrap(), data[..4096]);
         let counts = world.store.take_counts();
-        assert!(counts.requests <= 6 && counts.received < 2 * CHUNK && counts.writes == 0);
+        // Two requests take the lease, which is the only write.
+        assert!(counts.requests <= 8 && counts.received < 2 * CHUNK && counts.writes == 1);
+        assert_eq!(world.store.paths(".lease").len(), 1);
         assert!(client.read(0, REQUEST_PAYLOAD_BYTES_MAX).await.unwrap().starts_with(&data));
     }
 }

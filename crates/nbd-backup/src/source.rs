@@ -13,6 +13,11 @@ pub trait Source: Send + Sync {
     /// Only the snapshots of this repository. A backup deletes those that it does not need.
     async fn snapshots(&self) -> Result<Vec<Snapshot>, SourceError>;
 
+    /// The other snapshots of the volume. A backup may build on one, and never deletes it.
+    async fn other_snapshots(&self) -> Result<Vec<Snapshot>, SourceError> {
+        Ok(Vec::new())
+    }
+
     /// Takes a snapshot that belongs to this repository.
     async fn take_snapshot(&self, name: &str) -> Result<Snapshot, SourceError>;
 

@@ -15,8 +15,8 @@ use self::memory::MemoryStore;
 use self::volume::{Image, MemoryVolume};
 use crate::limits::format::{CHUNK_BYTES, PAGE_CHUNKS, SECTION_CHUNKS};
 use crate::{
-    Backup, BackupOptions, BackupReport, CheckReport, Key, Progress, PruneOptions, PruneReport,
-    Repository, Result, Settings, VolumeId,
+    Backup, BackupOptions, BackupReport, CheckReport, Homes, Key, LiveVolume, Origin, Progress,
+    PruneOptions, PruneReport, Repository, Result, Settings, VolumeId,
 };
 
 pub(crate) const CHUNK: u64 = CHUNK_BYTES;
@@ -56,6 +56,13 @@ impl World {
         self.with(self.store.fork(), self.volume.fork(), self.gate.clone())
     }
 
+    /// Another volume of the same cluster, with the same store.
+    pub(crate) fn with_new_volume(&self, size: u64) -> Self {
+        let volume = MemoryVolume::new(size, self.gate.clone());
+        volume.edit(|it| it.clock = self.volume.edit(|it| it.clock));
+        self.with(self.store.behind(self.gate.clone()), volume, self.gate.clone())
+    }
+
     fn with(&self, store: MemoryStore, volume: MemoryVolume, gate: Arc<Gate>) -> Self {
         let (store, key, options) = (Arc::new(store), self.key.clone(), self.options.clone());
         Self { store, volume, gate, key, id: self.id, options, progress: Progress::default() }
@@ -71,6 +78,20 @@ impl World {
 
     pub(crate) async fn backup(&self) -> Result<BackupReport> {
         self.try_open().await?.backup(&self.volume, &self.options, &self.progress).await
+    }
+
+    /// Finds the directory of `volume`, which becomes that of this world, and makes a backup there.
+    pub(crate) async fn backup_as(
+        &mut self,
+        volume: &LiveVolume,
+        all: &[LiveVolume],
+    ) -> Result<BackupReport> {
+        let (repository, snapshots) = (self.try_open().await?, self.volume.snapshot_list());
+        let mut homes = Homes::new(&repository, self.volume.edit(|it| it.cluster));
+        let home = homes.find(volume, &snapshots, Some(all)).await?;
+        self.id = home.directory;
+        (self.options.volume, self.options.home) = (volume.name.clone(), Some(home));
+        self.backup().await
     }
 
     pub(crate) async fn prune(&self, keep: &str) -> Result<PruneReport> {
@@ -124,6 +145,12 @@ impl World {
         }
         backups
     }
+}
+
+/// A volume without labels.
+pub(crate) fn live(name: &str, id: usize) -> LiveVolume {
+    let origin = Origin { id: id.to_string(), created: None };
+    LiveVolume { name: name.to_owned(), origin, last_backup: None, restored_from: None }
 }
 
 /// Bytes that do not compress.

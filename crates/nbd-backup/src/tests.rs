@@ -4,9 +4,11 @@ mod backups;
 mod costs;
 mod damage;
 mod format;
+mod identity;
 mod locks;
 mod model;
 mod prunes;
+mod retention;
 
 use crate::testing::{CHUNK, PAGE, SECTION, World, noise};
 

@@ -7,9 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::ops::Range;
 
+use futures_util::TryStreamExt as _;
+use nbd_model::limits::to_usize;
+
 use super::compaction::Usage;
 use super::plan::Plan;
+use super::read_back::Share;
 use crate::error::catch_damage;
+use crate::limits::CHECK_PAGES_MAX;
 use crate::limits::format::{PAGE_CHUNKS, SECTION_CHUNKS};
 use crate::map::{Index, Table, decode_page, encode_page};
 use crate::pack::PackWriter;
@@ -115,6 +120,30 @@ impl Section {
             Ok(losses)
         })
         .await
+    }
+
+    /// Downloads the chunks in a share of the packs, and adds the damaged packs to `losses`.
+    pub(super) async fn read_back(&mut self, share: Share, losses: &mut Losses) -> Result<()> {
+        if !self.map.packs.keys().any(|pack| share.contains(*pack)) {
+            return Ok(());
+        }
+        let numbers = Vec::from_iter(self.map.pages.keys().copied());
+        for pages in numbers.chunks(to_usize(CHECK_PAGES_MAX)).map(<[u64]>::to_vec) {
+            let due = move |map: &mut Map| {
+                let chunks = pages.into_iter().flat_map(|number| map.chunks(number));
+                let due = chunks.filter(|(_, place)| share.contains(place.pack));
+                Ok(Vec::from_iter(due.map(|(chunk, place)| Role::Chunk(chunk).at(place))))
+            };
+            let mut pieces = self.with_map(due).await?;
+            pieces.retain(|piece| !losses.packs.contains_key(&piece.place.pack));
+            let mut spans = self.volume.fetch_spans(pieces);
+            while let Some(span) = spans.try_next().await? {
+                for (piece, content) in span {
+                    losses.packs.extend(content.err().map(|damage| (piece.place.pack, damage)));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Removes what `plan` discards. Adds the chunks of `damaged` and poor packs to the plan.

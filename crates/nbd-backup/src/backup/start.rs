@@ -1,7 +1,10 @@
 //! Chooses the snapshot of a backup, and the map from which it starts.
 
+use std::ops::RangeInclusive;
+
 use jiff::Timestamp;
 
+use super::read_back::Share;
 use super::{BackupReport, Context, FullReason};
 use crate::error::catch_damage;
 use crate::limits::format::VERSION;
@@ -13,6 +16,8 @@ pub(super) struct Start {
     pub(super) report: BackupReport,
     pub(super) remaining: Remaining,
     pub(super) partials: Vec<ManifestName>,
+    pub(super) share: Share,
+    pub(super) rank: Option<RangeInclusive<u64>>,
     /// The snapshots that must stay until the backup is complete.
     pub(super) old_snapshots: Vec<Snapshot>,
 }
@@ -21,41 +26,61 @@ impl Start {
     /// `now` is the time of the lock by the store's clock.
     pub(super) async fn find(context: Context<'_>, now: Timestamp) -> Result<Self> {
         let Context { volume, source, options, .. } = context;
-        let snapshots = source.snapshots().await?;
+        let own = source.snapshots().await?;
+        let existing = [own.clone(), source.other_snapshots().await?].concat();
         let names = volume.list_manifests().await?;
         let mut warnings = Vec::new();
-        let newest = names.iter().rfind(|name| !name.partial);
-        let previous = read(context, newest, &mut warnings).await?;
+        let complete = Vec::from_iter(names.iter().filter(|name| !name.partial));
+        let previous = read(context, complete.last().copied(), &mut warnings).await?;
         let partial = read(context, names.last().filter(|it| it.partial), &mut warnings).await?;
-        let reason = match (newest, &previous) {
-            _ if options.full => FullReason::Requested,
+        // The newest backup can be of a chosen snapshot that is gone, or of another cluster.
+        let mut base = previous.clone().filter(|it| existing.contains(&it.snapshot));
+        let mut older = Vec::from(&complete[..complete.len().saturating_sub(1)]);
+        while let Some(name) = older.pop().filter(|_| base.is_none() && !existing.is_empty()) {
+            base = read(context, Some(name), &mut warnings).await?;
+            base = base.filter(|it| existing.contains(&it.snapshot));
+        }
+        let reason = match (complete.last(), &previous) {
+            // Only an interrupted full backup ignores a valid base.
+            _ if options.full || base.is_some() => FullReason::Requested,
             (None, _) => FullReason::FirstBackup,
             (Some(_), None) => FullReason::BaseDamaged,
-            (Some(_), Some(it)) if !snapshots.contains(&it.snapshot) => FullReason::BaseMissing,
-            // Only an interrupted full backup ignores a valid base.
-            (Some(_), Some(_)) => FullReason::Requested,
+            (Some(_), Some(_)) => FullReason::BaseMissing,
         };
 
         // Killed runs leave snapshots, which must not pile up until the volume's limit.
-        let (mut old_snapshots, unnamed): (Vec<_>, Vec<_>) = snapshots
+        let chosen = options.snapshot.as_ref();
+        let (mut old_snapshots, unnamed): (Vec<_>, Vec<_>) = own
             .into_iter()
-            .partition(|it| previous.iter().chain(&partial).any(|named| named.snapshot == *it));
+            .filter(|_| chosen.is_none())
+            .partition(|it| base.iter().chain(&partial).any(|named| named.snapshot == *it));
         if !unnamed.is_empty() {
             context.lock.confirm().await?;
             warnings.extend(context.delete_snapshots(&unnamed).await);
         }
+        let existing = Vec::from_iter(existing.into_iter().filter(|it| !unnamed.contains(it)));
 
         let cluster = previous.as_ref().map(|previous| previous.snapshot.cluster.clone());
-        let usable = |it: &Backup| !options.full && old_snapshots.contains(&it.snapshot);
-        let origin = partial.into_iter().chain(previous).find(usable);
-        let remaining = remaining(origin.as_ref(), &old_snapshots);
+        let share = previous.filter(|_| options.read_back).map(|it| Share::after(&it, now));
+        let share = share.unwrap_or_default();
+        let resumable = |it: &Backup| match chosen {
+            Some(chosen) => it.snapshot == *chosen,
+            None => old_snapshots.contains(&it.snapshot),
+        };
+        let origin = partial.filter(resumable).or(base).filter(|_| !options.full);
+        let remaining = remaining(origin.as_ref(), &existing);
         let id = Id::random();
         let interrupted = origin.as_ref().filter(|origin| origin.remaining.is_some());
-        let (snapshot, added_bytes, resumed) = match interrupted {
-            Some(partial) => (partial.snapshot.clone(), partial.added_bytes, true),
-            None => (source.take_snapshot(&format!("backup-{id}")).await?, 0, false),
+        let (snapshot, added_bytes, resumed) = match (interrupted, chosen) {
+            (Some(partial), _) => (partial.snapshot.clone(), partial.added_bytes, true),
+            (None, Some(chosen)) => (chosen.clone(), 0, false),
+            (None, None) => (source.take_snapshot(&format!("backup-{id}")).await?, 0, false),
         };
         old_snapshots.retain(|old| *old != snapshot);
+        let rank = match chosen {
+            Some(chosen) => rank(context, &complete, chosen).await?,
+            None => None,
+        };
         if let Some(other) = cluster.filter(|cluster| *cluster != snapshot.cluster) {
             warnings.push(format!(
                 "the previous backup came from another cluster, {other:?}; \
@@ -69,6 +94,10 @@ impl Start {
             id,
             sequence: names.last().map_or(0, |name| name.sequence).max(now),
             volume: options.volume.clone(),
+            directory_name: options.directory_name().to_owned(),
+            identity: options.home.as_ref().map(|home| home.identity.clone()),
+            chosen: chosen.is_some(),
+            read_back: share.end(),
             snapshot,
             settings: options.settings.clone(),
             data_bytes: 0,
@@ -81,8 +110,27 @@ impl Start {
         let report =
             BackupReport { backup, full, resumed, read_bytes: 0, uploaded_bytes: 0, warnings };
         let partials = names.into_iter().filter(|name| name.partial).collect();
-        Ok(Self { report, remaining, partials, old_snapshots })
+        Ok(Self { report, remaining, partials, share, rank, old_snapshots })
     }
+}
+
+/// The sequence numbers that put a `chosen` snapshot before the backups of later snapshots.
+/// Returns `None` if there is no such backup.
+async fn rank(
+    context: Context<'_>,
+    complete: &[&ManifestName],
+    chosen: &Snapshot,
+) -> Result<Option<RangeInclusive<u64>>> {
+    let mut end = None;
+    for name in complete.iter().rev() {
+        // A damaged manifest may be the later one.
+        let manifest = catch_damage(context.volume.read_manifest(**name).await)?;
+        if manifest.is_ok_and(|it| it.snapshot.created <= chosen.created) {
+            return Ok(end.map(|end| name.sequence.saturating_add(1)..=end));
+        }
+        end = Some(name.sequence.saturating_sub(1));
+    }
+    Ok(end.map(|end| 0..=end))
 }
 
 /// What the map of `origin` describes, in terms of the snapshots that still exist.

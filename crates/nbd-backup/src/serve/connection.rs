@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::limits::{HANDSHAKE_TIMEOUT, REPLY_BYTES_MAX, REPLY_BYTES_MIN};
 use super::{Exports, Warn};
-use crate::{Reader, Result};
+use crate::{Backup, Reader, Result};
 
 const NO_SUCH_BACKUP: ExportRefusal =
     ExportRefusal::Missing("no backup has this name; `nbdinfo --list` shows the names");
@@ -31,8 +31,9 @@ pub(super) async fn run(
 ) -> io::Result<()> {
     nbd_net::set_options(&stream)?;
     let mut input = BytesMut::new();
-    let (negotiated, reader) =
+    let (negotiated, backup) =
         timeout(HANDSHAKE_TIMEOUT, negotiate(&mut stream, &mut input, &exports)).await??;
+    let (reader, _lease) = exports.open(backup).await;
     let (mut stream, output) = stream.into_split();
     let mut decoder = RequestDecoder::new(&negotiated);
     let (encoder, output) = (ReplyEncoder::new(&negotiated), Mutex::new(output));
@@ -66,11 +67,11 @@ pub(super) async fn run(
     }
 }
 
-async fn negotiate(
+async fn negotiate<'a>(
     stream: &mut TcpStream,
     input: &mut BytesMut,
-    exports: &Exports,
-) -> io::Result<(Negotiated, Reader)> {
+    exports: &'a Exports,
+) -> io::Result<(Negotiated, &'a Backup)> {
     let mut handshake = ServerHandshake::new();
     loop {
         let event = handshake.receive(input);
@@ -79,9 +80,9 @@ async fn negotiate(
             None => receive(stream, input).await?,
             Some(HandshakeEvent::List) => handshake.answer_list(exports.listing()),
             Some(HandshakeEvent::Resolve { name, .. }) => {
-                let (export, reader) = exports.open(name).unzip();
+                let (export, backup) = exports.find(name).unzip();
                 let negotiated = handshake.answer_export(export.ok_or(NO_SUCH_BACKUP));
-                if let Some(attached) = negotiated.zip(reader) {
+                if let Some(attached) = negotiated.zip(backup) {
                     stream.write_all(&handshake.take_output()).await?;
                     return Ok(attached);
                 }

@@ -144,7 +144,13 @@ impl State {
 #[async_trait]
 impl Source for MemoryVolume {
     async fn snapshots(&self) -> Result<Vec<Snapshot>, SourceError> {
-        self.request(|state| Some(state.snapshots.clone())).await
+        let mut snapshots = self.request(|state| Some(state.snapshots.clone())).await?;
+        snapshots.retain(|it| it.name.starts_with("backup-"));
+        Ok(snapshots)
+    }
+
+    async fn other_snapshots(&self) -> Result<Vec<Snapshot>, SourceError> {
+        Ok(self.snapshot_list().into_iter().filter(|it| !it.name.starts_with("backup-")).collect())
     }
 
     async fn take_snapshot(&self, name: &str) -> Result<Snapshot, SourceError> {

@@ -111,3 +111,56 @@ async fn a_mark_lasts_until_the_pack_is_repaired() {
     assert_eq!(world.check(0.0).await.damage, []);
     assert_eq!(world.store.paths(".damaged"), [""; 0]);
 }
+
+#[tokio::test]
+async fn a_reader_marks_damage_for_the_next_backup() {
+    let world = World::new(MIB).await;
+    world.volume.write(0, &noise(0, 4 << 16));
+    let backup = world.backup().await.unwrap().backup;
+    world.store.flip(&world.data_packs()[0], 70_000);
+    world.restore(&backup).await.unwrap_err();
+    world.restore(&world.backup().await.unwrap().backup).await.unwrap();
+}
+
+#[tokio::test]
+async fn backups_read_back_each_pack_within_a_month() {
+    for (backups, minutes) in [(30, 24 * 60), (5, 7 * 24 * 60), (1, 90 * 24 * 60)] {
+        let mut world = World::new(MIB).await;
+        world.options.read_back = true;
+        world.volume.write(0, &noise(0, 4 << 16));
+        world.backup().await.unwrap();
+        world.store.flip(&world.data_packs()[0], 70_000);
+        let mut warnings = Vec::new();
+        for _ in 0..backups {
+            world.store.pass_minutes(minutes);
+            warnings.extend(world.backup().await.unwrap().warnings);
+        }
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        world.restore(&world.backups().await.pop().unwrap()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_maps_show_where_two_backups_differ() {
+    let world = World::new(2 * PAGE).await;
+    world.volume.write(0, &noise(0, 16 << 16));
+    world.volume.write(PAGE + 9 * CHUNK, b"cut off");
+    let old = world.backup().await.unwrap().backup;
+    let old_packs = world.data_packs();
+    world.volume.write(CHUNK, &vec![0; 1 << 16]);
+    world.volume.write(2 * CHUNK + 5, b"changed");
+    world.volume.write(PAGE, b"new");
+    world.volume.resize(PAGE + 512);
+    let new = world.backup().await.unwrap().backup;
+    let compare = async |one, other| {
+        let repository = world.open().await;
+        repository.reader(one).differences(&repository.reader(other)).await.unwrap()
+    };
+    world.store.take_counts();
+    assert_eq!(compare(&new, &old).await, [CHUNK..3 * CHUNK, PAGE..PAGE + 512]);
+    assert!(world.store.take_counts().received < 4096);
+    let cut_off = PAGE + 9 * CHUNK..PAGE + 10 * CHUNK;
+    assert_eq!(compare(&old, &new).await, [CHUNK..3 * CHUNK, PAGE..PAGE + CHUNK, cut_off]);
+    world.store.remove(&old_packs[1]);
+    assert!(compare(&new, &old).await.into_iter().eq(Some(0..PAGE + 512)));
+}

@@ -9,7 +9,7 @@ use nbd_model::limits::to_usize;
 
 use super::small_history;
 use crate::store::Location;
-use crate::testing::{CHUNK, PAGE, SECTION, World};
+use crate::testing::{CHUNK, PAGE, SECTION, World, live};
 use crate::{Error, Key, Progress, Repository, Settings};
 
 /// Only Debian's own Python sees the packages that `cargo xtask` installs.
@@ -52,7 +52,8 @@ async fn write_like_golden(directory: &Path) -> World {
     world.options.settings = golden_settings();
     for backup in 0..2 {
         golden_chunks(backup).iter().for_each(|(offset, data)| world.volume.write(*offset, data));
-        world.backup().await.unwrap();
+        // The script must find the volume by its later name.
+        world.backup_as(&live(["before", "db"][backup], 1), &[]).await.unwrap();
     }
     for path in world.store.paths("") {
         fs::create_dir_all(directory.join(&path).parent().unwrap()).unwrap();

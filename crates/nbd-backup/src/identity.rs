@@ -1,0 +1,219 @@
+//! Finds the directory of a cluster's volume. A directory is the identity of a volume's backups.
+//!
+//! In each cluster, a directory belongs to the volume that has made its last manifest there. A new
+//! volume gets a new directory. Only a restored volume takes one over, if the owner is gone.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::error::catch_damage;
+use crate::limits::FORMER_NAMES_MAX;
+use crate::repository::VolumeStore;
+use crate::{Backup, Repository, Result, Snapshot, VolumeId};
+
+/// One volume of a cluster, whatever its name is.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Origin {
+    pub id: String,
+    /// A copy of a cluster repeats ids.
+    pub created: Option<Timestamp>,
+}
+
+/// What a cluster knows about a volume.
+#[derive(Debug, Clone)]
+pub struct LiveVolume {
+    pub name: String,
+    pub origin: Origin,
+    /// The time of its last backup, to the second.
+    pub last_backup: Option<Timestamp>,
+    /// The directory of the backup from which it was restored.
+    pub restored_from: Option<VolumeId>,
+}
+
+/// Where the next backup of a volume goes.
+#[derive(Debug, Clone)]
+pub struct Home {
+    pub directory: VolumeId,
+    /// Whether the directory is new, and another volume with backups has had the name.
+    pub is_namesake: bool,
+    pub(crate) directory_name: String,
+    pub(crate) identity: Identity,
+}
+
+/// Finds the homes of one cluster's volumes. It searches the whole repository at most once.
+#[derive(Debug)]
+pub struct Homes<'a> {
+    repository: &'a Repository,
+    cluster: &'a str,
+    last_manifests: Option<BTreeMap<VolumeId, Backup>>,
+}
+
+/// What a manifest records about its volume. The first release recorded only the name.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub(crate) origin: Origin,
+    /// The latest is last.
+    pub(crate) former_names: Vec<String>,
+    /// The first release put namesakes into one directory. Backups before this time are theirs.
+    pub(crate) begins: Option<Timestamp>,
+}
+
+impl<'a> Homes<'a> {
+    /// Makes no request.
+    #[must_use]
+    pub fn new(repository: &'a Repository, cluster: &'a str) -> Self {
+        Self { repository, cluster, last_manifests: None }
+    }
+
+    /// The home of `volume`, which has these `snapshots`. A restored volume needs `all` volumes of
+    /// the cluster, because it must not take the directory of one that still exists.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn find(
+        &mut self,
+        volume: &LiveVolume,
+        snapshots: &[Snapshot],
+        all: Option<&[LiveVolume]>,
+    ) -> Result<Home> {
+        let (repository, cluster) = (self.repository, self.cluster);
+        let is_own = |last: &Backup| volume.has_made(last, snapshots);
+        let last_in = async |id| repository.volume(id).last_manifest(Some(cluster)).await;
+
+        if let Some(id) = volume.restored_from {
+            let is_gone =
+                |last: &Backup| all.is_some_and(|all| all.iter().all(|it| !it.may_have_made(last)));
+            let last = match last_in(id).await? {
+                Some(last) if is_own(&last) => return Ok(self.continuing(volume, &last, true)),
+                Some(last) => Some(last).filter(is_gone),
+                None => repository.volume(id).last_manifest(None).await?,
+            };
+            if let Some(last) = last {
+                return Ok(self.continuing(volume, &last, false));
+            }
+        }
+        // Most volumes still have their first name, and need no search.
+        if let Some(last) = last_in(repository.volume_id(&volume.name)).await?.filter(is_own) {
+            return Ok(self.continuing(volume, &last, true));
+        }
+        if self.last_manifests.is_none() {
+            self.last_manifests = Some(repository.last_manifests(cluster).await?);
+        }
+        let known = self.last_manifests.iter().flatten();
+        let found = known.filter(|(_, last)| is_own(last)).max_by_key(|(_, last)| last.sequence);
+        // The search can be hours old.
+        if let Some(id) = found.map(|(id, _)| *id)
+            && let Some(last) = last_in(id).await?.filter(is_own)
+        {
+            return Ok(self.continuing(volume, &last, true));
+        }
+
+        let (mut directory_name, mut number) = (volume.name.clone(), 1);
+        loop {
+            let directory = repository.volume_id(&directory_name);
+            if repository.volume(directory).list_manifests().await?.is_empty() {
+                let origin = volume.origin.clone();
+                let identity = Identity { origin, former_names: Vec::new(), begins: None };
+                return Ok(Home { directory, is_namesake: number > 1, directory_name, identity });
+            }
+            if let Some(last) = last_in(directory).await?.filter(is_own) {
+                return Ok(self.continuing(volume, &last, true));
+            }
+            number += 1;
+            directory_name = format!("{}~{number}", volume.name);
+        }
+    }
+
+    /// The directory of `last`. `is_own` tells whether `volume` has made that manifest.
+    fn continuing(&self, volume: &LiveVolume, last: &Backup, is_own: bool) -> Home {
+        let (mut former_names, begins) = match &last.identity {
+            Some(identity) => (identity.former_names.clone(), identity.begins),
+            None => (Vec::new(), volume.origin.created.filter(|_| is_own)),
+        };
+        former_names.retain(|name| *name != last.volume);
+        former_names.push(last.volume.clone());
+        former_names.retain(|name| *name != volume.name);
+        former_names.drain(..former_names.len().saturating_sub(FORMER_NAMES_MAX));
+        Home {
+            directory: self.repository.directory_of(last),
+            is_namesake: false,
+            directory_name: last.directory_name.clone(),
+            identity: Identity { origin: volume.origin.clone(), former_names, begins },
+        }
+    }
+}
+
+impl LiveVolume {
+    /// Whether `manifest`, of this volume's cluster, is known to be of this volume.
+    fn has_made(&self, manifest: &Backup, snapshots: &[Snapshot]) -> bool {
+        if let Some(identity) = &manifest.identity {
+            return identity.origin == self.origin;
+        }
+        let base = manifest.remaining.as_ref().and_then(|it| it.base.as_ref());
+        base.into_iter().chain([&manifest.snapshot]).any(|it| snapshots.contains(it))
+            || self.name == manifest.volume
+                && self.has_time_of(manifest)
+                && self.may_have_made(manifest)
+    }
+
+    /// Like [`Self::has_made`], but a doubt counts as yes.
+    pub(crate) fn may_have_made(&self, manifest: &Backup) -> bool {
+        if let Some(identity) = &manifest.identity {
+            return identity.origin == self.origin;
+        }
+        self.origin.created.is_none_or(|created| created <= manifest.snapshot.created)
+            && (self.name == manifest.volume || self.has_time_of(manifest))
+    }
+
+    fn has_time_of(&self, manifest: &Backup) -> bool {
+        self.last_backup.map(Timestamp::as_second) == Some(manifest.snapshot.created.as_second())
+    }
+}
+
+impl Backup {
+    /// The volume from which the backup was made. The first release did not record it.
+    #[must_use]
+    pub fn origin(&self) -> Option<&Origin> {
+        self.identity.as_ref().map(|identity| &identity.origin)
+    }
+
+    /// Whether this backup is of an earlier volume than the later ones of its `directory`.
+    #[must_use]
+    pub fn is_of_predecessor(&self, directory: &[Self]) -> bool {
+        let later = directory.iter().rev().take_while(|it| it.sequence > self.sequence);
+        let mut later = later.filter(|it| it.snapshot.cluster == self.snapshot.cluster);
+        later.find_map(|it| it.identity.as_ref()).is_some_and(|identity| {
+            self.origin() != Some(&identity.origin)
+                && identity.begins.is_some_and(|begins| self.snapshot.created < begins)
+        })
+    }
+}
+
+impl Repository {
+    /// The last manifest that `cluster` has in each directory that can be read.
+    pub(crate) async fn last_manifests(&self, cluster: &str) -> Result<BTreeMap<VolumeId, Backup>> {
+        let cluster = cluster.to_owned();
+        let read = move |volume: VolumeStore| {
+            let cluster = cluster.clone();
+            async move { volume.last_manifest(Some(&cluster)).await }
+        };
+        let found = self.survey(read).await?.into_iter();
+        Ok(found.filter_map(|(id, last)| Some((id, last.ok()??))).collect())
+    }
+}
+
+impl VolumeStore {
+    /// The last sound manifest, complete or not. With `cluster`, only its manifests count.
+    async fn last_manifest(&self, cluster: Option<&str>) -> Result<Option<Backup>> {
+        for name in self.list_manifests().await?.into_iter().rev() {
+            if let Ok(manifest) = catch_damage(self.read_manifest(name).await)?
+                && cluster.is_none_or(|cluster| manifest.snapshot.cluster == cluster)
+            {
+                return Ok(Some(manifest));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,143 @@
+//! Records which volumes a cluster no longer has.
+//!
+//! A record speaks only of the backups of its own cluster. So the first run of a rebuilt cluster
+//! says nothing about the volumes of the lost one.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::error::catch_damage;
+use crate::id::from_hex;
+use crate::limits::format::VERSION;
+use crate::piece::Role;
+use crate::repository::{read_sealed, seal};
+use crate::{Backup, Id, LiveVolume, Repository, Result, VolumeId};
+
+/// The volumes that had backups when a run looked, and that its cluster may have deleted since.
+#[derive(Debug)]
+pub struct Census<'a> {
+    repository: &'a Repository,
+    cluster: &'a str,
+    last_manifests: BTreeMap<VolumeId, Backup>,
+}
+
+/// Tells which backups are of deleted volumes. It reads the record of each cluster once.
+#[derive(Debug)]
+pub struct Deletions<'a> {
+    repository: &'a Repository,
+    records: BTreeMap<String, Record>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Record {
+    version: u64,
+    deleted: BTreeMap<VolumeId, Deletion>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Deletion {
+    /// The cluster's last manifest of the volume. A later one shows that the volume is back.
+    sequence: u64,
+    /// When a run first missed the volume.
+    since: Timestamp,
+}
+
+impl Repository {
+    /// Begins the record of a run. List the volumes of the cluster after this call, so that no
+    /// new volume passes for a deleted one.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn census<'a>(&'a self, cluster: &'a str) -> Result<Census<'a>> {
+        let last_manifests = self.last_manifests(cluster).await?;
+        Ok(Census { repository: self, cluster, last_manifests })
+    }
+
+    /// The paths of a cluster's records, oldest first, and what the last one says.
+    async fn records(&self, cluster: &str) -> Result<(Vec<(u64, String)>, Record)> {
+        let prefix = self.records_prefix(cluster);
+        let number = |path: &str| {
+            let (number, id) = path.strip_prefix(&prefix)?.split_once('-')?;
+            id.parse::<Id>().ok()?;
+            from_hex(number).map(u64::from_be_bytes)
+        };
+        let objects = self.store.list("runs").await?.into_iter();
+        let mut paths = Vec::from_iter(objects.filter_map(|it| Some((number(&it.path)?, it.path))));
+        paths.sort_unstable();
+        let Some((_, path)) = paths.last() else { return Ok((paths, Record::default())) };
+        // Without a sound record, all volumes count as existing.
+        let record = read_sealed(&*self.store, &self.key, path, Role::Run).await;
+        Ok((paths, catch_damage(record)?.unwrap_or_default()))
+    }
+
+    fn records_prefix(&self, cluster: &str) -> String {
+        format!("runs/{}-", self.key.hash("cluster", cluster))
+    }
+}
+
+impl Census<'_> {
+    /// Records the volumes that are not among `all`. Writes nothing if that is known already.
+    /// Returns their directories and names.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn record(self, all: &[LiveVolume]) -> Result<Vec<(VolumeId, String)>> {
+        let Self { repository, cluster, last_manifests } = self;
+        let (paths, previous) = repository.records(cluster).await?;
+        // A restore can move a volume from its own directory into an older one.
+        let mut latest = BTreeMap::new();
+        for last in last_manifests.values() {
+            let Some(origin) = last.origin() else { continue };
+            let sequence = latest.entry(origin).or_insert(0);
+            *sequence = last.sequence.max(*sequence);
+        }
+        let mut deleted = BTreeMap::new();
+        for (id, last) in &last_manifests {
+            let has_moved = last.origin().is_some_and(|it| latest[it] > last.sequence);
+            let is_owned = !has_moved && all.iter().any(|volume| volume.may_have_made(last));
+            if !is_owned && all.iter().all(|volume| volume.restored_from != Some(*id)) {
+                let known = previous.deleted.get(id).filter(|it| it.sequence == last.sequence);
+                let since = known.map_or_else(Timestamp::now, |known| known.since);
+                deleted.insert(*id, Deletion { sequence: last.sequence, since });
+            }
+        }
+        let names = deleted.keys().map(|id| (*id, last_manifests[id].volume.clone())).collect();
+        if deleted == previous.deleted {
+            return Ok(names);
+        }
+        let number = paths.last().map_or(0, |(number, _)| number.saturating_add(1));
+        let path = format!("{}{number:016x}-{}", repository.records_prefix(cluster), Id::random());
+        let record = Record { version: VERSION, deleted };
+        repository.store.put(&path, seal(&repository.key, &path, Role::Run, &record)?).await?;
+        // The credentials may forbid deletions. Only the last record counts anyway.
+        for (_, path) in paths.iter().rev() {
+            if repository.store.delete(path).await.is_err() {
+                break;
+            }
+        }
+        Ok(names)
+    }
+}
+
+impl<'a> Deletions<'a> {
+    /// Makes no request.
+    #[must_use]
+    pub fn new(repository: &'a Repository) -> Self {
+        Self { repository, records: BTreeMap::new() }
+    }
+
+    /// When a run first missed the volume whose newest backup is `newest`.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn since(&mut self, newest: &Backup) -> Result<Option<Timestamp>> {
+        let cluster = &newest.snapshot.cluster;
+        if !self.records.contains_key(cluster) {
+            self.records.insert(cluster.clone(), self.repository.records(cluster).await?.1);
+        }
+        let deletion = self.records[cluster].deleted.get(&self.repository.directory_of(newest));
+        Ok(deletion.filter(|it| it.sequence >= newest.sequence).map(|it| it.since))
+    }
+}

@@ -1,0 +1,89 @@
+//! Renames, namesakes and restores, also in the directories of the first release.
+
+use std::time::Duration;
+
+use crate::testing::{World, live};
+use crate::{Deletions, LiveVolume, PruneOptions};
+
+/// A volume `db` with three backups that record only its name.
+async fn first_release() -> World {
+    let world = World::new(4096).await;
+    world.volume.write(0, b"data");
+    for _ in 0..3 {
+        world.backup().await.unwrap();
+    }
+    world
+}
+
+#[tokio::test]
+async fn a_directory_of_the_first_release_goes_only_to_its_own_volume() {
+    let start = first_release().await;
+    let time = Some(start.backups().await[2].snapshot.created);
+    let mut renamed = start.fork();
+    let report = renamed.backup_as(&live("store", 1), &[]).await.unwrap();
+    assert_eq!((renamed.id, report.full), (start.id, None));
+    // The first release derives the directory from this field.
+    assert_eq!((&*report.backup.directory_name, &*report.backup.volume), ("db", "store"));
+
+    for (last_backup, is_own) in [(time, true), (None, false)] {
+        let mut world = start.fork();
+        world.volume.edit(|it| it.snapshots.clear());
+        world.backup_as(&LiveVolume { last_backup, ..live("db", 1) }, &[]).await.unwrap();
+        assert_eq!(world.id == start.id, is_own);
+    }
+}
+
+#[tokio::test]
+async fn a_namesake_that_the_first_release_has_backed_up_displaces_nothing() {
+    let old = first_release().await;
+    let last = old.backups().await[2].id;
+    let (mut new, mut volume) = (old.with_new_volume(4096), live("db", 2));
+    volume.origin.created = Some(new.volume.edit(|it| it.clock));
+    new.backup().await.unwrap();
+    let newest = new.backup_as(&volume, &[]).await.unwrap().backup.id;
+    new.prune("hourly:1").await.unwrap();
+    assert!(new.backups().await.iter().map(|it| it.id).eq([last, newest]));
+    let repository = new.open().await;
+    let found = repository.catalog().await.unwrap().find("db", None).await.unwrap();
+    assert!(found.iter().map(|it| it.id).eq([newest, last]));
+}
+
+#[tokio::test]
+async fn two_clusters_that_continue_one_volume_stay_incremental() {
+    let mut original = World::new(4096).await;
+    original.backup_as(&live("db", 1), &[]).await.unwrap();
+    let mut copy = original.with_new_volume(4096);
+    copy.volume.edit(|it| it.cluster = "b");
+    let restored = LiveVolume { restored_from: Some(original.id), ..live("db", 1) };
+    copy.backup_as(&restored, &[]).await.unwrap();
+    assert_eq!(copy.id, original.id);
+    assert_eq!(original.backup_as(&live("db", 1), &[]).await.unwrap().full, None);
+    assert_eq!(copy.backup_as(&restored, &[]).await.unwrap().full, None);
+
+    // The deletion of the copy says nothing about the original.
+    let repository = copy.open().await;
+    repository.census("b").await.unwrap().record(&[]).await.unwrap();
+    let options = PruneOptions { keep_deleted: Some(Duration::ZERO), ..Default::default() };
+    let report = copy.prune_with(options).await.unwrap();
+    assert!(report.deleted.iter().map(|it| &it.snapshot.cluster).eq(["b", "b"]));
+    assert_eq!(original.restore_all().await.len(), 2);
+}
+
+#[tokio::test]
+async fn a_volume_counts_as_deleted_only_until_its_next_backup() {
+    let mut world = World::new(4096).await;
+    let (repository, volume) = (world.open().await, live("db", 1));
+    let first = world.backup_as(&volume, &[]).await.unwrap().backup;
+    let since = async |backup| Deletions::new(&repository).since(backup).await.unwrap();
+    repository.census("rebuilt").await.unwrap().record(&[]).await.unwrap();
+    assert_eq!(since(&first).await, None);
+    repository.census("a").await.unwrap().record(&[]).await.unwrap();
+    let noticed = since(&first).await.unwrap();
+    repository.census("a").await.unwrap().record(&[]).await.unwrap();
+    assert_eq!(since(&first).await, Some(noticed));
+
+    let keeping = |time| PruneOptions { keep_deleted: Some(time), ..Default::default() };
+    assert_eq!(world.prune_with(keeping(Duration::from_hours(1))).await.unwrap().kept, 1);
+    world.backup_as(&volume, &[]).await.unwrap();
+    assert_eq!(world.prune_with(keeping(Duration::ZERO)).await.unwrap().kept, 2);
+}

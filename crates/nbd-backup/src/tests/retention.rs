@@ -1,0 +1,120 @@
+//! The rules of `--keep`, kept backups, leases and chosen snapshots.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use super::small_history;
+use crate::testing::{CHUNK, Fault, World, noise};
+use crate::{Error, Leases, PruneOptions, Source as _};
+
+#[tokio::test]
+async fn last_and_yearly_add_to_the_other_rules() {
+    let world = World::new(4096).await;
+    let days = ["2023-05-01", "2024-01-01", "2024-12-31", "2025-02-01", "2025-03-01", "2025-03-02"];
+    for day in days {
+        world.volume.edit(|it| it.clock = format!("{day}T00:00:00Z").parse().unwrap());
+        world.backup().await.unwrap();
+    }
+    let all = world.backups().await;
+    for (rules, kept) in [
+        ("last:2", &[4, 5][..]),
+        ("Yearly = 2", &[1, 3, 5]),
+        ("daily:0,last:1", &[5]),
+        ("monthly:1; yearly:300 last:1", &[0, 1, 3, 4, 5]),
+    ] {
+        let world = world.fork();
+        world.prune_with(PruneOptions::keeping(rules).unwrap()).await.unwrap();
+        let left = world.backups().await;
+        assert!(left.iter().map(|it| it.id).eq(kept.iter().map(|at| all[*at].id)), "{rules}");
+    }
+    for rules in ["", "none", "last:0", "last", "last:-1", "last:1 last:2", "yearly:x", "often:1"] {
+        assert!(PruneOptions::keeping(rules).is_err(), "{rules}");
+    }
+}
+
+#[tokio::test]
+async fn a_kept_backup_stays_until_its_mark_is_removed() {
+    let world = small_history().await;
+    let (repository, first) = (world.open().await, world.backups().await[0].id);
+    repository.keep(world.id, first).await.unwrap();
+    assert_eq!(world.prune("hourly:1").await.unwrap().kept, 2);
+    let forget = PruneOptions { forget_all: true, ..Default::default() };
+    assert!(matches!(world.prune_with(forget).await, Err(Error::Kept(id)) if id == first));
+    repository.stop_keeping(world.id, first).await.unwrap();
+    assert_eq!(world.prune("hourly:1").await.unwrap().kept, 1);
+    assert!(matches!(repository.keep(world.id, first).await, Err(Error::Pruned)));
+}
+
+#[tokio::test]
+async fn a_reader_that_gets_its_lease_at_any_step_of_a_prune_can_finish() {
+    let start = small_history().await;
+    let (first, mut leased) = (start.backups().await.remove(0), 0);
+    for at in 0.. {
+        let (world, leases) = (start.fork(), Leases::default());
+        let pruner = world.process(Fault::Pause, at);
+        let mut prune = pin!(pruner.prune("hourly:1"));
+        if !pruner.gate.run_to_fault(&mut prune).await {
+            break;
+        }
+        let lease = leases.take(&world.open().await, &first).await;
+        pruner.gate.resume();
+        prune.await.unwrap();
+        world.prune("hourly:1").await.unwrap();
+        match lease {
+            Ok(_lease) => leased += world.restore(&first).await.map(|()| 1).unwrap(),
+            Err(error) => assert!(matches!(error, Error::Pruned)),
+        }
+        leases.end().await;
+        super::assert_recovers(&world).await;
+    }
+    assert!(leased > 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_lasts_while_it_is_renewed() {
+    let world = small_history().await;
+    let first = world.backups().await.remove(0);
+    let lease = Leases::default().take(&world.open().await, &first).await.unwrap();
+    for _ in 0..4 {
+        world.store.pass_minutes(20);
+        tokio::time::sleep(Duration::from_mins(20)).await;
+        assert_eq!(world.prune("hourly:1").await.unwrap().leased.len(), 1);
+    }
+    let forget = PruneOptions { forget: vec![first.id], ..Default::default() };
+    assert!(matches!(world.prune_with(forget).await, Err(Error::Leased(_))));
+    world.store.pass_minutes(30);
+    assert_eq!(world.prune("hourly:1").await.unwrap().kept, 1);
+    assert!(lease.is_some() && world.store.paths("/locks/").is_empty());
+
+    let read_only = world.process(Fault::Kill, usize::MAX);
+    read_only.store.fill_up();
+    let (repository, newest) = (read_only.open().await, &world.backups().await[0]);
+    assert!(Leases::default().take(&repository, newest).await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn a_chosen_snapshot_ranks_by_its_time_and_spares_the_base() {
+    let mut world = World::new(8 * CHUNK).await;
+    world.volume.write(0, &noise(0, 8 << 16));
+    let mut chosen = Vec::new();
+    for name in ["monday", "tuesday", "", "thursday"] {
+        world.volume.write(0, format!("{name}.").as_bytes());
+        match name {
+            "" => drop(world.backup().await.unwrap()),
+            name => chosen.push(world.volume.take_snapshot(name).await.unwrap()),
+        }
+    }
+    let snapshots = world.volume.snapshot_list();
+    for at in [1, 2, 0] {
+        world.options.snapshot = Some(chosen[at].clone());
+        assert_eq!(world.backup().await.unwrap().read_bytes, CHUNK);
+    }
+    assert_eq!(world.volume.snapshot_list(), snapshots);
+    assert!(world.restore_all().await.iter().map(|it| &it.snapshot).eq(&snapshots));
+
+    world.volume.edit(|it| it.snapshots.retain(|it| !chosen.contains(it)));
+    assert_eq!(world.prune("hourly:1").await.unwrap().kept, 2);
+    world.options.snapshot = None;
+    assert_eq!(world.backup().await.unwrap().full, None);
+    world.restore_all().await;
+}
